@@ -28,6 +28,13 @@ tests:
     promql_expr_test:
       - {eval_time: 10m, expr: *firing, exp_samples: []}
       - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="SmartupNodeBroken"}', value: 1}]}
+  - name: a failure stops a version
+    interval: 5m
+    input_series:
+      - {series: 'smartup_controller_is_leader', values: '1x2400'}
+      - {series: 'smartup_stopped_versions{node="a", versions="bash=5", reason="InstallFailed"}', values: '1x9'}
+    promql_expr_test:
+      - {eval_time: 10m, expr: *firing, exp_samples: [{labels: '{alertname="SmartupRolloutStopped"}', value: 1}]}
   - name: an update fails repeatedly
     interval: 5m
     input_series:

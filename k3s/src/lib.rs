@@ -64,8 +64,8 @@ pub use kubernetes::connector::{
 pub use kubernetes::delete_node::{NodeDeletion, delete_node, delete_node_with_password};
 pub use kubernetes::drain::{
     CORDON, CordonOwner, DrainObstacles, DrainOptions, DrainProgress, DrainResult, DrainRules,
-    DrainSession, PodName, SkipReason, cordon_node, drain_node, dry_run_evictions, find_obstacles,
-    is_cordoned, is_cordoned_for, lift_cordon, preview_drain, release_cordon, uncordon_for,
+    DrainSession, PodName, SkipReason, cordon_node, drain_node, find_obstacles, is_cordoned,
+    is_cordoned_for, is_probe_pod, lift_cordon, preview_drain, release_cordon, uncordon_for,
     uncordon_node,
 };
 pub use kubernetes::joining_servers::{admit_servers, watch_joining_servers};

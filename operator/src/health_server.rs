@@ -19,6 +19,10 @@ use crate::probe_server::{self, ProbeResponse};
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum interval between two heartbeats of an idle main loop.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// The path at which probe pods download [`PAYLOAD_BYTES`] bytes.
+pub(crate) const PAYLOAD_PATH: &str = "/payload";
+/// The size of a probe's request and response. The size exceeds a jumbo frame of 9000 bytes.
+pub(crate) const PAYLOAD_BYTES: usize = 10_000;
 
 /// The liveness, readiness and metrics that an operator pod serves over HTTP.
 pub(crate) struct Heartbeat {
@@ -82,6 +86,7 @@ impl Heartbeat {
                 )
             }
             "/healthz" | "/readyz" => (StatusCode::OK, "ok\n".into()),
+            PAYLOAD_PATH => (StatusCode::OK, "x".repeat(PAYLOAD_BYTES)),
             "/metrics" => {
                 let mut text = String::new();
                 match prometheus_client::encoding::text::encode(&mut text, &self.registry) {

@@ -7,6 +7,7 @@ pub mod auto_updates;
 mod client;
 mod controller;
 mod deployment_job;
+mod health;
 mod health_server;
 pub mod image;
 mod manifest;
@@ -14,8 +15,9 @@ mod pending_taint;
 pub mod probe_server;
 
 pub use agent::{K3sTask, TaskUnit, run_agent, run_task};
-pub use controller::{drain_rules, run_controller, updating_nodes};
+pub use controller::{observe_pods, run_controller, updating_nodes};
 pub use deployment_job::run_job;
+pub use health::{HealthGate, ProbeRequest, run_probe};
 pub use manifest::{ManifestOptions, render_chart, render_manifest, render_plans_manifest};
 pub use pending_taint::set_pending_taint;
 

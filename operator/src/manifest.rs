@@ -232,7 +232,15 @@ mod tests {
         ] {
             let workload = documents.iter().find(|d| d["kind"] == kind).unwrap();
             let pod = &workload["spec"]["template"]["spec"];
-            assert_eq!(pod["tolerations"], values[key]["tolerations"], "{kind}");
+            let mut tolerations = pod["tolerations"].as_array().unwrap().clone();
+            if kind == "Deployment" {
+                // No Helm value can remove this toleration.
+                assert_eq!(
+                    tolerations.remove(0)["key"],
+                    "node.kubernetes.io/unschedulable"
+                );
+            }
+            assert_eq!(json!(tolerations), values[key]["tolerations"], "{kind}");
             let resources = &pod["containers"][0]["resources"];
             assert_eq!(*resources, values[key]["resources"], "{kind}");
         }
@@ -284,9 +292,18 @@ mod tests {
         everywhere:
           nodes: get,list,watch,patch
           nodes/status: patch
+          customresourcedefinitions: get (volumes.longhorn.io only)
+          engines,volumes: list
+          cephclusters: list
+          clusters: list
           pods: list
           pods/eviction: create
           poddisruptionbudgets: list
+          daemonsets,deployments,replicasets,statefulsets: get
+          csinodes: get
+          networkpolicies: list
+        smartup-probes:
+          pods: get,create,delete
         kube-system:
           leases: get (smartup only)
           leases: get (k3s-etcd only)
@@ -308,7 +325,12 @@ mod tests {
             .filter(|r| ["pods: ", "jobs: "].iter().any(|prefix| r.contains(prefix)));
         assert_eq!(
             extra_rules.collect::<Vec<_>>(),
-            ["cronjobs: get", "jobs: get,create", "pods: list,delete"]
+            [
+                "cronjobs: get",
+                "jobs: get,create",
+                "pods: list,delete",
+                "pods: get,create,delete"
+            ]
         );
     }
 

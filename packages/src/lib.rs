@@ -44,6 +44,7 @@ pub use manager::PackageManager;
 pub use progress::ProgressMark;
 pub use ready_kernel::ReadyKernel;
 pub use reboot::blocker::reboot_blocker;
+pub use reboot::kernel::intended_kernel;
 pub use reboot::{REBOOT_SENTINELS, RebootSentinel, RebootStatus, needs_reboot, request_reboot};
 pub use resolve::{ExcludedPackage, ResolvedUpdate};
 pub use transaction::{

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::{CommandOutput, Error, Result};
-use updates::PackageName;
+use updates::{PackageName, is_host_problem};
 
 /// The number of trailing output lines to include in an error. The complete output of a package
 /// manager is too long for an error message.
@@ -23,10 +23,13 @@ pub(crate) fn command_error(action: &str, out: &CommandOutput) -> Error {
         || "killed by a signal".to_owned(),
         |code| format!("exit code {code}"),
     );
-    Error::failed(format!(
-        "cannot {action} ({status}): {}",
-        out.last_lines(TAIL_LINES)
-    ))
+
+    // A full disk causes further errors, which displace the cause from the last lines.
+    let tail = out.last_lines(TAIL_LINES);
+    let mut lines = out.stderr.lines().chain(out.stdout.lines());
+    let cause = lines.find(|line| is_host_problem(line) && !tail.contains(line));
+    let cause = cause.map_or_else(String::new, |line| format!("{}\n", line.trim()));
+    Error::failed(format!("cannot {action} ({status}): {cause}{tail}"))
 }
 
 /// Returns the error for a line of package manager output that cannot be parsed.

@@ -4,6 +4,7 @@
 pub mod api;
 mod builds;
 pub mod edit;
+pub mod health;
 mod maintenance_window;
 mod merge_patch;
 pub mod names;
@@ -19,6 +20,7 @@ pub mod upgrade_plan;
 mod values;
 
 pub use builds::crash_hold::CrashHold;
+pub use builds::host_problem::{DAMAGED_STATE, TASK_START_FAILURE, is_host_problem};
 pub use builds::impact::UpdateImpact;
 pub use builds::item::{UpdateItem, suggest_item};
 pub use builds::k3s_update::K3sUpdate;
@@ -34,13 +36,14 @@ pub use node_request::NodeRequest;
 pub use policy::{NodePolicy, UpdateStage};
 pub use slot::UpdateSlot;
 pub use stage_assignment::{StageRequest, assign_stages};
+pub use values::health_expression::HealthExpression;
 pub use values::int_or_percent::IntOrPercent;
 pub use values::k3s_release::check_k3s_release;
 pub use values::notify_template::{NotifyTemplate, NotifyValues};
 pub use values::patch_name::PatchName;
 pub use values::pattern_types::{
-    AlertLabel, AlertPattern, BootId, CaBundle, CronJobName, GroupName, HostCommand, HostPath,
-    K3sTarget, LabelValue, MetadataKey, NamePattern, PlanNamespace, PodSelector, ServiceName,
-    TransactionId, WebUrl,
+    AlertLabel, AlertPattern, ApiVersion, BootId, CaBundle, CheckPattern, CronJobName, DnsLabel,
+    GroupName, HostCommand, HostPath, K3sTarget, LabelValue, MetadataKey, NamePattern, ObjectName,
+    PlanNamespace, PodSelector, ServiceName, TransactionId, WebUrl,
 };
 pub use values::wildcard::matches_wildcard;

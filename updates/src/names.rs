@@ -8,6 +8,9 @@ pub const GROUP: &str = "maintenance.virtuozzo.io";
 pub const VERSION: &str = "v1";
 /// Namespace of all resources of smart updates (Virtuozzo's manual, section 7.4.1, step 4).
 pub const NAMESPACE: &str = "vz-maintenance-operator";
+/// Namespace of the probe pods. The operator's namespace allows privileged pods, so the controller
+/// must not create pods there.
+pub const PROBE_NAMESPACE: &str = "smartup-probes";
 /// Name of the singleton `UpdateManager` (Virtuozzo's manual, section 7.4.3).
 pub const INSTANCE: &str = "default";
 
@@ -20,6 +23,9 @@ pub const SUSPEND_LABEL: &str = "maintenance.virtuozzo.io/suspend";
 /// Annotation of the `UpdateManager` that contains an RFC 3339 timestamp. When the value changes,
 /// every node checks for updates immediately.
 pub const CHECK_ANNOTATION: &str = "maintenance.virtuozzo.io/check-requested-at";
+/// Annotation of the `UpdateManager` that names the failed updates whose versions an administrator
+/// has released with `smartup updates retry`.
+pub const RETRY_ANNOTATION: &str = "maintenance.virtuozzo.io/retry";
 
 /// Node annotation that requests an immediate update, ahead of other nodes and regardless of
 /// maintenance windows. The value is an RFC 3339 timestamp. The request is valid for one hour and

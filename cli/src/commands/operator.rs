@@ -89,6 +89,12 @@ Examples:
         #[arg(long, env)]
         operator_version: String,
     },
+    /// Check the pod network (inside a probe pod)
+    #[command(hide = true)]
+    Probe {
+        /// Probes to run, as JSON
+        request: operator::ProbeRequest,
+    },
     /// Run a task of the update agent (inside a systemd unit on the host)
     #[command(hide = true)]
     RunTask {
@@ -190,6 +196,7 @@ impl OperatorCommand {
             OperatorAction::Agent(pod) => {
                 Box::pin(operator::run_agent(&pod.into(), &stop_on_signal()?)).await?;
             }
+            OperatorAction::Probe { request } => operator::run_probe(&request).await?,
             OperatorAction::WaitReady { operator_version } => {
                 operator::run_job(&operator_version, &stop_on_signal()?).await?;
             }

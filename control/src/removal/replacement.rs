@@ -110,7 +110,7 @@ impl ReplacementPlan {
             if let Some(refusal) = forecast.refusal {
                 return Err(refusal.into());
             }
-            changes.push(format!("drain and remove node {name}"));
+            changes.push(format!("remove node {name}: {}", forecast.description));
         }
         let reachable = remote.check_reachable(old).await.is_ok().then_some(old);
         changes.extend(preview_reset(&remote, reachable, options).await?);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::json::{lenient_list, metadata_of, spec_of};
+use cluster::json::{lenient_list, metadata_of, spec_of, status_of};
 use engine::{Error, Result};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -16,13 +16,19 @@ use updates::{BannedPackages, UpdateItem, suggest_item, time_format};
 use super::client::UpdateObjects;
 use super::edits::patch_manager;
 use super::reports::available_items;
+use super::status_fields::StatusFields;
 
 /// Bans the packages and live patches in `items`. `report` receives a description of each change.
 ///
 /// # Errors
 /// Fails if an item is invalid or is not available on any node, or if an API request fails.
 pub async fn ban(objects: &UpdateObjects, items: &[String], report: impl Fn(&str)) -> Result<()> {
-    let available = available_items(objects.read_node_updates().await?);
+    let mut available = available_items(objects.read_node_updates().await?);
+    // The node on which a version failed may no longer list the version.
+    let StatusFields { canary, .. } = status_of(&objects.read_manager_json().await?);
+    let stopped = canary.stopped.iter().flat_map(|stop| &stop.versions);
+    available.extend(stopped.filter_map(updates::api::Version::to_item));
+
     let banned = banned_items(objects).await?;
     let edits = items
         .iter()

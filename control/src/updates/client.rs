@@ -106,9 +106,12 @@ fn proxy_url(kubeconfig: &Kubeconfig) -> Option<String> {
 
 /// Fetches the admin kubeconfig from a server in the cluster config.
 ///
-/// Also returns an SSH tunnel to the API, unless the SSH connection to that server is direct. The
-/// tunnel uses that server first and fails over to the other servers.
-async fn config_of_a_server(remote: &RemoteHosts) -> Result<(Config, Option<SshTunnel>)> {
+/// Also returns an SSH tunnel to the API, unless the SSH connection to that server is direct and
+/// `always_tunnel` is false. The tunnel uses that server first and fails over to the other servers.
+async fn config_of_a_server(
+    remote: &RemoteHosts,
+    always_tunnel: bool,
+) -> Result<(Config, Option<SshTunnel>)> {
     let (admin, server) = fetch_admin_access(remote).await?;
     let context = "cannot use the server's kubeconfig";
     let kubeconfig = Kubeconfig::from_yaml(&admin.expose()?).context(context)?;
@@ -116,7 +119,7 @@ async fn config_of_a_server(remote: &RemoteHosts) -> Result<(Config, Option<SshT
         .await
         .context(context)?;
     let ssh = &remote.common.ssh;
-    if ssh::is_direct(&remote.ssh_target(server), ssh).await? {
+    if !always_tunnel && ssh::is_direct(&remote.ssh_target(server), ssh).await? {
         return Ok((config, None));
     }
     let mut targets: Vec<_> = remote.cluster.servers().collect();
@@ -148,7 +151,16 @@ impl ApiRoute {
     /// # Errors
     /// Fails if no server provides a valid kubeconfig.
     pub async fn from_hosts(remote: &RemoteHosts) -> Result<Self> {
-        let (config, tunnel) = config_of_a_server(remote).await?;
+        Self::from_a_server(remote, false).await
+    }
+
+    /// Like [`Self::from_hosts`], for a workstation that can reach only the SSH port of the hosts.
+    pub(crate) async fn through_ssh(remote: &RemoteHosts) -> Result<Self> {
+        Self::from_a_server(remote, true).await
+    }
+
+    async fn from_a_server(remote: &RemoteHosts, always_tunnel: bool) -> Result<Self> {
+        let (config, tunnel) = config_of_a_server(remote, always_tunnel).await?;
         let transport = tunnel.map_or(Transport::Direct, Transport::Ssh);
         Ok(Self { config, transport })
     }

@@ -13,6 +13,7 @@ use updates::names::{CHECK_ANNOTATION, INSTANCE, POLICY_LABEL, RUN_ANNOTATION};
 
 use super::client::{UpdateObjects, missing_manager};
 use super::edits::no_such_node;
+use super::plan::blockers_of_run;
 use super::status_fields::find_node;
 use super::view::current_obstacle;
 
@@ -99,6 +100,12 @@ pub async fn request_update(
             Some(reason) => format!("{requested}; currently blocked: {reason}"),
         };
         report(&objects.describe_change(&change));
+    }
+
+    if objects.dry_run {
+        for blocker in blockers_of_run(objects, nodes).await? {
+            report(&blocker.to_string());
+        }
     }
     Ok(())
 }

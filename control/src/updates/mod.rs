@@ -11,6 +11,7 @@ pub mod immediate;
 pub mod node_requests;
 pub mod plan;
 pub mod reports;
+pub mod retry;
 pub mod share;
 mod spec_fields;
 pub mod status;

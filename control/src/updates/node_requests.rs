@@ -16,6 +16,7 @@ use updates::names::REQUEST_ANNOTATION;
 
 use super::client::UpdateObjects;
 use super::edits::no_such_node;
+use super::plan::blockers::{Disruption, find_blockers, parse_spec};
 use crate::console::Console;
 
 /// The interval between polls of the progress of a reboot or command request.
@@ -24,6 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// status counts as lost. A single poll is not enough, because the cache of another API server can
 /// be stale.
 const MAX_MISSING_POLLS: u32 = 10;
+/// The number of polls after which a request gives up if only broken nodes have an update in
+/// progress. With a usable update slot, the operator would have started the request by then.
+const MAX_STALLED_POLLS: u32 = 15;
 /// The time after an interrupt for which the withdrawal of a request is retried while the API is
 /// unavailable.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -67,15 +71,51 @@ pub async fn select_nodes(objects: &UpdateObjects, nodes: &[String]) -> Result<V
 /// be in dry-run mode.
 ///
 /// # Errors
-/// Fails if the API server rejects the request or is unavailable.
+/// Refuses if a blocker would prevent the start on a node. Fails if the API server rejects the
+/// request or is unavailable.
 pub async fn preview_request(
     objects: &UpdateObjects,
     nodes: &[String],
     request: &NodeRequest,
 ) -> Result<Vec<String>> {
     annotate(objects, nodes, Some(request)).await?;
+
+    let spec = parse_spec(&objects.read_manager_json().await?)?;
+    let disruption = Disruption::of(request.drain, request.reboot);
+    let disrupted = nodes.iter().map(|node| (node.as_str(), disruption));
+    let blockers = find_blockers(objects, &spec, disrupted.collect()).await?;
+    let lines: Vec<_> = blockers.iter().map(ToString::to_string).collect();
+    if blockers.iter().any(|blocker| blocker.prevents_start) {
+        let (operation, lines) = (request.describe(), lines.join("\n  "));
+        return Err(Error::refused(format!(
+            "the operator would refuse the {operation}:\n  {lines}"
+        ))
+        .hint("resolve the blockers, and run the command again"));
+    }
+
+    let updates: Vec<NodeUpdate> = objects.read_node_updates().await?;
     let changes = nodes.iter().map(|node| describe_request(node, request));
-    Ok(changes.collect())
+    Ok(changes
+        .chain(lines)
+        .chain(updates.iter().filter_map(describe_broken))
+        .collect())
+}
+
+/// Describes a node in the phase `Broken`. Returns `None` for any other node.
+fn describe_broken(update: &NodeUpdate) -> Option<String> {
+    let transaction = update.spec.transaction.as_ref();
+    let failure = transaction
+        .filter(|t| t.phase == Phase::Broken)?
+        .failure
+        .as_ref();
+    let cause = failure.map(|f| format!(" ({}: {})", f.reason, f.message));
+
+    Some(format!(
+        "node {} is Broken and holds an update slot until it recovers{}; run `smartup updates \
+         status` for details",
+        update.name_any(),
+        cause.unwrap_or_default()
+    ))
 }
 
 /// Requests a reboot or a command on `nodes`, and waits for the operator to finish.
@@ -212,6 +252,8 @@ struct OpenRequest {
     /// The current phase of the reboot or command request, or `None` if the request has not started
     /// on the node.
     phase: Option<Phase>,
+    /// The last reported condition that the phase waits for.
+    waiting_for: Option<String>,
     /// The number of consecutive polls that found neither the started request nor a result, or that
     /// found no `NodeUpdate` for the node.
     missing: u32,
@@ -223,6 +265,10 @@ struct RequestProgress {
     request: NodeRequest,
     open: BTreeMap<String, OpenRequest>,
     results: Vec<RequestResult>,
+    /// The number of consecutive polls in which only broken nodes had an update in progress.
+    stalled_polls: u32,
+    /// The description of the broken node that prevents the request from starting, if any.
+    stalled_by: Option<String>,
 }
 
 impl RequestProgress {
@@ -234,11 +280,33 @@ impl RequestProgress {
                 .map(|node| (node, OpenRequest::default()))
                 .collect(),
             results: Vec::new(),
+            stalled_polls: 0,
+            stalled_by: None,
         }
     }
 
-    /// Updates the progress from the `NodeUpdate` objects. Returns a line for each phase change.
+    /// Detects that the request waits behind a broken node. Observing the stall covers every limit
+    /// of the scheduler: `maxUnavailable`, servers, node groups and topology domains.
+    fn observe_stall(&mut self, updates: &[NodeUpdate]) {
+        let active = updates.iter().filter(|u| u.spec.transaction.is_some());
+        let all_broken: Option<Vec<_>> = active.map(describe_broken).collect();
+        let broken = all_broken.and_then(|nodes| nodes.into_iter().next());
+
+        self.stalled_polls = if broken.is_some() {
+            self.stalled_polls + 1
+        } else {
+            0
+        };
+        if self.stalled_polls >= MAX_STALLED_POLLS {
+            self.stalled_by = broken;
+        }
+    }
+
+    /// Updates the progress from the `NodeUpdate` objects. Returns a line for each new phase, and
+    /// for each new condition that a phase waits for.
     fn observe(&mut self, updates: &[NodeUpdate]) -> Vec<String> {
+        self.observe_stall(updates);
+
         let mut changes = Vec::new();
         let existing: BTreeSet<String> = updates.iter().map(NodeUpdate::name_any).collect();
         for (node, open) in &mut self.open {
@@ -255,7 +323,16 @@ impl RequestProgress {
                 if open.phase.replace(current.phase) != Some(current.phase) {
                     changes.push(format!("{node}: {}", current.phase));
                 }
+                if open.waiting_for != current.waiting_for {
+                    open.waiting_for.clone_from(&current.waiting_for);
+                    let waits = current.waiting_for.iter();
+                    changes.extend(waits.map(|wait| format!("{node}: waiting: {wait}")));
+                }
                 open.missing = 0;
+
+                if let Some(broken) = describe_broken(update) {
+                    self.end(&node, Some(broken));
+                }
                 continue;
             }
             open.missing += u32::from(open.phase.is_some());
@@ -293,7 +370,7 @@ impl RequestProgress {
     }
 
     fn has_failed(&self) -> bool {
-        self.results.iter().any(|result| result.failure.is_some())
+        self.stalled_by.is_some() || self.results.iter().any(|result| result.failure.is_some())
     }
 
     fn not_started(&self) -> Vec<String> {
@@ -304,8 +381,12 @@ impl RequestProgress {
     /// Records a result for the nodes on which the withdrawn request never started. If
     /// `interrupted` is true, also stops tracking the nodes that are still in progress.
     fn end_withdrawn(&mut self, interrupted: bool) {
+        let failure = match &self.stalled_by {
+            Some(broken) => format!("not started: {broken}"),
+            None => "not started".into(),
+        };
         for node in self.not_started() {
-            self.end(&node, Some("not started".into()));
+            self.end(&node, Some(failure.clone()));
         }
         if interrupted {
             for node in std::mem::take(&mut self.open).into_keys() {
@@ -406,5 +487,51 @@ mod tests {
             progress.observe(&[update("h2", json!(null), json!([]))]);
         }
         assert!(progress.open.is_empty());
+    }
+
+    /// Returns the progress of a reboot of `nodes`, and the `NodeUpdate` objects of h1 in `phase`
+    /// and of the idle h2.
+    fn rebooting(nodes: &[&str], phase: &str) -> (RequestProgress, [NodeUpdate; 2]) {
+        let at = "2026-12-23T01:00:00Z";
+        let request = json!({ "at": at, "reboot": true });
+        let transaction = json!({
+            "id": "0123456789abcdef", "reboot": "never", "startedAt": at, "since": at, "phase": phase,
+            "request": request, "waitingFor": "n/db",
+        });
+        let updates = [("h1", transaction), ("h2", json!(null))].map(|(node, transaction)| {
+            let spec = json!({ "stage": "stable", "requestedStage": "auto", "check": "", "transaction": transaction });
+            NodeUpdate::new(node, serde_json::from_value(spec).unwrap())
+        });
+        let nodes = nodes.iter().map(ToString::to_string).collect();
+        (
+            RequestProgress::new(serde_json::from_value(request).unwrap(), nodes),
+            updates,
+        )
+    }
+
+    #[test]
+    fn reports_a_wait_once_and_keeps_waiting() {
+        let (mut progress, updates) = rebooting(&["h1", "h2"], "Draining");
+        assert!(progress.observe(&updates)[1].contains("n/db"));
+        for _ in 0..MAX_STALLED_POLLS {
+            assert!(progress.observe(&updates).is_empty() && !progress.has_failed());
+        }
+    }
+
+    #[test]
+    fn a_broken_node_ends_its_own_request_and_the_requests_behind_it() {
+        for (nodes, polls) in [(&["h1", "h2"][..], 1), (&["h2"], MAX_STALLED_POLLS)] {
+            let (mut progress, updates) = rebooting(nodes, "Broken");
+            for _ in 0..polls {
+                assert!(!progress.has_failed());
+                progress.observe(&updates);
+            }
+            assert!(progress.has_failed());
+            assert_eq!(progress.not_started(), ["h2"]);
+
+            progress.end_withdrawn(false);
+            assert!(progress.open.is_empty());
+            assert!(progress.results[0].failure.as_ref().unwrap().contains("h1"));
+        }
     }
 }

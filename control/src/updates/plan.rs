@@ -1,10 +1,11 @@
 //! Computes, formats and approves the plan of the upcoming updates.
 
+pub(super) mod blockers;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::Role;
 use engine::{Error, Result};
-use futures::{StreamExt as _, TryStreamExt as _};
 use jiff::{Timestamp, Zoned};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
@@ -21,13 +22,11 @@ use updates::planner::simulation::{
 };
 use updates::{BootId, PublicationDates, UpdateItem, names, time_format};
 
+use self::blockers::{Blocker, Disruption, find_blockers, parse_spec};
 use super::client::{UpdateObjects, api_error};
 use super::edits::patch_manager;
 
-/// The maximum number of nodes for which eviction dry runs are in progress at the same time.
-const MAX_CONCURRENT_NODES: usize = 8;
-
-/// Computes the updates of the next seven days, and lists the pods that would block a drain.
+/// Computes the updates of the next seven days, and lists their current blockers.
 ///
 /// # Errors
 /// Fails if the `UpdateManager` spec is invalid, if the cluster runs a third-party operator, or if
@@ -35,7 +34,7 @@ const MAX_CONCURRENT_NODES: usize = 8;
 pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
     let sources = PlanSources::read(objects).await?;
     let mut shown = ShownPlan::of(&sources, Timestamp::now());
-    shown.blocked_pods = list_blocked_pods(objects, &sources.spec, &shown.updates).await?;
+    shown.blockers = find_blockers(objects, &sources.spec, disruptions(&shown.updates)).await?;
     Ok(shown)
 }
 
@@ -90,18 +89,7 @@ impl PlanSources {
             ));
         }
         let part = |name: &str| manager.get(name).filter(|part| !part.is_null());
-        let spec = part("spec").map_or_else(
-            || Ok(UpdateManagerSpec::default()),
-            UpdateManagerSpec::deserialize,
-        );
-        let spec = spec.map_err(|e| {
-            Error::failed("the UpdateManager spec is invalid, so no update can start")
-                .because(e)
-                .hint(
-                    "fix the spec with `kubectl -n vz-maintenance-operator edit updatemanagers \
-                     default`",
-                )
-        })?;
+        let spec = parse_spec(&manager)?;
         let status = part("status")
             .and_then(|s| UpdateManagerStatus::deserialize(s).ok())
             .unwrap_or_default();
@@ -147,36 +135,30 @@ impl PlanSources {
     }
 }
 
-/// Returns the pods that cannot be evicted now, by node name. Runs eviction dry runs only on the
-/// nodes that the plan is certain to drain.
-async fn list_blocked_pods(
+/// Returns the current blockers of the updates that `smartup updates run` would start on `nodes`.
+pub(super) async fn blockers_of_run(
     objects: &UpdateObjects,
-    spec: &UpdateManagerSpec,
-    updates: &[PlannedUpdate],
-) -> Result<BTreeMap<String, Vec<String>>> {
-    let (client, rules) = (
-        objects.nodes.clone().into_client(),
-        operator::drain_rules(&spec.drain),
-    );
-    let drained: BTreeSet<&str> = updates
-        .iter()
-        .filter(|planned| planned.drain_first || planned.reboot == PlannedReboot::Yes)
-        .map(|planned| planned.node.as_str())
-        .collect();
-    let check_node = async |node: &str| {
-        let blocked = k3s::dry_run_evictions(&client, node, &rules)
-            .await
-            .map_err(|e| api_error("cannot check which pods can be evicted", e))?;
-        Ok::<_, Error>((node.to_owned(), blocked))
-    };
-    let pods_by_node: BTreeMap<_, _> = futures::stream::iter(drained.into_iter().map(check_node))
-        .buffer_unordered(MAX_CONCURRENT_NODES)
-        .try_collect()
-        .await?;
-    Ok(pods_by_node
-        .into_iter()
-        .filter(|(_, blocked)| !blocked.is_empty())
-        .collect())
+    nodes: &[String],
+) -> Result<Vec<Blocker>> {
+    let (mut sources, now) = (PlanSources::read(objects).await?, Timestamp::now());
+    for node in sources.nodes.iter_mut().filter(|n| nodes.contains(&n.name)) {
+        node.run_requested = Some(now);
+    }
+
+    let mut updates = ShownPlan::of(&sources, now).updates;
+    updates.retain(|planned| nodes.contains(&planned.node));
+    find_blockers(objects, &sources.spec, disruptions(&updates)).await
+}
+
+/// Returns the worst disruption of each node, including a reboot that an installation may require.
+fn disruptions(updates: &[PlannedUpdate]) -> BTreeMap<&str, Disruption> {
+    let mut nodes = BTreeMap::new();
+    for planned in updates {
+        let disruption = Disruption::of(planned.drain_first, planned.reboot != PlannedReboot::No);
+        let worst = nodes.entry(planned.node.as_str()).or_insert(disruption);
+        *worst = disruption.max(*worst);
+    }
+    nodes
 }
 
 /// Converts a node into the input of the update simulation. Ignores a `NodeUpdate` that belongs to
@@ -217,10 +199,9 @@ pub struct ShownPlan {
     needs_approval: bool,
     updates: Vec<PlannedUpdate>,
     waiting: Vec<WaitingNode>,
-    /// The pods that PodDisruptionBudgets currently protect from eviction, by node name. Includes
-    /// only nodes that the plan drains.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    blocked_pods: BTreeMap<String, Vec<String>>,
+    /// The current obstacles to the planned updates, and to the drains and reboots that may follow.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    blockers: Vec<Blocker>,
     /// True if the plan is truncated, so that more updates are planned than `updates` lists.
     truncated: bool,
 }
@@ -281,7 +262,7 @@ impl ShownPlan {
             needs_approval: false,
             updates: planned,
             waiting: waiting.collect(),
-            blocked_pods: BTreeMap::new(),
+            blockers: Vec::new(),
             truncated: more,
         };
         let (items, boots) = (shown.plan_items(), shown.plan_boots());
@@ -374,9 +355,14 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
             rows,
         ));
         let last = shown.updates.iter().map(|u| u.end_time).max();
+        let condition = if shown.blockers.is_empty() {
+            ""
+        } else {
+            " if the blockers below are resolved"
+        };
         text.extend(last.map(|at| {
             format!(
-                "\nEstimated completion: {}",
+                "\nEstimated completion{condition}: {}",
                 time_format::local_and_utc(at, now.time_zone())
             )
         }));
@@ -399,18 +385,9 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
             )
         ));
     }
-    if !shown.blocked_pods.is_empty() {
-        let pods = shown
-            .blocked_pods
-            .values()
-            .flatten()
-            .map(|pod| format!("  {pod}"));
-        text.push(format!(
-            "\nThe following pods currently block a drain. The node stays cordoned while the \
-             operator waits. If the drain times out, the operator aborts the update and \
-             uncordons the node.\n{}",
-            pods.collect::<Vec<_>>().join("\n")
-        ));
+    if !shown.blockers.is_empty() {
+        text.push("\nCurrent blockers of an update, a drain or a reboot:".into());
+        text.extend(shown.blockers.iter().map(|blocker| format!("  {blocker}")));
     }
     let items: Vec<_> = shown
         .plan_items()
@@ -507,7 +484,7 @@ mod tests {
             needs_approval,
             updates,
             waiting,
-            blocked_pods: BTreeMap::new(),
+            blockers: Vec::new(),
             truncated: false,
         };
         shown.plan = plan_id(&shown.plan_items(), &shown.plan_boots());
@@ -584,14 +561,16 @@ mod tests {
         h9             WaitingForStageDelay   Thu 2026-12-24 01:00 CET (Thu 2026-12-24 00:00 UTC)
         ");
         let mut blocked = shown(&json!([]), false);
-        blocked.blocked_pods = [(
-            "h2".to_owned(),
-            vec!["eviction of n/db is blocked by PodDisruptionBudget n/db".to_owned()],
-        )]
-        .into();
-        assert!(
-            format_plan(&blocked, &now)
-                .contains("\n  eviction of n/db is blocked by PodDisruptionBudget n/db")
+        blocked.blockers = vec![Blocker {
+            node: "h2".into(),
+            message: "n/db".into(),
+            prevents_start: true,
+        }];
+        assert!(format_plan(&blocked, &now).contains("\n  h2: blocked: n/db"));
+        assert_eq!(
+            disruptions(&one.updates)["h2"],
+            Disruption::Reboot,
+            "a drain can follow the installation"
         );
     }
 }

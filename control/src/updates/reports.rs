@@ -29,6 +29,10 @@ pub struct NodeReport {
     pub reboot_blocker: Option<String>,
     /// The phase of the update in progress, or `None` if no update is in progress.
     pub phase: Option<String>,
+    /// The reason and the message of the failure of the update in progress, if any.
+    pub failure: Option<String>,
+    /// The checks or blockers that the update in progress waits for, if any.
+    pub waiting_for: Option<String>,
     /// The reason and the end time of the retry delay after a failed update of the node, or `None`
     /// if the update is not deferred.
     pub deferral: Option<Deferral>,
@@ -89,8 +93,11 @@ struct ReportSpec {
 }
 
 #[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct ReportTransaction {
     phase: String,
+    failure: Option<ReportFailure>,
+    waiting_for: Option<String>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -201,6 +208,7 @@ impl ReportBody {
             .unwrap_or_default();
         let last_run = status.history.first().map(|run| run.finished_at);
         let fixes = status.packages.iter().flat_map(|listing| &listing.fixes);
+        let failure = transaction.as_ref().and_then(|t| t.failure.as_ref());
         Some(NodeReport {
             missing_fixes: fixes.cloned().collect(),
             at: status.reported_at?.parse().ok()?,
@@ -216,6 +224,8 @@ impl ReportBody {
                 .message
                 .filter(|_| status.reboot.needed == "unknown"),
             reboot_blocker: status.reboot.blocked_by,
+            failure: failure.map(|f| format!("{}: {}", f.reason, f.message)),
+            waiting_for: transaction.as_ref().and_then(|t| t.waiting_for.clone()),
             phase: transaction.map(|t| t.phase),
             deferral: retry.map(ReportBackoff::into_deferral),
         })

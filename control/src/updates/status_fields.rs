@@ -7,12 +7,15 @@ use cluster::json::{lenient, lenient_list, read_or_default};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use updates::api::{GroupStatus, ItemsStatus};
+use updates::api::{CanaryStatus, GroupStatus, ItemsStatus};
 
 /// The lists in the status of an `UpdateManager`.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct StatusFields {
+    /// The proven and the stopped versions.
+    #[serde(deserialize_with = "lenient")]
+    pub canary: CanaryStatus,
     /// The update status of each node.
     #[serde(deserialize_with = "entries_or_defaults")]
     pub nodes: Vec<NodeEntry>,

@@ -6,7 +6,7 @@ use cluster::json::{spec_of, status_of};
 use jiff::Zoned;
 use lifecycle::format_table;
 use serde_json::Value;
-use updates::api::{ItemsStatus, Reason, SPEC_VALID, State};
+use updates::api::{CanaryStatus, ItemsStatus, Reason, SPEC_VALID, State};
 use updates::time_format;
 
 use super::group_view;
@@ -69,9 +69,36 @@ pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String 
     }
     text.extend(cluster_windows.describe_windows());
     text.extend(status.conditions.iter().filter_map(unmet_condition));
+    text.extend(describe_progress(&status.canary, reports));
     text.extend(describe_host_needs(reports));
     text.extend(missing_fixes_table(reports));
     text.join("\n")
+}
+
+/// Describes the failures and waits of the updates in progress, and the canaries that must reboot.
+fn describe_progress(canary: &CanaryStatus, reports: &Reports) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (node, report) in reports {
+        if let Some(failure) = &report.failure {
+            lines.push(format!("On {node}: the update did not succeed: {failure}"));
+        }
+        if let Some(wait) = &report.waiting_for {
+            lines.push(format!("On {node}: the update is waiting: {wait}"));
+        }
+    }
+
+    for deferred in &canary.awaiting_reboot {
+        let versions: Vec<_> = deferred.versions.iter().map(ToString::to_string).collect();
+        lines.push(format!(
+            "On {}: the canary must reboot to complete {}",
+            deferred.node,
+            cluster::shorten_list(&versions, 5, ", ")
+        ));
+    }
+    lines
+        .iter()
+        .map(|line| line.replace(char::is_control, " "))
+        .collect()
 }
 
 /// Formats a table of the missing security fixes, with the advisories and the affected nodes of
@@ -226,6 +253,7 @@ pub(super) fn current_obstacle(manager: &Value, node: &str) -> Option<String> {
         Reason::WindowTooShort,
         Reason::RetryLater,
         Reason::Downloading,
+        Reason::WaitingForEarlierStage,
         Reason::Queued,
     ];
     let first_reason = entry
@@ -292,7 +320,6 @@ fn describe_reason_in_detail(reason: &Reason, report: &NodeReport, now: &Zoned) 
 fn describe_reason(reason: &Reason) -> String {
     match reason {
         Reason::InvalidSpec => "the UpdateManager spec is invalid".into(),
-        Reason::Broken => "the node stays cordoned until it recovers from its update".into(),
         Reason::Other(word) => word.clone(),
         plain => {
             let mut meaning = plain.meaning().to_owned();

@@ -91,6 +91,8 @@ trait LoginSession {
 /// the mode, the user ID and the process ID.
 type Inhibitor = (String, String, String, String, u32, u32);
 
+/// The timeout for listing the inhibitor locks. The value is the default timeout of a D-Bus call.
+const INHIBITOR_TIMEOUT: Duration = Duration::from_secs(25);
 const SERVICE: &str = "org.freedesktop.systemd1";
 /// The `ActiveState` values in which a systemd unit counts as running or starting.
 const RUNNING: [&str; 3] = ["active", "activating", "reloading"];
@@ -424,7 +426,8 @@ impl Systemd {
     /// the reboot.
     ///
     /// # Errors
-    /// Fails if systemd rejects the request.
+    /// Fails if systemd rejects the request, or if logind may have rejected the request because of
+    /// an inhibitor lock.
     pub async fn reboot(&self) -> Result<()> {
         tracing::debug!("requesting a reboot");
         let by_logind = match self.login().await {
@@ -435,6 +438,12 @@ impl Systemd {
         if by_logind.is_ok() {
             return Ok(());
         }
+        if let Some(inhibitor) = self.reboot_inhibitor().await {
+            return Err(Error::refused(format!(
+                "cannot reboot the host: {inhibitor}"
+            )));
+        }
+
         // The host may have no logind. `Manager.Reboot` is unsuitable, because that method does not
         // stop any services (org.freedesktop.systemd1(5)).
         self.manager()
@@ -445,17 +454,21 @@ impl Systemd {
             .context("cannot reboot the host")
     }
 
-    /// Returns the holder and the reason of each inhibitor lock that blocks a shutdown. Returns an
-    /// empty list if logind is unavailable.
-    pub async fn shutdown_blockers(&self) -> Vec<String> {
-        let inhibitors = match self.login().await {
-            Ok(login) => login.list_inhibitors().await.unwrap_or_default(),
-            Err(_) => Vec::new(),
-        };
-        let blockers = inhibitors.into_iter().filter(blocks_shutdown);
-        blockers
-            .map(|(_, holder, reason, ..)| format!("{holder} ({reason})"))
-            .collect()
+    /// Returns a message that names the inhibitor locks that block a shutdown, or that explains why
+    /// the locks are unknown. Returns `None` only if the host is known to have no such lock.
+    pub async fn reboot_inhibitor(&self) -> Option<String> {
+        let listed = tokio::time::timeout(INHIBITOR_TIMEOUT, self.list_inhibitors()).await;
+        describe_inhibitors(listed.unwrap_or_else(|_| Err(Error::failed("the query timed out"))))
+    }
+
+    async fn list_inhibitors(&self) -> Result<Vec<Inhibitor>> {
+        // Taking a lock starts logind, so a host on which logind is inactive or absent has no lock.
+        if self.unit_state("systemd-logind.service").await?.active == "inactive" {
+            return Ok(Vec::new());
+        }
+
+        let login = self.login().await.context("cannot connect to logind")?;
+        login.list_inhibitors().await.context("cannot query logind")
     }
 
     /// Returns the remote address of the login session that this process belongs to. Returns `None`
@@ -758,9 +771,31 @@ fn unit_object_path(name: &str) -> String {
     path
 }
 
+fn describe_inhibitors(listed: Result<Vec<Inhibitor>>) -> Option<String> {
+    let locks = match listed {
+        Ok(locks) => locks.into_iter().filter(blocks_shutdown),
+        Err(e) => {
+            return Some(format!(
+                "cannot check for systemd inhibitor locks: {}",
+                e.chain()
+            ));
+        }
+    };
+
+    let holders: Vec<_> = locks
+        .map(|(_, holder, reason, ..)| format!("{holder} ({reason})"))
+        .collect();
+    (!holders.is_empty()).then(|| {
+        format!(
+            "a systemd inhibitor lock blocks the reboot: {}",
+            holders.join(", ")
+        )
+    })
+}
+
 /// Returns true if the inhibitor lock blocks a shutdown instead of only delaying the shutdown.
 fn blocks_shutdown((operations, _, _, mode, ..): &Inhibitor) -> bool {
-    mode == "block"
+    matches!(mode.as_str(), "block" | "block-weak")
         && operations
             .split(':')
             .any(|operation| operation == "shutdown")
@@ -801,7 +836,7 @@ pub async fn last_lines(unit: &str, lines: usize, since: Option<jiff::Timestamp>
 
 #[cfg(test)]
 mod tests {
-    use super::{state_with_job, unit_object_path};
+    use super::{Error, describe_inhibitors, state_with_job, unit_object_path};
 
     #[test]
     fn encodes_the_unit_object_path_like_systemd() {
@@ -825,5 +860,30 @@ mod tests {
         ] {
             assert_eq!(state_with_job(active, job), state, "{active} {job}");
         }
+    }
+
+    #[test]
+    fn block_locks_and_unknown_locks_inhibit_a_reboot() {
+        let describe = |what: &str, mode: &str| {
+            let lock = (
+                what.into(),
+                "backup".into(),
+                "nightly".into(),
+                mode.into(),
+                0,
+                1,
+            );
+            describe_inhibitors(Ok(vec![lock]))
+        };
+
+        assert!(
+            describe("sleep:shutdown", "block")
+                .unwrap()
+                .contains("backup")
+        );
+        assert!(describe("shutdown", "block-weak").is_some());
+        assert_eq!(describe("shutdown", "delay"), None);
+        assert_eq!(describe("sleep", "block"), None);
+        assert!(describe_inhibitors(Err(Error::failed("no reply"))).is_some());
     }
 }

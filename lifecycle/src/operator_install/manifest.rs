@@ -270,10 +270,11 @@ mod tests {
             .iter()
             .map(ToString::to_string)
             .collect();
-        insta::assert_snapshot!(names[..4].join("\n"), @"
+        insta::assert_snapshot!(names[..5].join("\n"), @"
         Namespace vz-maintenance-operator
         CustomResourceDefinition updatemanagers.maintenance.virtuozzo.io
         CustomResourceDefinition nodeupdates.maintenance.virtuozzo.io
+        Namespace smartup-probes
         ServiceAccount smartup-controller
         ");
         let deleted: Vec<String> = manifest
@@ -286,7 +287,7 @@ mod tests {
         Deployment smartup-controller
         ");
         assert_eq!(
-            deleted.len() + 3,
+            deleted.len() + 4,
             names.len(),
             "every applied object must also be deleted"
         );

@@ -18,7 +18,12 @@ use crate::operator_image::operator_image;
 const ROLE: &str = "smartup-controller";
 /// The namespaces in which the controller has a Role named [`ROLE`] for other purposes than upgrade
 /// Plans.
-const NON_PLAN_NAMESPACES: [&str; 3] = [names::NAMESPACE, "kube-system", "default"];
+const NON_PLAN_NAMESPACES: [&str; 4] = [
+    names::PROBE_NAMESPACE,
+    names::NAMESPACE,
+    "kube-system",
+    "default",
+];
 
 /// The requested setting for the upgrade Plans that the operator runs: unchanged, none, or those of
 /// one namespace.

@@ -298,7 +298,11 @@ pub async fn forecast_removals(
         let mut description = "the node will be drained and deleted".to_owned();
         let mut allowed = refuse_local_volumes(&client, name, force).await;
         if allowed.is_ok() && node.is_some_and(|n| n.ready == "True") {
-            allowed = refuse_stuck_pods(&client, name, force).await;
+            allowed = forecast_drain(&client, name, force).await.map(|waits| {
+                if !waits.is_empty() {
+                    description = format!("{description} (currently, {})", waits.join("; "));
+                }
+            });
         }
         if let Some(member) = member.filter(|m| !m.learner) {
             allowed = quorum.may_remove(name, member.is_healthy()).and(allowed);
@@ -541,8 +545,9 @@ async fn refuse_local_volumes(client: &Client, name: &str, force: bool) -> Resul
     ))
 }
 
-/// Refuses the removal if the node has pods that a drain cannot evict.
-async fn refuse_stuck_pods(client: &Client, name: &str, force: bool) -> Result<()> {
+/// Refuses the removal if the node has pods that a drain cannot evict. Otherwise, returns the
+/// obstacles that can disappear, for example because another node joins before the removal.
+async fn forecast_drain(client: &Client, name: &str, force: bool) -> Result<Vec<String>> {
     let rules = DrainRules {
         force,
         ..DrainRules::default()
@@ -550,12 +555,17 @@ async fn refuse_stuck_pods(client: &Client, name: &str, force: bool) -> Result<(
     let found = k3s::find_obstacles(client, name, &rules).await;
     let found = found.map_err(|e| {
         Error::failed(format!(
-            "cannot list the pods on {name}: {}",
+            "cannot check the pods on {name}: {}",
             k3s::describe_api_error(&e)
         ))
     })?;
     if found.blocked.is_empty() {
-        return Ok(());
+        return Ok(found
+            .irreplaceable
+            .iter()
+            .chain(found.waits())
+            .cloned()
+            .collect());
     }
     Err(
         Error::refused(format!("cannot drain {name}: {}", found.blocked.join("; ")))

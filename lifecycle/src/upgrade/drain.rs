@@ -118,23 +118,32 @@ impl Step for DrainStep {
         let found = k3s::find_obstacles(&client, node, &DrainRules::default()).await;
         let found = found.map_err(|e| {
             Error::failed(format!(
-                "cannot list the pods on {node}: {}",
+                "cannot check the pods on {node}: {}",
                 k3s::describe_api_error(&e)
             ))
         })?;
-        if !found.blocked.is_empty() {
+
+        let blocked = [found.blocked.as_slice(), &found.irreplaceable].concat();
+        if !blocked.is_empty() {
             return Err(Error::refused(format!(
                 "cannot drain {node} before the minor version upgrade: {}",
-                shorten_list(&found.blocked, MAX_LISTED_PODS, "; ")
+                shorten_list(&blocked, MAX_LISTED_PODS, "; ")
             ))
             .hint(
                 "move or delete these pods, or run `smartup upgrade` again with --no-drain added. \
                  Without a drain, the upgrade can restart the containers on the node",
             ));
         }
-        Ok(StepState::drifted(format!(
+
+        let mut parts = vec![format!(
             "cordon the node and evict its pods ({})",
             found.left
+        )];
+        parts.extend(found.waits().map(|wait| format!("wait: {wait}")));
+        Ok(StepState::drifted(shorten_list(
+            &parts,
+            MAX_LISTED_PODS,
+            "; ",
         )))
     }
 

@@ -66,6 +66,11 @@ impl HostHandle {
         Ok(host)
     }
 
+    /// Returns the reason why systemd inhibitor locks prevent a reboot now, if any.
+    pub(super) async fn reboot_inhibitor(&self) -> Option<String> {
+        self.systemd.reboot_inhibitor().await
+    }
+
     /// Detects the host's k3s installation again, so that [`k3s::paths`] follows that installation.
     /// After an error, the previous result remains in effect.
     pub(super) async fn discover_k3s(&self) {

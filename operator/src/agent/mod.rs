@@ -44,7 +44,8 @@ use updates::{BootId, TransactionId, diff_patch, names};
 use self::host::{HostHandle, OwnedUnitSnapshot, storage_services};
 use self::next_step::{
     AgentStep, HostAction, Observed, ProgressReport, TaskState, TaskUnitSnapshot,
-    download_progress, installed_at, last_download, next, refused_part, report_stuck,
+    download_progress, inhibited_reboot, installed_at, last_download, next, refused_part,
+    report_shutdown, report_stuck,
 };
 use self::pacing::{Pause, ReconcileEffect, ReconcileSummary};
 use self::report::{FoundListings, HostObservation, ReportInput, status_due, status_with_report};
@@ -316,6 +317,7 @@ struct HostReading {
     vip_location: VipLocation,
     /// True if the update agent stopped keepalived to release the VIP.
     vip_released: bool,
+    reboot_inhibitor: Option<String>,
 }
 
 impl HostReading {
@@ -349,6 +351,15 @@ impl HostReading {
             _ => VipLocation::None,
         };
         let vip_released = host.state_dir.is_vip_released();
+
+        // In `Rebooting`, the controller needs the lock that the reboot task found, even if that
+        // lock has been released since.
+        let reboot_inhibitor = if transaction.is_some_and(|t| t.phase == Phase::Rebooting) {
+            inhibited_reboot(&units[0].as_snapshot())
+        } else {
+            host.reboot_inhibitor().await
+        };
+
         Ok(Self {
             now,
             boot,
@@ -361,6 +372,7 @@ impl HostReading {
             api_endpoint,
             vip_location,
             vip_released,
+            reboot_inhibitor,
         })
     }
 
@@ -465,6 +477,14 @@ impl NodeAgent {
         let [update, check] = reading.tasks();
         self.record_check_result(&host, object, &check, &reading.boot, reading.now)?;
         self.record_reboot_need(&update, &reading.boot);
+        if let Some(t) = &object.spec.transaction
+            && t.phase == Phase::Finalizing
+            && t.host_modified
+            && !t.packages.is_empty()
+        {
+            self.checks.expire_listing(&t.id);
+        }
+
         let step = next(&reading.observed(object, &self.checks));
         let action = step.action.clone();
         let (done, report) = self.run_step(&host, object, &reading, step).await;
@@ -559,6 +579,7 @@ impl NodeAgent {
                 .as_ref()
                 .filter(|(boot, ..)| *boot == reading.boot)
                 .map(|(.., need)| need.clone()),
+            reboot_inhibitor: reading.reboot_inhibitor.as_deref().map(shorten_text),
             boot: reading.boot.clone(),
         };
         let downloaded = transaction.and_then(|t| last_download(t, &update));
@@ -645,13 +666,22 @@ impl NodeAgent {
         error: &engine::Error,
     ) -> Option<NodeUpdateStatus> {
         let transaction = object.spec.transaction.as_ref()?;
+        let task = StateDir::in_root(&HostHandle::root_path())
+            .read_task(TaskUnit::Update)
+            .ok()
+            .flatten();
+
+        let now = Timestamp::now();
+        if let Some(report) = task
+            .as_ref()
+            .and_then(|task| report_shutdown(transaction, task, now))
+        {
+            return status_with_report(object, &report, now);
+        }
+
         if transaction.phase == Phase::Installing {
             // The running installation may have made the host's D-Bus unavailable. Report nothing,
             // so that the controller only sees a lack of progress.
-            let task = StateDir::in_root(&HostHandle::root_path())
-                .read_task(TaskUnit::Update)
-                .ok()
-                .flatten();
             if task.is_some_and(|task| {
                 task.transaction.as_ref() == Some(&transaction.id)
                     && matches!(task.action, TaskKind::Install { .. })
@@ -688,7 +718,7 @@ impl NodeAgent {
             TaskState::Running => return Ok(()),
             TaskState::Ended(TaskResult::Done(TaskOutput::Checked(result))) => {
                 self.reboot = Some((boot.clone(), task.uptime, result.reboot.clone()));
-                result.clone()
+                result.as_ref().clone()
             }
             TaskState::Ended(TaskResult::Failed(reason)) => CheckResult::from_failure(reason),
             TaskState::Ended(_) | TaskState::Died => {

@@ -232,7 +232,7 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
     };
     let is_early_phase = !matches!(
         transaction.phase,
-        Phase::Verifying | Phase::Broken | Phase::Finalizing
+        Phase::Verifying | Phase::Recovering | Phase::Broken | Phase::Finalizing
     );
     let view = TransactionView {
         observed,
@@ -245,6 +245,8 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
         return action_only(Some(HostAction::RecordServices));
     }
     match transaction.phase {
+        // The report shows the controller that the inhibitor locks in the status are current.
+        Phase::Checking if transaction.is_for_reboot() => view.report(Outcome::Done, None),
         Phase::Checking | Phase::Draining => AgentStep::default(),
         // The Jobs of the upgrade Plan perform these phases.
         Phase::Downloading | Phase::Installing if transaction.plan.is_some() => {
@@ -265,7 +267,8 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
         Phase::Finalizing if transaction.host_modified && observed.listing_stale => {
             view.keep_running("checking for remaining updates")
         }
-        Phase::Finalizing => {
+        Phase::Finalizing if transaction.recovering => view.report(Outcome::Done, None),
+        Phase::Recovering | Phase::Finalizing => {
             let command = observed.rules.post_update_command.as_ref();
             let message = "waiting for postUpdateCommand to succeed";
             view.run_until_success(command, message, None)
@@ -286,6 +289,35 @@ pub(super) fn report_stuck(reason: &str, elapsed: Duration, now: Timestamp) -> P
         message: Some(reason.to_owned()),
         part: None,
         at: now,
+    }
+}
+
+/// Returns the report for a host that cannot be queried because the host is executing the reboot
+/// of `transaction`, which stops D-Bus before the pods. Returns `None` in any other situation.
+pub(super) fn report_shutdown(
+    transaction: &UpdateTransaction,
+    task: &HostTask,
+    now: Timestamp,
+) -> Option<ProgressReport> {
+    let is_rebooting = transaction.phase == Phase::Rebooting
+        && task.transaction.as_ref() == Some(&transaction.id)
+        && matches!(task.action, TaskKind::Reboot { .. });
+
+    is_rebooting.then(|| ProgressReport {
+        outcome: Outcome::Running,
+        message: Some("rebooting".into()),
+        part: None,
+        at: now,
+    })
+}
+
+/// Returns the inhibitor lock that stopped the last task from rebooting the host, if any.
+pub(super) fn inhibited_reboot(update: &TaskUnitSnapshot<'_>) -> Option<String> {
+    match update.state()?.1 {
+        TaskState::Ended(TaskResult::Done(TaskOutput::RebootInhibited { reason })) => {
+            Some(reason.clone())
+        }
+        _ => None,
     }
 }
 
@@ -345,7 +377,8 @@ fn other_work(observed: &Observed<'_>) -> Option<OtherWork> {
 /// Returns the message for an update unit that failed before its task started.
 fn start_failure() -> String {
     format!(
-        "cannot start the update task (see `journalctl -u {}` on the node)",
+        "{} (see `journalctl -u {}` on the node)",
+        updates::TASK_START_FAILURE,
         TaskUnit::Update.unit_name()
     )
 }
@@ -598,8 +631,7 @@ impl<'a> TransactionView<'a> {
                     self.observed.uptime.saturating_sub(last_progress)
                 }),
         );
-        let reason = "the result of the installation is unknown, because the update's state \
-            files on the host cannot be parsed";
+        let reason = updates::DAMAGED_STATE;
         let outcome = if self.observed.update.is_running() {
             Outcome::Running
         } else {
@@ -707,6 +739,9 @@ impl<'a> TransactionView<'a> {
         };
         let (should_retry, message) = match state {
             TaskState::Running => (false, requesting.to_owned()),
+            TaskState::Ended(TaskResult::Done(TaskOutput::RebootInhibited { reason })) => {
+                return self.report(Outcome::Failed, Some(reason.clone()));
+            }
             // The command may have scheduled a delayed reboot. Running the command again would
             // postpone the reboot further.
             TaskState::Ended(TaskResult::Done(_)) if command.is_some() => {
@@ -748,7 +783,8 @@ impl<'a> TransactionView<'a> {
         }
         match state {
             TaskState::Running => Ok(true),
-            TaskState::NotStarted => Ok(false),
+            TaskState::NotStarted
+            | TaskState::Ended(TaskResult::Done(TaskOutput::RebootInhibited { .. })) => Ok(false),
             TaskState::Ended(TaskResult::Failed(reason) | TaskResult::Refused(reason)) => {
                 Err(format!("the host did not reboot: {reason}"))
             }

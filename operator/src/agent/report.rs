@@ -35,6 +35,7 @@ pub(super) struct HostObservation {
     /// The reboot requirement, or `None` if the update agent has no check result for the current
     /// boot.
     pub reboot: Option<RebootNeed>,
+    pub reboot_inhibitor: Option<String>,
 }
 
 /// The available updates that checks have found since the update agent started.
@@ -101,6 +102,9 @@ pub(super) fn status_due(
         None if same_boot => status.reboot,
         None => RebootNeed::default(),
     };
+    status
+        .reboot_inhibitor
+        .clone_from(&input.observation.reboot_inhibitor);
     status.kernel.clone_from(&input.observation.kernel);
     status
         .storage_services
@@ -225,15 +229,19 @@ fn transaction_progress(
     Some(reusable.cloned().unwrap_or(current))
 }
 
-/// Adds the transaction to the update history unless the history already contains the transaction.
+/// Adds the transaction to the update history. If the history already contains the transaction,
+/// records only a failure that the controller detected afterwards.
 fn record_run(transaction: &UpdateTransaction, status: &mut NodeUpdateStatus, now: Timestamp) {
-    if status
-        .history
-        .iter()
-        .any(|run| run.transaction == transaction.id)
-    {
+    let mut runs = status.history.iter_mut();
+    if let Some(run) = runs.find(|run| run.transaction == transaction.id) {
+        if run.failure.is_none() && transaction.failure.is_some() {
+            run.failure.clone_from(&transaction.failure);
+            let succeeded = runs.find(|run| run.failure.is_none());
+            status.last_update = succeeded.map(|run| run.finished_at.clone());
+        }
         return;
     }
+
     let skipped = status
         .progress
         .as_ref()
@@ -276,6 +284,7 @@ mod tests {
             api_endpoint: None,
             failed_services: vec![],
             reboot: None,
+            reboot_inhibitor: None,
         }
     }
 
@@ -307,9 +316,14 @@ mod tests {
             deadline: None,
             host_modified: true,
             rebooted: false,
+            kernel: None,
             rolled_back: false,
             overwritten_metadata: Vec::new(),
             remaining_pods: None,
+            reboot_was_blocked: false,
+            baseline: None,
+            recovering: false,
+            waiting_for: None,
             failure: None,
         }
     }
@@ -414,12 +428,31 @@ mod tests {
     }
 
     #[test]
+    fn a_late_failure_replaces_the_success_in_the_history() {
+        let at = Timestamp::UNIX_EPOCH;
+        let mut status = NodeUpdateStatus::new(Time(at));
+        let mut transaction = transaction(Phase::Finalizing);
+        record_run(&transaction, &mut status, at);
+
+        transaction.failure = Some(updates::api::UpdateFailure {
+            reason: updates::api::Reason::RebootFailed,
+            message: "old kernel".into(),
+            at: Time(at),
+        });
+        record_run(&transaction, &mut status, at);
+
+        assert_eq!(status.history[0].failure, transaction.failure);
+        assert_eq!((status.history.len(), status.last_update), (1, None));
+    }
+
+    #[test]
     fn a_new_boot_resets_the_reboot_status() {
         let mut object = object(None);
         let needed = RebootNeed {
             outdated_services: Vec::new(),
             needed: Tristate::Yes,
             message: Some("a kernel".into()),
+            kernel: None,
             blocked_by: None,
         };
         object.status = status_due(

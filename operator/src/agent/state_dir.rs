@@ -366,6 +366,7 @@ mod tests {
             outdated_services: vec!["cron.service".parse().unwrap()],
             needed: Tristate::Yes,
             message: Some("a file".into()),
+            kernel: None,
             blocked_by: Some("no initrd".into()),
         };
         let found = vec![
@@ -388,20 +389,24 @@ mod tests {
                 left_out: packages.iter().cloned().collect(),
                 drain_first: true,
             })),
-            Some(TaskResult::Done(TaskOutput::Checked(CheckResult {
-                unreachable: Vec::new(),
-                packages: Some(Ok(found)),
-                patches: Some(Err("no".into())),
-                certificates: None,
-                reboot: reboot.clone(),
-            }))),
-            Some(TaskResult::Done(TaskOutput::Checked(CheckResult {
-                unreachable: Vec::new(),
-                packages: None,
-                patches: Some(Ok(patches)),
-                certificates: None,
-                reboot,
-            }))),
+            Some(TaskResult::Done(TaskOutput::Checked(Box::new(
+                CheckResult {
+                    unreachable: Vec::new(),
+                    packages: Some(Ok(found)),
+                    patches: Some(Err("no".into())),
+                    certificates: None,
+                    reboot: reboot.clone(),
+                },
+            )))),
+            Some(TaskResult::Done(TaskOutput::Checked(Box::new(
+                CheckResult {
+                    unreachable: Vec::new(),
+                    packages: None,
+                    patches: Some(Ok(patches)),
+                    certificates: None,
+                    reboot,
+                },
+            )))),
         ] {
             let journal = TaskLog {
                 task: Timestamp::UNIX_EPOCH,

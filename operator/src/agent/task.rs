@@ -184,7 +184,7 @@ pub(super) enum TaskResult {
 #[serde(rename_all = "camelCase", tag = "kind")]
 pub(super) enum TaskOutput {
     /// The output of an update check.
-    Checked(CheckResult),
+    Checked(Box<CheckResult>),
     /// The output of a task that downloaded packages or a k3s release.
     Downloaded {
         /// The requested packages that the download skipped, for example because of dependencies
@@ -196,6 +196,8 @@ pub(super) enum TaskOutput {
     },
     /// The output of an installation, which reports whether the host now needs a reboot.
     Installed { reboot: RebootNeed },
+    /// The output of a reboot task that did not reboot the host because of an inhibitor lock.
+    RebootInhibited { reason: String },
     /// The output of any task that returns no data.
     Nothing {},
 }
@@ -260,6 +262,7 @@ pub(super) fn reboot_need(
     reboot: packages::RebootStatus,
     outdated: &OutdatedServices,
     blocker: Option<String>,
+    kernel: Option<String>,
 ) -> RebootNeed {
     let (needed, message) = match reboot {
         packages::RebootStatus::Yes(reason) => (Tristate::Yes, Some(reason)),
@@ -269,6 +272,7 @@ pub(super) fn reboot_need(
     RebootNeed {
         needed,
         message: message.map(|reason| shorten_text(&reason)),
+        kernel,
         outdated_services: outdated.names(),
         blocked_by: blocker.map(|reason| shorten_text(&reason)),
     }

@@ -39,8 +39,10 @@ const REBOOT_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for systemd to move processes out of the task runner's unit.
 const SCOPE_MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for a reboot command. A successful reboot stops the task runner before the timeout.
-/// Also limits the wait for inhibitor locks.
 const REBOOT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The time after which an inhibitor lock defers a reboot. The value is below one minute, which is
+/// the shortest `timeouts.reboot`.
+const INHIBITOR_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A task that changes or prepares the k3s installation of a host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -226,9 +228,9 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         let output = match &task.action {
             TaskKind::Check { listing, rules } => {
                 self.record_start(None)?;
-                Ok(TaskOutput::Checked(
+                Ok(TaskOutput::Checked(Box::new(
                     self.check_updates(*listing, rules).await,
-                ))
+                )))
             }
             TaskKind::Gate { command } => {
                 self.record_start(None)?;
@@ -286,26 +288,42 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         output.map(TaskResult::Done)
     }
 
-    /// Reboots the host, or returns `Refused` if the host might not boot again. A rollback is never
-    /// blocked, because the previous system has already booted.
+    /// Reboots the host, or returns `Refused` if the host might not boot again. A rollback skips that
+    /// check, because the previous system has already booted. Inhibitor locks always apply.
     async fn reboot(&self, command: Option<&HostCommand>, rolls_back: bool) -> Result<TaskResult> {
+        let systemd = Systemd::connect().await?;
+        let inhibited = |reason: String| {
+            let reason = shorten_text(&reason);
+            Ok(if rolls_back {
+                // A rollback cannot be deferred. The update agent repeats a failed task.
+                TaskResult::Failed(reason)
+            } else {
+                TaskResult::Done(TaskOutput::RebootInhibited { reason })
+            })
+        };
+        if let Some(reason) = lasting_inhibitor(&systemd).await {
+            return inhibited(reason);
+        }
+
         if rolls_back {
             PackageManager::detect(&self.host)?
                 .roll_back(&self.host)
                 .await?;
-        }
-        if command.is_none() {
-            wait_for_inhibitors().await?;
         }
         if !rolls_back && let Some(blocker) = self.find_reboot_blocker().await {
             tracing::error!("refusing to reboot the host: {blocker}");
             return Ok(TaskResult::Refused(shorten_text(&blocker)));
         }
         rustix::fs::sync();
+
+        // The steps above can take minutes, and logind before systemd 257 lets root bypass locks.
+        if let Some(reason) = systemd.reboot_inhibitor().await {
+            return inhibited(reason);
+        }
         if let Some(command) = command {
             self.run_command(command, REBOOT_TIMEOUT).await?;
         } else {
-            Systemd::connect().await?.reboot().await?;
+            systemd.reboot().await?;
         }
         Ok(TaskResult::Done(TaskOutput::Nothing {}))
     }
@@ -445,7 +463,11 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         let outdated = find_outdated_services(rules).await;
         let reboot = with_outdated_services(reboot, &outdated);
         let blocker = self.find_reboot_blocker().await;
-        reboot_need(reboot, &outdated.unwrap_or_default(), blocker)
+        let (kernel, blocker) = match packages::intended_kernel(&self.host, manager) {
+            Ok(kernel) => (kernel, blocker),
+            Err(e) => (None, blocker.or(Some(e.chain()))),
+        };
+        reboot_need(reboot, &outdated.unwrap_or_default(), blocker, kernel)
     }
 
     async fn download_all(
@@ -653,22 +675,18 @@ fn needs_space_check(phase: Option<Phase>, previous: Option<&TaskResult>) -> boo
     phase.is_none() || matches!(previous, Some(TaskResult::Failed(_)))
 }
 
-/// Waits until no inhibitor lock blocks a shutdown, for at most [`REBOOT_TIMEOUT`]. Package managers hold
-/// such a lock while they run.
-async fn wait_for_inhibitors() -> Result<()> {
-    let (systemd, started) = (Systemd::connect().await?, Instant::now());
-    while started.elapsed() < REBOOT_TIMEOUT {
-        let blockers = systemd.shutdown_blockers().await;
-        if blockers.is_empty() {
-            break;
+/// Returns the inhibitor lock that still blocks a shutdown after [`INHIBITOR_TIMEOUT`], if any.
+/// Package managers hold such a lock briefly.
+async fn lasting_inhibitor(systemd: &Systemd) -> Option<String> {
+    let started = Instant::now();
+    loop {
+        let inhibitor = systemd.reboot_inhibitor().await?;
+        tracing::info!("{inhibitor}");
+        if started.elapsed() >= INHIBITOR_TIMEOUT {
+            return Some(inhibitor);
         }
-        tracing::info!(
-            "the reboot is blocked by systemd inhibitor locks: {}",
-            blockers.join(", ")
-        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Ok(())
 }
 
 /// Returns the renewal of the k3s certificates as an update, if a renewal is due.

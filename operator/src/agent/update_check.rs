@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use packages::REBOOT_SENTINELS;
 use serde::{Deserialize, Serialize};
 use updates::api::{AvailableUpdate, HostRules, K3sRequest, Phase, UpdateListing};
-use updates::{HostPath, K3sUpdate, PackageName};
+use updates::{HostPath, K3sUpdate, PackageName, TransactionId};
 
 use super::task::FoundUpdate;
 
@@ -119,9 +119,20 @@ pub(super) struct CheckHistory {
     pub listed: Option<(Timestamp, Option<Timestamp>)>,
     /// True if the last check that listed updates failed.
     pub failed: bool,
+    /// The last update at whose end the listing was expired.
+    pub expired_for: Option<TransactionId>,
 }
 
 impl CheckHistory {
+    /// Requires a new listing, once for each update. An administrator may have downgraded a package
+    /// since the listing that followed the installation.
+    pub(super) fn expire_listing(&mut self, update: &TransactionId) {
+        if self.expired_for.as_ref() != Some(update) {
+            self.expired_for = Some(update.clone());
+            self.listed = None;
+        }
+    }
+
     /// Returns true if the items that were installed at `installed` may still be listed as
     /// available. The listing is stale until the next check has started and the result has been
     /// read.
@@ -169,7 +180,7 @@ pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Op
     } = request;
     if !matches!(
         phase,
-        None | Some(Phase::Verifying | Phase::Broken | Phase::Finalizing)
+        None | Some(Phase::Verifying | Phase::Recovering | Phase::Broken | Phase::Finalizing)
     ) {
         return None;
     }
@@ -321,6 +332,7 @@ mod tests {
             last: Some(last),
             listed: Some((at(0), Some(at(-100)))),
             failed: false,
+            expired_for: None,
         };
         assert_eq!(due(&history, "a", fingerprint(1, false), 24 * 60 - 1), None);
         assert_eq!(
@@ -378,6 +390,16 @@ mod tests {
     }
 
     #[test]
+    fn the_end_of_an_update_expires_the_listing_once() {
+        let mut history = CheckHistory::default();
+        for is_stale in [true, false] {
+            history.listed = Some((Timestamp::UNIX_EPOCH, None));
+            history.expire_listing(&"0123456789abcdef".parse().unwrap());
+            assert_eq!(history.may_lag(None), is_stale);
+        }
+    }
+
+    #[test]
     fn the_listing_is_stale_until_the_check_after_an_installation_is_read() {
         assert!(
             CheckHistory::default().may_lag(None),
@@ -395,6 +417,7 @@ mod tests {
             last: Some(last.clone()),
             listed: Some((at(0), None)),
             failed: false,
+            expired_for: None,
         };
         assert!(!history.may_lag(None), "nothing was installed");
         assert!(
@@ -495,6 +518,7 @@ mod tests {
             last: Some(last),
             listed: Some((at(0), None)),
             failed: false,
+            expired_for: None,
         };
         let in_phase = |history: &CheckHistory, phase, minutes| {
             check_due(

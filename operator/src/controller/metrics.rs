@@ -7,7 +7,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
-use updates::api::{NodeStatus, NodeUpdate, Tristate, UpdateManagerSpec, UpdateManagerStatus};
+use updates::api::{
+    NodeStatus, NodeUpdate, StoppedUpdate, Tristate, UpdateManagerSpec, UpdateManagerStatus,
+};
 
 use super::observed::ObservedCluster;
 use crate::health_server::time_metric;
@@ -39,6 +41,27 @@ struct EventLabel {
     event: &'static str,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct StopLabel {
+    node: String,
+    versions: String,
+    reason: String,
+    check: String,
+}
+
+impl StopLabel {
+    fn of(stop: &StoppedUpdate) -> Self {
+        // The encoder does not escape label values, and a node can choose its failure message.
+        let plain = |text: &str| text.replace(['"', '\\', '\n'], "");
+        Self {
+            node: stop.node.clone(),
+            versions: plain(&stop.describe_versions()),
+            reason: stop.failure.reason.to_string(),
+            check: plain(stop.failed_check().unwrap_or_default()),
+        }
+    }
+}
+
 /// The metrics that the controller exposes to Prometheus.
 #[derive(Clone)]
 pub(super) struct ControllerMetrics {
@@ -52,6 +75,7 @@ pub(super) struct ControllerMetrics {
     phases: Family<PhaseLabel, Gauge>,
     updates: Family<EventLabel, Counter>,
     bans: Gauge,
+    stopped: Family<StopLabel, Gauge>,
     held_back: Family<NodeLabel, Gauge>,
     certificates: Family<NodeLabel, Gauge>,
     snapshots_overdue: Gauge,
@@ -73,6 +97,7 @@ impl ControllerMetrics {
             phases: Family::default(),
             updates: Family::default(),
             bans: Gauge::default(),
+            stopped: Family::default(),
             held_back: Family::default(),
             certificates: Family::default(),
             snapshots_overdue: Gauge::default(),
@@ -92,6 +117,7 @@ impl ControllerMetrics {
             "UpdateSucceeded",
             "UpdateFailed",
             "UpdateDeferred",
+            "UpdateStalled",
         ] {
             metrics
                 .updates
@@ -146,6 +172,11 @@ impl ControllerMetrics {
             "banned_items",
             "Number of packages and live patches that are banned on all nodes",
             metrics.bans.clone(),
+        );
+        registry.register(
+            "stopped_versions",
+            "Number of versions that a failure on the node has stopped until `smartup updates retry`",
+            metrics.stopped.clone(),
         );
         registry.register(
             "held_back_items",
@@ -248,6 +279,12 @@ impl ControllerMetrics {
         self.stages.clear();
         self.node_status.clear();
         self.held_back.clear();
+        self.stopped.clear();
+        for stop in status.standings.canary.active_stops() {
+            self.stopped
+                .get_or_create(&StopLabel::of(stop))
+                .set(i64::try_from(stop.versions.len()).unwrap_or(i64::MAX));
+        }
         for hold in &status.crash_holds {
             let items = hold.packages.len() + hold.patches.len();
             let node = hold.node.clone();

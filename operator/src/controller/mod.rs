@@ -67,7 +67,7 @@ use crate::client::ClusterClients;
 use crate::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry};
 use crate::{LEASE, PodContext};
 
-pub use self::executor::{drain_rules, updating_nodes};
+pub use self::executor::{observe_pods, updating_nodes};
 
 /// The timeout in seconds after which a watch is restarted. Without a timeout, a watch on a failed
 /// API server would hang forever.
@@ -379,7 +379,7 @@ impl LeadingController {
             return Ok(pace(false));
         }
         lease.ensure_held().await?;
-        let executed = executor
+        let mut executed = executor
             .execute_decisions(&cluster, &slots, &decided, now, || self.heartbeat.beat())
             .await;
         if executed.crash_recorded {
@@ -387,7 +387,9 @@ impl LeadingController {
             // the new holds.
             plan.status_write = None;
         }
-        let written = self.write_changes(&cluster, &plan, throttle).await;
+        let written = self
+            .write_changes(&cluster, &plan, throttle, &mut executed)
+            .await;
         self.announce_events(&cluster, executor, &executed).await;
         written.map_err(|e| {
             Error::failed(format!(
@@ -464,9 +466,13 @@ impl LeadingController {
         cluster: &ObservedCluster,
         plan: &PendingWrites,
         throttle: &mut StatusThrottle,
+        executed: &mut ExecutionResult,
     ) -> kube::Result<()> {
         let mut status_result = match &plan.status_write {
-            Some(write) => self.write_status(cluster, write, throttle).await,
+            Some(write) => self
+                .write_status(cluster, write, throttle)
+                .await
+                .map(|()| executed.update_events.extend_from_slice(&write.new_stops)),
             None => Ok(()),
         };
         for plan in &plan.plans {

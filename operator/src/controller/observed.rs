@@ -195,6 +195,8 @@ pub(super) struct ManagerView {
     /// The parsed spec of the `UpdateManager`, or the parse error.
     pub(super) spec: Result<UpdateManagerSpec, String>,
     pub(super) check_requested: Option<String>,
+    /// The value of [`names::RETRY_ANNOTATION`].
+    pub(super) retry_requested: Option<String>,
     /// The time at which the oldest crash ban in the `UpdateManager` was created. `None` if no
     /// crash ban exists.
     pub(super) oldest_ban: Option<Timestamp>,
@@ -212,6 +214,7 @@ impl ManagerView {
             generation: object.metadata.generation,
             spec: spec.map_err(|e| e.to_string()),
             check_requested: object.annotations().get(names::CHECK_ANNOTATION).cloned(),
+            retry_requested: object.annotations().get(names::RETRY_ANNOTATION).cloned(),
             // Pass only the annotations and the spec, to avoid copying the status of thousands of
             // nodes.
             oldest_ban: oldest_ban(&json!({

@@ -107,8 +107,8 @@ fn poll_interval(node: NodeStep<'_>) -> Option<Duration> {
                 wait.reason,
                 Reason::QuorumAtRisk | Reason::QuorumUnknown | Reason::OperationInProgress
             );
-            // In Finalizing, `until` is the deadline of the phase, not the end of `settleTime`.
-            (is_held || node.phase == Some(Phase::Finalizing)).then_some(POLL_INTERVAL)
+            // The health checks are repeated during `settleTime`.
+            (is_held || node.phase == Some(Phase::Recovering)).then_some(POLL_INTERVAL)
         }
         NextStep::Act(_) | NextStep::UpToDate => None,
     }
@@ -180,7 +180,7 @@ mod tests {
             (Reason::QuorumUnknown, None, POLL_INTERVAL),
             (Reason::OperationInProgress, None, POLL_INTERVAL),
             (Reason::Updating, Some(Phase::Verifying), HEARTBEAT_INTERVAL),
-            (Reason::Updating, Some(Phase::Finalizing), POLL_INTERVAL),
+            (Reason::Updating, Some(Phase::Recovering), POLL_INTERVAL),
         ] {
             let steps = [wait(reason, Some(600))];
             assert_eq!(pace(&steps, phase, &idle()).pause, pause, "{steps:?}");

@@ -8,16 +8,15 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::ObjectMeta;
 use updates::api::{
     ALL_NODES_LISTED, BUDGETS_RESPECTED, NodeStatus, NodeUpdate, NodeUpdateSpec, Reason, State,
-    UPDATES_ALLOWED, UpdateManagerSpec, UpdateManagerStatus, make_condition,
+    StoppedUpdate, UPDATES_ALLOWED, UpdateManagerSpec, UpdateManagerStatus, make_condition,
 };
 use updates::names;
 use updates::node_status::{
     self, desired_specs, manager_conditions, node_statuses, summarize_nodes,
 };
-use updates::planner::FailedStage;
 use updates::upgrade_plan::{ObservedPlan, PlanProgress, UpgradePlanStatus, plan_status};
 
-use super::executor::{NodeDecisions, explain_wait};
+use super::executor::{NodeDecisions, UpdateEvent, explain_wait, rollout_stopped};
 use super::k3s_rollout::RolloutPlan;
 use super::observed::{ManagerView, NodeView, ObservedCluster};
 use super::plan_watch::ReleasedPlan;
@@ -61,6 +60,8 @@ pub(super) struct StatusWrite {
     pub(super) spec_changed: bool,
     /// The Events to create after the status of the `UpdateManager` is written.
     pub(super) events: Vec<EventRecord>,
+    /// The stops that this write stores, which are announced after the write.
+    pub(super) new_stops: Vec<UpdateEvent>,
 }
 
 /// The contents of an Event for a node, or for the `UpdateManager` if `node` is `None`.
@@ -162,6 +163,7 @@ pub(super) fn plan_writes(
             plan.status_write = Some(StatusWrite {
                 spec_changed,
                 events: status_events(before, &status),
+                new_stops: new_stops(before, &status),
                 status,
             });
         }
@@ -263,41 +265,44 @@ fn manager_status(
     }
 }
 
-/// Returns the condition reason and message if updates are blocked, because the cluster is
-/// suspended or an update stage has failed. Returns `None` if updates are allowed.
+/// Returns the condition reason and message if updates are blocked, because versions are stopped or
+/// the cluster is suspended. Returns `None` if updates are allowed.
 fn blocked_reason(
     manager: &ManagerView,
     decided: Option<&NodeDecisions>,
 ) -> Option<(&'static str, String)> {
-    if manager.spec.as_ref().is_ok_and(|spec| spec.suspend) {
+    const MAX_LISTED_STOPS: usize = 5;
+    let standings = decided.map_or(&manager.status.standings, |decided| &decided.standings);
+    let stops: Vec<_> = standings
+        .canary
+        .active_stops()
+        .map(StoppedUpdate::describe)
+        .collect();
+    if !stops.is_empty() {
         return Some((
-            "ClusterSuspended",
-            "spec.suspend is true. To resume updates, run `smartup updates resume`".into(),
+            "VersionStopped",
+            cluster::shorten_list(&stops, MAX_LISTED_STOPS, "; "),
         ));
     }
-    let failed = decided.map(|d| d.failed.as_slice()).unwrap_or_default();
-    let failures: Vec<_> = failed.iter().map(describe_failed_stage).collect();
-    (!failures.is_empty()).then(|| {
-        (
-            "StageFailed",
-            format!(
-                "nodes in later update stages receive no updates until the failed nodes are \
-                 fixed: {}",
-                failures.join("; ")
-            ),
-        )
-    })
+
+    manager
+        .spec
+        .as_ref()
+        .is_ok_and(|spec| spec.suspend)
+        .then(|| {
+            let message = "spec.suspend is true. To resume updates, run `smartup updates resume`";
+            ("ClusterSuspended", message.into())
+        })
 }
 
-/// Describes the failed updates of a stage for a condition message.
-fn describe_failed_stage(stage: &FailedStage) -> String {
-    format!(
-        "updates failed on {} of {} in stage {} (limit: {})",
-        stage.failed,
-        cluster::pluralize(stage.nodes, "node"),
-        stage.stage,
-        stage.limit
-    )
+/// Returns an event for each stop that only the status `after` contains.
+fn new_stops(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> Vec<UpdateEvent> {
+    let known = &before.standings.canary.stopped;
+    let stops = after.standings.canary.active_stops();
+    stops
+        .filter(|stop| known.iter().all(|old| old.transaction != stop.transaction))
+        .map(rollout_stopped)
+        .collect()
 }
 
 /// Returns the condition reason and message if the spec allows violating a `PodDisruptionBudget`.
@@ -441,6 +446,7 @@ mod tests {
             generation: Some(3),
             spec: Ok(UpdateManagerSpec::default()),
             check_requested: None,
+            retry_requested: None,
             oldest_ban: None,
             status: UpdateManagerStatus::default(),
         };
@@ -451,6 +457,25 @@ mod tests {
             plans: BTreeMap::new(),
             cluster_reports: Vec::new(),
         }
+    }
+
+    #[test]
+    fn a_stop_is_announced_once_and_remains_in_the_condition() {
+        let stop = serde_json::json!({
+            "node": "h1", "transaction": "0123456789abcdef", "versions": ["bash=5"],
+            "failure": { "reason": "InstallFailed", "message": "m", "at": now() },
+        });
+        let mut manager = Arc::unwrap_or_clone(cluster(&[]).manager.unwrap());
+        manager.status =
+            serde_json::from_value(serde_json::json!({ "canary": { "stopped": [stop] } })).unwrap();
+
+        let events = new_stops(&UpdateManagerStatus::default(), &manager.status);
+        assert_eq!(events[0].notice, Some(updates::api::Notice::Failed));
+        assert_eq!(new_stops(&manager.status, &manager.status), []);
+        assert_eq!(
+            blocked_reason(&manager, None),
+            Some(("VersionStopped", events[0].note.clone()))
+        );
     }
 
     fn relabel(cluster: &mut ObservedCluster, node: &str, labels: &[(&str, &str)]) {

@@ -11,7 +11,7 @@ const PASS_TIMEOUT: Duration = Duration::from_secs(4);
 /// Runs `pass` to completion. Returns `None` if `pass` is still running [`PASS_TIMEOUT`] after
 /// `stop` was cancelled.
 ///
-/// A drain evicts the controller's own pod together with other pods, so SIGTERM can arrive while
+/// With concurrent drains, or during an upgrade of the operator, SIGTERM can arrive while
 /// eviction requests are in flight. If such a request is aborted, the API server can charge the
 /// `PodDisruptionBudget` without deleting the pod, which blocks the drain for two minutes.
 pub(super) async fn finish_pass<T>(

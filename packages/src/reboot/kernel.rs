@@ -10,7 +10,7 @@ use engine::{Context as _, Result};
 use jiff::{SignedDuration, Timestamp};
 use uapi_version::strverscmp;
 
-use crate::HostAccess;
+use crate::{HostAccess, PackageManager};
 
 /// The directories that contain one subdirectory per installed kernel, named after the kernel
 /// release.
@@ -77,15 +77,55 @@ pub(crate) fn kernel_status(host: &HostAccess, running: &RunningKernel) -> Kerne
     }
 }
 
+/// Returns the release of the new kernel that the next boot should start. Returns `None` if no
+/// newer kernel of the running flavor was installed since the boot, or if the kernel is provided
+/// from outside the host.
+///
+/// # Errors
+/// Fails if the boot time cannot be determined.
+pub fn intended_kernel(
+    host: &HostAccess,
+    manager: Option<PackageManager>,
+) -> Result<Option<String>> {
+    Ok(successor(host, manager, &RunningKernel::detect()?))
+}
+
+fn successor(
+    host: &HostAccess,
+    manager: Option<PackageManager>,
+    running: &RunningKernel,
+) -> Option<String> {
+    match kernel_status(host, running) {
+        KernelStatus::Newer(_) => {}
+        // On Arch Linux, a kernel update replaces the files of the running kernel.
+        KernelStatus::Missing if manager == Some(PackageManager::Pacman) => {}
+        _ => return None,
+    }
+
+    // If a host has several flavors, such as `amd64` and `cloud-amd64`, the boot loader has already
+    // preferred the running flavor.
+    let flavor = |release: &str| release.replace(|c: char| !c.is_ascii_alphabetic(), "");
+    installed_since_boot(host, running)
+        .filter(|release| strverscmp(release, &running.release) == Ordering::Greater)
+        .filter(|release| flavor(release) == flavor(&running.release))
+        .max_by(|a, b| strverscmp(a, b))
+}
+
 /// Returns the highest release among the kernels that were installed since the boot.
 pub(crate) fn newest_since_boot(host: &HostAccess, running: &RunningKernel) -> Option<String> {
+    installed_since_boot(host, running).max_by(|a, b| strverscmp(a, b))
+}
+
+fn installed_since_boot(
+    host: &HostAccess,
+    running: &RunningKernel,
+) -> impl Iterator<Item = String> {
     // An installation time in the future comes from a clock that was wrong.
     let since_boot = running.booted..=Timestamp::now();
     installed_kernels(host)
         .into_iter()
-        .filter(|(_, at)| since_boot.contains(at))
+        .filter(move |(_, at)| since_boot.contains(at))
         .map(|(release, _)| release)
-        .max_by(|a, b| strverscmp(a, b))
 }
 
 /// Returns the release and the installation time of each installed kernel. Skips module directories
@@ -192,6 +232,25 @@ mod tests {
             KernelStatus::Current,
             "kernels that were installed before the boot do not count"
         );
+    }
+
+    #[test]
+    fn the_intended_kernel_is_the_newest_of_the_running_flavor() {
+        let root = tempfile::tempdir().unwrap();
+        let host = HostAccess::through_prefix([], root.path());
+        let kernel = running(Timestamp::now() - SignedDuration::from_hours(1));
+        let intended = |manager| successor(&host, Some(manager), &kernel);
+        assert_eq!(intended(PackageManager::Apt), None);
+
+        // A container runs a kernel that is not installed, also after a reboot.
+        install(&host, "6.1.0-18-amd64");
+        assert_eq!(intended(PackageManager::Apt), None);
+        assert_eq!(intended(PackageManager::Pacman).unwrap(), "6.1.0-18-amd64");
+
+        for release in ["6.1.0-9-amd64", "6.1.0-10-amd64", "6.1.0-18-rt-amd64"] {
+            install(&host, release);
+        }
+        assert_eq!(intended(PackageManager::Apt).unwrap(), "6.1.0-18-amd64");
     }
 
     #[test]

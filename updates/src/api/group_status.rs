@@ -4,13 +4,17 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::canary::CanaryStatus;
 use super::schema;
 use crate::{GroupName, PackageName, PatchName};
 
-/// Rollout status of node groups and clusters.
+/// Rollout status of versions, node groups and clusters.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct RolloutStatuses {
+    /// Versions that a canary has completed, and versions that a failure has stopped.
+    #[serde(default, skip_serializing_if = "CanaryStatus::is_empty")]
+    pub canary: CanaryStatus,
     /// Rollout status of each group in `spec.groups`. The last entry covers the nodes that match no
     /// group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::download::DownloadSettings;
 use super::group_status::RolloutStatuses;
 use super::reason::{Reason, State};
+use super::resource_check::ResourceCheck;
 use super::schema;
 use super::settings::{
     AlertSilences, Approval, BlockingAlerts, CrashBans, DrainSettings, ExperimentalFeatures,
@@ -18,9 +19,9 @@ use super::settings::{
 };
 use crate::values::k3s_release;
 use crate::{
-    BannedPackages, BootId, CaBundle, CrashHold, CronJobName, GroupName, IntOrPercent, K3sTarget,
-    MaintenanceWindow, MetadataKey, NamePattern, NodeGroup, NodeGroups, PackageName, PatchName,
-    PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
+    BannedPackages, BootId, CaBundle, CheckPattern, CrashHold, CronJobName, GroupName,
+    IntOrPercent, K3sTarget, MaintenanceWindow, MetadataKey, NamePattern, NodeGroup, NodeGroups,
+    PackageName, PatchName, PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
 };
 
 /// Cluster-wide settings for automatic node updates.
@@ -125,12 +126,6 @@ pub struct UpdateManagerSpec {
     /// that mark security updates. If the delay in `stageDelays` is shorter, that delay applies.
     #[serde(default)]
     pub security_delays: SecurityDelays,
-    /// Number of failed nodes in a stage at which updates stop in all later stages. The value is a
-    /// number or a percentage of the nodes in the stage. A percentage is rounded down, with a
-    /// minimum of 1. Updates continue when the nodes recover or the failed updates are banned.
-    /// Defaults to `10%`.
-    #[serde(default = "tenth_of_nodes")]
-    pub stage_failure_threshold: IntOrPercent,
     /// If true, an update starts only if it is expected to finish before the maintenance window
     /// closes. The estimate is based on the duration of previous updates. Defaults to false.
     #[serde(default)]
@@ -194,7 +189,19 @@ pub struct UpdateManagerSpec {
     /// `1h30m`, up to `168h`.
     #[serde(default)]
     pub timeouts: PhaseTimeouts,
-    /// Time to wait after a successful update before the next node is updated, e.g. `10m` or
+    /// Names of the checks that do not have to pass after an update, e.g. `Deployment/staging/*` or
+    /// `resource/nvidia.com/gpu`. A `*` matches any text. Excluding `pod-start` disables the probe
+    /// pods, and therefore all network checks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 256), extend("x-kubernetes-list-type" = "set"))]
+    pub excluded_checks: Vec<CheckPattern>,
+    /// Additional health checks on Kubernetes resources, such as database clusters. Each object
+    /// that was healthy before the update of a node must be healthy again before the update
+    /// completes. Longhorn volumes are checked without an entry in this list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 32), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
+    pub health_checks: Vec<ResourceCheck>,
+    /// Minimum time for which the health checks continue after the uncordon, e.g. `10m` or
     /// `1h30m`. Defaults to no wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "WindowDuration")]
@@ -255,10 +262,6 @@ fn one_node() -> IntOrPercent {
     IntOrPercent::ONE
 }
 
-fn tenth_of_nodes() -> IntOrPercent {
-    IntOrPercent::TENTH
-}
-
 impl Default for UpdateManagerSpec {
     /// Returns the default settings, which equal those of an empty `UpdateManager` spec.
     fn default() -> Self {
@@ -279,7 +282,6 @@ impl Default for UpdateManagerSpec {
             share_rollout_status: false,
             stage_delays: StageDelays::default(),
             security_delays: SecurityDelays::default(),
-            stage_failure_threshold: IntOrPercent::TENTH,
             fit_window: false,
             approval: Approval::default(),
             approved_packages: Vec::new(),
@@ -293,6 +295,8 @@ impl Default for UpdateManagerSpec {
             pre_drain_job: None,
             post_update_job: None,
             timeouts: PhaseTimeouts::default(),
+            excluded_checks: Vec::new(),
+            health_checks: Vec::new(),
             settle_time: None,
             blocking_alerts: None,
             silences: None,

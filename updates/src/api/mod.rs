@@ -1,11 +1,13 @@
 //! Custom resources of smart updates: `UpdateManager` and `NodeUpdate`.
 
+mod canary;
 mod condition;
 mod download;
 mod group_status;
 mod manager;
 mod node_update;
 mod reason;
+mod resource_check;
 mod rollout_status;
 pub(crate) mod schema;
 mod settings;
@@ -13,6 +15,7 @@ mod settings;
 mod tests;
 mod transaction;
 
+pub use canary::{CanaryStatus, DeferredReboot, StoppedUpdate, Version};
 pub use condition::{
     AGENTS_REPORTING, ALL_NODES_LISTED, BUDGETS_RESPECTED, SPEC_VALID, UPDATES_ALLOWED,
     make_condition,
@@ -28,6 +31,7 @@ pub use node_update::{
     PlanBackoff, SecurityFix, StoredSnapshots, UpdateListing,
 };
 pub use reason::{Reason, State};
+pub use resource_check::ResourceCheck;
 pub use rollout_status::{ClusterReport, PublishedRolloutStatus};
 pub use settings::{
     AlertSilences, Approval, BlockingAlerts, CrashBans, DrainSettings, ExperimentalFeatures,

@@ -199,6 +199,11 @@ pub struct NodeUpdateStatus {
     /// Whether the host requires a reboot, and why.
     #[serde(default)]
     pub reboot: RebootNeed,
+    /// Holders of the systemd inhibitor locks that block a reboot, or the reason why the locks are
+    /// unknown. Unset if the host has no such lock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 1024))]
+    pub reboot_inhibitor: Option<String>,
     /// True if the host holds the virtual IP (VIP) of the Kubernetes API.
     #[serde(default)]
     pub has_vip: bool,
@@ -250,6 +255,7 @@ impl NodeUpdateStatus {
             can_roll_back: false,
             boot_id: None,
             reboot: RebootNeed::default(),
+            reboot_inhibitor: None,
             has_vip: false,
             api_endpoint: None,
             certificates_expire_at: None,
@@ -260,6 +266,16 @@ impl NodeUpdateStatus {
             last_update: None,
             history: Vec::new(),
         }
+    }
+
+    /// Returns the failure message if the host runs another kernel release than `intended`.
+    pub(crate) fn wrong_kernel(&self, intended: Option<&str>) -> Option<String> {
+        let intended = intended.filter(|intended| *intended != self.kernel)?;
+        // uname(2) limits a release to 64 characters.
+        let running = &self.kernel;
+        Some(format!(
+            "the host booted kernel {running:.64} instead of {intended}"
+        ))
     }
 
     /// Returns the available package updates that are security fixes.

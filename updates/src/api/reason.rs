@@ -141,8 +141,14 @@ words! {
         /// The host must not reboot because it might not boot again, for example because its new
         /// kernel has no initrd.
         RebootBlocked,
-        /// Updates failed on too many nodes in an earlier stage.
-        StageFailed,
+        /// A systemd inhibitor lock on the host defers the reboot.
+        RebootInhibited,
+        /// The update failed on a node, and is stopped until you retry or ban it.
+        VersionStopped,
+        /// Another node must complete the update first.
+        WaitingForCanary,
+        /// The nodes of an earlier stage must complete the update first.
+        WaitingForEarlierStage,
         /// An earlier node group or upstream cluster is unhealthy.
         UpstreamUnhealthy,
         /// An earlier node group or upstream cluster has not finished installing or soaking the
@@ -185,6 +191,8 @@ words! {
         DrainFailed,
         /// The installation failed.
         InstallFailed,
+        /// The installation failed because of the host, for example because a disk is full.
+        HostProblem,
         /// The host rebooted or the installer was killed during the installation.
         Crashed,
         /// The installation stopped making progress.
@@ -193,7 +201,7 @@ words! {
         PlanFailed,
         /// The requested command failed.
         CommandFailed,
-        /// The host did not reboot or did not return in time.
+        /// The host did not reboot, did not return in time, or did not boot the new kernel.
         RebootFailed,
         /// The node failed its health checks after the update.
         HealthCheckFailed,

@@ -348,8 +348,11 @@ pub struct PhaseTimeouts {
     pub install: WindowDuration,
     /// Timeout for the host to return from a reboot. Defaults to `20m`.
     pub reboot: WindowDuration,
-    /// Timeout for the health checks after an update. Defaults to `20m`.
+    /// Timeout for the checks of an updated node before the uncordon. Defaults to `20m`.
     pub verify: WindowDuration,
+    /// Timeout for the workloads to recover after the uncordon. Defaults to `10m`, like the
+    /// progress deadline of a Deployment.
+    pub workloads: WindowDuration,
     /// Initial backoff before a failed update is retried. The backoff doubles with each failure, up
     /// to 7 days. Values below `4h` are treated as `4h`. Defaults to `4h`.
     pub retry: WindowDuration,
@@ -365,6 +368,7 @@ impl Default for PhaseTimeouts {
             install: WindowDuration::minutes::<30>(),
             reboot: WindowDuration::minutes::<20>(),
             verify: WindowDuration::minutes::<20>(),
+            workloads: WindowDuration::minutes::<10>(),
             retry: WindowDuration::minutes::<240>(),
         }
     }

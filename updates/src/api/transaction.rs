@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::Reason;
 use super::schema;
 use super::settings::Reboots;
+use crate::health::Baseline;
 use crate::upgrade_plan::PlanRun;
 use crate::values::string_enum::choice;
 use crate::{BootId, MetadataKey, NodeRequest, PackageName, PatchName, ServiceName, TransactionId};
@@ -49,17 +50,20 @@ choice! {
         /// changes to `Broken` after `timeouts.reboot`.
         Rebooting = "Rebooting",
         /// The update agent checks the critical services and runs `healthCheckCommand`. The
-        /// controller checks the node and the alerts. The phase changes to `Broken` after
-        /// `timeouts.verify`.
+        /// controller checks the alerts and compares the node with the baseline. The phase changes
+        /// to `Broken` after `timeouts.verify`.
         Verifying = "Verifying",
-        /// The node did not recover in time, and the health checks continue. The node stays
-        /// cordoned, keeps the update slot and counts as failed. This phase has no timeout and
-        /// lasts until the node is healthy or deleted. A node that became unreachable during the
-        /// installation returns to `Installing` when the node is reachable again.
+        /// The controller uncordons the node, the post-update hooks run, and the controller waits
+        /// for the workloads of the baseline. The phase changes to `Broken` after
+        /// `timeouts.workloads`.
+        Recovering = "Recovering",
+        /// The node or its workloads did not recover in time, and the health checks continue. The
+        /// node keeps the update slot and any cordon. This phase has no timeout and
+        /// lasts until the node is healthy or deleted.
         Broken = "Broken",
-        /// The controller uncordons the node, and the update agent records the update in the
-        /// history. After `settleTime`, the controller removes the transaction and the Lease. If
-        /// the update agent does not report, the controller removes both after 5 more minutes.
+        /// The update agent records the update in the history.
+        /// Then the controller removes the transaction and the Lease. If
+        /// the update agent does not report, the controller removes both after 5 minutes.
         Finalizing = "Finalizing",
     }
 }
@@ -144,7 +148,7 @@ pub struct UpdateTransaction {
     pub boot_id: Option<BootId>,
     /// Current phase of the update. `ReleasingVip` moves the VIP to another server.
     /// `PreparingDrain` runs the pre-drain hooks. `Broken` means that the node did not recover in
-    /// time and needs attention. `Finalizing` uncordons the node and runs the post-update hooks.
+    /// time and needs attention. `Recovering` uncordons the node and waits for the workloads.
     pub phase: Phase,
     /// Time when the current phase started.
     #[schemars(schema_with = "schema::time_schema")]
@@ -157,12 +161,31 @@ pub struct UpdateTransaction {
     /// True if the installation has started, so the host may have been modified.
     #[serde(default)]
     pub host_modified: bool,
+    /// True if the host already reported `status.reboot.blockedBy` when the update started.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reboot_was_blocked: bool,
     /// True if the controller has requested a reboot of the host.
     #[serde(default)]
     pub rebooted: bool,
+    /// Kernel release that must run after the reboot. Unset if the host has no new kernel.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 64))]
+    pub kernel: Option<String>,
     /// True if the host is being rolled back to the OS image or snapshot from before this update.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rolled_back: bool,
+    /// State of the node and its workloads before the first disruption. Everything that worked in
+    /// this state must work again before the update succeeds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Baseline")]
+    pub baseline: Option<Baseline>,
+    /// True if the update has reached the `Recovering` phase.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub recovering: bool,
+    /// Checks or pods that the current phase is waiting for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 1024))]
+    pub waiting_for: Option<String>,
     /// Previous values of the node labels and annotations that `nodeMetadataDuring` overwrote. The
     /// controller restores these values when it uncordons the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -185,6 +208,21 @@ impl UpdateTransaction {
             && self.patches.is_empty()
             && self.plan.is_none()
             && command.is_none()
+    }
+
+    /// Returns true if the transaction reboots the host regardless of any installation.
+    pub fn is_for_reboot(&self) -> bool {
+        self.is_reboot_only() || self.request.as_ref().is_some_and(|r| r.reboot)
+    }
+
+    /// Returns true if the transaction is known to drain the node. Any other package update drains
+    /// the node only if the installation turns out to require a reboot.
+    pub fn will_drain(&self) -> bool {
+        !self.skips_drain()
+            && (self.drain_first
+                || self.is_reboot_only()
+                || self.reboot == Reboots::Always
+                || self.phase == Phase::Draining)
     }
 
     /// Returns true if this transaction runs an upgrade Plan or a requested command without
@@ -384,6 +422,11 @@ pub struct RebootNeed {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub message: Option<String>,
+    /// Release of the newly installed kernel that the next boot should start. Unset if the host has
+    /// no new kernel.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 64))]
+    pub kernel: Option<String>,
     /// systemd services that still use binaries or libraries that an update has replaced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub outdated_services: Vec<ServiceName>,

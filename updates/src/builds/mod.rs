@@ -1,6 +1,7 @@
 //! Package builds and live patches, with their impact, publication dates and crash holds.
 
 pub(crate) mod crash_hold;
+pub(crate) mod host_problem;
 pub(crate) mod impact;
 pub(crate) mod item;
 pub(crate) mod k3s_update;

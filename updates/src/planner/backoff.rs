@@ -17,12 +17,11 @@ const MAX_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(7 * 24);
 pub(super) fn is_failure(reason: &Reason) -> bool {
     matches!(
         reason,
-        Reason::DownloadFailed | Reason::UpdatesSkipped | Reason::PlanFailed
+        Reason::DownloadFailed | Reason::UpdatesSkipped | Reason::PlanFailed | Reason::HostProblem
     ) || is_harmful(reason)
 }
 
-/// Returns true if `reason` means that the update harmed the node. Nodes in later stages should
-/// then wait.
+/// Returns true if `reason` means that the update harmed the node.
 pub(super) fn is_harmful(reason: &Reason) -> bool {
     matches!(
         reason,
@@ -34,13 +33,31 @@ pub(super) fn is_harmful(reason: &Reason) -> bool {
     )
 }
 
+/// Returns true if `reason` means that a drain or a reboot was prevented.
+pub(super) fn is_blocker(reason: &Reason) -> bool {
+    matches!(
+        reason,
+        Reason::PodDisruptionBudget
+            | Reason::BlockingPod
+            | Reason::DrainFailed
+            | Reason::PreDrainFailed
+            | Reason::PrecheckTimedOut
+            | Reason::RebootInhibited
+            | Reason::RebootBlocked
+            | Reason::VersionStopped
+            | Reason::QuorumAtRisk
+            | Reason::QuorumUnknown
+            | Reason::TooManyUnavailable
+    )
+}
+
 /// Category of a failed update attempt. The count of attempts restarts when the category changes.
 #[derive(PartialEq, Eq)]
 enum FailureKind {
     /// The update itself failed, for example during the download or the installation.
     Failed,
-    /// A `PodDisruptionBudget` blocked the drain until the timeout. Every attempt needlessly evicts
-    /// the other pods of the node, so the retry is delayed for hours.
+    /// A `PodDisruptionBudget` blocked the drain. Every attempt can keep the node cordoned until
+    /// the timeout, so the retry is delayed for hours.
     BlockedByBudget,
     /// A temporary condition deferred the update, and the update itself did not fail.
     Deferred,
@@ -64,10 +81,13 @@ pub(super) fn backoff_after(
     timeouts: &PhaseTimeouts,
     now: Timestamp,
 ) -> Option<UpdateBackoff> {
-    // An update that was aborted because a user changed the spec needs no additional delay.
+    // An update that was aborted by a spec change or by a failure elsewhere needs no delay.
     if matches!(
         failure.reason,
-        Reason::SpecChanged | Reason::InvalidSpec | Reason::ClusterSuspended
+        Reason::SpecChanged
+            | Reason::InvalidSpec
+            | Reason::ClusterSuspended
+            | Reason::VersionStopped
     ) {
         return before.cloned();
     }

@@ -6,13 +6,15 @@ use jiff::Timestamp;
 
 use super::filter::UpdateFilter;
 use super::input::{AlertState, NodeInput, OperationState, PlanInput};
-use crate::api::{Reason, UpdateManagerSpec};
+use crate::api::{CanaryStatus, Reason, UpdateManagerSpec};
 
 /// Cluster-wide state that is shared during one pass of the planner.
 pub(super) struct PlanContext<'a, 'i> {
     pub(super) input: &'i PlanInput<'a>,
     pub(super) spec: &'i UpdateManagerSpec,
     pub(super) rules: &'i UpdateFilter<'i>,
+    /// Stored results of the canaries, together with the failures that are not stored yet.
+    pub(super) canary: &'i CanaryStatus,
     pub(super) nodes: BTreeMap<&'a str, &'a NodeInput<'a>>,
     /// Numbers of the occupied update slots, by the name of the node that holds the slot.
     pub(super) slots: BTreeMap<&'a str, u32>,

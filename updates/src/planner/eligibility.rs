@@ -5,6 +5,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sha2::{Digest as _, Sha256};
 
 use super::backoff;
+use super::canary::versions;
 use super::filter::{NodeScope, UpdateFilter};
 use super::input::NodeInput;
 use super::permission::Permission;
@@ -112,6 +113,9 @@ pub(super) fn eligibility_of(
         });
         return match refusal {
             None => Eligibility::Reboot,
+            Some(Permission::Stopped) => {
+                Eligibility::NotYet(WaitReason::for_reason(Reason::VersionStopped))
+            }
             Some(Permission::Soaking(until)) => wait_for_groups(scope, Some(until)),
             Some(Permission::WaitingForUpstream) => wait_for_groups(scope, None),
             Some(_) => Eligibility::NotYet(WaitReason::for_reason(Reason::NotApproved)),
@@ -129,6 +133,8 @@ pub(super) fn eligibility_of(
         }
         Some(Permission::Soaking(until)) => return wait_for_groups(scope, Some(until)),
         Some(Permission::WaitingForUpstream) => return wait_for_groups(scope, None),
+        Some(Permission::Stopped) => Reason::VersionStopped,
+        Some(Permission::CanaryMustReboot) => Reason::WaitingForCanary,
         Some(Permission::NotApproved) => Reason::NotApproved,
         Some(Permission::Banned) => Reason::Banned,
         Some(Permission::HostManaged) => return Eligibility::Current,
@@ -262,8 +268,13 @@ fn new_transaction(
         since: Time(now),
         deadline: None,
         host_modified: false,
+        reboot_was_blocked: status.reboot.blocked_by.is_some(),
         rebooted: false,
+        kernel: None,
         rolled_back: false,
+        baseline: None,
+        recovering: false,
+        waiting_for: None,
         overwritten_metadata: Vec::new(),
         remaining_pods: None,
         failure: None,
@@ -309,6 +320,10 @@ pub(super) fn cancel_reason(
             .into(),
         ));
     }
+    if let Some(version) = versions::of_transaction(transaction).find(|v| rules.is_stopped(v)) {
+        return spec_change(&version, Permission::Stopped);
+    }
+
     let packages = status
         .map(|s| listed_updates(s.packages.as_ref()))
         .unwrap_or_default();
@@ -363,6 +378,16 @@ fn recheck_patch(
 fn spec_change(item: &dyn std::fmt::Display, permission: Permission) -> Option<(Reason, String)> {
     let explanation = match permission {
         Permission::Yes => return None,
+        Permission::Stopped => {
+            return Some((
+                Reason::VersionStopped,
+                format!("{item} failed on another node"),
+            ));
+        }
+        Permission::CanaryMustReboot => {
+            let message = format!("another node must first reboot with {item}");
+            return Some((Reason::WaitingForCanary, message));
+        }
         Permission::TooNew(due) => format!("is delayed until {due}"),
         Permission::NotApproved => "is no longer approved".into(),
         Permission::HeldAfterCrash(until) => format!(

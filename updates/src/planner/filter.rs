@@ -4,12 +4,14 @@ use std::collections::{HashMap, HashSet};
 
 use jiff::Timestamp;
 
+use super::canary::reboots;
 use super::group_rules::GroupRules;
-use super::input::NodeInput;
+use super::input::{NodeInput, PlanInput};
 use super::permission::Permission;
 use crate::api::{
-    Approval, AvailableUpdate, Installer, RolloutStatuses, StageDelays, UpdateManagerSpec,
+    Approval, AvailableUpdate, CanaryStatus, Installer, StageDelays, UpdateManagerSpec, Version,
 };
+use crate::node_status::{hold_reasons, is_agent_silent};
 use crate::{BannedPackages, BootId, CrashHold, PackageName, PatchName, UpdateStage};
 
 /// The rules of the `UpdateManager` spec that determine which updates may be installed, and when.
@@ -19,6 +21,10 @@ pub(super) struct UpdateFilter<'a> {
     patch_bans: HashSet<PatchName>,
     holds: HashMap<&'a str, Vec<&'a CrashHold>>,
     approved: ApprovedItems<'a>,
+    /// Versions that no node may start because of their canary.
+    canary_holds: HashMap<&'a Version, Permission>,
+    /// Names of the nodes whose reboot would activate a stopped version.
+    stopped_reboots: HashSet<&'a str>,
     /// Rules for each node group, in the order of the spec.
     groups: Vec<GroupRules<'a>>,
     /// Update rules for the nodes that belong to no node group.
@@ -73,6 +79,8 @@ pub(super) struct NodeScope<'h> {
     pub(super) stage: UpdateStage,
     pub(super) group: &'h GroupRules<'h>,
     holds: &'h [&'h CrashHold],
+    /// True if a reboot would activate a stopped version.
+    pub(super) is_reboot_stopped: bool,
     /// Time when a user requested an immediate update of the node, or `None` if there is no
     /// request.
     requested: Option<Timestamp>,
@@ -96,13 +104,46 @@ impl NodeScope<'_> {
     }
 }
 
+/// Returns the stopped versions, and the versions whose canary is expected to reboot. A canary that
+/// is suspended, down or unable to reboot does not hold up other nodes.
+fn canary_holds<'a>(
+    input: &PlanInput<'_>,
+    canary: &'a CanaryStatus,
+    now: Timestamp,
+) -> HashMap<&'a Version, Permission> {
+    let is_available = |node: &NodeInput<'_>| {
+        node.transaction().is_some()
+            || node.ready
+                && hold_reasons(input.spec, &node.node).is_empty()
+                && node.status().is_some_and(|s| !is_agent_silent(s, now))
+    };
+    let deferred = canary.awaiting_reboot.iter().filter(|deferred| {
+        let mut nodes = input.nodes.iter();
+        nodes.any(|node| {
+            node.name() == deferred.node
+                && is_available(node)
+                && !reboots::is_stalled(node, deferred)
+                && !reboots::is_stopped(node, canary)
+        })
+    });
+
+    let stopped = canary.active_stops().flat_map(|stop| &stop.versions);
+    let stopped = stopped.chain(&canary.failed_requests);
+    deferred
+        .flat_map(|deferred| &deferred.versions)
+        .map(|version| (version, Permission::CanaryMustReboot))
+        .chain(stopped.map(|version| (version, Permission::Stopped)))
+        .collect()
+}
+
 impl<'a> UpdateFilter<'a> {
     pub(super) fn new(
         spec: &'a UpdateManagerSpec,
-        holds: &'a [CrashHold],
-        standings: &'a RolloutStatuses,
+        input: &PlanInput<'a>,
+        canary: &'a CanaryStatus,
         now: Timestamp,
     ) -> Self {
+        let (holds, standings) = (input.holds, input.standings);
         let mut by_node: HashMap<_, Vec<_>> = HashMap::new();
         for hold in holds.iter().filter(|hold| now < hold.until()) {
             by_node.entry(hold.node.as_str()).or_default().push(hold);
@@ -118,6 +159,13 @@ impl<'a> UpdateFilter<'a> {
             patch_bans: spec.banned_patches.iter().copied().collect(),
             holds: by_node,
             approved,
+            canary_holds: canary_holds(input, canary, now),
+            stopped_reboots: input
+                .nodes
+                .iter()
+                .filter(|node| reboots::is_stopped(node, canary))
+                .map(NodeInput::name)
+                .collect(),
             groups: spec
                 .groups
                 .iter()
@@ -142,6 +190,7 @@ impl<'a> UpdateFilter<'a> {
             stage: node.update_stage(),
             group: self.groups.get(group).unwrap_or(&self.ungrouped),
             holds: self.holds.get(node.name()).map_or(&[], Vec::as_slice),
+            is_reboot_stopped: self.stopped_reboots.contains(node.name()),
             requested: node.run_requested,
         }
     }
@@ -172,6 +221,15 @@ impl<'a> UpdateFilter<'a> {
         }
         (node.is_manual() && !self.approved.packages.contains(package))
             .then_some(Permission::NotApproved)
+    }
+
+    fn canary_hold(&self, version: &Version) -> Option<Permission> {
+        self.canary_holds.get(version).copied()
+    }
+
+    /// Returns true if a failure on any node has stopped a version.
+    pub(super) fn is_stopped(&self, version: &Version) -> bool {
+        self.canary_hold(version) == Some(Permission::Stopped)
     }
 
     pub(super) fn is_banned(&self, package: &PackageName) -> bool {
@@ -209,6 +267,7 @@ impl<'a> UpdateFilter<'a> {
             .filter(|_| !self.is_host_managed(&item.name))
             .or_else(|| self.refusal(&item.name, node))
             .or_else(|| node.crash_hold(|hold| hold.packages.contains(&item.name)))
+            .or_else(|| self.canary_hold(&Version::Package(item.name.clone())))
             .or_else(|| node.group.package_hold(&item.name))
             .unwrap_or(Permission::Yes)
     }
@@ -223,6 +282,7 @@ impl<'a> UpdateFilter<'a> {
             .filter(|_| !self.installs_nothing())
             .or_else(|| self.refuses_patch(item.name, node))
             .or_else(|| node.crash_hold(|hold| hold.patches.contains(&item.name)))
+            .or_else(|| self.canary_hold(&Version::Patch(item.name)))
             .or_else(|| node.group.patch_hold(item.name))
             .unwrap_or(Permission::Yes)
     }
@@ -230,6 +290,10 @@ impl<'a> UpdateFilter<'a> {
     /// Returns the reason why a reboot-only update of the host with the boot ID `boot` is refused,
     /// or `None` if the reboot is permitted.
     pub(super) fn reboot_refusal(&self, boot: &BootId, node: NodeScope<'_>) -> Option<Permission> {
+        if node.is_reboot_stopped {
+            return Some(Permission::Stopped);
+        }
+
         (node.is_manual() && !self.approved.boots.contains(boot))
             .then_some(Permission::NotApproved)
             .or_else(|| node.group.reboot_hold())

@@ -14,7 +14,7 @@ use super::group_rules::{find_group_status, soak_time, soaked_at};
 use super::input::NodeInput;
 use super::permission::Permission;
 use crate::api::{
-    GroupReboots, GroupStatus, GroupUpdates, Phase, Reason, RolloutStatuses, UpdateListing,
+    GroupReboots, GroupStatus, GroupUpdates, Phase, Reason, RolloutStatuses, UpdateListing, Version,
 };
 use crate::node_status::{AGENT_REPORT_TIMEOUT, hold_reasons, is_agent_silent};
 use crate::{GroupName, PackageName, PatchName, UpstreamCluster, WindowDuration};
@@ -48,6 +48,7 @@ pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Roll
     }
     let all: Vec<_> = observed.iter().collect();
     RolloutStatuses {
+        canary: ctx.canary.clone(),
         groups: if has_order {
             observed
                 .iter()
@@ -177,6 +178,18 @@ fn cluster_status(groups: &[&GroupObservation<'_>], ctx: &PlanContext<'_, '_>) -
     for group in groups {
         combined.add_group(group);
     }
+
+    // A node no longer lists a version that the node installed without completing the update.
+    let stopped = ctx.canary.active_stops().flat_map(|stop| &stop.versions);
+    let deferred = ctx.canary.awaiting_reboot.iter().flat_map(|d| &d.versions);
+    for version in stopped.chain(deferred) {
+        match version {
+            Version::Package(name) => combined.packages.entry(name).or_default().lacks = true,
+            Version::Patch(name) => combined.patches.entry(*name).or_default().lacks = true,
+            Version::Operation(_) => {}
+        }
+    }
+
     if ctx.spec.suspend {
         combined.add_problem(HealthProblem {
             reason: "updates are suspended for the cluster".into(),
@@ -305,7 +318,10 @@ impl<'a> GroupObservation<'a> {
         let listed = ListedUpdate {
             lacks: true,
             installed: transaction.failure.is_none()
-                && matches!(transaction.phase, Phase::Verifying | Phase::Finalizing),
+                && matches!(
+                    transaction.phase,
+                    Phase::Verifying | Phase::Recovering | Phase::Finalizing
+                ),
             upstream_state: None,
         };
         for name in &transaction.packages {

@@ -8,6 +8,7 @@ use crate::api::{
     ClusterReport, NodeUpdateSpec, NodeUpdateStatus, RolloutStatuses, UpdateManagerSpec,
     UpdateTransaction,
 };
+use crate::health::{Baseline, Verdict};
 use crate::names::UPDATE_CORDON_REASON;
 use crate::upgrade_plan::DuePlan;
 use crate::{CrashHold, NodeRequest, UpdateStage, node_status};
@@ -58,6 +59,10 @@ pub struct NodeInput<'a> {
     pub run_requested: Option<Timestamp>,
     /// The controller's latest observation of the node's pods.
     pub drain_observation: Option<&'a DrainObservation>,
+    /// Baseline that the controller has just recorded, for a transaction that has none.
+    pub baseline: Option<&'a Baseline>,
+    /// Fresh result of the health checks in the current phase.
+    pub health: Option<&'a Verdict>,
     /// Latest observation of the Job that the node's current phase waits for.
     pub job: Option<&'a JobObservation>,
     /// An administrator's request for the node, from [`crate::names::REQUEST_ANNOTATION`]. `None`
@@ -204,13 +209,31 @@ pub enum PodBlocker {
     /// A pod that cannot be evicted with the drain options in the spec. The message includes the
     /// reason.
     Unevictable(String),
+    /// A pod whose `PodDisruptionBudget` requires a replacement that no other node can run.
+    Irreplaceable(String),
+    /// A condition that normally ends by itself, such as a running Job or a terminating pod.
+    Transient(String),
 }
 
 impl PodBlocker {
-    /// Returns the message that identifies the pod or `PodDisruptionBudget` that blocks the update.
-    pub(super) fn as_str(&self) -> &str {
+    /// Returns true if the obstacle defers the update before the cordon. The drain waits for any
+    /// other obstacle. `force_reboot` is the setting `drain.forceReboot`.
+    pub fn prevents_start(&self, force_reboot: bool) -> bool {
         match self {
-            Self::Budget(message) | Self::Pod(message) | Self::Unevictable(message) => message,
+            Self::Pod(_) => true,
+            Self::Unevictable(_) | Self::Irreplaceable(_) => !force_reboot,
+            Self::Budget(_) | Self::Transient(_) => false,
+        }
+    }
+
+    /// Returns the message that identifies the pod or `PodDisruptionBudget` that blocks the update.
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::Budget(message)
+            | Self::Pod(message)
+            | Self::Unevictable(message)
+            | Self::Irreplaceable(message)
+            | Self::Transient(message) => message,
         }
     }
 }

@@ -5,6 +5,7 @@
 
 mod api_patch;
 mod backoff;
+mod canary;
 mod context;
 mod download;
 mod eligibility;
@@ -20,7 +21,6 @@ mod plan;
 mod quorum_hold;
 mod scheduler;
 pub mod simulation;
-mod stage_gate;
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,6 @@ pub use self::input::{
 };
 pub use self::plan::{CrashAttribution, NextStep, PlanAction, UpdatePlan, WaitReason};
 pub use self::quorum_hold::{EtcdState, EtcdVoter};
-pub use self::stage_gate::FailedStage;
 use crate::api::{Phase, Reason, UpdateManagerSpec};
 
 /// Returns true if a node in this phase is or may be unavailable to the cluster.
@@ -55,7 +54,8 @@ fn is_down(phase: Phase) -> bool {
 pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a> {
     let empty = UpdateManagerSpec::default();
     let spec = input.spec.unwrap_or(&empty);
-    let rules = filter::UpdateFilter::new(spec, input.holds, input.standings, now);
+    let canary = canary::results::with_failures(input, now);
+    let rules = filter::UpdateFilter::new(spec, input, &canary, now);
     let nodes: BTreeMap<_, _> = input.nodes.iter().map(|n| (n.name(), n)).collect();
     let slots = input
         .locks
@@ -67,6 +67,7 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
         input,
         spec,
         rules: &rules,
+        canary: &canary,
         nodes,
         slots,
         now,
@@ -110,9 +111,10 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
     // No update starts while a crash attribution is pending, because its packages may be about to
     // be banned.
     let starts = decision.attribution.is_none();
+    let results = canary::results::with_completions(&ctx, &mut in_progress);
     let queue = scheduler::schedule_updates(&ctx, &in_progress, starts, &mut slots);
-    decision.failed = queue.failed;
     decision.standings = queue.standings;
+    decision.standings.canary = results;
     decision.awaiting_drain = queue.awaiting_drain;
     decision.nodes = input
         .nodes

@@ -7,7 +7,11 @@ use jiff::Timestamp;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Permission {
     Yes,
+    /// The update failed on a node, and no administrator has retried the update.
+    Stopped,
     NotApproved,
+    /// A canary has installed the update, but has not rebooted yet.
+    CanaryMustReboot,
     /// The node skips the update because the host crashed with the update. Contains the time when
     /// the crash hold ends.
     HeldAfterCrash(Timestamp),

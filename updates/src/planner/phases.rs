@@ -1,5 +1,7 @@
 //! State machine that determines the next step of a node with an update in progress.
 
+mod health_gate;
+
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -142,6 +144,8 @@ pub(super) fn enter_phase(
         phase,
         since: Time(ctx.now),
         deadline: deadline.map(Time),
+        recovering: transaction.recovering || phase == Phase::Recovering,
+        waiting_for: None,
         ..transaction
     }
 }
@@ -177,10 +181,16 @@ fn phase_timeout(
         Phase::Installing => timeouts.install,
         Phase::Rebooting => timeouts.reboot,
         Phase::Verifying => timeouts.verify,
-        Phase::Broken => return None,
-        Phase::Finalizing => {
-            return Some(settle_time(transaction, ctx).saturating_add(HISTORY_TIMEOUT));
+        Phase::Recovering => {
+            return Some(
+                timeouts
+                    .workloads
+                    .get()
+                    .saturating_add(settle_time(transaction, ctx)),
+            );
         }
+        Phase::Broken => return None,
+        Phase::Finalizing => return Some(HISTORY_TIMEOUT),
     };
     Some(span.get())
 }
@@ -238,6 +248,9 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         if let Some((reason, message)) = self.cancel_reason() {
             return self.abort_update(reason, &message);
         }
+        if let Some(step) = self.reject_wrong_kernel() {
+            return step;
+        }
         match self.transaction.phase {
             Phase::Checking => self.on_checking(),
             Phase::Downloading => self.on_downloading(),
@@ -246,7 +259,9 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             Phase::Draining => self.on_draining(),
             Phase::Installing => self.on_installing(),
             Phase::Rebooting => self.on_rebooting(),
-            Phase::Verifying | Phase::Broken => self.on_verifying(),
+            Phase::Recovering => self.on_recovering(),
+            Phase::Broken if self.transaction.recovering => self.on_recovering(),
+            Phase::Verifying | Phase::Broken => self.verify_node(),
             Phase::Finalizing => self.on_finalizing(),
         }
     }
@@ -257,39 +272,77 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         {
             return refusal;
         }
-        let Some(observation) = self.drain_observation() else {
-            return if self.is_past_deadline() {
-                self.abort_update(Reason::PrecheckTimedOut, "the pre-update checks timed out")
-            } else {
-                NextStep::Act(PlanAction::ObservePods)
-            };
-        };
-        let t = self.transaction;
-        // Pods that cannot be evicted matter only if the update drains the node. A
-        // PodDisruptionBudget is checked during the drain, because the budget may allow evictions
-        // once the node is cordoned.
-        let drains =
-            t.drain_first || t.is_reboot_only() || !t.skips_drain() && t.reboot == Reboots::Always;
-        let blockers = observation.blockers.iter().filter(|b| match b {
-            PodBlocker::Pod(_) => true,
-            PodBlocker::Unevictable(_) => drains && !self.ctx.spec.drain.force_reboot,
-            PodBlocker::Budget(_) => false,
-        });
-        if let Some((reason, message)) = blocked_by(blockers) {
-            return self.abort_update(reason, &message);
+        if let Some(step) = self.check_pods() {
+            return step;
         }
+
+        let t = self.transaction;
         if !self.node.ready {
             return self.abort_update(Reason::NodeNotReady, "the node is not ready");
         }
         if let Some((reason, message)) = self.ctx.cluster_hold(self.node) {
             return self.abort_update(reason, &message);
         }
+
+        // The inhibitor locks in the status are current only after the update agent has reported.
+        // A package update gets that report in `Downloading`.
+        if t.is_for_reboot() {
+            if self.agent_outcome() != Outcome::Done {
+                let message = self.agent_message("the update agent has not checked the host");
+                return if self.is_past_deadline() {
+                    self.abort_update(Reason::PrecheckTimedOut, &message)
+                } else {
+                    self.keep_waiting()
+                };
+            }
+            if let Some(deferral) = self.defer_for_inhibitor() {
+                return deferral;
+            }
+        }
+
         let downloads = t.plan.as_ref().is_none_or(|run| run.has_prepare) && t.request.is_none();
         if t.is_reboot_only() || !downloads {
             self.begin_disruption(t.clone())
         } else {
             self.move_to(t.clone(), Phase::Downloading)
         }
+    }
+
+    /// Returns the step that observes the pods or defers the update, or `None` if an observation
+    /// from the current phase shows that no pod prevents the update.
+    fn check_pods(&self) -> Option<NextStep> {
+        let Some(observation) = self.drain_observation() else {
+            return Some(if self.is_past_deadline() {
+                self.abort_update(Reason::PrecheckTimedOut, "the pre-update checks timed out")
+            } else {
+                NextStep::Act(PlanAction::ObservePods)
+            });
+        };
+
+        let force_reboot = self.ctx.spec.drain.force_reboot;
+        let blockers = observation.blockers.iter();
+        let (reason, message) = blocked_by(blockers.filter(|b| b.prevents_start(force_reboot)))?;
+        Some(self.abort_update(reason, &message))
+    }
+
+    /// Returns the step that defers the update if the update may reboot the host, and the host
+    /// reports an inhibitor lock. A rollback is never deferred.
+    fn defer_for_inhibitor(&self) -> Option<NextStep> {
+        let t = self.transaction;
+        let inhibitor = self.status?.reboot_inhibitor.as_ref()?;
+        if t.rolled_back || (t.reboot == Reboots::Never && !t.is_for_reboot()) {
+            return None;
+        }
+
+        let not_rebooted = UpdateTransaction {
+            rebooted: false,
+            ..t.clone()
+        };
+        let update = ActiveUpdate {
+            transaction: &not_rebooted,
+            ..*self
+        };
+        Some(update.abort_update(Reason::RebootInhibited, inhibitor))
     }
 
     /// Returns the next step while the `prepare` or `upgrade` Job of an upgrade Plan runs. Calls
@@ -323,6 +376,9 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 }
                 let drain_first =
                     self.transaction.drain_first || self.progress.is_some_and(|p| p.drain_first);
+                if drain_first && let Some(deferral) = self.defer_for_inhibitor() {
+                    return deferral;
+                }
                 self.begin_disruption(UpdateTransaction {
                     drain_first,
                     ..self.transaction.clone()
@@ -425,6 +481,13 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 self.keep_waiting()
             };
         }
+
+        // A download or an installation may have run since `Checking`, so the checks are repeated.
+        if self.node.cordon != NodeCordon::Ours
+            && let Some(step) = self.defer_for_inhibitor().or_else(|| self.check_pods())
+        {
+            return step;
+        }
         if self.node.cordon == NodeCordon::No {
             return if self.is_past_deadline() {
                 self.on_drain_timeout()
@@ -444,7 +507,13 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 }
             }
             _ if self.is_past_deadline() => self.on_drain_timeout(),
-            _ => NextStep::Act(PlanAction::Evict),
+            observation => {
+                let evict = NextStep::Act(PlanAction::Evict);
+                match observation.and_then(|o| blocked_by(o.blockers.iter())) {
+                    Some((_, message)) => self.report_wait(&message, evict),
+                    None => evict,
+                }
+            }
         }
     }
 
@@ -525,6 +594,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 .refuse_reboot()
                 .unwrap_or_else(|| self.begin_disruption(self.transaction.clone())),
             Outcome::Done => self.move_to(self.transaction.clone(), Phase::Verifying),
+            _ if self.has_host_problem() => self.fail_with(
+                Reason::HostProblem,
+                &self.agent_message("the installation failed"),
+                Phase::Verifying,
+            ),
             Outcome::Failed => self.fail_with(
                 Reason::InstallFailed,
                 &self.agent_message("the installation failed"),
@@ -535,28 +609,50 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 &self.agent_message("the host crashed during the installation"),
                 Phase::Verifying,
             ),
-            Outcome::Running if !self.is_silent() => self.keep_waiting(),
-            // Only the host can report the outcome, so the node stays broken until the host
-            // returns.
-            Outcome::Running if !self.node.ready => self.fail_with(
+            Outcome::Running if !self.is_silent() => self.await_installation(),
+            // The installation may have cut the network, even if the host later reports a success.
+            Outcome::Running if !self.node.ready && self.has_started_install() => self.fail_with(
                 Reason::NodeNotReady,
                 "the node became not ready during the installation",
                 Phase::Broken,
             ),
             Outcome::Running if self.has_started_install() => self.fail_with(
                 Reason::Hung,
-                "the installation stopped making progress",
+                &self.with_failed_checks("the installation stopped making progress"),
                 Phase::Broken,
             ),
             Outcome::Running => self.fail_with(
-                Reason::Hung,
+                Reason::HostProblem,
                 "the update agent did not start the installation",
                 Phase::Broken,
             ),
         }
     }
 
+    /// Returns the step that fails the update if the host has booted another kernel than intended.
+    /// An administrator can boot the old kernel in any phase after the reboot.
+    fn reject_wrong_kernel(&self) -> Option<NextStep> {
+        let t = self.transaction;
+        if t.failure.is_some() || !self.has_new_boot_id() {
+            return None;
+        }
+
+        let message = self.status?.wrong_kernel(t.kernel.as_deref())?;
+        let phase = match t.phase {
+            Phase::Rebooting => Phase::Verifying,
+            phase => phase,
+        };
+        Some(self.fail_with(Reason::RebootFailed, &message, phase))
+    }
+
     fn on_rebooting(&self) -> NextStep {
+        if self.agent_outcome() == Outcome::Failed
+            && !self.has_new_boot_id()
+            && let Some(deferral) = self.defer_for_inhibitor()
+        {
+            return deferral;
+        }
+
         match self.agent_outcome() {
             _ if self.has_new_boot_id() => self.move_to(self.transaction.clone(), Phase::Verifying),
             Outcome::Failed | Outcome::Crashed => self.fail_with(
@@ -564,65 +660,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 &self.agent_message("the host did not reboot"),
                 Phase::Verifying,
             ),
-            _ if self.is_past_deadline() => self.fail_with(
-                Reason::RebootFailed,
-                "timed out waiting for the host to return from the reboot",
-                Phase::Broken,
-            ),
-            _ => self.keep_waiting(),
+            _ => self.await_reboot(),
         }
-    }
-
-    fn on_verifying(&self) -> NextStep {
-        let t = self.transaction;
-        let reason = t.failure.as_ref().map(|f| &f.reason);
-        if t.phase == Phase::Broken && reason == Some(&Reason::NodeNotReady) && self.node.ready {
-            // The node is ready again. Its update agent reports whether the installation crashed.
-            return self.enter_disruptive_phase(
-                UpdateTransaction {
-                    failure: None,
-                    ..t.clone()
-                },
-                Phase::Installing,
-            );
-        }
-        // A healthy host that failed to reboot is unchanged, so the update ends and is retried
-        // later.
-        let boot = !t.rebooted || self.has_new_boot_id() || reason == Some(&Reason::RebootFailed);
-        if self.agent_outcome() == Outcome::Done
-            && self.node.ready
-            && boot
-            && self.ctx.alert_hold().is_none()
-        {
-            // If the node was only slow to reboot or to become healthy, the failure is cleared.
-            let has_recovered = !t.rolled_back
-                && match reason {
-                    Some(Reason::HealthCheckFailed) => true,
-                    Some(Reason::RebootFailed) => self.has_new_boot_id(),
-                    _ => false,
-                };
-            let failure = t.failure.clone().filter(|_| !has_recovered);
-            return self.move_to(
-                UpdateTransaction {
-                    failure,
-                    ..t.clone()
-                },
-                Phase::Finalizing,
-            );
-        }
-        if self.rolls_back() {
-            return self.roll_back();
-        }
-        if t.phase == Phase::Verifying && self.is_past_deadline() {
-            let message = match self.ctx.alert_hold() {
-                Some((_, message)) => message,
-                None => {
-                    self.agent_message("the node did not become healthy within timeouts.verify")
-                }
-            };
-            return self.fail_with(Reason::HealthCheckFailed, &message, Phase::Broken);
-        }
-        self.keep_waiting()
     }
 
     /// Returns true if the host must roll back to its previous system. That is the case if the host
@@ -635,11 +674,12 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             && t.rebooted
             && !t.rolled_back
             && self.status.is_some_and(|s| s.can_roll_back)
+            && self.node_failure().is_some()
             && self.ctx.alert_hold().is_none()
     }
 
     fn roll_back(&self) -> NextStep {
-        let message = self.agent_message("the node did not become healthy within timeouts.verify");
+        let message = self.node_failure().unwrap_or_default();
         let failure = UpdateFailure {
             reason: Reason::HealthCheckFailed,
             message: truncate_message(&format!("{message}; rolling back the host")),
@@ -653,19 +693,27 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         self.enter_disruptive_phase(transaction, Phase::Rebooting)
     }
 
-    /// Returns true if an apparently successful update had no effect, because the host still lacks
-    /// all packages after the reboot. For example, a host can install a new image and then boot the
-    /// old image.
-    fn is_update_ineffective(&self) -> bool {
+    /// Returns an OS package that the host lacks after an apparently successful update. For
+    /// example, an administrator has downgraded the package, or the host has booted its old image.
+    fn missing_package(&self) -> Option<PackageName> {
+        let (t, status) = (self.transaction, self.status?);
+        let awaits_new_image = status.can_roll_back && !t.rebooted;
+        let has_succeeded = t.host_modified && t.failure.is_none();
+        // In `Finalizing`, the update agent reports `Done` only with a new listing.
+        if !has_succeeded || awaits_new_image || self.agent_outcome() != Outcome::Done {
+            return None;
+        }
+
+        let listed = eligibility::listed_updates(status.packages.as_ref());
+        let mut attempted = self.installable_packages().into_iter();
+        attempted.find(|p| !p.is_k3s_update() && listed.iter().any(|item| item.name == *p))
+    }
+
+    /// Returns true if the update has failed, but the history still shows a success.
+    fn is_history_outdated(&self) -> bool {
         let t = self.transaction;
-        let listed = eligibility::listed_updates(self.status.and_then(|s| s.packages.as_ref()));
-        t.failure.is_none()
-            && t.rebooted
-            && !t.packages.is_empty()
-            && self.agent_outcome() == Outcome::Done
-            && t.packages
-                .iter()
-                .all(|package| listed.iter().any(|item| item.name == *package))
+        let mut runs = self.status.iter().flat_map(|status| &status.history);
+        t.failure.is_some() && runs.any(|run| run.transaction == t.id && run.failure.is_none())
     }
 
     fn on_finalizing(&self) -> NextStep {
@@ -673,21 +721,22 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         if self.node.cordon == NodeCordon::Ours {
             return NextStep::Act(PlanAction::Uncordon);
         }
-        let settled = t
-            .since
-            .0
-            .saturating_add(settle_time(t, self.ctx))
-            .is_ok_and(|until| self.ctx.now >= until);
-        let job = self.ctx.spec.post_update_job.as_ref();
+        let job = self
+            .ctx
+            .spec
+            .post_update_job
+            .as_ref()
+            .filter(|_| !t.recovering);
         if job.is_some() && *self.job_state() == JobState::Running && !self.is_past_deadline() {
             return self.run_job(job);
         }
-        if !settled || !(self.agent_outcome() == Outcome::Done || self.is_past_deadline()) {
+        let is_recorded = self.agent_outcome() == Outcome::Done && !self.is_history_outdated();
+        if !is_recorded && !self.is_past_deadline() {
             return self.keep_waiting();
         }
-        if self.is_update_ineffective() {
-            let message = "none of the installed updates is active after the reboot";
-            return self.fail_with(Reason::HealthCheckFailed, message, Phase::Finalizing);
+        if let Some(package) = self.missing_package() {
+            let message = format!("{package} is not installed at the end of the update");
+            return self.fail_with(Reason::HealthCheckFailed, &message, Phase::Finalizing);
         }
         let before = self.node.spec().and_then(|spec| spec.backoff_of(t));
         let failure = t.failure.as_ref();
@@ -701,7 +750,9 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// Returns the first step toward an installation or a reboot. If the node holds the VIP and
     /// another server can take over, the first step moves the VIP.
     fn begin_disruption(&self, transaction: UpdateTransaction) -> NextStep {
-        if self.must_release_vip() {
+        if transaction.baseline.is_none() {
+            self.record_baseline(transaction)
+        } else if self.must_release_vip() {
             self.enter_disruptive_phase(transaction, Phase::ReleasingVip)
         } else {
             self.continue_without_vip(transaction)
@@ -735,16 +786,26 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// reports a reboot blocker. A rollback does not use this function, because a rollback boots
     /// the previous system.
     fn begin_reboot(&self, transaction: UpdateTransaction) -> NextStep {
+        let transaction = UpdateTransaction {
+            kernel: self.status.and_then(|s| s.reboot.kernel.clone()),
+            ..transaction
+        };
         self.refuse_reboot()
             .unwrap_or_else(|| self.enter_disruptive_phase(transaction, Phase::Rebooting))
     }
 
-    /// Returns the step that aborts the update if the host reports a reboot blocker, or `None` if
-    /// the host may reboot. After an installation, a blocker counts as a failed installation, so
-    /// that the same update does not reach the later stages.
+    /// Returns the step that aborts the update because of a reboot blocker or a stopped version, or
+    /// `None` if the host may reboot. A blocker that appears with an installation counts as a failed
+    /// installation, so that the same update reaches no other node.
     fn refuse_reboot(&self) -> Option<NextStep> {
-        let blocker = self.status?.reboot.blocked_by.as_ref()?;
-        let reason = if self.transaction.host_modified && self.transaction.request.is_none() {
+        let t = self.transaction;
+        let Some(blocker) = &self.status?.reboot.blocked_by else {
+            let message = "the reboot would activate a version that a failure has stopped";
+            return (t.request.is_none() && self.ctx.rules.node_scope(self.node).is_reboot_stopped)
+                .then(|| self.abort_update(Reason::VersionStopped, message));
+        };
+
+        let reason = if t.host_modified && t.request.is_none() && !t.reboot_was_blocked {
             Reason::InstallFailed
         } else {
             Reason::RebootBlocked
@@ -796,8 +857,13 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     }
 
     fn fail_with(&self, reason: Reason, message: &str, phase: Phase) -> NextStep {
-        // The first failure is kept, because the first failure is the root cause.
-        let failure = self.transaction.failure.clone().unwrap_or(UpdateFailure {
+        // The first failure is kept, because the first failure is the root cause. A deferred drain
+        // or reboot causes no harm, and must not hide the harm of the installation before it.
+        let first =
+            self.transaction.failure.clone().filter(|first| {
+                !(backoff::is_blocker(&first.reason) && backoff::is_harmful(&reason))
+            });
+        let failure = first.unwrap_or(UpdateFailure {
             reason,
             message: truncate_message(message),
             at: Time(self.ctx.now),
@@ -819,6 +885,9 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             message,
             if self.transaction.host_modified {
                 Phase::Verifying
+            } else if self.transaction.baseline.is_some() && self.node.cordon != NodeCordon::No {
+                // The next drain must also wait for the pods that an aborted drain has evicted.
+                Phase::Recovering
             } else {
                 Phase::Finalizing
             },
@@ -862,6 +931,12 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// is ready.
     fn is_hanging(&self) -> bool {
         self.is_silent() && self.node.ready && self.has_started_install()
+    }
+
+    /// Returns true if the installation failed for a reason that is unrelated to its versions.
+    fn has_host_problem(&self) -> bool {
+        matches!(self.agent_outcome(), Outcome::Failed | Outcome::Crashed)
+            && crate::is_host_problem(&self.agent_message(""))
     }
 
     fn agent_outcome(&self) -> Outcome {
@@ -968,7 +1043,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         }
         let installing = t.phase == Phase::Installing;
         let rolls_back = self.rolls_back();
-        if !installing && !rolls_back {
+        if !rolls_back && (!installing || self.has_host_problem()) {
             return None;
         }
         let tried = self.installable_packages();
@@ -1067,9 +1142,9 @@ pub(super) fn truncate_message(message: &str) -> String {
 fn blocked_by<'b>(blockers: impl Iterator<Item = &'b PodBlocker>) -> Option<(Reason, String)> {
     let all: Vec<_> = blockers.collect();
     let reason = match all.first()? {
-        PodBlocker::Budget(_) => Reason::PodDisruptionBudget,
+        PodBlocker::Budget(_) | PodBlocker::Irreplaceable(_) => Reason::PodDisruptionBudget,
         PodBlocker::Pod(_) => Reason::BlockingPod,
-        PodBlocker::Unevictable(_) => Reason::DrainFailed,
+        PodBlocker::Unevictable(_) | PodBlocker::Transient(_) => Reason::DrainFailed,
     };
     let texts: Vec<_> = all.into_iter().map(PodBlocker::as_str).collect();
     Some((reason, cluster::shorten_list(&texts, MAX_LISTED_PODS, "; ")))

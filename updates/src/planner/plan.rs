@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 
-use super::stage_gate::FailedStage;
 use crate::api::{
     DownloadRequest, Reason, RolloutStatuses, UpdateBackoff, UpdateFailure, UpdateTransaction,
 };
@@ -22,8 +21,6 @@ pub struct UpdatePlan<'a> {
     /// Pending changes to bans and crash holds. The controller writes the changes before any other
     /// action.
     pub attribution: Option<CrashAttribution>,
-    /// Update stages whose failures prevent updates in later stages from starting.
-    pub failed: Vec<FailedStage>,
     /// New rollout status of the groups and clusters, to be written to the `UpdateManager` status.
     pub standings: RolloutStatuses,
     /// Queued nodes that will be drained for their update, and that new pods should avoid until
@@ -98,6 +95,8 @@ pub enum PlanAction {
     SetTransaction(Box<UpdateTransaction>),
     /// Inspects the pods on the node to find pods that block the update.
     ObservePods,
+    /// Compares the node with the baseline of the transaction, or records a missing baseline.
+    CheckHealth,
     /// Creates the Job of the current phase from this `CronJob` unless the Job exists, and observes
     /// the state of the Job.
     RunJob(CronJobName),

@@ -1,19 +1,22 @@
 //! The scheduler decides which nodes start an update, and why the other nodes wait.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
 
+use super::canary::gate::CanaryGate;
+use super::canary::versions;
 use super::context::{FreeSlots, PlanContext};
 use super::download::{self, DownloadBudget};
 use super::eligibility::{self, Eligibility};
 use super::group_budget::GroupBudget;
 use super::input::NodeInput;
 use super::plan::{NextStep, PlanAction, WaitReason};
-use super::stage_gate::{self, FailedStage};
 use super::{backoff, estimate, group_observation, phases};
-use crate::api::{NodeUpdateStatus, Phase, Reason, RolloutStatuses};
+use crate::api::{
+    NodeUpdateSpec, NodeUpdateStatus, Phase, Reason, RolloutStatuses, UpdateFailure, Version,
+};
 use crate::node_status::{hold_reasons, is_agent_silent};
 use crate::upgrade_plan::DuePlan;
 use crate::{NodeRequest, WindowGate};
@@ -24,7 +27,6 @@ const REQUEST_TTL: SignedDuration = SignedDuration::from_hours(1);
 /// Result of the scheduler. `nodes` contains the next step of each node, in the order of the input.
 pub(super) struct ScheduleResult<'a> {
     pub(super) nodes: Vec<NextStep>,
-    pub(super) failed: Vec<FailedStage>,
     pub(super) standings: RolloutStatuses,
     pub(super) awaiting_drain: BTreeSet<&'a str>,
 }
@@ -49,6 +51,8 @@ struct UpdateCandidate<'a, 'i> {
     /// Reason why the node cannot start its update now, apart from its download and its position in
     /// the queue. `None` if there is no such reason.
     hold: Option<WaitReason>,
+    /// Reason why another node must install the same versions first.
+    order_hold: Option<Reason>,
     may_download: bool,
     /// Step that the node's package download requires, or `None` if the download requires no step.
     /// If `may_download` is false, the step only withdraws an obsolete download request, which the
@@ -67,6 +71,25 @@ impl<'a> UpdateCandidate<'a, '_> {
             Some(NodeTask::Plan(plan)) => Some(plan),
             _ => None,
         }
+    }
+
+    /// Returns the versions that the node would start.
+    fn versions<'s>(&'s self, ctx: &'s PlanContext<'_, '_>) -> impl Iterator<Item = Version> + 's {
+        let (status, rules) = (self.status, ctx.rules);
+        let scope = rules.node_scope(self.node);
+        let installs =
+            self.task.is_none() && !eligibility::reboots_first(self.node, status, scope, rules);
+        let updates = installs.then(|| {
+            eligibility::due_packages(status, scope, rules)
+                .filter_map(versions::of_package)
+                .chain(eligibility::due_patch(status, scope, rules).map(Version::Patch))
+        });
+
+        let task = self.task.map(|task| match task {
+            NodeTask::Request(request) => Version::of_request(request),
+            NodeTask::Plan(plan) => Version::of_plan(&plan.run),
+        });
+        updates.into_iter().flatten().chain(task)
     }
 
     /// Returns true if the node is the server that holds the VIP.
@@ -131,13 +154,9 @@ pub(super) fn schedule_updates<'a>(
         })
         .collect();
     let harmed = harmed_nodes(ctx, &eligibilities);
-    let stages = nodes.iter().zip(&harmed);
-    let stages = stages.filter_map(|(node, harmed)| Some((node.spec()?.stage, *harmed)));
-    let failed = stage_gate::failed_stages(ctx, stages);
     let standings = group_observation::observe_groups(ctx, &harmed);
     let held_wave = group_observation::first_held_wave(ctx, &standings);
     let fleet = ctx.spec.fit_window.then(|| estimate::of_fleet(nodes));
-    let failed_requests = failed_requests(nodes);
 
     let mut next = Vec::with_capacity(nodes.len());
     let mut candidates = Vec::new();
@@ -146,9 +165,7 @@ pub(super) fn schedule_updates<'a>(
             next.push(done.clone());
             continue;
         }
-        let stage_failed = stage_gate::follows_failed_stage(&failed, node.update_stage());
-        let work = due_work(node, eligibility, stage_failed, ctx, &failed_requests);
-        let (status, task) = match work {
+        let (status, task) = match due_work(node, eligibility, ctx) {
             Ok(work) => work,
             Err(reason) => {
                 let obstacle = reason.map_or(NextStep::UpToDate, NextStep::Wait);
@@ -169,6 +186,7 @@ pub(super) fn schedule_updates<'a>(
             task,
             requested,
             hold: start_hold(node, requested, fleet, ctx).or(wave_hold),
+            order_hold: None,
             may_download: task.is_none()
                 && !is_wave_held
                 && download::may_download(node, status, requested, ctx),
@@ -176,7 +194,8 @@ pub(super) fn schedule_updates<'a>(
         });
         next.push(NextStep::Wait(WaitReason::for_reason(Reason::Queued)));
     }
-    candidates.sort_unstable_by(|a, b| a.priority_key().cmp(&b.priority_key()));
+    let canaries = order_candidates(&mut candidates, held_wave, ctx);
+    candidates.sort_unstable_by_key(|c| (c.order_hold.is_some(), c.priority_key()));
     let mut downloads = DownloadBudget::new(ctx, starts);
     for candidate in &mut candidates {
         candidate.download_step = if candidate.may_download {
@@ -191,7 +210,7 @@ pub(super) fn schedule_updates<'a>(
     }
     // Nodes that still download remain candidates, so that the VIP holder waits for other servers.
     candidates.retain(|candidate| candidate.hold.is_none());
-    let mut budget = StartBudget::new(ctx, in_progress);
+    let mut budget = StartBudget::new(ctx, in_progress, canaries);
     for (at, scheduled) in budget.schedule_starts(&candidates, starts, ctx, slots) {
         if let Some(slot) = next.get_mut(at) {
             *slot = scheduled;
@@ -212,10 +231,59 @@ pub(super) fn schedule_updates<'a>(
     };
     ScheduleResult {
         nodes: next,
-        failed,
         standings,
         awaiting_drain,
     }
+}
+
+/// Sets the `order_hold` of each candidate, and returns the gate for the starts of this pass. Plans
+/// and requests follow no stages, and `smartup updates run` chooses the canary.
+fn order_candidates<'a: 'i, 'i>(
+    candidates: &mut [UpdateCandidate<'a, 'i>],
+    held_wave: Option<usize>,
+    ctx: &PlanContext<'a, 'i>,
+) -> CanaryGate<'i> {
+    let mut gate = CanaryGate::new(ctx);
+    if candidates.iter().all(|c| c.hold.is_some()) {
+        return gate;
+    }
+
+    // Other nodes wait only for a node that will start without the help of an administrator.
+    let is_broken =
+        |node: &NodeInput<'_>| node.transaction().is_some_and(|t| t.phase == Phase::Broken);
+    let has_broken_server = ctx.input.nodes.iter().any(|n| n.server && is_broken(n));
+    let groups = GroupBudget::new(ctx, is_broken);
+    for candidate in candidates.iter().filter(|c| c.task.is_none()) {
+        let node = candidate.node;
+        let is_blocked = node.server && has_broken_server
+            || ctx.cluster_hold(node).is_some()
+            || groups.hold(node, false, ctx).is_some()
+            || held_wave.is_some_and(|held| ctx.rules.node_scope(node).group.wave >= held);
+        // A node that is deferred in each of its windows must not block nodes with other windows.
+        let missed_window =
+            candidate.hold.is_some() && node.spec().is_some_and(|s| s.retry.is_some());
+        if !is_blocked && !missed_window {
+            gate.enqueue(node, candidate.versions(ctx));
+        }
+    }
+
+    for candidate in candidates
+        .iter_mut()
+        .filter(|c| c.task.is_none() && !c.requested)
+    {
+        candidate.order_hold = gate.order_hold(candidate.node, candidate.versions(ctx));
+    }
+    gate
+}
+
+/// Returns true if the last update harmed a node that has not recovered. A node without a due
+/// update no longer counts, for example because the harmful packages are now banned.
+fn is_harmed(spec: &NodeUpdateSpec, is_due: bool) -> bool {
+    let is_harmful = |failure: &UpdateFailure| backoff::is_harmful(&failure.reason);
+    let transaction = spec.transaction.as_ref();
+    transaction
+        .is_some_and(|t| t.phase == Phase::Broken || t.failure.as_ref().is_some_and(is_harmful))
+        || is_due && spec.retry.as_ref().is_some_and(|r| is_harmful(&r.failure))
 }
 
 /// Returns one flag for each node, in the order of the input. A flag is true if the last update
@@ -226,12 +294,13 @@ fn harmed_nodes(ctx: &PlanContext<'_, '_>, eligibilities: &[Option<Eligibility>]
         .map(|(node, eligibility)| {
             let is_due = match eligibility {
                 None | Some(Eligibility::Due | Eligibility::Reboot) => true,
-                // A node that cannot reboot has not recovered from its update.
-                Some(Eligibility::NotYet(wait)) => wait.reason == Reason::RebootBlocked,
+                // A node that cannot reboot or retry has not recovered from its update.
+                Some(Eligibility::NotYet(wait)) => {
+                    matches!(wait.reason, Reason::RebootBlocked | Reason::VersionStopped)
+                }
                 Some(Eligibility::Current) => false,
             };
-            node.spec()
-                .is_some_and(|spec| stage_gate::is_harmed(spec, is_due))
+            node.spec().is_some_and(|spec| is_harmed(spec, is_due))
         })
         .collect()
 }
@@ -242,9 +311,7 @@ fn harmed_nodes(ctx: &PlanContext<'_, '_>, eligibilities: &[Option<Eligibility>]
 fn due_work<'a>(
     node: &NodeInput<'a>,
     eligibility: Option<Eligibility>,
-    stage_failed: bool,
     ctx: &PlanContext<'_, '_>,
-    failed_requests: &HashSet<(Timestamp, &str)>,
 ) -> Result<(&'a NodeUpdateStatus, Option<NodeTask<'a>>), Option<WaitReason>> {
     let wait = |reason| Err(Some(WaitReason::for_reason(reason)));
     if let Some(reason) = hold_reasons(ctx.input.spec, &node.node).into_iter().next() {
@@ -263,11 +330,15 @@ fn due_work<'a>(
         Some(Eligibility::Current) => Some(None),
         None => return wait(Reason::NotReported),
     };
-    let request = node
-        .request
-        .filter(|r| is_open(r, status, failed_requests, ctx.now));
-    if let (Some(idle_reason), None, None) = (&idle_reason, node.plan, request) {
-        return Err(idle_reason.clone());
+    let request = node.request.filter(|r| is_open(r, status, ctx));
+    let plan = node
+        .plan
+        .filter(|plan| !ctx.rules.is_stopped(&Version::of_plan(&plan.run)));
+    if let (Some(idle_reason), None, None) = (&idle_reason, plan, request) {
+        return match node.plan {
+            Some(_) => wait(Reason::VersionStopped),
+            None => Err(idle_reason.clone()),
+        };
     }
     // The boot ID is required to distinguish a crash from a success.
     if status.boot_id.is_none() {
@@ -282,17 +353,17 @@ fn due_work<'a>(
     let requested = is_requested(node, status, ctx.now);
     // An upgrade Plan does not wait for the retry of failed updates.
     let held = if idle_reason.is_none() {
-        updates_hold(node, status, (only_reboot, stage_failed), requested, ctx)
+        updates_hold(node, status, only_reboot, requested, ctx)
     } else {
         None
     };
-    if let (Some(held), None) = (&held, node.plan) {
+    if let (Some(held), None) = (&held, plan) {
         return Err(Some(held.clone()));
     }
     // A Plan also does not wait for packages that the host may skip forever.
     let was_skipped = !only_reboot && eligibility::were_updates_skipped(node);
     let plan_goes_first = idle_reason.is_some() || held.is_some() || was_skipped;
-    let plan = node.plan.filter(|_| plan_goes_first);
+    let plan = plan.filter(|_| plan_goes_first);
     Ok((status, plan.map(NodeTask::Plan)))
 }
 
@@ -325,11 +396,11 @@ fn start_hold(
 }
 
 /// Returns the reason why the due updates of a node must not start now: a retry delay, a reboot
-/// delay, a failed earlier stage or an unhealthy earlier group. Returns `None` if none applies.
+/// delay or an unhealthy earlier group. Returns `None` if none applies.
 fn updates_hold(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
-    (only_reboot, stage_failed): (bool, bool),
+    only_reboot: bool,
     requested: bool,
     ctx: &PlanContext<'_, '_>,
 ) -> Option<WaitReason> {
@@ -351,35 +422,15 @@ fn updates_hold(
     if next_reboot.is_some() {
         return Some(WaitReason::until(Reason::RebootStillRequired, next_reboot));
     }
-    if stage_failed {
-        return Some(WaitReason::for_reason(Reason::StageFailed));
-    }
     let waits = ctx.rules.node_scope(node).group.is_upstream_unhealthy();
     waits.then(|| WaitReason::for_reason(Reason::UpstreamUnhealthy))
 }
 
-/// Returns the request time and the operation of each `NodeRequest` that failed on any node.
-fn failed_requests<'a>(nodes: &[NodeInput<'a>]) -> HashSet<(Timestamp, &'a str)> {
-    let runs = nodes.iter().filter_map(NodeInput::status);
-    let runs = runs.flat_map(|status| &status.history);
-    runs.filter(|run| run.failure.is_some())
-        .filter_map(|run| Some((run.requested_at.as_ref()?.0, run.operation.as_deref()?)))
-        .collect()
-}
-
 /// Returns true if a request is currently valid, has not been attempted on this node, and has not
-/// failed on any node. A request for several nodes has the same time on all of them, which
-/// identifies the request.
-fn is_open(
-    request: &NodeRequest,
-    status: &NodeUpdateStatus,
-    failed: &HashSet<(Timestamp, &str)>,
-    now: Timestamp,
-) -> bool {
+/// failed on any node.
+fn is_open(request: &NodeRequest, status: &NodeUpdateStatus, ctx: &PlanContext<'_, '_>) -> bool {
     let tried = status.history.iter().any(|run| run.is_result_of(request));
-    request.is_valid_at(now)
-        && !tried
-        && !failed.contains(&(request.at.0, request.describe().as_str()))
+    request.is_valid_at(ctx.now) && !tried && !ctx.rules.is_stopped(&Version::of_request(request))
 }
 
 /// Returns the name of the upgrade Plan that is in progress on a node.
@@ -403,10 +454,15 @@ struct StartBudget<'i> {
     server_plan: bool,
     /// Remaining capacity of the node groups and topology domains.
     groups: GroupBudget<'i>,
+    canaries: CanaryGate<'i>,
 }
 
 impl<'i> StartBudget<'i> {
-    fn new<'a: 'i>(ctx: &PlanContext<'a, 'i>, in_progress: &BTreeMap<&'a str, NextStep>) -> Self {
+    fn new<'a: 'i>(
+        ctx: &PlanContext<'a, 'i>,
+        in_progress: &BTreeMap<&'a str, NextStep>,
+        canaries: CanaryGate<'i>,
+    ) -> Self {
         let nodes = ctx.input.nodes;
         let busy = |node: &&NodeInput<'_>| {
             in_progress.contains_key(node.name()) || ctx.slots.contains_key(node.name())
@@ -426,6 +482,7 @@ impl<'i> StartBudget<'i> {
                 .iter()
                 .any(|node| node.runs_api() && (node.plan.is_some() || plan_of(node).is_some())),
             groups: GroupBudget::new(ctx, |node| busy(&node)),
+            canaries,
         }
     }
 
@@ -468,15 +525,17 @@ impl<'i> StartBudget<'i> {
             .iter()
             .enumerate()
             .filter(|(_, c)| c.node.server && !c.has_vip() && self.group_hold(c, ctx).is_none())
+            .filter(|(_, c)| c.order_hold.is_none())
             .min_by_key(|(_, c)| c.awaits_download())
             .map(|(index, _)| index);
         let mut started = BTreeSet::new();
         let mut passed_over = None;
+        let mut behind_canary = BTreeSet::new();
         for (index, candidate) in candidates.iter().enumerate() {
             if started.len() >= self.free {
                 break;
             }
-            if candidate.awaits_download() {
+            if candidate.awaits_download() || candidate.order_hold.is_some() {
                 continue;
             }
             let index = match substitute.filter(|_| candidate.has_vip() && !self.server) {
@@ -498,6 +557,12 @@ impl<'i> StartBudget<'i> {
                     .pass_over(candidate.node, candidate.task.is_none(), ctx);
                 continue;
             }
+            if self.canaries.has_canary(candidate.versions(ctx)) {
+                behind_canary.insert(index);
+                continue;
+            }
+
+            self.canaries.start(candidate.versions(ctx));
             self.plans
                 .extend(candidate.plan().map(|plan| plan.run.name.as_str()));
             self.server |= candidate.node.server;
@@ -532,7 +597,11 @@ impl<'i> StartBudget<'i> {
                 let reason = match () {
                     () if self.blocked_by_unready => Reason::TooManyUnavailable,
                     () if passed_over == Some(index) => Reason::HoldsVirtualIP,
-                    () => self.group_hold(candidate, ctx).unwrap_or(Reason::Queued),
+                    () if behind_canary.contains(&index) => Reason::WaitingForCanary,
+                    () => self
+                        .group_hold(candidate, ctx)
+                        .or_else(|| candidate.order_hold.clone())
+                        .unwrap_or(Reason::Queued),
                 };
                 NextStep::Wait(WaitReason::for_reason(reason))
             };

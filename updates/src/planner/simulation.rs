@@ -12,6 +12,7 @@ use crate::api::{
     AgentProgress, DownloadProgress, NodeUpdate, Outcome, Phase, Reboots, RolloutStatuses,
     Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun, UpdateTransaction,
 };
+use crate::health::{Baseline, Verdict};
 use crate::{
     BootId, CrashHold, MaintenanceWindow, PackageName, PatchName, UpdateSlot, UpdateStage,
     node_status,
@@ -57,6 +58,8 @@ impl SimulatedNode {
             cordon: self.cordon,
             run_requested: self.run_requested,
             drain_observation: None,
+            baseline: None,
+            health: None,
             job: None,
             request: None,
             plan: None,
@@ -228,9 +231,10 @@ impl SimulatedDecision {
         let (mut acts, mut waiting) = (Vec::new(), Vec::new());
         for (at, (name, next)) in decision.nodes.into_iter().enumerate() {
             match next {
+                // A forecast assumes that the health checks pass.
+                NextStep::Act(PlanAction::CheckHealth) | NextStep::UpToDate => {}
                 NextStep::Act(action) => acts.push((at, action)),
                 NextStep::Wait(wait) => waiting.push((name.to_owned(), wait)),
-                NextStep::UpToDate => {}
             }
         }
         Self {
@@ -251,11 +255,23 @@ impl SimulatedDecision {
 
 impl Simulation<'_> {
     fn decide_next(&self) -> SimulatedDecision {
+        let baseline = Baseline::empty(self.now);
+        self.decide_with(|_| (Some(&baseline), Some(&Verdict::Passed)))
+    }
+
+    /// Runs the planner. `health` returns the baseline and the verdict for the node at an index.
+    fn decide_with<'h>(
+        &self,
+        health: impl Fn(usize) -> (Option<&'h Baseline>, Option<&'h Verdict>),
+    ) -> SimulatedDecision {
         let nodes: Vec<_> = self
             .nodes
             .iter()
-            .map(|n| NodeInput {
+            .zip((0..).map(health))
+            .map(|(n, (baseline, health))| NodeInput {
                 drain_observation: self.drain_observations.get(&n.name),
+                baseline,
+                health,
                 job: self.jobs.get(&n.name),
                 ..n.input()
             })
@@ -370,6 +386,7 @@ impl Simulation<'_> {
                 };
                 drop(self.jobs.insert(node.name.clone(), job));
             }
+            PlanAction::CheckHealth => {}
             PlanAction::Cordon => node.cordon = NodeCordon::Ours,
             PlanAction::Uncordon => node.cordon = NodeCordon::No,
             PlanAction::Finish { retry } => {
@@ -507,7 +524,7 @@ fn simulate_host(
             && p.phase == transaction.phase
             && p.outcome == Outcome::Done
     });
-    if is_done || matches!(transaction.phase, Phase::Checking | Phase::Draining) {
+    if is_done || transaction.phase == Phase::Draining {
         return false;
     }
     // The entire estimated duration is spent in the installation or the reboot.
@@ -546,6 +563,10 @@ fn simulate_host(
                 .filter_map(|b| b.parse().ok())
                 .find(|b| Some(b) != status.boot_id.as_ref());
             status.reboot.needed = Tristate::No;
+            status.reboot.kernel = None;
+            if let Some(kernel) = &transaction.kernel {
+                status.kernel.clone_from(kernel);
+            }
         }
         Phase::Finalizing => {
             let run = UpdateRun::of_transaction(transaction, now);
@@ -585,12 +606,15 @@ const SIMULATED_BOOT_IDS: [&str; 2] = [
 ];
 
 #[cfg(test)]
+mod workload_tests;
+
+#[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
 
     use super::*;
 
-    fn node(name: &str, server: bool, status: &Value) -> SimulatedNode {
+    pub(super) fn node(name: &str, server: bool, status: &Value) -> SimulatedNode {
         let mut all = json!({
             "agentVersion": "1", "reportedAt": "2026-11-21T11:00:00Z", "kernel": "6.1", "check": "a",
             "bootId": "6a8e1b6c-0b0e-4b0e-9d3b-0123456789ab",
@@ -684,6 +708,18 @@ mod tests {
             (planned, waiting.first().map(String::as_str)),
             (vec![], Some("h1 ClusterSuspended"))
         );
+    }
+
+    #[test]
+    fn forecasts_the_canary_before_the_other_nodes() {
+        let status = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
+        let nodes = ["h1", "h2", "h3"].map(|name| node(name, name == "h1", &status));
+        let (planned, _) = forecast(json!({ "maxUnavailable": 3 }), nodes.into());
+        insta::assert_snapshot!(planned.join("\n"), @r"
+        h2 21 12:00-21 13:00 1 Yes
+        h1 21 13:00-21 14:00 1 Yes
+        h3 21 13:00-21 14:00 1 Yes
+        ");
     }
 
     #[test]

@@ -8,6 +8,7 @@ mod groups;
 
 use proptest::prelude::*;
 
+pub(super) use self::fleet::Dice;
 use self::fleet::{Fleet, Scenario};
 
 /// Injects random events into a fleet, then stops the events and checks that every node is
@@ -51,6 +52,17 @@ proptest! {
     fn fleet_converges_with_groups_and_racks(seed: u64) {
         simulate(seed, Scenario { groups: true, ..Scenario::default() });
     }
+}
+
+#[test]
+fn a_stop_survives_a_lost_write_while_its_node_recovers() {
+    simulate(
+        5_387_725_001_274_849_035,
+        Scenario {
+            plans: true,
+            ..Scenario::default()
+        },
+    );
 }
 
 /// Simulates every combination of features with the seeds in `SEEDS` (default `1..2`). To search
@@ -104,20 +116,31 @@ fn reports_which_nodes_start_and_why_the_others_wait() {
     ]
     .map(decide);
     insta::assert_snapshot!(decisions.join("\n"), @r#"
-    {}: a10 starts in 0, 104 Queued
-    {"maxUnavailable":"3%"}: a10 starts in 0, a100 starts in 1, a101 starts in 2, 102 Queued
+    {}: a103 starts in 0, 9 Queued, 1 WaitingForCanary, 94 WaitingForEarlierStage
+    {"maxUnavailable":"3%"}: a103 starts in 0, 10 WaitingForCanary, 94 WaitingForEarlierStage
     {"maintenanceWindows":[{"schedule":"0 1 * * *","duration":"1h"}]}: 105 WindowClosed
-    {"maintenanceWindows":[{"schedule":"0 0 * * *","duration":"30m"}],"fitWindow":true}: a10 starts in 0, 104 Queued
+    {"maintenanceWindows":[{"schedule":"0 0 * * *","duration":"30m"}],"fitWindow":true}: a103 starts in 0, 9 Queued, 1 WaitingForCanary, 94 WaitingForEarlierStage
     {"maintenanceWindows":[{"schedule":"45 23 * * *","duration":"30m"}],"fitWindow":true}: 105 WindowTooShort
-    {"abortOnSuspend":true}: a10 starts in 0, 104 Queued
+    {"abortOnSuspend":true}: a103 starts in 0, 9 Queued, 1 WaitingForCanary, 94 WaitingForEarlierStage
     {"suspend":true,"abortOnSuspend":true}: 105 ClusterSuspended
     {"approval":"manual"}: 105 NotApproved
-    {"stageDelays":{"fast":101,"slow":101,"stable":99}}: a10 starts in 0, 51 Queued, 53 WaitingForStageDelay
+    {"stageDelays":{"fast":101,"slow":101,"stable":99}}: a10 starts in 0, 49 Queued, 2 WaitingForCanary, 53 WaitingForStageDelay
     {"bannedPackages":["package-0-1-1.noarch","package-1-1-1.noarch","package-2-1-1.noarch"]}: 105 Banned
     "#);
     let mut fleet = large_fleet();
     fleet.invalidate_spec();
     assert_eq!(fleet.decided(), "105 InvalidSpec");
+}
+
+#[test]
+fn max_unavailable_applies_after_the_canary() {
+    let mut fleet = large_fleet();
+    fleet.skip_canaries();
+    fleet.edit(|spec| spec.max_unavailable = crate::IntOrPercent::Percent(3));
+    assert_eq!(
+        fleet.decided(),
+        "a10 starts in 0, a100 starts in 1, a101 starts in 2, 102 Queued"
+    );
 }
 
 #[test]
@@ -130,12 +153,16 @@ fn a_requested_update_has_priority_and_ignores_windows() {
     fleet.request("a50");
     assert_eq!(fleet.decided(), "a50 starts in 0, 104 WindowClosed");
     fleet.edit(|spec| spec.maintenance_windows.clear());
-    assert_eq!(fleet.decided(), "a50 starts in 0, 104 Queued");
+    assert_eq!(
+        fleet.decided(),
+        "a50 starts in 0, 10 Queued, 1 WaitingForCanary, 93 WaitingForEarlierStage"
+    );
 }
 
 #[test]
 fn another_server_starts_instead_of_the_server_with_the_vip() {
     let mut fleet = large_fleet();
+    fleet.skip_canaries();
     fleet.request("s1");
     fleet.move_vip_to("s1");
     assert_eq!(

@@ -38,8 +38,6 @@ impl IntOrPercent {
     /// A node count of exactly one, for updating one node at a time (Virtuozzo's manual, section
     /// 7.4).
     pub const ONE: Self = Self::Nodes(1);
-    /// A relative node count of 10% of the nodes.
-    pub const TENTH: Self = Self::Percent(10);
 
     /// Returns the absolute count for a total of `nodes` nodes. A percentage is rounded down, with
     /// a minimum of 1.

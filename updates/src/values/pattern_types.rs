@@ -140,6 +140,22 @@ impl NamePattern {
 }
 
 matched!(
+    /// Pattern for the names of health checks, in which `*` matches any text.
+    CheckPattern,
+    "check pattern",
+    "^[A-Za-z0-9*][A-Za-z0-9*:._/-]*$",
+    max: 512,
+    "the name of a check, in which * matches any text, e.g. Deployment/staging/*"
+);
+
+impl CheckPattern {
+    /// Returns true if the pattern matches the entire check name.
+    pub fn matches(&self, check: &str) -> bool {
+        matches_wildcard(&self.0, check)
+    }
+}
+
+matched!(
     /// File name of an executable that root has installed in `/etc/smartup/commands` on each host.
     HostCommand,
     "command",
@@ -169,6 +185,33 @@ matched!(
     max: 63,
     "a namespace name of at most 63 lowercase letters, digits and '-', starting and ending with a \
      letter or digit"
+);
+
+matched!(
+    /// An RFC 1123 label (Kubernetes documentation, "Object Names and IDs").
+    DnsLabel,
+    "name",
+    r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$",
+    max: 63,
+    "at most 63 lowercase letters, digits and '-', starting and ending with a letter or digit"
+);
+
+matched!(
+    /// Name of a Kubernetes object of any kind.
+    ObjectName,
+    "object name",
+    "^[A-Za-z0-9][A-Za-z0-9:._-]*$",
+    max: 253,
+    "the name of a Kubernetes object, without a namespace"
+);
+
+matched!(
+    /// The `apiVersion` of a Kubernetes resource.
+    ApiVersion,
+    "apiVersion",
+    "^([a-z0-9][a-z0-9.-]*/)?[a-z][a-z0-9-]*$",
+    max: 317,
+    "v1 or GROUP/VERSION, e.g. postgresql.cnpg.io/v1"
 );
 
 matched!(

@@ -6,6 +6,7 @@ mod history;
 pub(super) mod node_requests;
 mod nodes;
 mod plan;
+mod retry;
 mod run;
 mod share;
 mod status;
@@ -191,6 +192,23 @@ Examples:
   # Update two nodes now
   smartup updates run node1 node2")]
     Run(WithDryRun<run::RunUpdateCommand>),
+    /// Release the versions that a failed update has stopped
+    ///
+    /// If an update fails on one node, no node starts its versions. This command releases all
+    /// stopped versions that are not banned. One node must then complete each version before the
+    /// other nodes start it.
+    ///
+    /// The failed node still waits for its retry delay. To update that node now, also run `smartup
+    /// updates run`.
+    #[command(after_help = "\
+Examples:
+  # Try all stopped versions again
+  smartup updates retry
+
+  # Skip the faulty version, and release the other versions of the failed update
+  smartup updates ban bash=5.2.15-2+b8
+  smartup updates retry")]
+    Retry(WithDryRun<retry::RetryCommand>),
     /// Let another cluster see which updates this cluster has installed
     ///
     /// Use this command to make a production cluster install each update only after a staging
@@ -257,6 +275,7 @@ impl UpdatesCommand {
             UpdatesAction::Plan(c) => c.command.run(&c.target).await,
             UpdatesAction::Approve(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::History(c) => c.command.run(&c.target).await,
+            UpdatesAction::Retry(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Run(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Share(c) => c.command.run(&c.api.into_target()).await,
         }

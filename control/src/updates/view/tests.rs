@@ -23,6 +23,8 @@ fn report(minutes: i64, errors: &[&str]) -> NodeReport {
         reboot_blocker: None,
         phase: None,
         deferral: None,
+        failure: None,
+        waiting_for: None,
     }
 }
 
@@ -197,7 +199,7 @@ fn shows_queue_positions_phases_and_retry_times() {
     the last update failed and will be retried: postinst of bash; next attempt on Sat 11-21 19:00 CET (18:00 UTC)
     a pod disruption budget blocks the drain: PodDisruptionBudget default/kept: pod web; next attempt on Sat 11-21 19:00 CET (18:00 UTC)
     no maintenance window is open
-    the node stays cordoned until it recovers from its update
+    the node has not recovered from its update
     ");
 }
 
@@ -330,4 +332,19 @@ fn lists_missing_security_fixes_with_their_nodes() {
     curl=8.5.0-3           -                        g
     ");
     assert_eq!(missing_fixes_table(&Reports::new()), None);
+}
+
+#[test]
+fn shows_the_failure_and_the_wait_of_an_update_in_progress() {
+    let transaction = json!({
+        "phase": "Broken", "waitingFor": "pod-start: pending",
+        "failure": { "reason": "HealthCheckFailed", "message": "network/dns: timed out" },
+    });
+    let update = json!({ "metadata": { "name": "h1" }, "spec": { "transaction": transaction }, "status": { "reportedAt": "2026-11-21T12:00:00Z" } });
+    let reports = read_reports(vec![serde_json::from_value(update).unwrap()]);
+
+    insta::assert_snapshot!(describe_progress(&CanaryStatus::default(), &reports).join("\n"), @r"
+    On h1: the update did not succeed: HealthCheckFailed: network/dns: timed out
+    On h1: the update is waiting: pod-start: pending
+    ");
 }

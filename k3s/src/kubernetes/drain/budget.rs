@@ -9,6 +9,8 @@ use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::core::{Selector, SelectorExt as _};
 use kube::{Client, ResourceExt as _};
 
+use super::pod_filter::{is_ready, may_serve_other_pods};
+
 /// A `PodDisruptionBudget` (PDB) with its current status.
 #[derive(Debug, Clone)]
 pub(super) struct DisruptionBudget {
@@ -46,6 +48,19 @@ impl DisruptionBudget {
             needed,
             allowed,
         }
+    }
+
+    /// Returns the ready pods among `evicted` that the PDB covers, if the PDB does not allow
+    /// evicting all of them without a replacement. Otherwise, returns no pods. A pod that serves
+    /// other pods needs no replacement, because its operator removes the PDB during the drain.
+    pub(super) fn pods_to_replace<'p>(&self, evicted: &[&'p Pod]) -> Vec<&'p Pod> {
+        let mut covered = evicted.to_vec();
+        covered.retain(|pod| self.covers(pod) && is_ready(pod) && !may_serve_other_pods(pod));
+
+        if i32::try_from(covered.len()).is_ok_and(|count| count <= self.allowed) {
+            covered.clear();
+        }
+        covered
     }
 
     fn covers(&self, pod: &Pod) -> bool {

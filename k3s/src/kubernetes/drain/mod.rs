@@ -12,7 +12,7 @@ use cluster::shorten_list;
 use engine::{Error, Result, exponential_delay};
 use futures::StreamExt as _;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Api, DeleteParams, ListParams, Preconditions};
 use kube::core::Status;
 use kube::{Client, ResourceExt};
@@ -28,7 +28,7 @@ pub use cordon::{
     CORDON, CordonOwner, cordon_node, is_cordoned, is_cordoned_for, lift_cordon, release_cordon,
     uncordon_for, uncordon_node,
 };
-pub use pod_filter::{DrainRules, PodName, SkipReason};
+pub use pod_filter::{DrainRules, PodName, SkipReason, is_probe_pod};
 
 /// The options for [`drain_node`].
 #[derive(Debug, Clone)]
@@ -72,6 +72,9 @@ const MAX_LISTED_PODS: usize = 5;
 /// (as with `kubectl drain --delete-emptydir-data`), because any pod deletion loses that data. An
 /// eviction that a `PodDisruptionBudget` blocks is retried with backoff until the timeout.
 ///
+/// After the cordon, the drain waits for running Jobs ([`DrainRules::job_timeout`]), and then for
+/// blocked evictions ([`DrainRules::blocked_first`]).
+///
 /// If the drain fails or is cancelled, smartup's cordon is removed, including a cordon from an
 /// earlier run. A cordon from another client is kept. If the process exits during the drain, the
 /// next run identifies smartup's cordon by the annotation [`CORDON`].
@@ -80,7 +83,7 @@ const MAX_LISTED_PODS: usize = 5;
 /// evictions.
 ///
 /// # Errors
-/// Returns `Refused` before any change if a pod has no controller and `force` is not set. Returns
+/// Returns `Refused` before any change if [`find_obstacles`] finds a permanent obstacle. Returns
 /// `Refused` if a `PodDisruptionBudget` blocks an eviction until the timeout. Fails if a pod does
 /// not terminate, an eviction is denied, the API is unavailable for too long, or the drain is
 /// cancelled.
@@ -90,13 +93,18 @@ pub async fn drain_node(
     options: &DrainOptions,
     report: impl Fn(&str),
 ) -> Result<DrainResult> {
-    let mut session = DrainSession::new(client, node, &options.rules);
+    let rules = options
+        .rules
+        .clone()
+        .within(options.timeout, Duration::ZERO);
+    let mut session = DrainSession::new(client, node, &rules);
     let pods = session
         .list_pods(PodSource::Fresh)
         .await
         .map_err(|e| session.list_error(&e))?;
     let plan = DrainPlan::decide(&pods, None, &options.rules, Timestamp::now());
-    refuse_blocked(node, &plan)?;
+    session.require_drainable(&plan).await?;
+
     let lost: Vec<String> = plan
         .evict
         .iter()
@@ -144,7 +152,7 @@ pub async fn drain_node(
 }
 
 /// Runs the checks of [`drain_node`], and returns a description of each change that the drain would
-/// make. If the API currently rejects evictions, a last line lists these evictions.
+/// make. The last lines name the blocked evictions and the Jobs that the drain would wait for.
 ///
 /// # Errors
 /// Refuses if a pod prevents the drain. Fails if the node does not exist or the API is unavailable.
@@ -157,91 +165,66 @@ pub async fn preview_drain(client: &Client, node: &str, rules: &DrainRules) -> R
     let pods = session.list_pods(PodSource::Fresh).await;
     let pods = pods.map_err(|e| session.list_error(&e))?;
     let plan = DrainPlan::decide(&pods, None, rules, Timestamp::now());
-    refuse_blocked(node, &plan)?;
+    let obstacles = session.require_drainable(&plan).await?;
+
     for pod in &plan.evict {
         changes.push(format!("evict pod {}", PodName::of_pod(pod)));
     }
-    let rejected = dry_run_evictions(client, node, rules).await;
-    let rejected = rejected.map_err(|e| session.list_error(&e))?;
-    if !rejected.is_empty() {
-        let reasons = shorten_list(&rejected, MAX_LISTED_PODS, "; ");
-        changes.push(format!("wait for blocked evictions: {reasons}"));
-    }
+    changes.extend(obstacles.waits().map(|wait| format!("wait: {wait}")));
     Ok(changes)
 }
 
-/// Finds the pods that would permanently block a drain of the node, without changing anything.
-/// Terminating pods are not blockers, because no eviction is needed. A `PodDisruptionBudget` is not
-/// a blocker either, because the budget may allow the eviction after the node is cordoned.
+/// Finds everything that would prevent or delay a drain of the node, without changing anything.
+/// Real drains and previews share this check.
 ///
 /// # Errors
-/// Fails if the API is unavailable or rejects the request.
+/// Fails if the API is unavailable or rejects a request.
 pub async fn find_obstacles(
     client: &Client,
     node: &str,
     rules: &DrainRules,
 ) -> kube::Result<DrainObstacles> {
-    let pods = DrainSession::new(client, node, rules)
-        .list_pods(PodSource::Fresh)
-        .await?;
+    let session = DrainSession::new(client, node, rules);
+    let pods = session.list_pods(PodSource::Fresh).await?;
     let plan = DrainPlan::decide(&pods, None, rules, Timestamp::now());
-    let left = plan.evict.len() + plan.terminating.len() + plan.blocked.len();
-    Ok(DrainObstacles {
-        blocked: plan
-            .blocked
-            .iter()
-            .map(|(pod, reason)| format!("{pod} {reason}"))
-            .collect(),
-        left,
-    })
+    session.obstacles(&plan).await
 }
 
-/// The pods that block a node drain, and the number of pods to remove.
+/// The obstacles to a node drain, and the number of pods to remove.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DrainObstacles {
-    /// One message for each pod that the drain rules allow neither to evict nor to skip.
+    /// One message for each pod that the drain rules allow neither to evict nor to skip. These pods
+    /// prevent the drain.
     pub blocked: Vec<String>,
+    /// One message for each pod whose `PodDisruptionBudget` requires a replacement that no other
+    /// node can run. These pods prevent the drain.
+    pub irreplaceable: Vec<String>,
+    /// One message for each other eviction that the API currently rejects. The drain waits, because
+    /// some operators relax a `PodDisruptionBudget` only after the cordon.
+    pub rejected: Vec<String>,
+    /// One message for each running Job. The drain waits for a limited time.
+    pub jobs: Vec<String>,
     /// The number of pods that the drain must remove, including terminating pods and blocking pods.
     pub left: usize,
 }
 
-/// Sends dry-run evictions for the pods on a node, and returns one message for each rejected
-/// eviction. The message names the blocking `PodDisruptionBudget`, if any. A real drain may still
-/// succeed, because some operators move their pods when a node is cordoned.
-///
-/// # Errors
-/// Fails if the pods or the budgets cannot be listed.
-pub async fn dry_run_evictions(
-    client: &Client,
-    node: &str,
-    rules: &DrainRules,
-) -> kube::Result<Vec<String>> {
-    if rules.disable_eviction {
-        return Ok(Vec::new());
+impl DrainObstacles {
+    /// Returns the messages for the obstacles that the drain waits for after the cordon.
+    pub fn waits(&self) -> impl Iterator<Item = &String> {
+        self.rejected.iter().chain(&self.jobs)
     }
-    let pods = DrainSession::new(client, node, rules)
-        .list_pods(PodSource::Fresh)
-        .await?;
-    let plan = DrainPlan::decide(&pods, None, rules, Timestamp::now());
-    let responses = evict_pods(client, plan.evict, rules, EvictionMode::DryRun).await;
-    let refused: Vec<_> = responses
-        .into_iter()
-        .filter_map(|(pod, response)| match response {
-            EvictionResponse::Evicted | EvictionResponse::Gone => None,
-            EvictionResponse::RetryLater { reason, .. } | EvictionResponse::Denied(reason) => {
-                Some((pod, reason))
-            }
-        })
+}
+
+/// Returns one message for each Job that has a running pod among `pods`.
+fn describe_jobs(pods: &[&Pod]) -> Vec<String> {
+    let jobs: BTreeSet<_> = pods
+        .iter()
+        .copied()
+        .filter_map(pod_filter::running_job)
         .collect();
-    if refused.is_empty() {
-        return Ok(Vec::new());
-    }
-    let budgets = budget::list_budgets(client).await?;
-    let messages = refused.into_iter().map(|(pod, reason)| {
-        describe_blocking_budgets(pod, &budgets)
-            .unwrap_or_else(|| format!("{}: {reason}", PodName::of_pod(pod)))
-    });
-    Ok(messages.collect())
+    jobs.iter()
+        .map(|job| format!("Job {job} is still running"))
+        .collect()
 }
 
 fn refuse_blocked(node: &str, plan: &DrainPlan<'_>) -> Result<()> {
@@ -304,6 +287,10 @@ pub struct DrainSession {
     refused: BTreeMap<String, EvictionRefusal>,
     evicted: BTreeSet<PodName>,
     budgets: Vec<DisruptionBudget>,
+    /// The end of the wait for running Jobs.
+    job_deadline: Instant,
+    /// The pods that must be evicted before all others. `None` until the evictions start.
+    first: Option<BTreeSet<PodName>>,
 }
 
 /// The retry state of a rejected eviction that may succeed later.
@@ -334,6 +321,8 @@ pub struct DrainProgress {
     /// Messages for the conditions other than a `PodDisruptionBudget` that the drain waits for,
     /// such as terminating pods or an unavailable API.
     pub awaited: Vec<String>,
+    /// One message for each running Job that this round interrupted.
+    pub evicted_jobs: Vec<String>,
 }
 
 impl DrainProgress {
@@ -382,7 +371,174 @@ impl DrainSession {
             refused: BTreeMap::new(),
             evicted: BTreeSet::new(),
             budgets: Vec::new(),
+            job_deadline: Instant::now() + rules.job_timeout,
+            first: None,
         }
+    }
+
+    /// Refuses a drain that cannot finish. Otherwise, returns the obstacles that only delay it.
+    async fn require_drainable(&self, plan: &DrainPlan<'_>) -> Result<DrainObstacles> {
+        let node = &self.node;
+        refuse_blocked(node, plan)?;
+
+        let obstacles = self.obstacles(plan).await.map_err(|e| {
+            let cause = describe_api_error(&e);
+            Error::failed(format!("cannot check the pods on {node}: {cause}"))
+        })?;
+        if obstacles.irreplaceable.is_empty() {
+            return Ok(obstacles);
+        }
+
+        let pods = shorten_list(&obstacles.irreplaceable, MAX_LISTED_PODS, "; ");
+        Err(Error::refused(format!("cannot drain {node}: {pods}"))
+            .hint("add or uncordon another node, or relax the PodDisruptionBudget"))
+    }
+
+    async fn obstacles(&self, plan: &DrainPlan<'_>) -> kube::Result<DrainObstacles> {
+        let blocked = plan.blocked.iter();
+        let mut found = DrainObstacles {
+            blocked: blocked
+                .map(|(pod, reason)| format!("{pod} {reason}"))
+                .collect(),
+            jobs: describe_jobs(&plan.evict),
+            left: plan.evict.len() + plan.terminating.len() + plan.blocked.len(),
+            ..DrainObstacles::default()
+        };
+        if self.rules.disable_eviction || plan.evict.is_empty() {
+            return Ok(found);
+        }
+
+        let budgets = self.visible_budgets().await?;
+        let irreplaceable = self.irreplaceable_pods(&plan.evict, &budgets).await?;
+
+        for (pod, reason) in self.rejected_evictions(&plan.evict).await? {
+            let name = PodName::of_pod(pod);
+            if !irreplaceable.contains_key(&name) {
+                let message = describe_blocking_budgets(pod, &budgets);
+                found
+                    .rejected
+                    .push(message.unwrap_or_else(|| format!("{name}: {reason}")));
+            }
+        }
+        found.irreplaceable = irreplaceable.into_values().collect();
+        Ok(found)
+    }
+
+    /// Returns a message for each pod whose PDB requires a replacement that no other node can run.
+    async fn irreplaceable_pods(
+        &self,
+        pods: &[&Pod],
+        budgets: &[DisruptionBudget],
+    ) -> kube::Result<BTreeMap<PodName, String>> {
+        let mut found = BTreeMap::new();
+        if budgets.iter().all(|b| b.pods_to_replace(pods).is_empty()) {
+            return Ok(found);
+        }
+
+        let nodes = Api::<Node>::all(self.client.clone());
+        let mut others = nodes.list(&ListParams::default()).await?.items;
+        others.retain(|node| node.name_any() != self.node);
+
+        for budget in budgets {
+            for pod in budget.pods_to_replace(pods) {
+                if !others.iter().any(|node| pod_filter::may_run_on(pod, node)) {
+                    let name = PodName::of_pod(pod);
+                    let message = format!(
+                        "{budget} requires a replacement for {name}, but no other node can run \
+                         the pod"
+                    );
+                    found.insert(name, message);
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Sends dry-run evictions, and returns each rejected pod with the reason. Fails if the API is
+    /// unavailable.
+    async fn rejected_evictions<'p>(
+        &self,
+        pods: &[&'p Pod],
+    ) -> kube::Result<Vec<(&'p Pod, String)>> {
+        let mut rejected = Vec::new();
+        let results = evict_pods(
+            &self.client,
+            pods.to_vec(),
+            &self.rules,
+            EvictionMode::DryRun,
+        );
+
+        for (pod, result) in results.await {
+            match result {
+                // Status 500 is a rejection: the API uses that code for a pod with several PDBs.
+                Err(e) if !matches!(&e, kube::Error::Api(s) if s.code <= 500) => return Err(e),
+                result => match EvictionResponse::from_result(result) {
+                    EvictionResponse::Evicted | EvictionResponse::Gone => {}
+                    EvictionResponse::RetryLater { reason, .. }
+                    | EvictionResponse::Denied(reason) => rejected.push((pod, reason)),
+                },
+            }
+        }
+        Ok(rejected)
+    }
+
+    /// Returns the reasons why the evictions cannot start yet. If there are none, determines the
+    /// pods that are evicted first.
+    async fn prepare_evictions(&mut self, pods: &[&Pod]) -> Vec<String> {
+        let jobs = describe_jobs(pods);
+        if !jobs.is_empty() && Instant::now() < self.job_deadline {
+            return jobs;
+        }
+
+        match self.first_pods(pods).await {
+            Ok(first) => {
+                self.first = Some(first);
+                Vec::new()
+            }
+            Err(e) => vec![format!(
+                "the API is unavailable: {}",
+                describe_api_error(&e)
+            )],
+        }
+    }
+
+    /// Returns the pods whose eviction is blocked now, or will be blocked once other pods of the
+    /// same PDB are evicted.
+    async fn first_pods(&self, pods: &[&Pod]) -> kube::Result<BTreeSet<PodName>> {
+        let mut checked = pods.to_vec();
+        checked.retain(|pod| self.rules.blocked_first && !pod_filter::may_serve_other_pods(pod));
+        let rejected = self.rejected_evictions(&checked).await?;
+        let mut first: Vec<_> = rejected.into_iter().map(|(pod, _)| pod).collect();
+
+        if first.len() < checked.len() && !self.rules.disable_eviction {
+            for budget in self.visible_budgets().await? {
+                first.extend(budget.pods_to_replace(&checked));
+            }
+        }
+        Ok(first.into_iter().map(PodName::of_pod).collect())
+    }
+
+    async fn visible_budgets(&self) -> kube::Result<Vec<DisruptionBudget>> {
+        match budget::list_budgets(&self.client).await {
+            // An agent node drains itself as the kubelet, which must not list PDBs. The dry runs
+            // still find the blocked evictions.
+            Err(kube::Error::Api(status)) if status.code == 403 => Ok(Vec::new()),
+            listed => listed,
+        }
+    }
+
+    /// Returns the pods whose eviction is next. A blocked pod receives real eviction requests,
+    /// because some operators move a pod only after their webhook has seen such a request.
+    fn next_batch<'p>(&self, mut pods: Vec<&'p Pod>) -> Vec<&'p Pod> {
+        let rank = |pod: &&Pod| {
+            let name = PodName::of_pod(pod);
+            let is_first = self.first.iter().any(|first| first.contains(&name));
+            (self.rules.last.contains(&name), !is_first)
+        };
+
+        let lowest = pods.iter().map(rank).min();
+        pods.retain(|pod| Some(rank(pod)) == lowest);
+        pods
     }
 
     /// Evicts the pods that can be evicted now, and returns the remaining work. An unavailable API
@@ -437,6 +593,9 @@ impl DrainSession {
         let mut last_message = String::new();
         loop {
             let progress = self.advance().await?;
+            for message in &progress.evicted_jobs {
+                report(message);
+            }
             if progress.is_done() {
                 return Ok(progress.skipped);
             }
@@ -477,16 +636,29 @@ impl DrainSession {
             skipped: plan.skipped,
             ..DrainProgress::default()
         };
-        let (mut refused, due): (Vec<_>, Vec<_>) = plan
-            .evict
+
+        if self.first.is_none() {
+            progress.awaited = self.prepare_evictions(&plan.evict).await;
+            if !progress.awaited.is_empty() {
+                return Ok(progress);
+            }
+        }
+
+        let (mut refused, due): (Vec<_>, Vec<_>) = self
+            .next_batch(plan.evict)
             .into_iter()
             .partition(|pod| self.awaits_retry(pod));
         let responses = evict_pods(&self.client, due, &self.rules, EvictionMode::Real).await;
         let before = refused.len();
         for (pod, response) in responses {
             let uid = pod.uid().unwrap_or_default();
-            match response {
+            match EvictionResponse::from_result(response) {
                 EvictionResponse::Evicted => {
+                    progress
+                        .evicted_jobs
+                        .extend(pod_filter::running_job(pod).map(|job| {
+                            format!("evicted a pod of Job {job}, which did not finish in time")
+                        }));
                     self.evicted.insert(PodName::of_pod(pod));
                     self.refused.remove(&uid);
                     progress
@@ -569,13 +741,10 @@ async fn evict_pods<'p>(
     pods: Vec<&'p Pod>,
     rules: &DrainRules,
     mode: EvictionMode,
-) -> Vec<(&'p Pod, EvictionResponse)> {
+) -> Vec<(&'p Pod, kube::Result<()>)> {
     let requests: Vec<_> = pods
         .into_iter()
-        .map(|pod| async move {
-            let response = evict_pod(client, pod, rules, mode).await;
-            (pod, EvictionResponse::from_result(response))
-        })
+        .map(|pod| async move { (pod, evict_pod(client, pod, rules, mode).await) })
         .collect();
     futures::stream::iter(requests)
         .buffered(MAX_CONCURRENT_EVICTIONS)
@@ -606,6 +775,9 @@ async fn evict_pod(
         ..DeleteParams::default()
     };
     if rules.disable_eviction {
+        if mode == EvictionMode::DryRun {
+            return Ok(());
+        }
         return Api::<Pod>::namespaced(client.clone(), &namespace)
             .delete(&name, &params)
             .await

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Pod, Toleration};
+use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
+use kube::ResourceExt as _;
 
 /// The namespace and name of a pod, displayed as `namespace/name`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -52,6 +54,8 @@ pub enum SkipReason {
     /// The drain skips the pod because the pod runs the drain itself and is listed in
     /// [`DrainRules::needed`].
     Needed,
+    /// The pod is a health probe of the operator, which deletes the pod itself.
+    Probe,
 }
 
 /// The rules that determine which pods a drain evicts, and how. The names and meanings follow the
@@ -81,6 +85,14 @@ pub struct DrainRules {
     pub pod_selector: Option<String>,
     /// Pods that are never evicted, because the drain itself runs in these pods. Empty by default.
     pub needed: Vec<PodName>,
+    /// Pods that are evicted only after all other evictions have succeeded. Empty by default.
+    pub last: Vec<PodName>,
+    /// If true (the default), the other pods keep running until the pods whose eviction is blocked
+    /// at the start of the drain have been evicted.
+    pub blocked_first: bool,
+    /// The maximum time to wait for running Jobs before the first eviction. Defaults to 5 minutes,
+    /// which lets short Jobs finish without using up a maintenance window.
+    pub job_timeout: Duration,
 }
 
 impl Default for DrainRules {
@@ -94,7 +106,20 @@ impl Default for DrainRules {
             skip_wait_for_delete: None,
             pod_selector: None,
             needed: Vec::new(),
+            last: Vec::new(),
+            blocked_first: true,
+            job_timeout: Duration::from_secs(300),
         }
+    }
+}
+
+impl DrainRules {
+    /// Limits the wait for Jobs to half of the drain's `timeout`, so that time remains for the
+    /// evictions. `elapsed` is the time for which a resumed drain has already run.
+    #[must_use]
+    pub fn within(mut self, timeout: Duration, elapsed: Duration) -> Self {
+        self.job_timeout = self.job_timeout.min(timeout / 2).saturating_sub(elapsed);
+        self
     }
 }
 
@@ -203,6 +228,8 @@ fn skip_reason(
     });
     if rules.needed.contains(&PodName::of_pod(pod)) {
         Some(SkipReason::Needed)
+    } else if is_probe_pod(pod) {
+        Some(SkipReason::Probe)
     } else if annotations.is_some_and(|a| a.contains_key("kubernetes.io/config.mirror")) {
         Some(SkipReason::Static)
     } else if controller_kind(pod) == Some("DaemonSet") {
@@ -232,13 +259,89 @@ fn controller_kind(pod: &Pod) -> Option<&str> {
         .map(|o| o.kind.as_str())
 }
 
-fn tolerates_a_cordon(t: &Toleration) -> bool {
-    let key = t.key.as_deref().unwrap_or_default();
-    let value = match t.operator.as_deref() {
-        Some("Exists") => key.is_empty() || key == CORDONED,
-        _ => key == CORDONED && t.value.as_deref().unwrap_or_default().is_empty(),
+fn has_label(pod: &Pod, key: &str, value: &str) -> bool {
+    pod.labels().get(key).is_some_and(|found| found == value)
+}
+
+/// Returns true if the pod is a health probe of smartup's operator. A probe never blocks a drain.
+/// A pod of a workload is not a probe, even with the same label.
+pub fn is_probe_pod(pod: &Pod) -> bool {
+    has_label(pod, "app.kubernetes.io/component", "probe")
+        && matches!(controller_kind(pod), None | Some("Node"))
+}
+
+/// Returns the Job whose work an eviction of `pod` would interrupt, as `namespace/name`. The
+/// operator's deployment Job is exempt, because that Job only waits.
+pub(super) fn running_job(pod: &Pod) -> Option<String> {
+    let job = pod.owner_references().iter().find(|o| o.kind == "Job")?;
+    let status = pod.status.as_ref()?;
+    let is_running = [&status.init_container_statuses, &status.container_statuses]
+        .into_iter()
+        .flatten()
+        .flatten()
+        .any(|c| c.state.as_ref().is_some_and(|s| s.running.is_some()));
+
+    (is_running && !has_label(pod, "app.kubernetes.io/name", "smartup-operator"))
+        .then(|| format!("{}/{}", PodName::of_pod(pod).namespace, job.name))
+}
+
+/// Returns true if an operator may protect `pod` until the other pods have left the node, as
+/// Longhorn does for its instance managers. Such a pod belongs to a custom resource. A pod that
+/// claims a volume itself, such as a database instance, does not serve the volumes of other pods.
+pub(super) fn may_serve_other_pods(pod: &Pod) -> bool {
+    let has_custom_owner = pod.owner_references().iter().any(|owner| {
+        // The API group of a custom resource must contain a dot, unlike `apps` and `batch`.
+        owner.api_version.contains('.')
+    });
+    let mut volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
+
+    has_custom_owner && volumes.all(|v| v.persistent_volume_claim.is_none())
+}
+
+/// Returns true if the pod's `Ready` condition is `True`.
+pub(super) fn is_ready(pod: &Pod) -> bool {
+    let mut conditions = pod
+        .status
+        .iter()
+        .flat_map(|s| s.conditions.iter().flatten());
+    conditions.any(|c| c.type_ == "Ready" && c.status == "True")
+}
+
+/// Returns false if a cordon, a taint or the `nodeSelector` keeps a replacement of `pod` off
+/// `node`. Kubernetes also taints a node that is not ready.
+pub(super) fn may_run_on(pod: &Pod, node: &Node) -> bool {
+    let tolerations = || pod.spec.iter().flat_map(|s| s.tolerations.iter().flatten());
+    let is_tolerated = |taint: &Taint| {
+        taint.effect == "PreferNoSchedule" || tolerations().any(|t| tolerates(t, taint))
     };
-    value && matches!(t.effect.as_deref(), None | Some("" | "NoSchedule"))
+
+    let mut selector = pod
+        .spec
+        .iter()
+        .flat_map(|s| s.node_selector.iter().flatten());
+    selector.all(|(key, value)| node.labels().get(key) == Some(value))
+        && node.spec.as_ref().is_none_or(|spec| {
+            spec.unschedulable != Some(true) && spec.taints.iter().flatten().all(is_tolerated)
+        })
+}
+
+fn tolerates_a_cordon(t: &Toleration) -> bool {
+    let cordon = Taint {
+        key: CORDONED.into(),
+        effect: "NoSchedule".into(),
+        ..Taint::default()
+    };
+    tolerates(t, &cordon)
+}
+
+fn tolerates(t: &Toleration, taint: &Taint) -> bool {
+    let [key, value, effect, taint_value] =
+        [&t.key, &t.value, &t.effect, &taint.value].map(|s| s.as_deref().unwrap_or_default());
+    let matches = match t.operator.as_deref() {
+        Some("Exists") => key.is_empty() || key == taint.key,
+        _ => key == taint.key && value == taint_value,
+    };
+    matches && (effect.is_empty() || effect == taint.effect)
 }
 
 /// Returns true if the pod has an emptyDir volume, whose data is deleted with the pod.

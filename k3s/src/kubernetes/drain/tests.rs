@@ -72,7 +72,7 @@ fn kubelet(api: &FakeApi, mut refusals: u32, mut after: u32) {
         }
         let pod = request.path.strip_suffix("/eviction")?;
         if refusals > 0 {
-            refusals -= 1;
+            refusals -= u32::from(request.body["deleteOptions"]["dryRun"].is_null());
             let (code, mut response) = status(429, "Cannot evict pod as it would violate the pod's disruption budget.");
             response["details"] = json!({ "causes": [{ "reason": "DisruptionBudget", "message": "The disruption budget web needs 2 healthy pods and has 2 currently" }] });
             return Some((code, response));
@@ -174,15 +174,20 @@ async fn retries_a_blocked_eviction_with_backoff() {
         .iter()
         .filter(|c| c.ends_with("/web-1/eviction"))
         .count();
-    assert_eq!(evictions, 5, "the client must not retry on its own");
+    assert_eq!(
+        evictions,
+        2 + 5,
+        "after two dry runs, the client must not retry on its own"
+    );
     let budgets = api
         .requests()
         .iter()
         .filter(|a| *a == "GET /apis/policy/v1/poddisruptionbudgets")
         .count();
     assert_eq!(
-        budgets, 4,
-        "the budgets are listed once per round of rejections"
+        budgets,
+        1 + 4,
+        "the budgets are listed before the cordon, and once per round of rejections"
     );
 }
 
@@ -503,6 +508,7 @@ async fn kubectls_options_reach_the_api() {
 #[tokio::test]
 async fn obstacles_are_known_before_anything_is_touched() {
     let api = api();
+    kubelet(&api, 0, 1);
     let free = find_obstacles(&api.client(), "h1", &DrainRules::default())
         .await
         .unwrap();
@@ -523,6 +529,7 @@ async fn obstacles_are_known_before_anything_is_touched() {
         DrainObstacles {
             blocked: vec!["default/bare is not managed by a controller".into()],
             left: 3,
+            ..DrainObstacles::default()
         },
         "a PDB may allow the eviction later"
     );
@@ -542,17 +549,21 @@ async fn obstacles_are_known_before_anything_is_touched() {
 #[tokio::test]
 async fn a_dry_run_reports_blocking_budgets_and_evicts_nothing() {
     let api = api();
-    kubelet(&api, 1, 99);
+    kubelet(&api, 0, 99);
+    protect(&api, "web-1", "web-2");
     budget(&api, "v1", "web");
-    let dry_run =
-        async |rules: &DrainRules| dry_run_evictions(&api.client(), "h1", rules).await.unwrap();
+    let dry_run = async |rules: &DrainRules| {
+        find_obstacles(&api.client(), "h1", rules)
+            .await
+            .unwrap()
+            .rejected
+    };
     assert_eq!(
         dry_run(&DrainRules::default()).await,
         [
             "eviction of default/web-1 is blocked by PodDisruptionBudget default/web (2 healthy, 2 required, 0 allowed disruptions)"
         ]
     );
-    assert!(dry_run(&DrainRules::default()).await.is_empty());
     let without_eviction = DrainRules {
         disable_eviction: true,
         ..DrainRules::default()
@@ -574,4 +585,191 @@ fn the_retry_delay_grows_to_ten_seconds_and_honors_retry_after() {
     );
     assert_eq!(retry_delay(1, 20).as_secs(), 20);
     assert_eq!(retry_delay(u32::MAX, u32::MAX).as_secs(), 60);
+}
+
+/// Rejects the eviction of the pod `name` for as long as the pod `user` exists.
+fn protect(api: &FakeApi, name: &'static str, user: &'static str) {
+    api.on(move |objects, request| {
+        (request.path == path(name) + "/eviction" && objects.get(&path(user)).is_some())
+            .then(|| status(429, "disruption budget"))
+    });
+}
+
+fn is_running(api: &FakeApi, name: &str) -> bool {
+    api.get(&path(name))
+        .is_some_and(|p| p["metadata"]["deletionTimestamp"].is_null())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_blocked_pod_holds_the_other_evictions_unless_it_may_serve_those_pods() {
+    let claim = json!([{ "name": "v", "persistentVolumeClaim": { "claimName": "c" } }]);
+    for (owner, volumes, blocked_first, holds) in [
+        ("apps/v1", json!([]), true, true),
+        ("apps/v1", json!([]), false, false),
+        ("postgresql.cnpg.io/v1", claim, true, true),
+        ("longhorn.io/v1beta2", json!([]), true, false),
+    ] {
+        let api = api();
+        kubelet(&api, 0, 1);
+        protect(&api, "web-1", "web-2");
+        api.change(&path("web-1"), |p| {
+            p["metadata"]["ownerReferences"][0]["apiVersion"] = json!(owner);
+            p["spec"]["volumes"] = volumes;
+        });
+        let mut options = options();
+        options.rules.blocked_first = blocked_first;
+
+        assert_eq!(drained(&api, &options).await.0.is_err(), holds, "{owner}");
+        assert_eq!(is_running(&api, "web-2"), holds, "{owner}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn refuses_before_the_cordon_if_no_node_can_run_a_required_replacement() {
+    let tainted = json!({ "taints": [{ "key": "k", "effect": "NoExecute" }] });
+    for (other, allowed, is_refused) in [
+        (None, 0, true),
+        (None, 1, true),
+        (None, 2, false),
+        (Some(json!({ "unschedulable": true })), 0, true),
+        (Some(tainted), 0, true),
+        (Some(json!({})), 0, false),
+    ] {
+        let api = api();
+        kubelet(&api, 0, 1);
+        budget(&api, "v1", "web");
+        api.change(
+            "/apis/policy/v1/namespaces/default/poddisruptionbudgets/web",
+            |b| {
+                b["status"]["disruptionsAllowed"] = json!(allowed);
+            },
+        );
+        for name in ["web-1", "web-2"] {
+            api.change(&path(name), |p| {
+                p["status"]["conditions"] = json!([{ "type": "Ready", "status": "True" }]);
+            });
+        }
+        if let Some(spec) = other {
+            api.put("/api/v1/nodes/h2", json!({ "spec": spec }));
+        }
+
+        let preview = preview_drain(&api.client(), "h1", &DrainRules::default()).await;
+        let outcome = drained(&api, &options()).await.0;
+        assert_eq!(
+            (preview.is_err(), outcome.is_err()),
+            (is_refused, is_refused)
+        );
+        assert_eq!(
+            api.changes().contains(&format!("PATCH {NODE}")),
+            !is_refused
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waits_a_limited_time_for_a_job_and_reports_its_eviction() {
+    for finishes in [true, false] {
+        let api = api();
+        kubelet(&api, 0, 1);
+        pod(&api, "web-1", "Job");
+        api.change(&path("web-1"), |p| {
+            p["status"]["containerStatuses"] = json!([{ "state": { "running": {} } }]);
+        });
+        let rules = DrainRules::default();
+        let mut session = DrainSession::new(&api.client(), "h1", &rules);
+
+        assert!(!session.advance().await.unwrap().is_done());
+        assert!(is_running(&api, "web-1") && is_running(&api, "web-2"));
+
+        if finishes {
+            api.change(&path("web-1"), |p| {
+                p["status"]["phase"] = json!("Succeeded");
+            });
+        } else {
+            tokio::time::sleep(rules.job_timeout).await;
+        }
+        assert_eq!(
+            session.advance().await.unwrap().evicted_jobs.is_empty(),
+            finishes
+        );
+        assert!(!is_running(&api, "web-2"));
+    }
+}
+
+#[test]
+fn the_wait_for_jobs_fits_the_timeout_and_does_not_restart() {
+    for (timeout, elapsed, expected) in [(1800, 0, 300), (60, 0, 30), (1800, 400, 0)] {
+        let [timeout, elapsed, expected] = [timeout, elapsed, expected].map(Duration::from_secs);
+        assert_eq!(
+            DrainRules::default().within(timeout, elapsed).job_timeout,
+            expected
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn evicts_the_last_pods_after_all_other_evictions() {
+    let api = api();
+    kubelet(&api, 0, 1);
+    let rules = DrainRules {
+        last: vec![PodName {
+            namespace: "default".into(),
+            name: "web-1".into(),
+        }],
+        ..DrainRules::default()
+    };
+    let mut session = DrainSession::new(&api.client(), "h1", &rules);
+
+    assert!(!session.advance().await.unwrap().is_done());
+    assert!(is_running(&api, "web-1") && !is_running(&api, "web-2"));
+    session.advance().await.unwrap();
+    assert!(!is_running(&api, "web-1"));
+}
+
+/// Returns an API with a second node, and a PDB that allows evicting one of the ready `web` pods.
+fn replicas(change: impl Fn(&mut Value)) -> FakeApi {
+    let api = api();
+    api.put(
+        "/api/v1/nodes/h2",
+        json!({ "metadata": { "labels": { "disk": "hdd" } } }),
+    );
+    kubelet(&api, 0, 1);
+    budget(&api, "v1", "web");
+    api.change(
+        "/apis/policy/v1/namespaces/default/poddisruptionbudgets/web",
+        |b| b["status"]["disruptionsAllowed"] = json!(1),
+    );
+    for name in ["web-1", "web-2"] {
+        api.change(&path(name), |p| {
+            p["status"]["conditions"] = json!([{ "type": "Ready", "status": "True" }]);
+            change(p);
+        });
+    }
+    api
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pinned_pod_is_irreplaceable_unless_it_may_serve_other_pods() {
+    for (owner, disk, count) in [
+        ("apps/v1", "ssd", 2),
+        ("apps/v1", "hdd", 0),
+        ("longhorn.io/v1beta2", "ssd", 0),
+    ] {
+        let api = replicas(|p| {
+            p["metadata"]["ownerReferences"][0]["apiVersion"] = json!(owner);
+            p["spec"]["nodeSelector"] = json!({ "disk": disk });
+        });
+        let found = find_obstacles(&api.client(), "h1", &DrainRules::default()).await;
+        assert_eq!(found.unwrap().irreplaceable.len(), count, "{owner} {disk}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_that_need_a_replacement_are_evicted_first() {
+    let api = replicas(|_| ());
+    pod(&api, "other", "ReplicaSet");
+    let mut session = DrainSession::new(&api.client(), "h1", &DrainRules::default());
+
+    session.advance().await.unwrap();
+    assert!(!is_running(&api, "web-1") && is_running(&api, "other"));
 }

@@ -38,9 +38,14 @@ fn transaction(phase: Phase) -> UpdateTransaction {
         deadline: Some(Time(at(0) + TIMEOUT)),
         host_modified: false,
         rebooted: false,
+        kernel: None,
         rolled_back: false,
         overwritten_metadata: Vec::new(),
         remaining_pods: None,
+        reboot_was_blocked: false,
+        baseline: None,
+        recovering: false,
+        waiting_for: None,
         failure: None,
     }
 }
@@ -1231,4 +1236,43 @@ fn a_download_with_another_id_is_stopped() {
     (world.transaction, world.task) = (None, scenario.task);
     world.runner = Runner::Started;
     assert_eq!(world.next().action, stop, "the request was withdrawn");
+}
+
+fn plain_reboot() -> TaskKind {
+    TaskKind::Reboot {
+        command: None,
+        rolls_back: false,
+    }
+}
+
+#[test]
+fn an_inhibited_reboot_is_neither_repeated_nor_awaited() {
+    for (phase, outcome) in [
+        (Phase::Rebooting, Outcome::Failed),
+        (Phase::Verifying, Outcome::Done),
+    ] {
+        let output = TaskOutput::RebootInhibited {
+            reason: "backup".into(),
+        };
+        let scenario = Scenario::of(phase)
+            .task(plain_reboot())
+            .ended(Some(TaskResult::Done(output)));
+
+        let step = scenario.next(15);
+        assert_eq!((step.action, step.report.unwrap().outcome), (None, outcome));
+        assert_eq!(inhibited_reboot(&scenario.update()).unwrap(), "backup");
+    }
+}
+
+#[test]
+fn host_errors_are_expected_only_after_the_reboot_request() {
+    for (phase, task, expected) in [
+        (Phase::Rebooting, plain_reboot(), Some(Outcome::Running)),
+        (Phase::Rebooting, download_task(), None),
+        (Phase::Verifying, plain_reboot(), None),
+    ] {
+        let scenario = Scenario::of(phase).task(task);
+        let report = report_shutdown(&scenario.transaction, &scenario.task.unwrap(), at(9));
+        assert_eq!(report.map(|report| report.outcome), expected);
+    }
 }

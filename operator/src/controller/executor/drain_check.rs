@@ -5,13 +5,13 @@ use k3s::{DrainProgress, DrainRules, PodName};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
-use updates::api::{DrainSettings, UpdateManagerSpec};
-use updates::names;
+use updates::api::{DrainSettings, UpdateManagerSpec, UpdateTransaction};
 use updates::planner::{DrainObservation, PodBlocker};
+use updates::{WindowDuration, names};
 
 /// Converts the drain settings, which mirror the options of `kubectl drain`, to the rules of the
 /// `k3s` crate.
-pub fn drain_rules(drain: &DrainSettings) -> DrainRules {
+fn drain_rules(drain: &DrainSettings) -> DrainRules {
     DrainRules {
         force: drain.force,
         delete_empty_dir_data: drain.delete_empty_dir_data,
@@ -23,37 +23,67 @@ pub fn drain_rules(drain: &DrainSettings) -> DrainRules {
             .filter(|s| *s > 0)
             .map(|s| SignedDuration::from_secs(s.into())),
         pod_selector: drain.pod_selector.as_ref().map(ToString::to_string),
-        needed: Vec::new(),
+        ..DrainRules::default()
     }
 }
 
 /// The label selector for the controller's own pods.
 const CONTROLLER_SELECTOR: &str = "app.kubernetes.io/component=controller";
 
-/// Returns the controller pods on a node that must not be evicted, because no controller pod is
-/// ready on another node. Controller pods run only on servers, so an eviction would leave no
-/// controller to finish the update of the last server.
+/// Returns the rules for the drain of a transaction in the phase `Draining`.
+///
+/// The controller's pods are evicted last, so that the controller does not stop while other
+/// evictions are in flight. They stay if no controller pod is ready on another node. A pod that was
+/// created during the drain also stays, because the controller tolerates the cordon, and every
+/// replacement could return to the node.
 ///
 /// # Errors
-/// Fails if the API is unavailable or rejects the request.
-pub(super) async fn needed_controllers(client: &Client, node: &str) -> kube::Result<Vec<PodName>> {
+/// Fails if the controller's pods cannot be listed.
+pub(super) async fn session_rules(
+    client: &Client,
+    node: &str,
+    (spec, drain): (&UpdateManagerSpec, &DrainSettings),
+    transaction: &UpdateTransaction,
+    now: Timestamp,
+) -> kube::Result<DrainRules> {
+    let since = transaction.since.0;
+    let delay = spec
+        .drain
+        .drain_delay
+        .map_or(SignedDuration::ZERO, WindowDuration::get);
+    let of_plan = transaction.plan.as_ref().and_then(|run| run.drain_seconds);
+    let timeout = of_plan.map_or(spec.timeouts.drain.get(), |s| {
+        SignedDuration::from_secs(s.into())
+    });
+    let elapsed = now
+        .duration_since(since)
+        .saturating_sub(delay)
+        .max(SignedDuration::ZERO);
+
+    let mut rules = drain_rules(drain).within(timeout.unsigned_abs(), elapsed.unsigned_abs());
+    // A forced reboot would kill the pods that wait behind a blocked eviction.
+    rules.blocked_first = !spec.drain.force_reboot;
+
     let params = ListParams::default().labels(CONTROLLER_SELECTOR);
     let pods = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE)
         .list(&params)
         .await?;
-    if pods
+    let has_standby = pods
         .iter()
-        .any(|pod| !is_on_node(pod, node) && is_ready(pod))
-    {
-        return Ok(Vec::new());
-    }
-    let on_node = pods.iter().filter(|pod| is_on_node(pod, node));
-    Ok(on_node
-        .map(|pod| PodName {
+        .any(|pod| !is_on_node(pod, node) && is_ready(pod));
+
+    for pod in pods.iter().filter(|pod| is_on_node(pod, node)) {
+        let name = PodName {
             namespace: names::NAMESPACE.into(),
             name: pod.name_any(),
-        })
-        .collect())
+        };
+        if has_standby && pod.creation_timestamp().is_none_or(|at| at.0 < since) {
+            rules.last.push(name);
+        } else {
+            rules.needed.push(name);
+        }
+    }
+    Ok(rules)
 }
 
 /// Returns true if a pod is assigned to the given node.
@@ -70,15 +100,16 @@ fn is_ready(pod: &Pod) -> bool {
             .any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
-/// Checks which pods on a node would block a drain with the settings `drain`. Evicts no pods.
+/// Checks which pods on a node would block an update, without evicting any pod. `drain` is `None`
+/// if the update does not drain the node. The controller and all previews share this check.
 ///
 /// # Errors
 /// Fails if the API is unavailable or rejects the request.
-pub(super) async fn observe_pods(
+pub async fn observe_pods(
     client: &Client,
     node: &str,
     spec: &UpdateManagerSpec,
-    drain: &DrainSettings,
+    drain: Option<&DrainSettings>,
 ) -> kube::Result<DrainObservation> {
     let at = Timestamp::now();
     let mut blockers = Vec::new();
@@ -87,7 +118,10 @@ pub(super) async fn observe_pods(
             .fields(&format!("spec.nodeName={node}"))
             .labels(selector.as_str());
         let pods = Api::<Pod>::all(client.clone()).list(&on_node).await?;
-        let running = pods.items.iter().find(|pod| !is_finished(pod));
+        let running = pods
+            .items
+            .iter()
+            .find(|pod| !is_finished(pod) && !k3s::is_probe_pod(pod));
         blockers.extend(running.map(|pod| {
             PodBlocker::Pod(format!(
                 "pod {}/{} matches the blockingPods selector {selector}",
@@ -96,8 +130,21 @@ pub(super) async fn observe_pods(
             ))
         }));
     }
-    let found = k3s::find_obstacles(client, node, &drain_rules(drain)).await?;
+
+    let found = match drain {
+        Some(drain) => k3s::find_obstacles(client, node, &drain_rules(drain)).await?,
+        None => k3s::DrainObstacles::default(),
+    };
     blockers.extend(found.blocked.into_iter().map(PodBlocker::Unevictable));
+    blockers.extend(
+        found
+            .irreplaceable
+            .into_iter()
+            .map(PodBlocker::Irreplaceable),
+    );
+    blockers.extend(found.rejected.into_iter().map(PodBlocker::Budget));
+    blockers.extend(found.jobs.into_iter().map(PodBlocker::Transient));
+
     Ok(DrainObservation {
         at,
         blockers,
@@ -126,7 +173,7 @@ pub(super) fn observation_after(
                 .budget_blocked
                 .into_iter()
                 .map(PodBlocker::Budget)
-                .chain(progress.awaited.into_iter().map(PodBlocker::Unevictable))
+                .chain(progress.awaited.into_iter().map(PodBlocker::Transient))
                 .collect(),
         },
         Err(e) => DrainObservation {
@@ -158,18 +205,29 @@ mod tests {
         let api = FakeApi::default();
         pod(&api, "web", "web", "Running");
         pod(&api, "job", "long", "Succeeded");
+        let labels = json!({ "app": "long", "app.kubernetes.io/component": "probe" });
+        api.put(
+            &format!("/api/v1/namespaces/{}/pods/probe", names::NAMESPACE),
+            json!({ "metadata": { "labels": labels }, "spec": { "nodeName": "h1", "containers": [] } }),
+        );
+        api.on(|_, request| {
+            request.path.ends_with("/eviction").then(|| {
+                assert_eq!(request.body["deleteOptions"]["dryRun"], json!(["All"]));
+                (201, json!({ "kind": "Status", "status": "Success" }))
+            })
+        });
         let spec: UpdateManagerSpec =
             serde_json::from_value(json!({ "blockingPods": ["app=long"] })).unwrap();
-        let found = observe_pods(&api.client(), "h1", &spec, &spec.drain)
+        let found = observe_pods(&api.client(), "h1", &spec, Some(&spec.drain))
             .await
             .unwrap();
         assert_eq!(
             (found.blockers, found.left),
             (vec![], 1),
-            "a finished pod does not block the drain"
+            "a finished pod and a probe do not block the drain"
         );
         pod(&api, "job2", "long", "Running");
-        let found = observe_pods(&api.client(), "h1", &spec, &spec.drain)
+        let found = observe_pods(&api.client(), "h1", &spec, Some(&spec.drain))
             .await
             .unwrap();
         assert_eq!(
@@ -179,24 +237,46 @@ mod tests {
             )]
         );
         assert_eq!(found.left, 2);
-        assert!(api.changes().is_empty());
+        assert!(api.changes().iter().all(|c| c.ends_with("/eviction")));
     }
 
     #[tokio::test]
     async fn evicts_a_controller_only_if_another_is_ready_elsewhere() {
         let api = FakeApi::default();
+        let since: Timestamp = "2026-11-21T12:00:00Z".parse().unwrap();
+        let transaction = json!({ "id": "0123456789abcdef", "reboot": "never", "startedAt": since, "since": since, "phase": "Draining" });
+        let transaction = serde_json::from_value(transaction).unwrap();
+        let spec = UpdateManagerSpec::default();
         let put = |name: &str, node: &str, ready: &str| {
+            let created = if name == "replacement" {
+                since
+            } else {
+                Timestamp::UNIX_EPOCH
+            };
             let labels = json!({ "app.kubernetes.io/component": "controller" });
             let status = json!({ "conditions": [{ "type": "Ready", "status": ready }] });
-            let pod = json!({ "metadata": { "labels": labels }, "spec": { "nodeName": node, "containers": [] }, "status": status });
+            let pod = json!({ "metadata": { "labels": labels, "creationTimestamp": created }, "spec": { "nodeName": node, "containers": [] }, "status": status });
             api.put(
                 &format!("/api/v1/namespaces/{}/pods/{name}", names::NAMESPACE),
                 pod,
             );
         };
         let needed = async || {
-            let pods = needed_controllers(&api.client(), "h1").await.unwrap();
-            pods.into_iter().map(|pod| pod.name).collect::<Vec<_>>()
+            let rules = session_rules(
+                &api.client(),
+                "h1",
+                (&spec, &spec.drain),
+                &transaction,
+                since,
+            )
+            .await
+            .unwrap();
+            assert_eq!(rules.last.is_empty(), rules.needed.len() == 2);
+            rules
+                .needed
+                .into_iter()
+                .map(|pod| pod.name)
+                .collect::<Vec<_>>()
         };
         put("a", "h1", "True");
         put("b", "h1", "True");
@@ -205,6 +285,8 @@ mod tests {
         assert_eq!(needed().await, ["a", "b"]);
         put("c", "h2", "True");
         assert!(needed().await.is_empty());
+        put("replacement", "h1", "True");
+        assert_eq!(needed().await, ["replacement"]);
     }
 
     #[test]
@@ -230,7 +312,7 @@ mod tests {
                 2,
                 vec![
                     PodBlocker::Budget("a".into()),
-                    PodBlocker::Unevictable("b".into())
+                    PodBlocker::Transient("b".into())
                 ]
             )
         );

@@ -1,7 +1,9 @@
 //! Builds the Events that report the progress of a node's update.
 
 use jiff::{SignedDuration, Timestamp};
-use updates::api::{NodeUpdateSpec, Notice, Phase, Reason, UpdateFailure, UpdateTransaction};
+use updates::api::{
+    NodeUpdateSpec, Notice, Phase, Reason, StoppedUpdate, UpdateFailure, UpdateTransaction,
+};
 use updates::planner::{CrashAttribution, JobState};
 
 /// An event in the update of a node.
@@ -87,15 +89,21 @@ pub(super) fn update_failed(
     before: &UpdateTransaction,
     after: &UpdateTransaction,
 ) -> Option<UpdateEvent> {
-    let failure = after
-        .failure
-        .as_ref()
-        .filter(|_| before.failure.is_none())?;
+    let failure = after.failure.as_ref().filter(|new| {
+        before
+            .failure
+            .as_ref()
+            .is_none_or(|old| old.reason != new.reason)
+    })?;
     let UpdateFailure {
         reason, message, ..
     } = failure;
-    let is_requested = matches!(reason, Reason::SpecChanged | Reason::ClusterSuspended);
-    let (event_reason, outcome) = if after.host_modified || after.rebooted {
+    let is_expected = matches!(
+        reason,
+        Reason::SpecChanged | Reason::ClusterSuspended | Reason::VersionStopped
+    );
+    let has_changed = after.host_modified || after.rebooted;
+    let (event_reason, outcome) = if has_changed && *reason != Reason::RebootInhibited {
         ("UpdateFailed", "failed")
     } else {
         ("UpdateDeferred", "deferred")
@@ -109,8 +117,47 @@ pub(super) fn update_failed(
         after,
         event_reason,
         text,
-        (!is_requested).then_some(Notice::Failed),
+        (!is_expected).then_some(Notice::Failed),
     ))
+}
+
+/// Returns the event for an update whose health checks give no evidence: a probe already fails in
+/// the baseline, or a result is still unknown at the timeout.
+pub(super) fn health_unknown(
+    node: &str,
+    before: &UpdateTransaction,
+    after: &UpdateTransaction,
+) -> Option<UpdateEvent> {
+    if after.phase == Phase::Broken && before.phase != Phase::Broken {
+        let checks = before.waiting_for.as_deref().unwrap_or("no result");
+        let text = format!("the node keeps its update slot until its checks pass: {checks}");
+        return Some(update_event(
+            node,
+            after,
+            "UpdateStalled",
+            text,
+            Some(Notice::Failed),
+        ));
+    }
+
+    let baseline = after
+        .baseline
+        .as_ref()
+        .filter(|_| before.baseline.is_none())?;
+    let probes = baseline.skipped_probes.as_ref()?;
+    let text = format!("these checks already fail and cannot verify the update: {probes}");
+    Some(update_event(node, after, "ChecksSkipped", text, None))
+}
+
+/// Returns the event for versions that a failed update has stopped on all nodes.
+pub(in super::super) fn rollout_stopped(stop: &StoppedUpdate) -> UpdateEvent {
+    UpdateEvent {
+        node: stop.node.clone(),
+        transaction: stop.transaction.to_string(),
+        reason: "RolloutStopped",
+        note: stop.describe(),
+        notice: Some(Notice::Failed),
+    }
 }
 
 /// Returns the event for the failure of the download that `before` requests. The host is unchanged,
@@ -157,6 +204,16 @@ pub(super) fn drain_incomplete(
     Some(update_event(node, after, "DrainIncomplete", text, None))
 }
 
+/// Returns the event for the running Jobs that a drain interrupted, or `None` without `messages`.
+pub(super) fn jobs_evicted(
+    node: &str,
+    transaction: &UpdateTransaction,
+    messages: &[String],
+) -> Option<UpdateEvent> {
+    (!messages.is_empty())
+        .then(|| update_event(node, transaction, "JobEvicted", messages.join("; "), None))
+}
+
 /// Returns the event for a failed `postUpdateJob`. Returns `None` if the Job has not failed. Also
 /// returns `None` for a `preDrainJob`, whose failure aborts the update.
 pub(super) fn post_update_job_failed(
@@ -165,7 +222,9 @@ pub(super) fn post_update_job_failed(
     job: &JobState,
 ) -> Option<UpdateEvent> {
     match job {
-        JobState::Failed(error) if transaction.phase == Phase::Finalizing => {
+        JobState::Failed(error)
+            if matches!(transaction.phase, Phase::Recovering | Phase::Finalizing) =>
+        {
             let text = format!(
                 "the node is schedulable again, but postUpdateJob did not succeed: {error}"
             );

@@ -60,7 +60,7 @@ pub(super) async fn run_job(
 /// Returns a deterministic Job name for a phase of an update, so that a later pass finds the
 /// existing Job.
 fn job_name(transaction: &TransactionId, phase: Phase) -> String {
-    let hook = if phase == Phase::Finalizing {
+    let hook = if matches!(phase, Phase::Recovering | Phase::Finalizing) {
         "release"
     } else {
         "drain"

@@ -10,6 +10,7 @@ mod ban;
 mod drain_check;
 mod etcd;
 mod events;
+mod health_checks;
 mod hook_jobs;
 mod http_client;
 mod maintenance_conditions;
@@ -28,7 +29,7 @@ use std::time::{Duration, Instant};
 use engine::{Error, Result};
 use futures::{FutureExt as _, StreamExt as _};
 use jiff::{SignedDuration, Timestamp};
-use k3s::{DrainRules, DrainSession, OperationWatch};
+use k3s::{DrainSession, OperationWatch};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use tokio::task::JoinSet;
@@ -37,14 +38,14 @@ use updates::api::{
     UpdateBackoff, UpdateFailure, UpdateManagerSpec, UpdateTransaction,
 };
 use updates::planner::{
-    AlertState, CrashAttribution, DrainObservation, EtcdState, FailedStage, JobObservation,
-    NextStep, OperationState, PlanAction, PlanInput, UpdatePlan, plan_updates,
+    AlertState, CrashAttribution, DrainObservation, EtcdState, JobObservation, NextStep,
+    OperationState, PlanAction, PlanInput, UpdatePlan, plan_updates,
 };
 use updates::upgrade_plan::{DuePlan, ObservedPlan, PlanRelease, PlanRun, due_plan, node_label};
 use updates::{NodeRequest, TransactionId, UpdateItem, names, node_status};
 
 pub(super) use self::etcd::etcd_state;
-pub(super) use self::events::UpdateEvent;
+pub(super) use self::events::{UpdateEvent, rollout_stopped};
 #[cfg(test)]
 pub(super) use self::http_client::tests as http_tests;
 pub(super) use self::http_client::{error_causes, http_client};
@@ -54,6 +55,7 @@ pub(super) use self::wait_reason::explain_wait;
 use updates::UpdateSlot;
 
 use self::api_writes::WriteResult;
+use self::health_checks::HealthChecks;
 use self::maintenance_conditions::{supports_conditions, write_conditions};
 use self::metadata_changes::MetadataChanges;
 use self::stall_detector::StallDetector;
@@ -62,7 +64,7 @@ use super::plan_watch::ReleasedPlan;
 use crate::UPDATE_CORDON_REASON;
 use crate::client::ClusterClients;
 
-pub use self::drain_check::drain_rules;
+pub use self::drain_check::observe_pods;
 pub use self::slot_leases::updating_nodes;
 
 /// The cache lifetime of a healthy etcd state and of the alert state.
@@ -91,6 +93,7 @@ pub(super) struct Executor {
     /// The transaction ID and the phase to which the cached drain and Job observations belong, by
     /// node name.
     observed_phases: BTreeMap<String, (TransactionId, Phase)>,
+    health: HealthChecks,
     stalls: StallDetector,
     drains: BTreeMap<String, (TransactionId, DrainSession)>,
     /// The expiry time and the cached health of the etcd members. `None` if no result is cached.
@@ -106,8 +109,6 @@ pub(super) struct Executor {
 pub(super) struct NodeDecisions {
     /// The next step for each node, by node name.
     pub(super) nodes: BTreeMap<String, NextStep>,
-    /// The failed stages, which block updates in later stages.
-    pub(super) failed: Vec<FailedStage>,
     /// The new rollout status of the node groups and clusters.
     pub(super) standings: RolloutStatuses,
     unlock: Vec<u32>,
@@ -126,7 +127,6 @@ impl NodeDecisions {
             nodes,
             unlock,
             attribution,
-            failed,
             standings,
             awaiting_drain,
         } = decision;
@@ -148,7 +148,6 @@ impl NodeDecisions {
                 .into_iter()
                 .map(|(name, next)| (name.to_owned(), next))
                 .collect(),
-            failed,
             standings,
             unlock,
             attribution,
@@ -159,6 +158,18 @@ impl NodeDecisions {
                 (manager.oldest_ban? < until).then_some(until)
             }),
         }
+    }
+
+    /// Returns the nodes whose health must be checked, each with its transaction.
+    fn health_checks<'a>(
+        &'a self,
+        cluster: &'a ObservedCluster,
+    ) -> Vec<(&'a str, &'a UpdateTransaction)> {
+        let nodes = self.nodes.iter();
+        nodes
+            .filter(|(_, next)| matches!(next, NextStep::Act(PlanAction::CheckHealth)))
+            .filter_map(|(name, _)| Some((name.as_str(), transaction_of(cluster, name)?)))
+            .collect()
     }
 
     /// Returns true if the planner's decisions require no action on any node, update slot or ban.
@@ -289,6 +300,8 @@ fn input_nodes<'c>(
         cordon: node.cordon,
         run_requested: node.run_requested,
         drain_observation: executor.drain_observations.get(name),
+        baseline: executor.health.baseline(name),
+        health: executor.health.verdict(name),
         job: executor.job_observations.get(name),
         request: node.request.as_ref(),
         plan: plans.get(name.as_str()),
@@ -336,6 +349,7 @@ impl Executor {
             drain_observations: BTreeMap::new(),
             job_observations: BTreeMap::new(),
             observed_phases: BTreeMap::new(),
+            health: HealthChecks::default(),
             stalls: StallDetector::default(),
             drains: BTreeMap::new(),
             etcd: None,
@@ -439,6 +453,7 @@ impl Executor {
             |name: &String| current.contains_key(name) && current.get(name) == before.get(name);
         self.drain_observations.retain(|name, _| is_unchanged(name));
         self.job_observations.retain(|name, _| is_unchanged(name));
+        self.health.retain(is_unchanged);
     }
 
     /// Queries whether a smartup operation is in progress on the cluster.
@@ -462,15 +477,23 @@ impl Executor {
         (etcd, operation, alerts): (&EtcdState, &OperationState, &AlertState),
         now: Timestamp,
     ) -> NodeDecisions {
-        let unknown = RolloutStatuses::default();
         let status = cluster.manager.as_ref().map(|m| &m.status);
+        let mut standings = status.map(|s| s.standings.clone()).unwrap_or_default();
+        if let Some(retry) = cluster
+            .manager
+            .as_ref()
+            .and_then(|m| m.retry_requested.as_ref())
+        {
+            standings.canary.apply_retry(retry);
+        }
+
         let plans = due_plans(cluster, now);
         let nodes = input_nodes(cluster, self, &plans, now);
         let locks: Vec<_> = slots.iter().map(UpdateSlot::lock).collect();
         let input = PlanInput {
             spec: spec_of(cluster),
             holds: status.map_or(&[], |s| &s.crash_holds),
-            standings: status.map_or(&unknown, |s| &s.standings),
+            standings: &standings,
             cluster_reports: &cluster.cluster_reports,
             nodes: &nodes,
             locks: &locks,
@@ -561,7 +584,9 @@ impl Executor {
                 request: node.request.as_ref(),
                 now,
             };
-            steps.push((step, self.drains.remove(name)));
+            // The drain session must outlive other actions, such as a write of `waitingFor`.
+            let evicts = matches!(action, PlanAction::Evict);
+            steps.push((step, evicts.then(|| self.drains.remove(name)).flatten()));
         }
         let work = steps
             .into_iter()
@@ -591,6 +616,9 @@ impl Executor {
                 .extend(job.map(|job| (node.clone(), job)));
             self.drains.extend(drain.map(|drain| (node, drain)));
         }
+
+        let checked = decided.health_checks(cluster);
+        self.health.observe(client, spec, checked, &beat).await;
         executed
     }
 
@@ -863,10 +891,10 @@ impl NodeTransition<'_> {
         let (node, uid) = (self.node.node.to_owned(), Some(self.node.uid));
         let (mut observation, mut job, mut drain_session) = (None, None, None);
         let result = match (self.action, &self.node.spec.transaction) {
-            (PlanAction::ObservePods, _) => {
-                match drain_check::observe_pods(client, &node, self.spec, self.drain_settings())
-                    .await
-                {
+            (PlanAction::ObservePods, transaction) => {
+                let drains = transaction.iter().any(UpdateTransaction::will_drain);
+                let settings = drains.then(|| self.drain_settings());
+                match observe_pods(client, &node, self.spec, settings).await {
                     Ok(found) => {
                         observation = Some(found);
                         Ok(None)
@@ -879,10 +907,10 @@ impl NodeTransition<'_> {
             }
             (PlanAction::Evict, Some(transaction)) => {
                 match self.evict_pods(client, transaction, drain).await {
-                    Ok((found, session)) => {
+                    Ok((found, session, event)) => {
                         observation = Some(found);
                         drain_session = Some((transaction.id.clone(), session));
-                        Ok(None)
+                        Ok(event)
                     }
                     Err(e) => Err(e),
                 }
@@ -931,7 +959,8 @@ impl NodeTransition<'_> {
                 self.finish_update(client, transaction, retry.clone()).await
             }
             // Reacquiring a slot only creates the Lease, which `take_slots` has already done.
-            (PlanAction::ReacquireSlot { .. }, _)
+            // `HealthChecks` runs the health checks.
+            (PlanAction::ReacquireSlot { .. } | PlanAction::CheckHealth, _)
             | (
                 PlanAction::Evict
                 | PlanAction::RunJob(_)
@@ -957,7 +986,7 @@ impl NodeTransition<'_> {
         client: &kube::Client,
         transaction: &UpdateTransaction,
         drain: Option<(TransactionId, DrainSession)>,
-    ) -> Result<(DrainObservation, DrainSession)> {
+    ) -> Result<(DrainObservation, DrainSession, Option<UpdateEvent>)> {
         let known = drain.filter(|(id, _)| *id == transaction.id);
         let mut session = if let Some((_, session)) = known {
             session
@@ -965,23 +994,23 @@ impl NodeTransition<'_> {
             // The controller that recorded the phase may have exited before applying
             // `nodeMetadataDuring`.
             self.apply_metadata_during(client, transaction).await?;
-            let needed = drain_check::needed_controllers(client, self.node.node)
-                .await
-                .map_err(|e| {
-                    Error::failed(format!(
-                        "cannot list the controller's pods: {}",
-                        k3s::describe_api_error(&e)
-                    ))
-                })?;
-            let rules = DrainRules {
-                needed,
-                ..drain_rules(self.drain_settings())
-            };
+            let settings = (self.spec, self.drain_settings());
+            let rules =
+                drain_check::session_rules(client, self.node.node, settings, transaction, self.now)
+                    .await
+                    .map_err(|e| {
+                        Error::failed(format!(
+                            "cannot list the controller's pods: {}",
+                            k3s::describe_api_error(&e)
+                        ))
+                    })?;
             DrainSession::new(client, self.node.node, &rules)
         };
         let at = Timestamp::now();
         let round = session.advance().await;
-        Ok((drain_check::observation_after(round, at), session))
+        let jobs = round.as_ref().map_or(&[][..], |round| &round.evicted_jobs);
+        let event = events::jobs_evicted(self.node.node, transaction, jobs);
+        Ok((drain_check::observation_after(round, at), session, event))
     }
 
     async fn change_phase(
@@ -1004,7 +1033,7 @@ impl NodeTransition<'_> {
                 })?;
         }
         let mut refused = None;
-        if after.phase == Phase::Finalizing {
+        if matches!(after.phase, Phase::Recovering | Phase::Finalizing) {
             let before = MetadataChanges::restore(&std::mem::take(&mut after.overwritten_metadata));
             refused = api_writes::patch_node_metadata(client, self.node, &before).await?;
         }
@@ -1025,6 +1054,7 @@ impl NodeTransition<'_> {
             refused = self.apply_metadata_during(client, &after).await?;
         }
         Ok(events::update_failed(node, before, &after)
+            .or_else(|| events::health_unknown(node, before, &after))
             .or_else(|| events::drain_incomplete(node, before, &after))
             .or_else(|| refused.map(|error| events::metadata_rejected(node, &after, &error))))
     }

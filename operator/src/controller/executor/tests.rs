@@ -105,7 +105,6 @@ fn decisions(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecis
     NodeDecisions {
         expired_bans: None,
         nodes,
-        failed: vec![],
         standings: RolloutStatuses::default(),
         unlock: vec![],
         attribution: None,

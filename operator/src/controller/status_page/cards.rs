@@ -5,7 +5,7 @@ use cluster::shorten_list;
 use jiff::{SignedDuration, Timestamp};
 use k3s::Quorum;
 use templates::status_page::{HealthCard, Severity};
-use updates::api::Phase;
+use updates::api::{Phase, StoppedUpdate};
 use updates::planner::EtcdState;
 use updates::time_format::{in_utc, time_ago};
 
@@ -97,12 +97,18 @@ fn updates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
     let broken: Vec<_> = nodes
         .filter(|node| cluster.phase_of(node) == Some(Phase::Broken))
         .collect();
+    let stops = manager.status.standings.canary.active_stops();
+    let stops = stops.map(StoppedUpdate::describe);
+    let mut problems: Vec<_> = stops.map(|stop| format!("The operator {stop}.")).collect();
     if !broken.is_empty() {
         let names = shorten_list(&broken, MAX_NAMES, ", ");
+        problems.insert(0, format!("Unhealthy after an update: {names}."));
+    }
+    if !problems.is_empty() {
         return (
             Severity::Critical,
             headline,
-            format!("Unhealthy after an update: {names}."),
+            shorten_list(&problems, MAX_NAMES, " "),
         );
     }
     let unmet = manager

@@ -100,12 +100,22 @@ fn updating_row(node: &str, update: &NodeUpdate, now: Timestamp) -> Option<Vec<S
         .failure
         .as_ref()
         .map(|failure| failure.message.clone());
+    let wait = transaction
+        .waiting_for
+        .as_ref()
+        .filter(|wait| Some(*wait) != failure.as_ref());
+    let wait = wait.map(|wait| format!("Waiting: {wait}"));
+    let message = failure
+        .into_iter()
+        .chain(wait)
+        .reduce(|failure, wait| format!("{failure}. {wait}"));
+
     Some(vec![
         node.into(),
         transaction.phase.to_string(),
         duration_text(now.duration_since(transaction.since.0)),
         describe_work(&UpdateRun::of_transaction(transaction, now)),
-        failure
+        message
             .or_else(|| progress?.message.clone())
             .unwrap_or_default(),
     ])
@@ -190,7 +200,11 @@ fn wait_detail(reason: &Reason, update: &NodeUpdate) -> Option<String> {
     if *reason == Reason::RebootBlocked {
         return update.status.as_ref()?.reboot.blocked_by.clone();
     }
-    let backoff = update.spec.retry.as_ref()?;
+    let backoff = update
+        .spec
+        .retry
+        .as_ref()
+        .filter(|_| *reason != Reason::VersionStopped)?;
     let next_attempt = in_utc(backoff.not_before.0);
     Some(format!(
         "Last attempt: {}. Next attempt at {next_attempt} or later.",

@@ -1,7 +1,9 @@
 //! Minimal test cases for individual decisions of the planner.
 
+mod canaries;
 mod disruption;
 mod downloads;
+mod health_gate;
 
 use std::collections::BTreeMap;
 
@@ -10,6 +12,7 @@ use serde_json::{Value, json};
 
 use super::fleet::describe_action;
 use crate::api::{CrashBans, NodeUpdate, RolloutStatuses, UpdateManagerSpec};
+use crate::health::{Baseline, Verdict};
 use crate::planner::simulation::finish_download;
 use crate::planner::{
     AlertState, DrainObservation, EtcdState, JobObservation, JobState, NextStep, NodeCordon,
@@ -34,6 +37,8 @@ struct Host {
     cordon: NodeCordon,
     locked: bool,
     drain_observation: Option<DrainObservation>,
+    baseline: Option<Baseline>,
+    health: Option<Verdict>,
     job: Option<JobObservation>,
     plan: Option<DuePlan>,
     request: Option<NodeRequest>,
@@ -66,6 +71,8 @@ fn host(name: &'static str, status: &Value) -> Host {
         cordon: NodeCordon::No,
         locked: false,
         drain_observation: None,
+        baseline: Some(Baseline::empty(now())),
+        health: Some(Verdict::Passed),
         job: None,
         plan: None,
         request: None,
@@ -179,10 +186,26 @@ fn with_finished_downloads(
     hosts
 }
 
-/// Runs the planner once, and passes the result to `read`.
+/// Runs the planner after the results of the canaries are stored, and passes the plan to `read`.
 fn with_plan<T>(
     alerts: &AlertState,
     operation: &OperationState,
+    holds: &[CrashHold],
+    spec: &UpdateManagerSpec,
+    hosts: &[Host],
+    read: impl FnOnce(UpdatePlan<'_>) -> T,
+) -> T {
+    let (state, mut stored) = ((alerts, operation), RolloutStatuses::default());
+    stored.canary = with_stored_plan(state, &stored, holds, spec, hosts, |plan| {
+        plan.standings.canary
+    });
+    with_stored_plan(state, &stored, holds, spec, hosts, read)
+}
+
+/// Runs the planner once, and passes the plan to `read`.
+fn with_stored_plan<T>(
+    (alerts, operation): (&AlertState, &OperationState),
+    standings: &RolloutStatuses,
     holds: &[CrashHold],
     spec: &UpdateManagerSpec,
     hosts: &[Host],
@@ -200,6 +223,8 @@ fn with_plan<T>(
         cordon: h.cordon,
         run_requested: h.run_requested,
         drain_observation: h.drain_observation.as_ref(),
+        baseline: h.baseline.as_ref(),
+        health: h.health.as_ref(),
         job: h.job.as_ref(),
         request: h.request.as_ref(),
         plan: h.plan.as_ref(),
@@ -219,12 +244,11 @@ fn with_plan<T>(
         })
         .collect();
     let etcd = EtcdState::External;
-    let standings = RolloutStatuses::default();
     let decision = plan_updates(
         &PlanInput {
             spec: Some(spec),
             holds,
-            standings: &standings,
+            standings,
             cluster_reports: &[],
             nodes: &nodes,
             locks: &locks,
@@ -336,7 +360,7 @@ fn a_crash_on_one_node_does_not_ban_an_update() {
     ];
     insta::assert_snapshot!(all.join("\n"), @r#"
     h1 Updating; h2 Queued; learns: bans []; holds ["h1 2"]
-    h1 goes to Verifying Some(Crashed); h2 starts in 1: ["a-1-1.noarch", "b-1-1.noarch"]
+    h1 goes to Verifying Some(Crashed); h2 WaitingForCanary
     h1 HeldAfterCrash; h2 starts in 0: ["a-1-1.noarch", "b-1-1.noarch"]
     h1 HeldAfterCrash; h2 Updating; h3 Queued; learns: bans []; holds ["h1 2", "h2 2"]
     "#);
@@ -374,11 +398,11 @@ fn a_timeout_bans_only_a_started_installation_on_a_ready_node() {
     h1 Updating; learns: bans ["a-1-1.noarch"]
     h1 Updating
     h1 Updating
-    h1 goes to Broken Some(Hung)
+    h1 goes to Broken Some(HostProblem)
     h1 goes to Broken Some(NodeNotReady)
-    h1 goes to Broken Some(NodeNotReady)
+    h1 goes to Broken Some(HostProblem)
     "#);
-    // When the node is ready again, its update agent reports the outcome.
+    // The failure remains after an administrator has repaired the node.
     let failure = json!({ "hostModified": true, "failure": { "reason": "NodeNotReady", "message": "lost", "at": "2026-11-21T11:30:00Z" } });
     let recovered = |ready| Host {
         ready,
@@ -387,8 +411,8 @@ fn a_timeout_bans_only_a_started_installation_on_a_ready_node() {
             .reports("Done", &json!({}))
     };
     insta::assert_snapshot!([true, false].map(|ready| decided(&json!({}), &[recovered(ready)])).join("\n"), @r"
-    h1 goes to Installing None
-    h1 Broken
+    h1 goes to Recovering Some(NodeNotReady)
+    h1 goes to Broken Some(NodeNotReady)
     ");
 }
 
@@ -676,33 +700,12 @@ fn skipped_packages_do_not_delay_a_reboot() {
     "#);
 }
 
-#[test]
-fn a_failed_node_blocks_later_stages_only_while_an_update_is_due_on_it() {
-    let decide = |banned: &[String]| {
-        let mut slow = host("h1", &lacks(&["a", "y"]));
-        slow.update.spec.stage = crate::UpdateStage::Slow;
-        let mut crashed = host("h2", &lacks(&["y"]));
-        let failure = json!({ "reason": "Crashed", "message": "m", "at": "2026-11-21T04:00:00Z" });
-        crashed.update.spec.retry = serde_json::from_value(
-            json!({ "failure": failure, "notBefore": "2026-11-21T16:00:00Z", "failureCount": 1 }),
-        )
-        .unwrap();
-        let spec = json!({ "stageDelays": { "slow": 1 }, "bannedPackages": banned });
-        decided(&spec, &[slow, crashed])
-    };
-    assert_eq!(decide(&[]), "h1 StageFailed; h2 RetryLater");
-    assert_eq!(
-        decide(&[package("y")]),
-        r#"h1 starts in 0: ["a-1-1.noarch"]; h2 Banned"#
-    );
-}
-
 /// Returns a test node that has been draining for `minutes`, and whose pods were observed
 /// `observed_ago` minutes ago. If `late` is true, the deadline of the drain has passed.
 fn drained(minutes: i64, late: bool, pods: &[&str], observed_ago: i64) -> Host {
     let ago = |minutes| now() - SignedDuration::from_mins(minutes);
     let deadline = now() + SignedDuration::from_mins(if late { -1 } else { 10 });
-    let more = json!({ "since": ago(minutes), "deadline": deadline, "drainFirst": true });
+    let more = json!({ "since": ago(minutes), "deadline": deadline, "drainFirst": true, "waitingFor": pods.first() });
     let blockers = pods.iter().map(|pod| PodBlocker::Budget((*pod).to_owned()));
     Host {
         cordon: NodeCordon::Ours,
@@ -963,7 +966,7 @@ fn a_request_precedes_updates_and_drains_only_for_a_reboot() {
         waits(&command),
         waits(&reboot),
         waits(&old),
-        // A request runs once on each node, and on no further node after a failure.
+        // A request runs once on each node, and a node cannot cancel it through its history.
         after("h1", Value::Null),
         after("h1", failure),
         decide_in_phase("Checking", &command, "Running"),
@@ -979,7 +982,7 @@ fn a_request_precedes_updates_and_drains_only_for_a_reboot() {
     h1 WindowClosed; h2 starts in 0: requested reboot
     h1 WindowClosed; h2 rests
     h1 rests; h2 starts in 0: command clean
-    h1 rests; h2 rests
+    h1 rests; h2 starts in 0: command clean
     h1 goes to Draining None
     h1 goes to Installing None
     h1 goes to Rebooting None
@@ -1112,12 +1115,12 @@ fn an_unhealthy_host_rolls_back_once_and_its_image_is_banned() {
     h1 Updating; learns: bans ["image-1-1.noarch"]
     h1 goes to Rebooting Some(HealthCheckFailed)
     h1 goes to Broken Some(HealthCheckFailed)
-    h1 goes to Finalizing Some(HealthCheckFailed)
+    h1 goes to Recovering Some(HealthCheckFailed)
     "#);
 }
 
 #[test]
-fn an_update_fails_if_all_packages_are_missing_after_the_reboot() {
+fn an_update_fails_if_any_package_is_missing_at_its_end() {
     let decide = |missing: &[&str], rebooted: bool| {
         let h1 = host("h1", &lacks(missing))
             .in_phase(
@@ -1135,7 +1138,7 @@ fn an_update_fails_if_all_packages_are_missing_after_the_reboot() {
     ];
     insta::assert_snapshot!(all.join("\n"), @r"
     h1 goes to Finalizing Some(HealthCheckFailed)
-    h1 ends None
-    h1 ends None
+    h1 goes to Finalizing Some(HealthCheckFailed)
+    h1 goes to Finalizing Some(HealthCheckFailed)
     ");
 }

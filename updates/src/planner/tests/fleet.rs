@@ -1,3 +1,5 @@
+mod canaries;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -10,6 +12,7 @@ use crate::api::{
     Reboots, RolloutStatuses, Tristate, UpdateListing, UpdateManagerSpec, UpdateRun,
     UpdateTransaction,
 };
+use crate::health::{Baseline, Verdict};
 use crate::node_status::{self, desired_specs};
 use crate::planner::simulation::finish_download;
 use crate::planner::{
@@ -34,21 +37,21 @@ pub struct Scenario {
 }
 
 /// Deterministic pseudorandom number generator (xorshift64*).
-struct Dice(u64);
+pub struct Dice(pub u64);
 
 impl Dice {
-    fn roll(&mut self, sides: u64) -> u64 {
+    pub fn roll(&mut self, sides: u64) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
         self.0 ^= self.0 >> 27;
         self.0.wrapping_mul(0x2545_F491_4F6C_DD1D) % sides
     }
 
-    fn one_in(&mut self, n: u64) -> bool {
+    pub fn one_in(&mut self, n: u64) -> bool {
         self.roll(n) == 0
     }
 
-    fn pick<T: Clone>(&mut self, of: &[T]) -> Option<T> {
+    pub fn pick<T: Clone>(&mut self, of: &[T]) -> Option<T> {
         let n = u64::try_from(of.len()).unwrap();
         (n > 0).then(|| of[usize::try_from(self.roll(n)).unwrap()].clone())
     }
@@ -70,6 +73,8 @@ struct Host {
     server: bool,
     cordon: NodeCordon,
     drain_observation: Option<DrainObservation>,
+    baseline: Option<Baseline>,
+    health: Option<Verdict>,
     job: Option<JobObservation>,
     /// Upgrade Plan that is due on the simulated node, or `None` if there is no Plan or the Plan
     /// has succeeded.
@@ -156,6 +161,7 @@ pub struct Fleet {
     attribution_streak: usize,
     spec: UpdateManagerSpec,
     standings: RolloutStatuses,
+    canaries: canaries::CanaryRecord,
     hosts: BTreeMap<String, Host>,
     locks: BTreeMap<u32, (String, String)>,
     repository: BTreeMap<String, Build>,
@@ -215,6 +221,7 @@ impl Fleet {
                 ..UpdateManagerSpec::default()
             },
             standings: RolloutStatuses::default(),
+            canaries: canaries::CanaryRecord::default(),
             hosts: BTreeMap::new(),
             locks: BTreeMap::new(),
             repository: BTreeMap::new(),
@@ -392,6 +399,8 @@ impl Fleet {
             server,
             cordon: NodeCordon::No,
             drain_observation: None,
+            baseline: None,
+            health: None,
             job: None,
             plan: self.scenario.plans.then(|| due_plan(server)),
             request: None,
@@ -689,6 +698,8 @@ impl Fleet {
                     .filter(|(n, _)| n == name)
                     .map(|(_, at)| *at),
                 drain_observation: h.drain_observation.as_ref(),
+                baseline: h.baseline.as_ref(),
+                health: h.health.as_ref(),
                 job: h.job.as_ref(),
                 request: h.request.as_ref(),
                 plan: h
@@ -762,7 +773,8 @@ impl Fleet {
             self.approve();
         }
         self.watch();
-        let (nodes, unlock, attribution, failed, standings) = self.with_input(|input| {
+        self.observe_canaries();
+        let (nodes, unlock, attribution, standings) = self.with_input(|input| {
             let decision = plan_updates(input, self.now);
             self.check(&decision);
             let nodes: Vec<_> = decision
@@ -774,7 +786,6 @@ impl Fleet {
                 nodes,
                 decision.unlock,
                 decision.attribution,
-                decision.failed,
                 decision.standings,
             )
         });
@@ -782,10 +793,6 @@ impl Fleet {
         if standings != self.standings && !self.dice.one_in(10) {
             self.standings = standings;
         }
-        assert!(
-            failed.iter().all(|f| f.failed > 0 && f.failed <= f.nodes),
-            "{failed:?}"
-        );
         for slot in unlock {
             self.locks.remove(&slot);
         }
@@ -876,6 +883,9 @@ impl Fleet {
 
     fn act(&mut self, name: &str, action: PlanAction) {
         let host = self.hosts.get_mut(name).unwrap();
+        if matches!(action, PlanAction::Finish { .. }) {
+            self.canaries.record_end(host, &self.spec.banned_packages);
+        }
         let spec = &mut host.update.as_mut().unwrap().spec;
         match action {
             PlanAction::SetDownload(request) => spec.download = request,
@@ -933,6 +943,10 @@ impl Fleet {
                     at: self.now,
                     state,
                 });
+            }
+            PlanAction::CheckHealth => {
+                host.baseline = Some(Baseline::empty(self.now));
+                host.health = Some(Verdict::Passed);
             }
             PlanAction::Cordon => host.cordon = NodeCordon::Ours,
             PlanAction::Uncordon => host.cordon = NodeCordon::No,
@@ -1087,7 +1101,12 @@ impl Fleet {
             at: Time(self.now + host.clock_offset),
             message: None,
             part: None,
-            skipped_packages: vec![],
+            skipped_packages: status
+                .progress
+                .iter()
+                .filter(|p| p.transaction == transaction.id)
+                .flat_map(|p| p.skipped_packages.clone())
+                .collect(),
             patches_skipped: false,
             drain_first: false,
         };
@@ -1110,6 +1129,7 @@ impl Fleet {
             }
             Phase::Installing if slow => progress.part = Some(Part::Packages),
             _ if slow => {}
+            Phase::Checking if transaction.is_for_reboot() => progress.outcome = Outcome::Done,
             Phase::Checking | Phase::Draining => return,
             Phase::Downloading if fails => progress.outcome = Outcome::Failed,
             Phase::Downloading => {
@@ -1117,7 +1137,7 @@ impl Fleet {
                     uninstallable(&host.installed, &self.repository, &transaction.packages);
                 progress.outcome = Outcome::Done;
             }
-            Phase::PreparingDrain | Phase::Verifying | Phase::Broken => {
+            Phase::PreparingDrain | Phase::Verifying | Phase::Recovering | Phase::Broken => {
                 progress.outcome = Outcome::Done;
             }
             Phase::ReleasingVip => {
@@ -1288,9 +1308,14 @@ impl Fleet {
                 NextStep::Act(PlanAction::Start { transaction, .. }) => {
                     starts.push((*name, host, transaction.as_ref()));
                 }
+                NextStep::Act(PlanAction::SetTransaction(to)) if to.waiting_for.is_some() => {
+                    let from = transaction(host).unwrap();
+                    assert_ne!(from.waiting_for, to.waiting_for);
+                    assert_eq!((from.phase, &from.since), (to.phase, &to.since));
+                }
                 NextStep::Act(PlanAction::SetTransaction(to)) => {
                     let from = transaction(host).unwrap();
-                    assert_ne!(from.phase, to.phase);
+                    assert_ne!((from.phase, &from.failure), (to.phase, &to.failure));
                     assert_eq!(
                         (&from.id, &from.packages),
                         (&to.id, &to.packages),
@@ -1375,6 +1400,7 @@ impl Fleet {
         for (name, host, transaction) in &starts {
             self.check_start(name, host, transaction);
         }
+        self.check_canaries(&starts);
         if self.scenario.groups {
             self.check_groups(&starts, &busy);
         } else {
@@ -1684,7 +1710,7 @@ impl Fleet {
     }
 
     pub fn debug_dump(&self) -> String {
-        let (nodes, failed) = self.with_input(|input| {
+        let (nodes, canary) = self.with_input(|input| {
             let decision = plan_updates(input, self.now);
             (
                 decision
@@ -1693,7 +1719,7 @@ impl Fleet {
                     .map(|(n, next)| format!("{n}: {next:?}"))
                     .collect::<Vec<_>>()
                     .join("\n"),
-                decision.failed,
+                decision.standings.canary,
             )
         });
         let reboots: Vec<_> = self
@@ -1712,7 +1738,7 @@ impl Fleet {
             .collect::<Vec<_>>()
             .join("\n");
         format!(
-            "{}\nreboots {reboots:?} locks {:?} failed {failed:?} bans {:?}\n{nodes}\n{log}",
+            "{}\nreboots {reboots:?} locks {:?} {canary:?} bans {:?}\n{nodes}\n{log}",
             self.now, self.locks, self.spec.banned_packages
         )
     }

@@ -93,10 +93,11 @@ fn parallel_groups_are_updated_together() {
     });
     let nodes = nodes.chain([node("none", &[], json!({}))]).collect();
     insta::assert_snapshot!(forecast(json!({ "groups": sequences, "maxUnavailable": 4 }), nodes), @r"
-    0:00 a1 b1 a4 b4
-    1:00 a2 b2 a5 b5
-    2:00 a3 b3 a6 b6
-    3:00 none
+    0:00 a1
+    1:00 b1 a4 b4
+    2:00 a2 b2 a5 b5
+    3:00 a3 b3 a6 b6
+    4:00 none
     ");
 }
 
@@ -150,7 +151,7 @@ fn later_groups_wait_for_a_node_that_failed() {
         node("d2", &[("env", "dev")], json!({})),
         node("p1", &[], json!({})),
     ];
-    let spec = json!({ "groups": groups, "stageFailureThreshold": "100%" });
+    let spec = json!({ "groups": groups });
     insta::assert_snapshot!(forecast(spec, nodes), @r"
     0:00 d2
     d1: RetryLater
@@ -164,9 +165,9 @@ fn updates_one_node_per_rack_at_a_time() {
     let nodes = nodes.map(|(rack, n)| node(&format!("n{n}"), &[("rack", rack)], json!({})));
     let spec = json!({ "topologyKeys": ["rack", "zone"], "maxUnavailable": 5 });
     insta::assert_snapshot!(forecast(spec.clone(), nodes.clone().collect()), @r"
-    0:00 n1 n4
-    1:00 n2 n5
-    2:00 n3
+    0:00 n1
+    1:00 n4 n2
+    2:00 n3 n5
     ");
     let mut with_not_ready: Vec<_> = nodes.collect();
     with_not_ready[0].ready = false;

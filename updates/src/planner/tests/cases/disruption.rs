@@ -176,15 +176,99 @@ fn every_path_to_a_reboot_checks_the_blocker() {
 }
 
 #[test]
-fn update_that_blocked_a_reboot_does_not_reach_later_stages() {
-    let mut h1 = blocked_host();
+fn update_that_blocked_a_reboot_reaches_no_other_node() {
     let failure = json!({ "reason": "InstallFailed", "message": "m", "at": now() });
-    let retry = json!({ "failure": failure, "notBefore": now(), "failureCount": 1 });
-    h1.update.spec.retry = serde_json::from_value(retry).unwrap();
-    let mut h2 = host("h2", &lacks(&["a"]));
-    h2.update.spec.stage = crate::UpdateStage::Slow;
+    let transaction = json!({ "hostModified": true, "failure": failure });
+    let h1 = blocked_host().in_phase("Finalizing", &["a"], &transaction);
+    let h2 = host("h2", &lacks(&["a"]));
     assert_eq!(
         decided(&json!({}), &[h1, h2]),
-        "h1 RebootBlocked; h2 StageFailed"
+        "h1 Updating; h2 withdraws its download"
+    );
+}
+
+#[test]
+fn an_inhibitor_defers_a_reboot_before_the_drain_and_after_it() {
+    let inhibited = |phase: &str, packages: &[&str], transaction: &Value, outcome: &str| {
+        let h1 = host("h1", &json!({ "rebootInhibitor": "backup" })).in_phase(
+            phase,
+            packages,
+            transaction,
+        );
+        let h1 = Host {
+            cordon: NodeCordon::No,
+            ..drained(h1.reports(outcome, &json!({})))
+        };
+        decided(&json!({ "drain": { "forceReboot": true } }), &[h1])
+    };
+
+    let deferred = "h1 goes to Finalizing Some(RebootInhibited)";
+    assert_eq!(
+        inhibited("Checking", &[], &json!({}), "Running"),
+        "h1 Updating"
+    );
+    assert_eq!(inhibited("Checking", &[], &json!({}), "Done"), deferred);
+    assert_eq!(
+        inhibited(
+            "Downloading",
+            &["a"],
+            &json!({ "drainFirst": true }),
+            "Done"
+        ),
+        deferred
+    );
+
+    let modified = json!({ "hostModified": true });
+    for (phase, outcome) in [("Draining", "Running"), ("Rebooting", "Failed")] {
+        assert_eq!(
+            inhibited(phase, &["a"], &modified, outcome),
+            "h1 goes to Verifying Some(RebootInhibited)"
+        );
+    }
+    assert_eq!(
+        inhibited("Draining", &["a"], &json!({ "reboot": "never" }), "Running"),
+        "h1 Cordon"
+    );
+    assert!(!crate::planner::backoff::is_failure(
+        &crate::api::Reason::RebootInhibited
+    ));
+}
+
+#[test]
+fn a_drain_after_an_installation_checks_the_pods_before_the_cordon() {
+    let step = |blocker: Option<fn(String) -> PodBlocker>| {
+        let mut h1 =
+            host("h1", &json!({})).in_phase("Draining", &["a"], &json!({ "hostModified": true }));
+        h1.drain_observation = blocker.map(|blocker| DrainObservation {
+            at: now(),
+            blockers: vec![blocker("n/db".into())],
+            left: 1,
+        });
+        decided(&json!({}), &[h1])
+    };
+
+    assert_eq!(step(None), "h1 ObservePods");
+    assert_eq!(step(Some(PodBlocker::Budget)), "h1 Cordon");
+    assert_eq!(step(Some(PodBlocker::Transient)), "h1 Cordon");
+    assert_eq!(
+        step(Some(PodBlocker::Irreplaceable)),
+        "h1 goes to Verifying Some(PodDisruptionBudget)"
+    );
+    assert_eq!(
+        step(Some(PodBlocker::Unevictable)),
+        "h1 goes to Verifying Some(DrainFailed)"
+    );
+}
+
+#[test]
+fn a_deferred_reboot_does_not_hide_a_failed_health_check() {
+    let failure = json!({ "reason": "RebootInhibited", "message": "backup", "at": now() });
+    let transaction = json!({ "hostModified": true, "deadline": now(), "failure": failure });
+    let mut h1 = host("h1", &json!({})).in_phase("Verifying", &["a"], &transaction);
+    h1.health = Some(Verdict::Failed("network/dns".into()));
+
+    assert_eq!(
+        decided(&json!({}), &[h1.reports("Done", &json!({}))]),
+        "h1 goes to Broken Some(HealthCheckFailed)"
     );
 }

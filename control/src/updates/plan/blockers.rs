@@ -1,0 +1,153 @@
+//! Previews the operator's checks for blockers.
+
+use std::collections::BTreeMap;
+
+use engine::{Error, Result};
+use futures::{StreamExt as _, TryStreamExt as _};
+use kube::ResourceExt as _;
+use serde::{Deserialize as _, Serialize};
+use serde_json::Value;
+use updates::api::{NodeUpdate, NodeUpdateStatus, UpdateManagerSpec};
+use updates::planner::PodBlocker;
+
+use crate::updates::client::{UpdateObjects, api_error};
+
+/// The maximum number of nodes for which eviction dry runs are in progress at the same time.
+const MAX_CONCURRENT_NODES: usize = 8;
+
+/// The most disruptive step that an operation may run on a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Disruption {
+    /// The pods keep running.
+    InPlace,
+    Drain,
+    /// The node is drained and rebooted.
+    Reboot,
+}
+
+impl Disruption {
+    pub(crate) fn of(drains: bool, reboots: bool) -> Self {
+        match (drains, reboots) {
+            (_, true) => Self::Reboot,
+            (true, false) => Self::Drain,
+            (false, false) => Self::InPlace,
+        }
+    }
+}
+
+/// An obstacle to an operation on a node.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Blocker {
+    pub node: String,
+    pub message: String,
+    /// True if the operator refuses to start. False if the operator cordons the node and waits.
+    pub prevents_start: bool,
+}
+
+impl std::fmt::Display for Blocker {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let effect = if self.prevents_start {
+            "blocked"
+        } else {
+            "the drain waits"
+        };
+        write!(f, "{}: {effect}: {}", self.node, self.message)
+    }
+}
+
+/// Parses the spec of an `UpdateManager`. Fails if the spec is invalid.
+pub(crate) fn parse_spec(manager: &Value) -> Result<UpdateManagerSpec> {
+    let Some(spec) = manager.get("spec").filter(|spec| !spec.is_null()) else {
+        return Ok(UpdateManagerSpec::default());
+    };
+
+    UpdateManagerSpec::deserialize(spec).map_err(|e| {
+        Error::failed("the UpdateManager spec is invalid, so no update can start")
+            .because(e)
+            .hint(
+                "fix the spec with `kubectl -n vz-maintenance-operator edit updatemanagers \
+                 default`",
+            )
+    })
+}
+
+/// Returns the current blockers of `nodes`, sorted by node. Fails if an API request fails.
+pub(crate) async fn find_blockers(
+    objects: &UpdateObjects,
+    spec: &UpdateManagerSpec,
+    nodes: BTreeMap<&str, Disruption>,
+) -> Result<Vec<Blocker>> {
+    let client = objects.nodes.clone().into_client();
+    let updates: Vec<NodeUpdate> = objects.read_node_updates().await?;
+    let statuses: BTreeMap<_, _> = updates
+        .into_iter()
+        .filter_map(|u| Some((u.name_any(), u.status?)))
+        .collect();
+
+    let check_node = async |(node, disruption): (&str, Disruption)| {
+        let drain = (disruption >= Disruption::Drain).then_some(&spec.drain);
+        let pods = operator::observe_pods(&client, node, spec, drain)
+            .await
+            .map_err(|e| api_error(format!("cannot check the pods on node {node}"), e))?;
+        let rebooted = statuses
+            .get(node)
+            .filter(|_| disruption == Disruption::Reboot);
+        Ok(blockers_of(node, spec, &pods.blockers, rebooted))
+    };
+
+    futures::stream::iter(nodes.into_iter().map(check_node))
+        .buffered(MAX_CONCURRENT_NODES)
+        .try_concat()
+        .await
+}
+
+/// Returns the blockers of one node. `rebooted` is the status of a host that may be rebooted.
+fn blockers_of(
+    node: &str,
+    spec: &UpdateManagerSpec,
+    pods: &[PodBlocker],
+    rebooted: Option<&NodeUpdateStatus>,
+) -> Vec<Blocker> {
+    let of_host = rebooted
+        .into_iter()
+        .flat_map(|s| s.reboot_inhibitor.iter().chain(&s.reboot.blocked_by))
+        .map(|message| (message.as_str(), true));
+    let of_pods = pods
+        .iter()
+        .map(|pod| (pod.as_str(), pod.prevents_start(spec.drain.force_reboot)));
+
+    of_host
+        .chain(of_pods)
+        .map(|(message, prevents_start)| Blocker {
+            node: node.into(),
+            message: message.into(),
+            prevents_start,
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+    use super::*;
+
+    #[test]
+    fn lists_inhibitors_bare_pods_and_budgets_with_their_node() {
+        let mut status = NodeUpdateStatus::new(Time(jiff::Timestamp::UNIX_EPOCH));
+        status.reboot_inhibitor = Some("backup".into());
+        let pods = [
+            PodBlocker::Unevictable("n/bare".into()),
+            PodBlocker::Budget("n/db".into()),
+        ];
+
+        let found = blockers_of("h1", &UpdateManagerSpec::default(), &pods, Some(&status));
+        let lines: Vec<_> = found.iter().map(ToString::to_string).collect();
+        insta::assert_snapshot!(lines.join("\n"), @"
+        h1: blocked: backup
+        h1: blocked: n/bare
+        h1: the drain waits: n/db
+        ");
+    }
+}

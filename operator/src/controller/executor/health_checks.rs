@@ -1,0 +1,101 @@
+//! Runs the health gates of the nodes that are being updated, and caches their results.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt as _;
+use kube::Client;
+use updates::api::{UpdateManagerSpec, UpdateTransaction};
+use updates::health::{Baseline, Scope, Verdict};
+
+use crate::HealthGate;
+
+/// The time for which the planner may use a result.
+const RESULT_TTL: Duration = Duration::from_secs(20);
+
+/// The health checks in progress, by node name.
+#[derive(Default)]
+pub(super) struct HealthChecks(BTreeMap<String, NodeCheck>);
+
+struct NodeCheck {
+    gate: HealthGate,
+    at: Instant,
+    baseline: Option<Baseline>,
+    verdict: Option<Verdict>,
+}
+
+impl HealthChecks {
+    /// Returns the baseline that was just recorded for a node.
+    pub(super) fn baseline(&self, node: &str) -> Option<&Baseline> {
+        self.fresh(node)?.baseline.as_ref()
+    }
+
+    /// Returns the latest verdict on a node.
+    pub(super) fn verdict(&self, node: &str) -> Option<&Verdict> {
+        self.fresh(node)?.verdict.as_ref()
+    }
+
+    fn fresh(&self, node: &str) -> Option<&NodeCheck> {
+        self.0
+            .get(node)
+            .filter(|check| check.at.elapsed() < RESULT_TTL)
+    }
+
+    /// Ends the checks of the nodes for which `keep` returns false.
+    pub(super) fn retain(&mut self, keep: impl Fn(&String) -> bool) {
+        for (node, check) in std::mem::take(&mut self.0) {
+            if keep(&node) {
+                self.0.insert(node, check);
+            } else {
+                tokio::spawn(check.gate.close());
+            }
+        }
+    }
+
+    /// Observes each node once. Calls `beat` after each node.
+    pub(super) async fn observe(
+        &mut self,
+        client: &Client,
+        spec: &UpdateManagerSpec,
+        nodes: Vec<(&str, &UpdateTransaction)>,
+        beat: impl Fn(),
+    ) {
+        let checks = nodes.into_iter().map(|(node, transaction)| {
+            let gate = match self.0.remove(node) {
+                Some(check) => check.gate,
+                None => HealthGate::new(client.clone(), node, None),
+            };
+            async move { (node.to_owned(), observe_node(gate, spec, transaction).await) }
+        });
+
+        let checks = futures::stream::iter(checks).buffer_unordered(super::MAX_CONCURRENT_NODES);
+        let checks: Vec<_> = checks.inspect(|_| beat()).collect().await;
+        self.0.extend(checks);
+    }
+}
+
+async fn observe_node(
+    mut gate: HealthGate,
+    spec: &UpdateManagerSpec,
+    transaction: &UpdateTransaction,
+) -> NodeCheck {
+    let scope = if transaction.recovering {
+        Scope::Workloads
+    } else {
+        Scope::Node
+    };
+    let (baseline, verdict) = match &transaction.baseline {
+        Some(baseline) => (None, Some(gate.compare(spec, baseline, scope).await)),
+        None => match gate.record_baseline(spec).await {
+            Ok(baseline) => (Some(baseline), None),
+            Err(checks) => (None, Some(Verdict::Unknown(checks))),
+        },
+    };
+
+    NodeCheck {
+        gate,
+        at: Instant::now(),
+        baseline,
+        verdict,
+    }
+}

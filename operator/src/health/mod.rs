@@ -1,0 +1,180 @@
+//! The health gate, which every disruption of a node must pass. This module collects the
+//! observations, and `updates::health` decides.
+
+mod network_probe;
+mod probe_pods;
+mod probe_targets;
+mod queries;
+mod resources;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::storage::v1::CSINode;
+use kube::{Api, Client};
+use tokio::time::Instant;
+use updates::api::UpdateManagerSpec;
+use updates::health::{
+    Baseline, Comparison, Probe, ProbeResults, Scope, Snapshot, Verdict, node_state,
+};
+
+pub use self::network_probe::{ProbeRequest, run_probe};
+use self::probe_pods::Prober;
+
+/// The timeout for all queries of one snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The minimum interval between two snapshots. The interval grows with the duration of the
+/// comparison, up to [`MAX_INTERVAL`], because a node can stay broken for days.
+const MIN_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_INTERVAL: Duration = Duration::from_secs(5);
+/// The gap between two snapshots after which a comparison starts again.
+const MAX_GAP: Duration = Duration::from_secs(60);
+
+/// Observes a node and its workloads before and after a disruption. No method waits for the
+/// cluster to change, so call the methods repeatedly. Call [`HealthGate::close`] at the end.
+pub struct HealthGate {
+    client: Client,
+    node: String,
+    prober: Prober,
+    /// The scope of the last call, or `None` for the baseline.
+    scope: Option<Scope>,
+    progress: Option<ComparisonProgress>,
+}
+
+struct ComparisonProgress {
+    comparison: Comparison,
+    started_at: Instant,
+    observed_at: Instant,
+    verdict: Verdict,
+}
+
+impl HealthGate {
+    /// Creates the gate for a node. Probe pods use the image of the node's update agent. If the
+    /// operator is not installed, they run `image` in `kube-system`. Without either image, the
+    /// probes are skipped.
+    pub fn new(client: Client, node: &str, image: Option<String>) -> Self {
+        Self {
+            prober: Prober::new(client.clone(), image),
+            client,
+            node: node.to_owned(),
+            scope: None,
+            progress: None,
+        }
+    }
+
+    /// Returns the current state of the node and its workloads as a baseline.
+    ///
+    /// # Errors
+    /// Returns a description of the missing result while a probe runs or a query fails.
+    pub async fn record_baseline(&mut self, spec: &UpdateManagerSpec) -> Result<Baseline, String> {
+        self.enter(None);
+
+        let now = Timestamp::now();
+        let snapshot = self.snapshot(spec, None).await?;
+        Baseline::record(&snapshot, &spec.excluded_checks, now)
+    }
+
+    /// Compares the current state with `baseline`. A failed query gives [`Verdict::Unknown`].
+    pub async fn compare(
+        &mut self,
+        spec: &UpdateManagerSpec,
+        baseline: &Baseline,
+        scope: Scope,
+    ) -> Verdict {
+        self.enter(Some(scope));
+        if let Some(last) = &self.progress {
+            let interval = (last.started_at.elapsed() / 120).clamp(MIN_INTERVAL, MAX_INTERVAL);
+            if last.observed_at.elapsed() < interval {
+                return last.verdict.clone();
+            }
+        }
+
+        let snapshot = match self.snapshot(spec, Some(baseline)).await {
+            Ok(snapshot) => snapshot,
+            Err(message) => return Verdict::Unknown(message),
+        };
+
+        let now = Instant::now();
+        let (mut comparison, started_at) = match self.progress.take() {
+            Some(last) if now - last.observed_at < MAX_GAP => (last.comparison, last.started_at),
+            _ => (Comparison::new(scope), now),
+        };
+        let elapsed = now - started_at;
+        let verdict = comparison.observe(baseline, &snapshot, &spec.excluded_checks, elapsed);
+        self.progress = Some(ComparisonProgress {
+            comparison,
+            started_at,
+            observed_at: now,
+            verdict: verdict.clone(),
+        });
+        verdict
+    }
+
+    /// Deletes the probe pods that still exist. Errors are only logged.
+    pub async fn close(mut self) {
+        self.prober.delete_pods().await;
+    }
+
+    /// Discards all evidence if the scope changes.
+    fn enter(&mut self, scope: Option<Scope>) {
+        if std::mem::replace(&mut self.scope, scope) != scope {
+            self.progress = None;
+            self.prober.reset();
+        }
+    }
+
+    async fn snapshot(
+        &mut self,
+        spec: &UpdateManagerSpec,
+        baseline: Option<&Baseline>,
+    ) -> Result<Snapshot, String> {
+        let query = Box::pin(self.query(spec, baseline));
+        let error = match tokio::time::timeout(SNAPSHOT_TIMEOUT, query).await {
+            Ok(Ok(snapshot)) => return Ok(snapshot),
+            Ok(Err(error)) => k3s::describe_api_error(&error),
+            Err(timeout) => timeout.to_string(),
+        };
+        Err(format!("cannot query the node and its workloads: {error}"))
+    }
+
+    async fn query(
+        &mut self,
+        spec: &UpdateManagerSpec,
+        baseline: Option<&Baseline>,
+    ) -> kube::Result<Snapshot> {
+        let client = &self.client;
+        let node = Api::<Node>::all(client.clone()).get(&self.node).await?;
+        let csi = Api::<CSINode>::all(client.clone())
+            .get_opt(&self.node)
+            .await?;
+
+        let mut excluded = spec.excluded_checks.iter();
+        let skips_probes = excluded.any(|pattern| pattern.matches(Probe::PodStart.as_str()))
+            || baseline.is_some_and(|baseline| baseline.probes.is_empty());
+        let probes = match baseline {
+            _ if skips_probes => Some(ProbeResults::new()),
+            Some(_) => self.prober.latest_results(&node).await?,
+            None => self.prober.baseline_results(&node).await?,
+        };
+
+        let resources = if self.scope == Some(Scope::Node) {
+            Vec::new()
+        } else {
+            resources::unhealthy_resources(client, &spec.health_checks).await
+        };
+
+        Ok(Snapshot {
+            node: node_state(&node, csi.as_ref()),
+            probes,
+            has_hooks: spec.post_update_job.is_some()
+                || spec.host.post_update_command.is_some()
+                || !spec.node_metadata_during.is_empty(),
+            network_policies: queries::network_policies(client).await?,
+            workloads: queries::workloads(client, &self.node, baseline).await?,
+            resources,
+        })
+    }
+}

@@ -1,0 +1,171 @@
+//! The process in a probe pod. The process reports through its termination message, which the
+//! kubelet delivers even if the pod network is broken.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+use std::time::Duration;
+
+use engine::{Context as _, Result};
+use futures::future::select_ok;
+use hickory_resolver::TokioResolver;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+use updates::health::{Probe, ProbeResult, ProbeResults};
+
+use crate::PORT;
+use crate::health_server::{PAYLOAD_BYTES, PAYLOAD_PATH};
+
+/// The timeout of a single connection or lookup.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time during which failures are retried. A CNI can need seconds to admit a new pod.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The number of consecutive attempts that must succeed. A Service balances the attempts, so a
+/// single attempt could reach the only working endpoint.
+const REQUIRED_SUCCESSES: u32 = 10;
+
+/// The work of a probe pod. The text form is JSON.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ProbeRequest {
+    /// Probe Services, DNS and the update agents with these addresses, from the updated node.
+    Outbound(Vec<IpAddr>),
+    /// Probe the update agent with this address, from another node.
+    Inbound(IpAddr),
+}
+
+impl FromStr for ProbeRequest {
+    type Err = serde_json::Error;
+
+    fn from_str(text: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(text)
+    }
+}
+
+/// Runs the probes, and writes the results to the termination message of the container.
+///
+/// # Errors
+/// Fails if the process does not run in a pod. A failed probe is not an error.
+pub async fn run_probe(request: &ProbeRequest) -> Result<()> {
+    let mut results = ProbeResults::new();
+    match request {
+        ProbeRequest::Inbound(agent) => {
+            let message = "a pod on another node cannot reach a pod on this node";
+            results.insert(Probe::Inbound, reach_any(&[*agent], message).await);
+        }
+        ProbeRequest::Outbound(peers) => {
+            let api = api_service()?;
+            let (pods, service, dns) = tokio::join!(
+                reach_any(peers, "a new pod cannot reach pods on other nodes"),
+                repeat(|| async { TcpStream::connect(api).await.map(drop) }),
+                repeat(resolve_api_service),
+            );
+
+            let service = result_of(
+                service,
+                "a new pod cannot connect to the Service kubernetes",
+            );
+            let dns = result_of(dns, "a new pod cannot resolve kubernetes.default");
+            results.insert(Probe::PodStart, ProbeResult::Passed);
+            results.extend([(Probe::Services, service), (Probe::Dns, dns)]);
+            results.extend((!peers.is_empty()).then_some((Probe::Pods, pods)));
+        }
+    }
+
+    let message = "cannot write the termination message of the probe pod";
+    let report = serde_json::to_string(&results).context(message)?;
+    std::fs::write("/dev/termination-log", report).context(message)
+}
+
+fn result_of(result: io::Result<()>, message: &str) -> ProbeResult {
+    match result {
+        Ok(()) => ProbeResult::Passed,
+        Err(error) => ProbeResult::Failed(format!("{message}: {error}")),
+    }
+}
+
+fn api_service() -> Result<SocketAddr> {
+    let message = "cannot find the Service kubernetes (this command must run in a pod)";
+    let host = std::env::var("KUBERNETES_SERVICE_HOST").context(message)?;
+    let port = std::env::var("KUBERNETES_SERVICE_PORT").context(message)?;
+    Ok(SocketAddr::new(
+        host.parse().context(message)?,
+        port.parse().context(message)?,
+    ))
+}
+
+/// Passes if any update agent responds, because a peer can have its own problems.
+async fn reach_any(agents: &[IpAddr], message: &str) -> ProbeResult {
+    if agents.is_empty() {
+        return ProbeResult::Unknown("no other node is ready".into());
+    }
+
+    let reach = |agent: IpAddr| Box::pin(repeat(move || exchange((agent, PORT).into())));
+    let first = select_ok(agents.iter().copied().map(reach)).await;
+    result_of(first.map(drop), message)
+}
+
+/// Sends and receives more than a full-size packet, so that a wrong MTU also fails.
+async fn exchange(agent: SocketAddr) -> io::Result<()> {
+    let padding = "x".repeat(PAYLOAD_BYTES);
+    let request = format!("GET {PAYLOAD_PATH} HTTP/1.1\r\nhost: pod\r\npadding: {padding}\r\n\r\n");
+
+    let mut stream = TcpStream::connect(agent).await?;
+    stream.write_all(request.as_bytes()).await?;
+    stream
+        .read_exact(&mut vec![0; PAYLOAD_BYTES])
+        .await
+        .map(drop)
+}
+
+/// Resolves a name with the pod's own DNS settings. A new resolver has an empty cache.
+async fn resolve_api_service() -> io::Result<()> {
+    let builder = TokioResolver::builder_tokio().map_err(io::Error::other)?;
+    let resolver = builder.build().map_err(io::Error::other)?;
+    let lookup = resolver.lookup_ip("kubernetes.default").await;
+    lookup.map(drop).map_err(io::Error::other)
+}
+
+/// Repeats `attempt` until [`REQUIRED_SUCCESSES`] consecutive attempts succeed. Returns the first
+/// error after [`RETRY_TIMEOUT`].
+async fn repeat<F: Future<Output = io::Result<()>>>(attempt: impl Fn() -> F) -> io::Result<()> {
+    let (started_at, mut successes) = (Instant::now(), 0);
+    while successes < REQUIRED_SUCCESSES {
+        let result = tokio::time::timeout(ATTEMPT_TIMEOUT, attempt()).await;
+        match result.unwrap_or_else(|timeout| Err(timeout.into())) {
+            Ok(()) => successes += 1,
+            Err(error) if started_at.elapsed() >= RETRY_TIMEOUT => return Err(error),
+            Err(_) => {
+                successes = 0;
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    async fn passes(works: impl Fn(u32) -> bool) -> bool {
+        let count = Cell::new(0);
+        let attempt = || async {
+            let works = works(count.replace(count.get() + 1));
+            works
+                .then_some(())
+                .ok_or_else(|| io::Error::other("refused"))
+        };
+        repeat(attempt).await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_start_passes_but_a_partial_outage_fails() {
+        assert!(passes(|attempt| attempt > 3).await);
+        assert!(!passes(|attempt| attempt % 3 != 0).await);
+    }
+}

@@ -1,0 +1,80 @@
+//! Finds the pods that the probes connect to.
+
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::{LocalObjectReference, Pod};
+use kube::Client;
+use kube::api::{Api, ListParams};
+use updates::health::is_pod_ready;
+use updates::names;
+
+/// The number of other nodes that a probe tries.
+const MAX_PEERS: usize = 3;
+/// The number of update agents per response.
+const PAGE_SIZE: u32 = 20;
+
+/// The pod of an update agent. Update agents use the pod network and run on every node, so they
+/// provide both the targets and the image for the probes.
+pub(super) struct AgentPod {
+    pub(super) node: String,
+    pub(super) image: String,
+    pub(super) pull_secrets: Option<Vec<LocalObjectReference>>,
+    /// The pod's address, or `None` if the pod is not ready. Kubernetes also marks the pods of an
+    /// unreachable node as not ready.
+    pub(super) address: Option<IpAddr>,
+}
+
+impl AgentPod {
+    fn of(pod: &Pod) -> Option<Self> {
+        let spec = pod.spec.as_ref()?;
+        let status = pod.status.as_ref().filter(|_| is_pod_ready(pod));
+        Some(Self {
+            node: spec.node_name.clone()?,
+            image: spec.containers.first()?.image.clone()?,
+            pull_secrets: spec.image_pull_secrets.clone(),
+            address: status.and_then(|status| status.pod_ip.as_ref()?.parse().ok()),
+        })
+    }
+}
+
+/// Returns the update agent of `node`, if any, and up to three update agents of other nodes.
+/// The other update agents are ready, unless none is.
+pub(super) async fn agents(
+    client: &Client,
+    node: &str,
+) -> kube::Result<(Option<AgentPod>, Vec<AgentPod>)> {
+    let api = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE);
+    let labels = "app.kubernetes.io/name=smartup-operator,app.kubernetes.io/component=agent";
+    let all = ListParams::default().labels(labels);
+
+    let on_node = all.clone().fields(&format!("spec.nodeName={node}"));
+    let local = api.list(&on_node).await?;
+    let local = local
+        .iter()
+        .filter_map(AgentPod::of)
+        .max_by_key(|agent| agent.address);
+
+    let (mut params, mut peers) = (all.limit(PAGE_SIZE), Vec::<AgentPod>::new());
+    loop {
+        let page = api.list(&params).await?;
+        let agents = page.iter().filter_map(AgentPod::of);
+        peers.extend(agents.filter(|agent| agent.node != node));
+        let is_any_ready = peers.iter().any(|peer| peer.address.is_some());
+        peers.retain(|peer| peer.address.is_some() == is_any_ready);
+        peers.truncate(MAX_PEERS);
+
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if params.continue_token.is_none() || is_any_ready && peers.len() == MAX_PEERS {
+            return Ok((local, peers));
+        }
+    }
+}
+
+/// Returns true if the cluster DNS has pods, but none of them is ready.
+pub(super) async fn is_dns_down(client: &Client) -> kube::Result<bool> {
+    let api = Api::<Pod>::namespaced(client.clone(), "kube-system");
+    let pods = api
+        .list(&ListParams::default().labels("k8s-app=kube-dns"))
+        .await?;
+    Ok(!pods.items.is_empty() && !pods.iter().any(is_pod_ready))
+}

@@ -1,0 +1,183 @@
+//! Reads the workloads of a node from the Kubernetes API.
+
+use std::collections::BTreeSet;
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use kube::api::{Api, ApiResource, GroupVersionKind, ListParams};
+use kube::core::Object;
+use kube::{Client, ResourceExt as _};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use updates::health::{
+    Baseline, PodState, Workload, WorkloadName, WorkloadSpec, pod_state, workload_of,
+};
+use updates::names;
+
+/// The number of pods per response. The controller has little memory.
+const PAGE_SIZE: u32 = 200;
+/// The number of workloads that are queried concurrently.
+const MAX_CONCURRENT_QUERIES: usize = 4;
+
+/// The fields that all workload kinds of `apps/v1` share.
+#[derive(Debug, Clone, Deserialize)]
+struct OwnerSpec {
+    /// `None` for a `DaemonSet`.
+    replicas: Option<usize>,
+    selector: LabelSelector,
+    template: Value,
+}
+
+/// The status of a `DaemonSet`. Other kinds do not have these fields.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct OwnerStatus {
+    desired_number_scheduled: Option<u32>,
+    current_number_scheduled: Option<u32>,
+}
+
+/// Returns the workloads of `baseline` that still exist. Without a baseline, returns the workloads
+/// that have a pod on `node`. The operator is not a workload, because it reports for itself.
+pub(super) async fn workloads(
+    client: &Client,
+    node: &str,
+    baseline: Option<&Baseline>,
+) -> kube::Result<Vec<Workload>> {
+    let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
+    let local = list_pods(&Api::all(client.clone()), on_node, node).await?;
+
+    let mut owners: BTreeSet<_> = match baseline {
+        Some(baseline) => baseline.workloads.iter().map(|w| w.owner.clone()).collect(),
+        None => local.iter().map(|(owner, _)| owner.clone()).collect(),
+    };
+    owners.retain(|owner| owner.namespace != names::NAMESPACE);
+
+    let found: Vec<_> = futures::stream::iter(owners)
+        .map(|owner| workload(client, owner, node, &local))
+        .buffered(MAX_CONCURRENT_QUERIES)
+        .try_collect()
+        .await?;
+    Ok(found.into_iter().flatten().collect())
+}
+
+/// Returns a workload with its pods, or `None` if the workload was deleted.
+async fn workload(
+    client: &Client,
+    name: WorkloadName,
+    node: &str,
+    local: &[(WorkloadName, PodState)],
+) -> kube::Result<Option<Workload>> {
+    let api = Api::namespaced(client.clone(), &name.namespace);
+    let own = |pods: &[(WorkloadName, PodState)]| -> Vec<PodState> {
+        let own = pods.iter().filter(|(owner, _)| *owner == name);
+        own.map(|(_, pod)| pod.clone()).collect()
+    };
+
+    let (spec, pods) = match name.kind.as_str() {
+        "Pod" => {
+            let pods = own(local);
+            let Some(revision) = pods.first().map(|pod| pod.uid.clone()) else {
+                return Ok(None);
+            };
+            (
+                Some(WorkloadSpec {
+                    replicas: 1,
+                    revision,
+                }),
+                pods,
+            )
+        }
+        "DaemonSet" | "Deployment" | "ReplicaSet" | "StatefulSet" => {
+            let Some(owner) = get_owner(client, &name).await? else {
+                return Ok(None);
+            };
+
+            let (replicas, pods) = if let Some(replicas) = owner.spec.replicas {
+                let labels = owner.spec.selector.match_labels.iter().flatten();
+                let labels: Vec<_> = labels
+                    .map(|(key, value)| format!("{key}={value}"))
+                    .collect();
+                let params = ListParams::default().labels(&labels.join(","));
+                (replicas, own(&list_pods(&api, params, node).await?))
+            } else {
+                // A complete DaemonSet without a pod on the node no longer selects the node.
+                let pods = own(local);
+                let status = owner.status.as_ref();
+                let is_complete = status
+                    .is_some_and(|s| s.current_number_scheduled >= s.desired_number_scheduled);
+                let is_deselected =
+                    is_complete && pods.is_empty() && !has_local_pod(&api, &name, node).await?;
+                (usize::from(!is_deselected), pods)
+            };
+            let revision = digest(&json!([owner.uid(), owner.spec.template]));
+            (Some(WorkloadSpec { replicas, revision }), pods)
+        }
+        _ => (
+            None,
+            own(&list_pods(&api, ListParams::default(), node).await?),
+        ),
+    };
+    Ok(Some(Workload { name, spec, pods }))
+}
+
+/// Returns true if a workload has any pod on `node`, including a failed or terminating pod.
+async fn has_local_pod(api: &Api<Pod>, name: &WorkloadName, node: &str) -> kube::Result<bool> {
+    let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
+    let pods = api.list(&on_node).await?;
+    Ok(pods
+        .iter()
+        .any(|pod| workload_of(pod).as_ref() == Some(name)))
+}
+
+async fn get_owner(
+    client: &Client,
+    name: &WorkloadName,
+) -> kube::Result<Option<Object<OwnerSpec, OwnerStatus>>> {
+    let resource = ApiResource::from_gvk(&GroupVersionKind::gvk("apps", "v1", &name.kind));
+    let api = Api::<Object<_, _>>::namespaced_with(client.clone(), &name.namespace, &resource);
+    let owner = api.get_opt(&name.name).await?;
+    Ok(owner.filter(|owner| owner.metadata.deletion_timestamp.is_none()))
+}
+
+async fn list_pods(
+    api: &Api<Pod>,
+    params: ListParams,
+    node: &str,
+) -> kube::Result<Vec<(WorkloadName, PodState)>> {
+    let (mut params, mut pods) = (params.limit(PAGE_SIZE), Vec::new());
+    loop {
+        let (page, now) = (api.list(&params).await?, Timestamp::now());
+        let reduce = |pod| workload_of(pod).zip(pod_state(pod, node, now));
+        pods.extend(page.iter().filter_map(reduce));
+
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if params.continue_token.is_none() {
+            return Ok(pods);
+        }
+    }
+}
+
+/// Returns a digest of the `NetworkPolicies` in the namespaces of the probe pods and their targets.
+pub(super) async fn network_policies(client: &Client) -> kube::Result<String> {
+    let mut specs = Vec::new();
+    for namespace in [names::PROBE_NAMESPACE, names::NAMESPACE, "kube-system"] {
+        let api = Api::<NetworkPolicy>::namespaced(client.clone(), namespace);
+        let policies = api.list(&ListParams::default()).await?;
+        specs.extend(policies.into_iter().map(|policy| (namespace, policy.spec)));
+    }
+    Ok(digest(&json!(specs)))
+}
+
+/// Returns the first 64 bits of the SHA-256 hash of `value`, in hexadecimal.
+fn digest(value: &Value) -> String {
+    let hash = Sha256::digest(value.to_string());
+    let prefix = hash
+        .iter()
+        .take(8)
+        .fold(0, |bits, byte| bits << 8 | u64::from(*byte));
+    format!("{prefix:016x}")
+}

@@ -1,0 +1,141 @@
+//! Tests of the health gate against the fake API.
+
+use fake_api::FakeApi;
+use serde_json::{Value, json};
+
+use super::*;
+
+const WEB: &str = "/apis/apps/v1/namespaces/shop/deployments/web";
+const WEB_POD: &str = "/api/v1/namespaces/shop/pods/web-abc-1";
+const PROBES: &str = "/api/v1/namespaces/kube-system/pods";
+
+fn owned_pod(name: &str, (api_version, kind, owner): (&str, &str, &str), policy: &str) -> Value {
+    json!({
+        "metadata": {
+            "name": name, "namespace": "shop", "uid": name, "creationTimestamp": "2026-01-01T00:00:00Z",
+            "labels": { "app": "web", "pod-template-hash": "abc" },
+            "ownerReferences": [{ "apiVersion": api_version, "kind": kind, "name": owner, "uid": "o", "controller": true }],
+        },
+        "spec": { "nodeName": "h1", "restartPolicy": policy, "containers": [] },
+        "status": { "conditions": [{ "type": "Ready", "status": "True" }] },
+    })
+}
+
+/// Gives each new probe pod this container state.
+fn probes_have_state(api: &FakeApi, state: Value) {
+    api.on(move |objects, request| {
+        (request.method == "POST" && request.path == PROBES).then(|| {
+            let mut pod = request.body.clone();
+            pod["metadata"]["name"] = json!("probe");
+            pod["status"] = json!({ "containerStatuses": [{ "state": state }] });
+            (201, objects.put(&format!("{PROBES}/probe"), pod))
+        })
+    });
+}
+
+fn probes_report_dns(api: &FakeApi, result: &Value) {
+    let message = json!({ "pod-start": "Passed", "network/dns": result }).to_string();
+    probes_have_state(
+        api,
+        json!({ "terminated": { "exitCode": 0, "message": message } }),
+    );
+}
+
+/// Records a baseline, applies `change`, and returns the verdict of a new gate after 90 s.
+async fn verdict_after(change: impl FnOnce(&FakeApi)) -> Verdict {
+    let api = FakeApi::default();
+    api.put(
+        "/api/v1/nodes/h1",
+        json!({ "metadata": { "name": "h1", "uid": "u" } }),
+    );
+    api.fail("GET", "/apis/storage.k8s.io/v1/csinodes/h1", 404);
+    let web =
+        json!({ "replicas": 1, "selector": { "matchLabels": { "app": "web" } }, "template": {} });
+    api.put(WEB, json!({ "metadata": { "name": "web" }, "spec": web }));
+    api.put(
+        WEB_POD,
+        owned_pod("web-abc-1", ("apps/v1", "ReplicaSet", "web-abc"), "Always"),
+    );
+    api.put(
+        "/api/v1/namespaces/shop/pods/job",
+        owned_pod("job", ("batch/v1", "Job", "job"), "Never"),
+    );
+    probes_report_dns(&api, &json!("Passed"));
+
+    let spec = UpdateManagerSpec::default();
+    let new_gate = || HealthGate::new(api.client(), "h1", Some("image".into()));
+    let baseline = new_gate().record_baseline(&spec).await.unwrap();
+    let owners: Vec<_> = baseline
+        .workloads
+        .iter()
+        .map(|w| w.owner.to_string())
+        .collect();
+    assert_eq!(owners, ["Deployment/shop/web"]);
+
+    change(&api);
+    let mut gate = new_gate();
+    for _ in 0..45 {
+        gate.compare(&spec, &baseline, Scope::Workloads).await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
+    let verdict = gate.compare(&spec, &baseline, Scope::Workloads).await;
+
+    gate.close().await;
+    assert_eq!(api.get(&format!("{PROBES}/probe")), None);
+    verdict
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_pod_fails_unless_its_owner_has_changed() {
+    assert_eq!(verdict_after(|_| {}).await, Verdict::Passed);
+    assert!(matches!(
+        verdict_after(|api| api.remove(WEB_POD)).await,
+        Verdict::Failed(_)
+    ));
+
+    let changes: [fn(&FakeApi); 3] = [
+        |api| api.remove(WEB),
+        |api| api.change(WEB, |web| web["spec"]["replicas"] = json!(0)),
+        |api| api.change(WEB, |web| web["spec"]["template"]["spec"] = json!({})),
+    ];
+    for change in changes {
+        let verdict = verdict_after(|api| {
+            api.remove(WEB_POD);
+            change(api);
+        });
+        assert_eq!(verdict.await, Verdict::Passed);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_probe_is_named() {
+    let dns = verdict_after(|api| probes_report_dns(api, &json!({ "Failed": "timed out" })));
+    assert_eq!(dns.await, Verdict::Failed("network/dns: timed out".into()));
+
+    let stuck = json!({ "waiting": { "reason": "ContainerCreating" } });
+    let verdict = verdict_after(|api| probes_have_state(api, stuck)).await;
+    assert!(matches!(verdict, Verdict::Failed(text) if text.starts_with("pod-start: ")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_failed_request_is_unknown() {
+    for (method, path) in [
+        ("GET", WEB),
+        ("GET", "/api/v1/nodes/h1"),
+        ("GET", "/api/v1/pods"),
+        ("GET", "/api/v1/namespaces/shop/pods"),
+        ("GET", "/apis/storage.k8s.io/v1/csinodes/h1"),
+        (
+            "GET",
+            "/apis/networking.k8s.io/v1/namespaces/kube-system/networkpolicies",
+        ),
+        ("GET", PROBES),
+        ("POST", PROBES),
+    ] {
+        let verdict = verdict_after(|api| api.fail(method, path, 500)).await;
+        assert!(
+            matches!(verdict, Verdict::Unknown(_)),
+            "{path}: {verdict:?}"
+        );
+    }
+}

@@ -1,0 +1,224 @@
+//! Compares a series of snapshots with the baseline.
+
+use std::time::Duration;
+
+use super::baseline::{Baseline, WorkloadBaseline};
+use super::finding::{self, Finding, Severity, Verdict};
+use super::snapshot::{Probe, ProbeResult, ResourceFinding, Snapshot, Workload};
+use super::workloads::{self, PodHistory};
+use crate::CheckPattern;
+
+/// Time for which checks must fail before the verdict is a failure. The caller's timeout can expire
+/// during an API outage or a long wait, and a single bad sample must not fail the update then.
+const MIN_FAILURE: Duration = Duration::from_secs(30);
+/// Time without a failed check after which earlier failures are forgotten. A crashing pod can be
+/// ready for a minute between two failures.
+const FAILURE_TTL: Duration = Duration::from_secs(90);
+/// Time after which the checks that may depend on the uncordon no longer prevent the uncordon.
+const DEFERRAL_DELAY: Duration = Duration::from_secs(90);
+/// The check that shows a full disk, which is the host's own problem.
+const DISK_PRESSURE: &str = "condition/DiskPressure";
+/// The prefix of the checks for degraded Longhorn volumes. A rebuild follows every drain and can
+/// take hours, so the update waits without failing.
+const LONGHORN_REBUILD: &str = "longhorn-degraded/";
+
+/// The checks that a comparison includes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// The checks before the uncordon: probes, taints, conditions, CSI drivers, extended resources
+    /// and `DaemonSets`.
+    Node,
+    /// The checks after the uncordon: all node checks, workloads and resource health checks.
+    Workloads,
+}
+
+/// An uninterrupted comparison with a baseline. Start a new comparison after an API outage or a
+/// restart. Starting again only extends the observation.
+#[derive(Debug, Clone)]
+pub struct Comparison {
+    scope: Scope,
+    history: PodHistory,
+    /// Times of the first and the latest of the recent failures.
+    failing: Option<(Duration, Duration)>,
+}
+
+impl Comparison {
+    /// Starts a comparison.
+    pub fn new(scope: Scope) -> Self {
+        Self {
+            scope,
+            history: PodHistory::default(),
+            failing: None,
+        }
+    }
+
+    /// Adds a snapshot that was taken `elapsed` after the first snapshot, and returns the verdict.
+    /// Checks that match `excluded` are ignored.
+    pub fn observe(
+        &mut self,
+        baseline: &Baseline,
+        snapshot: &Snapshot,
+        excluded: &[CheckPattern],
+        elapsed: Duration,
+    ) -> Verdict {
+        self.history.observe(&snapshot.workloads, elapsed);
+
+        let mut findings = match self.scope {
+            Scope::Node => before_uncordon(baseline, snapshot, elapsed),
+            Scope::Workloads => self.after_uncordon(baseline, snapshot, elapsed),
+        };
+        findings.retain(|finding| !finding.is_excluded(excluded));
+
+        // The kubelet evicts and rejects pods on a full disk, which explains the other findings.
+        if findings.iter().any(|f| f.check == DISK_PRESSURE) {
+            findings = vec![Finding::unknown(
+                DISK_PRESSURE,
+                "free disk space on the host",
+            )];
+        }
+
+        let Some(severity) = findings.iter().map(|finding| finding.severity).min() else {
+            return Verdict::Passed;
+        };
+        findings.retain(|finding| finding.severity == severity);
+        let message = finding::describe(&findings);
+        match severity {
+            Severity::Failed if self.record_failure(elapsed) >= MIN_FAILURE => {
+                Verdict::Failed(message)
+            }
+            Severity::Failed | Severity::Waiting => Verdict::Waiting(message),
+            Severity::Unknown => Verdict::Unknown(message),
+        }
+    }
+
+    /// Records a failed check, and returns the time since the failures started.
+    fn record_failure(&mut self, elapsed: Duration) -> Duration {
+        let recent = self
+            .failing
+            .filter(|(_, latest)| elapsed <= *latest + FAILURE_TTL);
+        let first = recent.map_or(elapsed, |(first, _)| first);
+        self.failing = Some((first, elapsed));
+        elapsed.saturating_sub(first)
+    }
+
+    fn after_uncordon(
+        &self,
+        baseline: &Baseline,
+        snapshot: &Snapshot,
+        elapsed: Duration,
+    ) -> Vec<Finding> {
+        let mut findings = check_probes(baseline, snapshot);
+        findings.extend(check_node(baseline, snapshot));
+
+        for (before, now) in remaining_workloads(baseline, snapshot) {
+            let finding = self.history.check_recovered(before, now, elapsed);
+            let needs_node = snapshot.node.cordoned && workloads::has_unscheduled_pod(before, now);
+            findings.extend(match finding {
+                Some(_) if needs_node => Some(Finding::unknown(
+                    &now.name,
+                    "a pod cannot be scheduled; uncordon the node",
+                )),
+                finding => finding,
+            });
+        }
+
+        findings.extend(check_resources(baseline, snapshot));
+        findings
+    }
+}
+
+fn before_uncordon(baseline: &Baseline, snapshot: &Snapshot, elapsed: Duration) -> Vec<Finding> {
+    let workloads = || remaining_workloads(baseline, snapshot);
+    let mut findings = check_probes(baseline, snapshot);
+
+    let mut others = check_node(baseline, snapshot);
+    let daemon_sets = workloads().filter(|(_, now)| now.name.is_daemon_set());
+    others.extend(daemon_sets.filter_map(|(before, now)| workloads::check_ready(before, now)));
+
+    // A pod that can only return to this node may provide DNS, an admission webhook, or a service
+    // that a DaemonSet needs. All checks run again after the uncordon.
+    let has_stranded_pod =
+        workloads().any(|(before, now)| workloads::has_unscheduled_pod(before, now));
+    if snapshot.node.cordoned && has_stranded_pod {
+        findings.retain(|finding| finding.severity != Severity::Unknown);
+    }
+    if snapshot.node.cordoned
+        && (has_stranded_pod || snapshot.has_hooks)
+        && elapsed >= DEFERRAL_DELAY
+    {
+        others.retain(|finding| finding.check.starts_with("condition/"));
+    }
+
+    findings.extend(others);
+    findings
+}
+
+/// Returns the workloads of the baseline that still exist, each with its current state.
+fn remaining_workloads<'a>(
+    baseline: &'a Baseline,
+    snapshot: &'a Snapshot,
+) -> impl Iterator<Item = (&'a WorkloadBaseline, &'a Workload)> {
+    baseline.workloads.iter().filter_map(|before| {
+        let now = snapshot.workloads.iter().find(|w| w.name == before.owner)?;
+        Some((before, now))
+    })
+}
+
+fn check_probes(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
+    let Some(results) = &snapshot.probes else {
+        return vec![Finding::probes_running()];
+    };
+
+    // A changed NetworkPolicy can block traffic that was allowed in the baseline.
+    let is_comparable = |probe: &&Probe| {
+        **probe == Probe::PodStart || snapshot.network_policies == baseline.network_policies
+    };
+    let probes = baseline.probes.iter().filter(is_comparable);
+    probes
+        .filter_map(|probe| match results.get(probe)? {
+            ProbeResult::Passed => None,
+            ProbeResult::Failed(error) => Some(Finding::failed(probe, error)),
+            ProbeResult::Unknown(error) => Some(Finding::unknown(probe, error)),
+        })
+        .collect()
+}
+
+fn check_node(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
+    let faults = snapshot.node.faults.iter();
+    let new_faults = faults
+        .filter(|fault| !baseline.faults.contains(fault))
+        .map(|fault| Finding::failed(fault, "the node did not report this problem before"));
+
+    let losses = baseline.capacities.iter().filter_map(|(check, before)| {
+        let detail = match snapshot.node.capacities.get(check) {
+            Some(now) if now >= before => return None,
+            Some(now) => format!("the node provides {now} instead of {before}"),
+            None => "no longer available on the node".into(),
+        };
+        Some(Finding::failed(check, detail))
+    });
+    new_faults.chain(losses).collect()
+}
+
+fn check_resources(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
+    let resources = snapshot.resources.iter();
+    resources
+        .filter_map(|resource| match resource {
+            ResourceFinding::Unknown { check, message } => Some(Finding::unknown(check, message)),
+            ResourceFinding::Unhealthy {
+                check,
+                created,
+                message,
+            } => {
+                let was_healthy = *created < baseline.at.0 && !baseline.faults.contains(check);
+                was_healthy.then(|| {
+                    if check.starts_with(LONGHORN_REBUILD) {
+                        Finding::unknown(check, message)
+                    } else {
+                        Finding::failed(check, message)
+                    }
+                })
+            }
+        })
+        .collect()
+}

@@ -1,0 +1,213 @@
+//! Reduces Kubernetes objects to the values of a snapshot.
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{
+    Container, ContainerStatus, Node, NodeCondition, Pod, PodCondition,
+};
+use k8s_openapi::api::storage::v1::CSINode;
+use kube::ResourceExt as _;
+
+use super::snapshot::{NodeState, Placement, PodState, Stability, WorkloadName};
+
+/// Time for which a restart or a change of readiness marks a pod as flapping. The kubelet resets
+/// its restart backoff after the same time.
+const FLAP_TTL: SignedDuration = SignedDuration::from_mins(10);
+/// Maximum run time of a container in a crash loop.
+const CRASH_LOOP_RUN: SignedDuration = SignedDuration::from_secs(30);
+/// Run time below which a container has no meaningful history.
+const MIN_RUN: SignedDuration = SignedDuration::from_secs(5);
+/// Time that the kubelet needs to publish the result of a probe, in seconds.
+const STATUS_DELAY_SECONDS: i32 = 2;
+
+/// Returns the state of a node. `csi` is `None` if the node has no `CSINode`.
+pub fn node_state(node: &Node, csi: Option<&CSINode>) -> NodeState {
+    let taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
+    let taints = taints
+        .filter(|t| t.effect != "PreferNoSchedule" && t.key != "node.kubernetes.io/unschedulable")
+        .map(|taint| format!("taint/{}", taint.key));
+
+    let status = || node.status.iter();
+    let conditions = status().flat_map(|s| s.conditions.iter().flatten());
+    let conditions = conditions
+        .filter(|condition| is_bad(condition))
+        .map(|condition| format!("condition/{}", condition.type_));
+
+    let allocatable = status().flat_map(|s| s.allocatable.iter().flatten());
+    let resources = allocatable
+        .filter(|(name, _)| name.contains('/') || name.starts_with("hugepages-"))
+        .filter_map(|(name, amount)| Some((format!("resource/{name}"), whole_amount(&amount.0)?)))
+        .filter(|(_, amount)| *amount > 0);
+    let drivers = csi.iter().flat_map(|csi| &csi.spec.drivers);
+    let drivers = drivers.map(|driver| (format!("csi-driver/{}", driver.name), 1));
+
+    NodeState {
+        faults: taints.chain(conditions).collect(),
+        capacities: resources.chain(drivers).collect(),
+        cordoned: node.spec.as_ref().and_then(|s| s.unschedulable) == Some(true),
+    }
+}
+
+/// Returns true if a node condition reports a problem. The API does not declare the polarity of a
+/// condition. The kubelet and node-problem-detector name a condition after the problem.
+fn is_bad(condition: &NodeCondition) -> bool {
+    let name = condition.type_.as_str();
+    if name.starts_with("Drain") || name.starts_with("Maintenance") {
+        return false;
+    }
+
+    let positive = ["Ready", "Healthy", "Available", "EtcdIsVoter"];
+    let is_positive = positive
+        .iter()
+        .filter_map(|suffix| name.strip_suffix(suffix))
+        .any(|subject| !subject.ends_with("Not"));
+    (condition.status == "True") != is_positive
+}
+
+/// Parses a whole quantity in the canonical form of the API server, such as `4`, `1k` or `2Gi`.
+fn whole_amount(quantity: &str) -> Option<u64> {
+    let digits = quantity.trim_end_matches(char::is_alphabetic);
+    let suffix = quantity.strip_prefix(digits)?;
+    let base: u64 = if suffix.ends_with('i') { 1024 } else { 1000 };
+    let prefixes = ["", "K", "M", "G", "T", "P"].into_iter();
+    let (_, exponent) = prefixes
+        .zip(0..)
+        .find(|(prefix, _)| suffix.trim_end_matches('i').eq_ignore_ascii_case(prefix))?;
+
+    digits.parse::<u64>().ok()?.checked_mul(base.pow(exponent))
+}
+
+/// Returns the workload of a pod, or `None` for a pod that runs to completion, as in a Job.
+pub fn workload_of(pod: &Pod) -> Option<WorkloadName> {
+    let policy = pod.spec.as_ref()?.restart_policy.as_deref();
+    if policy.is_some_and(|policy| policy != "Always") {
+        return None;
+    }
+
+    let mut owners = pod.owner_references().iter();
+    let owner = owners.find(|owner| owner.controller == Some(true) && owner.kind != "Node");
+    let (kind, name) = match owner {
+        None => ("Pod".into(), pod.name_any()),
+        Some(owner) => {
+            // A Deployment names its ReplicaSets after the hash of the pod template.
+            let hash = pod.labels().get("pod-template-hash");
+            let hash = hash.filter(|_| owner.kind == "ReplicaSet");
+            let deployment = hash.and_then(|hash| owner.name.strip_suffix(&format!("-{hash}")));
+            match (deployment, owner.api_version.split_once('/')) {
+                (Some(name), _) => ("Deployment".into(), name.into()),
+                (None, None | Some(("apps", _))) => (owner.kind.clone(), owner.name.clone()),
+                (None, Some((group, _))) => (format!("{}.{group}", owner.kind), owner.name.clone()),
+            }
+        }
+    };
+
+    Some(WorkloadName {
+        kind,
+        namespace: pod.namespace()?,
+        name,
+    })
+}
+
+/// Returns true if a pod is ready and not terminating.
+pub fn is_pod_ready(pod: &Pod) -> bool {
+    pod.metadata.deletion_timestamp.is_none()
+        && ready_condition(pod).is_some_and(|condition| condition.status == "True")
+}
+
+fn ready_condition(pod: &Pod) -> Option<&PodCondition> {
+    let conditions = pod.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|c| c.type_ == "Ready")
+}
+
+/// Returns the state of a pod relative to `node`, or `None` if the pod is finished or terminating.
+pub fn pod_state(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
+    let (spec, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
+    let is_finished = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
+    if is_finished || pod.metadata.deletion_timestamp.is_some() {
+        return None;
+    }
+
+    let placement = match spec.node_name.as_deref() {
+        None => Placement::Unscheduled,
+        Some(name) if name == node => Placement::Local,
+        Some(_) => Placement::Remote,
+    };
+
+    let statuses = || status.container_statuses.iter().flatten();
+    let waiting = statuses().find_map(|c| c.state.as_ref()?.waiting.as_ref()?.reason.as_deref());
+    let reason = match placement {
+        Placement::Unscheduled => "not scheduled",
+        _ if statuses().any(|c| started_at(c).is_some() && !c.ready) => "readiness probe",
+        _ => waiting.unwrap_or("not running"),
+    };
+
+    let containers = spec.containers.iter();
+    let containers = containers.chain(spec.init_containers.iter().flatten());
+    let detection_seconds = containers.filter_map(detection_seconds).max().unwrap_or(0);
+
+    // The API has no history of readiness. A late transition is a flap or a slow start.
+    let changed_at = ready_condition(pod).and_then(|c| c.last_transition_time.as_ref());
+    let startup = SignedDuration::from_secs(detection_seconds.into()).max(MIN_RUN);
+    let has_flapped = changed_at
+        .zip(statuses().filter_map(started_at).max())
+        .is_some_and(|(changed, started)| {
+            now.duration_since(changed.0) < FLAP_TTL && changed.0.duration_since(started) > startup
+        });
+    let stabilities = statuses().map(|container| stability(container, now));
+    let stabilities = stabilities.chain(has_flapped.then_some(Stability::Flapping));
+
+    Some(PodState {
+        name: pod.name_any(),
+        uid: pod.uid()?,
+        created: pod.creation_timestamp()?.0,
+        placement,
+        unready: (!is_pod_ready(pod)).then(|| reason.to_owned()),
+        has_volume_claim: spec
+            .volumes
+            .iter()
+            .flatten()
+            .any(|v| v.persistent_volume_claim.is_some()),
+        restarts: statuses().fold(0, |sum, c| sum.saturating_add(c.restart_count)),
+        stability: stabilities.max().unwrap_or(Stability::Steady),
+        detection_seconds,
+    })
+}
+
+fn started_at(container: &ContainerStatus) -> Option<Timestamp> {
+    let running = container.state.as_ref()?.running.as_ref()?;
+    Some(running.started_at.as_ref()?.0)
+}
+
+fn stability(container: &ContainerStatus, now: Timestamp) -> Stability {
+    let current_run = started_at(container).map(|at| now.duration_since(at));
+
+    // The reason `Unknown` means that the host rebooted.
+    let last = container.last_state.as_ref();
+    let last_run = last
+        .and_then(|state| state.terminated.as_ref())
+        .filter(|exit| exit.reason.as_deref() != Some("Unknown"))
+        .and_then(|exit| Some((exit.started_at.as_ref()?.0, exit.finished_at.as_ref()?.0)))
+        .filter(|(_, finished)| now.duration_since(*finished) < FLAP_TTL)
+        .map(|(started, finished)| finished.duration_since(started));
+
+    match last_run {
+        Some(_) if last_run.max(current_run) < Some(CRASH_LOOP_RUN) => Stability::CrashLooping,
+        Some(_) => Stability::Flapping,
+        None if current_run.is_some_and(|run| run < MIN_RUN) => Stability::Flapping,
+        None => Stability::Steady,
+    }
+}
+
+/// Returns the longest time until the readiness probe of a container, or otherwise its liveness
+/// probe, reports a failure. The defaults are those of the Pod API.
+fn detection_seconds(container: &Container) -> Option<u32> {
+    let probe = container.readiness_probe.as_ref();
+    let probe = probe.or(container.liveness_probe.as_ref())?;
+
+    let timeout = probe.timeout_seconds.unwrap_or(1);
+    let interval = probe.period_seconds.unwrap_or(10).max(timeout);
+    let seconds = interval
+        .saturating_mul(probe.failure_threshold.unwrap_or(3))
+        .saturating_add(timeout)
+        .saturating_add(STATUS_DELAY_SECONDS);
+    u32::try_from(seconds).ok()
+}

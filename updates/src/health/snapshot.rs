@@ -1,0 +1,190 @@
+//! The state of a node and its workloads at one point in time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use jiff::Timestamp;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::values::string_enum::choice;
+
+/// One observation of a node and of the workloads that use the node.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Snapshot {
+    /// State of the Node and its `CSINode`.
+    pub node: NodeState,
+    /// Results of the latest probe pods. `None` until the first probe pods have finished.
+    pub probes: Option<ProbeResults>,
+    /// Digest of the `NetworkPolicies` that can affect the probes.
+    pub network_policies: String,
+    /// Workloads that have pods on the node, or had pods there in the baseline. A deleted workload
+    /// is absent.
+    pub workloads: Vec<Workload>,
+    /// True if the update changes the node in ways that are reverted only with the uncordon:
+    /// through hooks or `nodeMetadataDuring`.
+    pub has_hooks: bool,
+    /// Objects that do not pass a resource health check.
+    pub resources: Vec<ResourceFinding>,
+}
+
+/// The properties of a node that pods depend on. The keys are check names.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodeState {
+    /// Taints (`taint/KEY`) and bad conditions (`condition/TYPE`).
+    pub faults: BTreeSet<String>,
+    /// Allocatable extended resources (`resource/NAME`), and CSI drivers (`csi-driver/NAME`) with
+    /// the amount 1.
+    pub capacities: BTreeMap<String, u64>,
+    /// True if the node is unschedulable.
+    pub cordoned: bool,
+}
+
+choice! {
+    /// A check that a probe pod performs.
+    Probe, "probe", "Check that a probe pod performs." {
+        /// A new pod starts on the node.
+        #[default]
+        PodStart = "pod-start",
+        /// A pod on the node exchanges full-size packets with a pod on another node.
+        Pods = "network/pods",
+        /// A pod on another node connects to a pod on the node.
+        Inbound = "network/inbound",
+        /// A pod on the node connects to the cluster IP of a Service.
+        Services = "network/services",
+        /// A pod on the node resolves the name of a Service.
+        Dns = "network/dns",
+    }
+}
+
+/// Result of a probe.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ProbeResult {
+    /// The probe succeeded.
+    Passed,
+    /// The probe failed with this error.
+    Failed(String),
+    /// The probe proves nothing about the node, for this reason.
+    Unknown(String),
+}
+
+/// Results of one round of probes. A probe without a target, such as a ready peer, is absent.
+pub type ProbeResults = BTreeMap<Probe, ProbeResult>;
+
+/// An object that does not pass a resource health check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ResourceFinding {
+    /// The object is unhealthy.
+    Unhealthy {
+        /// Name of the check, followed by the namespace and the name of the object.
+        check: String,
+        /// Creation time of the object.
+        created: Timestamp,
+        /// Description of the problem.
+        message: String,
+    },
+    /// The health cannot be determined.
+    Unknown {
+        /// Name of the check.
+        check: String,
+        /// Description of the error.
+        message: String,
+    },
+}
+
+/// Identity of the object that owns a group of pods.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+pub struct WorkloadName {
+    /// Kind of the owner, or `Pod` for a pod without a controller. A custom kind includes its API
+    /// group, e.g. `Cluster.postgresql.cnpg.io`.
+    pub kind: String,
+    /// Namespace of the workload.
+    pub namespace: String,
+    /// Name of the workload.
+    pub name: String,
+}
+
+impl WorkloadName {
+    /// Returns true if the workload is a `DaemonSet`.
+    pub fn is_daemon_set(&self) -> bool {
+        self.kind == "DaemonSet"
+    }
+}
+
+impl fmt::Display for WorkloadName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}/{}", self.kind, self.namespace, self.name)
+    }
+}
+
+/// A workload with its pods. For a `DaemonSet`, only the observed node counts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Workload {
+    /// Identity of the workload.
+    pub name: WorkloadName,
+    /// Desired state. `None` if the owner is a custom resource, whose schema is unknown.
+    pub spec: Option<WorkloadSpec>,
+    /// Pods that are neither finished nor terminating.
+    pub pods: Vec<PodState>,
+}
+
+impl Workload {
+    /// Returns the desired number of pods, or the current number for a custom owner.
+    pub(super) fn replicas(&self) -> usize {
+        self.spec.as_ref().map_or(self.pods.len(), |s| s.replicas)
+    }
+}
+
+/// Desired state of a workload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WorkloadSpec {
+    /// Desired number of pods.
+    pub replicas: usize,
+    /// Opaque value that changes if the workload is redeployed or recreated.
+    pub revision: String,
+}
+
+/// The state of a pod.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodState {
+    /// Name of the pod.
+    pub name: String,
+    /// UID of the pod.
+    pub uid: String,
+    /// Creation time, by the clock of the API server.
+    pub created: Timestamp,
+    /// Location of the pod relative to the observed node.
+    pub placement: Placement,
+    /// Reason why the pod is not ready, e.g. `CrashLoopBackOff`. `None` if the pod is ready.
+    pub unready: Option<String>,
+    /// True if the pod uses a `PersistentVolumeClaim`.
+    pub has_volume_claim: bool,
+    /// Total number of container restarts.
+    pub restarts: i32,
+    /// Recent history of the pod.
+    pub stability: Stability,
+    /// Time that the pod's probes need to detect a failure, in seconds.
+    pub detection_seconds: u32,
+}
+
+/// Location of a pod relative to the observed node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Placement {
+    /// The pod is on the observed node.
+    Local,
+    /// The pod is on another node.
+    Remote,
+    /// The pod has no node.
+    Unscheduled,
+}
+
+/// Recent history of a pod, ordered from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stability {
+    /// The pod shows no sign of a recent failure.
+    Steady,
+    /// The pod has recently restarted or changed its readiness.
+    Flapping,
+    /// A container exits repeatedly soon after its start.
+    CrashLooping,
+}

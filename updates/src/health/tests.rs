@@ -1,0 +1,359 @@
+//! Tests of the comparison with a baseline.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::*;
+
+fn at(second: i64) -> Timestamp {
+    Timestamp::from_second(second).unwrap()
+}
+
+/// Returns a ready pod with a readiness probe that fails after 33 s.
+pub(crate) fn pod(name: &str, placement: Placement, created: i64) -> PodState {
+    PodState {
+        name: name.into(),
+        uid: format!("{name}-{created}"),
+        created: at(created),
+        placement,
+        unready: None,
+        has_volume_claim: false,
+        restarts: 0,
+        stability: Stability::Steady,
+        detection_seconds: 33,
+    }
+}
+
+fn unready(name: &str, placement: Placement, created: i64) -> PodState {
+    PodState {
+        unready: Some("broken".into()),
+        ..pod(name, placement, created)
+    }
+}
+
+pub(crate) fn workload(kind: &str, name: &str, pods: Vec<PodState>) -> Workload {
+    Workload {
+        name: WorkloadName {
+            kind: kind.into(),
+            namespace: "default".into(),
+            name: name.into(),
+        },
+        spec: Some(WorkloadSpec {
+            replicas: pods.len(),
+            revision: "1".into(),
+        }),
+        pods,
+    }
+}
+
+/// Returns a working node with a database member and a `DaemonSet` pod.
+pub(crate) fn healthy() -> Snapshot {
+    let members = vec![
+        pod("db-0", Placement::Local, 0),
+        pod("db-1", Placement::Remote, 0),
+    ];
+    Snapshot {
+        node: NodeState {
+            capacities: [("resource/example.com/gpu".into(), 2)].into(),
+            ..NodeState::default()
+        },
+        probes: Some(
+            Probe::ALL
+                .iter()
+                .map(|probe| (*probe, ProbeResult::Passed))
+                .collect(),
+        ),
+        workloads: vec![
+            workload("StatefulSet", "db", members),
+            workload(
+                "DaemonSet",
+                "logs",
+                vec![pod("logs-a", Placement::Local, 0)],
+            ),
+        ],
+        ..Snapshot::default()
+    }
+}
+
+/// Returns the first `Passed` with its second, or the verdict after 100 s. `change` receives the
+/// state from before the update and the current second.
+fn outcome(before: &Snapshot, scope: Scope, change: impl Fn(&mut Snapshot, u64)) -> String {
+    let excluded = ["taint/excluded-*".parse().unwrap()];
+    let baseline = Baseline::record(before, &excluded, at(10)).unwrap();
+    let baseline = serde_json::from_value(json!(baseline)).unwrap();
+
+    let (mut comparison, mut verdict) = (Comparison::new(scope), Verdict::Passed);
+    for second in 0..100 {
+        let mut now = before.clone();
+        change(&mut now, second);
+        verdict = comparison.observe(&baseline, &now, &excluded, Duration::from_secs(second));
+        if verdict == Verdict::Passed {
+            return format!("Passed at {second}");
+        }
+    }
+    format!("{verdict:?}")
+}
+
+fn set_probe(snapshot: &mut Snapshot, probe: Probe, result: ProbeResult) {
+    snapshot.probes.as_mut().unwrap().insert(probe, result);
+}
+
+#[test]
+fn a_node_fault_counts_only_if_it_is_new() {
+    type Fault = fn(&mut Snapshot);
+    let faults: [(&str, Fault); 5] = [
+        ("network/pods", |s| {
+            set_probe(s, Probe::Pods, ProbeResult::Failed("timed out".into()));
+        }),
+        ("taint/gpu", |s| s.node.faults = ["taint/gpu".into()].into()),
+        ("resource/example.com/gpu", |s| s.node.capacities.clear()),
+        ("resource/example.com/gpu", |s| {
+            s.node.capacities.values_mut().for_each(|n| *n = 1);
+        }),
+        ("DaemonSet/default/logs", |s| {
+            s.workloads[1].pods[0].unready = Some("broken".into());
+        }),
+    ];
+    for (check, fault) in faults {
+        for scope in [Scope::Node, Scope::Workloads] {
+            let verdict = outcome(&healthy(), scope, |s, _| fault(s));
+            assert!(
+                verdict.starts_with(&format!("Failed(\"{check}: ")),
+                "{verdict}"
+            );
+
+            let mut broken = healthy();
+            fault(&mut broken);
+            assert!(
+                outcome(&broken, scope, |_, _| {}).starts_with("Passed"),
+                "{check}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_workload_must_get_its_pods_back_and_keep_them() {
+    let after = |change: fn(&mut Vec<PodState>, u64)| {
+        outcome(&healthy(), Scope::Workloads, |s, second| {
+            change(&mut s.workloads[0].pods, second);
+        })
+    };
+    let slow = after(|pods, second| {
+        pods[0] = if second < 60 { unready } else { pod }("db-0", Placement::Local, 20);
+    });
+    assert_eq!(slow, "Passed at 70");
+
+    let missing = after(|pods, _| drop(pods.remove(0)));
+    assert!(
+        missing.contains("no replacement was created for 1 pod"),
+        "{missing}"
+    );
+
+    let late = after(|pods, second| pods[0].unready = (second > 30).then(|| "probe".into()));
+    assert!(late.starts_with("Failed"), "{late}");
+
+    let crashing = after(|pods, second| pods[0].restarts = i32::try_from(second / 20).unwrap());
+    assert!(!crashing.starts_with("Passed"), "{crashing}");
+
+    let masked = after(|pods, _| {
+        pods[0] = unready("db-0", Placement::Local, 20);
+        pods.push(pod("db-2", Placement::Remote, 20));
+    });
+    assert!(masked.starts_with("Failed"), "{masked}");
+}
+
+#[test]
+fn unrelated_changes_pass() {
+    let changes: [fn(&mut Snapshot); 7] = [
+        |s| drop(s.workloads.remove(0)),
+        |s| s.workloads[0] = workload("StatefulSet", "db", Vec::new()),
+        |s| s.workloads[0].pods[1].unready = Some("its node is down".into()),
+        |s| {
+            s.workloads[0].spec.as_mut().unwrap().revision = "2".into();
+            s.workloads[0].pods[0] = unready("db-0", Placement::Local, 20);
+        },
+        |s| {
+            s.network_policies = "default-deny".into();
+            set_probe(s, Probe::Dns, ProbeResult::Failed("timed out".into()));
+        },
+        |s| drop(s.probes.as_mut().unwrap().remove(&Probe::Pods)),
+        |s| s.node.faults = ["taint/excluded-gpu".into()].into(),
+    ];
+    for (index, change) in changes.into_iter().enumerate() {
+        let verdict = outcome(&healthy(), Scope::Workloads, |s, _| change(s));
+        assert_eq!(verdict, "Passed at 33", "change {index}");
+    }
+}
+
+#[test]
+fn checks_that_may_need_an_unscheduled_pod_are_repeated_after_the_uncordon() {
+    let stranded = |s: &mut Snapshot, _| {
+        s.node.cordoned = true;
+        s.workloads[0].pods[0] = unready("db-0", Placement::Unscheduled, 20);
+        s.workloads[1].pods[0].unready = Some("needs the database".into());
+        set_probe(s, Probe::Dns, ProbeResult::Unknown("no DNS pod".into()));
+    };
+    assert_eq!(outcome(&healthy(), Scope::Node, stranded), "Passed at 90");
+    assert!(outcome(&healthy(), Scope::Workloads, stranded).starts_with("Failed(\"DaemonSet"));
+
+    let with_broken_network = |s: &mut Snapshot, second| {
+        stranded(s, second);
+        set_probe(s, Probe::Pods, ProbeResult::Failed("timed out".into()));
+    };
+    assert!(outcome(&healthy(), Scope::Node, with_broken_network).starts_with("Failed"));
+}
+
+#[test]
+fn an_unknown_result_neither_passes_nor_fails() {
+    let forbid = |s: &mut Snapshot, _| {
+        s.resources = vec![ResourceFinding::Unknown {
+            check: "ceph".into(),
+            message: "forbidden".into(),
+        }];
+    };
+    assert_eq!(
+        outcome(&healthy(), Scope::Workloads, forbid),
+        "Unknown(\"ceph: forbidden\")"
+    );
+
+    let mut before = healthy();
+    forbid(&mut before, 0);
+    assert_eq!(
+        Baseline::record(&before, &[], at(0)),
+        Err("ceph: forbidden".into())
+    );
+
+    let full_disk = outcome(&healthy(), Scope::Node, |s, _| {
+        s.node.faults.insert("condition/DiskPressure".into());
+        s.workloads[1].pods.clear();
+    });
+    assert!(full_disk.starts_with("Unknown"), "{full_disk}");
+}
+
+#[test]
+fn a_node_is_reduced_to_faults_and_capacities() {
+    let conditions = [
+        ("Ready", "True"),
+        ("EtcdIsVoter", "True"),
+        ("Drained", "True"),
+        ("MemoryPressure", "False"),
+        ("NetworkUnavailable", "True"),
+        ("KernelDeadlock", "True"),
+        ("StorageReady", "False"),
+    ];
+    let node = json!({
+        "spec": { "taints": [
+            { "key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule" },
+            { "key": "soft", "effect": "PreferNoSchedule" },
+            { "key": "cni", "effect": "NoSchedule" },
+        ] },
+        "status": {
+            "conditions": conditions.map(|(name, status)| json!({ "type": name, "status": status })),
+            "allocatable": { "memory": "1Gi", "a.io/kvm": "1k", "a.io/gpu": "0", "hugepages-2Mi": "2Mi" },
+        },
+    });
+    let csi = json!({ "spec": { "drivers": [{ "name": "nfs", "nodeID": "h1" }] } });
+    let csi = serde_json::from_value(csi).unwrap();
+
+    let state = node_state(&serde_json::from_value(node).unwrap(), Some(&csi));
+    assert_eq!(
+        json!(state.faults),
+        json!([
+            "condition/KernelDeadlock",
+            "condition/NetworkUnavailable",
+            "condition/StorageReady",
+            "taint/cni"
+        ])
+    );
+    assert_eq!(
+        json!(state.capacities),
+        json!({ "csi-driver/nfs": 1, "resource/a.io/kvm": 1000, "resource/hugepages-2Mi": 2_097_152 })
+    );
+}
+
+#[test]
+fn the_history_of_a_pod_determines_its_stability() {
+    let stability = |started: i64, ready: i64, last: Value| {
+        let pod = json!({
+            "metadata": { "name": "a", "uid": "a", "creationTimestamp": at(0) },
+            "spec": { "containers": [{ "name": "a", "readinessProbe": {} }] },
+            "status": {
+                "conditions": [{ "type": "Ready", "status": "True", "lastTransitionTime": at(ready) }],
+                "containerStatuses": [{
+                    "state": { "running": { "startedAt": at(started) } },
+                    "lastState": { "terminated": last },
+                }],
+            },
+        });
+        pod_state(&serde_json::from_value(pod).unwrap(), "h1", at(1000))
+            .unwrap()
+            .stability
+    };
+    let exit = |reason, started| json!({ "reason": reason, "startedAt": at(started), "finishedAt": at(980) });
+
+    assert_eq!(stability(0, 100, Value::Null), Stability::Steady);
+    assert_eq!(stability(950, 960, Value::Null), Stability::Steady);
+    assert_eq!(stability(990, 990, exit("Unknown", 975)), Stability::Steady);
+    assert_eq!(stability(0, 900, Value::Null), Stability::Flapping);
+    assert_eq!(stability(990, 990, exit("Error", 0)), Stability::Flapping);
+    assert_eq!(
+        stability(990, 990, exit("Error", 975)),
+        Stability::CrashLooping
+    );
+}
+
+#[test]
+fn a_database_that_lacks_a_member_delays_the_next_node_without_a_failure() {
+    let mut before = healthy();
+    before.workloads[0].pods[0].has_volume_claim = true;
+    let waiting = "Waiting(\"StatefulSet/default/db: 1 of 2 pods are ready\")";
+
+    let redeployed = outcome(&before, Scope::Workloads, |s, _| {
+        s.workloads[0].spec.as_mut().unwrap().revision = "2".into();
+        s.workloads[0].pods[0] = unready("db-0", Placement::Local, 20);
+    });
+    assert_eq!(redeployed, waiting);
+
+    let behind_broken_peer = outcome(&before, Scope::Workloads, |s, _| {
+        s.workloads[0].pods = vec![unready("db-1", Placement::Remote, 0)];
+    });
+    assert!(
+        behind_broken_peer.starts_with("Unknown"),
+        "{behind_broken_peer}"
+    );
+
+    before.workloads[0].spec = None;
+    let slow_operator = outcome(&before, Scope::Workloads, |s, _| {
+        drop(s.workloads[0].pods.remove(0));
+    });
+    assert_eq!(slow_operator, waiting);
+}
+
+#[test]
+fn neither_a_longhorn_rebuild_nor_a_bad_sample_during_the_rebuild_is_a_failure() {
+    let verdict = outcome(&healthy(), Scope::Workloads, |s, second| {
+        let check = "longhorn-degraded/longhorn-system/a".into();
+        s.resources = vec![ResourceFinding::Unhealthy {
+            check,
+            created: at(0),
+            message: "degraded".into(),
+        }];
+        s.workloads[1].pods[0].unready = (second > 95).then(|| "probe".into());
+    });
+    assert!(verdict.starts_with("Waiting(\"DaemonSet"), "{verdict}");
+}
+
+#[test]
+fn the_effect_of_a_pre_drain_hook_does_not_prevent_the_post_update_hook() {
+    let with_fault = |fault: &str| {
+        outcome(&healthy(), Scope::Node, |s, _| {
+            (s.has_hooks, s.node.cordoned) = (true, true);
+            s.node.faults.insert(fault.into());
+        })
+    };
+    assert_eq!(with_fault("taint/hook"), "Passed at 90");
+    assert!(with_fault("condition/KernelDeadlock").starts_with("Failed"));
+}

@@ -1,0 +1,38 @@
+//! Finds the pending reboots that must not happen, or that other nodes must not wait for.
+
+use super::versions;
+use crate::api::{CanaryStatus, DeferredReboot, Version};
+use crate::planner::input::NodeInput;
+
+/// Returns true if a reboot of `node` would activate a stopped version.
+pub(in crate::planner) fn is_stopped(node: &NodeInput<'_>, results: &CanaryStatus) -> bool {
+    results.active_stops().any(|stop| {
+        let kernel = versions::pending_kernel(node);
+        // The failed update itself may have installed the kernel.
+        if stop.node == node.name() && kernel.is_some() {
+            return true;
+        }
+
+        let own = results
+            .awaiting_reboot
+            .iter()
+            .filter(|d| d.node == node.name());
+        own.flat_map(|deferred| deferred.versions.iter().cloned())
+            .chain(
+                node.transaction()
+                    .into_iter()
+                    .flat_map(versions::of_transaction),
+            )
+            .chain(kernel.map(Version::of_kernel))
+            .any(|version| stop.versions.contains(&version))
+    })
+}
+
+/// Returns true if the host of a canary cannot reboot, or if its reboot was deferred again.
+pub(in crate::planner) fn is_stalled(node: &NodeInput<'_>, deferred: &DeferredReboot) -> bool {
+    node.status().is_some_and(|status| {
+        let runs = status.history.iter();
+        let mut later = runs.take_while(|run| run.transaction != deferred.transaction);
+        status.reboot.blocked_by.is_some() || later.any(|run| run.failure.is_some())
+    })
+}
