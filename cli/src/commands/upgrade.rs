@@ -34,6 +34,9 @@ use crate::output::{self, OutputArgs, OutputFormat, ProgressDisplay};
 /// continues. If the new version fails on a host, smartup rolls back that host and stops. Run the
 /// command again to resume an interrupted upgrade.
 ///
+/// The upgrade of a cluster also stops if a node or its workloads do not work as before. That node
+/// keeps the new version.
+///
 /// If the minor version changes, each node is drained first. By default, smartup drains one node at
 /// a time. To drain several agent nodes at once, pass --parallel.
 ///
@@ -53,6 +56,7 @@ Examples:
 
   # Upgrade only this host from a local binary
   smartup upgrade --local --k3s-binary ./k3s")]
+#[expect(clippy::struct_excessive_bools, reason = "each field is a flag")]
 pub struct UpgradeCommand {
     /// k3s version to download, such as v1.36.3+k3s1, or a release channel, such as stable, latest
     /// or v1.36 [default: `k3s` in the cluster config]
@@ -74,6 +78,10 @@ pub struct UpgradeCommand {
     /// Do not drain the nodes, even if the minor version changes. Containers might restart
     #[arg(long)]
     no_drain: bool,
+    /// Do not check that each node and its workloads work as before. An upgrade of only this host
+    /// never runs these checks
+    #[arg(long)]
+    no_health_checks: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
     /// Run the checks and print the planned changes, without changing anything
@@ -161,6 +169,7 @@ impl UpgradeCommand {
         let upgrade = ClusterUpgrade {
             dry_run: self.dry_run,
             drain: !self.no_drain,
+            health_checks: !self.no_health_checks,
             timeout: self.timeout,
             // Nodes are drained one at a time, unless the user knows that the cluster has room.
             parallel_drains: self.target.connect().parallel.map_or(1, usize::from),

@@ -108,6 +108,7 @@ pub async fn run_apply(
         let upgrade = ClusterUpgrade {
             dry_run: plan,
             drain: true,
+            health_checks: true,
             timeout,
             parallel_drains: 1,
             progress,

@@ -26,6 +26,8 @@ pub struct ClusterUpgrade {
     pub dry_run: bool,
     /// If true, each node is drained before its k3s minor version changes.
     pub drain: bool,
+    /// If true, each node and its workloads must work as before, or the upgrade stops.
+    pub health_checks: bool,
     /// The timeout for the upgrade of each host, or `None` to use the host's `timeout` from
     /// cluster.yaml.
     pub timeout: Option<Duration>,
@@ -142,6 +144,7 @@ impl ClusterUpgrade {
                 timeout: self.timeout.unwrap_or_else(|| host.spec.timeout.get()),
             },
             parallel_drains: self.parallel_drains,
+            health_checks: self.health_checks,
         };
         let plan = upgrade.check(first_phase(self.dry_run)).await;
         let order = plan.describe_order();

@@ -3,4 +3,5 @@
 pub mod cluster_upgrade;
 pub mod local_upgrade;
 mod rolling_upgrade;
+mod upgrade_gate;
 pub mod upgrade_releases;

@@ -3,15 +3,17 @@
 use std::cell::RefCell;
 
 use cluster::Role;
-use engine::{ErrorReason, Result};
+use engine::{Error, ErrorReason, EventReporter, Result, RunEvent};
 use fleet::apply::HostActivity;
 use fleet::orchestrator::HostOutcome;
 use fleet::rolling::{Outcome, RollingHost as _, Rollout, Strategy};
+use lifecycle::job::cluster::ListNodes;
 use lifecycle::job::upgrade::{UpgradeK3s, UpgradePhase, UpgradeResult};
 
 use crate::console::HostProgress;
 use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::SurveyedHost;
+use crate::upgrade::upgrade_gate::{GatedNode, UpgradeGate};
 
 /// A rolling upgrade of `hosts` to one k3s version. `job` returns the upgrade job for a host and a
 /// phase.
@@ -22,7 +24,12 @@ pub struct RollingUpgrade<'a, F> {
     pub job: F,
     /// The maximum number of agent nodes in a batch if the upgrade drains nodes.
     pub parallel_drains: usize,
+    /// If true, each node and its workloads must work as before, or the upgrade stops.
+    pub health_checks: bool,
 }
+
+/// The host that stops an upgrade before the rollout starts, and the cause.
+type HostFailure<'a> = (&'a SurveyedHost<'a>, Error);
 
 /// The result of checking all hosts before a k3s upgrade: the predicted outcomes and the rollout
 /// order.
@@ -126,29 +133,20 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
     ) -> Vec<HostOutcome> {
         let describe = |host: &&SurveyedHost<'_>| format!("  {} ({})", host.name(), host.role());
         let changes: Vec<String> = plan.pending.iter().map(describe).collect();
-        if changes.is_empty() || !confirm(&changes) {
+        if !changes.is_empty() && !confirm(&changes) {
             plan.skip_pending("the upgrade was not confirmed");
             return self.report(plan);
         }
-        let upgrade = async |host: &SurveyedHost<'_>| {
-            self.run(host, UpgradePhase::Apply).await?;
-            self.show(host, &HostActivity::Ended(&HostOutcome::Changed));
-            Ok(())
-        };
-        for (host, outcome) in plan.rollout.run(plan.pending, upgrade).await {
-            let host_outcome = match outcome {
-                Outcome::Done(()) => HostOutcome::Changed,
-                Outcome::Skipped(reason) => HostOutcome::NotStarted(reason),
-                Outcome::Failed(error) => HostOutcome::Failed {
-                    unknown: error.is(ErrorReason::HostUnreachable),
-                    error,
-                },
-            };
-            let mut outcomes = self.hosts.iter().zip(&mut plan.outcomes);
-            if let Some((_, slot)) = outcomes.find(|(other, _)| other.name() == host.name()) {
-                *slot = host_outcome;
-            }
+        let has_failed = |outcome: &HostOutcome| matches!(outcome, HostOutcome::Failed { .. });
+        if plan.outcomes.iter().any(has_failed) {
+            return self.report(plan);
         }
+
+        if let Err((host, error)) = Box::pin(self.roll_out(&mut plan)).await {
+            self.set_outcome(&mut plan, host, Outcome::Failed(error));
+            plan.skip_pending(&format!("{} failed, which stops the rollout", host.name()));
+        }
+
         let outcomes = self.hosts.iter().zip(&plan.outcomes);
         for (host, host_outcome) in
             outcomes.filter(|(_, host_outcome)| !matches!(host_outcome, HostOutcome::Changed))
@@ -156,6 +154,116 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
             self.show(host, &HostActivity::Ended(host_outcome));
         }
         plan.outcomes
+    }
+
+    /// Verifies the nodes that an earlier run has upgraded, and then upgrades the pending hosts.
+    async fn roll_out(&self, plan: &mut UpgradePlan<'a>) -> Result<(), HostFailure<'a>> {
+        let gate = self.open_gate(plan).await?;
+        let mut pending = std::mem::take(&mut plan.pending);
+
+        if let Some(gate) = &gate {
+            for host in self.hosts {
+                if !pending.iter().any(|other| other.name() == host.name()) {
+                    let resume = async { gate.resume(&self.gated_node(host)?).await };
+                    resume.await.map_err(|error| (host, error))?;
+                }
+            }
+            // Within the order of the rollout, repair a node before disrupting another node.
+            pending
+                .sort_by_key(|host| !host.node().is_some_and(|n| gate.is_unverified(n.as_str())));
+        }
+
+        let upgrade = async |host: &SurveyedHost<'_>| self.upgrade(host, gate.as_ref()).await;
+        for (host, outcome) in plan.rollout.run(pending, upgrade).await {
+            self.set_outcome(plan, host, outcome);
+        }
+        Ok(())
+    }
+
+    /// Returns the health gate, or `None` if the checks are disabled. While the API is unavailable,
+    /// upgrades pending servers without a baseline, because the upgrade may be the repair.
+    async fn open_gate(
+        &self,
+        plan: &mut UpgradePlan<'a>,
+    ) -> Result<Option<UpgradeGate>, HostFailure<'a>> {
+        let Some(first) = self.hosts.first().filter(|_| self.health_checks) else {
+            return Ok(None);
+        };
+
+        loop {
+            let error = match UpgradeGate::connect(self.remote).await {
+                Ok(gate) => return Ok(Some(gate)),
+                Err(error) => error,
+            };
+            let Some(&host) = plan.pending.first() else {
+                return Err((first, error));
+            };
+
+            let quiet = EventReporter::default();
+            let is_api_up = self
+                .remote
+                .run_on_a_server(|_| ListNodes, &quiet)
+                .await
+                .is_ok();
+            if is_api_up || host.role() != Role::Server || self.remote.stop.is_cancelled() {
+                return Err((host, error));
+            }
+
+            let message = "cannot record a health baseline, because the API is unavailable".into();
+            self.show(
+                host,
+                &HostActivity::Event(&RunEvent::Warning {
+                    message,
+                    hint: None,
+                }),
+            );
+            self.upgrade(host, None)
+                .await
+                .map_err(|error| (host, error))?;
+            self.set_outcome(plan, host, Outcome::Done(()));
+            plan.pending.remove(0);
+        }
+    }
+
+    async fn upgrade(&self, host: &SurveyedHost<'_>, gate: Option<&UpgradeGate>) -> Result<()> {
+        let upgrade = Box::pin(async { self.run(host, UpgradePhase::Apply).await.map(drop) });
+        match gate {
+            Some(gate) => gate.guard(&self.gated_node(host)?, upgrade).await?,
+            None => upgrade.await?,
+        }
+
+        self.show(host, &HostActivity::Ended(&HostOutcome::Changed));
+        Ok(())
+    }
+
+    fn gated_node<'b>(&'b self, host: &'b SurveyedHost<'_>) -> Result<GatedNode<'b>> {
+        let name = host
+            .node()
+            .ok_or_else(|| Error::failed("the host reported no node name"))?;
+        Ok(GatedNode {
+            name: name.as_str(),
+            timeout: (self.job)(host, UpgradePhase::Apply).timeout,
+            report: Box::new(move |event| self.show(host, &HostActivity::Event(&event))),
+        })
+    }
+
+    fn set_outcome(
+        &self,
+        plan: &mut UpgradePlan<'_>,
+        host: &SurveyedHost<'_>,
+        outcome: Outcome<()>,
+    ) {
+        let mut outcomes = self.hosts.iter().zip(&mut plan.outcomes);
+        if let Some((_, slot)) = outcomes.find(|(other, _)| other.name() == host.name()) {
+            *slot = match outcome {
+                Outcome::Done(()) => HostOutcome::Changed,
+                Outcome::Skipped(reason) => HostOutcome::NotStarted(reason),
+                Outcome::Failed(error) => HostOutcome::Failed {
+                    unknown: error.is(ErrorReason::HostUnreachable),
+                    error,
+                },
+            };
+        }
     }
 
     async fn run(&self, host: &SurveyedHost<'_>, phase: UpgradePhase) -> Result<UpgradeResult> {
