@@ -2,10 +2,12 @@
 #![allow(dead_code, unused_imports, reason = "each test file uses its own part")]
 
 pub mod agent_driver;
+pub mod bad_update;
 mod control;
 mod failover;
 pub mod installer;
 pub mod manager;
+pub mod pod_clients;
 pub mod reader;
 pub mod release;
 pub mod repository;
@@ -55,6 +57,11 @@ pub const CLUSTER: [&str; 4] = [
 /// The cluster.yaml host entries of the test cluster that [`small_cluster`] boots: one server and
 /// one agent node.
 pub const SMALL_CLUSTER: [&str; 2] = ["h1, role: server", "h2, role: agent"];
+
+/// The cluster.yaml settings that disable the packaged components of k3s for which the lab has no
+/// images.
+pub const ONLY_COREDNS: &str = "roles: {server: {k3s: {config: \
+    {disable: [local-storage, metrics-server, servicelb, traefik]}}}}";
 
 /// Boots the healthy cluster [`CLUSTER`] from cached disks. h5 is the workstation.
 pub fn cluster() -> Result<Lab> {

@@ -151,13 +151,48 @@ impl<'a> Admin<'a> {
         let admin = Self { control };
         // As in Virtuozzo's manual, a crash on a single node causes an immediate and permanent ban.
         admin.spec(&json!({ "stageDelays": { "fast": 0, "slow": 0, "stable": 0 }, "crashBans": { "nodes": 1, "days": 0 } }))?;
-        admin
-            .control
-            .host
-            .write("/root/workload.yaml", 0o600, workload)?;
-        admin.kubectl("apply -n default -f /root/workload.yaml")?;
+        admin.deploy(workload)?;
         admin.kubectl("rollout status -n default deployment web --timeout=120s")?;
         Ok(admin)
+    }
+
+    /// Applies a YAML manifest in the namespace `default`.
+    pub fn deploy(&self, manifest: &str) -> Result<()> {
+        let file = "/root/workload.yaml";
+        self.control.host.write(file, 0o600, manifest)?;
+        self.kubectl(&format!("apply -n default -f {file}"))
+            .map(drop)
+    }
+
+    /// Publishes a package version on `hosts`. Updates are suspended until all hosts list the
+    /// version, so that the controller chooses the first node.
+    pub fn publish(
+        &self,
+        hosts: &[&Host],
+        package: &str,
+        number: u32,
+        postinst: &str,
+    ) -> Result<()> {
+        self.updates(&["suspend"])?;
+        for host in hosts {
+            release(host, package, number, postinst)?;
+        }
+
+        self.updates(&["check"])?;
+        let build = format!("{package}={number}");
+        for host in hosts {
+            until(
+                &format!("{} lists {build}", host.name()),
+                WAIT_TIMEOUT,
+                || {
+                    let listing = &self.update_of(host)?["status"]["packages"];
+                    let mut available = listing["available"].as_array().into_iter().flatten();
+                    ensure!(available.any(|item| item["name"] == build), "{listing:#}");
+                    Ok(Some(()))
+                },
+            )?;
+        }
+        self.updates(&["resume"]).map(drop)
     }
 
     pub fn kubectl(&self, args: &str) -> Result<String> {
@@ -204,6 +239,16 @@ impl<'a> Admin<'a> {
             &[&["updates"], args, &["-f", FILE]].concat(),
         )?
         .checked()
+    }
+
+    /// Ends the retry delay of a node, which lasts for hours after a failed update. Unlike
+    /// `updates run`, this does not make the node the next canary.
+    pub fn end_backoff(&self, host: &Host) -> Result<()> {
+        let (node, patch) = (host.name(), json!({ "spec": { "retry": null } }));
+        self.kubectl(&format!(
+            "patch nodeupdate {node} --type=merge -p '{patch}'"
+        ))
+        .map(drop)
     }
 
     pub fn update_of(&self, host: &Host) -> Result<Value> {

@@ -18,6 +18,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, bail, ensure};
 use integration::{Host, Lab};
 
+use crate::common::bad_update::{ALLOW_PACKETS, BadUpdate, VXLAN, drop_packets};
 use crate::common::updating::{Admin, repository};
 use crate::common::{
     Before, CLUSTER, Control, Site, failover, in_parallel, wait_for_healthy_cluster, yaml,
@@ -57,6 +58,13 @@ fn stage<T>(name: &str, run: impl FnOnce() -> Result<T>) -> Result<T> {
     let result = run().with_context(|| format!("stage '{name}' failed"))?;
     eprintln!("{:>4} s  {name}", start.elapsed().as_secs());
     Ok(result)
+}
+
+/// Checks that an update that breaks the pod network stops at the first node.
+fn break_pod_network(admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
+    let update = BadUpdate::failing("network/pods", &drop_packets(VXLAN), ALLOW_PACKETS);
+    eprintln!("        {}", update.run(admin, &nodes.all(), 2)?);
+    Ok(())
 }
 
 #[test]
@@ -129,6 +137,11 @@ fn life_cycle(site: Site) -> Result<()> {
     stage("rolling OS update", || {
         rolling_update::run(&lab, &admin, &nodes).with_context(|| admin.state())
     })?;
+    if site == Site::Vip {
+        stage("bad OS update", || {
+            break_pod_network(&admin, &nodes).with_context(|| admin.state())
+        })?;
+    }
     stage("k3s upgrade", || maintenance::upgrade(&admin, &nodes))?;
     stage("snapshot and restore", || {
         maintenance::snapshot_and_restore(&lab, &admin, &nodes)

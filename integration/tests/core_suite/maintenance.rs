@@ -125,7 +125,9 @@ pub fn disable(admin: &Admin<'_>) -> Result<()> {
     )?;
     let report = admin.control.run("disable", &["--yes"])?.checked()?;
     let namespaces = admin.kubectl("get namespaces -o name")?;
-    ensure!(!namespaces.contains(NAMESPACE), "{report}");
+    for namespace in [NAMESPACE, updates::names::PROBE_NAMESPACE] {
+        ensure!(!namespaces.contains(namespace), "{report}");
+    }
     until("the application has three ready pods", WAIT_TIMEOUT, || {
         let deployment = admin.get("-n default deployment web")?;
         Ok((deployment["status"]["readyReplicas"] == 3).then_some(()))

@@ -1,5 +1,5 @@
 //! Installs a kernel on every node, with drains and reboots, while clients use the API and an
-//! application through the VIP or the load balancer.
+//! application through the VIP or the load balancer, and pods use DNS and a Service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,6 +13,7 @@ use integration::writes::{WRITE_INTERVAL, Writes};
 use integration::{Host, Lab, requests, until};
 use serde_json::Value;
 
+use crate::common::pod_clients::PodClients;
 use crate::common::updating::{
     Admin, KERNEL, REQUEST_REBOOT, is_ready, name, release, text, version,
 };
@@ -20,7 +21,7 @@ use crate::common::{self, Site, VIP, WAIT_TIMEOUT};
 use crate::{Nodes, sites};
 
 /// The timeout for updating all four nodes on a busy machine.
-const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(600);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(720);
 /// The longest permitted outage of the API address: twice the 3 s that VRRP needs with its default
 /// advertisement interval.
 const MAX_API_OUTAGE: Duration = Duration::from_secs(6);
@@ -203,6 +204,7 @@ pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
         admin.wait_for_available(host, &[&format!("{KERNEL}=2")])?;
     }
     wait_for_application(lab)?;
+    let clients = PodClients::start(admin, &hosts)?;
     let writes = common::writes(lab, hosts[0])?;
     let vip: IpAddr = VIP.parse()?;
     let watch = Site::current()
@@ -233,6 +235,10 @@ pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     }
     check_downtime(&writes, &requests, start)?;
     writes.verify_persisted(hosts[0])?;
+
+    let pod_requests = clients.finish()?;
+    eprintln!("        {pod_requests}");
+    pod_requests.ensure_service_available()?;
 
     for (host, boot_id) in hosts.iter().zip(boot_ids) {
         let (state, installs) = (

@@ -27,7 +27,12 @@ spec:
   template:
     metadata: {labels: {app: web}}
     spec:
-      nodeSelector: {kubernetes.io/hostname: h2}
+      # With a nodeSelector, smartup would refuse the drain before the cordon.
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [h2]}]
       terminationGracePeriodSeconds: 1
       volumes: [{name: scratch, emptyDir: {}}]
       containers:
@@ -195,8 +200,10 @@ fn drains_within_pdbs_and_deletes_the_node() -> Result<()> {
         relaxed.load(SeqCst),
         "the PDB must block the drain at first: {output:?}"
     );
+    // CoreDNS can also run on h2.
+    let evicted = done.evicted.iter().filter(|p| p.namespace == "default");
     ensure!(
-        done.cordon == CordonOwner::Ours && done.evicted.len() == 2,
+        done.cordon == CordonOwner::Ours && evicted.count() == 2,
         "{done:?}"
     );
     ensure!(

@@ -14,12 +14,13 @@ use integration::outage::Change;
 use integration::requests::{self, Requests};
 use integration::watch::Watch;
 use integration::writes::WRITE_INTERVAL;
-use integration::{Host, Lab, debian_packages, invariant, until};
+use integration::{Host, Lab, LabSpec, debian_packages, invariant, until};
 use serde_json::Value;
 
+use crate::common::pod_clients::PodClients;
 use crate::common::updating::{Admin, name, text};
 use crate::common::{
-    CLUSTER, Control, VIP, WAIT_TIMEOUT, cluster, etcd_timing, in_parallel,
+    CLUSTER, Control, ONLY_COREDNS, VIP, WAIT_TIMEOUT, etcd_timing, in_parallel,
     wait_for_healthy_cluster, writes, yaml,
 };
 
@@ -43,17 +44,19 @@ const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(1200);
 #[test]
 fn every_package_is_upgraded_without_a_failed_request() -> Result<()> {
     let packages = debian_packages()?;
-    let lab = cluster()?;
+    let lab = Lab::up(&LabSpec::hosts(5))?;
     let [h1, h2, h3, h4, _] = lab.hosts() else {
         bail!("the lab must have five hosts")
     };
+    let control = Control::on(&lab, "h5", &yaml(ONLY_COREDNS, &CLUSTER))?;
+    control.apply_ok(&[])?;
+
     for host in [h2, h4] {
         host.run(["systemctl", "enable", "--quiet", "nftables"])?;
         host.reboot()?;
         host.run(["systemctl", "is-active", "--quiet", "nftables"])?;
     }
     wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
-    let control = Control::on(&lab, "h5", &yaml("", &CLUSTER))?;
     let admin = Admin::enable_with_workload(control, APPLICATION)?;
     let mirror = Mirror::serve(lab.probe(), &packages, None)?;
 
@@ -113,6 +116,8 @@ fn roll_out(lab: &Lab, admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
     for address in &addresses {
         wait_for_application(lab, *address)?;
     }
+    let clients = PodClients::start(admin, &nodes)?;
+
     // etcd starts an election after a random time between one and two election timeouts.
     let max_write_gap = etcd_timing(h1)? * 2 + WRITE_INTERVAL;
     let watch = Watch::start(&[h1, h2, h3].map(Clone::clone), vip);
@@ -133,6 +138,7 @@ fn roll_out(lab: &Lab, admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
             })?;
             // The clients must also cover the recovery of the last node.
             let finished = now();
+            eprintln!("the rollout took {:.0?}", finished.saturating_sub(start));
             until("the recovery timeout has passed", WAIT_TIMEOUT, || {
                 observer.observe(admin, &watch)?;
                 Ok((now() >= finished + RECOVERY_TIMEOUT).then_some(()))
@@ -151,6 +157,10 @@ fn roll_out(lab: &Lab, admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
         writes.failure_reasons(Duration::ZERO),
     );
     eprintln!("{summary}");
+    let pod_requests = clients.finish()?;
+    eprintln!("{pod_requests}");
+
+    pod_requests.ensure_service_available()?;
     ensure!(
         failures.is_empty() && write_gap <= max_write_gap,
         "{summary}\n{}\nVIP changes: {:?}\n{:#?}",

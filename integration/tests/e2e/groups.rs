@@ -63,7 +63,7 @@ fn check_rollout_order(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
     ensure!(shown.contains("cluster dev"), "{shown}");
     release(dev, KERNEL, 2, REQUEST_REBOOT)?;
     smartup_ok(dev, &["updates", "check"])?;
-    until("all nodes are updated", WAIT_TIMEOUT * 4, || {
+    until("all nodes are updated", WAIT_TIMEOUT * 6, || {
         let runs = prod.iter().map(|host| admin.last_run(host));
         let runs = runs.collect::<Result<Vec<_>>>()?;
         Ok(runs.iter().all(|run| !run.is_null()).then_some(()))

@@ -39,7 +39,7 @@ const SECRET: &str = "example";
 
 const STORAGE_MANIFEST: &str = "/var/lib/rancher/k3s/server/manifests/local-storage.yaml";
 /// A manifest of the `local-path` `StorageClass`. The test writes this manifest because the lab's
-/// k3s stand-in has no packaged manifests. A real k3s replaces this manifest with its own.
+/// k3s stand-in has no local storage. A real k3s replaces this manifest with its own.
 const STORAGE_CLASS: &str = "apiVersion: storage.k8s.io/v1\nkind: StorageClass\n\
     metadata: {name: local-path}\nprovisioner: rancher.io/local-path\n";
 

@@ -458,6 +458,16 @@ spec: {selector: {app: web}, ports: [{port: 80}]}
     );
     until("the service responds to a pod", WAIT_TIMEOUT, || {
         Ok(kubectl(h1, &line)?.contains("200 OK").then_some(()))
+    })?;
+
+    let line = format!(
+        "exec {} -- nslookup -type=a web.default.svc.cluster.local",
+        pod.trim()
+    );
+    until("the cluster DNS resolves the service", WAIT_TIMEOUT, || {
+        Ok(kubectl(h1, &line)?
+            .contains(&format!("Address: {service}\n"))
+            .then_some(()))
     })
 }
 

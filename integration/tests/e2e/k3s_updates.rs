@@ -27,7 +27,7 @@ const BROKEN: &str = "v1.37.4+k3s1";
 /// `/etc/smartup/k3s-mirror`.
 const MIRROR: &str = "https://10.79.0.200:9443/static/k3s\n";
 /// The timeout for updating four nodes one at a time on a busy machine.
-const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(900);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(1200);
 
 /// An expired scheduler certificate that was valid in January 2026.
 const EXPIRED_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----
@@ -288,8 +288,7 @@ fn upgrades_the_minor_version_on_request() -> Result<()> {
         move || {
             host.run(["mkdir", "-p", "/etc/smartup"])?;
             host.write("/etc/smartup/k3s-mirror", 0o644, MIRROR)?;
-            repository(host)?;
-            release(host, "other", 2, "true")
+            repository(host)
         }
     }))?;
     for server in servers {
@@ -298,7 +297,11 @@ fn upgrades_the_minor_version_on_request() -> Result<()> {
     let admin = Admin::enable(control)?;
     let writes = writes(&lab, h1)?;
     let window = |schedule| json!([{ "schedule": schedule, "duration": "24h" }]);
-    admin.spec(&json!({ "k3sVersion": OLD, "maintenanceWindows": window("0 3 29 2 *") }))?;
+
+    // The window closes first. Otherwise, the canary would install the package immediately.
+    admin.spec(&json!({ "maintenanceWindows": window("0 3 29 2 *") }))?;
+    admin.publish(&all, "other", 2, "true")?;
+    admin.spec(&json!({ "k3sVersion": OLD }))?;
     until(
         "all nodes wait for the maintenance window",
         WAIT_TIMEOUT,

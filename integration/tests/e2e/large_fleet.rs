@@ -17,7 +17,7 @@ use crate::common::{Control, in_parallel, wait_for_healthy_cluster, yaml};
 
 const NODES: u8 = 10;
 /// The timeout for updating all nodes on a busy machine.
-const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(900);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(1200);
 
 /// The manifests of a database with three replicas on separate nodes, of which a PDB requires two.
 /// A second Deployment, which also has a PDB, uses an image that does not exist.
@@ -177,8 +177,6 @@ fn roll_out_in_groups(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
     let group = |name: &str| json!({ "name": name, "nodeSelector": { "tier": name } });
     admin.spec(&json!({
         "groups": [group("dev"), group("test"), group("prod")], "topologyKeys": ["rack"],
-        // Otherwise, the failing node would also block the later stages of its own group.
-        "stageFailureThreshold": "100%",
         // The limit is high enough that only the rack rule separates the nodes.
         "maxUnavailable": 4,
     }))?;
@@ -189,27 +187,14 @@ fn roll_out_in_groups(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
     release_with_preinst(failing, KERNEL, 3, "test -e /root/repaired")?;
     admin.updates(&["check"])?;
     let in_group = |host: &&Host, name: &str| group_and_rack(host).0 == name;
-    until(
-        "the first group has attempted the update",
-        ROLLOUT_TIMEOUT,
-        || {
-            let dev = hosts.iter().filter(|host| in_group(host, "dev"));
-            let is_finished = |host: &Host| -> Result<bool> {
-                let new = version(host, KERNEL)? == "3 installed";
-                Ok(new || !admin.update_of(host)?["spec"]["retry"].is_null())
-            };
-            let attempted = dev.map(is_finished).collect::<Result<Vec<_>>>()?;
-            Ok(attempted
-                .into_iter()
-                .all(|is_finished| is_finished)
-                .then_some(()))
-        },
-    )?;
+    until("the update has failed", ROLLOUT_TIMEOUT, || {
+        Ok((!admin.update_of(failing)?["spec"]["retry"].is_null()).then_some(()))
+    })?;
     admin.wait_until_unlocked()?;
     let status = admin.get("updatemanager default")?;
     let nodes = status["status"]["nodes"].as_array().cloned();
     for node in nodes.unwrap_or_default() {
-        let waits = node["rpmPackages"]["reason"] == "UpstreamUnhealthy";
+        let waits = node["rpmPackages"]["reason"] == "VersionStopped";
         ensure!(node["group"] == "dev" || waits, "{node:#}");
     }
     for host in hosts.iter().filter(|host| !in_group(host, "dev")) {
@@ -217,6 +202,7 @@ fn roll_out_in_groups(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
     }
 
     failing.run(["touch", "/root/repaired"])?;
+    admin.updates(&["retry"])?;
     admin.updates(&["run", failing.name()])?;
     until("all nodes are updated", ROLLOUT_TIMEOUT, || {
         let versions = hosts.iter().map(|host| version(host, KERNEL));

@@ -14,6 +14,7 @@ mod apply_five;
 mod apply_killed;
 mod apply_upload;
 mod apply_watch;
+mod bad_updates;
 mod certificates;
 mod crash;
 mod crash_bans;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use integration::{Lab, Outcome, smartup_command, until};
+use integration::{Host, Lab, Outcome, smartup_command, until};
 use serde_json::Value;
 
 use crate::common::updating::{Admin, install_command, name, text};
@@ -110,6 +110,8 @@ fn runs_node_requests_one_at_a_time() -> Result<()> {
         Ok(on_h4(&pods(&admin)?).then_some(()))
     })?;
 
+    check_inhibitor(&admin, h4)?;
+
     // Reboot a server, and then the agent node.
     let boots = [h1.boot_id()?, h4.boot_id()?];
     run(&["reboot", "h1", "h4", "-f", FILE, "--yes"])?.checked()?;
@@ -122,6 +124,32 @@ fn runs_node_requests_one_at_a_time() -> Result<()> {
         "{history:#}"
     );
     through_a_bastion(&lab, &admin.control)
+}
+
+/// Checks that a systemd inhibitor lock stops a reboot and its dry run before any eviction.
+fn check_inhibitor(admin: &Admin<'_>, host: &Host) -> Result<()> {
+    admin.kubectl("rollout status -n default deployment web --timeout=120s")?;
+    host.sh("systemd-run --unit=backup systemd-inhibit --what=shutdown --who=backup sleep 1d")?;
+    until("the lock is held", WAIT_TIMEOUT, || {
+        Ok(host
+            .sh("systemd-inhibit --list")?
+            .contains("backup")
+            .then_some(()))
+    })?;
+    let before = (host.boot_id()?, pods(admin)?);
+
+    for (flag, code) in [("--yes", 1), ("--dry-run", 4)] {
+        let outcome = smartup(
+            admin.control.host,
+            &["reboot", host.name(), "-f", FILE, flag],
+        )?;
+        let names_holder = outcome.stdout.contains("backup") || outcome.stderr.contains("backup");
+        ensure!(outcome.code == code && names_holder, "{outcome:?}");
+    }
+    ensure!((host.boot_id()?, pods(admin)?) == before);
+
+    host.sh("systemctl stop backup")?;
+    admin.wait_until_idle()
 }
 
 /// Checks that smartup tunnels API requests through the servers if the servers are reachable only

@@ -302,11 +302,11 @@ fn rollout_shows_in_status_page_and_alerts() -> Result<()> {
     let patch = json!({ "spec": { "transaction": { "deadline": deadline } } });
     admin.kubectl(&format!("patch nodeupdate h4 --type=merge -p '{patch}'"))?;
     wait_for_phase(&admin, h4, "Broken")?;
-    page.shows(&["Broken"])?;
+    page.shows(&["Broken", "smartup updates retry"])?;
     let broken = ["heading \"Updates critical\"", "row \"h4 Broken"];
     browser_shows(&lab, &page, scratch.path(), &broken)?;
     check_access_control(&lab, &admin, &page, &grant)?;
-    wait_for_alerts(h4, &["SmartupNodeBroken"])?;
+    wait_for_alerts(h4, &["SmartupNodeBroken", "SmartupRolloutStopped"])?;
 
     // Simulate a backup target that has been unreachable for a week, and a host that requires a
     // reboot.
@@ -320,6 +320,7 @@ fn rollout_shows_in_status_page_and_alerts() -> Result<()> {
         &[
             "SmartupNodeBroken",
             "SmartupRebootOverdue",
+            "SmartupRolloutStopped",
             "SmartupSnapshotsOverdue",
         ],
     )?;

@@ -13,7 +13,7 @@ use crate::common::{
 
 const BRIDGE_CNI: &str = include_str!("../../fixtures/bridge-cni.yaml");
 /// The settings that every cluster config of this test shares. The packaged components of k3s are
-/// disabled, because the lab has no images for them.
+/// disabled, because the lab has few images, and the test's CNI plugin does not connect the nodes.
 const COMMON_SETTINGS: &str = "\
 updates: {suspend: true, anyTime: true}
 roles:

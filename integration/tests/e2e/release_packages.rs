@@ -188,9 +188,14 @@ fn values_are_rendered(host: &Host) -> Result<()> {
     ] {
         let pod = &find(kind)?["spec"]["template"]["spec"];
         let (container, expected) = (&pod["containers"][0], &values[key]);
+        let mut tolerations = vec![expected["tolerations"][0].clone()];
+        if kind == "Deployment" {
+            let cordon = json!({ "key": "node.kubernetes.io/unschedulable", "operator": "Exists", "effect": "NoSchedule" });
+            tolerations.insert(0, cordon);
+        }
         ensure!(
             pod["imagePullSecrets"] == values["imagePullSecrets"]
-                && pod["tolerations"] == expected["tolerations"]
+                && pod["tolerations"] == json!(tolerations)
                 && container["resources"]["limits"]["cpu"]
                     == expected["resources"]["limits"]["cpu"]
                 && container["image"] == "example.com/operator:1.0"

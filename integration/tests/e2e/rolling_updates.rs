@@ -42,7 +42,12 @@ spec:
   template:
     metadata: {labels: {app: kept}}
     spec:
-      nodeSelector: {kubernetes.io/hostname: h4}
+      # With a nodeSelector, smartup would refuse the drain before the cordon.
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [h4]}]
       terminationGracePeriodSeconds: 1
       containers:
       - {name: kept, image: 'docker.io/library/busybox:test', imagePullPolicy: Never, args: [sh, -c, 'trap exit TERM; sleep 36000 & wait']}
@@ -322,6 +327,8 @@ fn rollout_handles_pdb_cordon_and_controller_kill() -> Result<()> {
         "--all",
         "maintenance.virtuozzo.io/auto-updates-policy=fast",
     ])?;
+    // Otherwise, the agent node would be the canary, and its long drain would come first.
+    smartup_ok(h1, &["updates", "set-stage", "h4", "slow"])?;
     h1.write("/root/workload.yaml", 0o600, WORKLOAD)?;
     h1.run([
         "k3s",

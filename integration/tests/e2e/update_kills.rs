@@ -21,13 +21,14 @@ const HOST: &[Victim] = &[Victim::Host];
 /// The components that the first round of the test kills, by update phase. Only the server that
 /// holds the VIP enters `ReleasingVip`. Killing the API server of that server moves the VIP, so the
 /// kills in earlier phases are in [`SECOND_ROUND`].
-const FIRST_ROUND: [(&str, &[Victim]); 7] = [
+const FIRST_ROUND: [(&str, &[Victim]); 8] = [
     ("ReleasingVip", PROCESSES),
     ("PreparingDrain", PROCESSES),
     ("Draining", PROCESSES),
     ("Installing", PROCESSES),
     ("Rebooting", PROCESSES),
     ("Verifying", PROCESSES),
+    ("Recovering", PROCESSES),
     ("Finalizing", PROCESSES),
 ];
 /// The components that the second round of the test kills, by update phase. The round kills
@@ -391,13 +392,13 @@ fn check_broken_node(scenario: &mut Scenario<'_>) -> Result<()> {
     target.write("/root/gate-is-open", 0o600, "")?;
     let run = scenario.admin.wait_for_update(target, &before)?;
     ensure!(
-        run["failure"].is_null(),
-        "the update must succeed once the health check passes: {run:#}"
+        run["failure"]["reason"] == "HealthCheckFailed",
+        "the failure must remain after the health check passes: {run:#}"
     );
     scenario
         .admin
         .spec(&json!({ "host": null, "timeouts": null, "reboot": null }))?;
-    scenario.admin.wait_until_idle()
+    scenario.admin.wait_until_unlocked()
 }
 
 /// Cuts the power during a package installation. The operator must treat the power loss as a crash
@@ -413,6 +414,8 @@ fn check_power_cut_during_install(scenario: &mut Scenario<'_>) -> Result<()> {
         "echo >> /root/began; [ $(wc -l < /root/began) -gt 1 ] || sleep infinity",
     )?;
     scenario.admin.updates(&["check"])?;
+    // The node can be in its retry delay after the failed health check.
+    scenario.admin.updates(&["run", target.name()])?;
     until("the installation has started", WAIT_TIMEOUT, || {
         Ok(target
             .exec(["test", "-e", "/root/began"])?

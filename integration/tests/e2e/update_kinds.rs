@@ -251,7 +251,8 @@ fn check_hung_install(admin: &Admin<'_>, host: &Host) -> Result<()> {
     admin.wait_until_unlocked()
 }
 
-/// Checks that a failed update is retried after four hours, as measured by the controller's clock.
+/// Checks that the failed node repeats a released update after four hours, as measured by the
+/// controller's clock.
 fn check_retry_delay(admin: &Admin<'_>, server: &Host, host: &Host) -> Result<()> {
     let before = admin.last_run(host)?;
     release_with_preinst(host, "other", 4, "test -e /root/may-be-unpacked")?;
@@ -268,6 +269,8 @@ fn check_retry_delay(admin: &Admin<'_>, server: &Host, host: &Host) -> Result<()
         "{retry:#}"
     );
     host.write("/root/may-be-unpacked", 0o600, "")?;
+    let released = admin.updates(&["retry"])?;
+    ensure!(released.contains("other=4"), "{released}");
 
     // Shortly before the retry time, the controller sees a new status report but starts no update.
     let (minute, hour) = (60, 3600);

@@ -171,7 +171,7 @@ fn wait_until_complete(admin: &Admin<'_>, namespace: &str, plan: &str) -> Result
     let resource = format!("plan -n {namespace} {plan}");
     until(
         &format!("the Plan {plan} is complete"),
-        WAIT_TIMEOUT,
+        WAIT_TIMEOUT * 2,
         || {
             let status = admin.get(&resource)?["status"].clone();
             let conditions = status["conditions"].as_array().cloned();

@@ -1,0 +1,149 @@
+//! Publishes a package that misconfigures its host, and checks that only one node installs it.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use integration::clock::now;
+use integration::{Host, invariant, until};
+use serde_json::{Value, json};
+
+use super::WAIT_TIMEOUT;
+use super::updating::{Admin, is_ready, text, version};
+
+/// The time for which no update may start after the failed node has released its slot. The
+/// controller normally starts the next node within seconds.
+const QUIET_PERIOD: Duration = Duration::from_secs(10);
+
+/// A command that reverts [`drop_packets`].
+pub const ALLOW_PACKETS: &str = "nft delete table inet bad_update";
+/// An nftables expression that matches the pod traffic between nodes.
+pub const VXLAN: &str = "udp dport 8472";
+
+/// Returns a command that drops the packets from pods and other hosts that match an nftables
+/// expression. The rule applies before Service addresses are translated.
+pub fn drop_packets(expression: &str) -> String {
+    format!(
+        "nft \"add table inet bad_update; \
+         add chain inet bad_update early {{ type filter hook prerouting priority raw; }}; \
+         add rule inet bad_update early {expression} drop\""
+    )
+}
+
+/// A package version that breaks a node, although the node stays Ready.
+pub struct BadUpdate {
+    /// A package from `fixtures/apt-repository.sh`. The name decides whether the node is drained.
+    pub package: &'static str,
+    pub postinst: String,
+    /// A script that reverts the effect of `postinst`.
+    pub repair: String,
+    /// The expected reason of the failure.
+    pub reason: &'static str,
+    /// The text with which the status must name the cause, such as the name of a check.
+    pub cause: &'static str,
+}
+
+impl BadUpdate {
+    /// Describes an update without a drain after which `check` must fail.
+    pub fn failing(check: &'static str, postinst: &str, repair: &str) -> Self {
+        Self {
+            package: "other",
+            postinst: postinst.to_owned(),
+            repair: repair.to_owned(),
+            reason: "HealthCheckFailed",
+            cause: check,
+        }
+    }
+
+    /// Publishes the update as version `number`, and checks that the rollout stops at one node and
+    /// stays stopped after the repair. Then bans the version. Returns the node and the failure.
+    pub fn run(&self, admin: &Admin<'_>, nodes: &[&Host], number: u32) -> Result<String> {
+        let build = format!("{}={number}", self.package);
+        let only_host = || self.only_host_with(nodes, number);
+        admin.spec(&json!({ "timeouts": { "verify": "1m", "workloads": "1m" } }))?;
+        admin.publish(nodes, self.package, number, &self.postinst)?;
+
+        let host = until("a node installs the update", WAIT_TIMEOUT, only_host)?;
+        let failure = until("the update fails", WAIT_TIMEOUT * 2, || {
+            only_host()?;
+            failure_of(&admin.update_of(host)?)
+        })?;
+        let message = text(&failure["message"]);
+        ensure!(
+            failure["reason"] == self.reason && message.contains(self.cause),
+            "expected {} with {}: {failure:#}",
+            self.reason,
+            self.cause
+        );
+        let node = admin.get(&format!("node {}", host.name()))?;
+        ensure!(is_ready(&node), "the node must stay Ready: {node:#}");
+        self.wait_for_status(admin, &build)?;
+
+        // The update agent can hold the lock of dpkg.
+        until("the host is repaired", WAIT_TIMEOUT, || {
+            host.sh(&self.repair).map(Some)
+        })?;
+        wait_until_quiet(admin, || only_host().map(drop))?;
+        let run = admin.last_run(host)?;
+        ensure!(run["failure"]["reason"] == self.reason, "{run:#}");
+        self.wait_for_status(admin, &build)?;
+
+        admin.updates(&["ban", &build])?;
+        admin.end_backoff(host)?;
+        admin.spec(&json!({ "timeouts": null }))?;
+        Ok(format!("{build} stopped at {}: {message}", host.name()))
+    }
+
+    /// Returns the host on which dpkg has the version in any state. A second host is a violation.
+    fn only_host_with<'h>(&self, nodes: &[&'h Host], number: u32) -> Result<Option<&'h Host>> {
+        let mut hosts = Vec::new();
+        for host in nodes {
+            if version(host, self.package)?.starts_with(&format!("{number} ")) {
+                hosts.push(*host);
+            }
+        }
+
+        let names: Vec<_> = hosts.iter().map(|host| host.name()).collect();
+        invariant!(hosts.len() <= 1, "the bad update reached {names:?}");
+        Ok(hosts.pop())
+    }
+
+    fn wait_for_status(&self, admin: &Admin<'_>, build: &str) -> Result<()> {
+        until(
+            "the status names the version and the cause",
+            WAIT_TIMEOUT,
+            || {
+                let status = admin.updates(&["status"])?;
+                ensure!(
+                    status.contains(build) && status.contains(self.cause),
+                    "{status}"
+                );
+                Ok(Some(()))
+            },
+        )
+    }
+}
+
+/// Returns the failure of the current or last update in a `NodeUpdate`. A success is a violation.
+fn failure_of(update: &Value) -> Result<Option<Value>> {
+    let mut run = &update["spec"]["transaction"];
+    if run.is_null() {
+        run = &update["status"]["history"][0];
+        invariant!(!run["failure"].is_null(), "the update succeeded: {run:#}");
+    }
+    Ok(Some(run["failure"].clone()).filter(|failure| !failure.is_null()))
+}
+
+/// Waits until no node has had a transaction for [`QUIET_PERIOD`], and calls `check` meanwhile.
+fn wait_until_quiet(admin: &Admin<'_>, check: impl Fn() -> Result<()>) -> Result<()> {
+    let mut busy_at = now();
+    until("all nodes stay idle", WAIT_TIMEOUT * 2, || {
+        let updates = admin.items("nodeupdates")?;
+        if updates.iter().any(|u| !u["spec"]["transaction"].is_null()) {
+            busy_at = now();
+        }
+
+        check()?;
+        Ok((now() >= busy_at + QUIET_PERIOD).then_some(()))
+    })?;
+    admin.wait_until_unlocked()
+}
