@@ -9,7 +9,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result, RunEvent};
+use engine::{Context as _, Error, Result, RetryPolicy, RunEvent};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
@@ -340,13 +340,9 @@ fn unverified_error(node: &str, checks: &str) -> Error {
 }
 
 async fn retry<T>(context: &str, request: impl AsyncFn() -> kube::Result<T>) -> Result<T> {
-    let deadline = Instant::now() + RETRY_TIMEOUT;
-    loop {
-        match Box::pin(request()).await {
-            Err(e) if k3s::is_transient(&e) && Instant::now() < deadline => {
-                sleep(POLL_INTERVAL).await;
-            }
-            result => return result.map_err(|e| k3s::api_failure(context, &e).hint(SKIP_HINT)),
-        }
-    }
+    RetryPolicy::every(POLL_INTERVAL)
+        .with_timeout(RETRY_TIMEOUT)
+        .run(|| Box::pin(request()), k3s::is_transient)
+        .await
+        .map_err(|e| k3s::api_failure(context, &e).hint(SKIP_HINT))
 }

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
 use updates::api::{DrainSettings, UpdateManagerSpec, UpdateTransaction};
+use updates::health::is_pod_ready;
 use updates::planner::{DrainObservation, PodBlocker};
 use updates::{WindowDuration, names};
 
@@ -70,7 +71,7 @@ pub(super) async fn session_rules(
         .await?;
     let has_standby = pods
         .iter()
-        .any(|pod| !is_on_node(pod, node) && is_ready(pod));
+        .any(|pod| !is_on_node(pod, node) && is_pod_ready(pod));
 
     for pod in pods.iter().filter(|pod| is_on_node(pod, node)) {
         let name = PodName {
@@ -89,15 +90,6 @@ pub(super) async fn session_rules(
 /// Returns true if a pod is assigned to the given node.
 fn is_on_node(pod: &Pod, node: &str) -> bool {
     pod.spec.as_ref().and_then(|s| s.node_name.as_deref()) == Some(node)
-}
-
-fn is_ready(pod: &Pod) -> bool {
-    let conditions = pod.status.as_ref().and_then(|s| s.conditions.as_ref());
-    pod.metadata.deletion_timestamp.is_none()
-        && conditions
-            .into_iter()
-            .flatten()
-            .any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
 /// Checks which pods on a node would block an update, without evicting any pod. `drain` is `None`
