@@ -47,7 +47,7 @@ tests:
     interval: 5m
     input_series:
       - {series: 'smartup_controller_is_leader', values: '1x2400'}
-      - {series: 'smartup_node_update_status{kind="packages", status="Unknown", reason="CheckFailed"}', values: '1x99'}
+      - {series: 'smartup_nodes_unchecked', values: '1x99'}
     promql_expr_test:
       - {eval_time: 5h, expr: *firing, exp_samples: []}
       - {eval_time: 7h, expr: *firing, exp_samples: [{labels: '{alertname="SmartupNodesUnknown"}', value: 1}]}
@@ -84,3 +84,11 @@ tests:
     promql_expr_test:
       - {eval_time: 30m, expr: *firing, exp_samples: []}
       - {eval_time: 2h, expr: *firing, exp_samples: [{labels: '{alertname="SmartupSnapshotsOverdue"}', value: 1}]}
+  - name: the webhook rejects notifications
+    interval: 5m
+    input_series:
+      - {series: 'smartup_controller_is_leader', values: '1x2400'}
+      - {series: 'smartup_notifications_failing', values: '1x99'}
+    promql_expr_test:
+      - {eval_time: 10m, expr: *firing, exp_samples: []}
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="SmartupNotificationsFailing"}', value: 1}]}

@@ -32,11 +32,11 @@ groups:
           summary: A node update has been failing or deferred for 6 hours
           description: "The operator retries the update with increasing backoff. Run `smartup updates history` for details."
       - alert: SmartupNodesUnknown
-        expr: max by (reason) (max_over_time(smartup_node_update_status{kind="packages", status="Unknown"}[15m])) > 0
+        expr: max(max_over_time(smartup_nodes_unchecked[15m])) > 0
         for: 6h
         labels: {severity: warning}
         annotations:
-          summary: "The update status of some nodes is unknown: {{ $labels.reason }}"
+          summary: Some nodes have no recent and complete check for updates
           description: "Run `smartup updates status` to find the affected nodes."
       - alert: SmartupSecurityFixesMissing
         expr: time() - max(smartup_oldest_missing_fix_timestamp_seconds > 0) > 8 * 86400
@@ -44,7 +44,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A security fix has been missing on a node for more than 8 days
-          description: "Run `smartup updates status` to find the node and the reason for the delay."
+          description: "Run `smartup updates report` to find the node and the reason for the delay."
+      - alert: SmartupNotificationsFailing
+        expr: max(smartup_notifications_failing) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Notifications about updates do not reach the webhook
+          description: "Run `smartup updates test-notification` to see the error. A successful test resolves this alert."
       - alert: SmartupRebootOverdue
         expr: max by (node) (max_over_time(smartup_reboot_required[15m])) == 1
         for: 8d

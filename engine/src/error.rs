@@ -41,6 +41,8 @@ pub enum ErrorReason {
     ImmutableSetting,
     /// The new k3s version did not work, and the host attempted a rollback.
     UpgradeRolledBack,
+    /// The cluster has no `UpdateManager`.
+    UpdatesNotEnabled,
 }
 
 /// An error with a message, optional causes and an optional hint for the user.

@@ -105,7 +105,7 @@ fn windows(text: &str) {
         );
         last = opening.from;
     }
-    match window_gate(&[window], now()) {
+    match window_gate(&[window], &[], now()) {
         WindowGate::Open(until) => assert!(until > now()),
         WindowGate::Closed(next) => assert!(next.is_none_or(|next| next > now())),
         WindowGate::Always => unreachable!("there is a window"),
@@ -125,7 +125,7 @@ fn json_round_trip<T: Serialize + DeserializeOwned + Debug>(json: &str) -> Optio
 fn manager(json: &str) {
     json_round_trip::<UpdateManagerStatus>(json);
     if let Some(spec) = json_round_trip::<UpdateManagerSpec>(json) {
-        window_gate(&spec.maintenance_windows, now());
+        window_gate(&spec.maintenance_windows, &spec.blackouts, now());
     }
 }
 

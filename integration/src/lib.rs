@@ -37,7 +37,7 @@ use anyhow::Context as _;
 pub use host::{Host, Outcome, Probe, Running, exit_code};
 pub use lab::{Lab, LabSpec};
 pub use layout::NETWORK;
-pub use recipe::{Variant, debian_packages};
+pub use recipe::{Variant, debian_packages, debian_with_archives};
 pub use util::run::{Violation, until};
 pub use util::seeded_rng::SeededRng;
 

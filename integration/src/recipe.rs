@@ -173,6 +173,21 @@ pub fn debian_packages() -> Result<PathBuf> {
     recipe.tree()
 }
 
+/// Returns a root file system of the Debian release `codename` that has unattended-upgrades and
+/// uses Debian's real archives. Builds the root file system unless it is cached.
+///
+/// # Errors
+/// Fails if the root file system cannot be built.
+pub fn debian_with_archives(codename: &'static str) -> Result<PathBuf> {
+    let recipe = Recipe {
+        name: codename,
+        script: include_str!("../recipes/archive.sh"),
+        arguments: &[codename],
+        files: &[],
+    };
+    recipe.tree()
+}
+
 /// Returns the recipes with these names. `fastest` stands for [`fastest_kubernetes`].
 pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
     let variants = [

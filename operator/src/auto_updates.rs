@@ -13,7 +13,9 @@ use engine::{
     Context as _, Host, HostLock, Journal, Result, Systemd, UndoRecord, UndoneChange,
     remove_empty_directory, remove_file, write_atomically,
 };
+use packages::{HostAccess, PackageManager, UpdaterPolicy};
 use serde::{Deserialize, Serialize};
+use updates::api::{HostRules, Installer, PackageSelection};
 
 /// The component name of the journal entries that [`undo_hold`] reverts.
 pub const JOURNAL_COMPONENT: &str = "automatic updates";
@@ -63,6 +65,41 @@ fn present_services(root: &Path) -> impl Iterator<Item = &'static str> {
 
 fn drop_in_directory(root: &Path, service: &str) -> PathBuf {
     root.join(UNIT_DIRECTORIES[0]).join(format!("{service}.d"))
+}
+
+/// Describes the enabled automatic updater that smartup replaces on this host, with its policy or
+/// the error that makes the policy unknown. Returns `None` if smartup replaces no updater.
+pub async fn describe_takeover(rules: &HostRules) -> Option<String> {
+    let host = HostAccess::this_host();
+    let manager = PackageManager::detect(&host).ok()?;
+    if rules.installer == Installer::Host {
+        return None;
+    }
+
+    match manager.updater_policy(&host).await {
+        Ok(policy) => Some(describe_policy(&policy?, &rules.packages)),
+        Err(e) => Some(format!(
+            "the host's automatic updates, whose policy is unreadable: {}",
+            e.chain()
+        )),
+    }
+}
+
+fn describe_policy(policy: &UpdaterPolicy, selection: &PackageSelection) -> String {
+    let (tool, rules) = (&policy.tool, policy.rules.join("; "));
+    let overrides = match (selection.security_only, &selection.repositories[..]) {
+        _ if rules.is_empty() => return format!("{tool}, which has no restrictions"),
+        _ if selection.ignore_host_policy => {
+            return format!("{tool}, ignoring its policy ({rules})");
+        }
+        (None, []) => return format!("{tool}, keeping its policy ({rules})"),
+        (Some(_), []) => "securityOnly",
+        (None, _) => "repositories",
+        (Some(_), _) => "securityOnly and repositories",
+    };
+    format!(
+        "{tool}, keeping its policy ({rules}), except as overridden by {overrides} in host.packages"
+    )
 }
 
 /// The state with which the update agent keeps the host's own automatic update services disabled.
@@ -262,5 +299,24 @@ mod tests {
             hold_services(root.path()).unwrap(),
             ["dnf-automatic.service"]
         );
+    }
+
+    #[test]
+    fn describes_whether_the_policy_is_kept() {
+        let policy = UpdaterPolicy {
+            tool: "unattended-upgrades".into(),
+            rules: vec!["blacklist: nvidia-".into()],
+        };
+        let lines = [
+            "{}",
+            r#"{"securityOnly":false}"#,
+            r#"{"ignoreHostPolicy":true}"#,
+        ]
+        .map(|json| describe_policy(&policy, &serde_json::from_str(json).unwrap()));
+        insta::assert_snapshot!(lines.join("\n"), @"
+        unattended-upgrades, keeping its policy (blacklist: nvidia-)
+        unattended-upgrades, keeping its policy (blacklist: nvidia-), except as overridden by securityOnly in host.packages
+        unattended-upgrades, ignoring its policy (blacklist: nvidia-)
+        ");
     }
 }

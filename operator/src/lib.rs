@@ -14,7 +14,9 @@ mod manifest;
 mod pending_taint;
 pub mod probe_server;
 
-pub use agent::{K3sTask, TaskUnit, run_agent, run_task};
+pub use agent::{
+    K3sTask, StoredHistory, TaskUnit, UpdateRecord, check_packages, run_agent, run_task,
+};
 pub use controller::{observe_pods, run_controller, updating_nodes};
 pub use deployment_job::run_job;
 pub use health::{HealthGate, ProbeRequest, run_probe};

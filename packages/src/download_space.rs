@@ -8,23 +8,27 @@ use crate::boot_space::whole_mebibytes;
 
 /// The directory below which all supported package managers store their downloads by default.
 const CACHE: &str = "/var/cache";
-/// The space that must remain free after a download, in bytes. The installation needs room to
-/// unpack the packages, and etcd and the kubelet often share the file system.
+/// The free space below which the kubelet of k3s evicts pods by default, in percent.
+const EVICTION_PERCENT: u64 = 5;
+/// The space that must remain above the eviction threshold after a download, in bytes. The
+/// installation needs room to unpack the packages.
 const RESERVE: u64 = 512 << 20;
 
-/// Checks that the file system of `/var/cache` has room for a package download of `download` bytes
-/// plus a reserve of 512 MiB.
+/// Checks that the file system of `/var/cache` has room for a package download of `download` bytes,
+/// and for a reserve of 5% plus 512 MiB.
 ///
 /// # Errors
 /// Returns `Refused` if the space is insufficient, and `Failed` if the free space is unknown.
 pub(crate) fn check_cache_space(host: &HostAccess, download: u64) -> Result<()> {
     let space = statvfs(host.host_path(CACHE))
         .context(format!("cannot determine the free space in {CACHE}"))?;
-    require_space(space.f_bavail.saturating_mul(space.f_frsize), download)
+    let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);
+    require_space(bytes(space.f_blocks), bytes(space.f_bavail), download)
 }
 
-fn require_space(free: u64, download: u64) -> Result<()> {
-    if free >= download.saturating_add(RESERVE) {
+fn require_space(capacity: u64, free: u64, download: u64) -> Result<()> {
+    let reserve = capacity / 100 * EVICTION_PERCENT + RESERVE;
+    if free >= download.saturating_add(reserve) {
         return Ok(());
     }
     Err(Error::refused(format!(
@@ -32,7 +36,7 @@ fn require_space(free: u64, download: u64) -> Result<()> {
          the download and {} MiB as a reserve)",
         free >> 20,
         whole_mebibytes(download),
-        whole_mebibytes(RESERVE)
+        whole_mebibytes(reserve)
     ))
     .hint(format!(
         "free up space on the file system that contains {CACHE}"
@@ -51,11 +55,12 @@ mod tests {
 
     #[test]
     fn a_download_must_leave_the_reserve_free() {
-        let check = |free, download| require_space(free, download).map_err(|e| e.kind);
-        assert_eq!(check(RESERVE + 100, 100), Ok(()));
-        assert_eq!(check(RESERVE + 99, 100), Err(ErrorKind::Refused));
-        assert_eq!(check(RESERVE - 1, 0), Err(ErrorKind::Refused));
-        assert_eq!(check(RESERVE, u64::MAX), Err(ErrorKind::Refused));
+        let check = |free, download| require_space(100 << 30, free, download).map_err(|e| e.kind);
+        let reserve = (5 << 30) + RESERVE;
+        assert_eq!(check(reserve + 100, 100), Ok(()));
+        assert_eq!(check(reserve + 99, 100), Err(ErrorKind::Refused));
+        assert_eq!(check(reserve - 1, 0), Err(ErrorKind::Refused));
+        assert_eq!(check(reserve, u64::MAX), Err(ErrorKind::Refused));
     }
 
     #[tokio::test]

@@ -90,6 +90,11 @@ impl HostAccess {
         self.progress.current_mark()
     }
 
+    /// Records progress while no command runs, so that a deliberate wait is not treated as a hang.
+    pub(crate) fn record_progress(&self) {
+        self.progress.line_read();
+    }
+
     /// Runs a command to completion in a new process group, without standard input. Dropping the
     /// future kills the process group. If the command exits by itself, any remaining child
     /// processes keep running.

@@ -82,6 +82,7 @@ impl ImageUpdater {
             .available
             .filter(|image| Some(&image.package) != staged.as_ref());
         let upgrade = newer.map(|image| PackageUpgrade {
+            requires: Vec::new(),
             package: image.package,
             installed,
             published: image.built,

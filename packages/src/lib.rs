@@ -6,7 +6,8 @@
 //! use packages::{HostAccess, PackageManager};
 //! let host = HostAccess::this_host();
 //! let manager = PackageManager::detect(&host)?;
-//! let requested = manager.available(&host).await?.upgrades.into_iter().map(|u| u.package).collect();
+//! let available = manager.available(&host, &Default::default()).await?;
+//! let requested = available.upgrades.into_iter().take(1).map(|u| u.package).collect();
 //! let resolved = manager.resolve(&host, &requested, &updates::BannedPackages::default()).await?;
 //! manager.download(&host, &resolved.transaction).await?;
 //! manager.install(&host, &resolved.transaction).await
@@ -20,6 +21,7 @@ mod apt;
 mod boot_space;
 mod dnf;
 mod download_space;
+mod fix_lookup;
 #[cfg(fuzzing)]
 mod fuzzing;
 mod host_access;
@@ -28,14 +30,16 @@ mod manager;
 mod operations;
 mod output;
 mod pacman;
+mod prepare;
 mod progress;
 mod ready_kernel;
 mod reboot;
 mod resolve;
 mod rpm;
-mod security;
+mod rpm_listing;
 mod transaction;
 mod transactional_update;
+mod updater_policy;
 mod zypper;
 
 pub use host_access::HostAccess;
@@ -45,8 +49,11 @@ pub use progress::ProgressMark;
 pub use ready_kernel::ReadyKernel;
 pub use reboot::blocker::reboot_blocker;
 pub use reboot::kernel::intended_kernel;
+pub use reboot::not_running::{ReplacedFiles, updates_not_running};
 pub use reboot::{REBOOT_SENTINELS, RebootSentinel, RebootStatus, needs_reboot, request_reboot};
 pub use resolve::{ExcludedPackage, ResolvedUpdate};
 pub use transaction::{
-    AvailableUpgrades, PackageChange, PackageTransaction, PackageUpgrade, UnreachableRepository,
+    AvailableUpgrades, BlockedUpgrade, PackageChange, PackageTransaction, PackageUpgrade,
+    UnreachableRepository,
 };
+pub use updater_policy::UpdaterPolicy;

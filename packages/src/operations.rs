@@ -3,51 +3,57 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::{Error, Result};
+use updates::api::PackageSelection;
 use updates::{BannedPackages, PackageName};
 
 use crate::apt::kernels::{OldKernelPackage, old_kernels, remove_kernels};
 use crate::boot_space::check_boot_space;
+use crate::dnf::automatic::AutomaticPolicy;
 use crate::download_space::check_cache_space;
 use crate::reboot::kernel::RunningKernel;
 use crate::resolve::{DryRun, ResolvedUpdate, resolve_requested};
 use crate::{
-    AvailableUpgrades, HostAccess, PackageManager, PackageTransaction, PackageUpgrade, apt, dnf,
-    pacman, rpm, transactional_update, zypper,
+    AvailableUpgrades, HostAccess, PackageManager, PackageTransaction, UpdaterPolicy, apt, dnf,
+    pacman, rpm, rpm_listing, transactional_update, zypper,
 };
 
 impl PackageManager {
-    /// Refreshes the repository metadata and lists the available upgrades. Omits packages that the
-    /// host's configuration holds back. An unreachable repository does not block the upgrades from
-    /// other repositories.
+    /// Refreshes the repository metadata, and lists the installable and the blocked builds that the
+    /// host lacks. `selection` overrides the [policy of the host's updater](Self::updater_policy).
+    /// An unreachable repository does not block the upgrades from other repositories.
     ///
     /// # Errors
     /// Fails if the package manager fails, or if no repository is reachable. With [`Self::Pacman`]
     /// and [`Self::Yum`], a single unreachable repository is an error, because pacman does not
     /// support partial upgrades and yum does not report which repository failed.
-    pub async fn available(self, host: &HostAccess) -> Result<AvailableUpgrades> {
-        let unreachable = match self {
-            Self::Apt => apt::refresh_repositories(host).await?,
-            Self::Dnf4 | Self::Dnf5 | Self::Yum => dnf::refresh_repositories(self, host).await?,
-            Self::Zypper | Self::TransactionalUpdate => zypper::refresh_repositories(host).await?,
-            // `ImageUpdater::available` contacts the remote below.
-            Self::Image(_) => Vec::new(),
-            Self::Pacman => pacman::refresh_repositories(host)
-                .await
-                .map(|()| Vec::new())?,
-        };
-        let mut upgrades = match self {
-            Self::Apt => apt::list_upgrades(host).await,
-            Self::Dnf4 | Self::Dnf5 | Self::Yum => dnf::list_upgrades(self, host).await,
-            Self::Zypper | Self::TransactionalUpdate => zypper::list_upgrades(host).await,
-            Self::Image(updater) => updater.available(host).await,
-            Self::Pacman => pacman::list_upgrades(host).await,
-        }?;
-        upgrades.sort_by(|a, b| a.package.cmp(&b.package));
-        upgrades.dedup_by(|a, b| a.package == b.package);
-        Ok(AvailableUpgrades {
-            upgrades,
-            unreachable,
-        })
+    pub async fn available(
+        self,
+        host: &HostAccess,
+        selection: &PackageSelection,
+    ) -> Result<AvailableUpgrades> {
+        match self {
+            Self::Apt => apt::listing::available(host, selection).await,
+            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper | Self::TransactionalUpdate => {
+                rpm_listing::available(self, host, selection).await
+            }
+            Self::Pacman => pacman::listing::available(host, selection).await,
+            Self::Image(updater) => Ok(AvailableUpgrades {
+                upgrades: updater.available(host).await?,
+                ..AvailableUpgrades::default()
+            }),
+        }
+    }
+
+    /// Returns the policy of unattended-upgrades or dnf-automatic, or `None` if the administrator
+    /// has not enabled that tool. The result is the same after smartup has suspended the tool.
+    ///
+    /// # Errors
+    /// Fails if the configuration is unreadable or invalid.
+    pub async fn updater_policy(self, host: &HostAccess) -> Result<Option<UpdaterPolicy>> {
+        match self {
+            Self::Apt => apt::policy::updater_policy(host).await,
+            _ => Ok(AutomaticPolicy::of_host(self, host)?.map(AutomaticPolicy::describe)),
+        }
     }
 
     /// Returns a map from each obsoleting package to the replaced installed package, which has a
@@ -103,7 +109,11 @@ impl PackageManager {
         .await
     }
 
-    async fn dry_run(self, host: &HostAccess, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
+    pub(crate) async fn dry_run(
+        self,
+        host: &HostAccess,
+        requested: &BTreeSet<PackageName>,
+    ) -> Result<DryRun> {
         match self {
             Self::Apt => apt::dry_run(host, requested).await,
             Self::Dnf4 | Self::Dnf5 | Self::Yum => dnf::dry_run(self, host, requested).await,
@@ -114,7 +124,7 @@ impl PackageManager {
     }
 
     /// Refuses unless the file system of `/var/cache` has room for the download and a reserve of
-    /// 512 MiB. Only apt includes new dependencies in the size, and omits cached files.
+    /// 5% plus 512 MiB. Only apt omits cached files from the size.
     /// [`Self::Image`] skips the check, because images are stored elsewhere.
     ///
     /// # Errors
@@ -125,23 +135,12 @@ impl PackageManager {
         host: &HostAccess,
         transaction: &PackageTransaction,
     ) -> Result<()> {
-        let total_size = |upgrades: Vec<PackageUpgrade>| {
-            let builds: BTreeSet<_> = transaction.packages().collect();
-            upgrades
-                .into_iter()
-                .filter(|upgrade| builds.contains(&upgrade.package))
-                .filter_map(|upgrade| upgrade.download)
-                .fold(0, u64::saturating_add)
-        };
         let size = match self {
             Self::Apt => apt::download_size(host, &transaction.wanted).await?,
-            Self::Dnf4 | Self::Dnf5 | Self::Yum => {
-                total_size(dnf::list_upgrades(self, host).await?)
+            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper | Self::TransactionalUpdate => {
+                rpm_listing::download_size(self, host, transaction).await?
             }
-            Self::Zypper | Self::TransactionalUpdate => {
-                total_size(zypper::list_upgrades(host).await?)
-            }
-            Self::Pacman => total_size(pacman::list_upgrades(host).await?),
+            Self::Pacman => pacman::listing::download_size(host, transaction).await?,
             Self::Image(_) => return Ok(()),
         };
         check_cache_space(host, size)
@@ -281,6 +280,7 @@ impl PackageManager {
         match self {
             Self::Apt => apt::recover_dpkg(host, interrupted).await,
             Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => {
+                zypper::restore_marks(host).await?;
                 rpm::recover_transaction(host, interrupted).await
             }
             Self::Pacman => pacman::recover_database(host, interrupted).await,
@@ -290,11 +290,19 @@ impl PackageManager {
     }
 
     /// Returns the sorted names of the packages that an interrupted or failed installation has left
-    /// partially installed. Changes nothing.
+    /// partially installed. Waits for an installation that is in progress. Changes nothing.
     ///
     /// # Errors
     /// Fails if the package database cannot be queried.
     pub async fn unclean_packages(self, host: &HostAccess) -> Result<Vec<String>> {
+        if self.audit_packages(host).await?.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.wait_until_idle(host).await?;
+        self.audit_packages(host).await
+    }
+
+    async fn audit_packages(self, host: &HostAccess) -> Result<Vec<String>> {
         match self {
             Self::Apt => apt::unclean_packages(host).await,
             Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => rpm::unclean_packages(host).await,

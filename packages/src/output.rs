@@ -3,11 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::{CommandOutput, Error, Result};
-use updates::{PackageName, is_host_problem};
+use updates::PackageName;
 
-/// The number of trailing output lines to include in an error. The complete output of a package
-/// manager is too long for an error message.
-const TAIL_LINES: usize = 6;
+use crate::prepare::first_cause::{first_cause, script_failure};
 
 /// Returns an error if the command failed. `action` completes the message "cannot …".
 pub(crate) fn check_output(action: &str, out: &CommandOutput) -> Result<()> {
@@ -24,12 +22,7 @@ pub(crate) fn command_error(action: &str, out: &CommandOutput) -> Error {
         |code| format!("exit code {code}"),
     );
 
-    // A full disk causes further errors, which displace the cause from the last lines.
-    let tail = out.last_lines(TAIL_LINES);
-    let mut lines = out.stderr.lines().chain(out.stdout.lines());
-    let cause = lines.find(|line| is_host_problem(line) && !tail.contains(line));
-    let cause = cause.map_or_else(String::new, |line| format!("{}\n", line.trim()));
-    Error::failed(format!("cannot {action} ({status}): {cause}{tail}"))
+    Error::failed(format!("cannot {action} ({status}): {}", first_cause(out)))
 }
 
 /// Returns the error for a line of package manager output that cannot be parsed.
@@ -71,10 +64,7 @@ pub(crate) fn check_scriptlets(out: &CommandOutput) -> Result<()> {
     if failures.is_empty() {
         return Ok(());
     }
-    Err(Error::failed(format!(
-        "a package script failed: {}",
-        failures.into_iter().collect::<Vec<_>>().join("; ")
-    )))
+    Err(script_failure(out, &Vec::from_iter(failures).join("; ")))
 }
 
 /// Returns true if the line reports a failed package scriptlet.

@@ -79,6 +79,29 @@ where
             }
         }
     }
+
+    // apt completes a request only with the newest versions, so older builds that require each
+    // other fail if the bisection separates them. The rejection names the missing packages.
+    for entry in excluded.iter().filter(|e| !bans.includes(&e.package)) {
+        let (mut group, mut reason) = (transaction.wanted.clone(), entry.reason.clone());
+        if !group.insert(entry.package.clone()) {
+            continue;
+        }
+        while let Some(other) = excluded.iter().map(|e| &e.package).find(|other| {
+            !group.contains(other) && !bans.includes(other) && names_package(&reason, other)
+        }) {
+            group.insert(other.clone());
+            let result = dry_run(&group).await?;
+            match result.and_then(|t| t.rejection_reason(bans).map_or(Ok(t), Err)) {
+                Ok(accepted) => {
+                    transaction = accepted;
+                    break;
+                }
+                Err(next) => reason = next,
+            }
+        }
+    }
+
     // A package that cannot be installed alone can be pulled in by another package, for example by
     // the build for a second architecture.
     let installed: BTreeSet<_> = transaction.packages().collect();
@@ -87,6 +110,16 @@ where
     Ok(ResolvedUpdate {
         transaction,
         excluded,
+    })
+}
+
+/// Returns true if `text` contains the name of `package`, alone or as part of any build.
+fn names_package(text: &str, package: &PackageName) -> bool {
+    text.split([' ', ',', ';']).any(|word| {
+        word.split(':').next() == Some(package.name())
+            || word
+                .parse()
+                .is_ok_and(|build: PackageName| build.name() == package.name())
     })
 }
 

@@ -73,7 +73,7 @@ fn parse_line(line: &str) -> Option<PackageName> {
     package_name(fields.next()?, fields.next()?, fields.next()?)
 }
 
-fn arch_of(package: &PackageName) -> String {
+pub(crate) fn arch_of(package: &PackageName) -> String {
     let text = package.to_string();
     text.rsplit('.').next().unwrap_or_default().to_owned()
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use engine::Error;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use updates::api::SecurityFix;
+use updates::api::{BlockCause, SecurityFix};
 use updates::{BannedPackages, PackageName, UpdateImpact};
 
 /// An available build of a package that is newer than the installed build.
@@ -28,6 +28,20 @@ pub struct PackageUpgrade {
     /// The security fixes in the upgrade, or `None` if the distribution marks no fixes. Always
     /// `None` with pacman.
     pub security: Option<SecurityFix>,
+    /// The other builds, new packages included, that an installation of this build pulls in
+    /// directly.
+    pub requires: Vec<PackageName>,
+}
+
+/// An upgrade that the host's configuration or a dependency prevents.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BlockedUpgrade {
+    /// The upgrade that the host lacks.
+    pub upgrade: PackageUpgrade,
+    /// The cause of the block.
+    pub cause: BlockCause,
+    /// The details of the cause, and the remedy.
+    pub message: String,
 }
 
 /// The package upgrades that are available to a host, and the repositories that could not be
@@ -36,6 +50,8 @@ pub struct PackageUpgrade {
 pub struct AvailableUpgrades {
     /// The package upgrades that the repositories of the host offer.
     pub upgrades: Vec<PackageUpgrade>,
+    /// The upgrades that cannot be installed.
+    pub blocked: Vec<BlockedUpgrade>,
     /// The repositories that could not be refreshed. The list of upgrades still uses the cached
     /// metadata of such repositories.
     pub unreachable: Vec<UnreachableRepository>,
@@ -143,23 +159,6 @@ pub(crate) mod tests {
             .chain(removed)
             .collect::<Vec<_>>()
             .join("\n")
-    }
-
-    /// Formats upgrades as one line per upgrade, for snapshot tests.
-    pub(crate) fn format_upgrades(upgrades: &[PackageUpgrade]) -> String {
-        let line = |u: &PackageUpgrade| {
-            let installed = u
-                .installed
-                .as_ref()
-                .map_or("?".to_owned(), ToString::to_string);
-            let published = u.published.map_or("?".to_owned(), |time| time.to_string());
-            let download = u.download.map_or("?".to_owned(), |bytes| bytes.to_string());
-            format!(
-                "{installed} -> {} {published} {download} {:?}",
-                u.package, u.impact
-            )
-        };
-        upgrades.iter().map(line).collect::<Vec<_>>().join("\n")
     }
 
     #[test]

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use engine::{CommandOutput, Error, Result};
 use roxmltree::{Document, Node};
-use updates::{PackageName, UpdateImpact};
+use updates::PackageName;
 
 use crate::output::{check_output, check_scriptlets, command_error, unexpected_output};
 use crate::resolve::DryRun;
 use crate::rpm::{package_name, remove_recovery_files, save_recovery_files};
-use crate::security::SecurityFixes;
-use crate::{HostAccess, PackageChange, PackageTransaction, PackageUpgrade, UnreachableRepository};
+use crate::{HostAccess, PackageChange, PackageTransaction, UnreachableRepository};
 
 /// The zypper exit codes for a solver failure (4) and an unknown package name (104). See zypper(8),
 /// EXIT CODES.
@@ -19,7 +18,19 @@ const UNRESOLVABLE_EXIT_CODES: [i32; 2] = [4, 104];
 /// (103), and unreachable repositories skipped (106). See zypper(8), EXIT CODES.
 const SUCCESS_EXIT_CODES: [i32; 4] = [0, 102, 103, 106];
 
-fn zypper_command(options: &[&str]) -> Vec<String> {
+/// A shell script that runs its arguments and keeps the list of automatically installed packages.
+/// `zypper install` removes each named package from that list. After an interruption, the next run
+/// restores the list from the saved copy.
+const KEEP_MARKS: &str = r#"
+list=/var/lib/zypp/AutoInstalled
+[ ! -w $list ] || cat $list >> $list.smartup || exit
+"$@"
+code=$?
+[ -e $list.smartup ] || exit $code
+sed '/^#/d' $list $list.smartup | sort -u > $list.new && mv $list.new $list && rm $list.smartup
+exit $code"#;
+
+pub(crate) fn zypper_command(options: &[&str]) -> Vec<String> {
     ["zypper", "--non-interactive", "--xmlout"]
         .iter()
         .chain(options)
@@ -47,7 +58,23 @@ fn install_command_with(
 
 /// Builds the zypper command line that installs exactly the given builds.
 pub(crate) fn install_command(packages: &BTreeSet<PackageName>) -> Vec<String> {
-    install_command_with(&["--download-in-advance"], capability_arguments(packages))
+    let mut argv = install_command_with(&["--download-in-advance"], capability_arguments(packages));
+    argv.splice(..0, ["sh", "-c", KEEP_MARKS, "sh"].map(str::to_owned));
+    argv
+}
+
+/// Restores the marks of automatically installed packages after an interrupted installation.
+pub(crate) async fn restore_marks(host: &HostAccess) -> Result<()> {
+    if !host
+        .host_path("/var/lib/zypp/AutoInstalled.smartup")
+        .exists()
+    {
+        return Ok(());
+    }
+    let out = host
+        .run_command(&["sh", "-c", KEEP_MARKS, "sh", "true"])
+        .await?;
+    check_output("restore the list of automatically installed packages", &out)
 }
 
 /// Builds the zypper command line that only downloads the given builds into the zypper cache.
@@ -72,7 +99,7 @@ fn capability(package: &PackageName) -> String {
     format!("{}.{arch}={evr}", package.name())
 }
 
-fn parse_xml(xml: &str) -> Result<Document<'_>> {
+pub(crate) fn parse_xml(xml: &str) -> Result<Document<'_>> {
     Document::parse(xml)
         .map_err(|e| Error::failed("cannot parse the XML output of zypper").because(e))
 }
@@ -92,26 +119,37 @@ pub(crate) async fn refresh_repositories(host: &HostAccess) -> Result<Vec<Unreac
     }
 }
 
-/// Parses the unreachable repositories from the XML output of `zypper refresh`. Each error contains
-/// `[ID|URL] Failed to retrieve new repository metadata.`, followed by the result of each attempt.
+/// Parses the unreachable repositories from the XML output of `zypper refresh`. The error
+/// `Skipping repository 'NAME' because…` follows the error with the cause.
 fn parse_unreachable(xml: &str) -> Result<Vec<UnreachableRepository>> {
     let document = parse_xml(xml)?;
-    Ok(error_texts(&document)
-        .filter_map(parse_refresh_failure)
+    let pairs = error_texts(&document).zip(error_texts(&document).skip(1));
+    Ok(pairs
+        .filter_map(|(cause, next)| parse_refresh_failure(cause, next))
         .collect())
 }
 
-/// Parses the repository ID and the reason from a zypper refresh error.
-fn parse_refresh_failure(text: &str) -> Option<UnreachableRepository> {
-    let (_, rest) = text.split_once("\n[")?;
-    let (name, rest) = rest.split_once('|')?;
-    let reason = rest
-        .lines()
-        .find_map(|line| line.trim().strip_prefix("Error message: "))
-        .or_else(|| Some(rest.lines().next()?.split_once("] ")?.1));
+/// Parses a skipped repository. Most causes have a line `[ID|URL] SUMMARY`, followed by details.
+fn parse_refresh_failure(cause: &str, next: &str) -> Option<UnreachableRepository> {
+    let (title, _) = next
+        .strip_prefix("Skipping repository '")?
+        .rsplit_once('\'')?;
+    let line = |prefix| {
+        cause
+            .lines()
+            .find_map(|line| line.trim().strip_prefix(prefix))
+    };
+    let (name, summary) = line("[")
+        .and_then(|rest| rest.split_once('|'))
+        .unwrap_or((title, cause));
+
+    let summary = summary.split_once("] ").map_or(summary, |(_, text)| text);
+    let reason = line("Error message: ")
+        .or(line("- "))
+        .or(summary.lines().next())?;
     Some(UnreachableRepository {
         name: name.to_owned(),
-        reason: reason.unwrap_or("unknown error").to_owned(),
+        reason: format!("{reason}; to investigate, run `zypper refresh`"),
     })
 }
 
@@ -122,50 +160,16 @@ fn error_texts<'a>(document: &'a Document<'_>) -> impl Iterator<Item = &'a str> 
         .filter_map(|node| node.text())
 }
 
-fn is_success(out: &CommandOutput) -> bool {
+pub(crate) fn is_success(out: &CommandOutput) -> bool {
     out.code
         .is_some_and(|code| SUCCESS_EXIT_CODES.contains(&code))
 }
 
-/// Lists the available upgrades, including packages that obsolete an installed package with a
-/// different name.
-pub(crate) async fn list_upgrades(host: &HostAccess) -> Result<Vec<PackageUpgrade>> {
-    let out = host
-        .run_command(&zypper_command(&[
-            "--no-refresh",
-            "list-updates",
-            "-t",
-            "package",
-        ]))
-        .await?;
-    if !is_success(&out) {
-        return Err(zypper_error("list available updates", &out));
-    }
-    let mut upgrades = parse_upgrades(&out.stdout)?;
-    let successors = list_successors(host).await?;
-    upgrades.extend(successors.into_iter().map(|(new, old)| PackageUpgrade {
-        impact: UpdateImpact::of_package(new.name()),
-        package: new,
-        installed: Some(old),
-        published: None,
-        download: None,
-        security: None,
-    }));
-    list_security_fixes(host).await?.mark(&mut upgrades);
-    let names = upgrades.iter().map(|u| u.package.name().to_owned());
-    let argv: Vec<String> = ["sh", "-c", METADATA_SCRIPT, "sh"]
-        .map(str::to_owned)
-        .into_iter()
-        .chain(names)
-        .collect();
-    let primary = host.run_command(&argv).await?;
-    check_output("read package metadata", &primary)?;
-    add_descriptions(&mut upgrades, &primary.stdout);
-    Ok(upgrades)
-}
+/// A map from a security version to its CVE or patch IDs. The architecture is always `noarch`.
+type SecurityFixes = BTreeMap<PackageName, BTreeSet<String>>;
 
-/// Lists the security fixes that the installed packages lack.
-async fn list_security_fixes(host: &HostAccess) -> Result<SecurityFixes> {
+/// Lists the security versions in the patches that the host needs.
+pub(crate) async fn list_security_fixes(host: &HostAccess) -> Result<SecurityFixes> {
     let out = host
         .run_command(&zypper_command(&["--no-refresh", "list-patches"]))
         .await?;
@@ -217,17 +221,17 @@ fn parse_security_patches(xml: &str) -> Result<BTreeMap<String, Vec<String>>> {
     Ok(named.collect())
 }
 
-/// Parses the package name from a patch conflict such as `bash < 5.2-1` or `bash.x86_64 < 5.2-1`.
+/// Parses the fixed version from a patch conflict such as `bash < 5.2-1` or `bash.x86_64 < 5.2-1`.
 /// Returns `None` for a source package and for any other text.
-fn outdated_package(conflict: &str) -> Option<&str> {
+fn fixed_version(conflict: &str) -> Option<PackageName> {
     const ARCHITECTURES: [&str; 8] = [
         ".noarch", ".x86_64", ".aarch64", ".i586", ".i686", ".armv7hl", ".ppc64le", ".s390x",
     ];
-    let (package, _) = conflict.trim().split_once(" < ")?;
+    let (package, version) = conflict.trim().split_once(" < ")?;
     let without_arch = ARCHITECTURES
         .iter()
         .find_map(|arch| package.strip_suffix(arch));
-    Some(without_arch.unwrap_or(package)).filter(|name| !name.contains([':', ' ']))
+    package_name(without_arch.unwrap_or(package), version, "noarch")
 }
 
 /// Parses the output of `zypper info -t patch` into the security fixes of each package. A patch
@@ -244,15 +248,16 @@ fn patched_packages(info: &str, patches: &BTreeMap<String, Vec<String>>) -> Secu
         let Some((patch, issues)) = current else {
             continue;
         };
-        let Some(package) = outdated_package(value) else {
+        let Some(package) = fixed_version(value) else {
             continue;
         };
-        if issues.is_empty() {
-            fixes.add(package, Some(patch));
-        }
-        for issue in issues {
-            fixes.add(package, Some(issue));
-        }
+        let ids = fixes.entry(package).or_default();
+        ids.extend(
+            issues
+                .iter()
+                .chain(issues.is_empty().then_some(patch))
+                .cloned(),
+        );
     }
     fixes
 }
@@ -263,6 +268,11 @@ fn patched_packages(info: &str, patches: &BTreeMap<String, Vec<String>>) -> Secu
 pub(crate) async fn list_successors(
     host: &HostAccess,
 ) -> Result<BTreeMap<PackageName, PackageName>> {
+    find_successors(host, &full_upgrade(host).await?.unwrap_or_default()).await
+}
+
+/// Simulates an update of all packages. Returns `None` if zypper refuses the update.
+pub(crate) async fn full_upgrade(host: &HostAccess) -> Result<Option<PackageTransaction>> {
     let everything = zypper_command(&[
         "--no-refresh",
         "update",
@@ -271,14 +281,21 @@ pub(crate) async fn list_successors(
         "--dry-run",
     ]);
     let out = host.run_command(&everything).await?;
-    let mut successors = BTreeMap::new();
     if !is_success(&out) {
         // The blocking package is identified later, when the packages are resolved individually.
-        tracing::warn!("{}", zypper_error("list obsoleted packages", &out).chain());
-        return Ok(successors);
+        tracing::warn!("{}", zypper_error("simulate a full update", &out).chain());
+        return Ok(None);
     }
-    let all = parse_summary(&out.stdout, &BTreeSet::new())?;
-    for old in all.removed {
+    parse_summary(&out.stdout, &BTreeSet::new()).map(Some)
+}
+
+/// Returns a map from each obsoleting package in a transaction to the package that is removed.
+pub(crate) async fn find_successors(
+    host: &HostAccess,
+    all: &PackageTransaction,
+) -> Result<BTreeMap<PackageName, PackageName>> {
+    let mut successors = BTreeMap::new();
+    for old in &all.removed {
         let search = zypper_command(&[
             "--no-refresh",
             "search",
@@ -293,7 +310,7 @@ pub(crate) async fn list_successors(
             .iter()
             .find(|c| c.from.is_none() && names.contains(c.to.name()));
         if let Some(new) = new {
-            successors.insert(new.to.clone(), old);
+            successors.insert(new.to.clone(), old.clone());
         }
     }
     Ok(successors)
@@ -307,86 +324,6 @@ fn solvable_names(xml: &str) -> Result<BTreeSet<String>> {
     Ok(solvables
         .filter_map(|node| node.attribute("name").map(str::to_owned))
         .collect())
-}
-
-fn parse_upgrades(xml: &str) -> Result<Vec<PackageUpgrade>> {
-    let document = parse_xml(xml)?;
-    let updates = document
-        .descendants()
-        .filter(|node| node.has_tag_name("update"));
-    let mut all = Vec::new();
-    for node in updates {
-        if let Some(upgrade) = parse_update_element(node) {
-            all.push(upgrade);
-        } else {
-            tracing::warn!(
-                "skipping a package with an unrecognized name: {:?}",
-                node.attribute("name")
-            );
-        }
-    }
-    Ok(all)
-}
-
-/// Parses a package upgrade from an `<update>` element in the XML output of zypper. Returns `None`
-/// if an attribute is missing or the package name is invalid.
-fn parse_update_element(node: Node<'_, '_>) -> Option<PackageUpgrade> {
-    let (name, arch) = (node.attribute("name")?, node.attribute("arch")?);
-    let package = package_name(name, node.attribute("edition")?, arch)?;
-    let old_arch = node.attribute("arch-old").unwrap_or(arch);
-    let installed = package_name(name, node.attribute("edition-old")?, old_arch);
-    Some(PackageUpgrade {
-        package,
-        installed,
-        published: None,
-        download: None,
-        impact: UpdateImpact::of_package(name),
-        security: None,
-    })
-}
-
-/// A shell script that prints `name arch epoch version release built size` for every build of the
-/// packages that are passed as arguments. zypper does not report build times or sizes, so the
-/// script reads the cached repository metadata.
-const METADATA_SCRIPT: &str = concat!(
-    r#"
-for file in /var/cache/zypp/raw/*/repodata/*primary.xml*; do
-  case $file in
-    *.gz) zcat "$file" ;; *.zst) zstdcat "$file" ;; *.xz) xzcat "$file" ;; "#,
-    r#"*.bz2) bzcat "$file" ;; *.xml) cat "$file" ;;
-  esac
-done | awk -v names="$*" '
-  function value(key) { return match($0, key "=\"[^\"]*\"") "#,
-    r#"? substr($0, RSTART + length(key) + 2, RLENGTH - length(key) - 3) : "" }
-  function text() { sub(/^[^>]*>/, ""); sub(/<.*/, ""); return $0 }
-  BEGIN { n = split(names, list, " "); for (i = 1; i <= n; i++) wanted[list[i]] = 1 }
-  /^ *<name>/ { name = text() }
-  /^ *<arch>/ { arch = text() }
-  /^ *<version / { version = value("epoch") "\t" value("ver") "\t" value("rel") }
-  /^ *<time / { built = value("build") }
-  /^ *<size / { size = value("package") }
-  /^ *<\/package>/ && (name in wanted) { print name "\t" arch "\t" version "\t" built "\t" size }
-'"#
-);
-
-fn add_descriptions(upgrades: &mut [PackageUpgrade], primary: &str) {
-    for line in primary.lines() {
-        let fields: Vec<&str> = line.split('\t').collect();
-        let [name, arch, epoch, version, release, built, size] = fields.as_slice() else {
-            continue;
-        };
-        let Some(package) = package_name(name, &format!("{epoch}:{version}-{release}"), arch)
-        else {
-            continue;
-        };
-        for upgrade in upgrades.iter_mut().filter(|u| u.package == package) {
-            upgrade.published = built
-                .parse()
-                .ok()
-                .and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
-            upgrade.download = size.parse().ok();
-        }
-    }
 }
 
 pub(crate) async fn dry_run(
@@ -443,7 +380,7 @@ fn parse_summary(xml: &str, requested: &BTreeSet<PackageName>) -> Result<Package
 
 /// Returns the build that a `<solvable>` element describes. `edition` and `arch` are the names of
 /// the attributes that contain the version and the architecture.
-fn solvable_build(node: Node<'_, '_>, edition: &str, arch: &str) -> Option<PackageName> {
+pub(crate) fn solvable_build(node: Node<'_, '_>, edition: &str, arch: &str) -> Option<PackageName> {
     package_name(
         node.attribute("name")?,
         node.attribute(edition)?,
@@ -498,13 +435,12 @@ fn problem_reasons(description: &str) -> String {
 
 /// Builds an error from the error messages in the XML output of zypper. Falls back to the raw
 /// output if there are no such messages.
-fn zypper_error(action: &str, out: &CommandOutput) -> Error {
+pub(crate) fn zypper_error(action: &str, out: &CommandOutput) -> Error {
     let messages = parse_xml(&out.stdout).map(|document| {
-        let lines = error_texts(&document).flat_map(str::lines);
-        lines
-            .map(str::trim)
+        // A message ends with its cause, so each message is kept together as one line.
+        error_texts(&document)
+            .map(|text| text.split_whitespace().collect::<Vec<_>>().join(" "))
             .filter(|line| !line.is_empty())
-            .map(str::to_owned)
             .collect::<Vec<_>>()
     });
     match messages {
@@ -526,11 +462,24 @@ pub(crate) async fn download_packages(
 ) -> Result<()> {
     let argv = install_command_with(&["--download-only"], capability_arguments(requested));
     let out = host.run_command(&argv).await?;
-    if is_success(&out) {
-        Ok(())
-    } else {
-        Err(zypper_error("download packages", &out))
+    if !is_success(&out) {
+        return Err(zypper_error("download packages", &out));
     }
+    if !out.stdout.contains("[files missing") {
+        return Ok(());
+    }
+
+    // If the parallel download fails, zypper prints no error and exits with 0.
+    let document = parse_xml(&out.stdout)?;
+    let texts = document.descendants().filter(Node::is_text);
+    let failures: Vec<_> = texts
+        .filter_map(|node| node.text()?.strip_prefix("Preloading: "))
+        .filter(|file| !file.ends_with("[done]") && !file.ends_with("in cache]"))
+        .collect();
+    Err(Error::failed(format!(
+        "cannot download packages: {}",
+        failures.join("; ")
+    )))
 }
 
 pub(crate) async fn install_transaction(
@@ -552,35 +501,7 @@ pub(crate) async fn install_transaction(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transaction::tests::{format_transaction, format_upgrades};
-
-    #[test]
-    fn parses_available_upgrades() {
-        let mut all = parse_upgrades(include_str!("../fixtures/zypper-updates.xml")).unwrap();
-        // The test runs the metadata script on `fixtures/zypper-primary.xml`.
-        let directory = tempfile::tempdir().unwrap();
-        std::fs::write(
-            directory.path().join("primary.xml"),
-            include_str!("../fixtures/zypper-primary.xml"),
-        )
-        .unwrap();
-        let script = METADATA_SCRIPT.replace(
-            "/var/cache/zypp/raw/*/repodata",
-            &directory.path().to_string_lossy(),
-        );
-        let out = std::process::Command::new("sh")
-            .args(["-c", &script, "sh", "lab-base", "lab-good"])
-            .output()
-            .unwrap();
-        add_descriptions(&mut all, &String::from_utf8(out.stdout).unwrap());
-        insta::assert_snapshot!(format_upgrades(&all), @r"
-        lab-base-1-1.noarch -> lab-base-2-1.noarch 2026-11-21T15:24:48Z 6333 None
-        lab-broken-1-1.noarch -> lab-broken-2-1.noarch ? ? None
-        lab-good-1-1.noarch -> lab-good-2-1.noarch 2026-11-21T15:24:48Z 6349 None
-        lab-needy-1-1.noarch -> lab-needy-2-1.noarch ? ? None
-        lab-stuck-1-1.noarch -> lab-stuck-2-1.noarch ? ? None
-        ");
-    }
+    use crate::transaction::tests::format_transaction;
 
     #[test]
     fn parses_the_transaction_summary() {
@@ -627,18 +548,15 @@ mod tests {
         let patches =
             parse_security_patches(include_str!("../fixtures/zypper-patches.xml")).unwrap();
         let info = include_str!("../fixtures/zypper-patch-info.txt");
+        let ids = BTreeSet::from(["CVE-2026-0001", "CVE-2026-0002"].map(str::to_owned));
+        let fixed = ["lab-good-2-1.noarch", "lab-plain-2-1.noarch"];
+        let expected = fixed.map(|name| (name.parse().unwrap(), ids.clone()));
+        assert_eq!(patched_packages(info, &patches), expected.into());
         assert_eq!(
-            patched_packages(info, &patches).listed(),
-            [
-                "lab-good: CVE-2026-0001 CVE-2026-0002",
-                "lab-plain: CVE-2026-0001 CVE-2026-0002"
-            ]
+            fixed_version("    python3.11.x86_64 < 3.11.9-1"),
+            "python3.11-3.11.9-1.noarch".parse().ok()
         );
-        assert_eq!(
-            outdated_package("    python3.11.x86_64 < 3.11.9-1"),
-            Some("python3.11")
-        );
-        assert_eq!(outdated_package("    srcpackage:bash < 5.2-1"), None);
+        assert_eq!(fixed_version("    srcpackage:bash < 5.2-1"), None);
     }
 
     #[test]
@@ -651,16 +569,24 @@ mod tests {
             .collect();
         assert_eq!(
             found,
-            ["gone: Failed to connect to 127.0.0.1:9 after 0 ms: Could not connect to server"]
+            [
+                "gone: Failed to connect to 127.0.0.1:9 after 0 ms: Could not connect to server; to investigate, run `zypper refresh`"
+            ]
         );
+        let without_id = parse_refresh_failure(
+            "Problem retrieving files from 'The X'.",
+            "Skipping repository 'The X' because of the above error.",
+        );
+        assert_eq!(without_id.unwrap().name, "The X");
         let out = CommandOutput {
             code: Some(4),
             stdout: refresh.into(),
             stderr: String::new(),
         };
         let message = zypper_error("ask", &out).message;
+        assert!(message.contains("Could not connect"), "{message}");
         assert!(
-            !message.contains('<') && message.contains("have not been refreshed"),
+            !message.contains('<') && message.contains("Repository 'gone' is invalid"),
             "{message}"
         );
     }

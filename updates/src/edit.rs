@@ -7,10 +7,13 @@
 //! vendor's operator are preserved.
 
 use cluster::json::{metadata_of, spec_of};
+use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
+use crate::maintenance_window::suspension::{label_end, label_value};
 use crate::names::{POLICY_LABEL, SUSPEND_LABEL};
+use crate::time_format::in_utc;
 use crate::{
     BootId, CronSchedule, MaintenanceWindow, NodePolicy, TimeZoneName, UpdateItem, WindowDuration,
 };
@@ -21,17 +24,24 @@ pub enum ManagerEdit {
     /// Adds a maintenance window.
     AddWindow(MaintenanceWindow),
     /// Removes a maintenance window.
-    RemoveWindow(WindowSelector),
+    RemoveWindow {
+        /// The window to remove.
+        selector: WindowSelector,
+        /// True if the last window may be removed, which allows updates at any time.
+        any_time: bool,
+    },
     /// Bans a package or live patch, so that no node installs the item.
     Ban(UpdateItem),
     /// Removes the ban of a package or live patch.
     Unban(UpdateItem),
     /// Suspends the cluster, so that no update starts on any node.
     Suspend,
+    /// Suspends the cluster until the given time. Replaces any other suspension of the cluster.
+    SuspendUntil(Timestamp),
     /// Suspends updates for the cluster, and aborts the updates that have not modified their host
     /// yet.
     SuspendAndAbort,
-    /// Resumes updates for the cluster by setting `suspend` and `abortOnSuspend` to false.
+    /// Resumes updates for the cluster by clearing `suspend`, `suspendUntil` and `abortOnSuspend`.
     Resume,
     /// Approves a package or live patch for installation with `approval: manual`.
     Approve(UpdateItem),
@@ -95,8 +105,8 @@ struct ManagerVersion {
 /// `UpdateManager`.
 ///
 /// # Errors
-/// Fails if a window or ban to remove does not exist, or if a selector matches several windows. No
-/// edit is applied in that case.
+/// Fails if a window or ban to remove does not exist, if a selector matches several windows, or if
+/// the last window is removed without `any_time`. No edit is applied in that case.
 pub fn apply_edits(manager: &Value, edits: &[ManagerEdit]) -> Result<EditResult, EditRefusal> {
     let stored: Option<Map<String, Value>> = spec_of(manager);
     let mut spec = SpecEditor {
@@ -126,13 +136,16 @@ pub fn apply_edits(manager: &Value, edits: &[ManagerEdit]) -> Result<EditResult,
 
 const WINDOWS: &str = "maintenanceWindows";
 const SUSPEND: &str = "suspend";
+const SUSPEND_UNTIL: &str = "suspendUntil";
 const ABORT_ON_SUSPEND: &str = "abortOnSuspend";
 
 /// Returns the default value of an unset field of the `UpdateManager` spec: false for `suspend` and
-/// `abortOnSuspend`, and an empty list otherwise.
+/// `abortOnSuspend`, null for `suspendUntil`, and an empty list otherwise.
 fn default_value(key: &str) -> Value {
     if [SUSPEND, ABORT_ON_SUSPEND].contains(&key) {
         false.into()
+    } else if key == SUSPEND_UNTIL {
+        Value::Null
     } else {
         Value::Array(Vec::new())
     }
@@ -168,28 +181,29 @@ impl SpecEditor<'_> {
     fn apply_edit(&mut self, edit: &ManagerEdit) -> Result<String, EditRefusal> {
         match edit {
             ManagerEdit::AddWindow(window) => Ok(self.add_window(window)),
-            ManagerEdit::RemoveWindow(selector) => self.remove_window(selector),
+            ManagerEdit::RemoveWindow { selector, any_time } => {
+                self.remove_window(selector, *any_time)
+            }
             ManagerEdit::Ban(item) => Ok(self.add_ban(item)),
             ManagerEdit::Unban(item) => self.remove_ban(item),
             ManagerEdit::Suspend => Ok(self.set_switches(
                 &[SUSPEND],
-                true,
                 "updates suspended for the cluster",
                 "updates are already suspended for the cluster",
             )),
             ManagerEdit::SuspendAndAbort => Ok(self.set_switches(
                 &[SUSPEND, ABORT_ON_SUSPEND],
-                true,
                 "updates suspended for the cluster; aborting updates that have not modified \
                  their host",
                 "updates are already suspended for the cluster, with abortOnSuspend set",
             )),
-            ManagerEdit::Resume => Ok(self.set_switches(
-                &[SUSPEND, ABORT_ON_SUSPEND],
-                false,
-                "updates resumed",
-                "updates are not suspended for the cluster",
-            )),
+            ManagerEdit::SuspendUntil(end) => {
+                self.resume();
+                self.set(SUSPEND_UNTIL, end.to_string());
+                let end = in_utc(*end);
+                Ok(format!("updates suspended for the cluster until {end}"))
+            }
+            ManagerEdit::Resume => Ok(self.resume().to_owned()),
             ManagerEdit::Approve(item @ UpdateItem::Package(_)) => {
                 Ok(self.add_approval("approvedPackages", &item.to_string(), &item.to_string()))
             }
@@ -204,12 +218,23 @@ impl SpecEditor<'_> {
         }
     }
 
-    fn set_switches(&mut self, keys: &[&str], on: bool, done: &str, already: &str) -> String {
-        if keys.iter().all(|key| self.get(key) == Value::Bool(on)) {
+    fn resume(&mut self) -> &'static str {
+        let mut message = "updates are not suspended for the cluster";
+        for key in [SUSPEND, SUSPEND_UNTIL, ABORT_ON_SUSPEND] {
+            if self.get(key) != default_value(key) {
+                self.set(key, default_value(key));
+                message = "updates resumed";
+            }
+        }
+        message
+    }
+
+    fn set_switches(&mut self, keys: &[&str], done: &str, already: &str) -> String {
+        if keys.iter().all(|key| self.get(key) == Value::Bool(true)) {
             return already.to_owned();
         }
         for key in keys {
-            self.set(key, on);
+            self.set(key, true);
         }
         done.to_owned()
     }
@@ -242,7 +267,11 @@ impl SpecEditor<'_> {
         format!("maintenance window {} added", show_window(window))
     }
 
-    fn remove_window(&mut self, selector: &WindowSelector) -> Result<String, EditRefusal> {
+    fn remove_window(
+        &mut self,
+        selector: &WindowSelector,
+        any_time: bool,
+    ) -> Result<String, EditRefusal> {
         let mut windows = self.list(WINDOWS);
         let found: Vec<(usize, MaintenanceWindow)> = windows
             .iter()
@@ -251,6 +280,18 @@ impl SpecEditor<'_> {
             .filter(|(_, w)| selector.matches_window(w))
             .collect();
         match found.as_slice() {
+            [(_, window)] if windows.len() == 1 && !any_time => Err(EditRefusal {
+                message: format!(
+                    "{} is the last maintenance window. Without a window, updates and reboots can \
+                     start at any time, including immediately",
+                    show_window(window)
+                ),
+                hint: Some(
+                    "add another window first, or pass --any-time. To pause updates, run \
+                     `smartup updates suspend`"
+                        .into(),
+                ),
+            }),
             [(at, window)] => {
                 windows.remove(*at);
                 self.set(WINDOWS, windows);
@@ -372,6 +413,12 @@ pub fn edit_labels(
             "suspended".to_owned(),
             "is already suspended",
         ),
+        NodeEdit::SuspendUntil(end) => (
+            SUSPEND_LABEL,
+            Some(label_value(end)),
+            format!("suspended until {}", in_utc(end)),
+            "is already suspended until that time",
+        ),
         NodeEdit::Resume => (
             SUSPEND_LABEL,
             None,
@@ -386,7 +433,7 @@ pub fn edit_labels(
         ),
     };
     let unchanged = match edit {
-        NodeEdit::Suspend => labels.contains_key(key),
+        NodeEdit::Suspend => labels.get(key).is_some_and(|v| label_end(v).is_none()),
         _ => labels.get(key) == value.as_ref(),
     };
     let patch = (!unchanged).then(|| json!({ "metadata": { "labels": { key: value } } }));
@@ -404,6 +451,8 @@ pub fn edit_labels(
 pub enum NodeEdit {
     /// Suspends the node, so that no update starts on the node.
     Suspend,
+    /// Suspends the node until the given time. Replaces any other suspension of the node.
+    SuspendUntil(Timestamp),
     /// Resumes updates on a suspended node.
     Resume,
     /// Sets the node label that requests an update stage: `fast`, `slow`, `stable` or `auto`.

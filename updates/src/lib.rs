@@ -11,6 +11,7 @@ pub mod names;
 mod node_group;
 mod node_request;
 pub mod node_status;
+mod patch_status;
 pub mod planner;
 mod policy;
 mod slot;
@@ -26,13 +27,18 @@ pub use builds::item::{UpdateItem, suggest_item};
 pub use builds::k3s_update::K3sUpdate;
 pub use builds::package::{BannedPackages, PackageName};
 pub use builds::publication_dates::PublicationDates;
+pub use builds::seen::{FoundUpdate, SeenUpdates};
+pub use maintenance_window::blackout::{Blackout, describe_blackouts};
 pub use maintenance_window::schedule::CronSchedule;
 pub use maintenance_window::time_zone::TimeZoneName;
-pub use maintenance_window::window::{MaintenanceWindow, WindowGate, WindowOpening, window_gate};
+pub use maintenance_window::window::{
+    MaintenanceWindow, WindowGate, WindowOpening, window_at, window_gate,
+};
 pub use maintenance_window::window_duration::WindowDuration;
 pub use merge_patch::diff_patch;
 pub use node_group::{NodeGroup, NodeGroups, UpstreamCluster};
 pub use node_request::NodeRequest;
+pub use patch_status::{AGENT_REPORT_TIMEOUT, FIX_OVERDUE_AGE, FixReport, MissingFix, PatchStatus};
 pub use policy::{NodePolicy, UpdateStage};
 pub use slot::UpdateSlot;
 pub use stage_assignment::{StageRequest, assign_stages};
@@ -42,8 +48,8 @@ pub use values::k3s_release::check_k3s_release;
 pub use values::notify_template::{NotifyTemplate, NotifyValues};
 pub use values::patch_name::PatchName;
 pub use values::pattern_types::{
-    AlertLabel, AlertPattern, ApiVersion, BootId, CaBundle, CheckPattern, CronJobName, DnsLabel,
-    GroupName, HostCommand, HostPath, K3sTarget, LabelValue, MetadataKey, NamePattern, ObjectName,
-    PlanNamespace, PodSelector, ServiceName, TransactionId, WebUrl,
+    AlertLabel, AlertPattern, ApiVersion, BootId, CaBundle, CheckPattern, CronJobName, CveId,
+    DnsLabel, GroupName, HostCommand, HostPath, K3sTarget, LabelValue, MetadataKey, NamePattern,
+    ObjectName, PlanNamespace, PodSelector, ServiceName, TransactionId, WebUrl,
 };
 pub use values::wildcard::matches_wildcard;

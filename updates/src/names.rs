@@ -23,9 +23,15 @@ pub const SUSPEND_LABEL: &str = "maintenance.virtuozzo.io/suspend";
 /// Annotation of the `UpdateManager` that contains an RFC 3339 timestamp. When the value changes,
 /// every node checks for updates immediately.
 pub const CHECK_ANNOTATION: &str = "maintenance.virtuozzo.io/check-requested-at";
+/// Annotation of the `UpdateManager` that requests specific fixes now. The value is a
+/// [`crate::api::FixRollout`] as JSON.
+pub const FIX_ANNOTATION: &str = "maintenance.virtuozzo.io/fix";
 /// Annotation of the `UpdateManager` that names the failed updates whose versions an administrator
 /// has released with `smartup updates retry`.
 pub const RETRY_ANNOTATION: &str = "maintenance.virtuozzo.io/retry";
+/// Annotation of the `UpdateManager`. When the value changes, the controller sends a test
+/// notification, and reports the result in `status.notificationTest`.
+pub const TEST_NOTIFICATION_ANNOTATION: &str = "maintenance.virtuozzo.io/test-notification";
 
 /// Node annotation that requests an immediate update, ahead of other nodes and regardless of
 /// maintenance windows. The value is an RFC 3339 timestamp. The request is valid for one hour and

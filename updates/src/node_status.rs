@@ -1,27 +1,21 @@
 //! Computes the values that the controller writes to the spec of each `NodeUpdate` and to the
 //! status of the `UpdateManager`.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 
-use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use sha2::{Digest as _, Sha256};
 
 use crate::api::{
-    AGENTS_REPORTING, AvailableUpdate, Installer, ItemsStatus, K3sRequest, NodeStatus, NodeSummary,
-    NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, Reason, SPEC_VALID, StageDelays, State,
-    UpdateListing, UpdateManagerSpec, make_condition,
+    AGENTS_REPORTING, Installer, ItemsStatus, K3sRequest, NodeStatus, NodeSummary, NodeUpdate,
+    NodeUpdateSpec, NodeUpdateStatus, Reason, SPEC_VALID, State, UpdateManagerSpec, make_condition,
 };
+use crate::maintenance_window::suspension::label_end;
 use crate::names::{POLICY_LABEL, SUSPEND_LABEL};
 use crate::{
-    BannedPackages, NodeGroups, NodePolicy, PackageName, PatchName, StageRequest, UpdateStage,
-    WindowGate, assign_stages, window_gate,
+    AGENT_REPORT_TIMEOUT, NodePolicy, PatchStatus, StageRequest, UpdateStage, assign_stages,
 };
-
-/// Time without a report after which an update agent counts as not reporting. An update agent
-/// checks for updates every 24 hours (Virtuozzo's manual, section 7.4), and the check may take one
-/// hour.
-pub const AGENT_REPORT_TIMEOUT: SignedDuration = SignedDuration::from_hours(25);
 
 /// Returns true if the last report of an update agent is older than [`AGENT_REPORT_TIMEOUT`].
 pub(crate) fn is_agent_silent(status: &NodeUpdateStatus, now: Timestamp) -> bool {
@@ -140,6 +134,7 @@ pub fn desired_specs<'a>(
                 check,
                 host,
                 k3s,
+                fix: None,
                 download,
                 transaction,
                 retry,
@@ -179,17 +174,22 @@ fn check_token(spec: &UpdateManagerSpec, requested: Option<&str>) -> String {
 
 /// Returns every reason why no update starts automatically on a node. The node status shows the
 /// first reason.
-pub fn hold_reasons(spec: Option<&UpdateManagerSpec>, node: &StatusInput<'_>) -> Vec<Reason> {
+pub fn hold_reasons(
+    spec: Option<&UpdateManagerSpec>,
+    node: &StatusInput<'_>,
+    now: Timestamp,
+) -> Vec<Reason> {
+    let suspension = node.labels.get(SUSPEND_LABEL);
     let by_label = [
         (
-            node.labels.contains_key(SUSPEND_LABEL),
+            suspension.is_some_and(|value| label_end(value).is_none_or(|end| now < end)),
             Reason::ManuallySuspended,
         ),
         (node.requested_policy(spec).is_none(), Reason::InvalidStage),
     ];
     let by_spec = match spec {
         Some(spec) => vec![
-            (spec.suspend, Reason::ClusterSuspended),
+            (spec.is_suspended(now), Reason::ClusterSuspended),
             (
                 spec.suspend_storage_nodes && serves_storage(spec, node),
                 Reason::StorageNode,
@@ -209,6 +209,18 @@ pub fn hold_reasons(spec: Option<&UpdateManagerSpec>, node: &StatusInput<'_>) ->
         .collect()
 }
 
+/// Returns the time at which all [`hold_reasons`] of a node have expired. Returns `None` if the
+/// node has no hold, or a hold without an end.
+pub fn hold_end(
+    spec: Option<&UpdateManagerSpec>,
+    node: &StatusInput<'_>,
+    now: Timestamp,
+) -> Option<Timestamp> {
+    let of_node = node.labels.get(SUSPEND_LABEL).and_then(|v| label_end(v));
+    let end = of_node.max(spec?.suspension_end())?;
+    (now < end && hold_reasons(spec, node, end).is_empty()).then_some(end)
+}
+
 /// Returns true if the host is image-based and the spec does not enable updates on such hosts.
 fn lacks_image_opt_in(spec: &UpdateManagerSpec, node: &StatusInput<'_>) -> bool {
     !spec.experimental.image_based_updates
@@ -226,232 +238,83 @@ fn serves_storage(spec: &UpdateManagerSpec, node: &StatusInput<'_>) -> bool {
     }
 }
 
-/// Returns the status of each node, sorted by node name. `desired` is the result of
-/// [`desired_specs`]. If `spec` is `None` (missing or invalid), all nodes are suspended.
-pub fn node_statuses(
+/// The planner's assessment of the updates that a node lacks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeAssessment {
+    /// Status of the packages, including a due reboot.
+    pub packages: PatchStatus,
+    /// Status of the live patches. A host without a live patching tool lacks no patch.
+    pub patches: PatchStatus,
+    /// Number of packages with an available update that is not banned or excluded.
+    pub available: u32,
+    /// Reason why the node may lack unknown fixes. A suspension or a wait never hides this reason.
+    pub unchecked: Option<Reason>,
+    /// Time since which the oldest known security fix has been missing.
+    pub oldest_missing_fix: Option<Timestamp>,
+}
+
+impl NodeAssessment {
+    /// Returns the worse of the statuses of the packages and the live patches.
+    pub fn status(&self) -> &PatchStatus {
+        (&self.packages).max(&self.patches)
+    }
+}
+
+/// Returns the entry of a node in the status of the `UpdateManager`.
+pub fn node_status(
     spec: Option<&UpdateManagerSpec>,
-    nodes: &[StatusInput<'_>],
-    desired: &BTreeMap<&str, NodeUpdateSpec>,
-    now: Timestamp,
-) -> Vec<NodeStatus> {
-    let builder = StatusBuilder {
-        bans: spec
-            .map(UpdateManagerSpec::blocked_packages)
-            .unwrap_or_default(),
-        banned_patches: spec
-            .map(|s| s.banned_patches.iter().copied().collect())
-            .unwrap_or_default(),
-        closed: spec
-            .map(|spec| closed_groups(spec, now))
-            .unwrap_or_default(),
-        groups: spec.map(|spec| &spec.groups),
-        delays: spec.map(|s| s.stage_delays).unwrap_or_default(),
-        installs: spec.is_none_or(|s| s.host.installer == Installer::Smartup),
-        security_delays: spec
-            .map(|s| s.security_delays.within(&s.stage_delays))
-            .unwrap_or_default(),
-        now,
+    node: &StatusInput<'_>,
+    assessment: &NodeAssessment,
+) -> NodeStatus {
+    let items = |status: &PatchStatus| ItemsStatus {
+        status: status.state(),
+        reason: status.reason().cloned(),
+        // The API stores whole seconds. A fraction would cause a write in every pass.
+        until: status.until().and_then(whole_seconds),
+        number_of_packages_to_update: None,
     };
-    let mut statuses: Vec<_> = nodes
-        .iter()
-        .map(|node| {
-            let held = hold_reasons(spec, node).into_iter().next();
-            builder.node_status(node, held, desired.get(node.name).map(|w| w.stage))
-        })
-        .collect();
-    statuses.sort_by(|a, b| a.id.cmp(&b.id));
-    statuses
-}
 
-/// Returns a flag per group that is true if all maintenance windows of the group are closed. An
-/// additional last flag covers the nodes that match no group.
-fn closed_groups(spec: &UpdateManagerSpec, now: Timestamp) -> Vec<bool> {
-    let common = &spec.maintenance_windows[..];
-    let of_groups = spec.groups.iter().map(|(group, _)| group.windows(common));
-    of_groups
-        .chain([common])
-        .map(|windows| matches!(window_gate(windows, now), WindowGate::Closed(_)))
-        .collect()
-}
-
-struct StatusBuilder<'a> {
-    bans: BannedPackages<'a>,
-    banned_patches: HashSet<PatchName>,
-    /// True for each node group whose maintenance windows are all closed, by group index. The last
-    /// entry covers the nodes that match no group.
-    closed: Vec<bool>,
-    groups: Option<&'a NodeGroups>,
-    delays: StageDelays,
-    security_delays: StageDelays,
-    /// True if smartup installs OS updates. False if each host's own updater does.
-    installs: bool,
-    now: Timestamp,
-}
-
-/// Counts of the available updates, or the reason why the counts are unknown.
-type CountResult = Result<ItemCount, Reason>;
-
-#[derive(Default)]
-struct ItemCount {
-    all: u32,
-    due: u32,
-    /// True if a package repository was unreachable, so more updates may be available than were
-    /// counted.
-    partial: bool,
-}
-
-impl StatusBuilder<'_> {
-    fn node_status(
-        &self,
-        node: &StatusInput<'_>,
-        held: Option<Reason>,
-        stage: Option<UpdateStage>,
-    ) -> NodeStatus {
-        let report = node.report().ok_or(Reason::NotReported).and_then(|report| {
-            if is_agent_silent(report, self.now) {
-                Err(Reason::AgentNotReporting)
-            } else {
-                Ok(report)
-            }
-        });
-        // A host without a live patching tool has no patches due. In contrast, every host has
-        // packages, so a missing package listing means that the state is unknown.
-        let unsupported = report
-            .as_ref()
-            .ok()
-            .filter(|r| r.patches.is_none())
-            .map(|_| Reason::NotSupported);
-        let patches = report.clone().and_then(|r| match &r.patches {
-            Some(listing) => self.count_items(
-                listing,
-                stage,
-                |patch| self.banned_patches.contains(patch),
-                |_| false,
-            ),
-            None => Ok(ItemCount::default()),
-        });
-        let packages = report.and_then(|r| match &r.packages {
-            Some(listing) => self.count_items(
-                listing,
-                stage,
-                |package| self.bans.includes(package),
-                PackageName::is_k3s_update,
-            ),
-            None => Err(Reason::NotSupported),
-        });
-        let number = packages
-            .as_ref()
-            .ok()
-            .map(|found| found.all)
-            .filter(|n| *n > 0);
-        let group_index = self
-            .groups
-            .map_or(0, |groups| groups.position_of(node.labels));
-        let closed = self.closed.get(group_index).copied().unwrap_or_default();
-        let mut ready_kernel = Self::items_status(&patches, held.clone(), closed);
-        ready_kernel.reason = ready_kernel.reason.or(unsupported);
-        NodeStatus {
-            id: node.name.to_owned(),
-            kernel: node.report().map(|r| r.kernel.clone()),
-            ready_kernel,
-            rpm_packages: ItemsStatus {
-                number_of_packages_to_update: number,
-                ..Self::items_status(&packages, held, closed)
-            },
-            stage_name: stage,
-            group: self
-                .groups
-                .and_then(|groups| Some(groups.group_of(node.labels)?.name.clone())),
-        }
+    let mut ready_kernel = items(&assessment.patches);
+    if node.report().is_some_and(|report| report.patches.is_none()) {
+        ready_kernel.reason.get_or_insert(Reason::NotSupported);
     }
 
-    fn count_items<T>(
-        &self,
-        listing: &UpdateListing<T>,
-        stage: Option<UpdateStage>,
-        banned: impl Fn(&T) -> bool,
-        is_k3s: impl Fn(&T) -> bool,
-    ) -> CountResult {
-        if listing.error.is_some() {
-            return Err(Reason::CheckFailed);
-        }
-        if listing.checked_at.is_none() {
-            return Err(Reason::NotReported);
-        }
-        let stage = stage.unwrap_or(UpdateStage::Stable);
-        let allowed: Vec<_> = listing
-            .available
-            .iter()
-            .filter(|item| !banned(&item.name))
-            .collect();
-        // The host's own updater does not update k3s, so smartup always does.
-        let managed = allowed
-            .iter()
-            .filter(|item| self.installs || is_k3s(&item.name));
-        let due = managed.filter(|item| self.is_due(item, stage));
-        Ok(ItemCount {
-            all: u32::try_from(allowed.len()).unwrap_or(u32::MAX),
-            due: u32::try_from(due.count()).unwrap_or(u32::MAX),
-            partial: !listing.unreachable.is_empty(),
-        })
-    }
-
-    /// Returns true if the delay of `stage` has passed since the update was published.
-    fn is_due<T>(&self, item: &AvailableUpdate<T>, stage: UpdateStage) -> bool {
-        let delays = if item.security.is_some() {
-            &self.security_delays
-        } else {
-            &self.delays
-        };
-        self.now.duration_since(item.since.0) >= delays.delay_of(stage)
-    }
-
-    fn items_status(found: &CountResult, held: Option<Reason>, closed: bool) -> ItemsStatus {
-        let (status, reason) = match (held, found) {
-            (Some(reason), _) => (State::Suspended, Some(reason)),
-            (None, Err(reason)) => (State::Unknown, Some(reason.clone())),
-            (
-                None,
-                Ok(ItemCount {
-                    due: 0,
-                    partial: true,
-                    ..
-                }),
-            ) => (State::Unknown, Some(Reason::RepositoryUnreachable)),
-            (None, Ok(ItemCount { due: 0, .. })) => (State::UpToDate, None),
-            (None, Ok(_)) => (State::Pending, closed.then_some(Reason::WindowClosed)),
-        };
-        ItemsStatus {
-            status,
-            reason,
-            number_of_packages_to_update: None,
-        }
+    NodeStatus {
+        id: node.name.to_owned(),
+        kernel: node.report().map(|r| r.kernel.clone()),
+        ready_kernel,
+        rpm_packages: ItemsStatus {
+            number_of_packages_to_update: Some(assessment.available).filter(|n| *n > 0),
+            ..items(&assessment.packages)
+        },
+        stage_name: node.update.map(|update| update.spec.stage),
+        group: spec.and_then(|spec| Some(spec.groups.group_of(node.labels)?.name.clone())),
     }
 }
 
-/// Counts the nodes in each update state: suspended, pending, up to date or unknown.
-pub fn summarize_nodes(nodes: &[NodeStatus]) -> NodeSummary {
+fn whole_seconds(at: Timestamp) -> Option<Time> {
+    Timestamp::from_second(at.as_second()).ok().map(Time)
+}
+
+/// Counts the nodes in each state, and the nodes that are known to have all security fixes.
+pub fn summarize_nodes<'n>(nodes: impl IntoIterator<Item = &'n NodeAssessment>) -> NodeSummary {
     let mut summary = NodeSummary::default();
     for node in nodes {
         summary.nodes += 1;
-        *if has_state(node, &State::Suspended) {
-            &mut summary.suspended
-        } else if has_state(node, &State::Pending) && !has_state(node, &State::Unknown) {
-            &mut summary.pending
-        } else if node.ready_kernel.status == State::UpToDate
-            && node.rpm_packages.status == State::UpToDate
-        {
-            &mut summary.up_to_date
-        } else {
-            &mut summary.unknown
+        *match node.status().state() {
+            State::UpToDate => &mut summary.up_to_date,
+            State::Pending => &mut summary.pending,
+            State::Blocked => &mut summary.blocked,
+            State::Suspended => &mut summary.suspended,
+            State::Unknown | State::Other(_) => &mut summary.unknown,
         } += 1;
+
+        let oldest = node.oldest_missing_fix.and_then(whole_seconds);
+        summary.unchecked += u32::from(node.unchecked.is_some());
+        summary.with_all_fixes += u32::from(node.unchecked.is_none() && oldest.is_none());
+        summary.oldest_missing_fix = oldest.into_iter().chain(summary.oldest_missing_fix).min();
     }
     summary
-}
-
-/// Returns true if the live patches or the packages of a node are in `state`.
-fn has_state(node: &NodeStatus, state: &State) -> bool {
-    node.ready_kernel.status == *state || node.rpm_packages.status == *state
 }
 
 /// Returns the `SpecValid` and `AgentsReporting` conditions of the `UpdateManager`. `before`

@@ -7,11 +7,15 @@ use clap::Args;
 use control::hosts::prompt_target;
 use control::hosts::remote::RemoteHosts;
 use control::target::{Scope, Target};
-use control::updates::client::{ApiRoute, UpdateObjects, describe_context, local_kubeconfig};
-use engine::{Error, Result};
+use control::updates::audit::{AuditSources, Hosts};
+use control::updates::client::{
+    ApiRoute, REQUEST_TIMEOUT, UpdateObjects, describe_context, local_kubeconfig,
+};
+use engine::{Error, ErrorReason, Result};
 use kube::Client;
 
 use super::target::{TARGET_OPTIONS, TargetArgs};
+use crate::output::Terminal;
 
 /// The target flags of a command that only needs the Kubernetes API.
 #[derive(Debug, Args)]
@@ -79,6 +83,28 @@ impl ApiTargetArgs {
             Box::pin(UpdateObjects::find(route, self.dry_run)).await?,
             url,
         ))
+    }
+
+    /// Returns the sources of the update history. Only a kubeconfig requires the operator.
+    ///
+    /// # Errors
+    /// Fails if the target is invalid, or if a kubeconfig does not lead to smartup's operator.
+    pub async fn open_audit(&self) -> Result<AuditSources> {
+        let hosts = match self.resolve()? {
+            Target::Local => Hosts::Local,
+            Target::Config(file) => {
+                Hosts::Remote(Box::new(self.target.connect().load_hosts(&file, false)?))
+            }
+            Target::Kubeconfig(_) => {
+                return match self.open_objects(REQUEST_TIMEOUT).await {
+                    Err(e) if e.is(ErrorReason::UpdatesNotEnabled) => {
+                        Err(e.hint("pass `-f FILE` or `--local` to query the hosts directly"))
+                    }
+                    api => AuditSources::of_api(api?).await,
+                };
+            }
+        };
+        Ok(AuditSources::of_hosts(hosts, &Terminal).await)
     }
 
     /// Loads the hosts of the cluster config, for a command that needs SSH.

@@ -17,9 +17,9 @@ use crate::output::{self, ProgressDisplay};
 /// Uninstall the operator and stop patching the nodes
 ///
 /// smartup suspends updates and waits up to one hour for the updates in progress. smartup then
-/// deletes the operator, its node labels, the update history and the update settings (the
-/// UpdateManager resource). The settings include all maintenance windows and banned packages. The
-/// hosts' own automatic updates, such as unattended-upgrades, can run again. k3s keeps running.
+/// deletes the operator, its node labels and the update settings (the UpdateManager resource). The
+/// settings include all maintenance windows and banned packages. Each host keeps its update history.
+/// The hosts' own automatic updates, such as unattended-upgrades, can run again. k3s keeps running.
 ///
 /// To pause updates and keep the settings, run `smartup updates suspend` instead. `smartup disable`
 /// and `smartup updates disable` are the same command.

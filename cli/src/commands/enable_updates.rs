@@ -9,12 +9,13 @@ use cluster::SshHost;
 use control::adopt::upstream_cluster::upstream_hosts;
 use control::apply::operator_setup::{install_operator, install_question};
 use control::config::input::read_file;
-use control::config::updates_config::manager_manifest;
+use control::config::updates_config::{manager_manifest, schedule_warnings};
+use control::console::Console as _;
 use control::hosts::local::LocalRunner as _;
 use control::hosts::prompt_target;
 use control::hosts::remote::RemoteHosts;
 use control::target::Scope;
-use control::updates::enable::{planned_changes, preview, summary};
+use control::updates::enable::{planned_changes, preview, summary, takeovers};
 use engine::{Error, Result};
 use lifecycle::job::operator::EnableUpdates;
 use lifecycle::operator_install::{EnableRequest, EnableResult, PlansRequest};
@@ -28,9 +29,9 @@ use crate::output::{self, ProgressDisplay};
 /// Install the operator, which keeps the nodes patched
 ///
 /// The smartup operator drains, patches and reboots the nodes. The operator disables the hosts' own
-/// automatic updates, such as unattended-upgrades. With a cluster config, smartup first installs
-/// the operator's image on every host. The command finishes when the operator reports a status for
-/// every node.
+/// automatic updates, such as unattended-upgrades, and keeps their allowed origins and excluded
+/// packages. With a cluster config, smartup first installs the operator's image on every host. The
+/// command finishes when the operator reports a status for every node.
 ///
 /// You must specify when updates can start: pass --window, --any-time or --update-manager, or add
 /// an `updates` key to the cluster config. The update settings are stored in a custom resource,
@@ -185,6 +186,15 @@ impl EnableUpdatesCommand {
     ) -> Result<EnableResult> {
         // The preview rejects a request without a schedule before any host gets the image.
         let (hosts, preview) = preview(remote, &request).await?;
+        for warning in schedule_warnings(&preview.spec) {
+            output::Terminal.warn(&warning);
+        }
+        if request.manifest.is_none() {
+            for takeover in takeovers(remote, &preview).await {
+                output::Terminal.notice(&format!("Automatic updates: {takeover}"));
+            }
+        }
+
         if !self.confirm.yes {
             let target = match &self.server {
                 Some(server) => format!("the cluster of {server}"),

@@ -342,7 +342,7 @@ mod tests {
     }
 
     /// The commands that change no host, no cluster object and no kubeconfig.
-    const READ_ONLY_COMMANDS: [&str; 19] = [
+    const READ_ONLY_COMMANDS: [&str; 20] = [
         "completion",
         "config example",
         "config schema",
@@ -359,6 +359,7 @@ mod tests {
         "updates bans",
         "updates history",
         "updates plan",
+        "updates report",
         "updates status",
         "updates window list",
         "version",

@@ -1,16 +1,18 @@
 //! Installs the operator over SSH, for `smartup enable-updates` and for the `updates` key of
 //! cluster.yaml.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use cluster::HostSpec;
-use engine::{Error, EventReporter, Result, RunEvent, StepOutcome};
+use cluster::json::read_or_default;
+use engine::{Error, EventReporter, Result, RunEvent, StateChange, StepOutcome};
 use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
-use lifecycle::job::operator::{EnableUpdates, InstallImage, PreviewUpdates};
+use lifecycle::job::operator::{EnableUpdates, InstallImage, PreviewTakeover, PreviewUpdates};
 use lifecycle::operator_install::{EnablePreview, EnableRequest, EnableResult, PlansRequest};
 
-use crate::config::updates_config::{describe_schedule, manager_manifest};
-use crate::console::{HostProgress, relay_events};
+use crate::config::updates_config::{describe_schedule, manager_manifest, schedule_warnings};
+use crate::console::{HostProgress, relay_events, shorten_names};
 use crate::hosts::prompt_target;
 use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::SurveyedHost;
@@ -38,6 +40,37 @@ pub fn install_question(preview: &EnablePreview) -> String {
         lines.concat(),
         describe_schedule(&preview.spec)
     )
+}
+
+/// Describes the automatic updaters that the operator would replace on `hosts`, with one line for
+/// each distinct policy. `spec` is the spec of the `UpdateManager`.
+pub async fn preview_takeovers<'a>(
+    remote: &RemoteHosts,
+    hosts: impl IntoIterator<Item = &'a HostSpec>,
+    spec: &serde_json::Value,
+) -> Vec<String> {
+    let job: PreviewTakeover = read_or_default(spec);
+    let results = remote.call_all(hosts, &job).await.into_iter();
+    describe_takeovers(results.map(|(host, result)| (host.host.as_str(), result)))
+}
+
+/// Groups the results of [`PreviewTakeover`] by policy.
+pub fn describe_takeovers<'a>(
+    results: impl IntoIterator<Item = (&'a str, Result<Option<String>>)>,
+) -> Vec<String> {
+    let mut updaters = BTreeMap::<String, Vec<&str>>::new();
+    for (host, result) in results {
+        let unknown = |e: Error| Some(format!("an unknown updater, if any: {}", e.chain()));
+        if let Some(updater) = result.unwrap_or_else(unknown) {
+            updaters.entry(updater).or_default().push(host);
+        }
+    }
+
+    let lines = updaters.into_iter().map(|(updater, hosts)| {
+        let updater = updater.replace(char::is_control, " ");
+        format!("on {}, take over from {updater}", shorten_names(&hosts))
+    });
+    lines.collect()
 }
 
 /// Refuses to replace an operator that was installed from a custom manifest, because cluster.yaml
@@ -81,11 +114,29 @@ pub async fn enable_from_config(
         update_manager: Some(manager_manifest(spec)),
         windows: None,
     };
-    let preview = if agreed.is_none() && !orchestrator.is_member(id) {
+    let mut preview = if agreed.is_none() && !orchestrator.is_member(id) {
         Ok(EnablePreview::for_new_cluster(spec.clone()))
     } else {
         remote.call(server, &PreviewUpdates(request.clone())).await
     };
+    for warning in schedule_warnings(spec) {
+        remote.console.warn(&warning);
+    }
+
+    if let Ok(preview) = &mut preview {
+        // An unchanged operator takes over only the hosts that a plan would add.
+        let outcomes = orchestrator.host_outcomes();
+        let new = outcomes.filter(|(id, ..)| agreed.is_none() && !orchestrator.is_member(*id));
+        let new: Vec<_> = new.map(|(_, host, _)| host.name.as_str()).collect();
+        let affected: Vec<_> = (remote.cluster.hosts.iter())
+            .filter(|host| !preview.changes.is_empty() || new.contains(&host.host.as_str()))
+            .collect();
+        let takeovers = preview_takeovers(remote, affected, &preview.spec).await;
+        preview
+            .changes
+            .extend(takeovers.into_iter().map(StateChange::new));
+    }
+
     let result = match (preview.and_then(refuse_custom_operator), agreed) {
         (Ok(preview), _) if preview.changes.is_empty() => return Ok(()),
         (Ok(preview), None) => Ok((StepOutcome::WouldChange, preview.changes)),
@@ -250,5 +301,16 @@ mod tests {
         preview.has_custom_operator = true;
         let error = refuse_custom_operator(preview).unwrap_err();
         assert_eq!(error.kind, ErrorKind::Refused);
+    }
+
+    #[test]
+    fn takeovers_are_grouped_by_policy_and_show_failed_queries() {
+        let dnf = || Ok(Some("dnf-automatic".to_owned()));
+        let failed = Err(Error::failed("timed out"));
+        let results = [("a", dnf()), ("b", Ok(None)), ("c", dnf()), ("d", failed)];
+        insta::assert_snapshot!(describe_takeovers(results).join("\n"), @"
+        on d, take over from an unknown updater, if any: timed out
+        on a, c, take over from dnf-automatic
+        ");
     }
 }

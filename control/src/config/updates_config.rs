@@ -5,7 +5,7 @@ use cluster::json::{lenient, lenient_list, read_or_default};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use updates::api::UpdateManagerSpec;
-use updates::names;
+use updates::{Blackout, CronSchedule, names};
 
 const KIND: &str = "UpdateManager";
 
@@ -46,6 +46,8 @@ struct UpdateSchedule {
     maintenance_windows: Vec<WindowText>,
     #[serde(deserialize_with = "lenient_list")]
     groups: Vec<GroupSchedule>,
+    #[serde(deserialize_with = "lenient_list")]
+    blackouts: Vec<Blackout>,
 }
 
 /// The maintenance windows of a node group.
@@ -85,7 +87,19 @@ pub fn describe_schedule(spec: &Value) -> String {
             format!("The node group {name} uses its own maintenance windows: {windows}.")
         }));
     }
+    let blackouts = schedule.blackouts.iter();
+    lines.extend(blackouts.map(|blackout| format!("No update starts {blackout}.")));
     lines.join("\n")
+}
+
+/// Returns a warning for each schedule in `spec` that probably opens more often than intended.
+pub fn schedule_warnings(spec: &Value) -> Vec<String> {
+    let schedule: UpdateSchedule = read_or_default(spec);
+    let of_groups = schedule.groups.iter().flat_map(|g| &g.maintenance_windows);
+    let windows = schedule.maintenance_windows.iter().chain(of_groups);
+    windows
+        .filter_map(|window| window.schedule.parse::<CronSchedule>().ok()?.warning())
+        .collect()
 }
 
 /// Describes the maintenance windows of a spec or of a node group in one line. Returns `None` if

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result};
+use engine::{Context as _, Error, ErrorReason, Result};
 use fleet::ssh::{self, SshTunnel};
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
@@ -248,6 +248,7 @@ pub struct UpdateObjects {
 pub fn missing_manager() -> Error {
     Error::failed("smart updates are not enabled in this cluster: UpdateManager not found")
         .hint("run `smartup enable-updates` to install the operator")
+        .with_reason(ErrorReason::UpdatesNotEnabled)
 }
 
 /// Creates a client that retries a request up to three times, with at most 1s between attempts, if

@@ -1,10 +1,12 @@
 //! Previews the installation of the operator, and describes the result.
 
+use cluster::json::read_or_default;
 use engine::{EventReporter, Result};
 use lifecycle::job::DryRun;
-use lifecycle::job::operator::{InstallImage, PreviewUpdates};
+use lifecycle::job::operator::{InstallImage, PreviewTakeover, PreviewUpdates};
 use lifecycle::operator_install::{EnablePreview, EnableRequest, EnableResult};
 
+use crate::apply::operator_setup::{describe_takeovers, preview_takeovers};
 use crate::hosts::local;
 use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::SurveyedHost;
@@ -28,6 +30,16 @@ pub async fn preview<'a>(
     Ok((hosts, preview))
 }
 
+/// Describes the automatic updaters that the operator would replace. Without `remote`, only this
+/// host is queried.
+pub async fn takeovers(remote: Option<&RemoteHosts>, preview: &EnablePreview) -> Vec<String> {
+    if let Some(remote) = remote {
+        return preview_takeovers(remote, &remote.cluster.hosts, &preview.spec).await;
+    }
+    let job: PreviewTakeover = read_or_default(&preview.spec);
+    describe_takeovers([("this host", local::query(job).await)])
+}
+
 /// Returns the changes that installing the operator would make, for `--dry-run`.
 ///
 /// # Errors
@@ -44,6 +56,9 @@ pub async fn planned_changes(
             remote.preview([host.spec], &job).await
         });
         changes = futures::future::try_join_all(images).await?.concat();
+    }
+    if request.manifest.is_none() {
+        changes.extend(takeovers(remote, &preview).await);
     }
     changes.extend(preview.changes.into_iter().map(|change| change.description));
     Ok(changes)

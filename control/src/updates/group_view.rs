@@ -5,7 +5,7 @@ use lifecycle::format_table;
 use updates::api::GroupStatus;
 use updates::time_format;
 
-use super::spec_fields::GroupEntry;
+use super::spec_fields::{GroupEntry, SpecFields};
 use super::status_fields::NodeEntry;
 use super::windows::WindowTimes;
 
@@ -26,18 +26,19 @@ impl GroupView<'_> {
 
 /// Combines each node group from the spec of an `UpdateManager` with the group's status.
 pub fn read_groups<'a>(
-    groups: &'a [GroupEntry],
+    spec: &'a SpecFields,
     statuses: &[GroupStatus],
     now: &'a Zoned,
 ) -> Vec<GroupView<'a>> {
-    groups
+    spec.groups
         .iter()
-        .map(|group| read_group(group, statuses, now))
+        .map(|group| read_group(group, spec, statuses, now))
         .collect()
 }
 
 fn read_group<'a>(
     group: &'a GroupEntry,
+    spec: &'a SpecFields,
     statuses: &[GroupStatus],
     now: &'a Zoned,
 ) -> GroupView<'a> {
@@ -45,7 +46,7 @@ fn read_group<'a>(
     let windows = group.maintenance_windows.as_deref();
     GroupView {
         name,
-        windows: windows.map(|entries| WindowTimes::of(entries, now)),
+        windows: windows.map(|entries| WindowTimes::of(entries, &spec.blackouts, now)),
         status: statuses
             .iter()
             .find(|known| known.name.as_ref().is_some_and(|n| n.as_str() == name))
@@ -107,7 +108,7 @@ fn describe(status: &GroupStatus, now: &Zoned) -> String {
     let missing = status.updates.iter().filter(|u| u.since.is_none());
     let count: usize = missing.map(|u| u.packages.len() + u.patches.len()).sum();
     let update_state = match count {
-        0 => "up to date".to_owned(),
+        0 => "no rollout pending".to_owned(),
         1 => "1 update missing".to_owned(),
         n => format!("{n} updates missing"),
     };

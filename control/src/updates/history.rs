@@ -1,28 +1,47 @@
-//! Reads and formats the finished updates of the nodes.
+//! Formats the update history of the nodes.
 
-use engine::{Error, Result};
+use std::cmp::Reverse;
+
 use jiff::tz::TimeZone;
 use lifecycle::format_table;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use updates::api::UpdateRun;
-use updates::time_format;
+use operator::UpdateRecord;
+use serde::Serialize;
+use updates::{PackageName, time_format};
 
-use super::client::UpdateObjects;
-use super::edits::no_such_node;
+use super::audit::NodeRecords;
 
-/// An entry in the update history: a finished update run and the name of its node.
+/// An entry in the update history: an update and the name of its node.
 #[derive(Debug, Serialize)]
 pub struct PastUpdate {
     node: String,
     #[serde(flatten)]
-    run: UpdateRun,
+    record: UpdateRecord,
 }
 
 impl PastUpdate {
+    /// Returns the update's rows in the table of versions. `smartup updates ban` accepts the builds.
+    fn change_rows(&self, zone: &TimeZone) -> impl Iterator<Item = Vec<String>> {
+        let build = |name: Option<&PackageName>| name.map_or("-".into(), ToString::to_string);
+        self.record.changes().iter().map(move |change| {
+            vec![
+                time_format::local_and_utc(change.at.0, zone),
+                self.node.clone(),
+                build(change.from.as_ref()),
+                build(change.to.as_ref()),
+                change.outcome.to_string(),
+            ]
+        })
+    }
+
     /// Returns the cells of the update's row in the history table.
     fn table_cells(&self, zone: &TimeZone) -> Vec<String> {
-        let Self { node, run } = self;
+        let Self { node, record } = self;
+        let Some(run) = record.run() else {
+            let packages = record.changes().len().to_string();
+            let cells = ["-", node, "-", &packages, "-", "-", "not finished"];
+            return cells.map(str::to_owned).into();
+        };
+
         let duration = run.finished_at.0.duration_since(run.started_at.0);
         let outcome = match &run.failure {
             Some(failure) => format!("{}: {}", failure.reason, failure.message),
@@ -55,81 +74,20 @@ impl PastUpdate {
     }
 }
 
-/// Returns the finished updates of `nodes`, newest first. An empty list selects all nodes.
-///
-/// # Errors
-/// Fails if a node is unknown, if the cluster runs a third-party operator, or if an API request
-/// fails.
-pub async fn read_history(objects: &UpdateObjects, nodes: &[String]) -> Result<Vec<PastUpdate>> {
-    objects.read_manager().await?;
-    if objects.node_updates.is_none() {
-        return Err(Error::failed(
-            "cannot show the update history: this cluster runs a third-party update operator \
-             instead of smartup's",
-        ));
+/// Returns the updates of all given nodes, newest first.
+pub fn past_updates(nodes: Vec<NodeRecords>) -> Vec<PastUpdate> {
+    let mut all = Vec::new();
+    for NodeRecords { node, records, .. } in nodes {
+        all.extend(records.into_iter().map(|record| PastUpdate {
+            node: node.clone(),
+            record,
+        }));
     }
-    let mut updates: Vec<HistoryUpdate> = objects.read_node_updates().await?;
-    let names: Vec<_> = updates.iter().map(|u| u.metadata.name.as_str()).collect();
-    if let Some(unknown) = nodes.iter().find(|n| !names.contains(&n.as_str())) {
-        return Err(no_such_node(unknown, &names));
-    }
-    updates.retain(|update| nodes.is_empty() || nodes.contains(&update.metadata.name));
-    Ok(past_updates(updates))
-}
-
-/// The fields of a `NodeUpdate` that the update history needs.
-#[derive(Debug, Clone, Deserialize)]
-struct HistoryUpdate {
-    metadata: HistoryMetadata,
-    status: Option<HistoryRuns>,
-}
-
-impl HistoryUpdate {
-    /// Returns the finished updates of the node. Skips history entries that cannot be parsed.
-    fn into_runs(self) -> impl Iterator<Item = PastUpdate> {
-        let Self { metadata, status } = self;
-        status
-            .unwrap_or_default()
-            .history
-            .into_iter()
-            .filter_map(move |run: Value| {
-                Some(PastUpdate {
-                    node: metadata.name.clone(),
-                    run: UpdateRun::deserialize(run).ok()?,
-                })
-            })
-    }
-}
-
-#[derive(Debug, Clone, Deserialize)]
-struct HistoryMetadata {
-    name: String,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-struct HistoryRuns {
-    #[serde(default)]
-    history: Vec<Value>,
-}
-
-/// Returns the finished updates of all given nodes, newest first. Skips entries that cannot be
-/// parsed, such as entries written by a later version.
-fn past_updates(updates: Vec<HistoryUpdate>) -> Vec<PastUpdate> {
-    let mut all: Vec<PastUpdate> = updates
-        .into_iter()
-        .flat_map(HistoryUpdate::into_runs)
-        .collect();
-    all.sort_by(|a, b| {
-        b.run
-            .finished_at
-            .0
-            .cmp(&a.run.finished_at.0)
-            .then_with(|| a.node.cmp(&b.node))
-    });
+    all.sort_by_key(|past| Reverse(past.record.time()));
     all
 }
 
-/// Formats the history table. `selected` contains the node names from the command line, and is
+/// Formats the history tables. `selected` contains the node names from the command line, and is
 /// empty for all nodes.
 pub fn format_history(all: &[PastUpdate], selected: &[String], zone: &TimeZone) -> String {
     match selected {
@@ -138,7 +96,8 @@ pub fn format_history(all: &[PastUpdate], selected: &[String], zone: &TimeZone) 
         [node] => return format!("No updates have finished on {node} yet."),
         nodes => return format!("No updates have finished on {} yet.", nodes.join(", ")),
     }
-    format_table(
+
+    let mut sections = vec![format_table(
         &[
             "finished",
             "node",
@@ -149,18 +108,32 @@ pub fn format_history(all: &[PastUpdate], selected: &[String], zone: &TimeZone) 
             "result",
         ],
         all.iter().map(|past| past.table_cells(zone)).collect(),
-    )
+    )];
+
+    let changes: Vec<_> = all.iter().flat_map(|past| past.change_rows(zone)).collect();
+    if !changes.is_empty() {
+        let header = ["time", "node", "from", "to", "outcome"];
+        sections.push(format_table(&header, changes));
+    }
+
+    let mut runs = all.iter().filter_map(|past| past.record.run());
+    if runs.any(|run| run.changes_omitted) {
+        let note = "Some versions are omitted. To read them from the hosts, pass `-f FILE`.";
+        sections.push(note.to_owned());
+    }
+    sections.join("\n\n")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     #[test]
     fn lists_the_newest_update_first() {
         let run = |from: &str, to: &str, more: serde_json::Value| {
             let mut run = json!({
+                "state": "Finished",
                 "transaction": "0123456789abcdef", "startedAt": from, "finishedAt": to, "packages": 3, "patches": 0, "rebooted": true,
             });
             run.as_object_mut()
@@ -169,16 +142,20 @@ mod tests {
             run
         };
         let update = |name: &str, runs: serde_json::Value| {
-            serde_json::from_value::<HistoryUpdate>(
-                json!({ "metadata": { "name": name }, "status": { "history": runs } }),
-            )
-            .unwrap()
+            let history = json!({ "records": runs, "errors": [] });
+            NodeRecords::from((name.to_owned(), serde_json::from_value(history).unwrap()))
         };
         let failure = json!({ "failure": { "reason": "InstallFailed", "message": "postinst: exit code 1", "at": "2026-11-21T01:10:00Z" }, "rebooted": false });
-        let all = [
+        let change = json!({ "from": "bash=5.1", "to": "bash=5.2", "outcome": "Installed", "at": "2026-11-21T01:02:00Z" });
+        let versions = json!({ "changes": [change], "changesOmitted": true });
+        let all = vec![
             update(
                 "h1",
-                json!([run("2026-11-21T01:00:00Z", "2026-11-21T01:10:30Z", json!({})), { "later": 1 }]),
+                json!([run(
+                    "2026-11-21T01:00:00Z",
+                    "2026-11-21T01:10:30Z",
+                    versions
+                )]),
             ),
             update(
                 "h2",
@@ -193,11 +170,16 @@ mod tests {
             ),
             update("h3", json!([])),
         ];
-        insta::assert_snapshot!(format_history(&past_updates(all.to_vec()), &[], &TimeZone::UTC), @"
+        insta::assert_snapshot!(format_history(&past_updates(all), &[], &TimeZone::UTC), @"
         FINISHED                   NODE   DURATION    PACKAGES   LIVE PATCHES   REBOOTED   RESULT
         Sat 2026-11-21 03:12 UTC   h2     2 h 1 min   3          0              no         InstallFailed: postinst: exit code 1
         Sat 2026-11-21 01:10 UTC   h1     10 min      3          0              yes        succeeded
         Sun 2026-11-01 01:00 UTC   h2     40 s        0          0              yes        command clean-images: succeeded
+
+        TIME                       NODE   FROM       TO         OUTCOME
+        Sat 2026-11-21 01:02 UTC   h1     bash=5.1   bash=5.2   Installed
+
+        Some versions are omitted. To read them from the hosts, pass `-f FILE`.
         ");
         let none = |only: &[&str]| {
             format_history(
@@ -228,7 +210,7 @@ mod tests {
             });
             let past = PastUpdate {
                 node: "h1".into(),
-                run: serde_json::from_value(run).unwrap(),
+                record: UpdateRecord::Finished(serde_json::from_value(run).unwrap()),
             };
             assert_eq!(past.table_cells(&TimeZone::UTC).pop().unwrap(), outcome);
         }

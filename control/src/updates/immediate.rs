@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use updates::UpdateStage;
+use updates::api::Reason;
 use updates::names::{CHECK_ANNOTATION, INSTANCE, POLICY_LABEL, RUN_ANNOTATION};
 
 use super::client::{UpdateObjects, missing_manager};
@@ -53,8 +54,8 @@ pub async fn request_check(objects: &UpdateObjects, report: impl Fn(&str)) -> Re
 /// line for each node, which includes any reason that currently blocks the update.
 ///
 /// # Errors
-/// Fails if a node is unknown, if the cluster runs a third-party operator, or if an API request
-/// fails.
+/// Fails if a node is unknown, if all updates are within their delay, if the cluster runs a
+/// third-party operator, or if an API request fails.
 pub async fn request_update(
     objects: &UpdateObjects,
     nodes: &[String],
@@ -83,6 +84,14 @@ pub async fn request_update(
         tokio::time::sleep(POLL_INTERVAL).await;
         manager = objects.read_manager_json().await?;
     }
+
+    if nodes.iter().all(|node| is_delayed(&manager, &known, node)) {
+        return Err(Error::failed(
+            "nothing to install: the available updates are within their delay",
+        )
+        .hint("add --package NAME or --cve ID to install one fix now"));
+    }
+
     let now = objects.api_time().await?;
     for node in nodes {
         // The patch changes only the annotation, so the patch needs no `resourceVersion`.
@@ -108,6 +117,15 @@ pub async fn request_update(
         }
     }
     Ok(())
+}
+
+/// Returns true if a node lacks updates, and only waits for their stage delay.
+fn is_delayed(manager: &Value, labels: &NodeLabels, node: &str) -> bool {
+    let entry = find_node(manager, node).unwrap_or_default();
+    let reasons: Vec<_> = entry.items().filter_map(|i| i.reason.as_ref()).collect();
+    !is_status_stale(manager, labels, node)
+        && !reasons.is_empty()
+        && reasons.iter().all(|r| **r == Reason::WaitingForStageDelay)
 }
 
 /// Describes the reason that blocks the update of a node, or reports that the status is stale.

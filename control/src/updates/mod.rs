@@ -1,10 +1,12 @@
 //! Manages smart updates through the Kubernetes API, and formats the update status.
 
+pub mod audit;
 pub mod bans;
 pub mod client;
 pub mod disable;
 pub mod edits;
 pub mod enable;
+pub mod fix;
 mod group_view;
 pub mod history;
 pub mod immediate;

@@ -51,7 +51,7 @@ pub struct RequestResult {
 pub async fn select_nodes(objects: &UpdateObjects, nodes: &[String]) -> Result<Vec<String>> {
     if objects.node_updates.is_none() {
         return Err(Error::failed(
-            "cannot request a reboot or a command: this cluster runs a third-party update \
+            "cannot send a request to the nodes: this cluster runs a third-party update \
              operator instead of smartup's",
         ));
     }

@@ -18,13 +18,17 @@ use updates::api::{Approval, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus}
 use updates::edit::ManagerEdit;
 use updates::planner::NodeCordon;
 use updates::planner::simulation::{
-    PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast, simulate_updates,
+    PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast, current_fixes, simulate_updates,
 };
-use updates::{BootId, PublicationDates, UpdateItem, names, time_format};
+use updates::{
+    BootId, FixReport, MaintenanceWindow, PublicationDates, UpdateItem, names, time_format,
+    window_at,
+};
 
 use self::blockers::{Blocker, Disruption, find_blockers, parse_spec};
 use super::client::{UpdateObjects, api_error};
 use super::edits::patch_manager;
+use crate::apply::operator_setup::describe_takeovers;
 
 /// Computes the updates of the next seven days, and lists their current blockers.
 ///
@@ -36,6 +40,22 @@ pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
     let mut shown = ShownPlan::of(&sources, Timestamp::now());
     shown.blockers = find_blockers(objects, &sources.spec, disruptions(&shown.updates)).await?;
     Ok(shown)
+}
+
+/// Returns the status and the missing security fixes of each node, by node name.
+///
+/// # Errors
+/// Fails if the `UpdateManager` spec is invalid, if the cluster runs a third-party operator, or if
+/// an API request fails.
+pub async fn read_fix_reports(objects: &UpdateObjects) -> Result<BTreeMap<String, FixReport>> {
+    let sources = PlanSources::read(objects).await?;
+    Ok(current_fixes(
+        &sources.spec,
+        &sources.status,
+        &sources.nodes,
+        &sources.locks,
+        Timestamp::now(),
+    ))
 }
 
 /// Approves the packages, live patches and reboots of the plan with the ID `id`. `report` receives
@@ -204,6 +224,12 @@ pub struct ShownPlan {
     blockers: Vec<Blocker>,
     /// True if the plan is truncated, so that more updates are planned than `updates` lists.
     truncated: bool,
+    /// The hosts' automatic updaters that smartup has replaced, with their policies.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    takeovers: Vec<String>,
+    /// The maintenance windows of each node, which determine the time zone of the node's times.
+    #[serde(skip)]
+    windows: BTreeMap<String, Vec<MaintenanceWindow>>,
 }
 
 /// A node that is not updated within the period that the plan covers.
@@ -257,7 +283,21 @@ impl ShownPlan {
             reason: wait.reason.to_string(),
             until: wait.until,
         });
+        let windows = sources.nodes.iter().map(|node| {
+            let (group, common) = (
+                spec.groups.group_of(&node.labels),
+                &spec.maintenance_windows[..],
+            );
+            let windows = group.map_or(common, |group| group.windows(common));
+            (node.name.clone(), windows.to_vec())
+        });
+        let updaters = sources.nodes.iter().filter_map(|node| {
+            let listing = node.update.as_ref()?.status.as_ref()?.packages.as_ref()?;
+            Some((node.name.as_str(), Ok(listing.replaced_updater.clone())))
+        });
         let mut shown = Self {
+            takeovers: describe_takeovers(updaters),
+            windows: windows.collect(),
             plan: String::new(),
             needs_approval: false,
             updates: planned,
@@ -272,6 +312,14 @@ impl ShownPlan {
         });
         shown.plan = plan_id(&items, &boots);
         shown
+    }
+
+    /// Returns `now` in the time zone of the node's window at `at`, or unchanged without a window.
+    fn in_window_zone(&self, now: &Zoned, node: &str, at: Option<Timestamp>) -> Zoned {
+        match self.windows.get(node).and_then(|all| window_at(all, at?)) {
+            Some(window) => now.with_time_zone(window.zone().get().clone()),
+            None => now.clone(),
+        }
     }
 
     fn plan_items(&self) -> BTreeSet<UpdateItem> {
@@ -330,7 +378,7 @@ fn plan_id(items: &BTreeSet<UpdateItem>, boots: &BTreeSet<BootId>) -> String {
         .fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
 }
 
-/// Formats an update plan as tables, with the times in the time zone of `now`.
+/// Formats an update plan as tables, with the times in the time zone of each node's window.
 pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
     let mut text = Vec::new();
     if shown.updates.is_empty() {
@@ -339,7 +387,7 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
         let rows = shown
             .updates
             .iter()
-            .map(|planned| plan_row(planned, now))
+            .map(|u| plan_row(u, &shown.in_window_zone(now, &u.node, Some(u.start_time))))
             .collect();
         text.push(format_table(
             &[
@@ -354,16 +402,17 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
             ],
             rows,
         ));
-        let last = shown.updates.iter().map(|u| u.end_time).max();
+        let last = shown.updates.iter().max_by_key(|u| u.end_time);
         let condition = if shown.blockers.is_empty() {
             ""
         } else {
             " if the blockers below are resolved"
         };
-        text.extend(last.map(|at| {
+        text.extend(last.map(|last| {
+            let now = shown.in_window_zone(now, &last.node, Some(last.start_time));
             format!(
                 "\nEstimated completion{condition}: {}",
-                time_format::local_and_utc(at, now.time_zone())
+                time_format::local_and_utc(last.end_time, now.time_zone())
             )
         }));
         text.extend(
@@ -380,7 +429,7 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
                 shown
                     .waiting
                     .iter()
-                    .map(|node| node.table_cells(now))
+                    .map(|w| w.table_cells(&shown.in_window_zone(now, &w.node, w.until)))
                     .collect()
             )
         ));
@@ -388,6 +437,12 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
     if !shown.blockers.is_empty() {
         text.push("\nCurrent blockers of an update, a drain or a reboot:".into());
         text.extend(shown.blockers.iter().map(|blocker| format!("  {blocker}")));
+    }
+    if !shown.takeovers.is_empty() {
+        text.push(format!(
+            "\nAutomatic updates:\n  {}",
+            shown.takeovers.join("\n  ")
+        ));
     }
     let items: Vec<_> = shown
         .plan_items()
@@ -480,6 +535,8 @@ mod tests {
             until: "2026-12-24T00:00:00Z".parse().ok(),
         }];
         let mut shown = ShownPlan {
+            takeovers: Vec::new(),
+            windows: BTreeMap::new(),
             plan: String::new(),
             needs_approval,
             updates,

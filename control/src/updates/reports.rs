@@ -1,16 +1,15 @@
 //! Parses the parts of the update agents' reports that the CLI displays.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use jiff::Timestamp;
 use kube::api::{DynamicObject, ObjectMeta};
-use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use updates::UpdateItem;
+use updates::api::{BlockedUpdate, UpdateListing};
+use updates::{PackageName, UpdateItem};
 
 /// The last report of a node's update agent, combined with the controller's state for the node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct NodeReport {
     /// The time at which the node's update agent wrote the report.
     pub at: Timestamp,
@@ -18,8 +17,8 @@ pub struct NodeReport {
     pub errors: Vec<String>,
     /// The time of the node's last update attempt, or `None` if no attempt is recorded.
     pub last_attempt_at: Option<Timestamp>,
-    /// The security fixes that are not installed on the node, with one entry per package.
-    pub missing_fixes: Vec<MissingFix>,
+    /// The result of the last check for package updates, without the available ordinary updates.
+    pub packages: Option<UpdateListing<PackageName>>,
     /// The services that still use files that an update has replaced.
     pub outdated_services: Vec<String>,
     /// The reason why the update agent cannot determine whether the host needs a reboot, or `None`
@@ -33,18 +32,9 @@ pub struct NodeReport {
     pub failure: Option<String>,
     /// The checks or blockers that the update in progress waits for, if any.
     pub waiting_for: Option<String>,
-    /// The reason and the end time of the retry delay after a failed update of the node, or `None`
+    /// The reason for the retry delay after a failed update of the node, or `None`
     /// if the update is not deferred.
     pub deferral: Option<Deferral>,
-}
-
-/// A package with known vulnerabilities that an update fixes.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct MissingFix {
-    /// The name of the package build that contains the security fix.
-    pub build: String,
-    /// The IDs of the vulnerabilities or advisories. Empty if the distribution provides no IDs.
-    pub names: Vec<String>,
 }
 
 /// The deferral of a node's update after a failed attempt.
@@ -55,8 +45,6 @@ pub struct Deferral {
     pub reason: String,
     /// The human-readable description of the failure that deferred the node's update.
     pub message: String,
-    /// The earliest time at which the node's failed update is retried.
-    pub until: Timestamp,
 }
 
 /// The reports of the update agents, by node name.
@@ -104,7 +92,6 @@ struct ReportTransaction {
 #[serde(rename_all = "camelCase")]
 struct ReportBackoff {
     failure: ReportFailure,
-    not_before: Timestamp,
 }
 
 impl ReportBackoff {
@@ -113,7 +100,6 @@ impl ReportBackoff {
         Deferral {
             reason: self.failure.reason,
             message: self.failure.message,
-            until: self.not_before,
         }
     }
 }
@@ -131,7 +117,8 @@ struct ReportStatus {
     last_update: Option<Timestamp>,
     #[serde(default)]
     history: Vec<ReportRun>,
-    packages: Option<ReportCheck>,
+    #[serde(default, deserialize_with = "read_fixes")]
+    packages: Option<UpdateListing<PackageName>>,
     patches: Option<ReportCheck>,
     #[serde(default)]
     reboot: ReportReboot,
@@ -157,46 +144,19 @@ struct ReportReboot {
 #[derive(Debug, Clone, Deserialize)]
 struct ReportCheck {
     error: Option<String>,
-    #[serde(default)]
-    unreachable: Vec<String>,
-    #[serde(default, rename = "available", deserialize_with = "read_fixes")]
-    fixes: Vec<MissingFix>,
 }
 
-#[derive(Debug, Clone, Deserialize)]
-struct ReportUpdate {
-    name: String,
-    security: Option<ReportSecurity>,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-struct ReportSecurity {
-    #[serde(default)]
-    names: Vec<String>,
-}
-
-/// Deserializes a list of available updates, and keeps only the security fixes.
-fn read_fixes<'de, D: Deserializer<'de>>(updates: D) -> Result<Vec<MissingFix>, D::Error> {
-    struct FixVisitor;
-    impl<'de> Visitor<'de> for FixVisitor {
-        type Value = Vec<MissingFix>;
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("a list of updates")
-        }
-
-        fn visit_seq<A: SeqAccess<'de>>(self, mut updates: A) -> Result<Self::Value, A::Error> {
-            let mut fixes = Vec::new();
-            while let Some(ReportUpdate { name, security }) = updates.next_element()? {
-                fixes.extend(security.map(|fix| MissingFix {
-                    build: name,
-                    names: fix.names,
-                }));
-            }
-            Ok(fixes)
-        }
+/// Deserializes a listing, and keeps only the security fixes and the blocked updates.
+fn read_fixes<'de, D: Deserializer<'de>>(
+    field: D,
+) -> Result<Option<UpdateListing<PackageName>>, D::Error> {
+    let mut listing = Option::<UpdateListing<PackageName>>::deserialize(field)?;
+    if let Some(listing) = &mut listing {
+        listing.available.retain(|update| update.security.is_some());
+        listing.available.shrink_to_fit();
+        listing.blocked.retain(BlockedUpdate::is_missing);
     }
-    updates.deserialize_seq(FixVisitor)
+    Ok(listing)
 }
 
 impl ReportBody {
@@ -207,16 +167,18 @@ impl ReportBody {
             .map(|s| (s.transaction, s.retry))
             .unwrap_or_default();
         let last_run = status.history.first().map(|run| run.finished_at);
-        let fixes = status.packages.iter().flat_map(|listing| &listing.fixes);
+        let errors = status
+            .packages
+            .iter()
+            .flat_map(UpdateListing::errors)
+            .cloned();
         let failure = transaction.as_ref().and_then(|t| t.failure.as_ref());
         Some(NodeReport {
-            missing_fixes: fixes.cloned().collect(),
             at: status.reported_at?.parse().ok()?,
-            errors: [status.packages, status.patches]
-                .into_iter()
-                .flatten()
-                .flat_map(|check| check.error.into_iter().chain(check.unreachable))
+            errors: errors
+                .chain(status.patches.and_then(|check| check.error))
                 .collect(),
+            packages: status.packages,
             last_attempt_at: last_run.max(status.last_update),
             outdated_services: status.reboot.outdated_services,
             reboot_unknown: status
@@ -284,7 +246,7 @@ mod tests {
     #[test]
     fn dynamic_and_typed_parsing_yield_the_same_report() {
         let all = [
-            json!({ "reportedAt": "2026-11-21T10:00:00Z", "packages": { "error": "no mirror", "available": [{ "name": "a" }] }, "patches": {} }),
+            json!({ "reportedAt": "2026-11-21T10:00:00Z", "packages": { "error": "no mirror", "available": [{ "name": "ssl=2", "since": "2026-11-21T10:00:00Z" }] }, "patches": {} }),
             json!({ "reportedAt": "2026-11-21T10:00:00Z", "kernel": "6.1" }),
             json!({ "reportedAt": "2026-11-21T10:00:00Z", "lastUpdate": "2026-11-20T10:00:00Z" }),
             json!({ "reportedAt": "soon" }),

@@ -4,8 +4,10 @@
 //! an error.
 
 use cluster::json::{lenient, lenient_list};
+use jiff::Timestamp;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
+use updates::Blackout;
 
 /// The suspension, the maintenance windows and the node groups of an `UpdateManager`.
 #[derive(Default, Deserialize)]
@@ -14,6 +16,12 @@ pub struct SpecFields {
     /// True if updates are suspended for the cluster.
     #[serde(deserialize_with = "lenient")]
     pub suspend: bool,
+    /// The time until which updates are suspended for the cluster.
+    #[serde(deserialize_with = "lenient")]
+    pub suspend_until: Option<Timestamp>,
+    /// The valid date ranges in which no update starts.
+    #[serde(deserialize_with = "lenient_list")]
+    pub blackouts: Vec<Blackout>,
     /// The cluster-wide maintenance windows. The entries remain JSON, because the output quotes
     /// invalid entries.
     #[serde(deserialize_with = "lenient_list")]
@@ -21,6 +29,13 @@ pub struct SpecFields {
     /// The node groups that have a name, in the order of the spec.
     #[serde(deserialize_with = "lenient_list")]
     pub groups: Vec<GroupEntry>,
+}
+
+impl SpecFields {
+    /// Returns true if updates are suspended for the cluster at `now`.
+    pub fn is_suspended(&self, now: Timestamp) -> bool {
+        self.suspend || self.suspend_until.is_some_and(|end| now < end)
+    }
 }
 
 /// A node group from `spec.groups` of the `UpdateManager`.

@@ -1,5 +1,7 @@
 //! Reads and watches the update status of a cluster.
 
+mod notification;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -13,6 +15,7 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 use updates::names::INSTANCE;
 
+pub use self::notification::test_notification;
 use super::client::{UpdateObjects, missing_manager, object_json};
 use super::reports::{NodeReport, Reports, read_reports};
 use crate::console::Console;

@@ -7,7 +7,7 @@ use cluster::json::{lenient, lenient_list, read_or_default};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use updates::api::{CanaryStatus, GroupStatus, ItemsStatus};
+use updates::api::{CanaryStatus, GroupStatus, ItemsStatus, NotificationTest};
 
 /// The lists in the status of an `UpdateManager`.
 #[derive(Default, Deserialize)]
@@ -16,6 +16,9 @@ pub struct StatusFields {
     /// The proven and the stopped versions.
     #[serde(deserialize_with = "lenient")]
     pub canary: CanaryStatus,
+    /// The result of the last test notification.
+    #[serde(deserialize_with = "lenient")]
+    pub notification_test: Option<NotificationTest>,
     /// The update status of each node.
     #[serde(deserialize_with = "entries_or_defaults")]
     pub nodes: Vec<NodeEntry>,

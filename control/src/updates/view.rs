@@ -6,11 +6,11 @@ use cluster::json::{spec_of, status_of};
 use jiff::Zoned;
 use lifecycle::format_table;
 use serde_json::Value;
-use updates::api::{CanaryStatus, ItemsStatus, Reason, SPEC_VALID, State};
-use updates::time_format;
+use updates::api::{CanaryStatus, ItemsStatus, Reason, SPEC_VALID, State, UpdateListing};
+use updates::{FixReport, PackageName, time_format};
 
 use super::group_view;
-use super::reports::{MissingFix, NodeReport, Reports};
+use super::reports::{NodeReport, Reports};
 use super::spec_fields::SpecFields;
 use super::status_fields::{ConditionEntry, NodeEntry, StatusFields, find_node};
 use super::windows::WindowTimes;
@@ -19,9 +19,13 @@ use super::windows::WindowTimes;
 pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String {
     let spec: SpecFields = spec_of(manager);
     let status: StatusFields = status_of(manager);
-    let nodes = status.nodes;
-    let cluster_windows = WindowTimes::of(&spec.maintenance_windows, now);
-    let groups = group_view::read_groups(&spec.groups, &status.groups, now);
+    let mut nodes = status.nodes;
+    for node in &mut nodes {
+        correct_outdated(node, reports, now);
+    }
+
+    let cluster_windows = WindowTimes::of(&spec.maintenance_windows, &spec.blackouts, now);
+    let groups = group_view::read_groups(&spec, &status.groups, now);
     let mut text = vec![if nodes.is_empty() {
         "The operator has not reported any node status yet.".into()
     } else {
@@ -60,19 +64,60 @@ pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String 
         now,
     ));
     text.push(String::new());
-    if spec.suspend {
-        text.push(
-            "Updates are suspended for the cluster. Run `smartup updates resume` to resume \
+    if spec.is_suspended(now.timestamp()) {
+        let end = spec.suspend_until.filter(|_| !spec.suspend);
+        let end = end.map(|end| time_format::local_and_utc(end, now.time_zone()));
+        let until = end.map(|end| format!(" until {end}")).unwrap_or_default();
+        text.push(format!(
+            "Updates are suspended for the cluster{until}. Run `smartup updates resume` to resume \
              updates."
-                .into(),
-        );
+        ));
     }
     text.extend(cluster_windows.describe_windows());
     text.extend(status.conditions.iter().filter_map(unmet_condition));
     text.extend(describe_progress(&status.canary, reports));
     text.extend(describe_host_needs(reports));
+    text.extend(describe_unchecked(&nodes, reports, now));
     text.extend(missing_fixes_table(reports));
     text.join("\n")
+}
+
+/// Replaces a stored `UpToDate` that the node's own report contradicts. The stored status stays
+/// unchanged while no controller is running.
+fn correct_outdated(node: &mut NodeEntry, reports: &Reports, now: &Zoned) {
+    if let Some(listing) = listing_of(node, reports)
+        && let Some(items) = &mut node.packages
+        && items.status == State::UpToDate
+    {
+        let status = FixReport::of_listing(listing, now.timestamp()).status;
+        (items.status, items.reason) = (status.state(), status.reason().cloned());
+    }
+}
+
+fn listing_of<'r>(
+    node: &NodeEntry,
+    reports: &'r Reports,
+) -> Option<&'r UpdateListing<PackageName>> {
+    reports.get(node.name())?.packages.as_ref()
+}
+
+/// Names the nodes that may lack more fixes than the table of missing fixes shows.
+fn describe_unchecked(nodes: &[NodeEntry], reports: &Reports, now: &Zoned) -> Option<String> {
+    let is_unchecked = |node: &&NodeEntry| {
+        listing_of(node, reports)
+            .is_none_or(|listing| listing.unchecked_reason(now.timestamp()).is_some())
+    };
+    let names: Vec<_> = nodes
+        .iter()
+        .filter(is_unchecked)
+        .map(NodeEntry::name)
+        .collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "On {}: missing security fixes are unknown without a recent and complete check",
+            names_cell(&names)
+        )
+    })
 }
 
 /// Describes the failures and waits of the updates in progress, and the canaries that must reboot.
@@ -104,24 +149,34 @@ fn describe_progress(canary: &CanaryStatus, reports: &Reports) -> Vec<String> {
 /// Formats a table of the missing security fixes, with the advisories and the affected nodes of
 /// each package. Returns `None` if no fix is missing.
 fn missing_fixes_table(reports: &Reports) -> Option<String> {
-    let mut missing = BTreeMap::<&MissingFix, Vec<&str>>::new();
+    let mut missing = BTreeMap::<_, (_, Vec<&str>)>::new();
     for (node, report) in reports {
-        for fix in &report.missing_fixes {
-            missing.entry(fix).or_default().push(node);
+        for fix in report
+            .packages
+            .iter()
+            .flat_map(UpdateListing::missing_fixes)
+        {
+            let entry = missing.entry((fix.build, fix.advisories));
+            let (since, nodes) = entry.or_insert((fix.since, Vec::new()));
+            *since = fix.since.min(*since);
+            nodes.push(node);
         }
     }
+
     let rows: Vec<_> = missing
         .into_iter()
-        .map(|(fix, nodes)| missing_fix_row(fix, &nodes))
+        .map(|((build, advisories), (since, nodes))| {
+            let advisories: Vec<_> = advisories.iter().map(String::as_str).collect();
+            vec![
+                build.to_string(),
+                names_cell(&advisories),
+                names_cell(&nodes),
+                since.strftime("%Y-%m-%d").to_string(),
+            ]
+        })
         .collect();
-    let head = ["missing security fix", "advisories", "nodes"];
+    let head = ["missing security fix", "advisories", "nodes", "since"];
     (!rows.is_empty()).then(|| format!("\n{}", format_table(&head, rows)))
-}
-
-/// Returns the table row for a security fix that is missing on `nodes`.
-fn missing_fix_row(fix: &MissingFix, nodes: &[&str]) -> Vec<String> {
-    let fixes: Vec<_> = fix.names.iter().map(String::as_str).collect();
-    vec![fix.build.clone(), names_cell(&fixes), names_cell(nodes)]
 }
 
 /// Joins `names` into a comma-separated list for a table cell. A long list shows the first five
@@ -139,6 +194,16 @@ fn names_cell(names: &[&str]) -> String {
 fn describe_host_needs(reports: &Reports) -> Vec<String> {
     let mut needs = BTreeMap::<String, Vec<&str>>::new();
     for (node, report) in reports {
+        let blocked = report.packages.iter().flat_map(|listing| &listing.blocked);
+        let blocked =
+            blocked.map(|blocked| format!("{}: {}", blocked.update.name, blocked.message));
+        for need in report.errors.iter().cloned().chain(blocked) {
+            needs
+                .entry(need.replace(char::is_control, " "))
+                .or_default()
+                .push(node);
+        }
+
         let services = report.outdated_services.join(", ");
         if !services.is_empty() {
             let need = format!(
@@ -209,9 +274,18 @@ fn node_row(
                 .map(|n| format!(" (position {})", n + 1));
             describe_reason(reason) + &position_suffix.unwrap_or_default()
         }
-        (_, Some(report)) => describe_reason_in_detail(reason, report, window_times.now),
+        (_, Some(report)) => describe_reason_in_detail(reason, report),
         (_, None) => describe_reason(reason),
     });
+    let until = node.items().find_map(|items| items.until.as_ref());
+    let reason_cell = match until {
+        Some(until) => {
+            let until = time_format::local_and_utc(until.0, window_times.now.time_zone());
+            format!("{reason_cell}; waiting until {until}")
+        }
+        None => reason_cell,
+    };
+
     vec![
         id.to_owned(),
         node.stage_name.as_deref().unwrap_or("-").to_owned(),
@@ -230,6 +304,7 @@ fn describe_items(items: &ItemsStatus) -> String {
         (State::UpToDate, _) => "up to date",
         (State::Suspended, _) => "suspended",
         (State::Pending, _) => "pending",
+        (State::Blocked, _) => "blocked",
         (State::Unknown, _) => "unknown",
         (State::Other(word), _) => word,
     };
@@ -241,7 +316,7 @@ fn describe_items(items: &ItemsStatus) -> String {
 /// Describes the reason that would block an update of `node` that a user requests now. Maintenance
 /// windows, downloads, the queue and the retry backoff do not count as blocking.
 pub(super) fn current_obstacle(manager: &Value, node: &str) -> Option<String> {
-    if spec_of::<SpecFields>(manager).suspend {
+    if spec_of::<SpecFields>(manager).is_suspended(jiff::Timestamp::now()) {
         return Some(describe_reason(&Reason::ClusterSuspended));
     }
     let entry = find_node(manager, node)?;
@@ -297,21 +372,14 @@ fn pending_reason(items: Option<&ItemsStatus>) -> Option<Reason> {
 
 /// Describes the reason why a node's update is pending, with details from the update agent's report
 /// and the controller's state.
-fn describe_reason_in_detail(reason: &Reason, report: &NodeReport, now: &Zoned) -> String {
+fn describe_reason_in_detail(reason: &Reason, report: &NodeReport) -> String {
     let summary = describe_reason(reason);
     match (reason, &report.phase, &report.deferral) {
-        (Reason::CheckFailed | Reason::RepositoryUnreachable, ..) if !report.errors.is_empty() => {
-            format!("{summary}: {}", report.errors.join("; "))
-        }
         (Reason::Updating, Some(phase), _) => format!("{summary}: {phase}"),
         (_, None, Some(deferred))
             if *reason == Reason::RetryLater || reason.to_string() == deferred.reason =>
         {
-            format!(
-                "{summary}: {}; next attempt on {}",
-                deferred.message,
-                time_format::local_and_utc_short(deferred.until, now.time_zone())
-            )
+            format!("{summary}: {}", deferred.message)
         }
         _ => summary,
     }
@@ -320,15 +388,7 @@ fn describe_reason_in_detail(reason: &Reason, report: &NodeReport, now: &Zoned) 
 fn describe_reason(reason: &Reason) -> String {
     match reason {
         Reason::InvalidSpec => "the UpdateManager spec is invalid".into(),
-        Reason::Other(word) => word.clone(),
-        plain => {
-            let mut meaning = plain.meaning().to_owned();
-            meaning
-                .get_mut(..1)
-                .into_iter()
-                .for_each(str::make_ascii_lowercase);
-            meaning
-        }
+        plain => plain.clause(),
     }
 }
 
@@ -346,6 +406,9 @@ fn unmet_condition(condition: &ConditionEntry) -> Option<String> {
         (updates::api::UPDATES_ALLOWED, _) => "Updates are blocked",
         (updates::api::BUDGETS_RESPECTED, _) => "Drains can violate PodDisruptionBudgets",
         (updates::api::ALL_NODES_LISTED, _) => "The node list is incomplete",
+        (updates::api::NOTIFICATIONS_DELIVERED, _) => {
+            "Notifications are failing (after a fix, run `smartup updates test-notification`)"
+        }
         // For a third-party condition, it is unknown whether `False` indicates a problem.
         _ => return None,
     };

@@ -1,11 +1,15 @@
 //! Parses, evaluates and formats the maintenance windows of an `UpdateManager`.
 
 use cluster::json::spec_of;
+use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use lifecycle::format_table;
 use serde::Serialize;
 use serde_json::Value;
-use updates::{MaintenanceWindow, WindowGate, time_format, window_gate};
+use updates::{
+    Blackout, MaintenanceWindow, TimeZoneName, WindowGate, describe_blackouts, time_format,
+    window_at, window_gate,
+};
 
 use super::spec_fields::SpecFields;
 
@@ -53,8 +57,8 @@ pub fn list_windows(manager: &Value, now: Timestamp) -> Vec<ListedWindow> {
     let spec: SpecFields = spec_of(manager);
     let (valid, invalid) = read_windows(&spec.maintenance_windows);
     let valid = valid.into_iter().map(|window| ListedWindow::Valid {
-        open_until: window.open_at(now),
-        next_openings: window.openings(now, 3).iter().map(|o| o.from).collect(),
+        open_until: open_until(&window, &spec.blackouts, now),
+        next_openings: next_openings(&window, &spec.blackouts, now),
         window: Box::new(window),
     });
     let invalid = invalid.into_iter().cloned();
@@ -63,12 +67,39 @@ pub fn list_windows(manager: &Value, now: Timestamp) -> Vec<ListedWindow> {
         .collect()
 }
 
+fn schedule_warning(window: &MaintenanceWindow) -> Option<String> {
+    Some(format!("Warning: {}.", window.schedule.warning()?))
+}
+
+fn open_until(
+    window: &MaintenanceWindow,
+    blackouts: &[Blackout],
+    now: Timestamp,
+) -> Option<Timestamp> {
+    match window_gate(std::slice::from_ref(window), blackouts, now) {
+        WindowGate::Open(until) => Some(until.min(window.open_at(now)?)),
+        WindowGate::Always | WindowGate::Closed(_) => None,
+    }
+}
+
+fn next_openings(
+    window: &MaintenanceWindow,
+    blackouts: &[Blackout],
+    now: Timestamp,
+) -> Vec<Timestamp> {
+    let openings = window.openings_outside(blackouts, now);
+    openings.take(3).map(|opening| opening.from).collect()
+}
+
 /// Formats a table of the maintenance windows, with the next three start times after `now` in the
-/// time zone of `now` and in UTC.
+/// time zones of the window and of `now`.
 pub fn format_windows(manager: &Value, now: &Zoned) -> String {
     let spec: SpecFields = spec_of(manager);
     let (windows, invalid) = read_windows(&spec.maintenance_windows);
-    let rows: Vec<_> = windows.iter().flat_map(|w| window_rows(w, now)).collect();
+    let rows: Vec<_> = windows
+        .iter()
+        .flat_map(|w| window_rows(w, &spec.blackouts, now))
+        .collect();
     let mut text = Vec::new();
     if !rows.is_empty() {
         text.push(format_table(
@@ -76,8 +107,8 @@ pub fn format_windows(manager: &Value, now: &Zoned) -> String {
                 "schedule",
                 "duration",
                 "time zone",
+                "opens",
                 "opens (local time)",
-                "opens (UTC)",
             ],
             rows,
         ));
@@ -89,33 +120,32 @@ pub fn format_windows(manager: &Value, now: &Zoned) -> String {
             .iter()
             .map(|entry| format!("Invalid maintenance window: {entry}")),
     );
+    text.extend(describe_blackouts(&spec.blackouts, now.timestamp()));
+    text.extend(windows.iter().filter_map(schedule_warning));
     text.join("\n")
 }
 
-fn window_rows(window: &MaintenanceWindow, now: &Zoned) -> Vec<Vec<String>> {
+fn window_rows(
+    window: &MaintenanceWindow,
+    blackouts: &[Blackout],
+    now: &Zoned,
+) -> Vec<Vec<String>> {
     let zone = window.time_zone.clone().unwrap_or_default();
     let name = [
         format!("'{}'", window.schedule),
         window.duration.to_string(),
         zone.to_string(),
     ];
-    let open = window.open_at(now.timestamp()).map(|until| {
-        let local = until.to_zoned(now.time_zone().clone());
-        [
-            format!("open until {}", local.strftime("%a %Y-%m-%d %H:%M %Z")),
-            format!("open until {}", time_format::in_utc(until)),
-        ]
-    });
-    let openings = window
-        .openings(now.timestamp(), 3)
-        .into_iter()
-        .map(|opening| {
-            let local = opening.from.to_zoned(now.time_zone().clone());
-            [
-                local.strftime("%a %Y-%m-%d %H:%M %Z").to_string(),
-                time_format::in_utc(opening.from),
-            ]
-        });
+    let cells = |prefix: &str, at: Timestamp| {
+        [zone.get(), now.time_zone()].map(|zone| {
+            let time = at.to_zoned(zone.clone());
+            format!("{prefix}{}", time.strftime("%a %Y-%m-%d %H:%M %Z"))
+        })
+    };
+
+    let open = open_until(window, blackouts, now.timestamp()).map(|at| cells("open until ", at));
+    let openings = next_openings(window, blackouts, now.timestamp());
+    let openings = openings.into_iter().map(|at| cells("", at));
     let mut times: Vec<_> = open.into_iter().chain(openings).collect();
     if times.is_empty() {
         times.push(["never".into(), "never".into()]);
@@ -136,6 +166,8 @@ fn window_rows(window: &MaintenanceWindow, now: &Zoned) -> Vec<Vec<String>> {
 
 /// The state of a set of maintenance windows at a given time.
 pub(super) struct WindowTimes<'a> {
+    windows: Vec<MaintenanceWindow>,
+    blackouts: &'a [Blackout],
     gate: WindowGate,
     next: Option<Timestamp>,
     invalid: Vec<&'a Value>,
@@ -145,26 +177,39 @@ pub(super) struct WindowTimes<'a> {
 
 impl<'a> WindowTimes<'a> {
     /// Evaluates the maintenance windows of an `UpdateManager` spec or of a node group at `now`.
-    pub(super) fn of(entries: &'a [Value], now: &'a Zoned) -> Self {
+    pub(super) fn of(entries: &'a [Value], blackouts: &'a [Blackout], now: &'a Zoned) -> Self {
         let (windows, invalid) = read_windows(entries);
         let at = now.timestamp();
         let next = windows
             .iter()
-            .flat_map(|w| w.openings(at, 1))
+            .flat_map(|w| w.openings_outside(blackouts, at).take(1))
             .map(|o| o.from)
             .min();
         // A spec with only invalid windows must not be shown as allowing updates at any time.
         let gate = if windows.is_empty() && !invalid.is_empty() {
             WindowGate::Closed(None)
         } else {
-            window_gate(&windows, at)
+            window_gate(&windows, blackouts, at)
         };
         Self {
+            windows,
+            blackouts,
             gate,
-            next,
+            next: if let WindowGate::Closed(opens) = gate {
+                opens
+            } else {
+                next
+            },
             invalid,
             now,
         }
+    }
+
+    /// Returns the time zone of the window that is open at `at`. For a window without a time zone,
+    /// returns the local time zone, because the output always includes UTC.
+    fn zone_at(&self, at: Timestamp) -> &TimeZone {
+        let zone = window_at(&self.windows, at).and_then(|window| window.time_zone.as_ref());
+        zone.map_or(self.now.time_zone(), TimeZoneName::get)
     }
 
     /// Returns the table cell that shows when the next update of a node can start.
@@ -173,7 +218,7 @@ impl<'a> WindowTimes<'a> {
             (WindowGate::Always, _) => "any time".into(),
             (WindowGate::Open(_), _) => "open now".into(),
             (WindowGate::Closed(_), Some(next)) => {
-                time_format::local_and_utc_short(next, self.now.time_zone())
+                time_format::local_and_utc_short(next, self.zone_at(next))
             }
             (WindowGate::Closed(_), None) => "unknown".into(),
         }
@@ -181,7 +226,7 @@ impl<'a> WindowTimes<'a> {
 
     /// Describes the open window, the next window and the invalid windows, with one line each.
     pub(super) fn describe_windows(&self) -> Vec<String> {
-        let shown = |at| time_format::local_and_utc(at, self.now.time_zone());
+        let now = self.now.timestamp();
         let mut lines = Vec::new();
         match self.gate {
             WindowGate::Always => {
@@ -192,7 +237,7 @@ impl<'a> WindowTimes<'a> {
             WindowGate::Open(until) => {
                 lines.push(format!(
                     "A maintenance window is open until {}.",
-                    shown(until)
+                    time_format::local_and_utc(until, self.zone_at(now))
                 ));
             }
             WindowGate::Closed(_) => lines.push("No maintenance window is open.".into()),
@@ -200,7 +245,7 @@ impl<'a> WindowTimes<'a> {
         match self.next {
             Some(next) => lines.push(format!(
                 "The next maintenance window opens on {}.",
-                shown(next)
+                time_format::local_and_utc(next, self.zone_at(next))
             )),
             None if self.gate == WindowGate::Always => {}
             None => lines.push("The start of the next maintenance window is unknown.".into()),
@@ -210,6 +255,8 @@ impl<'a> WindowTimes<'a> {
                 .iter()
                 .map(|w| format!("Invalid maintenance window: {w}")),
         );
+        lines.extend(describe_blackouts(self.blackouts, now));
+        lines.extend(self.windows.iter().filter_map(schedule_warning));
         lines
     }
 }
@@ -243,16 +290,37 @@ mod tests {
             { "schedule": "@daily", "duration": "1h" },
         ] } });
         insta::assert_snapshot!(format_windows(&manager, &now), @r#"
-        SCHEDULE        DURATION   TIME ZONE       OPENS (LOCAL TIME)                    OPENS (UTC)
-        '0 1 * * 1-5'   1h30m      UTC             open until Fri 2026-03-27 03:30 CET   open until Fri 2026-03-27 02:30 UTC
-                                                   Mon 2026-03-30 03:00 CEST             Mon 2026-03-30 01:00 UTC
-                                                   Tue 2026-03-31 03:00 CEST             Tue 2026-03-31 01:00 UTC
-                                                   Wed 2026-04-01 03:00 CEST             Wed 2026-04-01 01:00 UTC
-        '30 2 * * *'    8h00m      Europe/Berlin   open until Fri 2026-03-27 10:30 CET   open until Fri 2026-03-27 09:30 UTC
-                                                   Sat 2026-03-28 02:30 CET              Sat 2026-03-28 01:30 UTC
-                                                   Sun 2026-03-29 03:00 CEST             Sun 2026-03-29 01:00 UTC
-                                                   Mon 2026-03-30 02:30 CEST             Mon 2026-03-30 00:30 UTC
+        SCHEDULE        DURATION   TIME ZONE       OPENS                                 OPENS (LOCAL TIME)
+        '0 1 * * 1-5'   1h30m      UTC             open until Fri 2026-03-27 02:30 UTC   open until Fri 2026-03-27 03:30 CET
+                                                   Mon 2026-03-30 01:00 UTC              Mon 2026-03-30 03:00 CEST
+                                                   Tue 2026-03-31 01:00 UTC              Tue 2026-03-31 03:00 CEST
+                                                   Wed 2026-04-01 01:00 UTC              Wed 2026-04-01 03:00 CEST
+        '30 2 * * *'    8h00m      Europe/Berlin   open until Fri 2026-03-27 10:30 CET   open until Fri 2026-03-27 10:30 CET
+                                                   Sat 2026-03-28 02:30 CET              Sat 2026-03-28 02:30 CET
+                                                   Sun 2026-03-29 03:00 CEST             Sun 2026-03-29 03:00 CEST
+                                                   Mon 2026-03-30 02:30 CEST             Mon 2026-03-30 02:30 CEST
         Invalid maintenance window: {"duration":"1h","schedule":"@daily"}
         "#);
+    }
+
+    #[test]
+    fn shows_the_next_window_after_a_blackout_in_its_own_time_zone() {
+        let spec: SpecFields = spec_of(&json!({ "spec": {
+            "maintenanceWindows": [
+                { "schedule": "0 1 * * 0#2", "duration": "1h", "timeZone": "Europe/Berlin" },
+            ],
+            "blackouts": [
+                { "from": "2025-12-20", "to": "2026-01-15" },
+                { "from": "2026-12-20", "to": "2027-01-15" },
+            ],
+        } }));
+        let now = "2026-12-28T12:00:00+00:00[UTC]".parse().unwrap();
+        let times = WindowTimes::of(&spec.maintenance_windows, &spec.blackouts, &now);
+        assert_eq!(times.next_window(), "Sun 02-14 01:00 CET (00:00 UTC)");
+        insta::assert_snapshot!(times.describe_windows().join("\n"), @"
+        No maintenance window is open.
+        The next maintenance window opens on Sun 2027-02-14 01:00 CET (Sun 2027-02-14 00:00 UTC).
+        Blackout: no update starts from 2026-12-20 through 2027-01-15 (UTC).
+        ");
     }
 }

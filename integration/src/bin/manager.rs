@@ -1,5 +1,6 @@
 //! A test helper that runs the `packages` crate on a lab host. The usage is
-//! `manager MANAGER COMMAND`. The helper reads JSON from stdin and writes JSON to stdout.
+//! `manager MANAGER COMMAND`. The helper reads JSON from stdin and writes JSON to stdout. The command
+//! `available` reads its `PackageSelection` from `$MANAGER_SELECTION`.
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
@@ -59,7 +60,22 @@ async fn run() -> Result<String> {
     }
     let manager: PackageManager = parse(&format!("\"{manager}\""))?;
     match command.as_str() {
-        "available" => json(&manager.available(&host).await?),
+        "available" => {
+            let selection = std::env::var("MANAGER_SELECTION");
+            let selection = parse(selection.as_deref().unwrap_or("{}"))?;
+            json(&manager.available(&host, &selection).await?)
+        }
+        "look-up-fixes" => {
+            let available = manager.available(&host, &parse("{}")?).await?;
+            let found = |upgrade: packages::PackageUpgrade| updates::FoundUpdate {
+                installed: upgrade.installed,
+                requires: upgrade.requires,
+                ..upgrade.package.into()
+            };
+            let listed: Vec<_> = available.upgrades.into_iter().map(found).collect();
+            json(&manager.look_up_fixes(&host, &stdin()?, &listed).await?)
+        }
+        "updater-policy" => json(&manager.updater_policy(&host).await?),
         "resolve" => {
             let input: ResolveRequest = stdin()?;
             json(

@@ -36,6 +36,10 @@ deb() {
   [ -z "$size" ] || truncate -s $size $1/usr/share/$1/large
   echo "setting=$2" > $1/etc/$1.conf
   echo /etc/$1.conf > $1/DEBIAN/conffiles
+  mkdir -p $1/usr/share/doc/$1
+  touch $root/fixes
+  tac $root/fixes | awk -v name=$1 '$1 == name { print name " (" $2 "-1) lab; urgency=high\n\n  * Fix " $3 ".\n" }' |
+    gzip -n > $1/usr/share/doc/$1/changelog.Debian.gz
   { printf 'Package: %s\nVersion: %s%s-1\nArchitecture: all\nMaintainer: the lab <lab@lab>\nDescription: of the lab\n' $1 "${epoch:+$epoch:}" $2
     [ -z "$replaces" ] || printf 'Replaces: %s\nConflicts: %s\n' $replaces $replaces
     [ -z "$exact_dependency" ] || echo "Depends: $exact_dependency (= $2-1)"

@@ -203,7 +203,6 @@ fn roll_out_in_groups(admin: &Admin<'_>, hosts: &[Host]) -> Result<()> {
 
     failing.run(["touch", "/root/repaired"])?;
     admin.updates(&["retry"])?;
-    admin.updates(&["run", failing.name()])?;
     until("all nodes are updated", ROLLOUT_TIMEOUT, || {
         let versions = hosts.iter().map(|host| version(host, KERNEL));
         let versions = versions.collect::<Result<Vec<_>>>().unwrap_or_default();

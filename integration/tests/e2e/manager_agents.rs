@@ -244,6 +244,12 @@ fn clean_upgrade(host: &mut Managed<'_>) -> Result<()> {
         status["history"].as_array().map(Vec::len) == Some(2) && !status["lastUpdate"].is_null(),
         "{status:#}"
     );
+    let changes = &status["history"][0]["changes"];
+    ensure!(
+        changes[1]["from"] == host.build_name("lab-good", "1")
+            && changes[1]["outcome"] == "Installed",
+        "{changes:#}"
+    );
     ensure!(host.node.host.read("/root/good-installed")?.lines().count() == 1);
     ensure!(
         host.node.host.exec(["pgrep", "-f", "^sleep 86399"])?.ok(),

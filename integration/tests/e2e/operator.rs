@@ -335,7 +335,7 @@ fn follow_the_manual(h1: &Host) -> Result<()> {
         spec["maintenanceWindows"] == json!([{ "schedule": "0 1 * * 1-5", "duration": "1h30m" }]),
         "{spec:#}"
     );
-    smartup_updates(&["window", "remove", "0 1 * * 1-5"])?;
+    smartup_updates(&["window", "remove", "0 1 * * 1-5", "--any-time"])?;
 
     // Section 7.4.4: ban packages and patches.
     edit_update_manager(

@@ -56,6 +56,7 @@ fn run_all_checks(kind: &str, manager: &str, variant: Variant) -> Result<()> {
         "a Debian host must use apt, even if other package managers are installed"
     );
 
+    check_kept_back(&tried)?;
     check_available(&tried)?;
     check_unreachable_repository(&tried)?;
     check_bans(&tried)?;
@@ -74,9 +75,6 @@ fn run_all_checks(kind: &str, manager: &str, variant: Variant) -> Result<()> {
     // The only remaining upgrades are those that cannot be installed or that were published later.
     let left: BTreeSet<_> = tried.upgrades()?.into_iter().map(|(to, _)| to).collect();
     let mut expected = BTreeSet::from([tried.package_id("lab-moved", 3)]);
-    if ["dnf", "pacman"].contains(&kind) {
-        expected.insert(tried.package_id("lab-lost", 2));
-    }
     if !tried.has_rpm() {
         expected.insert(tried.package_id("lab-left", 2));
     }
@@ -162,6 +160,31 @@ fn check_reboot_required(tried: &ManagerClient<'_>) -> Result<()> {
     requires_reboot("/run/reboot-required")
 }
 
+/// Checks that an upgrade with a missing dependency is reported. With pacman, that upgrade blocks
+/// all upgrades until the package is ignored or removed.
+fn check_kept_back(tried: &ManagerClient<'_>) -> Result<()> {
+    let expect = |cause: &str, blocks_all: bool| {
+        let all = tried.run_json("available", &Value::Null)?;
+        let mut blocked = all["blocked"].as_array().context("no list")?.iter();
+        let lost = tried.package_id("lab-lost", 2);
+        ensure!(
+            blocked.any(|b| b["upgrade"]["package"] == lost && b["cause"] == cause)
+                && (all["upgrades"] == json!([])) == blocks_all,
+            "{all:#}"
+        );
+        Ok(())
+    };
+    expect("KeptBack", tried.kind == "pacman")?;
+
+    if tried.kind == "pacman" {
+        let host = tried.host;
+        host.sh("sed -i '1a IgnorePkg = lab-lost' /etc/pacman.conf")?;
+        expect("Held", false)?;
+        host.sh("sed -i /IgnorePkg/d /etc/pacman.conf; pacman --noconfirm -R lab-lost")?;
+    }
+    Ok(())
+}
+
 fn check_available(tried: &ManagerClient<'_>) -> Result<()> {
     let all = tried.run_json("available", &Value::Null)?;
     ensure!(all["unreachable"] == json!([]), "{all:#}");
@@ -174,7 +197,6 @@ fn check_available(tried: &ManagerClient<'_>) -> Result<()> {
         "lab-good",
         "lab-heir",
         "lab-left",
-        "lab-lost",
         "lab-moved",
         "lab-needy",
         "lab-stuck",
@@ -185,11 +207,13 @@ fn check_available(tried: &ManagerClient<'_>) -> Result<()> {
         tried.package_id("lab-new", 2),
         tried.package_id("lab-old", 1),
     ));
-    // apt and zypper hold back upgrades that cannot be installed.
-    if ["apt", "zypper"].contains(&tried.kind) {
-        expected.remove(&upgraded("lab-lost"));
+    expected.insert((tried.package_id("lab-extra", 2), String::new()));
+    // A pacman repository has only one build of each package.
+    if tried.kind != "pacman" {
+        let (newest, installed) = upgraded("lab-good");
+        expected.insert((newest.replace("2-1", "1.5-1"), installed));
     }
-    // apt also holds back upgrades that would remove another package.
+    // apt holds back upgrades that would remove another package.
     if tried.kind == "apt" {
         expected.retain(|(to, _)| !to.starts_with("lab-heir") && !to.starts_with("lab-new"));
     }

@@ -3,7 +3,6 @@
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, invariant, until};
-use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use crate::common;
@@ -11,7 +10,7 @@ use crate::common::updating::{
     Admin, KERNEL, REQUEST_REBOOT, install_command, release, release_with_preinst, repository,
     text, version,
 };
-use crate::common::{Control, WAIT_TIMEOUT, wait_for_api, wait_for_healthy_cluster, yaml};
+use crate::common::{Control, WAIT_TIMEOUT, wait_for_healthy_cluster, yaml};
 
 /// A sentinel command that exits with 0 if a reboot is required, as sentinel commands for kured do.
 /// The command tests for a file that a reboot removes.
@@ -58,8 +57,7 @@ fn handles_reboots_hangs_and_failures() -> Result<()> {
         check_drain_after_install(&admin, h2)?;
         check_k3s_dependency_restart(&admin, h2)?;
         check_hung_install(&admin, h3)?;
-        check_retry_delay(&admin, h1, h2)?;
-        restore_clock(&lab, h1)?;
+        check_retry(&admin, h2)?;
         check_disable_without_waiting(&admin, h2)
     };
     run_all().with_context(|| admin.state())?;
@@ -251,39 +249,19 @@ fn check_hung_install(admin: &Admin<'_>, host: &Host) -> Result<()> {
     admin.wait_until_unlocked()
 }
 
-/// Checks that the failed node repeats a released update after four hours, as measured by the
-/// controller's clock.
-fn check_retry_delay(admin: &Admin<'_>, server: &Host, host: &Host) -> Result<()> {
+/// Checks that the failed node repeats a released update without waiting for its backoff.
+fn check_retry(admin: &Admin<'_>, host: &Host) -> Result<()> {
     let before = admin.last_run(host)?;
     release_with_preinst(host, "other", 4, "test -e /root/may-be-unpacked")?;
     admin.updates(&["check"])?;
     let run = admin.wait_for_update(host, &before)?;
     ensure!(run["failure"]["reason"] == "InstallFailed", "{run:#}");
-    let retry = admin.update_of(host)?["spec"]["retry"].clone();
-    let [failed, not_before] =
-        [&retry["failure"]["at"], &retry["notBefore"]].map(|at| text(at).parse::<Timestamp>());
-    let pause = not_before?.duration_since(failed?);
-    let four_hours = SignedDuration::from_hours(4);
-    ensure!(
-        pause >= four_hours && pause < four_hours + SignedDuration::from_mins(5),
-        "{retry:#}"
-    );
+    let update = admin.update_of(host)?;
+    ensure!(update["spec"]["retry"].is_object(), "{update:#}");
     host.write("/root/may-be-unpacked", 0o600, "")?;
     let released = admin.updates(&["retry"])?;
     ensure!(released.contains("other=4"), "{released}");
 
-    // Shortly before the retry time, the controller sees a new status report but starts no update.
-    let (minute, hour) = (60, 3600);
-    server.shift_clock(4 * hour - 5 * minute)?;
-    admin.updates(&["check"])?;
-    admin.wait_for_available(host, &["other=4"])?;
-    let shown = admin.updates(&["plan", "-o", "json"])?;
-    let update = admin.update_of(host)?;
-    ensure!(
-        update["spec"]["transaction"].is_null() && update["spec"]["retry"] == retry,
-        "{shown}\n{update:#}"
-    );
-    server.shift_clock(4 * hour + 5 * minute)?;
     let run = admin.wait_for_update(host, &run)?;
     ensure!(
         run["failure"].is_null() && version(host, "other")? == "4 installed",
@@ -294,14 +272,6 @@ fn check_retry_delay(admin: &Admin<'_>, server: &Host, host: &Host) -> Result<()
         "a successful update must clear the retry"
     );
     admin.wait_until_unlocked()
-}
-
-/// Sets the shifted clock of the only server back. The service account tokens that were issued in
-/// the meantime are then not yet valid, so k3s is restarted to make the kubelet request new tokens.
-fn restore_clock(lab: &Lab, server: &Host) -> Result<()> {
-    server.shift_clock(0)?;
-    server.run(["systemctl", "restart", "k3s-server"])?;
-    wait_for_api(lab)
 }
 
 /// Checks that `disable --no-wait` uncordons the node and removes the operator without waiting for

@@ -241,11 +241,11 @@ impl Scenario<'_> {
         self.repository
             .build("cuda", 2, "Depends: nvidia-a (= 2)\n", "")?;
         self.publish()?;
-        self.wait_without_update("both nodes skip the update", |update| {
-            update["spec"]["retry"]["failure"]["reason"] == "UpdatesSkipped"
+        self.wait_without_update("both nodes list the dependency", |update| {
+            update["status"]["packages"]["available"][0]["requires"] == json!(["nvidia-a=2"])
         })?;
         for host in self.nodes() {
-            self.wait_for_reason(host, "UpdatesSkipped")?;
+            self.wait_for_reason(host, "Banned")?;
             let update = self.admin.update_of(host)?;
             ensure!(update["spec"]["download"].is_null(), "{update:#}");
             has_version(host, "cuda", 1)?;
@@ -253,8 +253,7 @@ impl Scenario<'_> {
         }
         let after = self.last_runs()?;
         ensure!(after == before, "the history has a new entry: {after:#?}");
-        // Withdraw the new version. Otherwise, the nodes would skip this package again in each
-        // later step.
+        // Withdraw the new version. Otherwise, the nodes would list this package in each later step.
         self.repository.build("cuda", 1, "", "")
     }
 
@@ -278,7 +277,7 @@ impl Scenario<'_> {
         self.admin
             .wait_for_available(self.agent, &["client=2", "nvidia-a=2", "server=2"])?;
 
-        // `updates run` overrides the retry delay from the skipped update.
+        // `updates run` overrides the closed window.
         self.update_both(|| {
             for host in self.nodes() {
                 self.admin.updates(&["run", host.name()])?;

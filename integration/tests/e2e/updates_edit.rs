@@ -102,6 +102,7 @@ fn commands_match_the_manuals_kubectl_commands() -> Result<()> {
     check_bans(host)?;
     check_stages(host)?;
     check_suspend_and_requests(host)?;
+    check_calendar(host)?;
     check_status(host)?;
     check_concurrent_writes(host)?;
     check_third_party_operator(host)?;
@@ -175,9 +176,9 @@ fn check_windows(host: &Host) -> Result<()> {
     let manual_command = r#"kubectl -n vz-maintenance-operator patch updatemanagers default --type=merge -p '{"spec":{"maintenanceWindows":[{"duration":"1h30m","schedule":"0 1 * * 1-5"}]}}'"#;
     let listed = run_updates(host, "window list")?;
     ensure!(
-        listed.matches(" UTC").count() >= 6
+        listed.matches("01:00 UTC").count() >= 3
             && listed.contains("Europe/Berlin")
-            && listed.contains(" CE"),
+            && listed.matches("22:00 CE").count() >= 3,
         "{listed}"
     );
     transcript.run("window remove '0 22 * * 6' 8h --time-zone Europe/Berlin")?;
@@ -305,6 +306,41 @@ fn check_stages(host: &Host) -> Result<()> {
     Ok(())
 }
 
+/// Tests that the API server accepts monthly windows, blackouts and the ends of suspensions.
+fn check_calendar(host: &Host) -> Result<()> {
+    let expect = |line: &str, text: &str| -> Result<()> {
+        let output = run_updates(host, line)?;
+        ensure!(output.contains(text), "{line}: {output}");
+        Ok(())
+    };
+    let set_blackouts = |blackouts: Value| {
+        let patch = json!({ "spec": { "blackouts": blackouts } });
+        host.sh(&format!(
+            "kubectl {NAMESPACE_FLAG} patch updatemanagers default --type=merge -p '{patch}'"
+        ))
+    };
+    let before = spec(host)?;
+
+    expect("window remove '0 1 * * 1-5'", "pass --any-time")?;
+    expect(
+        "window add '0 1 * * SUN#2' 1h --time-zone Asia/Tokyo",
+        "[0]",
+    )?;
+    ensure!(set_blackouts(json!([{ "from": "2020-01-01", "to": "2099-02-30" }])).is_err());
+    set_blackouts(json!([{ "from": "2020-01-01", "to": "2099-01-01" }]))?;
+    expect("window list", "Sun 2099-01-11 01:00 JST")?;
+    set_blackouts(Value::Null)?;
+    expect("window remove '0 1 * * 0#2'", "[0]")?;
+
+    expect("suspend h1 --until 2099-01-01", "[0] h1 suspended until")?;
+    expect("suspend --until 2099-01-01", "[0]")?;
+    expect("status", "cluster until Thu 2099-01-01 00:00 CET")?;
+    expect("resume h1", "[0] h1 resumed")?;
+    expect("resume", "[0] updates resumed")?;
+    assert_eq!(spec(host)?, before);
+    Ok(())
+}
+
 /// Tests `suspend` and `resume`, as in section 7.4.6 of Virtuozzo's manual, and `check`, which the
 /// manual lacks.
 fn check_suspend_and_requests(host: &Host) -> Result<()> {
@@ -362,15 +398,13 @@ fn check_status(host: &Host) -> Result<()> {
         .map(str::trim)
         .filter(|c| !c.is_empty())
         .collect();
+    // The check is outdated, so the stored `UpToDate` no longer applies.
     ensure!(
-        row.starts_with(&["h1", "slow", "6.1.0-40-amd64", "unknown", "up to date"]),
+        row.starts_with(&["h1", "slow", "6.1.0-40-amd64", "unknown", "unknown"]),
         "{table}"
     );
     ensure!(row.get(5).is_some_and(|c| c.ends_with(" d ago")), "{table}");
-    ensure!(
-        row.last().is_some_and(|c| c.ends_with("no route to host")),
-        "{table}"
-    );
+    ensure!(table.contains("On h1: no route to host"), "{table}");
     ensure!(table.contains("window opens"), "{table}");
 
     let from_kubectl: Value = serde_json::from_str(
@@ -398,7 +432,7 @@ fn check_status(host: &Host) -> Result<()> {
         }
         anyhow::bail!("the watch ended before it printed {row}")
     };
-    follow("no route to host")?;
+    follow("the check for updates failed")?;
     let node = json!({ "id": "h1", "readyKernel": with_status("UpToDate"), "rpmPackages": { "status": "Pending", "numberOfPackagesToUpdate": 2 } });
     write_status(host, "updatemanagers/default", &json!({ "nodes": [node] }))?;
     follow("pending, 2 available")?;

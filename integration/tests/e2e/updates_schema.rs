@@ -94,7 +94,7 @@ fn api_server_accepts_crds_and_rejects_invalid_specs() -> Result<()> {
         host.sh("k3s kubectl -n vz-maintenance-operator get updatemanagers | head -n 1")?;
     assert_eq!(
         columns.split_whitespace().collect::<Vec<_>>().join(" "),
-        "NAME SUSPEND NODES UP-TO-DATE PENDING SUSPENDED UNKNOWN AGE"
+        "NAME SUSPEND NODES UP-TO-DATE PENDING BLOCKED SUSPENDED UNKNOWN AGE"
     );
 
     check_invalid_specs(host)?;

@@ -3,6 +3,7 @@
 //! A command calls [`execute`] to run a job on this host. On another host, `smartup node` receives
 //! the job over SSH and calls the same function.
 
+pub mod audit;
 pub mod cluster;
 pub mod describe;
 mod doctor;
@@ -105,8 +106,11 @@ jobs! {
     "install-operator-image" => operator::InstallImage,
     "enable-updates" => operator::EnableUpdates,
     "preview-updates" => operator::PreviewUpdates,
+    "preview-takeover" => operator::PreviewTakeover,
     "disable-updates" => operator::DisableUpdates,
     "restore-auto-updates" => operator::ReleaseHost,
+    "get-update-history" => audit::GetUpdateHistory,
+    "list-missing-updates" => audit::ListMissingUpdates,
     "get-token-rotation-status" => secrets::SurveyTokens,
     "start-token-rotation" => secrets::BeginRotation,
     "install-tokens" => secrets::AdoptTokens,

@@ -1,10 +1,13 @@
 //! Jobs that install and uninstall the operator.
 
+use std::path::Path;
 use std::time::Duration;
 
 use cluster::ContainerRuntime;
 use engine::Result;
+use operator::auto_updates::{describe_takeover, held_services};
 use serde::{Deserialize, Serialize};
+use updates::api::HostRules;
 
 use super::{Job, JobContext};
 use crate::operator_image::{IMPORT_TIMEOUT, build_id, check_build, install_operator_image};
@@ -77,6 +80,26 @@ impl Job for PreviewUpdates {
         const PREVIEW_TIMEOUT: Duration = Duration::from_secs(60);
         let host = context.open_host(PREVIEW_TIMEOUT).await?;
         operator_install::preview_updates(&host, &self.0).await
+    }
+}
+
+/// A job that describes the automatic updater that the operator would replace on the host. The job
+/// returns `None` if no updater is enabled, or if the operator has already replaced the updater.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PreviewTakeover {
+    /// The field `host` of the `UpdateManager` spec.
+    pub host: HostRules,
+}
+
+impl Job for PreviewTakeover {
+    type Output = Option<String>;
+
+    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
+        if held_services(Path::new("/")).next().is_some() {
+            return Ok(None);
+        }
+        Ok(describe_takeover(&self.host).await)
     }
 }
 

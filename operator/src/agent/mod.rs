@@ -1,6 +1,7 @@
 //! The update agent. Reports the node's status in the `NodeUpdate`, applies the `NodeUpdate` spec
 //! to the host, and disables the host's own automatic updates.
 
+mod history;
 mod host;
 mod host_command;
 mod next_step;
@@ -44,7 +45,7 @@ use updates::{BootId, TransactionId, diff_patch, names};
 use self::host::{HostHandle, OwnedUnitSnapshot, storage_services};
 use self::next_step::{
     AgentStep, HostAction, Observed, ProgressReport, TaskState, TaskUnitSnapshot,
-    download_progress, inhibited_reboot, installed_at, last_download, next, refused_part,
+    download_progress, inhibited_reboot, last_download, listing_outdated_at, next, refused_part,
     report_shutdown, report_stuck,
 };
 use self::pacing::{Pause, ReconcileEffect, ReconcileSummary};
@@ -52,10 +53,10 @@ use self::report::{FoundListings, HostObservation, ReportInput, status_due, stat
 use self::services::{ServiceState, critical_services, failed_services};
 use self::state_dir::{ServicesBefore, StateDir};
 use self::task::{
-    CheckResult, FoundUpdate, HostTask, TaskKind, TaskOutput, TaskResult, host_uptime, shorten_text,
+    CheckResult, FixTask, HostTask, TaskKind, TaskOutput, TaskResult, host_uptime, shorten_text,
 };
 use self::update_check::{
-    CheckHistory, CheckRequest, HostFingerprint, StartedCheck, forget_old, update_listing, with_k3s,
+    CheckHistory, CheckRequest, HostFingerprint, StartedCheck, failed_listing, with_k3s,
 };
 use self::vip::{ServerAddress, VipLocation, VipProbe};
 use crate::auto_updates::{self, AutoUpdateHold};
@@ -63,8 +64,10 @@ use crate::client::ClusterClients;
 use crate::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry, time_metric};
 use crate::{AGENTS, PodContext};
 
+pub use self::history::{StoredHistory, UpdateRecord};
 pub use self::task::TaskUnit;
 pub use self::task_runner::{K3sTask, run_task};
+pub use self::update_check::check_packages;
 
 /// The number of attempts, one per second, that a terminating update agent makes to check whether
 /// smart updates are disabled. The pod's termination grace period is ten seconds.
@@ -383,14 +386,19 @@ impl HostReading {
 
     fn observed<'a>(&'a self, object: &'a NodeUpdate, checks: &CheckHistory) -> Observed<'a> {
         let [update, check] = self.tasks();
+        let id = object.spec.transaction.as_ref().map(|t| &t.id);
+        let progress = object.status.as_ref().and_then(|s| s.progress.as_ref());
+        let progress = progress.filter(|p| Some(&p.transaction) == id);
+
         Observed {
+            skipped: progress.map_or(&[], |p| &p.skipped_packages),
             now: self.now,
             uptime: host_uptime(),
             boot: &self.boot,
             transaction: object.spec.transaction.as_ref(),
             download: object.spec.download.as_ref(),
             rules: &object.spec.host,
-            listing_stale: checks.may_lag(installed_at(&update)),
+            listing_stale: checks.may_lag(listing_outdated_at(&update)),
             update,
             check,
             services_recorded_for: self.before.as_ref().map(|b| &b.transaction),
@@ -492,7 +500,10 @@ impl NodeAgent {
             Ok(_) => self.stuck = None,
             Err(e) => tracing::error!("{}", e.chain()),
         }
-        let status = self.due_report(object, &reading, report.as_ref())?;
+        let mut status = self.due_report(object, &reading, report.as_ref())?;
+        if let Some(status) = &mut status {
+            history::record_result(&HostHandle::root_path(), object, &mut status.history);
+        }
         self.host = done.is_ok().then_some(host);
         let pause = Pause::after(ReconcileSummary {
             effect: self.record_action(action, matches!(done, Ok(true))),
@@ -714,7 +725,7 @@ impl NodeAgent {
         else {
             return Ok(());
         };
-        let result = match state {
+        let mut result = match state {
             TaskState::Running => return Ok(()),
             TaskState::Ended(TaskResult::Done(TaskOutput::Checked(result))) => {
                 self.reboot = Some((boot.clone(), task.uptime, result.reboot.clone()));
@@ -729,6 +740,9 @@ impl NodeAgent {
                 TaskUnit::Check.unit_name()
             )),
         };
+        if let (TaskKind::Check { fix: Some(fix), .. }, None) = (&task.action, &result.fix) {
+            result.fix = Some(fix.failed("the check for updates failed"));
+        }
         started.result_read = true;
         if !started.listing {
             return Ok(());
@@ -757,29 +771,24 @@ impl NodeAgent {
             result.certificates,
             object.spec.k3s.as_ref(),
         );
-        let packages = packages.map(|found| UpdateListing {
-            unreachable: result.unreachable,
-            ..update_listing(
-                before.and_then(|b| b.packages.as_ref()),
-                found,
-                &mut seen,
-                now,
-            )
+        let packages = packages.map(|found| match found {
+            Ok(found) => UpdateListing {
+                unreachable: result.unreachable,
+                replaced_updater: result.replaced_updater,
+                ..seen.list_packages(found, now)
+            },
+            Err(reason) => failed_listing(before.and_then(|b| b.packages.as_ref()), reason),
         });
-        let patches = result.patches.map(|found| {
-            let found = found.map(|patches| patches.into_iter().map(FoundUpdate::from));
-            update_listing(
-                before.and_then(|b| b.patches.as_ref()),
-                found,
-                &mut seen,
-                now,
-            )
+        let patches = result.patches.map(|found| match found {
+            Ok(found) => seen.list_patches(found, now),
+            Err(reason) => failed_listing(before.and_then(|b| b.patches.as_ref()), reason),
         });
         if !self.checks.failed {
-            forget_old(&mut seen, now);
+            seen.forget_old(now);
         }
         self.found = Some(FoundListings {
             check,
+            fix: result.fix,
             packages,
             patches,
         });
@@ -827,7 +836,7 @@ impl NodeAgent {
         if update.running_download().is_some() {
             return Ok(false);
         }
-        let installed = installed_at(update);
+        let installed = listing_outdated_at(update);
         let fingerprint = HostFingerprint::of_host(&HostHandle::root_path(), &spec.host);
         let phase = spec.transaction.as_ref().map(|t| t.phase);
         let request = CheckRequest {
@@ -838,7 +847,14 @@ impl NodeAgent {
             installed,
             now,
         };
-        let Some(listing) = update_check::check_due(&self.checks, request) else {
+
+        let found = self.found.as_ref().and_then(|found| found.fix.as_ref());
+        let fix = FixTask::next(spec, found.or_else(|| object.status.as_ref()?.fix.as_ref()));
+        let due = match fix {
+            Some(FixTask::LookUp(_)) => Some(true),
+            _ => update_check::check_due(&self.checks, request),
+        };
+        let Some(listing) = due else {
             return Ok(false);
         };
         host.discover_k3s().await;
@@ -852,6 +868,7 @@ impl NodeAgent {
         };
         let action = TaskKind::Check {
             listing,
+            fix: fix.filter(|_| listing),
             rules: Box::new(spec.host.clone()),
         };
         tracing::info!(listing, "checking for updates");
@@ -869,10 +886,12 @@ impl NodeAgent {
             // listing could not be refreshed.
             if listing {
                 let result = CheckResult {
+                    replaced_updater: None,
                     packages: Some(Err(shorten_text(&e.chain()))),
                     unreachable: Vec::new(),
                     patches: None,
                     certificates: None,
+                    fix: None,
                     reboot: RebootNeed::default(),
                 };
                 self.report_check(host, object, spec.check.clone(), result, now)?;
@@ -913,6 +932,7 @@ impl NodeAgent {
                 action,
                 progress_timeout,
             } => {
+                history::record_request(&HostHandle::root_path(), object, &action);
                 let (transaction, phase) = requested_work(object).unzip();
                 host.start_task(
                     unit,

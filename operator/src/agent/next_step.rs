@@ -128,6 +128,8 @@ pub(super) struct Observed<'a> {
     pub stopped_services: &'a [String],
     /// True if the list of available updates may predate the last installation.
     pub listing_stale: bool,
+    /// The packages that the transaction has skipped, according to the stored progress.
+    pub skipped: &'a [updates::PackageName],
 }
 
 /// An action that the update agent performs on the host.
@@ -475,7 +477,7 @@ impl<'a> TransactionView<'a> {
                 self.start_task(message, TaskKind::Download { packages })
             }
             DownloadState::Running => self.keep_running(message),
-            DownloadState::Done(_) => self.report(Outcome::Done, None),
+            DownloadState::Done(_, message) => self.report(Outcome::Done, message),
             DownloadState::Failed(reason) => self.report(Outcome::Failed, Some(reason)),
         }
     }
@@ -501,6 +503,7 @@ impl<'a> TransactionView<'a> {
                 // An upgrade to another release also restarts k3s, so an upgrade supersedes a
                 // certificate renewal.
                 Some(update) => k3s = k3s.max(Some(update)),
+                None if self.observed.skipped.contains(package) => {}
                 None => drop(packages.insert(package.clone())),
             }
         }
@@ -940,15 +943,15 @@ impl<'a> TransactionView<'a> {
     }
 }
 
-/// Returns the start time of the last task if that task is an installation or a repair that is no
-/// longer running.
-pub(super) fn installed_at(update: &TaskUnitSnapshot<'_>) -> Option<Timestamp> {
+/// Returns the start time of the last task if that task has ended and requires a new listing: an
+/// installation, a repair, or a download that skipped builds, which may have been replaced.
+pub(super) fn listing_outdated_at(update: &TaskUnitSnapshot<'_>) -> Option<Timestamp> {
     let (task, state) = update.state()?;
-    (matches!(
-        task.action,
-        TaskKind::Install { .. } | TaskKind::Recover { .. }
-    ) && state != TaskState::Running)
-        .then_some(task.at)
+    let is_outdated = match task.action {
+        TaskKind::Install { .. } | TaskKind::Recover { .. } => state != TaskState::Running,
+        _ => matches!(state, TaskState::Ended(result) if result.has_skipped_packages()),
+    };
+    is_outdated.then_some(task.at)
 }
 
 /// Returns the part of the transaction whose installation was refused without changing the host.

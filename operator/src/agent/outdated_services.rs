@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use engine::{Error, Result, Systemd};
-use packages::RebootStatus;
+use packages::{RebootStatus, ReplacedFiles};
 use updates::ServiceName;
 use updates::api::HostRules;
 
@@ -36,6 +36,8 @@ pub(super) struct OutdatedServices {
     /// The outdated services that are only reported, because the `UpdateManager` exempts the
     /// services from restarts.
     pub kept: BTreeSet<ServiceName>,
+    /// The replaced files that each outdated service uses.
+    pub files: ReplacedFiles,
 }
 
 impl OutdatedServices {
@@ -44,23 +46,29 @@ impl OutdatedServices {
     /// # Errors
     /// Fails if the processes cannot be listed or systemd cannot map a process to its unit.
     pub(super) async fn find(systemd: &Systemd, rules: &HostRules) -> Result<Self> {
-        let mut units = BTreeSet::new();
-        for process in outdated_processes(Path::new("/proc"))? {
-            units.extend(systemd.unit_of_process(process).await?);
-        }
-        let mut services = BTreeMap::new();
-        for unit in units {
-            if let Ok(service) = unit.parse::<ServiceName>() {
-                services.insert(service, systemd.is_oneshot(&unit).await?);
+        let mut files = ReplacedFiles::new();
+        for (process, replaced) in outdated_processes(Path::new("/proc"))? {
+            let unit = systemd.unit_of_process(process).await?;
+            if let Some(service) = unit.and_then(|unit| unit.parse().ok()) {
+                files.entry(service).or_default().extend(replaced);
             }
         }
+        let mut services = BTreeMap::new();
+        for service in files.keys() {
+            services.insert(service.clone(), systemd.is_oneshot(service.as_str()).await?);
+        }
+
         let k3s_units = k3s::paths::known_units();
         let context = RestartContext {
             rules,
             k3s_units: &k3s_units,
             is_vip_backup: is_vip_backup(),
         };
-        Ok(Self::classify(services, &context))
+        let outdated = Self::classify(services, &context);
+
+        let names = outdated.names();
+        files.retain(|service, _| names.contains(service));
+        Ok(Self { files, ..outdated })
     }
 
     /// Groups outdated services by their restart policy. The value in `services` is true for a
@@ -86,6 +94,23 @@ impl OutdatedServices {
         names.sort();
         names
     }
+}
+
+/// Returns the replaced files of the outdated services, regardless of their restart policy.
+///
+/// # Errors
+/// Fails if the processes cannot be listed, or cannot be mapped to their units.
+pub(super) async fn replaced_files() -> Result<ReplacedFiles> {
+    // The directory exists only if systemd is running (sd_booted(3)).
+    let has_services = Path::new("/run/systemd/system").exists();
+    if !has_services || outdated_processes(Path::new("/proc"))?.is_empty() {
+        return Ok(ReplacedFiles::new());
+    }
+
+    let systemd = Systemd::connect().await?;
+    Ok(OutdatedServices::find(&systemd, &HostRules::default())
+        .await?
+        .files)
 }
 
 /// Returns true if this host is one of smartup's VIP servers, and certainly does not hold the VIP.
@@ -167,24 +192,25 @@ pub(super) async fn restart_services(
     }
 }
 
-/// Returns the IDs of the processes that execute replaced files. Skips processes in containers,
+/// Returns the replaced files that each process executes. Skips processes in containers,
 /// which have their own files.
-fn outdated_processes(proc: &Path) -> Result<Vec<u32>> {
+fn outdated_processes(proc: &Path) -> Result<Vec<(u32, Vec<String>)>> {
     let host = root_inode(proc, "1").ok_or_else(|| {
         Error::failed("cannot access the root directory of the host's init process (PID 1)")
     })?;
     Ok(process_ids(proc)?
-        .filter(|process| is_outdated_process(proc, *process, host))
+        .filter_map(|process| Some((process, replaced_files_of(proc, process, host)?)))
         .collect())
 }
 
-/// Returns true if a process executes replaced files and its root directory has the device and
-/// inode `host`.
-fn is_outdated_process(proc: &Path, process: u32, host: (u64, u64)) -> bool {
+/// Returns the replaced files that a process executes. Returns `None` if there are none, or if the
+/// root directory of the process does not have the device and inode `host`.
+fn replaced_files_of(proc: &Path, process: u32, host: (u64, u64)) -> Option<Vec<String>> {
     let process = process.to_string();
     // A process that has exited in the meantime has no `maps` file.
     let maps = fs::read_to_string(proc.join(&process).join("maps")).unwrap_or_default();
-    maps.lines().any(is_replaced_code) && root_inode(proc, &process) == Some(host)
+    let files: Vec<_> = maps.lines().filter_map(replaced_code).collect();
+    (!files.is_empty() && root_inode(proc, &process) == Some(host)).then_some(files)
 }
 
 /// Returns the device and inode of a process's root directory.
@@ -193,19 +219,18 @@ fn root_inode(proc: &Path, process: &str) -> Option<(u64, u64)> {
     Some((root.dev(), root.ino()))
 }
 
-/// Returns true if a line of `maps` (`proc_pid_maps(5)`) is an executable mapping of a deleted
+/// Returns the path if a line of `maps` (`proc_pid_maps(5)`) is an executable mapping of a deleted
 /// package file.
-fn is_replaced_code(line: &str) -> bool {
+fn replaced_code(line: &str) -> Option<String> {
     let mut fields = line.split_ascii_whitespace();
-    let (Some(permissions), Some(path)) = (fields.nth(1), fields.nth(3)) else {
-        return false;
-    };
-    permissions.contains('x')
+    let (permissions, path) = (fields.nth(1)?, fields.nth(3)?);
+    let is_replaced = permissions.contains('x')
         && line.ends_with(" (deleted)")
         && PACKAGE_PATH_PREFIXES
             .iter()
             .any(|directory| path.starts_with(directory))
-        && !path.starts_with(LOCAL_PATH_PREFIX)
+        && !path.starts_with(LOCAL_PATH_PREFIX);
+    is_replaced.then(|| path.to_owned())
 }
 
 #[cfg(test)]
@@ -245,7 +270,7 @@ mod tests {
             ("7f00-7f01 r-xp 0000 00:00 0    [vdso]", false),
             ("7f00-7f01 rw-p 0000 00:00 0", false),
         ] {
-            assert_eq!(is_replaced_code(line), counts, "{line}");
+            assert_eq!(replaced_code(line).is_some(), counts, "{line}");
         }
     }
 
@@ -266,7 +291,10 @@ mod tests {
             fs::write(entry.join("maps"), maps).unwrap();
             std::os::unix::fs::symlink(root, entry.join("root")).unwrap();
         }
-        assert_eq!(outdated_processes(directory.path()).unwrap(), [8]);
+        assert_eq!(
+            outdated_processes(directory.path()).unwrap(),
+            [(8, vec!["/usr/lib/libc.so.6".to_owned()])]
+        );
     }
 
     #[test]

@@ -4,8 +4,8 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
 use updates::api::{
-    AgentProgress, DownloadProgress, MAX_HISTORY_LEN, NodeUpdate, NodeUpdateStatus, Outcome, Part,
-    Phase, RebootNeed, StoredSnapshots, UpdateListing, UpdateRun, UpdateTransaction,
+    AgentProgress, DownloadProgress, FixLookup, MAX_HISTORY_LEN, NodeUpdate, NodeUpdateStatus,
+    Outcome, Part, Phase, RebootNeed, StoredSnapshots, UpdateListing, UpdateRun, UpdateTransaction,
 };
 use updates::{BootId, PackageName, PatchName, ServiceName};
 
@@ -45,6 +45,7 @@ pub(super) struct FoundListings {
     pub check: String,
     pub packages: Option<UpdateListing<PackageName>>,
     pub patches: Option<UpdateListing<PatchName>>,
+    pub fix: Option<FixLookup>,
 }
 
 /// The new information to merge into the `NodeUpdate` status.
@@ -95,6 +96,7 @@ pub(super) fn status_due(
         status.check.clone_from(&found.check);
         status.packages.clone_from(&found.packages);
         status.patches.clone_from(&found.patches);
+        status.fix.clone_from(&found.fix);
     }
     let same_boot = status.boot_id.as_ref() == Some(&input.observation.boot);
     status.reboot = match &input.observation.reboot {
@@ -188,6 +190,7 @@ fn transaction_progress(
         Some(TaskOutput::Downloaded {
             left_out: skipped,
             drain_first,
+            ..
         }) => (skipped.clone(), *drain_first),
         _ => before
             .map(|b| (b.skipped_packages.clone(), b.drain_first))
@@ -490,6 +493,7 @@ mod tests {
         let left_out: Vec<PackageName> = vec!["vim=9".parse().unwrap()];
         let found = TaskOutput::Downloaded {
             left_out: left_out.clone(),
+            message: None,
             drain_first: true,
         };
         let done = report_at(Outcome::Done, 0);

@@ -9,10 +9,9 @@ use engine::{
 use jiff::SignedDuration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use updates::{ServiceName, TransactionId};
+use updates::{SeenUpdates, ServiceName, TransactionId};
 
 use super::task::{HostTask, TaskLog, TaskUnit};
-use super::update_check::Seen;
 
 /// The record of the critical services that were running when an update transaction started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -208,7 +207,7 @@ impl StateDir {
     ///
     /// # Errors
     /// Fails if the file cannot be read.
-    pub(super) fn first_seen(&self) -> Result<Seen> {
+    pub(super) fn first_seen(&self) -> Result<SeenUpdates> {
         Ok(self
             .read_or_quarantine("first-seen.json")?
             .unwrap_or_default())
@@ -218,7 +217,7 @@ impl StateDir {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub(super) fn record_first_seen(&self, seen: &Seen) -> Result<()> {
+    pub(super) fn record_first_seen(&self, seen: &SeenUpdates) -> Result<()> {
         self.write_json("first-seen.json", seen)
     }
 
@@ -266,11 +265,10 @@ mod tests {
     use std::collections::BTreeSet;
 
     use jiff::Timestamp;
+    use updates::FoundUpdate;
     use updates::api::{HostRules, Phase, RebootNeed, SecurityFix, Tristate};
 
-    use super::super::task::{
-        CheckResult, FoundUpdate, InstallItems, TaskKind, TaskOutput, TaskResult,
-    };
+    use super::super::task::{CheckResult, InstallItems, TaskKind, TaskOutput, TaskResult};
     use super::*;
 
     fn task(action: TaskKind) -> HostTask {
@@ -333,6 +331,7 @@ mod tests {
         for action in [
             TaskKind::Check {
                 listing: true,
+                fix: None,
                 rules: Box::new(rules.clone()),
             },
             TaskKind::Gate {
@@ -371,9 +370,9 @@ mod tests {
         };
         let found = vec![
             FoundUpdate {
-                name: packages.first().cloned().unwrap(),
                 published: Some(Timestamp::UNIX_EPOCH),
                 security: Some(SecurityFix::named(["CVE-2026-1".to_owned()])),
+                ..FoundUpdate::from(packages.first().cloned().unwrap())
             },
             FoundUpdate::from(packages.last().cloned().unwrap()),
         ];
@@ -387,23 +386,28 @@ mod tests {
             })),
             Some(TaskResult::Done(TaskOutput::Downloaded {
                 left_out: packages.iter().cloned().collect(),
+                message: None,
                 drain_first: true,
             })),
             Some(TaskResult::Done(TaskOutput::Checked(Box::new(
                 CheckResult {
                     unreachable: Vec::new(),
+                    replaced_updater: None,
                     packages: Some(Ok(found)),
                     patches: Some(Err("no".into())),
                     certificates: None,
+                    fix: None,
                     reboot: reboot.clone(),
                 },
             )))),
             Some(TaskResult::Done(TaskOutput::Checked(Box::new(
                 CheckResult {
                     unreachable: Vec::new(),
+                    replaced_updater: None,
                     packages: None,
                     patches: Some(Ok(patches)),
                     certificates: None,
+                    fix: None,
                     reboot,
                 },
             )))),
@@ -442,7 +446,7 @@ mod tests {
         );
         assert!(
             state_dir.services_before().unwrap().is_none()
-                && state_dir.first_seen().unwrap().is_empty()
+                && state_dir.first_seen().unwrap() == SeenUpdates::default()
         );
         assert!(
             state_dir

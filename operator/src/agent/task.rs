@@ -10,8 +10,10 @@ use std::collections::BTreeSet;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use updates::HostCommand;
-use updates::api::{HostRules, Part, Phase, RebootNeed, SecurityFix, Tristate};
-use updates::{BootId, K3sUpdate, PackageName, PatchName, TransactionId};
+use updates::api::{
+    FixBuilds, FixLookup, FixRequest, HostRules, NodeUpdateSpec, Part, Phase, RebootNeed, Tristate,
+};
+use updates::{BootId, FoundUpdate, K3sUpdate, PackageName, PatchName, TransactionId};
 
 use super::outdated_services::OutdatedServices;
 
@@ -57,6 +59,7 @@ pub(super) enum TaskKind {
     /// updates if `listing` is true.
     Check {
         listing: bool,
+        fix: Option<FixTask>,
         rules: Box<HostRules>,
     },
     /// A task that runs a hook command, such as the health check that must pass before the node is
@@ -99,6 +102,44 @@ impl TaskKind {
             Self::Recover { .. } => "repair",
             Self::Reboot { .. } => "reboot",
         }
+    }
+}
+
+/// The work of an update check for the request in `spec.fix`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum FixTask {
+    /// Finds the builds that contain the fixes.
+    LookUp(FixRequest),
+    /// Checks which builds of an earlier lookup are installed.
+    Confirm(FixLookup),
+}
+
+impl FixTask {
+    /// Returns the work for the next listing, given the `last` lookup. A lookup can take minutes,
+    /// and would delay the health checks of an update in progress.
+    pub(super) fn next(spec: &NodeUpdateSpec, last: Option<&FixLookup>) -> Option<Self> {
+        let request = spec.fix.as_ref()?;
+        match last.filter(|lookup| lookup.request == request.at) {
+            Some(lookup) => Some(Self::Confirm(lookup.clone())),
+            None if spec.transaction.is_some() => None,
+            None => Some(Self::LookUp(request.clone())),
+        }
+    }
+
+    /// Returns the result of a task that has failed with `error`.
+    pub(super) fn failed(&self, error: &str) -> FixLookup {
+        let mut lookup = match self {
+            Self::Confirm(lookup) => lookup.clone(),
+            Self::LookUp(request) => FixLookup {
+                request: request.at.clone(),
+                targets: request.targets().map(FixBuilds::new).collect(),
+            },
+        };
+        for builds in &mut lookup.targets {
+            builds.record_error(error);
+        }
+        lookup
     }
 }
 
@@ -179,6 +220,13 @@ pub(super) enum TaskResult {
     Refused(String),
 }
 
+impl TaskResult {
+    /// Returns true for a successful download that skipped a package.
+    pub(super) fn has_skipped_packages(&self) -> bool {
+        matches!(self, Self::Done(TaskOutput::Downloaded { left_out, .. }) if !left_out.is_empty())
+    }
+}
+
 /// The data that a successful host task returns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", tag = "kind")]
@@ -190,6 +238,8 @@ pub(super) enum TaskOutput {
         /// The requested packages that the download skipped, for example because of dependencies
         /// that were not requested.
         left_out: Vec<PackageName>,
+        /// The reasons why packages were skipped.
+        message: Option<String>,
         /// True if the installation of the downloaded updates disrupts the services that run the
         /// pods, so the node must be drained first.
         drain_first: bool,
@@ -213,12 +263,16 @@ pub(super) struct CheckResult {
     /// The unreachable package repositories, each with the error message.
     #[serde(default)]
     pub unreachable: Vec<String>,
+    /// The description of the automatic updater that smartup has replaced, if any.
+    pub replaced_updater: Option<String>,
     /// The available live patches, or the error from ReadyKernel. `None` if the check did not list
     /// updates, or if ReadyKernel is not installed.
     pub patches: Option<Result<BTreeSet<PatchName>, String>>,
     /// The renewal of the k3s certificates, if a renewal is due.
     #[serde(default)]
     pub certificates: Option<FoundUpdate<PackageName>>,
+    /// The result of the [`FixTask`], if the check had such a task.
+    pub fix: Option<FixLookup>,
     /// Whether the host needs a reboot, and why.
     pub reboot: RebootNeed,
 }
@@ -229,30 +283,11 @@ impl CheckResult {
         Self {
             packages: Some(Err(reason.to_owned())),
             unreachable: Vec::new(),
+            replaced_updater: None,
             patches: None,
             certificates: None,
+            fix: None,
             reboot: RebootNeed::default(),
-        }
-    }
-}
-
-/// An update that a check has found.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct FoundUpdate<T> {
-    /// The name of the package build or live patch that is available as an update.
-    pub name: T,
-    /// The publication time of the update, if the repository provides the time.
-    pub published: Option<Timestamp>,
-    /// The security fixes in the update, if the distribution marks security updates.
-    pub security: Option<SecurityFix>,
-}
-
-impl<T> From<T> for FoundUpdate<T> {
-    fn from(name: T) -> Self {
-        Self {
-            name,
-            published: None,
-            security: None,
         }
     }
 }

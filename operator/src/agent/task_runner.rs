@@ -1,7 +1,9 @@
 //! The task runner, which is the same binary as the update agent but runs in a separate systemd
 //! unit on the host.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod fix_lookup;
+
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -14,18 +16,20 @@ use packages::{
     HostAccess, PackageManager, ReadyKernel, RebootSentinel, RebootStatus, ResolvedUpdate,
     needs_reboot, reboot_blocker,
 };
-use updates::api::{HostRules, Phase, RebootNeed, SecurityFix};
-use updates::{BannedPackages, HostCommand, K3sUpdate, PackageName, PatchName};
+use updates::api::{HostRules, Phase, RebootNeed};
+use updates::{FoundUpdate, HostCommand, K3sUpdate, PackageName, PatchName};
 
+use super::history;
 use super::host_command::find_host_command;
 use super::outdated_services::{OutdatedServices, restart_services, with_outdated_services};
 use super::packet_filters::request_reboot_for_filters;
 use super::processes::process_ids;
 use super::state_dir::StateDir;
 use super::task::{
-    CheckResult, FoundUpdate, HostTask, InstallItems, TaskKind, TaskLog, TaskOutput, TaskResult,
-    TaskUnit, host_uptime, reboot_need, shorten_text,
+    CheckResult, HostTask, InstallItems, TaskKind, TaskLog, TaskOutput, TaskResult, TaskUnit,
+    host_uptime, reboot_need, shorten_text,
 };
+use super::update_check::find_packages;
 
 /// The interval between two checks for task progress, and for inhibitor locks.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -84,6 +88,7 @@ pub async fn run_task(
         at: task.at,
         change_k3s,
     };
+    history::record_old_k3s(&task).await;
     let outcome = tokio::select! {
         outcome = runner.execute(&task) => outcome,
         never = runner.signal_progress() => match never {},
@@ -107,15 +112,19 @@ pub async fn run_task(
         // installation did not finish during this boot.
         return Err(Error::failed("the host is shutting down"));
     }
-    let final_log = |transaction| TaskLog {
+    let has_started = started_log.is_some();
+    let log = TaskLog {
         task: task.at,
-        transaction,
+        transaction: started_log.and_then(|log| log.transaction),
         result: Some(result),
     };
-    match started_log {
-        Some(started_log) => state_dir.record_result(unit, &final_log(started_log.transaction))?,
-        None => state_dir.write_log(unit, &final_log(None))?,
+    if has_started {
+        state_dir.record_result(unit, &log)?;
+    } else {
+        state_dir.write_log(unit, &log)?;
     }
+    history::record_outcomes(&runner.host, &task, &log).await;
+
     if matches!(
         task.action,
         TaskKind::Install { .. } | TaskKind::Recover { .. } | TaskKind::Reboot { .. }
@@ -226,11 +235,17 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
 
     async fn execute(&self, task: &HostTask) -> Result<TaskResult> {
         let output = match &task.action {
-            TaskKind::Check { listing, rules } => {
+            TaskKind::Check {
+                listing,
+                rules,
+                fix,
+            } => {
                 self.record_start(None)?;
-                Ok(TaskOutput::Checked(Box::new(
-                    self.check_updates(*listing, rules).await,
-                )))
+                let mut result = self.check_updates(*listing, rules).await;
+                if let Some(fix) = fix {
+                    result.fix = Some(fix_lookup::run(&self.host, fix, &result).await);
+                }
+                Ok(TaskOutput::Checked(Box::new(result)))
             }
             TaskKind::Gate { command } => {
                 self.record_start(None)?;
@@ -367,7 +382,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         let (packages, patches) = if listing {
             let packages = match PackageManager::detect(&self.host) {
                 Ok(manager) => Some(
-                    self.list_upgrades(manager, &mut unreachable)
+                    find_packages(&self.host, manager, &rules.packages, &mut unreachable)
                         .await
                         .map_err(|e| shorten_text(&e.chain())),
                 ),
@@ -385,52 +400,20 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         } else {
             (None, None)
         };
+        let replaced_updater = if listing {
+            crate::auto_updates::describe_takeover(rules).await
+        } else {
+            None
+        };
         CheckResult {
+            replaced_updater: replaced_updater.as_deref().map(shorten_text),
             packages,
             unreachable,
             patches,
+            fix: None,
             certificates: if listing { certificate_renewal() } else { None },
             reboot: self.reboot_need(rules).await,
         }
-    }
-
-    /// Lists the available upgrades and the new packages that the upgrades would pull in. Adds
-    /// unreachable repositories to `unreachable`.
-    async fn list_upgrades(
-        &self,
-        manager: PackageManager,
-        unreachable: &mut Vec<String>,
-    ) -> Result<Vec<FoundUpdate<PackageName>>> {
-        let available = manager.available(&self.host).await?;
-        let failed = available.unreachable.iter();
-        unreachable.extend(failed.map(|repository| shorten_text(&repository.to_string())));
-        let upgrades = available.upgrades;
-        let names: BTreeSet<_> = upgrades.iter().map(|u| u.package.clone()).collect();
-        let resolved = manager
-            .resolve(&self.host, &names, &BannedPackages::default())
-            .await?;
-        // A security fix can depend on a new package, such as each Debian kernel. A new package is
-        // installed only as a dependency, and is marked as a security fix so that the real fix is
-        // not delayed.
-        let any_fix = upgrades
-            .iter()
-            .any(|upgrade| upgrade.security.is_some())
-            .then(SecurityFix::default);
-        let new_packages: Vec<_> = resolved
-            .transaction
-            .packages()
-            .filter(|p| !names.contains(p))
-            .map(|p| FoundUpdate {
-                security: any_fix.clone(),
-                ..FoundUpdate::from(p.clone())
-            })
-            .collect();
-        let upgrades = upgrades.into_iter().map(|upgrade| FoundUpdate {
-            name: upgrade.package,
-            published: upgrade.published,
-            security: upgrade.security,
-        });
-        Ok(upgrades.chain(new_packages).collect())
     }
 
     async fn reboot_need(&self, rules: &HostRules) -> RebootNeed {
@@ -475,144 +458,67 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         requested: &BTreeSet<PackageName>,
         check_space: bool,
     ) -> Result<TaskOutput> {
-        let packages: BTreeSet<_> = requested
+        let (k3s, packages): (BTreeSet<_>, BTreeSet<_>) = requested
             .iter()
-            .filter(|p| !p.is_k3s_update())
             .cloned()
-            .collect();
-        let (mut left_out, mut drain_first) = if packages.is_empty() {
-            (Vec::new(), false)
-        } else {
-            self.download_packages(&packages, check_space).await?
-        };
-        for package in requested.iter().filter(|p| p.is_k3s_update()) {
-            let Some(K3sUpdate::Release(release)) = K3sUpdate::of_package(package) else {
+            .partition(PackageName::is_k3s_update);
+        let (mut skipped, mut reasons, mut drain_first) = (Vec::new(), Vec::new(), false);
+
+        // The packages and k3s do not block each other. The task fails only if nothing remains.
+        let mut failure = None;
+        if !packages.is_empty() {
+            let manager = PackageManager::detect(&self.host)?;
+            match manager
+                .download_allowed(&self.host, &packages, check_space)
+                .await
+            {
+                Ok(ResolvedUpdate {
+                    transaction,
+                    excluded,
+                }) => {
+                    let installed = manager.installed(&self.host).await?;
+                    skipped = left_out(&packages, &transaction.packages().collect(), &installed);
+                    reasons.extend(
+                        excluded
+                            .iter()
+                            .map(|e| format!("{}: {}", e.package, e.reason)),
+                    );
+                    drain_first = !transaction.impact().is_empty();
+                }
+                Err(e) => {
+                    skipped.extend(packages.iter().cloned());
+                    reasons.push(format!("all packages: {}", e.chain_with_hint()));
+                    failure = Some(e);
+                }
+            }
+        }
+
+        for package in k3s {
+            let Some(K3sUpdate::Release(release)) = K3sUpdate::of_package(&package) else {
                 continue;
             };
             match (self.change_k3s)(K3sTask::Download(release)).await {
                 Ok(()) => drain_first = true,
-                // An unavailable k3s release must not block package updates.
                 Err(e) if e.kind == ErrorKind::Refused || !packages.is_empty() => {
-                    tracing::warn!(%package, "skipping package: {}", e.chain());
-                    left_out.push(package.clone());
+                    reasons.push(format!("{package}: {}", e.chain_with_hint()));
+                    skipped.push(package);
                 }
                 Err(e) => return Err(e),
             }
         }
+        if let Some(failure) = failure.filter(|_| skipped.len() == requested.len()) {
+            return Err(failure);
+        }
+
+        for reason in &reasons {
+            tracing::warn!("skipping {reason}");
+        }
         Ok(TaskOutput::Downloaded {
-            left_out,
+            left_out: skipped,
+            message: (!reasons.is_empty())
+                .then(|| shorten_text(&format!("skipped {}", reasons.join("; ")))),
             drain_first,
         })
-    }
-
-    /// Downloads packages. Returns the skipped packages, and whether the other packages require a
-    /// drain.
-    async fn download_packages(
-        &self,
-        requested: &BTreeSet<PackageName>,
-        check_space: bool,
-    ) -> Result<(Vec<PackageName>, bool)> {
-        let manager = PackageManager::detect(&self.host)?;
-        self.ensure_no_partial_installs(manager, requested).await?;
-        let installed = manager.installed(&self.host).await?;
-        let resolved = self
-            .resolve_transaction(manager, requested, &installed)
-            .await?;
-        if !resolved.transaction.is_empty() {
-            if check_space {
-                manager
-                    .check_download_space(&self.host, &resolved.transaction)
-                    .await?;
-            }
-            manager.download(&self.host, &resolved.transaction).await?;
-        }
-        let installs: BTreeSet<_> = resolved.transaction.packages().collect();
-        let left_out = left_out(requested, &installs, &installed);
-        Ok((left_out, !resolved.transaction.impact().is_empty()))
-    }
-
-    /// Ensures that no unrelated package is partially installed. apt would configure such a package
-    /// along with the update, and any failure would be attributed to the update. For other package
-    /// managers, runs the recovery instead.
-    async fn ensure_no_partial_installs(
-        &self,
-        manager: PackageManager,
-        requested: &BTreeSet<PackageName>,
-    ) -> Result<()> {
-        if manager != PackageManager::Apt {
-            return manager.recover(&self.host, None).await;
-        }
-        let requested: BTreeSet<_> = requested.iter().map(PackageName::name).collect();
-        let mut partial = manager.unclean_packages(&self.host).await?;
-        partial.retain(|name| !requested.contains(name.as_str()));
-        if partial.is_empty() {
-            return Ok(());
-        }
-        Err(Error::refused(format!(
-            "partially installed packages require manual repair: {}",
-            partial.join(", ")
-        ))
-        .hint(
-            "on the node: (1) list the affected packages with `dpkg --audit`, (2) run `dpkg \
-             --configure -a`, (3) run `apt-get -f install`",
-        ))
-    }
-
-    /// Resolves the largest subset of `allowed` that needs no other packages, given the `installed`
-    /// packages. On Arch Linux, the transaction contains either all available upgrades or nothing.
-    async fn resolve_transaction(
-        &self,
-        manager: PackageManager,
-        allowed: &BTreeSet<PackageName>,
-        installed: &BTreeSet<PackageName>,
-    ) -> Result<ResolvedUpdate> {
-        let left = manager.omitted_upgrades(&self.host, allowed).await?;
-        if !left.is_empty() {
-            tracing::warn!(
-                "skipping all package updates to avoid a partial upgrade, because these packages \
-                 cannot be updated yet: {}",
-                left.join(", ")
-            );
-            return Ok(ResolvedUpdate::default());
-        }
-        let names: BTreeSet<_> = installed.iter().map(PackageName::name).collect();
-        let is_new = |package: &&PackageName| !names.contains(package.name());
-        let successors = if allowed.iter().any(|package| is_new(&package)) {
-            manager.successors(&self.host).await?
-        } else {
-            BTreeMap::new()
-        };
-        // A new package is installed only as a dependency, unless the package replaces an installed
-        // package.
-        let requested = allowed
-            .iter()
-            .filter(|p| !installed.contains(p) && (!is_new(p) || successors.contains_key(p)))
-            .cloned()
-            .collect();
-        let mut excluded: BTreeSet<PackageName> = BTreeSet::new();
-        loop {
-            let resolved = manager
-                .resolve(&self.host, &requested, &excluded.iter().collect())
-                .await?;
-            let extra: Vec<_> = resolved
-                .transaction
-                .packages()
-                .filter(|p| !allowed.contains(p))
-                .cloned()
-                .collect();
-            if extra.is_empty() {
-                for left in &resolved.excluded {
-                    tracing::warn!(package = %left.package, "skipping package: {}", left.reason);
-                }
-                let partial = manager == PackageManager::Pacman && !resolved.excluded.is_empty();
-                return Ok(if partial {
-                    ResolvedUpdate::default()
-                } else {
-                    resolved
-                });
-            }
-            excluded.extend(extra);
-        }
     }
 
     async fn install_packages(
@@ -621,11 +527,12 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         rules: &HostRules,
     ) -> Result<TaskOutput> {
         let manager = PackageManager::detect(&self.host)?;
-        let installed = manager.installed(&self.host).await?;
-        let transaction = self
-            .resolve_transaction(manager, allowed, &installed)
+        manager.wait_until_idle(&self.host).await?;
+        let transaction = manager
+            .resolve_allowed(&self.host, allowed)
             .await?
             .transaction;
+
         self.record_start(Some(transaction.clone()))?;
         if let Err(e) = manager.install(&self.host, &transaction).await {
             if e.kind != ErrorKind::Refused
@@ -635,6 +542,8 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             }
             return Err(e);
         }
+        manager.clean_cache(&self.host, &transaction).await;
+
         if let Err(e) = request_reboot_for_filters(&self.host, &transaction).await {
             tracing::warn!(
                 "cannot request a reboot for the updated packet filter: {}",
@@ -670,9 +579,12 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
 
 /// Returns true if a download must check the free space. `previous` is the result of the previous
 /// task. The phase `Downloading` normally finds the files in the cache, but `smartup updates run`
-/// also starts an update after a failed download.
+/// also starts an update after a failed download, and skipped packages are attempted again.
 fn needs_space_check(phase: Option<Phase>, previous: Option<&TaskResult>) -> bool {
-    phase.is_none() || matches!(previous, Some(TaskResult::Failed(_)))
+    phase.is_none()
+        || previous.is_some_and(|result| {
+            matches!(result, TaskResult::Failed(_)) || result.has_skipped_packages()
+        })
 }
 
 /// Returns the inhibitor lock that still blocks a shutdown after [`INHIBITOR_TIMEOUT`], if any.

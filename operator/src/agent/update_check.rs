@@ -1,18 +1,17 @@
 //! Scheduling of update checks, and processing of the check results.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::SystemTime;
 
 use engine::resolve_in;
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use packages::REBOOT_SENTINELS;
-use serde::{Deserialize, Serialize};
-use updates::api::{AvailableUpdate, HostRules, K3sRequest, Phase, UpdateListing};
-use updates::{HostPath, K3sUpdate, PackageName, TransactionId};
+use packages::{HostAccess, PackageManager, PackageUpgrade, REBOOT_SENTINELS};
+use updates::api::{HostRules, K3sRequest, PackageSelection, Phase, UpdateListing};
+use updates::{FoundUpdate, HostPath, K3sUpdate, PackageName, TransactionId};
 
-use super::task::FoundUpdate;
+use super::outdated_services::replaced_files;
+use super::state_dir::StateDir;
+use super::task::shorten_text;
 
 /// The interval at which the update agent queries the package repositories for updates (section 7.4
 /// of the Virtuozzo manual).
@@ -46,26 +45,6 @@ const DATABASES: [&str; 11] = [
 /// The boot directory, whose modification triggers a new reboot check. The modification time
 /// changes when an initrd is created, which can unblock a reboot.
 const BOOT: &str = "/boot";
-
-/// The time after which an update that is no longer listed is forgotten. A mirror that temporarily
-/// lacks a build therefore does not reset the age of the build.
-const LISTING_TTL: SignedDuration = SignedDuration::from_hours(30 * 24);
-
-/// The times at which an update was first and last listed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ListedTimes {
-    first: Timestamp,
-    last: Timestamp,
-}
-
-/// The first and last listing times of all updates, by update name.
-pub(super) type Seen = BTreeMap<String, ListedTimes>;
-
-/// Removes the updates that have not been listed for [`LISTING_TTL`]. Call only after a fully
-/// successful check.
-pub(super) fn forget_old(seen: &mut Seen, now: Timestamp) {
-    seen.retain(|_, times| now.duration_since(times.last) < LISTING_TTL);
-}
 
 /// A fingerprint of the host that changes when an update check would return a different result.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -192,6 +171,7 @@ pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Op
         || (last.fingerprint.packages != fingerprint.packages && since(last.at) >= DEBOUNCE_DELAY);
     if last.check != check
         || changed
+        || last.rules.packages != rules.packages
         || since(listed) >= LISTING_INTERVAL
         || (history.failed && since(listed) >= RECHECK_INTERVAL)
     {
@@ -226,61 +206,89 @@ pub(super) fn with_k3s(
     }
 }
 
-/// Builds the listing of packages or live patches for the status from the result of a check.
-pub(super) fn update_listing<T: Clone + Ord + std::fmt::Display>(
+/// Returns the listing after a failed check, which keeps the updates of the last successful check.
+pub(super) fn failed_listing<T: Clone>(
     before: Option<&UpdateListing<T>>,
-    found: Result<impl IntoIterator<Item = FoundUpdate<T>>, String>,
-    seen: &mut Seen,
-    now: Timestamp,
+    reason: String,
 ) -> UpdateListing<T> {
-    match found {
-        Err(reason) => {
-            let (checked_at, available) = before
-                .map(|b| (b.checked_at.clone(), b.available.clone()))
-                .unwrap_or_default();
-            UpdateListing {
-                checked_at,
-                error: Some(reason),
-                unreachable: Vec::new(),
-                available,
-            }
-        }
-        Ok(found) => {
-            let mut available: Vec<_> = found
-                .into_iter()
-                .map(|found| AvailableUpdate {
-                    since: Time(
-                        found
-                            .published
-                            .unwrap_or_else(|| first_listed(seen, &found.name.to_string(), now)),
-                    ),
-                    name: found.name,
-                    security: found.security,
-                })
-                .collect();
-            available.sort_by(|a, b| a.name.cmp(&b.name));
-            available.dedup_by(|a, b| a.name == b.name);
-            for item in &available {
-                seen.entry(item.name.to_string())
-                    .and_modify(|times| times.last = now)
-                    .or_insert(ListedTimes {
-                        first: now,
-                        last: now,
-                    });
-            }
-            UpdateListing {
-                checked_at: Some(Time(now)),
-                error: None,
-                unreachable: Vec::new(),
-                available,
-            }
-        }
+    UpdateListing {
+        error: Some(reason),
+        unreachable: Vec::new(),
+        ..before.cloned().unwrap_or_default()
     }
 }
 
-/// Returns the time at which an update was first listed, or `now` for a new update.
-fn first_listed(seen: &Seen, name: &str, now: Timestamp) -> Timestamp {
-    seen.get(name).map_or(now, |times| times.first)
+/// Returns the package builds that a host lacks. Adds unreachable repositories to `unreachable`.
+pub(super) async fn find_packages(
+    host: &HostAccess,
+    manager: PackageManager,
+    selection: &PackageSelection,
+    unreachable: &mut Vec<String>,
+) -> engine::Result<Vec<FoundUpdate<PackageName>>> {
+    let available = manager.available(host, selection).await?;
+    let failed = available.unreachable.iter();
+    unreachable.extend(failed.map(|repository| shorten_text(&repository.to_string())));
+
+    let mut found: Vec<_> = available.upgrades.into_iter().map(found_update).collect();
+    if manager == PackageManager::Pacman {
+        require_each_other(&mut found);
+    }
+
+    found.extend(available.blocked.into_iter().map(|entry| FoundUpdate {
+        blocked: Some((entry.cause, shorten_text(&entry.message))),
+        ..found_update(entry.upgrade)
+    }));
+
+    // A failure leaves the listing incomplete, but must not stop the installation of updates.
+    let not_running =
+        async { packages::updates_not_running(host, manager, &replaced_files().await?).await };
+    match not_running.await {
+        Ok(builds) => found.extend(builds),
+        Err(e) => {
+            let e = e.within("cannot check whether the installed updates are running");
+            unreachable.push(shorten_text(&e.chain()));
+        }
+    }
+    Ok(found)
+}
+
+fn found_update(upgrade: PackageUpgrade) -> FoundUpdate<PackageName> {
+    FoundUpdate {
+        published: upgrade.published,
+        security: upgrade.security,
+        installed: upgrade.installed,
+        requires: upgrade.requires,
+        ..upgrade.package.into()
+    }
+}
+
+/// Links all builds in one cycle, because Arch Linux does not support partial upgrades.
+fn require_each_other(found: &mut [FoundUpdate<PackageName>]) {
+    let mut previous = found.last().map(|last| last.name.clone());
+    for update in found {
+        update.requires = previous.replace(update.name.clone()).into_iter().collect();
+    }
+}
+
+/// Lists the package updates that this host lacks, and installs nothing. If the update agent runs on
+/// the host, the updates have the dates that the update agent has recorded.
+///
+/// # Errors
+/// Fails if the host has no supported package manager, if the package manager fails, or if the
+/// recorded dates cannot be read.
+pub async fn check_packages(
+    host: &HostAccess,
+    selection: &PackageSelection,
+) -> engine::Result<UpdateListing<PackageName>> {
+    let manager = PackageManager::detect(host)?;
+    let mut unreachable = Vec::new();
+    let found = find_packages(host, manager, selection, &mut unreachable).await?;
+
+    let mut seen = StateDir::in_root(Path::new("/")).first_seen()?;
+    Ok(UpdateListing {
+        unreachable,
+        ..seen.list_packages(found, Timestamp::now())
+    })
 }
 
 #[cfg(test)]
@@ -352,6 +360,10 @@ mod tests {
         );
         assert_eq!(due(&history, "a", fingerprint(2, false), 2), Some(true));
         assert_eq!(due(&history, "a", fingerprint(1, true), 0), Some(false));
+        let mut reselected = history.clone();
+        let selection = &mut reselected.last.as_mut().unwrap().rules.packages;
+        selection.security_only = Some(true);
+        assert_eq!(due(&reselected, "a", fingerprint(1, false), 0), Some(true));
         let installed = Some(at(1));
         let after = CheckRequest {
             phase: None,
@@ -554,68 +566,22 @@ mod tests {
     }
 
     #[test]
-    fn an_update_without_a_publication_time_ages_from_the_first_listing() {
-        let name = |text: &str| text.parse::<PackageName>().unwrap();
-        let mut seen = Seen::new();
-        let found = |names: &[&str]| {
-            Ok(names
-                .iter()
-                .map(|n| FoundUpdate::from(name(n)))
-                .collect::<Vec<_>>())
-        };
-        let first = update_listing(None, found(&["bb=1", "ab=1"]), &mut seen, at(0));
-        assert_eq!(first.available[0].name, name("ab=1"));
-        let later = update_listing(Some(&first), found(&["bb=1", "cc=2"]), &mut seen, at(60));
-        let times: Vec<_> = later
-            .available
-            .iter()
-            .map(|a| (a.name.to_string(), a.since.0))
-            .collect();
-        assert_eq!(
-            times,
-            [("bb=1".to_owned(), at(0)), ("cc=2".to_owned(), at(60))]
-        );
-        let after = |days: i64, seen: &mut Seen| {
-            forget_old(seen, at(60 + days * 24 * 60));
-            update_listing(
-                None,
-                found(&["ab=1"]),
-                &mut seen.clone(),
-                at(60 + days * 24 * 60),
-            )
-            .available[0]
-                .since
-                .0
-        };
-        assert_eq!(
-            after(29, &mut seen),
-            at(0),
-            "a mirror that temporarily lacks a build does not reset the age"
-        );
-        assert_eq!(after(31, &mut seen), at(60 + 31 * 24 * 60));
-        let published = update_listing(
-            Some(&later),
-            Ok([FoundUpdate {
-                published: Some(at(-500)),
-                ..FoundUpdate::from(name("cc=2"))
-            }]),
-            &mut seen,
-            at(120),
-        );
-        assert_eq!(published.available[0].since.0, at(-500));
-        let failed = update_listing::<PackageName>(
-            Some(&published),
-            Err::<Vec<_>, _>("no network".into()),
-            &mut seen,
-            at(180),
-        );
-        assert_eq!(
-            (failed.checked_at, failed.available, failed.error.as_deref()),
-            (
-                published.checked_at,
-                published.available,
-                Some("no network")
-            )
-        );
+    fn a_failed_check_keeps_the_known_updates() {
+        let found = vec!["bash=2".parse::<PackageName>().unwrap().into()];
+        let before = updates::SeenUpdates::default().list_packages(found, at(0));
+
+        let mut failed = failed_listing(Some(&before), "no network".into());
+        assert_eq!(failed.error.take().as_deref(), Some("no network"));
+        assert_eq!(failed, before);
+    }
+
+    #[test]
+    fn all_pacman_builds_form_one_cycle() {
+        let names = ["a", "b", "c"].map(|n| format!("{n}-1-1.any").parse::<PackageName>().unwrap());
+        let mut found = names.clone().map(FoundUpdate::from);
+        require_each_other(&mut found);
+
+        let [a, b, c] = names;
+        assert_eq!(found.map(|update| update.requires), [[c], [a], [b]]);
     }
 }

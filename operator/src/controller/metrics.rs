@@ -10,7 +10,9 @@ use prometheus_client::registry::{Registry, Unit};
 use updates::api::{
     NodeStatus, NodeUpdate, StoppedUpdate, Tristate, UpdateManagerSpec, UpdateManagerStatus,
 };
+use updates::node_status::summarize_nodes;
 
+use super::executor::NodeDecisions;
 use super::observed::ObservedCluster;
 use crate::health_server::time_metric;
 
@@ -80,8 +82,16 @@ pub(super) struct ControllerMetrics {
     certificates: Family<NodeLabel, Gauge>,
     snapshots_overdue: Gauge,
     unfixed_nodes: Gauge,
+    unchecked_nodes: Gauge,
+    webhook_failing: Gauge,
     oldest_fix: Gauge,
     failed_nodes: Gauge,
+}
+
+fn gauge(registry: &mut Registry, name: &str, help: &str) -> Gauge {
+    let gauge = Gauge::default();
+    registry.register(name, help, gauge.clone());
+    gauge
 }
 
 impl ControllerMetrics {
@@ -101,12 +111,26 @@ impl ControllerMetrics {
             held_back: Family::default(),
             certificates: Family::default(),
             snapshots_overdue: Gauge::default(),
-            unfixed_nodes: Gauge::default(),
+            unfixed_nodes: gauge(
+                registry,
+                "nodes_missing_security_fixes",
+                "Number of nodes that lack a security fix, or that have no recent and complete check",
+            ),
+            unchecked_nodes: gauge(
+                registry,
+                "nodes_unchecked",
+                "Number of nodes whose check for updates is missing, failed, incomplete or outdated",
+            ),
+            webhook_failing: gauge(
+                registry,
+                "notifications_failing",
+                "1 if the webhook URL is unusable or the last notification failed, otherwise 0",
+            ),
             oldest_fix: time_metric(
                 registry,
                 "oldest_missing_fix_timestamp",
                 "Unix time since which the oldest missing security fix has been available. 0 if \
-                 no node is missing a fix",
+                 no missing fix is known",
             ),
             failed_nodes: Gauge::default(),
         };
@@ -196,11 +220,6 @@ impl ControllerMetrics {
             metrics.snapshots_overdue.clone(),
         );
         registry.register(
-            "nodes_missing_security_fixes",
-            "Number of nodes that are missing an available security fix",
-            metrics.unfixed_nodes.clone(),
-        );
-        registry.register(
             "failed_nodes",
             "Number of nodes whose last update failed or was deferred and will be retried",
             metrics.failed_nodes.clone(),
@@ -208,18 +227,23 @@ impl ControllerMetrics {
         metrics
     }
 
-    /// Updates the metrics for certificate expiry, overdue snapshots, missing security fixes and
-    /// failed nodes. Any pod can read the metrics, so the metrics do not reveal which node lacks
-    /// which fix.
+    /// Updates the metrics for missing security fixes and for the webhook. Any pod can read the
+    /// metrics, so the metrics do not reveal which node lacks which fix.
+    pub(super) fn record_patching(&self, decided: &NodeDecisions) {
+        let summary = summarize_nodes(decided.assessments.values());
+        self.unfixed_nodes
+            .set((summary.nodes - summary.with_all_fixes).into());
+        self.unchecked_nodes.set(summary.unchecked.into());
+        self.oldest_fix
+            .set(summary.oldest_missing_fix.map_or(0, |at| at.0.as_second()));
+        self.webhook_failing
+            .set(decided.webhook.failure().is_some().into());
+    }
+
+    /// Updates the metrics for certificate expiry, overdue snapshots and failed nodes.
     pub(super) fn record_deadlines(&self, cluster: &ObservedCluster, now: Timestamp) {
         self.certificates.clear();
-        let mut unfixed = 0;
-        let mut oldest_fix: Option<Timestamp> = None;
         for (node, report) in cluster.reports() {
-            if let Some(since) = report.missing_fixes().map(|fix| fix.since.0).min() {
-                unfixed += 1;
-                oldest_fix = Some(oldest_fix.map_or(since, |oldest| oldest.min(since)));
-            }
             if let Some(expiry) = &report.certificates_expire_at {
                 let label = NodeLabel { node: node.into() };
                 self.certificates
@@ -227,9 +251,6 @@ impl ControllerMetrics {
                     .set(expiry.0.as_second());
             }
         }
-        self.unfixed_nodes.set(unfixed);
-        self.oldest_fix
-            .set(oldest_fix.map_or(0, Timestamp::as_second));
         self.failed_nodes
             .set(i64::try_from(cluster.failed_nodes()).unwrap_or(i64::MAX));
         let overdue = cluster

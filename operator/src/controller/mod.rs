@@ -12,6 +12,7 @@ mod k3s_rollout;
 mod metrics;
 mod observed;
 mod pacing;
+mod patch_alarms;
 mod plan_watch;
 mod reconcile;
 mod rollout_status_publisher;
@@ -49,11 +50,12 @@ use updates::{PlanNamespace, UpdateSlot};
 
 use self::alert_silences::SilenceKeeper;
 use self::channel_watch::ChannelWatch;
-use self::executor::{ExecutionResult, Executor, UpdateEvent};
+use self::executor::{ExecutionResult, Executor, NodeDecisions, UpdateEvent};
 use self::k3s_rollout::{RolloutPlan, plan_rollout};
 use self::metrics::ControllerMetrics;
 use self::observed::{ManagerView, NodeView, ObservedCluster, PartialNode, node_updates};
 use self::pacing::{NodeStep, Pace, PassSummary};
+use self::patch_alarms::PatchAlarms;
 use self::plan_watch::PlanWatch;
 use self::reconcile::{
     EventRecord, PendingWrites, PlanStatusWrite, SpecChange, StatusWrite, plan_writes,
@@ -134,7 +136,7 @@ pub async fn run_controller(
     heartbeat.set_stopping();
     // Release the Lease, so that the next leader does not have to wait for the expiry.
     lease.release().await;
-    executor.finish_notifications().await;
+    executor.notifier.flush().await;
     result
 }
 
@@ -255,10 +257,12 @@ impl LeadingController {
         let mut channels = ChannelWatch::new(&self.changed);
         let mut upstream = UpstreamClusters::new(&self.client, &self.changed);
         let mut publisher = RolloutStatusPublisher::default();
+        let mut alarms = PatchAlarms::default();
         loop {
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = self.changed.notified() => tokio::time::sleep(pace.debounce).await,
+                () = executor.notifier.status_changed() => tokio::time::sleep(pace.debounce).await,
                 () = tokio::time::sleep(pace.pause) => {}
             }
             if stop.is_cancelled() {
@@ -272,6 +276,7 @@ impl LeadingController {
                 executor,
                 (&mut channels, &mut publisher),
                 &mut throttle,
+                &mut alarms,
             );
             let pass = Box::pin(pass).instrument(tracing::debug_span!("reconcile"));
             pace = match shutdown::finish_pass(pass, stop).await {
@@ -326,11 +331,16 @@ impl LeadingController {
         executor: &mut Executor,
         (channels, publisher): (&mut ChannelWatch, &mut RolloutStatusPublisher),
         throttle: &mut StatusThrottle,
+        alarms: &mut PatchAlarms,
     ) -> Result<Pace> {
         let Some((cluster, slots)) = cluster.zip(self.slots.current_objects()) else {
             return Ok(Pace::STARTING);
         };
         self.silences.follow(&cluster);
+        if let Some(manager) = &cluster.manager {
+            executor.notifier.follow(manager);
+        }
+
         let (started, now, slots) = (
             Instant::now(),
             Timestamp::now(),
@@ -338,7 +348,7 @@ impl LeadingController {
         );
         let decided = executor.decide_next(&cluster, &slots, now).await;
         let rollout = k3s_rollout(&cluster, channels, now);
-        let mut plan = plan_writes(&cluster, Some(&decided), rollout.as_ref(), now);
+        let mut plan = plan_writes(&cluster, &decided, rollout.as_ref(), now);
         self.metrics.passes.observe(started.elapsed().as_secs_f64());
         if let Some(rollout_status) = &decided.standings.cluster {
             publisher.publish(&self.client, rollout_status, now).await;
@@ -357,6 +367,10 @@ impl LeadingController {
         self.metrics
             .record_updates(cluster.updates.values().map(AsRef::as_ref));
         self.metrics.record_deadlines(&cluster, now);
+        self.metrics.record_patching(&decided);
+        self.announce_alarms(&cluster, &decided, executor, alarms)
+            .await;
+
         let delay = throttle.remaining_delay(Instant::now());
         let is_throttled =
             !delay.is_zero() && plan.status_write.take_if(|s| !s.spec_changed).is_some();
@@ -401,6 +415,35 @@ impl LeadingController {
         Ok(pace(executed.has_pod_result))
     }
 
+    /// Reports stopped patching and overdue fixes as notifications and as Events.
+    async fn announce_alarms(
+        &self,
+        cluster: &ObservedCluster,
+        decided: &NodeDecisions,
+        executor: &mut Executor,
+        alarms: &mut PatchAlarms,
+    ) {
+        let Some(manager) = &cluster.manager else {
+            return;
+        };
+        let settings = manager
+            .spec
+            .as_ref()
+            .ok()
+            .and_then(|spec| spec.notify.as_ref());
+
+        for alarm in alarms.due(&decided.assessments, settings, Timestamp::now()) {
+            executor.notifier.notify(&alarm);
+            let record = EventRecord {
+                node: None,
+                reason: alarm.reason.into(),
+                is_warning: true,
+                note: format!("{}: {}", alarm.node, alarm.note),
+            };
+            self.write_event(cluster, &record).await;
+        }
+    }
+
     /// Reports the events of node updates as Kubernetes Events, webhook notifications and
     /// Prometheus metrics.
     async fn announce_events(
@@ -412,7 +455,7 @@ impl LeadingController {
         for event in &executed.update_events {
             self.heartbeat.beat();
             self.metrics.count_event(event.reason);
-            executor.notify_event(cluster, event);
+            executor.notifier.notify(event);
             let UpdateEvent {
                 node, reason, note, ..
             } = event;

@@ -11,8 +11,8 @@ use kube::core::Object;
 use serde::Deserialize;
 use serde_json::json;
 use updates::api::{
-    ClusterReport, NodeUpdate, NodeUpdateStatus, Phase, State, StoredSnapshots, UpdateManagerSpec,
-    UpdateManagerStatus,
+    ClusterReport, FixRollout, NodeUpdate, NodeUpdateStatus, Phase, StoredSnapshots,
+    UpdateManagerSpec, UpdateManagerStatus,
 };
 use updates::planner::{NodeCordon, oldest_ban};
 use updates::{NodeRequest, PublicationDates, names};
@@ -166,6 +166,9 @@ pub(super) fn node_updates() -> impl FnMut(&NodeUpdate) -> NodeUpdate {
         if let Some(status) = &mut status {
             let (node, created_at) = (name.as_deref().unwrap_or_default(), creation_timestamp);
             builds.settle_dates(node, status, created_at.map(|t| t.0), Timestamp::now());
+            for run in &mut status.history {
+                run.changes = Vec::new();
+            }
             if let Some(download) = &mut status.download {
                 builds.share_names(&mut download.skipped_packages);
             }
@@ -195,8 +198,12 @@ pub(super) struct ManagerView {
     /// The parsed spec of the `UpdateManager`, or the parse error.
     pub(super) spec: Result<UpdateManagerSpec, String>,
     pub(super) check_requested: Option<String>,
+    /// The value of [`names::FIX_ANNOTATION`].
+    pub(super) fix: Option<FixRollout>,
     /// The value of [`names::RETRY_ANNOTATION`].
     pub(super) retry_requested: Option<String>,
+    /// The value of [`names::TEST_NOTIFICATION_ANNOTATION`].
+    pub(super) test_requested: Option<String>,
     /// The time at which the oldest crash ban in the `UpdateManager` was created. `None` if no
     /// crash ban exists.
     pub(super) oldest_ban: Option<Timestamp>,
@@ -214,7 +221,12 @@ impl ManagerView {
             generation: object.metadata.generation,
             spec: spec.map_err(|e| e.to_string()),
             check_requested: object.annotations().get(names::CHECK_ANNOTATION).cloned(),
+            fix: FixRollout::from_annotations(object.annotations()),
             retry_requested: object.annotations().get(names::RETRY_ANNOTATION).cloned(),
+            test_requested: object
+                .annotations()
+                .get(names::TEST_NOTIFICATION_ANNOTATION)
+                .cloned(),
             // Pass only the annotations and the spec, to avoid copying the status of thousands of
             // nodes.
             oldest_ban: oldest_ban(&json!({
@@ -286,21 +298,9 @@ impl ObservedCluster {
             .iter()
             .flat_map(|manager| &manager.status.nodes);
         nodes
-            .filter(|node| {
-                node.rpm_packages.status == State::Pending
-                    || node.ready_kernel.status == State::Pending
-            })
+            .filter(|node| node.rpm_packages.has_due_work() || node.ready_kernel.has_due_work())
             .filter_map(|node| self.updates.get(&node.id)?.spec.retry.as_ref())
             .count()
-    }
-
-    /// Returns the time at which the oldest security fix that any node lacks became available.
-    /// Returns `None` if no node lacks a security fix.
-    pub(super) fn oldest_missing_fix(&self) -> Option<Timestamp> {
-        let fixes = self
-            .reports()
-            .flat_map(|(_, report)| report.missing_fixes());
-        fixes.map(|fix| fix.since.0).min()
     }
 
     /// Returns the state of the etcd snapshots in the backup targets, as reported by a ready

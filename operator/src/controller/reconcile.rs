@@ -7,16 +7,15 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::ObjectMeta;
 use updates::api::{
-    ALL_NODES_LISTED, BUDGETS_RESPECTED, NodeStatus, NodeUpdate, NodeUpdateSpec, Reason, State,
-    StoppedUpdate, UPDATES_ALLOWED, UpdateManagerSpec, UpdateManagerStatus, make_condition,
+    ALL_NODES_LISTED, BUDGETS_RESPECTED, NOTIFICATIONS_DELIVERED, NodeStatus, NodeUpdate,
+    NodeUpdateSpec, Reason, RolloutStatuses, State, StoppedUpdate, UPDATES_ALLOWED,
+    UpdateManagerSpec, UpdateManagerStatus, make_condition,
 };
 use updates::names;
-use updates::node_status::{
-    self, desired_specs, manager_conditions, node_statuses, summarize_nodes,
-};
+use updates::node_status::{self, desired_specs, manager_conditions, summarize_nodes};
 use updates::upgrade_plan::{ObservedPlan, PlanProgress, UpgradePlanStatus, plan_status};
 
-use super::executor::{NodeDecisions, UpdateEvent, explain_wait, rollout_stopped};
+use super::executor::{NodeDecisions, UpdateEvent, rollout_stopped};
 use super::k3s_rollout::RolloutPlan;
 use super::observed::{ManagerView, NodeView, ObservedCluster};
 use super::plan_watch::ReleasedPlan;
@@ -88,7 +87,7 @@ impl PendingWrites {
 /// upgrade plan, or `None` to leave the rollout unchanged.
 pub(super) fn plan_writes(
     cluster: &ObservedCluster,
-    decided: Option<&NodeDecisions>,
+    decided: &NodeDecisions,
     rollout: Option<&RolloutPlan>,
     now: Timestamp,
 ) -> PendingWrites {
@@ -103,12 +102,19 @@ pub(super) fn plan_writes(
         .collect();
     let manager = cluster.manager.as_deref();
     let spec = manager.and_then(|m| m.spec.as_ref().ok());
-    let desired = desired_specs(
+    let mut desired = desired_specs(
         spec,
         manager.and_then(|m| m.check_requested.as_deref()),
         &nodes,
         rollout.map(|rollout| &rollout.next),
     );
+
+    let fix = manager.and_then(|m| m.fix.as_ref());
+    if let Some(fix) = fix.filter(|fix| now < fix.request.expires_at()) {
+        for (_, spec) in desired.iter_mut().filter(|(name, _)| fix.selects(name)) {
+            spec.fix = Some(fix.request.clone());
+        }
+    }
 
     let mut plan = PendingWrites {
         plans: changed_plans(cluster, now),
@@ -143,17 +149,16 @@ pub(super) fn plan_writes(
     }
     if let Some(manager) = manager {
         let before = &manager.status;
-        let mut statuses = node_statuses(spec, &nodes, &desired, now);
-        for status in &mut statuses {
-            let next = decided.and_then(|d| d.nodes.get(&status.id));
-            let transaction = cluster
-                .updates
-                .get(&status.id)
-                .and_then(|u| u.spec.transaction.as_ref());
-            if let Some(next) = next {
-                explain_wait(status, next, transaction);
-            }
-        }
+        let statuses = nodes
+            .iter()
+            .filter_map(|node| {
+                Some(node_status::node_status(
+                    spec,
+                    node,
+                    decided.assessments.get(node.name)?,
+                ))
+            })
+            .collect();
         let mut status = manager_status(manager, decided, &nodes, statuses, now);
         if let Some(rollout) = rollout {
             status.k3s.clone_from(&rollout.status);
@@ -204,13 +209,13 @@ fn changed_plan(
 /// the size limit.
 fn manager_status(
     manager: &ManagerView,
-    decided: Option<&NodeDecisions>,
+    decided: &NodeDecisions,
     nodes: &[node_status::StatusInput<'_>],
     mut statuses: Vec<NodeStatus>,
     now: Timestamp,
 ) -> UpdateManagerStatus {
     let (before, generation) = (&manager.status.conditions, manager.generation);
-    let summary = summarize_nodes(&statuses);
+    let summary = summarize_nodes(decided.assessments.values());
     let mut conditions = manager_conditions(
         before,
         manager.spec.as_ref().err().map(String::as_str),
@@ -218,7 +223,7 @@ fn manager_status(
         generation,
         now,
     );
-    let blocked = blocked_reason(manager, decided);
+    let blocked = blocked_reason(manager, &decided.standings, now);
     conditions.push(make_condition(
         before,
         (UPDATES_ALLOWED, blocked.is_none()),
@@ -237,7 +242,12 @@ fn manager_status(
         let condition = (BUDGETS_RESPECTED, false);
         conditions.push(make_condition(before, condition, message, generation, now));
     }
-    let standings = decided.map_or(&manager.status.standings, |decided| &decided.standings);
+    if let Some(failure) = decided.webhook.failure() {
+        let condition = (NOTIFICATIONS_DELIVERED, false);
+        conditions.push(make_condition(before, condition, failure, generation, now));
+    }
+
+    let standings = &decided.standings;
     let used_bytes = manager.spec.as_ref().map_or(0, json_size) + json_size(standings);
     let (total, listed) = (statuses.len(), fitting_count(&statuses, used_bytes));
     if listed < total {
@@ -262,6 +272,7 @@ fn manager_status(
         crash_holds: manager.status.crash_holds.clone(),
         standings: standings.clone(),
         k3s: manager.status.k3s.clone(),
+        notification_test: decided.webhook.test.clone(),
     }
 }
 
@@ -269,10 +280,10 @@ fn manager_status(
 /// the cluster is suspended. Returns `None` if updates are allowed.
 fn blocked_reason(
     manager: &ManagerView,
-    decided: Option<&NodeDecisions>,
+    standings: &RolloutStatuses,
+    now: Timestamp,
 ) -> Option<(&'static str, String)> {
     const MAX_LISTED_STOPS: usize = 5;
-    let standings = decided.map_or(&manager.status.standings, |decided| &decided.standings);
     let stops: Vec<_> = standings
         .canary
         .active_stops()
@@ -285,14 +296,13 @@ fn blocked_reason(
         ));
     }
 
-    manager
-        .spec
-        .as_ref()
-        .is_ok_and(|spec| spec.suspend)
-        .then(|| {
-            let message = "spec.suspend is true. To resume updates, run `smartup updates resume`";
-            ("ClusterSuspended", message.into())
-        })
+    let spec = manager.spec.as_ref().ok().filter(|s| s.is_suspended(now))?;
+    let cause = spec.suspension_end().map_or_else(
+        || "spec.suspend is true".to_owned(),
+        |end| format!("spec.suspendUntil is {end}"),
+    );
+    let message = format!("{cause}. To resume updates, run `smartup updates resume`");
+    Some(("ClusterSuspended", message))
 }
 
 /// Returns an event for each stop that only the status `after` contains.
@@ -439,6 +449,15 @@ mod tests {
         Timestamp::UNIX_EPOCH + jiff::SignedDuration::from_hours(1000)
     }
 
+    fn pending_writes(cluster: &ObservedCluster) -> PendingWrites {
+        plan_writes(
+            cluster,
+            &NodeDecisions::for_test(cluster, now()),
+            None,
+            now(),
+        )
+    }
+
     fn cluster(nodes: &[&str]) -> ObservedCluster {
         let node = |name: &&str| ((*name).to_owned(), Arc::new(view(name, BTreeMap::new())));
         let manager = ManagerView {
@@ -446,7 +465,9 @@ mod tests {
             generation: Some(3),
             spec: Ok(UpdateManagerSpec::default()),
             check_requested: None,
+            fix: None,
             retry_requested: None,
+            test_requested: None,
             oldest_ban: None,
             status: UpdateManagerStatus::default(),
         };
@@ -473,7 +494,7 @@ mod tests {
         assert_eq!(events[0].notice, Some(updates::api::Notice::Failed));
         assert_eq!(new_stops(&manager.status, &manager.status), []);
         assert_eq!(
-            blocked_reason(&manager, None),
+            blocked_reason(&manager, &manager.status.standings, Timestamp::UNIX_EPOCH),
             Some(("VersionStopped", events[0].note.clone()))
         );
     }
@@ -519,7 +540,7 @@ mod tests {
     fn settle(cluster: &mut ObservedCluster) -> Vec<EventRecord> {
         let mut events = Vec::new();
         for _ in 0..4 {
-            let plan = plan_writes(cluster, None, None, now());
+            let plan = pending_writes(cluster);
             if plan.is_empty() {
                 return events;
             }
@@ -551,7 +572,7 @@ mod tests {
     #[test]
     fn a_new_cluster_converges_to_a_stable_state() {
         let mut all = cluster(&["a", "b", "c", "d"]);
-        let first = plan_writes(&all, None, None, now());
+        let first = pending_writes(&all);
         assert_eq!((first.create.len(), first.change.len()), (4, 0));
         assert_eq!(
             first.create[0].metadata.owner_references.as_ref().unwrap()[0].uid,
@@ -574,10 +595,7 @@ mod tests {
             ),
             (4, Some(3))
         );
-        assert!(
-            plan_writes(&all, None, None, now()).is_empty(),
-            "nothing is written twice"
-        );
+        assert!(pending_writes(&all).is_empty(), "nothing is written twice");
     }
 
     #[test]
@@ -641,12 +659,14 @@ mod tests {
             error: None,
             unreachable: vec!["gone: no route to host".into()],
             available: Vec::new(),
+            blocked: Vec::new(),
+            replaced_updater: None,
         });
         all.updates.insert("a".into(), Arc::new(reported));
-        let write = plan_writes(&all, None, None, now()).status_write.unwrap();
+        let write = pending_writes(&all).status_write.unwrap();
         assert_eq!(summarize(&write.events), ["a RepositoryUnreachable!"]);
         Arc::make_mut(all.manager.as_mut().unwrap()).status = write.status;
-        assert!(plan_writes(&all, None, None, now()).is_empty());
+        assert!(pending_writes(&all).is_empty());
     }
 
     #[test]
@@ -660,7 +680,7 @@ mod tests {
                 ..view("a", BTreeMap::new())
             }),
         );
-        let plan = plan_writes(&all, None, None, now());
+        let plan = pending_writes(&all);
         assert!(
             plan.create.is_empty(),
             "the old object is deleted with its node, and the watch reports the deletion"
@@ -676,27 +696,14 @@ mod tests {
     fn a_spec_change_bypasses_the_status_throttle() {
         let mut all = cluster(&["a"]);
         assert!(
-            plan_writes(&all, None, None, now())
-                .status_write
-                .unwrap()
-                .spec_changed,
+            pending_writes(&all).status_write.unwrap().spec_changed,
             "the status has not observed the spec yet"
         );
         settle(&mut all);
         relabel(&mut all, "a", &[(names::SUSPEND_LABEL, "")]);
-        assert!(
-            !plan_writes(&all, None, None, now())
-                .status_write
-                .unwrap()
-                .spec_changed
-        );
+        assert!(!pending_writes(&all).status_write.unwrap().spec_changed);
         Arc::make_mut(all.manager.as_mut().unwrap()).generation = Some(4);
-        assert!(
-            plan_writes(&all, None, None, now())
-                .status_write
-                .unwrap()
-                .spec_changed
-        );
+        assert!(pending_writes(&all).status_write.unwrap().spec_changed);
     }
 
     /// Returns the status of a cluster with the given number of nodes. Each node has the longest
@@ -710,23 +717,24 @@ mod tests {
         for (name, update) in &mut all.updates {
             let status = Arc::make_mut(update).status.as_mut().unwrap();
             status.kernel = "5.14.0-503.40.1.el9_5.x86_64".into();
-            let available = (0..100).map(|n| AvailableUpdate {
-                name: format!("bash={n}").parse().unwrap(),
-                since: Time(now()),
-                security: None,
-            });
+            let available = (0..100)
+                .map(|n| AvailableUpdate::new(format!("bash={n}").parse().unwrap(), Time(now())));
             let checked_at = Some(Time(now()));
             status.packages = Some(UpdateListing {
                 checked_at: checked_at.clone(),
                 error: None,
                 unreachable: Vec::new(),
                 available: available.collect(),
+                blocked: Vec::new(),
+                replaced_updater: None,
             });
             status.patches = Some(UpdateListing {
                 checked_at,
                 error: None,
                 unreachable: Vec::new(),
                 available: vec![],
+                blocked: Vec::new(),
+                replaced_updater: None,
             });
             let node = view(
                 name,
@@ -734,10 +742,7 @@ mod tests {
             );
             all.nodes.insert(name.clone(), Arc::new(node));
         }
-        plan_writes(&all, None, None, now())
-            .status_write
-            .unwrap()
-            .status
+        pending_writes(&all).status_write.unwrap().status
     }
 
     #[test]

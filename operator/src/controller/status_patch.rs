@@ -39,7 +39,8 @@ fn without_nodes(status: &UpdateManagerStatus) -> serde_json::Result<Value> {
     serde_json::to_value(UpdateManagerStatus {
         observed_generation: status.observed_generation,
         nodes: Vec::new(),
-        summary: status.summary,
+        summary: status.summary.clone(),
+        notification_test: status.notification_test.clone(),
         crash_holds: status.crash_holds.clone(),
         standings: status.standings.clone(),
         k3s: status.k3s.clone(),

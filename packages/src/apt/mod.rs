@@ -1,16 +1,23 @@
 //! Package operations with apt-get(8) and dpkg(1).
 
+mod control;
 pub(crate) mod kernels;
+pub(crate) mod listing;
+mod offer;
+pub(crate) mod policy;
+pub(crate) mod refresh;
+mod requirements;
+mod versions;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use engine::{CommandOutput, Error, Result, directory_entries};
-use updates::{PackageName, UpdateImpact};
+use updates::PackageName;
 
 use crate::output::{check_output, command_error, unexpected_output};
+use crate::prepare::first_cause::first_cause;
 use crate::resolve::DryRun;
-use crate::security::SecurityFixes;
-use crate::{HostAccess, PackageChange, PackageTransaction, PackageUpgrade, UnreachableRepository};
+use crate::{HostAccess, PackageChange, PackageTransaction};
 
 /// Options for every apt-get command. The options forbid package removals, keep locally modified
 /// configuration files, wait up to 120 seconds for the dpkg lock, and keep dpkg in the process
@@ -62,116 +69,18 @@ fn version_arguments(requested: &BTreeSet<PackageName>) -> Vec<String> {
     requested.iter().map(ToString::to_string).collect()
 }
 
-/// Refreshes the metadata of all repositories, and returns the unreachable repositories. apt keeps
-/// the cached metadata of an unreachable repository.
-pub(crate) async fn refresh_repositories(host: &HostAccess) -> Result<Vec<UnreachableRepository>> {
-    // Without `Error-Mode=any`, apt reports only some failures as errors. Older apt versions do not
-    // support the option.
-    let out = host
-        .run_command(&apt_command(
-            &["-o", "APT::Update::Error-Mode=any", "update"],
-            [],
-        ))
-        .await?;
-    let unreachable = parse_unreachable(&out.stderr);
-    if !out.success() && unreachable.is_empty() {
-        return Err(command_error("refresh the package repositories", &out));
-    }
-    if !unreachable.is_empty() && !reached_any_repository(&out.stdout) {
-        return Err(UnreachableRepository::all(&unreachable));
-    }
-    Ok(unreachable)
-}
-
-/// Parses the unreachable repositories from the stderr of `apt-get update`. The relevant lines are
-/// `E: Failed to fetch URL  REASON` and `E: The repository 'URL SUITE Release' does not have …`.
-fn parse_unreachable(stderr: &str) -> Vec<UnreachableRepository> {
-    stderr.lines().filter_map(parse_fetch_failure).collect()
-}
-
-/// Parses the repository and the reason from an error or warning line of `apt-get update`.
-fn parse_fetch_failure(line: &str) -> Option<UnreachableRepository> {
-    let line = line
-        .strip_prefix("E: ")
-        .or_else(|| line.strip_prefix("W: "))?;
-    let (name, reason) = match line.strip_prefix("Failed to fetch ") {
-        Some(rest) => rest.split_once("  ")?,
-        None => line.strip_prefix("The repository '")?.split_once("' ")?,
-    };
-    Some(UnreachableRepository {
-        name: name.to_owned(),
-        reason: reason.trim().to_owned(),
-    })
-}
-
-/// Returns true if `apt-get update` reached at least one repository. A download succeeded if the
-/// last line with that item number is `Hit:3 …` or `Get:3 …`.
-fn reached_any_repository(stdout: &str) -> bool {
-    let mut last = BTreeMap::new();
-    for line in stdout.lines() {
-        let outcome = line
-            .split_once(' ')
-            .and_then(|(word, _)| word.split_once(':'));
-        if let Some((outcome @ ("Hit" | "Get" | "Ign" | "Err"), number)) = outcome {
-            last.insert(number, outcome);
-        }
-    }
-    last.values()
-        .any(|outcome| ["Hit", "Get"].contains(outcome))
-}
-
-pub(crate) async fn list_upgrades(host: &HostAccess) -> Result<Vec<PackageUpgrade>> {
-    let simulated = host
-        .run_command(&apt_command(&["-s", "--with-new-pkgs", "upgrade"], []))
-        .await?;
-    check_output("list available updates", &simulated)?;
-    let uris = host
-        .run_command(&apt_command(
-            &["--print-uris", "--with-new-pkgs", "upgrade"],
-            [],
-        ))
-        .await?;
-    check_output("list available updates", &uris)?;
-    let sizes = download_sizes(&uris.stdout);
-    let fixes = security_fixes(&simulated.stdout);
-    let upgrades = simulated_changes(&simulated.stdout)?
-        .into_iter()
-        .filter_map(|change| {
-            let installed = change.from?;
-            let download = sizes.get(&change.to.to_string()).copied();
-            let impact = UpdateImpact::of_package(change.to.name());
-            Some(PackageUpgrade {
-                package: change.to,
-                installed: Some(installed),
-                published: None,
-                download,
-                impact,
-                security: None,
-            })
-        });
-    let mut upgrades: Vec<_> = upgrades.collect();
-    fixes.mark(&mut upgrades);
-    Ok(upgrades)
-}
-
-/// Returns the packages that an apt simulation would install from a security archive. Debian's
-/// archive has the label `Debian-Security`. Ubuntu uses suites such as `noble-security`. The
-/// archives do not name the fixed vulnerabilities.
-fn security_fixes(simulated: &str) -> SecurityFixes {
-    let mut fixes = SecurityFixes::default();
-    for line in simulated
-        .lines()
-        .filter_map(|line| line.strip_prefix("Inst "))
-    {
-        let origin = line.split_once('(').map_or("", |(_, origin)| origin);
-        if let Some(name) = line.split(' ').next()
-            && (origin.contains("Debian-Security") || origin.contains("-security"))
-        {
-            // The name of a foreign-architecture package has the suffix `:ARCH`.
-            fixes.add(name.split(':').next().unwrap_or(name), None);
-        }
-    }
-    fixes
+/// Runs `command` with `arguments`, and returns stdout. `action` completes the error "cannot …".
+async fn query(
+    host: &HostAccess,
+    action: &str,
+    command: &[&str],
+    arguments: impl IntoIterator<Item = impl AsRef<str>>,
+) -> Result<String> {
+    let mut argv: Vec<_> = command.iter().map(|word| (*word).to_owned()).collect();
+    argv.extend(arguments.into_iter().map(|word| word.as_ref().to_owned()));
+    let out = host.run_command(&argv).await?;
+    check_output(action, &out)?;
+    Ok(out.stdout)
 }
 
 /// Parses the package changes from the output of `apt-get --simulate`. Each change is a line such
@@ -201,14 +110,6 @@ fn parse_simulated_change(line: &str) -> Option<PackageChange> {
         from: from.and_then(|old| format!("{name}={old}").parse().ok()),
         to: format!("{name}={version}").parse().ok()?,
     })
-}
-
-/// Parses the output of `apt-get --print-uris` into download sizes in bytes, keyed by
-/// `name=version`. A line has the format `'http://…/bash_5.2-1_amd64.deb' bash_5.2-1_amd64.deb
-/// 1490000 MD5Sum:…`.
-fn download_sizes(uris: &str) -> BTreeMap<String, u64> {
-    let lines = uris.lines().filter(|line| line.starts_with('\''));
-    lines.filter_map(parse_download_size).collect()
 }
 
 /// Parses `name=version` and the size in bytes from a line of `apt-get --print-uris`.
@@ -298,6 +199,27 @@ pub(crate) async fn download_size(
         .fold(0, u64::saturating_add))
 }
 
+/// Returns the builds of a transaction that apt must still fetch into its cache.
+pub(crate) async fn uncached_builds(
+    host: &HostAccess,
+    transaction: &PackageTransaction,
+) -> Result<BTreeSet<PackageName>> {
+    let requested = version_arguments(&transaction.wanted);
+    let argv = apt_command(
+        &["--print-uris", "install"],
+        requested.iter().map(String::as_str),
+    );
+    let out = host.run_command(&argv).await?;
+    check_output("list the missing package files", &out)?;
+
+    // apt does not cache the files of a local repository.
+    let remote = out.stdout.lines().filter(|l| !l.starts_with("'file:"));
+    let files: std::collections::BTreeMap<_, _> = remote.filter_map(parse_download_size).collect();
+    let builds = transaction.packages();
+    let missing = builds.filter(|p| files.contains_key(&format!("{}={}", p.name(), p.version())));
+    Ok(missing.cloned().collect())
+}
+
 pub(crate) async fn download_packages(
     host: &HostAccess,
     requested: &BTreeSet<PackageName>,
@@ -319,28 +241,26 @@ pub(crate) async fn install_transaction(
     check_output("install packages", &out)
 }
 
-/// Runs the installation command `argv`, which names the builds in `requested`. Afterwards,
-/// restores the `auto` mark of the named packages that were automatically installed.
+/// Runs the installation command `argv`, which names the builds in `requested`. apt marks such
+/// packages as manually installed, so `autoremove` would never remove them. Afterwards, this
+/// function marks each of them as automatic, unless the package was manual before.
 async fn run_keeping_marks(
     host: &HostAccess,
     argv: &[String],
     requested: &[String],
 ) -> Result<CommandOutput> {
-    // apt marks each package on the command line as manually installed, so `autoremove` would never
-    // remove the package.
-    let auto = host.run_command(&["apt-mark", "showauto"]).await?;
-    check_output("list automatically installed packages", &auto)?;
+    let action = "keep the marks of automatically installed packages";
+    let manual = query(host, action, &["apt-mark"], ["showmanual"]).await?;
+    let manual: BTreeSet<_> = manual.lines().collect();
+    let names = requested.iter().map(|build| without_version(build));
+    let automatic: Vec<_> = names.filter(|n| !manual.contains(n.as_str())).collect();
+
     let out = host.run_command(argv).await?;
-    let auto: BTreeSet<_> = auto.stdout.lines().collect();
-    let mut mark = vec!["apt-mark".to_owned(), "auto".to_owned()];
-    mark.extend(
-        requested
-            .iter()
-            .map(|w| without_version(w))
-            .filter(|n| auto.contains(n.as_str())),
-    );
-    if mark.len() > 2 {
-        host.run_command(&mark).await?;
+    // A wrong mark is no reason to report the installed versions as a failed update.
+    if !automatic.is_empty()
+        && let Err(error) = query(host, action, &["apt-mark", "auto"], automatic).await
+    {
+        tracing::warn!("{}", error.chain());
     }
     Ok(out)
 }
@@ -425,7 +345,7 @@ pub(crate) async fn recover_dpkg(
     } else {
         &configured
     };
-    Err(unrecoverable_error(&out.last_lines(6)))
+    Err(unrecoverable_error(&first_cause(out)))
 }
 
 /// Installs the rest of an interrupted transaction from the apt cache, because the repositories may
@@ -457,7 +377,7 @@ async fn finish_from_cache(host: &HostAccess, transaction: &PackageTransaction) 
     if out.success() {
         Ok(true)
     } else {
-        Err(unrecoverable_error(&out.last_lines(6)))
+        Err(unrecoverable_error(&first_cause(&out)))
     }
 }
 
@@ -582,14 +502,6 @@ mod tests {
     }
 
     #[test]
-    fn detects_security_fixes_by_archive() {
-        let simulated = "Inst libssl3 [3.0.11-1] (3.0.15-1~deb12u1 Debian-Security:12/stable-security [amd64])\nInst bash [5.1-1] (5.2-1 \
-                         Debian:12.5/stable [amd64])\nInst curl [8.5.0-2] (8.5.0-3 Ubuntu:24.04/noble-updates, Ubuntu:24.04/noble-security \
-                         [amd64])\nConf bash (5.2-1 Debian:12.5/stable [amd64])\n";
-        assert_eq!(security_fixes(simulated).listed(), ["curl: ", "libssl3: "]);
-    }
-
-    #[test]
     fn parses_simulated_changes() {
         insta::assert_snapshot!(simulated(include_str!("../../fixtures/apt-upgrade.txt")), @r"
         + lab-extra=2-1
@@ -637,7 +549,9 @@ mod tests {
 
     #[test]
     fn parses_download_sizes() {
-        let sizes = download_sizes(include_str!("../../fixtures/apt-uris.txt"));
+        let lines = include_str!("../../fixtures/apt-uris.txt").lines();
+        let sizes: std::collections::BTreeMap<_, _> =
+            lines.filter_map(parse_download_size).collect();
         insta::assert_debug_snapshot!(sizes, @r#"
         {
             "lab-base=2-1": 796,
@@ -673,31 +587,6 @@ mod tests {
         lab-lost : Depends: lab-nowhere but it is not installable; Unable to correct problems, you have held broken packages.
         Version '3-1' for 'lab-good' was not found
         ");
-    }
-
-    #[test]
-    fn detects_unreachable_repositories() {
-        let stderr = "E: Failed to fetch http://127.0.0.1:9/dists/gone/InRelease  Unable to connect to 127.0.0.1:9:\n\
-            E: The repository 'file:/srv/empty stable Release' does not have a Release file.\n\
-            E: Some index files failed to download. They have been ignored, or old ones used instead.\n";
-        let found: Vec<_> = parse_unreachable(stderr)
-            .into_iter()
-            .map(|r| format!("{} | {}", r.name, r.reason))
-            .collect();
-        insta::assert_snapshot!(found.join("\n"), @r"
-        http://127.0.0.1:9/dists/gone/InRelease | Unable to connect to 127.0.0.1:9:
-        file:/srv/empty stable Release | does not have a Release file.
-        ");
-        assert!(parse_unreachable("E: Could not get lock /var/lib/apt/lists/lock\n").is_empty());
-
-        let failed = "Ign:1 http://127.0.0.1:9 gone InRelease\nErr:1 http://127.0.0.1:9 gone InRelease\n  Could not connect\n";
-        assert!(!reached_any_repository(failed));
-        assert!(reached_any_repository(&format!(
-            "{failed}Hit:2 http://mirror bookworm InRelease\nReading package lists...\n"
-        )));
-        // apt 2.6 prints `Get` for a local file before detecting that the file is missing.
-        let local = "Get:2 file:/srv/repo ./ InRelease\nIgn:2 file:/srv/repo ./ InRelease\n";
-        assert!(!reached_any_repository(&format!("{failed}{local}")));
     }
 
     #[test]

@@ -1,28 +1,22 @@
 //! Package operations with dnf(8) versions 4 and 5, and with yum(8).
 
+pub(crate) mod automatic;
+pub(crate) mod config;
 pub(crate) mod table;
 pub(crate) mod version_locks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::{CommandOutput, Result};
-use jiff::Timestamp;
-use jiff::civil::DateTime;
-use jiff::tz::Offset;
-use updates::{PackageName, UpdateImpact};
+use updates::PackageName;
 
+use crate::dnf::config::local_key_options;
 use crate::dnf::table::TransactionTable;
-use crate::dnf::version_locks::VersionLocks;
 use crate::manager::has_binary;
-use crate::output::{check_output, check_scriptlets, command_error, unexpected_output};
+use crate::output::{check_output, check_scriptlets, command_error};
 use crate::resolve::DryRun;
-use crate::rpm::{
-    changes_architecture, installed_packages, package_name, replaced_build, with_epoch,
-};
-use crate::security::{SecurityFixes, parse_advisories};
-use crate::{
-    HostAccess, PackageManager, PackageTransaction, PackageUpgrade, UnreachableRepository,
-};
+use crate::rpm::{changes_architecture, installed_packages, with_epoch};
+use crate::{HostAccess, PackageManager, PackageTransaction, UnreachableRepository};
 
 /// The option that makes dnf skip an unreachable repository and use any cached metadata. Fedora
 /// configures its repositories as mandatory, so even a cache-only command can fail without this
@@ -109,16 +103,28 @@ pub(crate) async fn run_query(
     host: &HostAccess,
     argv: &[String],
 ) -> Result<CommandOutput> {
+    let argv: Vec<_> = argv.iter().map(String::as_str).collect();
+    run_wrapped_query(manager, host, &[], &argv).await
+}
+
+/// Runs a query like [`run_query`], as the arguments of the command `wrapper`.
+pub(crate) async fn run_wrapped_query(
+    manager: PackageManager,
+    host: &HostAccess,
+    wrapper: &[&str],
+    argv: &[&str],
+) -> Result<CommandOutput> {
+    let argv = [wrapper, argv].concat();
     if manager == PackageManager::Dnf5 {
-        let mut unlocked = argv.to_vec();
-        unlocked.insert(1, SKIP_LOCK.into());
+        let mut unlocked = argv.clone();
+        unlocked.insert(wrapper.len() + 1, SKIP_LOCK);
         let out = host.run_command(&unlocked).await?;
         let unknown = out.code == Some(2) && out.stderr.contains("skip_system_repo_lock");
         if !unknown {
             return Ok(out);
         }
     }
-    host.run_command(argv).await
+    host.run_command(&argv).await
 }
 
 fn words(argv: &[&str]) -> Vec<String> {
@@ -149,6 +155,7 @@ pub(crate) async fn refresh_repositories(
             .map(str::to_owned)
             .into_iter()
             .chain(metadata_option(manager))
+            .chain(local_key_options(host)?)
             .chain(disable_options.clone())
             .chain(words(&["makecache", "--refresh"]))
             .collect::<Vec<_>>();
@@ -180,207 +187,26 @@ pub(crate) async fn refresh_repositories(
 /// Parses the first unreachable repository from the stderr of dnf. dnf 4 prints
 /// `… metadata for repo 'ID': REASON`, and dnf 5 prints `… for repository "ID": REASON`.
 fn parse_unreachable(stderr: &str) -> Option<UnreachableRepository> {
-    stderr
-        .lines()
-        .filter(|line| line.contains("Failed to download metadata"))
-        .find_map(parse_metadata_failure)
-}
-
-/// Parses the repository ID and the reason from a dnf error line about a failed metadata download.
-fn parse_metadata_failure(line: &str) -> Option<UnreachableRepository> {
-    let (_, rest) = line
-        .split_once(" for repo '")
-        .or_else(|| line.split_once(" for repository \""))?;
-    let (name, reason) = rest.split_once("': ").or_else(|| rest.split_once("\": "))?;
+    let (name, reason) = stderr.lines().find_map(parse_metadata_failure)?;
     Some(UnreachableRepository {
         name: name.to_owned(),
-        reason: reason.trim().to_owned(),
+        reason: format!("{}; to investigate, run `dnf makecache`", reason.trim()),
     })
 }
 
-/// Lists the available upgrades, including packages that obsolete an installed package with a
-/// different name.
-pub(crate) async fn list_upgrades(
-    manager: PackageManager,
-    host: &HostAccess,
-) -> Result<Vec<PackageUpgrade>> {
-    let installed = installed_packages(host).await?;
-    let newer: &[&str] = match manager {
-        PackageManager::Yum => &["--all", "--pkgnarrow=updates"],
-        _ => &["--upgrades", "--latest-limit=1"],
-    };
-    let mut upgrades = query_packages(manager, host, &words(newer), &installed).await?;
-    let successors = list_successors(manager, host, &installed).await?;
-    if !successors.is_empty() {
-        let names: Vec<_> = successors.keys().map(with_epoch).collect();
-        let replacing = query_packages(manager, host, &names, &installed).await?;
-        upgrades.extend(replacing.into_iter().map(|new| PackageUpgrade {
-            installed: successors.get(&new.package).cloned(),
-            ..new
-        }));
-    }
-    if manager == PackageManager::Dnf4 {
-        let locks = VersionLocks::of_host(host);
-        upgrades.retain(|upgrade| !locks.refuse(&upgrade.package));
-    }
-    list_security_fixes(manager, host)
-        .await?
-        .mark(&mut upgrades);
-    Ok(upgrades)
-}
-
-/// Lists the security fixes that the installed packages lack. The result is empty if no repository
-/// publishes advisories.
-async fn list_security_fixes(manager: PackageManager, host: &HostAccess) -> Result<SecurityFixes> {
-    let binary = binary_name(manager, host);
-    let base_command = match manager {
-        PackageManager::Yum => words(&[binary, "-q", "updateinfo", "list"]),
-        PackageManager::Dnf5 => words(&[
-            binary,
-            "-q",
-            "-C",
-            SKIP_UNREACHABLE,
-            "advisory",
-            "list",
-            "--updates",
-        ]),
-        _ => words(&[
-            binary,
-            "-q",
-            "-C",
-            SKIP_UNREACHABLE,
-            "updateinfo",
-            "list",
-            "--updates",
-        ]),
-    };
-    let (security, vulnerabilities) = match manager {
-        PackageManager::Yum => ("security", "cves"),
-        _ => ("--security", "--with-cve"),
-    };
-    let list = async |filter: &str| {
-        let argv = [&base_command[..], &[filter.to_owned()]].concat();
-        let out = run_query(manager, host, &argv).await?;
-        check_output("list security advisories", &out).map(|()| out.stdout)
-    };
-    let (advisories, vulnerabilities) = (list(security).await?, list(vulnerabilities).await?);
-    Ok(combine_advisories(&advisories, &vulnerabilities))
-}
-
-/// Combines the advisory list and the CVE list of dnf or yum. A fix is identified by CVE IDs, or by
-/// the advisory ID if the build has no CVE.
-fn combine_advisories(advisories: &str, vulnerabilities: &str) -> SecurityFixes {
-    let named = parse_advisories(vulnerabilities);
-    let packages: BTreeSet<_> = named.iter().map(|(_, package)| package.clone()).collect();
-    let mut fixes = SecurityFixes::default();
-    for (name, package) in parse_advisories(advisories) {
-        fixes.add(
-            package.name(),
-            (!packages.contains(&package)).then_some(name),
-        );
-    }
-    for (name, package) in named {
-        fixes.add(package.name(), Some(name));
-    }
-    fixes
-}
-
-async fn query_packages(
-    manager: PackageManager,
-    host: &HostAccess,
-    selection: &[String],
-    installed: &BTreeSet<PackageName>,
-) -> Result<Vec<PackageUpgrade>> {
-    // In a query format, dnf 5 requires literal tab characters, but the escape sequence `\n` for a
-    // newline.
-    let (base_command, size) = match manager {
-        PackageManager::Yum => (words(&["repoquery", "-q"]), "packagesize"),
-        _ => (
-            words(&[
-                binary_name(manager, host),
-                "-q",
-                "-C",
-                SKIP_UNREACHABLE,
-                "repoquery",
-            ]),
-            "downloadsize",
-        ),
-    };
-    let fields = [
-        "name",
-        "epoch",
-        "version",
-        "release",
-        "arch",
-        "buildtime",
-        size,
-        "repoid",
+/// Parses the repository ID and the reason from a dnf error line about a repository.
+fn parse_metadata_failure(line: &str) -> Option<(&str, &str)> {
+    let separators = [
+        " for repo '",
+        " for repository \"",
+        " for repo: ",
+        "Loading repository '",
     ];
-    let format = fields.map(|field| format!("%{{{field}}}")).join("\t") + "\\n";
-    let argv: Vec<_> = base_command
-        .into_iter()
-        .chain(selection.iter().cloned())
-        .chain(["--qf".into(), format])
-        .collect();
-    let out = run_query(manager, host, &argv).await?;
-    check_output("list available updates", &out)?;
-    let lines = out.stdout.lines().filter(|line| !line.trim().is_empty());
-    lines
-        .filter_map(|line| parse_upgrade(line, installed).transpose())
-        .collect()
-}
-
-/// Returns true for a repository of Virtuozzo Hybrid Server, whose packages are managed by
-/// Virtuozzo's updater. The repositories of Virtuozzo Linux are named `virtuozzolinux-…` and do not
-/// match.
-fn is_virtuozzo_repository(repository: &str) -> bool {
-    repository == "virtuozzo" || repository.starts_with("virtuozzo-")
-}
-
-/// Parses a package upgrade from a line of `repoquery` output. Returns `None` for a skipped
-/// package: either the name is not a valid [`PackageName`], or Virtuozzo's updater manages the
-/// package.
-fn parse_upgrade(line: &str, installed: &BTreeSet<PackageName>) -> Result<Option<PackageUpgrade>> {
-    let fields: Vec<&str> = line.trim_end().split('\t').collect();
-    let [name, epoch, version, release, arch, built, size, repository] = fields.as_slice() else {
-        return Err(unexpected_output("the output of repoquery", line));
-    };
-    if is_virtuozzo_repository(repository) {
-        return Ok(None);
-    }
-    let Some(package) = package_name(name, &format!("{epoch}:{version}-{release}"), arch) else {
-        tracing::warn!("skipping a package with an unrecognized name: {line}");
-        return Ok(None);
-    };
-    let published = parse_time(built);
-    let (replaced, impact) = (
-        replaced_build(installed, &package),
-        UpdateImpact::of_package(name),
-    );
-    Ok(Some(PackageUpgrade {
-        package,
-        installed: replaced,
-        published,
-        download: size.parse().ok(),
-        impact,
-        security: None,
-    }))
-}
-
-/// Parses a build time from `repoquery`. dnf 4 prints `2024-05-01 12:34` in UTC. dnf 5 and yum
-/// print seconds since the Unix epoch.
-fn parse_time(text: &str) -> Option<Timestamp> {
-    text.parse()
-        .ok()
-        .and_then(|seconds| Timestamp::from_second(seconds).ok())
-        .or_else(|| parse_utc_date(text))
-}
-
-/// Parses a UTC time in the format `2024-05-01 12:34`.
-fn parse_utc_date(text: &str) -> Option<Timestamp> {
-    Offset::UTC
-        .to_timestamp(DateTime::strptime("%Y-%m-%d %H:%M", text).ok()?)
-        .ok()
+    let rest = separators
+        .iter()
+        .find_map(|s| Some(line.split_once(s)?.1))?;
+    let (name, reason) = rest.split_once(['\'', '"']).unwrap_or((rest, ""));
+    Some((name, reason.strip_prefix(": ").unwrap_or(line)))
 }
 
 /// Returns a map from each obsoleting package to the installed package that a full upgrade would
@@ -390,10 +216,34 @@ pub(crate) async fn list_successors(
     host: &HostAccess,
     installed: &BTreeSet<PackageName>,
 ) -> Result<BTreeMap<PackageName, PackageName>> {
-    let all = BTreeSet::new();
-    let out = dry_run_output(manager, host, installed, &all).await?;
-    let table = TransactionTable::parse(&out.stdout, installed, &all)?;
+    let table = full_upgrade(manager, host, installed, &[]).await?;
     Ok(table.unwrap_or_default().successors)
+}
+
+/// Simulates an upgrade of all packages that can be upgraded. Returns `None` if dnf refuses the
+/// upgrade.
+pub(crate) async fn full_upgrade(
+    manager: PackageManager,
+    host: &HostAccess,
+    installed: &BTreeSet<PackageName>,
+    options: &[String],
+) -> Result<Option<TransactionTable>> {
+    // With RHEL's default, one update with a missing dependency fails the whole upgrade.
+    let skip_broken = match manager {
+        PackageManager::Yum => "--skip-broken",
+        _ => "--setopt=best=False",
+    };
+    let options: Vec<_> = options
+        .iter()
+        .map(String::as_str)
+        .chain([skip_broken])
+        .collect();
+
+    let all = BTreeSet::new();
+    let out = dry_run_output(manager, host, &options, installed, &all).await?;
+    let table = TransactionTable::parse(&out.stdout, installed, &all)?;
+    // `--assumeno` exits with 0 only if there is nothing to do.
+    Ok(table.or_else(|| out.success().then(TransactionTable::default)))
 }
 
 /// Runs an upgrade with `--assumeno` and returns the output. `-C` restricts dnf to cached metadata.
@@ -402,10 +252,11 @@ pub(crate) async fn list_successors(
 async fn dry_run_output(
     manager: PackageManager,
     host: &HostAccess,
+    options: &[&str],
     installed: &BTreeSet<PackageName>,
     requested: &BTreeSet<PackageName>,
 ) -> Result<CommandOutput> {
-    let mut argv = upgrade_command(manager, host, &[], installed, requested);
+    let mut argv = upgrade_command(manager, host, options, installed, requested);
     argv.splice(1..1, words(&["-C", "--assumeno"]));
     run_query(manager, host, &argv).await
 }
@@ -416,7 +267,7 @@ pub(crate) async fn dry_run(
     requested: &BTreeSet<PackageName>,
 ) -> Result<DryRun> {
     let installed = installed_packages(host).await?;
-    let out = dry_run_output(manager, host, &installed, requested).await?;
+    let out = dry_run_output(manager, host, &[], &installed, requested).await?;
     let text = format!("{}\n{}", out.stdout, out.stderr);
     if let Some(table) = TransactionTable::parse(&out.stdout, &installed, requested)? {
         if installs_by_name(manager, &installed, requested)
@@ -511,6 +362,7 @@ pub(crate) async fn download_packages(
     // dnf 5 accepts `--downloadonly` only after the subcommand.
     let mut argv = upgrade_command(manager, host, &["--downloadonly"], &installed, requested);
     argv.splice(1..1, metadata_option(manager));
+    argv.splice(1..1, local_key_options(host)?);
     argv.insert(1, "-y".into());
     check_output("download packages", &host.run_command(&argv).await?)
 }
@@ -522,6 +374,7 @@ pub(crate) async fn install_transaction(
 ) -> Result<()> {
     let installed = installed_packages(host).await?;
     let mut argv = upgrade_command(manager, host, &[], &installed, &transaction.wanted);
+    argv.splice(1..1, local_key_options(host)?);
     argv.splice(1..1, words(&["-C", "-y"]));
     let out = host.run_command(&argv).await?;
     check_scriptlets(&out)?;
@@ -532,41 +385,9 @@ pub(crate) async fn install_transaction(
 mod tests {
     use super::*;
     use crate::host_access::tests::scripted;
-    use crate::transaction::tests::format_upgrades;
 
     fn names(texts: &[&str]) -> BTreeSet<PackageName> {
         texts.iter().map(|text| text.parse().unwrap()).collect()
-    }
-
-    #[test]
-    fn parses_available_upgrades() {
-        let installed = names(&["lab-good-1-1.noarch", "lab-base-1-1.noarch"]);
-        let lines = include_str!("../../fixtures/dnf4-repoquery.txt")
-            .lines()
-            .filter(|line| !line.is_empty());
-        let upgrades: Vec<_> = lines
-            .filter_map(|line| parse_upgrade(line, &installed).unwrap())
-            .collect();
-        insta::assert_snapshot!(format_upgrades(&upgrades), @r"
-        lab-base-1-1.noarch -> lab-base-2-1.noarch 2026-11-21T15:24:00Z 6334 None
-        ? -> lab-broken-2-1.noarch 2026-11-21T15:24:00Z 6407 None
-        lab-good-1-1.noarch -> lab-good-2-1.noarch 2026-11-21T15:24:00Z 6350 None
-        ? -> lab-lost-2-1.noarch 2026-11-21T15:24:00Z 6354 None
-        ? -> lab-needy-2-1.noarch 2026-11-21T15:24:00Z 6349 None
-        ? -> lab-stuck-2-1.noarch 2026-11-21T15:24:00Z 6433 None
-        ");
-        // This line has an epoch, and a build time in seconds, which is the format of dnf 5 and
-        // yum.
-        let upgrade = parse_upgrade(
-            "kernel\t1\t6.1\t2.el9\tx86_64\t1700000000\t123\tvirtuozzolinux-updates",
-            &BTreeSet::new(),
-        )
-        .unwrap()
-        .unwrap();
-        insta::assert_snapshot!(format_upgrades(&[upgrade]), @r"? -> kernel-1:6.1-2.el9.x86_64 2023-11-14T22:13:20Z 123 Some(Kernel)");
-        assert!(super::parse_upgrade("warning: something", &installed).is_err());
-        let vendor_line = "vzctl\t0\t7.0\t2.vz7\tx86_64\t1700000000\t123\tvirtuozzo-updates";
-        assert_eq!(super::parse_upgrade(vendor_line, &installed).unwrap(), None);
     }
 
     #[test]
@@ -625,22 +446,20 @@ mod tests {
         let dnf4 = "Error: Failed to download metadata for repo 'gone': Cannot download repomd.xml: All mirrors were tried\n";
         assert_eq!(
             found(dnf4).unwrap(),
-            "gone: Cannot download repomd.xml: All mirrors were tried"
+            "gone: Cannot download repomd.xml: All mirrors were tried; to investigate, run `dnf makecache`"
         );
         let dnf5 = "Failed to download metadata (baseurl: \"http://127.0.0.1:9/y\") for repository \"gone-2\": Usable URL not found\n";
-        assert_eq!(found(dnf5).unwrap(), "gone-2: Usable URL not found");
-        assert_eq!(found("Error: no space left on device\n"), None);
-    }
-
-    #[test]
-    fn lists_missing_security_fixes() {
-        let advisories =
-            "LAB-1 Important/Sec. lab-good-2-1.noarch\nLAB-2 Low/Sec. lab-base-2-1.noarch\n";
-        let vulnerabilities = "CVE-2026-1 Important/Sec. lab-good-2-1.noarch\nCVE-2026-2 Important/Sec. lab-good-2-1.noarch\n";
         assert_eq!(
-            combine_advisories(advisories, vulnerabilities).listed(),
-            ["lab-base: LAB-2", "lab-good: CVE-2026-1 CVE-2026-2"]
+            found(dnf5).unwrap(),
+            "gone-2: Usable URL not found; to investigate, run `dnf makecache`"
         );
+        for without_url in [
+            "Error: Cannot find a valid baseurl for repo: x",
+            " No valid source (baseurl, mirrorlist or metalink) found for repository \"x\"",
+        ] {
+            assert_eq!(parse_unreachable(without_url).unwrap().name, "x");
+        }
+        assert_eq!(found("Error: no space left on device\n"), None);
     }
 
     #[test]

@@ -2,11 +2,11 @@
 //! `pacman -Sy` on the host's databases would turn a user's next `pacman -S` into a partial
 //! upgrade.
 
+pub(crate) mod listing;
 pub(crate) mod relations;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use engine::{Context as _, Error, Result, directory_entries};
@@ -17,6 +17,8 @@ use updates::{PackageName, UpdateImpact};
 
 use crate::output::{by_name, check_output, command_error, unexpected_output};
 use crate::pacman::relations::PackageRelations;
+use crate::prepare::first_cause::script_failure;
+use crate::prepare::locks::{PACMAN_LOCK, is_open};
 use crate::resolve::DryRun;
 use crate::rpm::package_name;
 use crate::{HostAccess, PackageChange, PackageTransaction, PackageUpgrade};
@@ -25,8 +27,6 @@ use crate::{HostAccess, PackageChange, PackageTransaction, PackageUpgrade};
 /// the host's database. pacman 7 downloads as an unprivileged user, which needs access to the
 /// directory.
 const SYNC_DB_PATH: &str = "/var/cache/smartup/pacman";
-/// The lock file that pacman creates while changing packages and removes afterwards.
-const LOCK: &str = "/var/lib/pacman/db.lck";
 /// The path of pacman's database of installed packages, which has one directory `NAME-VERSION` per
 /// package.
 const LOCAL: &str = "/var/lib/pacman/local";
@@ -68,33 +68,6 @@ pub(crate) async fn refresh_repositories(host: &HostAccess) -> Result<()> {
     )
 }
 
-/// Lists the available upgrades, including packages that replace an installed package with a
-/// different name.
-pub(crate) async fn list_upgrades(host: &HostAccess) -> Result<Vec<PackageUpgrade>> {
-    let upgrades = read_upgrades(host).await?;
-    let (all, local) = (read_repositories(host).await?, read_installed(host).await?);
-    let (all, local) = (parse_infos(&all), parse_infos(&local));
-    let mut found = Vec::new();
-    for (name, _, version) in upgrades.lines().filter_map(parse_newer) {
-        let installed = local.values().find(|info| info.get("Name") == Some(&name));
-        let Some(upgrade) = all.get(&(name, version)).and_then(upgrade_of) else {
-            tracing::warn!("skipping a package with unrecognized metadata: {name} {version}");
-            continue;
-        };
-        found.push(PackageUpgrade {
-            installed: installed.and_then(build_from_info),
-            ..upgrade
-        });
-    }
-    for (new, old) in find_successors(host, &all, &local).await? {
-        found.extend(upgrade_of(new).map(|upgrade| PackageUpgrade {
-            installed: build_from_info(old),
-            ..upgrade
-        }));
-    }
-    Ok(found)
-}
-
 fn upgrade_of(info: &PackageInfo<'_>) -> Option<PackageUpgrade> {
     let package = build_from_info(info)?;
     Some(PackageUpgrade {
@@ -104,6 +77,7 @@ fn upgrade_of(info: &PackageInfo<'_>) -> Option<PackageUpgrade> {
         published: info.get("Build Date").and_then(|text| parse_time(text)),
         download: info.get("Download Size").and_then(|text| parse_size(text)),
         security: None,
+        requires: Vec::new(),
     })
 }
 
@@ -525,10 +499,7 @@ async fn install_files(host: &HostAccess, options: &[&str], files: Vec<String>) 
     if failures.is_empty() {
         return Ok(());
     }
-    Err(Error::failed(format!(
-        "a package script failed: {}",
-        failures.join("; ")
-    )))
+    Err(script_failure(&out, &failures.join("; ")))
 }
 
 /// Returns the script failures in the output of pacman. Each entry starts with the package step or
@@ -575,17 +546,10 @@ fn is_script_failure(line: &str) -> bool {
 /// and false if the file does not exist. Fails if a process holds the lock.
 fn remove_stale_lock(host: &HostAccess, lock: &str) -> Result<bool> {
     let path = host.host_path(lock);
-    let Ok(file) = fs::metadata(&path) else {
+    if !path.exists() {
         return Ok(false);
-    };
-    // pacman keeps the file open while holding the lock.
-    let held = directory_entries(&host.host_path("/proc"))
-        .flat_map(|process| directory_entries(&process.path().join("fd")))
-        .any(|open| {
-            fs::metadata(open.path())
-                .is_ok_and(|open| (open.dev(), open.ino()) == (file.dev(), file.ino()))
-        });
-    if held {
+    }
+    if is_open(host, lock) {
         return Err(Error::failed(format!(
             "another package manager process holds the lock {lock}"
         )));
@@ -598,7 +562,7 @@ pub(crate) async fn recover_database(
     host: &HostAccess,
     interrupted: Option<&PackageTransaction>,
 ) -> Result<()> {
-    let killed = remove_stale_lock(host, LOCK)?;
+    let killed = remove_stale_lock(host, PACMAN_LOCK)?;
     if let Some(transaction) = interrupted
         && (remove_unfinished_entries(host, transaction)?
             || (killed && has_unmet_dependencies(host, transaction).await?))

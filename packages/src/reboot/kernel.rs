@@ -104,11 +104,35 @@ fn successor(
 
     // If a host has several flavors, such as `amd64` and `cloud-amd64`, the boot loader has already
     // preferred the running flavor.
-    let flavor = |release: &str| release.replace(|c: char| !c.is_ascii_alphabetic(), "");
     installed_since_boot(host, running)
         .filter(|release| strverscmp(release, &running.release) == Ordering::Greater)
         .filter(|release| flavor(release) == flavor(&running.release))
         .max_by(|a, b| strverscmp(a, b))
+}
+
+/// Returns the letters that distinguish kernels such as `amd64` and `cloud-amd64`. Debian's release
+/// markers `+deb13` and `+bpo` are part of the version.
+fn flavor(release: &str) -> String {
+    release
+        .split(|c: char| !c.is_ascii_alphabetic())
+        .filter(|word| !matches!(*word, "deb" | "bpo"))
+        .collect()
+}
+
+/// Returns the release and the installation time of the newest kernel of the running flavor, if that
+/// kernel is newer than the running kernel. Kernels from before the boot also count, so the result
+/// must not trigger a reboot.
+pub(super) fn unused_kernel(
+    host: &HostAccess,
+    running: &RunningKernel,
+) -> Option<(String, Timestamp)> {
+    installed_kernels(host)
+        .into_iter()
+        .filter(|(release, _)| flavor(release) == flavor(&running.release))
+        .max_by(|(a, _), (b, _)| strverscmp(a, b))
+        .filter(|(release, _)| {
+            strverscmp(release, &running.release).is_gt() || is_rebuilt(host, running)
+        })
 }
 
 /// Returns the highest release among the kernels that were installed since the boot.

@@ -2,6 +2,7 @@
 
 pub(crate) mod blocker;
 pub(crate) mod kernel;
+pub(crate) mod not_running;
 
 use std::fs;
 use std::io::Write as _;

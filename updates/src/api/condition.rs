@@ -13,6 +13,9 @@ pub const ALL_NODES_LISTED: &str = "AllNodesListed";
 /// Condition type for whether drains respect `PodDisruptionBudgets`. The condition is present only
 /// if false, which means that the drain settings in the spec bypass the budgets.
 pub const BUDGETS_RESPECTED: &str = "DisruptionBudgetsRespected";
+/// Condition type for whether notifications reach the webhook. The condition is present only if
+/// false, which means that the webhook URL is unusable or that the last delivery failed.
+pub const NOTIFICATIONS_DELIVERED: &str = "NotificationsDelivered";
 
 /// Condition type that is true if due updates may start: the cluster is not suspended, and no stage
 /// has failed.

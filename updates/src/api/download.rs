@@ -57,7 +57,7 @@ pub struct DownloadProgress {
     #[schemars(length(max = 1024))]
     pub message: Option<String>,
     /// Packages that were not downloaded because they depend on builds outside the request, or
-    /// because the host rejected them.
+    /// because the host rejected them or could not download them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped_packages: Vec<PackageName>,
 }

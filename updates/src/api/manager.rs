@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use cluster::K3sVersion;
+use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::CustomResource;
 use schemars::JsonSchema;
@@ -19,7 +20,7 @@ use super::settings::{
 };
 use crate::values::k3s_release;
 use crate::{
-    BannedPackages, BootId, CaBundle, CheckPattern, CrashHold, CronJobName, GroupName,
+    BannedPackages, Blackout, BootId, CaBundle, CheckPattern, CrashHold, CronJobName, GroupName,
     IntOrPercent, K3sTarget, MaintenanceWindow, MetadataKey, NamePattern, NodeGroup, NodeGroups,
     PackageName, PatchName, PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
 };
@@ -41,6 +42,7 @@ use crate::{
     printcolumn = r#"{"name":"Nodes","type":"integer","jsonPath":".status.summary.nodes"}"#,
     printcolumn = r#"{"name":"Up-to-date","type":"integer","jsonPath":".status.summary.upToDate"}"#,
     printcolumn = r#"{"name":"Pending","type":"integer","jsonPath":".status.summary.pending"}"#,
+    printcolumn = r#"{"name":"Blocked","type":"integer","jsonPath":".status.summary.blocked"}"#,
     printcolumn = r#"{"name":"Suspended","type":"integer","jsonPath":".status.summary.suspended"}"#,
     printcolumn = r#"{"name":"Unknown","type":"integer","jsonPath":".status.summary.unknown"}"#,
     printcolumn = r#"{"name":"Age","type":"date","jsonPath":".metadata.creationTimestamp"}"#
@@ -55,6 +57,12 @@ pub struct UpdateManagerSpec {
     #[serde(default)]
     #[schemars(length(max = 64))]
     pub maintenance_windows: Vec<MaintenanceWindow>,
+    /// Date ranges in which no update starts, such as a change freeze. A blackout closes all
+    /// maintenance windows, including those of node groups, and also applies without windows.
+    /// `smartup updates run` ignores blackouts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64))]
+    pub blackouts: Vec<Blackout>,
     /// Package versions that are never installed. Use `NAME-VERSION-RELEASE.ARCH` for RPM and
     /// pacman, e.g. `bash-4.2.46-34.vl7.x86_64`, and `NAME=VERSION` for Debian packages.
     #[serde(default)]
@@ -82,6 +90,11 @@ pub struct UpdateManagerSpec {
     /// `abortOnSuspend` is also true. Defaults to false.
     #[serde(default)]
     pub suspend: bool,
+    /// Time before which no new update starts on any node, e.g. `2028-01-04T08:00:00Z`. If
+    /// `suspend` is true, updates stay suspended after this time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub suspend_until: Option<Time>,
     /// If this field and `suspend` are both true, updates that have not modified their host yet are
     /// aborted, and their nodes are uncordoned. Updates that have modified their host always run to
     /// completion. Defaults to false.
@@ -248,6 +261,17 @@ pub struct UpdateManagerSpec {
 }
 
 impl UpdateManagerSpec {
+    /// Returns true if `suspend` or `suspendUntil` suspends the cluster at `now`.
+    pub fn is_suspended(&self, now: Timestamp) -> bool {
+        self.suspend || self.suspend_until.as_ref().is_some_and(|end| now < end.0)
+    }
+
+    /// Returns the end of a cluster-wide suspension, or `None` if no end is set.
+    pub fn suspension_end(&self) -> Option<Timestamp> {
+        let end = self.suspend_until.as_ref()?;
+        (!self.suspend).then_some(end.0)
+    }
+
     /// Returns the packages that must not be installed: `bannedPackages` and `excludedPackages`.
     pub fn blocked_packages(&self) -> BannedPackages<'_> {
         BannedPackages::new(&self.banned_packages, &self.excluded_packages)
@@ -267,11 +291,13 @@ impl Default for UpdateManagerSpec {
     fn default() -> Self {
         Self {
             maintenance_windows: Vec::new(),
+            blackouts: Vec::new(),
             banned_packages: Vec::new(),
             banned_patches: Vec::new(),
             excluded_packages: Vec::new(),
             k3s_version: None,
             suspend: false,
+            suspend_until: None,
             abort_on_suspend: false,
             suspend_storage_nodes: true,
             storage_node_selector: BTreeMap::new(),
@@ -335,12 +361,26 @@ pub struct UpdateManagerStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "K3sRollout")]
     pub k3s: Option<K3sRollout>,
+    /// Result of the last `smartup updates test-notification`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "NotificationTest")]
+    pub notification_test: Option<NotificationTest>,
     /// Conditions of the `UpdateManager`. `SpecValid`, `AgentsReporting` and `UpdatesAllowed` are
-    /// always present. `AllNodesListed` and `DisruptionBudgetsRespected` are present only if they
-    /// are false.
+    /// always present. `AllNodesListed`, `DisruptionBudgetsRespected` and `NotificationsDelivered`
+    /// are present only if they are false.
     #[serde(default)]
     #[schemars(schema_with = "schema::conditions_schema")]
     pub conditions: Vec<Condition>,
+}
+
+/// Result of a test notification.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct NotificationTest {
+    /// Value of the annotation `maintenance.virtuozzo.io/test-notification` that requested the test.
+    pub request: String,
+    /// Reason why the notification was not delivered. Unset if the webhook accepted it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }
 
 /// Status of the k3s upgrade.
@@ -398,24 +438,51 @@ pub struct ItemsStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(description = Reason::DESCRIPTION)]
     pub reason: Option<Reason>,
+    /// End of the current wait, if known. Another wait can follow, e.g. for a maintenance window.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub until: Option<Time>,
     /// Number of available package updates that are not banned or excluded, including updates that
     /// are still within the stage delay. Unset if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number_of_packages_to_update: Option<u32>,
 }
 
+impl ItemsStatus {
+    /// Returns true if an update is past its delay, and the operator is responsible for the update.
+    pub fn has_due_work(&self) -> bool {
+        let is_idle = |reason: &Reason| {
+            reason.blocks_one_package()
+                || matches!(reason, Reason::WaitingForStageDelay | Reason::HostManaged)
+        };
+        matches!(self.status, State::Pending | State::Blocked)
+            && !self.reason.as_ref().is_some_and(is_idle)
+    }
+}
+
 /// Number of nodes in each state. Every node is counted in exactly one state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct NodeSummary {
     /// Total number of nodes.
     pub nodes: u32,
-    /// Number of nodes on which no update is due.
+    /// Number of nodes that lack no update.
     pub up_to_date: u32,
-    /// Number of nodes on which an update is due or in progress.
+    /// Number of nodes on which an update is waiting or in progress.
     pub pending: u32,
+    /// Number of nodes on which an update is blocked.
+    pub blocked: u32,
     /// Number of nodes on which updates are suspended.
     pub suspended: u32,
     /// Number of nodes whose update status is unknown.
     pub unknown: u32,
+    /// Number of nodes, in any state, on which a recent and complete check found no missing
+    /// security fix.
+    pub with_all_fixes: u32,
+    /// Number of nodes, in any state, without a recent and complete check.
+    pub unchecked: u32,
+    /// Time since which the oldest known security fix has been missing on any node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub oldest_missing_fix: Option<Time>,
 }

@@ -1,9 +1,12 @@
 //! Custom resources of smart updates: `UpdateManager` and `NodeUpdate`.
 
 mod canary;
+mod change;
 mod condition;
 mod download;
+mod fix;
 mod group_status;
+mod listing;
 mod manager;
 mod node_update;
 mod reason;
@@ -16,27 +19,30 @@ mod tests;
 mod transaction;
 
 pub use canary::{CanaryStatus, DeferredReboot, StoppedUpdate, Version};
+pub use change::{ChangeOutcome, VersionChange};
 pub use condition::{
-    AGENTS_REPORTING, ALL_NODES_LISTED, BUDGETS_RESPECTED, SPEC_VALID, UPDATES_ALLOWED,
-    make_condition,
+    AGENTS_REPORTING, ALL_NODES_LISTED, BUDGETS_RESPECTED, NOTIFICATIONS_DELIVERED, SPEC_VALID,
+    UPDATES_ALLOWED, make_condition,
 };
 pub use download::{DownloadProgress, DownloadRequest, DownloadSettings};
+pub use fix::{FixBuilds, FixLookup, FixRequest, FixRollout};
 pub use group_status::{GroupReboots, GroupStatus, GroupUpdates, RolloutStatuses};
+pub use listing::{AvailableUpdate, BlockCause, BlockedUpdate, SecurityFix, UpdateListing};
 pub use manager::{
-    ItemsStatus, K3sRollout, NodeStatus, NodeSummary, UpdateManager, UpdateManagerSpec,
-    UpdateManagerStatus,
+    ItemsStatus, K3sRollout, NodeStatus, NodeSummary, NotificationTest, UpdateManager,
+    UpdateManagerSpec, UpdateManagerStatus,
 };
 pub use node_update::{
-    AvailableUpdate, K3sRequest, MAX_HISTORY_LEN, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus,
-    PlanBackoff, SecurityFix, StoredSnapshots, UpdateListing,
+    K3sRequest, MAX_HISTORY_LEN, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, PlanBackoff,
+    StoredSnapshots,
 };
 pub use reason::{Reason, State};
 pub use resource_check::ResourceCheck;
 pub use rollout_status::{ClusterReport, PublishedRolloutStatus};
 pub use settings::{
     AlertSilences, Approval, BlockingAlerts, CrashBans, DrainSettings, ExperimentalFeatures,
-    HostRules, Installer, NodeMetadata, Notice, NotifySettings, PhaseTimeouts, Reboots,
-    SecurityDelays, ServiceRestarts, StageDelays,
+    HostRules, Installer, NodeMetadata, Notice, NotifySettings, PackageSelection, PhaseTimeouts,
+    Reboots, SecurityDelays, ServiceRestarts, StageDelays,
 };
 pub use transaction::{
     AgentProgress, MetadataKind, Outcome, OverwrittenMetadata, Part, Phase, RebootNeed, Tristate,

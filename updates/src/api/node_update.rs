@@ -11,9 +11,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::download::{DownloadProgress, DownloadRequest};
+use super::fix::{FixLookup, FixRequest};
+use super::listing::UpdateListing;
 use super::schema;
 use super::settings::HostRules;
-use super::transaction::{AgentProgress, RebootNeed, UpdateBackoff, UpdateRun, UpdateTransaction};
+use super::transaction::{
+    AgentProgress, RebootNeed, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction,
+};
 use crate::values::k3s_release;
 use crate::{BootId, NodePolicy, PackageName, PatchName, ServiceName, UpdateStage};
 
@@ -57,6 +61,10 @@ pub struct NodeUpdateSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "K3sRequest")]
     pub k3s: Option<K3sRequest>,
+    /// Fixes that an administrator has requested with `smartup updates run`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "FixRequest")]
+    pub fix: Option<FixRequest>,
     /// Packages to download before the next update starts. Unset while an update is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "DownloadRequest")]
@@ -95,11 +103,18 @@ impl NodeUpdateSpec {
             check: check.into(),
             host: HostRules::default(),
             k3s: None,
+            fix: None,
             download: None,
             transaction: None,
             retry: None,
             plan_backoffs: Vec::new(),
         }
+    }
+
+    /// Returns the failure or deferral that has ended the request in `fix` on this node.
+    pub fn fix_failure(&self) -> Option<&UpdateFailure> {
+        let failure = &self.retry.as_ref()?.failure;
+        (failure.at.0 >= self.fix.as_ref()?.at.0).then_some(failure)
     }
 
     /// Returns the backoff from the last failure of the same kind of work as `transaction`. An
@@ -185,6 +200,10 @@ pub struct NodeUpdateStatus {
     /// Available live patches. Unset if the host has no live patching tool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub patches: Option<UpdateListing<PatchName>>,
+    /// Builds that contain the fixes in `spec.fix`. Unset until the lookup has finished.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "FixLookup")]
+    pub fix: Option<FixLookup>,
     /// Virtuozzo Storage services on the host, e.g. `vstorage-mdsd.service`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub storage_services: Vec<String>,
@@ -251,6 +270,7 @@ impl NodeUpdateStatus {
             check: String::new(),
             packages: None,
             patches: None,
+            fix: None,
             storage_services: Vec::new(),
             can_roll_back: false,
             boot_id: None,
@@ -276,12 +296,6 @@ impl NodeUpdateStatus {
         Some(format!(
             "the host booted kernel {running:.64} instead of {intended}"
         ))
-    }
-
-    /// Returns the available package updates that are security fixes.
-    pub fn missing_fixes(&self) -> impl Iterator<Item = &AvailableUpdate<PackageName>> {
-        let available = self.packages.iter().flat_map(|listing| &listing.available);
-        available.filter(|update| update.security.is_some())
     }
 
     /// Returns the time when the last update attempt on the node finished, whether or not the
@@ -313,68 +327,5 @@ impl StoredSnapshots {
         let interval = Duration::from_secs(self.interval_seconds.into());
         let newest = self.newest.as_ref();
         newest.is_none_or(|newest| SnapshotSchedule::is_overdue(newest.0, interval, now))
-    }
-}
-
-/// Result of a check for updates.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct UpdateListing<T> {
-    /// Time of the last successful check for updates. Unset before the first successful check.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(schema_with = "schema::time_schema")]
-    pub checked_at: Option<Time>,
-    /// Error of the last check for updates. Unset if the check succeeded.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub error: Option<String>,
-    /// Repositories that were unreachable during the last successful check, each with its error.
-    /// The list of updates from these repositories may be out of date.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub unreachable: Vec<String>,
-    /// Updates that the last successful check found, including new dependencies.
-    pub available: Vec<AvailableUpdate<T>>,
-}
-
-/// An available package update or live patch.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct AvailableUpdate<T> {
-    /// Name of the package build or live patch.
-    pub name: T,
-    /// Time when the update was published. If the repository has no such date, the time when the
-    /// node first saw the update.
-    #[schemars(schema_with = "schema::time_schema")]
-    pub since: Time,
-    /// Security fixes in the update. Unset if the distribution does not mark the update as a
-    /// security update.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "SecurityFix")]
-    pub security: Option<SecurityFix>,
-}
-
-/// Security fixes in an update.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
-pub struct SecurityFix {
-    /// Up to 16 vulnerability or advisory IDs, e.g. `CVE-2026-12345`. Empty if the distribution
-    /// provides no IDs.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 16), inner(length(max = 64)))]
-    pub names: Vec<String>,
-}
-
-impl SecurityFix {
-    /// Returns a security fix with the given vulnerability or advisory IDs. Drops IDs longer than
-    /// 64 bytes. Keeps only the last 16 IDs in lexicographic order, which favors the CVEs of recent
-    /// years.
-    pub fn named(names: impl IntoIterator<Item = String>) -> Self {
-        const MAX_NAMES: usize = 16;
-        const MAX_NAME_LENGTH: usize = 64;
-        let mut names: Vec<String> = names
-            .into_iter()
-            .filter(|n| n.len() <= MAX_NAME_LENGTH)
-            .collect();
-        names.sort_unstable();
-        names.drain(..names.len().saturating_sub(MAX_NAMES));
-        Self { names }
     }
 }

@@ -80,12 +80,14 @@ macro_rules! words {
 words! {
     /// Update state of the packages or live patches of a node.
     State {
-        /// No update is due for the node's stage.
+        /// A recent and complete check found no missing update.
         UpToDate,
         /// Updates are suspended on the node.
         Suspended,
-        /// Updates are due or in progress.
+        /// Updates are waiting or in progress.
         Pending,
+        /// An update is not installed until the cause in `reason` is removed.
+        Blocked,
         /// The update status of the node is unknown.
         Unknown,
     }
@@ -114,17 +116,35 @@ words! {
         AgentNotReporting,
         /// The check for updates failed.
         CheckFailed,
-        /// A package repository is unreachable.
+        /// The last successful check for updates is more than 25 hours old.
+        CheckOutdated,
+        /// A package repository is unreachable or unusable.
         RepositoryUnreachable,
         /// The host has no supported tool for this kind of update.
         NotSupported,
+        /// The package manager holds or locks the package.
+        PackageHeld,
+        /// A pin, a priority or the vendor selects another version.
+        PackagePinned,
+        /// The package manager or the host's update policy excludes the package.
+        PackageExcluded,
+        /// The update comes from a repository that is not selected.
+        RepositoryNotSelected,
+        /// The update requires a removal, or a package that cannot be installed.
+        KeptBack,
+        /// The update is installed, but the old version is still running.
+        NotRunning,
+        /// The update is available, but is not installed.
+        NotInstalled,
+        /// The host's own updater is responsible for the update.
+        HostManaged,
         /// An update is in progress.
         Updating,
         /// The node has not recovered from its update.
         Broken,
-        /// The available updates are still within the stage delay.
+        /// The available updates are still within the stage delay or the security delay.
         WaitingForStageDelay,
-        /// All due updates are banned or excluded.
+        /// The update is banned or excluded.
         Banned,
         /// All due updates are held back because the host crashed with them.
         HeldAfterCrash,
@@ -205,5 +225,32 @@ words! {
         RebootFailed,
         /// The node failed its health checks after the update.
         HealthCheckFailed,
+    }
+}
+
+impl Reason {
+    /// Returns true if the reason concerns one package, so that other updates continue.
+    pub fn blocks_one_package(&self) -> bool {
+        matches!(
+            self,
+            Self::Banned
+                | Self::PackageHeld
+                | Self::PackagePinned
+                | Self::PackageExcluded
+                | Self::RepositoryNotSelected
+                | Self::KeptBack
+                | Self::NotRunning
+        )
+    }
+
+    /// Returns the meaning in a form that can continue a sentence.
+    pub fn clause(&self) -> String {
+        let mut meaning = self.meaning().to_owned();
+        if let Some(first) = meaning.get_mut(..1)
+            && !matches!(self, Self::Other(_))
+        {
+            first.make_ascii_lowercase();
+        }
+        meaning
     }
 }

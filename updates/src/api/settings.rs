@@ -51,6 +51,10 @@ choice! {
         Succeeded = "succeeded",
         /// The update of a node has failed.
         Failed = "failed",
+        /// Nodes cannot check for updates, or cannot install them.
+        Stopped = "stopped",
+        /// A security fix has been missing for more than 8 days.
+        Overdue = "overdue",
     }
 }
 
@@ -190,6 +194,36 @@ choice! {
     }
 }
 
+/// Selection of the package updates to install. By default, each host keeps the policy of the
+/// unattended-upgrades or dnf-automatic that was enabled on the host. A host without such a policy
+/// installs all updates.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct PackageSelection {
+    /// If true, only security fixes and their dependencies are installed. If false, all updates
+    /// from the selected repositories are installed. If unset, the host's policy applies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub security_only: Option<bool>,
+    /// Repositories from which updates are installed. Use the origin, label, suite or codename for
+    /// apt, e.g. `Debian`, and the repository ID for dnf and zypper, e.g. `baseos`. A `*` matches
+    /// any text, including spaces. If empty, the host's policy applies.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64))]
+    pub repositories: Vec<NamePattern>,
+    /// If true, the configuration of unattended-upgrades and dnf-automatic is ignored, including
+    /// their excluded packages. Holds, pins and locks of the package manager still apply. Defaults
+    /// to false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub ignore_host_policy: bool,
+}
+
+impl PackageSelection {
+    /// Returns true if no field overrides the host's policy.
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// Settings for the update agent on each host.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
@@ -198,6 +232,10 @@ pub struct HostRules {
     /// disables the host's own automatic updates. With `host`, a tool such as unattended-upgrades
     /// or dnf-automatic installs them, and smartup coordinates the reboots. Defaults to `smartup`.
     pub installer: Installer,
+    /// Selection of the package updates to install. Each field that is set overrides the same part
+    /// of the host's policy, which comes from unattended-upgrades or dnf-automatic.
+    #[serde(default, skip_serializing_if = "PackageSelection::is_default")]
+    pub packages: PackageSelection,
     /// Name of an executable in `/etc/smartup/commands` that reboots the host. If unset, the update
     /// agent runs `systemctl reboot`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -354,7 +392,8 @@ pub struct PhaseTimeouts {
     /// progress deadline of a Deployment.
     pub workloads: WindowDuration,
     /// Initial backoff before a failed update is retried. The backoff doubles with each failure, up
-    /// to 7 days. Values below `4h` are treated as `4h`. Defaults to `4h`.
+    /// to 7 days. Values below `4h` are treated as `4h`. Defaults to `4h`. Does not apply to failed
+    /// downloads, or to packages that `smartup updates retry` releases.
     pub retry: WindowDuration,
 }
 
@@ -443,10 +482,10 @@ pub struct NotifySettings {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "NotifyTemplate")]
     pub template: Option<NotifyTemplate>,
-    /// Events that trigger a notification: `started`, `succeeded` or `failed`. If empty, all events
-    /// trigger a notification.
+    /// Events that trigger a notification: `started`, `succeeded`, `failed`, `stopped` or
+    /// `overdue`. If empty, all events trigger a notification.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 3))]
+    #[schemars(length(max = 5))]
     pub events: Vec<Notice>,
 }
 

@@ -416,7 +416,7 @@ fn from_pattern<T: schemars::JsonSchema>() -> impl Strategy<Value = String> {
 }
 
 fn cron_field() -> impl Strategy<Value = String> {
-    string_regex(r"(\*|[0-9]{1,2}|[a-z]{3})(-([0-9]{1,2}|FRI|dec))?(/[0-9]{1,2})?(,(\*|[0-9]{1,2})(-[0-9]{1,2})?(/[0-9])?)?").unwrap()
+    string_regex(r"(\*|L|\+[0-9]|[0-9]{1,2}|[a-z]{3})(-([0-9]{1,2}|FRI|dec))?(/[0-9]{1,2}|#[0-6L])?(,(\*|[0-9]{1,2})(-[0-9]{1,2})?(/[0-9])?)?").unwrap()
 }
 
 proptest! {

@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Reason;
+use super::change::VersionChange;
 use super::schema;
 use super::settings::Reboots;
 use crate::health::Baseline;
@@ -294,6 +295,11 @@ pub struct UpdateBackoff {
     pub not_before: Time,
     /// Number of consecutive failures of the same kind.
     pub failure_count: u32,
+    /// Digest of the updates that the backoff delays. The backoff does not apply if a different set
+    /// of updates is due. If unset, the backoff delays every update of the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "TransactionId")]
+    pub due_digest: Option<TransactionId>,
 }
 
 /// Progress of the update agent. The update agent reports every change, and reports once a minute
@@ -357,6 +363,13 @@ pub struct UpdateRun {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 256))]
     pub package_names: Option<String>,
+    /// Old and new versions of the packages. A `NodeUpdate` keeps its latest 100 changes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 100))]
+    pub changes: Vec<VersionChange>,
+    /// True if `changes` is incomplete. The history on the host has all changes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub changes_omitted: bool,
     /// Number of live patches in the update.
     pub patches: u32,
     /// Upgrade Plan, command or requested reboot that ran instead of a package update.
@@ -383,6 +396,8 @@ impl UpdateRun {
             finished_at: Time(finished_at),
             packages: u32::try_from(transaction.packages.len()).unwrap_or(u32::MAX),
             package_names: None,
+            changes: Vec::new(),
+            changes_omitted: false,
             patches: u32::try_from(transaction.patches.len()).unwrap_or(u32::MAX),
             operation: transaction.describe_operation(),
             requested_at: transaction

@@ -17,7 +17,14 @@ const HOST_ERRORS: &[&str] = &[
     "You don't have enough free space",
     "more space on the",
     "not enough free disk space",
-    // Locks of apt, dpkg, rpm, dnf, zypper and pacman. Without `E:`, apt is only waiting.
+    // An earlier installation was not completed.
+    "dpkg was interrupted",
+    DAMAGED_STATE,
+    TASK_START_FAILURE,
+];
+
+/// Locks of apt, dpkg, rpm, dnf, zypper and pacman. Without `E:`, apt is only waiting.
+const LOCK_ERRORS: &[&str] = &[
     "E: Could not get lock",
     "E: Unable to lock",
     "E: Unable to acquire the dpkg frontend lock",
@@ -27,13 +34,14 @@ const HOST_ERRORS: &[&str] = &[
     "System management is locked",
     "unable to lock database",
     "another package manager process holds the lock",
-    // An earlier installation was not completed.
-    "dpkg was interrupted",
-    DAMAGED_STATE,
-    TASK_START_FAILURE,
 ];
+
+/// Returns true if an error reports that another process was using the package manager.
+pub(crate) fn is_lock_conflict(error: &str) -> bool {
+    LOCK_ERRORS.iter().any(|known| error.contains(known))
+}
 
 /// Returns true if the error of an installation names a problem of the host, such as a full disk.
 pub fn is_host_problem(error: &str) -> bool {
-    HOST_ERRORS.iter().any(|known| error.contains(known))
+    is_lock_conflict(error) || HOST_ERRORS.iter().any(|known| error.contains(known))
 }

@@ -7,3 +7,4 @@ pub(crate) mod item;
 pub(crate) mod k3s_update;
 pub(crate) mod package;
 pub(crate) mod publication_dates;
+pub(crate) mod seen;

@@ -1,5 +1,6 @@
 //! Names of package builds, and matching of banned packages.
 
+use std::cmp::Ordering;
 use std::collections::HashSet;
 use std::fmt;
 use std::str::FromStr;
@@ -70,6 +71,55 @@ impl PackageName {
     pub fn name(&self) -> &str {
         match &*self.0 {
             NameForm::Rpm { name, .. } | NameForm::Debian { name, .. } => name,
+        }
+    }
+
+    /// Returns the full version, including the epoch and the release, e.g. `2:8.0-19.el8`.
+    pub fn version(&self) -> String {
+        match &*self.0 {
+            NameForm::Debian { version, .. } => version.clone(),
+            NameForm::Rpm {
+                epoch,
+                version,
+                release,
+                ..
+            } => match epoch {
+                Some(epoch) => format!("{epoch}:{version}-{release}"),
+                None => format!("{version}-{release}"),
+            },
+        }
+    }
+
+    /// Compares only the versions of two builds, by the rules of dpkg or rpm. Arch Linux builds
+    /// follow the rules of rpm, although pacman sorts `1.0rc1` before `1.0`.
+    pub fn cmp_version(&self, other: &Self) -> Ordering {
+        match (&*self.0, &*other.0) {
+            (NameForm::Debian { version: a, .. }, NameForm::Debian { version: b, .. }) => {
+                deb_version::compare_versions(a, b)
+            }
+            (NameForm::Rpm { .. }, NameForm::Rpm { .. }) => {
+                rpm_version::rpm_evr_compare(&self.version(), &other.version())
+            }
+            _ => self.cmp(other),
+        }
+    }
+
+    /// Returns true if both builds have the same package name and architecture.
+    pub fn is_same_package(&self, other: &Self) -> bool {
+        self.package() == other.package()
+    }
+
+    /// Orders builds by package, and the builds of a package from the oldest to the newest version.
+    pub fn cmp_build(&self, other: &Self) -> Ordering {
+        let by_package = self.package().cmp(&other.package());
+        by_package.then_with(|| self.cmp_version(other))
+    }
+
+    /// Returns the package name and the architecture.
+    fn package(&self) -> (&str, Option<&str>) {
+        match &*self.0 {
+            NameForm::Rpm { name, arch, .. } => (name, Some(arch)),
+            NameForm::Debian { name, arch, .. } => (name, arch.as_deref()),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Derives the publication dates of updates from the reports of all nodes.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 
 use jiff::Timestamp;
 
@@ -20,6 +20,8 @@ use crate::{PackageName, PatchName};
 pub struct PublicationDates {
     packages: HashMap<PackageName, KnownSince>,
     patches: HashMap<PatchName, KnownSince>,
+    /// Shared names of the installed builds, which have no date.
+    installed: HashSet<PackageName>,
     /// Number of package names that remained in `PublicationDates` after unused names were last
     /// pruned.
     used: usize,
@@ -97,6 +99,15 @@ impl PublicationDates {
                 known.report(node, item.since.0);
             }
             item.since.0 = known.agreed().min(item.since.0);
+
+            self.share_names(&mut item.requires);
+            if let Some(name) = &mut item.installed {
+                if let Some(shared) = self.installed.get(name) {
+                    *name = shared.clone();
+                } else {
+                    self.installed.insert(name.clone());
+                }
+            }
         }
         for item in status
             .patches
@@ -126,9 +137,10 @@ impl PublicationDates {
     }
 
     fn prune_unused_names(&mut self) {
-        if self.packages.len() > 2 * self.used + Self::PRUNE_MARGIN {
+        if self.packages.len() + self.installed.len() > 2 * self.used + Self::PRUNE_MARGIN {
             self.packages.retain(|known, _| !known.is_only_owner());
-            self.used = self.packages.len();
+            self.installed.retain(|known| !known.is_only_owner());
+            self.used = self.packages.len() + self.installed.len();
         }
     }
 }
@@ -153,27 +165,26 @@ mod tests {
     fn reports(since: i64) -> NodeUpdateStatus {
         let mut status = NodeUpdateStatus::new(Time(at(0)));
         let checked_at = Some(Time(at(0)));
-        let packages = vec![AvailableUpdate {
-            name: bash(1),
-            since: Time(at(since)),
-            security: None,
-        }];
-        let patches = vec![AvailableUpdate {
-            name: "1-2-r3".parse().unwrap(),
-            since: Time(at(since)),
-            security: None,
-        }];
+        let packages = vec![AvailableUpdate::new(bash(1), Time(at(since)))];
+        let patches = vec![AvailableUpdate::new(
+            "1-2-r3".parse().unwrap(),
+            Time(at(since)),
+        )];
         status.packages = Some(UpdateListing {
             checked_at: checked_at.clone(),
             error: None,
             unreachable: Vec::new(),
             available: packages,
+            blocked: Vec::new(),
+            replaced_updater: None,
         });
         status.patches = Some(UpdateListing {
             checked_at,
             error: None,
             unreachable: Vec::new(),
             available: patches,
+            blocked: Vec::new(),
+            replaced_updater: None,
         });
         status
     }

@@ -15,11 +15,15 @@ fn window(schedule: &str, duration: &str, zone: Option<&str>) -> MaintenanceWind
 
 fn remove_window(schedule: &str, duration: Option<&str>) -> ManagerEdit {
     let duration = duration.map(|d| d.parse().unwrap());
-    ManagerEdit::RemoveWindow(WindowSelector {
+    let selector = WindowSelector {
         schedule: schedule.parse().unwrap(),
         duration,
         time_zone: None,
-    })
+    };
+    ManagerEdit::RemoveWindow {
+        selector,
+        any_time: false,
+    }
 }
 
 fn ban(text: &str) -> ManagerEdit {
@@ -288,4 +292,41 @@ fn approvals_are_appended_once() {
     1-2-r3 is already approved
     reboot of the host with boot ID 6a8e1b6c-0b0e-4b0e-9d3b-0123456789ab approved
     ");
+}
+
+#[test]
+fn removing_the_last_window_requires_any_time() {
+    let manager = json!({ "spec": { WINDOWS: [window("0 1 * * *", "1h", None)] } });
+    let mut edits = [remove_window("0 1 * * *", None)];
+    let refusal = apply_edits(&manager, &edits).unwrap_err();
+    assert!(refusal.hint.unwrap().contains("--any-time"));
+
+    if let [ManagerEdit::RemoveWindow { any_time, .. }] = &mut edits {
+        *any_time = true;
+    }
+    let patch = apply_edits(&manager, &edits).unwrap().patch.unwrap();
+    assert_eq!(patch["spec"][WINDOWS], json!([]));
+}
+
+#[test]
+fn timed_and_indefinite_suspensions_replace_each_other() {
+    let end: Timestamp = "2027-01-04T08:00:00Z".parse().unwrap();
+    let patch = |spec: &Value, edit| {
+        let edited = apply_edits(&json!({ "spec": spec }), &[edit]).unwrap();
+        edited.patch.unwrap()["spec"].clone()
+    };
+    let indefinite = json!({ SUSPEND: true });
+    let timed = patch(&indefinite, ManagerEdit::SuspendUntil(end));
+    assert_eq!(timed, json!({ SUSPEND: false, SUSPEND_UNTIL: end }));
+    assert_eq!(patch(&timed, ManagerEdit::Suspend), indefinite);
+    let resumed = patch(&timed, ManagerEdit::Resume);
+    assert_eq!(resumed, json!({ SUSPEND_UNTIL: null }));
+
+    let label = |value: &str, edit| {
+        let labels = [(SUSPEND_LABEL.to_owned(), value.to_owned())].into();
+        edit_labels("h1", &labels, edit).patch.unwrap()["metadata"]["labels"][SUSPEND_LABEL].clone()
+    };
+    let timed = "until-20270104T080000Z";
+    assert_eq!(label("", NodeEdit::SuspendUntil(end)), timed);
+    assert_eq!(label(timed, NodeEdit::Suspend), "");
 }

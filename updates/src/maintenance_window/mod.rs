@@ -1,6 +1,8 @@
 //! Maintenance windows, with their schedules, durations and time zones.
 
+pub(crate) mod blackout;
 pub(crate) mod schedule;
+pub(crate) mod suspension;
 pub(crate) mod time_zone;
 pub(crate) mod window;
 pub(crate) mod window_duration;

@@ -17,6 +17,10 @@ use crate::values::string_type::text_type;
 /// days. Both 0 and 7 mean Sunday. If neither day field is `*`, a match in either field is
 /// sufficient.
 ///
+/// Three extensions describe monthly schedules. `SUN#2` is the second Sunday of the month, and
+/// `SUN#L` the last. The day of the month `L` is the last day. A `+` before the day of the week
+/// requires a match in both day fields.
+///
 /// If the hour and minute are single numbers, a time that a clock change skips occurs at the end of
 /// the gap, and a repeated time occurs once. With ranges, lists or steps, the schedule follows the
 /// wall clock.
@@ -55,6 +59,9 @@ const MONTHS: &[&str] = &[
 ];
 const DAYS: &[&str] = &["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"];
 
+const DAY_OF_MONTH: &str = "day of month";
+const DAY_OF_WEEK: &str = "day of week";
+
 const FIELDS: [CronField; 5] = [
     CronField {
         name: "minute",
@@ -69,7 +76,7 @@ const FIELDS: [CronField; 5] = [
         words: &[],
     },
     CronField {
-        name: "day of month",
+        name: DAY_OF_MONTH,
         min: 1,
         max: 31,
         words: &[],
@@ -81,7 +88,7 @@ const FIELDS: [CronField; 5] = [
         words: MONTHS,
     },
     CronField {
-        name: "day of week",
+        name: DAY_OF_WEEK,
         min: 0,
         max: 7,
         words: DAYS,
@@ -90,6 +97,10 @@ const FIELDS: [CronField; 5] = [
 
 impl CronField {
     fn check_field(&self, text: &str) -> Result<(), String> {
+        let text = match text.strip_prefix('+') {
+            Some(days) if self.name == DAY_OF_WEEK => days,
+            _ => text,
+        };
         if text == "*" {
             Ok(())
         } else {
@@ -98,6 +109,20 @@ impl CronField {
     }
 
     fn check_item(&self, item: &str) -> Result<(), String> {
+        if self.name == DAY_OF_MONTH && item == "L" {
+            return Ok(());
+        }
+        if self.name == DAY_OF_WEEK
+            && let Some((day, nth)) = item.split_once('#')
+        {
+            if !matches!(nth, "1" | "2" | "3" | "4" | "5" | "L") {
+                return Err(format!(
+                    "the occurrence in '{item}' must be 1 to 5, or L for the last, e.g. SUN#2"
+                ));
+            }
+            return self.parse_value(day).map(drop);
+        }
+
         let (range, step) = match item.split_once('/') {
             Some((range, step)) => (range, Some(step)),
             None => (item, None),
@@ -163,6 +188,20 @@ fn parse_number(text: &str) -> Option<u8> {
 }
 
 impl CronSchedule {
+    /// Returns a warning if a match in either day field is sufficient. Such a schedule is usually a
+    /// mistaken attempt to select one weekday of the month.
+    pub fn warning(&self) -> Option<String> {
+        let mut fields = self.text.split(' ');
+        let (days, weekdays) = (fields.nth(2)?, fields.nth(1)?);
+        (days != "*" && weekdays != "*" && !weekdays.starts_with('+')).then(|| {
+            format!(
+                "the schedule '{self}' opens on the days of the month {days}, and also on every \
+                 weekday {weekdays}. To require both, write +{weekdays}. For the first Sunday of \
+                 the month, use a schedule such as '0 1 * * SUN#1'"
+            )
+        })
+    }
+
     /// Returns the first occurrence of the schedule after `after`.
     pub(crate) fn next(&self, after: Timestamp, zone: &TimeZoneName) -> Option<Timestamp> {
         self.search_forward(after, zone, false).or_else(|| {
@@ -260,24 +299,24 @@ const STEP: &str = "/[1-9][0-9]?";
 /// Returns a separate regular expression for each cron field, so that a validation error from the
 /// API server identifies the invalid field.
 fn patterns() -> [String; 5] {
-    let last = field_pattern(4, "dayOfWeek", "(0?[0-7]|(?i:sun|mon|tue|wed|thu|fri|sat))");
+    const MONTH: &str = "(0?[1-9]|1[0-2]|(?i:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec))";
+    const WEEKDAY: &str = "(0?[0-7]|(?i:sun|mon|tue|wed|thu|fri|sat))";
+
+    let last = field_pattern(4, "dayOfWeek", WEEKDAY, &format!("|{WEEKDAY}#[1-5L]"));
     [
-        field_pattern(0, "minute", "[0-5]?[0-9]"),
-        field_pattern(1, "hour", "([01]?[0-9]|2[0-3])"),
-        field_pattern(2, "dayOfMonth", "(0?[1-9]|[12][0-9]|3[01])"),
-        field_pattern(
-            3,
-            "month",
-            "(0?[1-9]|1[0-2]|(?i:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec))",
-        ),
-        last.replace(r"(\s|$)", r"\s*$"),
+        field_pattern(0, "minute", "[0-5]?[0-9]", ""),
+        field_pattern(1, "hour", "([01]?[0-9]|2[0-3])", ""),
+        field_pattern(2, "dayOfMonth", "(0?[1-9]|[12][0-9]|3[01])", "|L"),
+        field_pattern(3, "month", MONTH, ""),
+        last.replace("(?P<", r"\+?(?P<").replace(r"(\s|$)", r"\s*$"),
     ]
 }
 
 /// Returns the regular expression for the cron field at the zero-based index `before`. `value` is
-/// the regular expression for a single value of the field.
-fn field_pattern(before: usize, name: &str, value: &str) -> String {
-    let item = format!("({value}(-{value}({STEP})?)?|\\*{STEP})");
+/// the regular expression for a single value of the field, and `extensions` adds alternatives for a
+/// list item.
+fn field_pattern(before: usize, name: &str, value: &str, extensions: &str) -> String {
+    let item = format!("({value}(-{value}({STEP})?)?|\\*{STEP}{extensions})");
     let before = if before == 0 {
         String::new()
     } else {
@@ -354,7 +393,7 @@ mod tests {
         insta::assert_snapshot!(
             [
                 "", "0 1 * *", "0 1 * * * *", "@daily", "60 1 * * *", "0 24 * * *", "0 1 0 * *", "0 1 * 13 *", "0 1 * * 8", "0 1 * * 5-1",
-                "0 1 * * mo", "0/5 * * * *", "*/0 * * * *", "*/x * * * *", "*,5 * * * *", "5, * * * *", "0 1 L * *", "0 1 * * 5#2", "0 1 31 2 *",
+                "0 1 * * mo", "0/5 * * * *", "*/0 * * * *", "*/x * * * *", "*,5 * * * *", "5, * * * *", "0 L * * *", "0 1 * * 5#6", "0 1 31 2 *",
                 "0 1 30 2 *", "0 1 31 4,6 *", "-1 1 * * *", "5-10-15 * * * *", "001 1 * * *",
             ]
             .map(parse_error)
@@ -376,8 +415,8 @@ mod tests {
         invalid schedule '*/x * * * *': the step in minute '*/x' must be a number from 1 to 99
         invalid schedule '*,5 * * * *': minute '*' must be in the range 0 to 59
         invalid schedule '5, * * * *': minute '' must be in the range 0 to 59
-        invalid schedule '0 1 L * *': day of month 'L' must be in the range 1 to 31
-        invalid schedule '0 1 * * 5#2': day of week '5#2' must be in the range 0 to 7 or SUN to SAT
+        invalid schedule '0 L * * *': hour 'L' must be in the range 0 to 23
+        invalid schedule '0 1 * * 5#6': the occurrence in '5#6' must be 1 to 5, or L for the last, e.g. SUN#2
         invalid schedule '0 1 31 2 *': the specified date does not exist
         invalid schedule '0 1 30 2 *': the specified date does not exist
         invalid schedule '0 1 31 4,6 *': the specified date does not exist
@@ -386,5 +425,37 @@ mod tests {
         invalid schedule '001 1 * * *': minute '001' must be in the range 0 to 59
         "
         );
+    }
+
+    #[test]
+    fn monthly_schedules_match_one_day_in_both_directions() {
+        let at = |day: &str| format!("2027-{day}T01:00:00Z").parse().unwrap();
+        for (text, previous, next) in [
+            ("0 1 * * 0#2", "02-14", "03-14"),
+            ("0 1 * * 7#1", "02-07", "03-07"),
+            ("0 1 * * tue#1,tue#3", "02-16", "03-02"),
+            ("0 1 * * SAT#5", "01-30", "05-29"),
+            ("0 1 * * FRI#L", "02-26", "03-26"),
+            ("0 1 L * *", "02-28", "03-31"),
+            ("0 1 12-18 * +SAT", "02-13", "03-13"),
+        ] {
+            let schedule: CronSchedule = text.parse().unwrap();
+            let (now, zone) = (at("03-01"), TimeZoneName::default());
+            assert_eq!(
+                (schedule.last_before(now, &zone), schedule.next(now, &zone)),
+                (Some(at(previous)), Some(at(next))),
+                "{text}"
+            );
+            assert_eq!(schedule.warning(), None);
+            for pattern in patterns() {
+                assert!(
+                    regex::Regex::new(&pattern).unwrap().is_match(text),
+                    "{text}"
+                );
+            }
+        }
+
+        let either: CronSchedule = "0 1 1-7 * 0".parse().unwrap();
+        assert!(either.warning().unwrap().contains("write +0"));
     }
 }

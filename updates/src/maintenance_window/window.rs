@@ -4,14 +4,15 @@ use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{CronSchedule, TimeZoneName, WindowDuration};
+use crate::{Blackout, CronSchedule, TimeZoneName, WindowDuration};
 
 /// A recurring period in which updates may start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct MaintenanceWindow {
     /// Start of the window in cron format: minute, hour, day of month, month, day of week. For
-    /// example, `0 1 * * 1-5` is 01:00 from Monday to Friday.
+    /// example, `0 1 * * 1-5` is 01:00 from Monday to Friday. `0 1 * * SUN#2` is 01:00 on the
+    /// second Sunday of the month, and `SUN#L` is the last Sunday.
     pub schedule: CronSchedule,
     /// Length of the window in hours and minutes, e.g. `1h30m`, `45m` or `2h`. The maximum is
     /// `168h`.
@@ -74,6 +75,27 @@ impl MaintenanceWindow {
         .collect()
     }
 
+    /// Returns the occurrences of the window that start after `after`, without the parts that are
+    /// within a blackout.
+    pub fn openings_outside(
+        &self,
+        blackouts: &[Blackout],
+        after: Timestamp,
+    ) -> impl Iterator<Item = WindowOpening> {
+        let next = move |after: Timestamp| {
+            // A blackout that interrupts an occurrence starts another opening when it ends.
+            let ends = blackouts.iter().map(|blackout| blackout.end);
+            let resumed = ends.filter(|end| *end > after && self.open_at(*end).is_some());
+            let start = resumed
+                .chain(self.schedule.next(after, &self.zone()))
+                .min()?;
+            let from = skip_blackouts(std::slice::from_ref(self), blackouts, start)?;
+            let until = before_blackouts(blackouts, from, self.open_at(from)?);
+            Some(WindowOpening { from, until })
+        };
+        std::iter::successors(next(after), move |last| next(last.from))
+    }
+
     fn opening_after(&self, after: Timestamp, zone: &TimeZoneName) -> Option<WindowOpening> {
         let from = self.schedule.next(after, zone)?;
         Some(WindowOpening {
@@ -86,7 +108,7 @@ impl MaintenanceWindow {
 /// Combined state of all maintenance windows, which determines whether updates may start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WindowGate {
-    /// No windows are configured, so updates may start at any time.
+    /// No windows are configured and no blackout is in effect, so updates may start.
     Always,
     /// A maintenance window is open, so updates may start at least until this time. Adjacent and
     /// overlapping windows are merged, up to 24 hours ahead.
@@ -96,8 +118,57 @@ pub enum WindowGate {
     Closed(Option<Timestamp>),
 }
 
-/// Returns the combined state of the maintenance windows at `now`.
-pub fn window_gate(windows: &[MaintenanceWindow], now: Timestamp) -> WindowGate {
+/// Returns the combined state of the maintenance windows at `now`. A blackout closes all windows,
+/// and also applies if there are no windows.
+pub fn window_gate(
+    windows: &[MaintenanceWindow],
+    blackouts: &[Blackout],
+    now: Timestamp,
+) -> WindowGate {
+    if blackouts.iter().any(|blackout| blackout.contains(now)) {
+        return WindowGate::Closed(skip_blackouts(windows, blackouts, now));
+    }
+
+    match scheduled_gate(windows, now) {
+        WindowGate::Always => WindowGate::Always,
+        WindowGate::Open(until) => WindowGate::Open(before_blackouts(blackouts, now, until)),
+        WindowGate::Closed(next) => {
+            WindowGate::Closed(next.and_then(|next| skip_blackouts(windows, blackouts, next)))
+        }
+    }
+}
+
+/// Returns `at` if no blackout contains `at`. Otherwise, returns the next time outside all
+/// blackouts at which a window is open.
+fn skip_blackouts(
+    windows: &[MaintenanceWindow],
+    blackouts: &[Blackout],
+    mut at: Timestamp,
+) -> Option<Timestamp> {
+    while let Some(blackout) = blackouts.iter().find(|blackout| blackout.contains(at)) {
+        at = match scheduled_gate(windows, blackout.end) {
+            WindowGate::Always | WindowGate::Open(_) => blackout.end,
+            WindowGate::Closed(next) => next?,
+        };
+    }
+    Some(at)
+}
+
+/// Returns `until`, or the start of the first blackout after `from` if that is earlier.
+fn before_blackouts(blackouts: &[Blackout], from: Timestamp, until: Timestamp) -> Timestamp {
+    let starts = blackouts.iter().map(|blackout| blackout.start);
+    starts.filter(|start| *start > from).fold(until, Ord::min)
+}
+
+/// Returns the window that is open at `at`, or otherwise the first window. Output shows `at` in the
+/// time zone of that window.
+pub fn window_at(windows: &[MaintenanceWindow], at: Timestamp) -> Option<&MaintenanceWindow> {
+    let open = windows.iter().find(|window| window.open_at(at).is_some());
+    open.or(windows.first())
+}
+
+/// Returns the combined state of the maintenance windows at `now`, regardless of blackouts.
+fn scheduled_gate(windows: &[MaintenanceWindow], now: Timestamp) -> WindowGate {
     if windows.is_empty() {
         return WindowGate::Always;
     }

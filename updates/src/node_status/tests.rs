@@ -1,6 +1,12 @@
+use jiff::SignedDuration;
 use serde_json::json;
 
 use super::*;
+use crate::api::RolloutStatuses;
+use crate::planner::simulation::SimulatedNode;
+use crate::planner::{
+    AlertState, EtcdState, NodeCordon, OperationState, PlanInput, assess_nodes, plan_updates,
+};
 
 const NOW: &str = "2026-11-21T12:00:00Z";
 
@@ -22,7 +28,7 @@ fn host(name: &'static str, labels: &[(&str, &str)], report: impl Into<serde_jso
         .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
         .collect();
     let update = (!report.is_null()).then(|| {
-        let mut status = json!({ "agentVersion": "1", "reportedAt": NOW, "kernel": "6.1.0", "check": "" });
+        let mut status = json!({ "agentVersion": "1", "reportedAt": NOW, "kernel": "6.1.0", "check": "", "bootId": "00000000-0000-0000-0000-000000000001" });
         status.as_object_mut().unwrap().extend(report.as_object().unwrap().clone());
         let spec = json!({ "stage": "stable", "requestedStage": "auto", "check": "" });
         serde_json::from_value(json!({
@@ -60,9 +66,50 @@ fn packages(since: &[(&str, &str)]) -> serde_json::Value {
     json!({ "checkedAt": NOW, "available": available })
 }
 
+/// Assigns the stages, runs the planner, and returns the status of each node, sorted by name.
+fn statuses(spec: Option<&UpdateManagerSpec>, hosts: &[Host]) -> (Vec<NodeStatus>, NodeSummary) {
+    let desired = desired_specs(spec, None, &nodes(hosts), None);
+    let simulated = hosts.iter().map(|host| SimulatedNode {
+        name: host.name.into(),
+        uid: host.name.into(),
+        labels: host.labels.clone(),
+        ready: true,
+        server: false,
+        cordon: NodeCordon::No,
+        run_requested: None,
+        update: host.update.clone().map(|update| NodeUpdate {
+            spec: desired[host.name].clone(),
+            ..update
+        }),
+    });
+    let mut simulated: Vec<_> = simulated.collect();
+    simulated.sort_by(|a, b| a.name.cmp(&b.name));
+
+    let input = PlanInput {
+        spec,
+        holds: &[],
+        standings: &RolloutStatuses::default(),
+        cluster_reports: &[],
+        nodes: &simulated
+            .iter()
+            .map(SimulatedNode::input)
+            .collect::<Vec<_>>(),
+        locks: &[],
+        etcd: &EtcdState::External,
+        operation: &OperationState::Idle,
+        alerts: &AlertState::Quiet,
+    };
+    let assessed = assess_nodes(&input, &plan_updates(&input, now()), now());
+    let entries = input
+        .nodes
+        .iter()
+        .zip(&assessed)
+        .map(|(node, assessment)| node_status(spec, &node.node, assessment));
+    (entries.collect(), summarize_nodes(&assessed))
+}
+
 /// Formats the status of each node as one line.
 fn lines(spec: Option<&UpdateManagerSpec>, hosts: &[Host]) -> String {
-    let nodes = nodes(hosts);
     let line = |status: NodeStatus| {
         let json = serde_json::to_value(&status).unwrap();
         format!(
@@ -74,16 +121,12 @@ fn lines(spec: Option<&UpdateManagerSpec>, hosts: &[Host]) -> String {
             json["rpmPackages"]
         )
     };
-    node_statuses(
-        spec,
-        &nodes,
-        &desired_specs(spec, None, &nodes, None),
-        now(),
-    )
-    .into_iter()
-    .map(line)
-    .collect::<Vec<_>>()
-    .join("\n")
+    statuses(spec, hosts)
+        .0
+        .into_iter()
+        .map(line)
+        .collect::<Vec<_>>()
+        .join("\n")
 }
 
 const POLICY: &str = "maintenance.virtuozzo.io/auto-updates-policy";
@@ -170,31 +213,31 @@ fn reports_every_state_with_its_reason() {
     current 6.1.0 "stable" {"status":"UpToDate"} {"status":"UpToDate"}
     failed 6.1.0 "stable" {"status":"UpToDate"} {"reason":"CheckFailed","status":"Unknown"}
     labelled 6.1.0 "stable" {"reason":"ManuallySuspended","status":"Suspended"} {"numberOfPackagesToUpdate":1,"reason":"ManuallySuspended","status":"Suspended"}
-    new  "slow" {"reason":"NotReported","status":"Unknown"} {"reason":"NotReported","status":"Unknown"}
+    new  null {"reason":"NotReported","status":"Unknown"} {"reason":"NotReported","status":"Unknown"}
     no-packages 6.1.0 "stable" {"status":"UpToDate"} {"reason":"NotSupported","status":"Unknown"}
     no-patches 6.1.0 "stable" {"reason":"NotSupported","status":"UpToDate"} {"status":"UpToDate"}
     nonsense 6.1.0 "stable" {"reason":"InvalidStage","status":"Suspended"} {"reason":"InvalidStage","status":"Suspended"}
-    old 6.1.0 "stable" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"status":"Pending"}
+    old 6.1.0 "stable" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"reason":"Downloading","status":"Pending"}
     partial 6.1.0 "stable" {"status":"UpToDate"} {"reason":"RepositoryUnreachable","status":"Unknown"}
-    partial-old 6.1.0 "stable" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"status":"Pending"}
-    patch 6.1.0 "stable" {"status":"Pending"} {"status":"UpToDate"}
+    partial-old 6.1.0 "stable" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"reason":"Downloading","status":"Pending"}
+    patch 6.1.0 "stable" {"reason":"Updating","status":"Pending"} {"status":"UpToDate"}
     silent 6.1.0 "stable" {"reason":"AgentNotReporting","status":"Unknown"} {"reason":"AgentNotReporting","status":"Unknown"}
     storage 6.1.0 "stable" {"reason":"StorageNode","status":"Suspended"} {"reason":"StorageNode","status":"Suspended"}
     unlooked 6.1.0 "stable" {"status":"UpToDate"} {"reason":"NotReported","status":"Unknown"}
-    young 6.1.0 "stable" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"status":"UpToDate"}
-    young-fast 6.1.0 "fast" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"status":"Pending"}
+    young 6.1.0 "stable" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"reason":"WaitingForStageDelay","status":"Pending","until":"2027-01-01T00:00:00Z"}
+    young-fast 6.1.0 "fast" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"reason":"Downloading","status":"Pending"}
     "#);
     let closed = spec(
         json!({ "maintenanceWindows": [{ "schedule": "0 1 * * *", "duration": "1h" }], "bannedPatches": ["123-4-r5"] }),
     );
     insta::assert_snapshot!(lines(Some(&closed), &hosts[2..5]), @r#"
-    old 6.1.0 "stable" {"status":"UpToDate"} {"numberOfPackagesToUpdate":2,"reason":"WindowClosed","status":"Pending"}
+    old 6.1.0 "stable" {"status":"UpToDate"} {"numberOfPackagesToUpdate":2,"reason":"WindowClosed","status":"Pending","until":"2026-11-22T01:00:00Z"}
     patch 6.1.0 "stable" {"status":"UpToDate"} {"status":"UpToDate"}
-    young-fast 6.1.0 "fast" {"status":"UpToDate"} {"numberOfPackagesToUpdate":2,"reason":"WindowClosed","status":"Pending"}
+    young-fast 6.1.0 "fast" {"status":"UpToDate"} {"numberOfPackagesToUpdate":2,"reason":"WindowClosed","status":"Pending","until":"2026-11-22T01:00:00Z"}
     "#);
     insta::assert_snapshot!(lines(Some(&spec(json!({ "suspend": true }))), &hosts[10..13]), @r#"
     labelled 6.1.0 "stable" {"reason":"ManuallySuspended","status":"Suspended"} {"numberOfPackagesToUpdate":2,"reason":"ManuallySuspended","status":"Suspended"}
-    new  "slow" {"reason":"ClusterSuspended","status":"Suspended"} {"reason":"ClusterSuspended","status":"Suspended"}
+    new  null {"reason":"ClusterSuspended","status":"Suspended"} {"reason":"ClusterSuspended","status":"Suspended"}
     storage 6.1.0 "stable" {"reason":"ClusterSuspended","status":"Suspended"} {"reason":"ClusterSuspended","status":"Suspended"}
     "#);
     insta::assert_snapshot!(lines(None, &hosts[..2]), @r#"
@@ -202,14 +245,8 @@ fn reports_every_state_with_its_reason() {
     young 6.1.0 "stable" {"reason":"InvalidSpec","status":"Suspended"} {"numberOfPackagesToUpdate":2,"reason":"InvalidSpec","status":"Suspended"}
     "#);
 
-    let nodes = nodes(&hosts);
-    let statuses = node_statuses(
-        Some(&open),
-        &nodes,
-        &desired_specs(Some(&open), None, &nodes, None),
-        now(),
-    );
-    let summary = summarize_nodes(&statuses);
+    let (_, summary) = statuses(Some(&open), &hosts);
+    assert_eq!((summary.unchecked, summary.with_all_fixes), (7, 9));
     assert_eq!(
         (
             summary.nodes,
@@ -218,7 +255,7 @@ fn reports_every_state_with_its_reason() {
             summary.suspended,
             summary.unknown
         ),
-        (16, 3, 4, 3, 6)
+        (16, 2, 5, 3, 6)
     );
 }
 
@@ -236,7 +273,7 @@ fn hold_reasons_list_node_reasons_before_cluster_reasons() {
         Reason::ClusterSuspended,
         Reason::StorageNode,
     ];
-    assert_eq!(hold_reasons(Some(&spec), &nodes(&hosts)[0]), all);
+    assert_eq!(hold_reasons(Some(&spec), &nodes(&hosts)[0], now()), all);
 }
 
 #[test]
@@ -251,7 +288,7 @@ fn detects_storage_nodes_by_service_or_label_unless_disabled() {
         let spec = spec(value);
         nodes(&hosts)
             .iter()
-            .filter(|n| !hold_reasons(Some(&spec), n).is_empty())
+            .filter(|n| !hold_reasons(Some(&spec), n, now()).is_empty())
             .map(|n| n.name)
             .collect::<Vec<_>>()
             .join(" ")
@@ -276,7 +313,7 @@ fn image_based_hosts_keep_their_own_updater_without_the_opt_in() {
         let desired = desired_specs(Some(&spec), None, &nodes, None);
         let of_node = |node: &StatusInput<'_>| {
             (
-                hold_reasons(Some(&spec), node),
+                hold_reasons(Some(&spec), node, now()),
                 desired[node.name].host.installer,
             )
         };
@@ -323,13 +360,9 @@ fn excluded_packages_are_not_counted() {
     let since = "2026-01-01T00:00:00Z";
     let listing = packages(&[("bash=5", since), ("zfs-dkms:amd64=2", since)]);
     let hosts = [host("h1", &[], json!({ "packages": listing }))];
-    let nodes = nodes(&hosts);
     let count = |pattern: &str| {
         let spec = spec(json!({ "excludedPackages": [pattern] }));
-        let desired = desired_specs(Some(&spec), None, &nodes, None);
-        let items = node_statuses(Some(&spec), &nodes, &desired, now())
-            .remove(0)
-            .rpm_packages;
+        let items = statuses(Some(&spec), &hosts).0.remove(0).rpm_packages;
         (items.status, items.number_of_packages_to_update)
     };
     assert_eq!(count("zfs"), (State::Pending, Some(2)));
@@ -403,6 +436,26 @@ fn k3s_is_pending_even_if_the_host_installs_its_own_packages() {
     });
     let spec = spec(json!({ "host": { "installer": "host" } }));
     let lines = lines(Some(&spec), &hosts);
-    let pending: Vec<_> = lines.lines().map(|l| l.contains("Pending")).collect();
+    let pending: Vec<_> = lines.lines().map(|l| l.contains("Downloading")).collect();
     assert_eq!(pending, [false, true], "{lines}");
+}
+
+#[test]
+fn a_suspension_expires_only_if_every_hold_has_an_end() {
+    let (soon, later) = ("2026-11-22T00:00:00Z", "2026-11-23T00:00:00Z");
+    let (expired, timed) = ("until-20261121T120000Z", "until-20261122T000000Z");
+    let both = json!({ "suspend": true, "suspendUntil": soon });
+    for (label, settings, holds, end) in [
+        (expired, json!({ "suspendUntil": NOW }), 0, None),
+        (timed, json!({}), 1, Some(soon)),
+        (timed, json!({ "suspendUntil": later }), 2, Some(later)),
+        (timed, both, 2, None),
+        ("until-monday", json!({ "suspendUntil": soon }), 2, None),
+    ] {
+        let hosts = [host("h1", &[(SUSPENDED, label)], json!({}))];
+        let (spec, node) = (spec(settings), nodes(&hosts)[0]);
+        assert_eq!(hold_reasons(Some(&spec), &node, now()).len(), holds);
+        let end = end.map(|end| end.parse().unwrap());
+        assert_eq!(hold_end(Some(&spec), &node, now()), end);
+    }
 }

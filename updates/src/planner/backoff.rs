@@ -3,12 +3,16 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
+use crate::WindowGate;
 use crate::api::{PhaseTimeouts, Reason, UpdateBackoff, UpdateFailure, UpdateRun};
+use crate::builds::host_problem::is_lock_conflict;
 
 /// Minimum delay before a failed update is retried (Virtuozzo's manual, section 7.4).
 const MIN_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(4);
 /// Initial delay before the retry of an update that was aborted without modifying the node.
 const DEFERRAL_DELAY: SignedDuration = SignedDuration::from_mins(15);
+/// Initial delay before a download ahead of an update is retried.
+const DOWNLOAD_RETRY_DELAY: SignedDuration = SignedDuration::from_mins(5);
 /// Maximum delay before a failed or deferred update of a node is retried.
 const MAX_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(7 * 24);
 
@@ -110,6 +114,7 @@ pub(super) fn next_backoff(
     let delay = doubled_delay(
         match kind {
             FailureKind::Deferred => DEFERRAL_DELAY,
+            FailureKind::Failed if is_transient(failure) => DEFERRAL_DELAY,
             FailureKind::Failed | FailureKind::BlockedByBudget => initial_retry_delay(timeouts),
         },
         attempts,
@@ -123,13 +128,37 @@ pub(super) fn next_backoff(
             failure: harm.failure.clone(),
             not_before,
             failure_count: attempts.max(harm.failure_count),
+            due_digest: None,
         },
         None => UpdateBackoff {
             failure: failure.clone(),
             not_before,
             failure_count: attempts,
+            due_digest: None,
         },
     }
+}
+
+/// Returns true if the attempt installed nothing, and the cause can disappear without a repair.
+fn is_transient(failure: &UpdateFailure) -> bool {
+    match failure.reason {
+        Reason::DownloadFailed | Reason::UpdatesSkipped => true,
+        Reason::HostProblem => is_lock_conflict(&failure.message),
+        _ => false,
+    }
+}
+
+/// Returns the time of the next download after `attempts` failures. A download does not disrupt the
+/// node, so the delay is at most 4 hours, and does not make the node miss a maintenance window.
+pub(super) fn next_download_time(attempts: u32, gate: WindowGate, now: Timestamp) -> Timestamp {
+    let limit = match gate {
+        WindowGate::Open(end) => (end.duration_since(now) / 2).max(DOWNLOAD_RETRY_DELAY),
+        WindowGate::Closed(Some(opens)) => opens.duration_since(now),
+        WindowGate::Closed(None) | WindowGate::Always => SignedDuration::MAX,
+    };
+    let delay = doubled_delay(DOWNLOAD_RETRY_DELAY, attempts).min(MIN_RETRY_DELAY);
+    now.saturating_add(delay.min(limit))
+        .unwrap_or(Timestamp::MAX)
 }
 
 fn initial_retry_delay(timeouts: &PhaseTimeouts) -> SignedDuration {
@@ -203,6 +232,35 @@ mod tests {
         insta::assert_snapshot!(delays(Reason::InstallFailed), @"1: 4h, 2: 8h, 3: 16h, 4: 32h, 5: 64h, 6: 128h, 7: 168h, 8: 168h");
         insta::assert_snapshot!(delays(Reason::PodDisruptionBudget), @"1: 4h, 2: 8h, 3: 16h, 4: 32h, 5: 64h, 6: 128h, 7: 168h, 8: 168h");
         insta::assert_snapshot!(delays(Reason::NodeNotReady), @"1: 15m, 2: 30m, 3: 1h, 4: 2h, 5: 4h, 6: 8h, 7: 16h, 8: 32h");
+    }
+
+    #[test]
+    fn a_lock_conflict_is_retried_sooner_than_a_full_disk() {
+        let now = Timestamp::UNIX_EPOCH;
+        let minutes = ["E: Could not get lock", "No space left on device"].map(|message| {
+            let failure = UpdateFailure {
+                reason: Reason::HostProblem,
+                message: message.into(),
+                at: Time(now),
+            };
+            let retry = next_backoff(&failure, None, &PhaseTimeouts::default(), now);
+            retry.not_before.0.duration_since(now).as_mins()
+        });
+        assert_eq!(minutes, [15, 240]);
+    }
+
+    #[test]
+    fn a_download_is_retried_within_the_window() {
+        let now = Timestamp::UNIX_EPOCH;
+        let after = |minutes| now + SignedDuration::from_mins(minutes);
+        for (gate, minutes) in [
+            (WindowGate::Always, 240),
+            (WindowGate::Open(after(60)), 30),
+            (WindowGate::Open(after(6)), 5),
+            (WindowGate::Closed(Some(after(120))), 120),
+        ] {
+            assert_eq!(next_download_time(20, gate, now), after(minutes));
+        }
     }
 
     #[test]
@@ -284,9 +342,9 @@ mod tests {
         Crashed 2 8h
         Crashed 2 4h
         Crashed 2 15m
-        Crashed 3 16h
+        Crashed 3 1h
         InstallFailed 4 32h
-        UpdatesSkipped 5 64h
+        UpdatesSkipped 5 4h
         ");
     }
 
@@ -304,6 +362,8 @@ mod tests {
                     finished_at: Time(at(0)),
                     packages: *packages,
                     package_names: None,
+                    changes: Vec::new(),
+                    changes_omitted: false,
                     patches: 0,
                     operation: None,
                     requested_at: None,

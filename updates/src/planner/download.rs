@@ -105,7 +105,7 @@ impl DownloadBudget {
             return withdraw_request(node);
         }
         // A requested update starts anyway, so that its result appears in the node's history.
-        (!requested).then(|| fail_download(node, reason, message, ctx))
+        (!requested).then(|| fail_download(node, status, reason, message, ctx))
     }
 
     /// Returns the step that requests a download of the node's due packages. If the limit on
@@ -205,23 +205,25 @@ fn installs_nothing(
 
 fn fail_download(
     node: &NodeInput<'_>,
+    status: &NodeUpdateStatus,
     reason: Reason,
     message: &str,
     ctx: &PlanContext<'_, '_>,
 ) -> NextStep {
-    // The delay does not grow for skipped packages. Otherwise, a package that is always skipped
-    // could delay a security update for a week.
     let previous = node.spec().and_then(|spec| spec.retry.as_ref());
-    let previous = previous.filter(|_| reason != Reason::UpdatesSkipped);
     let failure = UpdateFailure {
         reason,
         message: phases::truncate_message(message),
         at: Time(ctx.now),
     };
     let mut retry = backoff::next_backoff(&failure, previous, &ctx.spec.timeouts, ctx.now);
-    // A failure outside the maintenance window must not make the node miss the window.
-    if let WindowGate::Closed(Some(opens)) = ctx.rules.node_scope(node).group.gate {
-        retry.not_before = Time(retry.not_before.0.min(opens));
-    }
+
+    let gate = ctx.rules.node_scope(node).group.gate;
+    retry.not_before = Time(backoff::next_download_time(
+        retry.failure_count,
+        gate,
+        ctx.now,
+    ));
+    retry.due_digest = Some(eligibility::due_digest(node, status, ctx.rules));
     NextStep::Act(PlanAction::FailDownload { failure, retry })
 }

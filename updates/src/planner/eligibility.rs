@@ -10,9 +10,10 @@ use super::filter::{NodeScope, UpdateFilter};
 use super::input::NodeInput;
 use super::permission::Permission;
 use super::plan::WaitReason;
+use super::selection;
 use crate::api::{
-    AvailableUpdate, NodeUpdateStatus, Phase, Reason, Reboots, Tristate, UpdateListing,
-    UpdateTransaction,
+    AvailableUpdate, NodeUpdateStatus, Phase, Reason, Reboots, Tristate, UpdateBackoff,
+    UpdateListing, UpdateTransaction,
 };
 use crate::upgrade_plan::PlanRun;
 use crate::{NodeRequest, PackageName, PatchName, TransactionId, UpdateImpact};
@@ -41,7 +42,7 @@ pub(super) enum Eligibility {
 
 /// Returns true if the host reports a pending reboot, and the reboot policy of its group allows
 /// reboots.
-fn wants_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> bool {
+pub(super) fn wants_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> bool {
     scope.group.reboot != Reboots::Never && status.reboot.needed == Tristate::Yes
 }
 
@@ -53,6 +54,7 @@ pub(super) fn needs_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> b
 /// Returns true if a reboot-only update of a node is allowed now.
 fn may_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>, rules: &UpdateFilter<'_>) -> bool {
     let is_allowed = needs_reboot(status, scope)
+        && !scope.fix.holds_others
         && status
             .boot_id
             .as_ref()
@@ -60,6 +62,34 @@ fn may_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>, rules: &UpdateFil
     is_allowed
         && backoff::next_reboot_time(&status.history, &rules.spec.timeouts)
             .is_none_or(|at| at <= rules.now)
+}
+
+/// Returns the backoff that currently delays the due updates of a node, if any.
+pub(super) fn active_backoff<'a>(
+    node: &NodeInput<'a>,
+    status: &NodeUpdateStatus,
+    rules: &UpdateFilter<'_>,
+) -> Option<&'a UpdateBackoff> {
+    let retry = node.spec()?.retry.as_ref()?;
+    let is_due = |digest: &TransactionId| *digest == due_digest(node, status, rules);
+    (retry.not_before.0 > rules.now && retry.due_digest.as_ref().is_none_or(is_due))
+        .then_some(retry)
+}
+
+/// Returns the digest of the packages and the live patch that are due on a node.
+pub(super) fn due_digest(
+    node: &NodeInput<'_>,
+    status: &NodeUpdateStatus,
+    rules: &UpdateFilter<'_>,
+) -> TransactionId {
+    let scope = rules.node_scope(node);
+    let packages: Vec<_> = due_packages(status, scope, rules).cloned().collect();
+    digest_of(&packages, due_patch(status, scope, rules).as_slice())
+}
+
+/// Returns the value of `UpdateBackoff::due_digest` for the given updates.
+pub(super) fn digest_of(packages: &[PackageName], patches: &[PatchName]) -> TransactionId {
+    salted_digest(Vec::new(), packages, patches)
 }
 
 /// Returns true if the backoff of a node records that an update attempt skipped all due updates.
@@ -70,18 +100,20 @@ pub(super) fn were_updates_skipped(node: &NodeInput<'_>) -> bool {
 }
 
 /// Returns true if the next update only reboots the node, although packages are due. A reboot does
-/// not wait for packages that the host may skip forever.
+/// not wait for packages that the host may skip or fail to download forever.
 pub(super) fn reboots_first(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
 ) -> bool {
-    were_updates_skipped(node) && may_reboot(status, scope, rules)
+    let retry = node.spec().and_then(|spec| spec.retry.as_ref());
+    let keeps_failing =
+        retry.is_some_and(|r| r.failure.reason == Reason::DownloadFailed && r.failure_count > 1);
+    (were_updates_skipped(node) || keeps_failing) && may_reboot(status, scope, rules)
 }
 
-/// Checks whether an update is due on a node. Stops at the first due item, because this function
-/// runs for thousands of nodes.
+/// Checks whether an update is due on a node.
 pub(super) fn eligibility_of(
     status: &NodeUpdateStatus,
     scope: NodeScope<'_>,
@@ -97,16 +129,18 @@ pub(super) fn eligibility_of(
         top_refusal = Some(top_refusal.map_or(permission, |before| before.min(permission)));
         false
     };
-    if listed_updates(status.packages.as_ref())
+    if selection::decide(listed_updates(status.packages.as_ref()), scope, rules)
         .iter()
-        .any(|item| due(rules.package_permission(item, scope)))
+        .any(|decision| due(decision.permission))
         || listed_updates(status.patches.as_ref())
             .iter()
             .any(|item| due(rules.patch_permission(item, scope)))
     {
         return Eligibility::Due;
     }
-    if needs_reboot(status, scope) {
+    if scope.fix.holds_others {
+        top_refusal.get_or_insert(Permission::AfterRequestedFix);
+    } else if needs_reboot(status, scope) {
         let boot = status.boot_id.as_ref();
         let refusal = boot.map_or(Some(Permission::NotApproved), |boot| {
             rules.reboot_refusal(boot, scope)
@@ -120,8 +154,7 @@ pub(super) fn eligibility_of(
             Some(Permission::WaitingForUpstream) => wait_for_groups(scope, None),
             Some(_) => Eligibility::NotYet(WaitReason::for_reason(Reason::NotApproved)),
         };
-    }
-    if wants_reboot(status, scope) {
+    } else if wants_reboot(status, scope) {
         return Eligibility::NotYet(WaitReason::for_reason(Reason::RebootBlocked));
     }
     let reason = match top_refusal {
@@ -136,6 +169,7 @@ pub(super) fn eligibility_of(
         Some(Permission::Stopped) => Reason::VersionStopped,
         Some(Permission::CanaryMustReboot) => Reason::WaitingForCanary,
         Some(Permission::NotApproved) => Reason::NotApproved,
+        Some(Permission::AfterRequestedFix) => Reason::Queued,
         Some(Permission::Banned) => Reason::Banned,
         Some(Permission::HostManaged) => return Eligibility::Current,
         Some(Permission::Yes) | None => match (&status.packages, &status.patches) {
@@ -178,10 +212,9 @@ pub(super) fn due_packages<'r>(
     scope: NodeScope<'r>,
     rules: &'r UpdateFilter<'_>,
 ) -> impl Iterator<Item = &'r PackageName> {
-    let due = listed_updates(status.packages.as_ref())
-        .iter()
-        .filter(move |item| rules.package_permission(item, scope) == Permission::Yes);
-    due.map(|item| &item.name)
+    let listed = listed_updates(status.packages.as_ref());
+    let decided = listed.iter().zip(selection::decide(listed, scope, rules));
+    decided.filter_map(|(item, decision)| decision.is_selected.then_some(&item.name))
 }
 
 /// Returns the newest due live patch. Each live patch includes all earlier patches.
@@ -289,15 +322,24 @@ pub(super) fn transaction_id(
     patches: &[PatchName],
     now: Timestamp,
 ) -> TransactionId {
+    salted_digest(
+        vec![node.uid.to_owned(), now.to_string()],
+        packages,
+        patches,
+    )
+}
+
+fn salted_digest(
+    salt: Vec<String>,
+    packages: &[PackageName],
+    patches: &[PatchName],
+) -> TransactionId {
     let mut digest = Sha256::new();
     let texts = packages
         .iter()
         .map(ToString::to_string)
         .chain(patches.iter().map(ToString::to_string));
-    for text in [node.uid.to_owned(), now.to_string()]
-        .into_iter()
-        .chain(texts)
-    {
+    for text in salt.into_iter().chain(texts) {
         digest.update(text);
         digest.update([0]);
     }
@@ -330,11 +372,15 @@ pub(super) fn cancel_reason(
     let patches = status
         .map(|s| listed_updates(s.patches.as_ref()))
         .unwrap_or_default();
+    let decisions = selection::decide(packages, scope, rules);
     transaction
         .packages
         .iter()
         .find_map(|name| {
-            let permission = recheck_package(name, packages, scope, rules)?;
+            let permission = rules.refusal(name, scope).or_else(|| {
+                let at = packages.iter().position(|item| item.name == *name)?;
+                Some(decisions.get(at)?.permission)
+            })?;
             spec_change(name, permission)
         })
         .or_else(|| {
@@ -343,20 +389,6 @@ pub(super) fn cancel_reason(
                 .iter()
                 .find_map(|name| spec_change(name, recheck_patch(*name, patches, scope, rules)?))
         })
-}
-
-/// Returns the current permission for a package in a transaction, or `None` if the spec does not
-/// refuse the package and the node no longer lists the package.
-fn recheck_package(
-    name: &PackageName,
-    listed: &[AvailableUpdate<PackageName>],
-    scope: NodeScope<'_>,
-    rules: &UpdateFilter<'_>,
-) -> Option<Permission> {
-    rules.refusal(name, scope).or_else(|| {
-        let item = listed.iter().find(|item| item.name == *name)?;
-        Some(rules.package_permission(item, scope))
-    })
 }
 
 /// Returns the current permission for a live patch in a transaction, or `None` if the spec does not
@@ -377,7 +409,7 @@ fn recheck_patch(
 /// item is still permitted.
 fn spec_change(item: &dyn std::fmt::Display, permission: Permission) -> Option<(Reason, String)> {
     let explanation = match permission {
-        Permission::Yes => return None,
+        Permission::Yes | Permission::AfterRequestedFix => return None,
         Permission::Stopped => {
             return Some((
                 Reason::VersionStopped,

@@ -89,6 +89,8 @@ mod tests {
                 finished_at: Time(Timestamp::UNIX_EPOCH + minutes(*took)),
                 packages: 1,
                 package_names: None,
+                changes: Vec::new(),
+                changes_omitted: false,
                 patches: 0,
                 operation: None,
                 requested_at: None,

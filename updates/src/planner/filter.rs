@@ -1,11 +1,14 @@
 //! The rules of the `UpdateManager` spec, indexed for fast evaluation on thousands of nodes.
 
-use std::collections::{HashMap, HashSet};
+mod requested_fix;
 
-use jiff::Timestamp;
+use std::collections::{BTreeSet, HashMap, HashSet};
 
+use jiff::{SignedDuration, Timestamp};
+
+use self::requested_fix::RequestedFix;
 use super::canary::reboots;
-use super::group_rules::GroupRules;
+use super::group_rules::{GroupRules, later};
 use super::input::{NodeInput, PlanInput};
 use super::permission::Permission;
 use crate::api::{
@@ -13,6 +16,10 @@ use crate::api::{
 };
 use crate::node_status::{hold_reasons, is_agent_silent};
 use crate::{BannedPackages, BootId, CrashHold, PackageName, PatchName, UpdateStage};
+
+/// Longest time that the replacement of a build in its repository adds to the stage delay, and to
+/// the soak times. A week includes one weekly maintenance window.
+const MAX_EXTRA_DELAY: SignedDuration = SignedDuration::from_hours(7 * 24);
 
 /// The rules of the `UpdateManager` spec that determine which updates may be installed, and when.
 pub(super) struct UpdateFilter<'a> {
@@ -23,48 +30,15 @@ pub(super) struct UpdateFilter<'a> {
     approved: ApprovedItems<'a>,
     /// Versions that no node may start because of their canary.
     canary_holds: HashMap<&'a Version, Permission>,
+    proven: &'a BTreeSet<Version>,
     /// Names of the nodes whose reboot would activate a stopped version.
     stopped_reboots: HashSet<&'a str>,
     /// Rules for each node group, in the order of the spec.
     groups: Vec<GroupRules<'a>>,
     /// Update rules for the nodes that belong to no node group.
     ungrouped: GroupRules<'a>,
-    ages: AgeLimits,
-    security_ages: AgeLimits,
+    security_delays: StageDelays,
     pub(super) now: Timestamp,
-}
-
-/// Minimum age that an update must have to be due, for each stage.
-struct AgeLimits {
-    delays: StageDelays,
-    /// Latest publication time at which an update is due now, for the stages fast, slow and stable.
-    newest: [Timestamp; 3],
-}
-
-impl AgeLimits {
-    fn new(delays: StageDelays, now: Timestamp) -> Self {
-        let newest = [UpdateStage::Fast, UpdateStage::Slow, UpdateStage::Stable].map(|stage| {
-            now.saturating_sub(delays.delay_of(stage))
-                .unwrap_or(Timestamp::MIN)
-        });
-        Self { delays, newest }
-    }
-
-    /// Returns the time when an update published at `since` becomes due in `stage`, or `None` if
-    /// the update is already due.
-    fn due_later(&self, stage: UpdateStage, since: Timestamp) -> Option<Timestamp> {
-        let [fast, slow, stable] = self.newest;
-        let newest = match stage {
-            UpdateStage::Fast => fast,
-            UpdateStage::Slow => slow,
-            UpdateStage::Stable => stable,
-        };
-        (since > newest).then(|| {
-            since
-                .saturating_add(self.delays.delay_of(stage))
-                .unwrap_or(Timestamp::MAX)
-        })
-    }
 }
 
 struct ApprovedItems<'a> {
@@ -84,6 +58,7 @@ pub(super) struct NodeScope<'h> {
     /// Time when a user requested an immediate update of the node, or `None` if there is no
     /// request.
     requested: Option<Timestamp>,
+    pub(super) fix: RequestedFix<'h>,
 }
 
 impl NodeScope<'_> {
@@ -114,7 +89,7 @@ fn canary_holds<'a>(
     let is_available = |node: &NodeInput<'_>| {
         node.transaction().is_some()
             || node.ready
-                && hold_reasons(input.spec, &node.node).is_empty()
+                && hold_reasons(input.spec, &node.node, now).is_empty()
                 && node.status().is_some_and(|s| !is_agent_silent(s, now))
     };
     let deferred = canary.awaiting_reboot.iter().filter(|deferred| {
@@ -160,6 +135,7 @@ impl<'a> UpdateFilter<'a> {
             holds: by_node,
             approved,
             canary_holds: canary_holds(input, canary, now),
+            proven: &canary.proven,
             stopped_reboots: input
                 .nodes
                 .iter()
@@ -172,8 +148,7 @@ impl<'a> UpdateFilter<'a> {
                 .map(|group| GroupRules::new(spec, Some(group), standings, now))
                 .collect(),
             ungrouped: GroupRules::new(spec, None, standings, now),
-            ages: AgeLimits::new(spec.stage_delays, now),
-            security_ages: AgeLimits::new(spec.security_delays.within(&spec.stage_delays), now),
+            security_delays: spec.security_delays.within(&spec.stage_delays),
             now,
         }
     }
@@ -184,7 +159,7 @@ impl<'a> UpdateFilter<'a> {
     }
 
     /// Returns the stage, group rules and crash holds that apply to a node.
-    pub(super) fn node_scope(&self, node: &NodeInput<'_>) -> NodeScope<'_> {
+    pub(super) fn node_scope<'s>(&'s self, node: &NodeInput<'s>) -> NodeScope<'s> {
         let group = self.spec.groups.position_of(node.node.labels);
         NodeScope {
             stage: node.update_stage(),
@@ -192,6 +167,7 @@ impl<'a> UpdateFilter<'a> {
             holds: self.holds.get(node.name()).map_or(&[], Vec::as_slice),
             is_reboot_stopped: self.stopped_reboots.contains(node.name()),
             requested: node.run_requested,
+            fix: RequestedFix::of(node, self.now).unwrap_or_default(),
         }
     }
 
@@ -201,13 +177,49 @@ impl<'a> UpdateFilter<'a> {
         self.installs_nothing() && !package.is_k3s_update()
     }
 
+    /// Returns the time when the delay of an update ends. The security delay starts at `fix_since`.
+    fn due_at<T>(
+        &self,
+        stage: UpdateStage,
+        item: &AvailableUpdate<T>,
+        fix_since: Option<Timestamp>,
+    ) -> Timestamp {
+        let delay = self.spec.stage_delays.delay_of(stage);
+        let limit = delay.saturating_add(delay.min(MAX_EXTRA_DELAY));
+
+        let overdue = item.behind_since.as_ref().map(|at| later(at.0, limit));
+        let as_fix = fix_since.map(|at| later(at, self.security_delays.delay_of(stage)));
+        let earlier = overdue.into_iter().chain(as_fix);
+        earlier.fold(later(item.since.0, delay), Timestamp::min)
+    }
+
     fn too_new<T>(&self, stage: UpdateStage, item: &AvailableUpdate<T>) -> Option<Permission> {
-        let ages = if item.security.is_some() {
-            &self.security_ages
-        } else {
-            &self.ages
-        };
-        ages.due_later(stage, item.since.0).map(Permission::TooNew)
+        let due = self.due_at(stage, item, item.fix_since());
+        (due > self.now).then_some(Permission::TooNew(due))
+    }
+
+    /// Returns `TooNew` if a build would be within its delay without the fixes of older builds.
+    pub(super) fn own_delay(
+        &self,
+        item: &AvailableUpdate<PackageName>,
+        node: NodeScope<'_>,
+    ) -> Option<Permission> {
+        let own_fix = item.security.as_ref().filter(|fix| !fix.inherited);
+        let due = self.due_at(node.stage, item, own_fix.map(|_| item.since.0));
+        (due > self.now && !node.fix.selects(item)).then_some(Permission::TooNew(due))
+    }
+
+    /// Returns the time after which a node no longer waits for the soak time of a build, or `None`
+    /// if the build replaced no other build. Each replacement restarts the soak time.
+    pub(super) fn soak_deadline(
+        &self,
+        item: &AvailableUpdate<PackageName>,
+        node: NodeScope<'_>,
+    ) -> Option<Timestamp> {
+        item.behind_since.as_ref()?;
+        let due = self.due_at(node.stage, item, item.fix_since());
+        let soak = node.group.total_soak_time();
+        Some(later(later(due, soak), MAX_EXTRA_DELAY))
     }
 
     /// Returns the reason why a package is refused because of the installer setting, a ban, an
@@ -255,20 +267,54 @@ impl<'a> UpdateFilter<'a> {
             .then_some(Permission::NotApproved)
     }
 
-    /// Returns the permission to install a package on a node.
+    /// Returns true if a node has completed an update with `package`.
+    pub(super) fn is_proven(&self, package: &PackageName) -> bool {
+        self.proven.contains(&Version::Package(package.clone()))
+    }
+
+    /// Returns the reason why a crash, a failure or an unfinished canary holds a package.
+    pub(super) fn failure_hold(
+        &self,
+        package: &PackageName,
+        node: NodeScope<'_>,
+    ) -> Option<Permission> {
+        node.crash_hold(|hold| hold.packages.contains(package))
+            .or_else(|| self.canary_hold(&Version::Package(package.clone())))
+    }
+
+    /// Returns the permission to install a package for its own sake, regardless of other builds.
     pub(super) fn package_permission(
         &self,
         item: &AvailableUpdate<PackageName>,
         node: NodeScope<'_>,
     ) -> Permission {
-        // The age is checked first, because the check is only a comparison, and most updates that a
+        if node.fix.selects(item) {
+            return self.dependency_permission(item, node);
+        }
+        if node.fix.holds_others {
+            return Permission::AfterRequestedFix;
+        }
+
+        // The age is checked first, because the check needs no lookup, and most updates that a
         // slow stage lacks are still within their delay.
         self.too_new(node.stage, item)
             .filter(|_| !self.is_host_managed(&item.name))
-            .or_else(|| self.refusal(&item.name, node))
-            .or_else(|| node.crash_hold(|hold| hold.packages.contains(&item.name)))
-            .or_else(|| self.canary_hold(&Version::Package(item.name.clone())))
-            .or_else(|| node.group.package_hold(&item.name))
+            .unwrap_or_else(|| self.dependency_permission(item, node))
+    }
+
+    /// Returns the permission to install a package that a due package requires. The age of a
+    /// dependency is irrelevant.
+    pub(super) fn dependency_permission(
+        &self,
+        item: &AvailableUpdate<PackageName>,
+        node: NodeScope<'_>,
+    ) -> Permission {
+        self.refusal(&item.name, node)
+            .or_else(|| self.failure_hold(&item.name, node))
+            .or_else(|| match node.group.package_hold(&item.name)? {
+                Permission::Soaking(_) if node.fix.is_released() => None,
+                hold => Some(hold),
+            })
             .unwrap_or(Permission::Yes)
     }
 
@@ -278,6 +324,10 @@ impl<'a> UpdateFilter<'a> {
         item: &AvailableUpdate<PatchName>,
         node: NodeScope<'_>,
     ) -> Permission {
+        if node.fix.holds_others {
+            return Permission::AfterRequestedFix;
+        }
+
         self.too_new(node.stage, item)
             .filter(|_| !self.installs_nothing())
             .or_else(|| self.refuses_patch(item.name, node))

@@ -13,10 +13,12 @@ use super::eligibility;
 use super::group_rules::{find_group_status, soak_time, soaked_at};
 use super::input::NodeInput;
 use super::permission::Permission;
+use super::selection;
+use crate::AGENT_REPORT_TIMEOUT;
 use crate::api::{
     GroupReboots, GroupStatus, GroupUpdates, Phase, Reason, RolloutStatuses, UpdateListing, Version,
 };
-use crate::node_status::{AGENT_REPORT_TIMEOUT, hold_reasons, is_agent_silent};
+use crate::node_status::{hold_reasons, is_agent_silent};
 use crate::{GroupName, PackageName, PatchName, UpstreamCluster, WindowDuration};
 
 /// Returns the current rollout status of all groups and clusters. `harmed` has one entry for each
@@ -86,7 +88,7 @@ pub(super) fn first_held_wave(
 /// Returns true if a node counts toward the status of its group. Individually suspended nodes do
 /// not count.
 fn counts_for_group(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> bool {
-    let reasons = hold_reasons(ctx.input.spec, &node.node);
+    let reasons = hold_reasons(ctx.input.spec, &node.node, ctx.now);
     reasons
         .iter()
         .all(|reason| *reason == Reason::ClusterSuspended)
@@ -190,7 +192,7 @@ fn cluster_status(groups: &[&GroupObservation<'_>], ctx: &PlanContext<'_, '_>) -
         }
     }
 
-    if ctx.spec.suspend {
+    if ctx.spec.is_suspended(ctx.now) {
         combined.add_problem(HealthProblem {
             reason: "updates are suspended for the cluster".into(),
             restarts_soak: false,
@@ -298,10 +300,11 @@ impl<'a> GroupObservation<'a> {
                 .is_none_or(|retry| since.0 > retry.failure.at.0 || permission() != Permission::Yes)
         };
         // If the last check for updates failed, the previously known updates still count.
-        for item in last_known(status.packages.as_ref()) {
+        let packages = last_known(status.packages.as_ref());
+        let decisions = selection::decide(packages, scope, ctx.rules);
+        for (item, decision) in packages.iter().zip(decisions) {
             if !item.name.is_k3s_update() {
-                let lacks =
-                    could_install(&item.since, &|| ctx.rules.package_permission(item, scope));
+                let lacks = could_install(&item.since, &|| decision.permission);
                 let known = self.packages.entry(&item.name).or_default();
                 known.lacks |= lacks;
             }

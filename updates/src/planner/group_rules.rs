@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use jiff::{SignedDuration, Timestamp};
 
 use super::permission::Permission;
+use crate::AGENT_REPORT_TIMEOUT;
 use crate::api::{
     Approval, GroupStatus, GroupUpdates, Reboots, RolloutStatuses, UpdateManagerSpec,
 };
-use crate::node_status::AGENT_REPORT_TIMEOUT;
 use crate::{
     GroupName, MaintenanceWindow, NodeGroup, PackageName, PatchName, WindowDuration, WindowGate,
     window_gate,
@@ -42,6 +42,8 @@ struct EarlierGroups<'a> {
     /// Time from which the earlier node groups permit reboot-only updates in the waiting group.
     /// `None` if an earlier group must reboot first.
     reboots: Option<Timestamp>,
+    /// Sum of the soak times of the earlier node groups and upstream clusters.
+    soak_time: SignedDuration,
 }
 
 /// Rollout progress of a package or live patch that earlier node groups already have.
@@ -51,14 +53,16 @@ struct ProvenUpdate {
     groups: usize,
     /// Latest time at which the soak time of the update ends in any of the earlier node groups.
     from: Timestamp,
+    /// The value of `from` if all soak times were zero.
+    without_soak: Timestamp,
 }
 
 impl ProvenUpdate {
-    /// Records that `groups` more earlier node groups have the update, with a soak time that ends
-    /// at `from`.
-    fn add_groups(&mut self, groups: usize, from: Timestamp) {
+    /// Records that `groups` more earlier node groups have the update, with the times of `other`.
+    fn add_groups(&mut self, groups: usize, other: Self) {
         self.groups += groups;
-        self.from = self.from.max(from);
+        self.from = self.from.max(other.from);
+        self.without_soak = self.without_soak.max(other.without_soak);
     }
 }
 
@@ -79,7 +83,7 @@ impl<'a> GroupRules<'a> {
         Self {
             wave,
             windows,
-            gate: window_gate(windows, now),
+            gate: window_gate(windows, &spec.blackouts, now),
             approval: group.and_then(|g| g.approval).unwrap_or(spec.approval),
             reboot: group.and_then(|g| g.reboot).unwrap_or(spec.reboot),
             earlier: {
@@ -116,6 +120,19 @@ impl<'a> GroupRules<'a> {
             return None;
         }
         self.hold_until(earlier.permits_from(earlier.packages.get(package)))
+    }
+
+    /// Returns the permission that a soaking package would have if all soak times were zero.
+    pub(super) fn permission_without_soak(&self, package: &PackageName) -> Permission {
+        let proven = self.earlier.as_ref().and_then(|e| e.packages.get(package));
+        self.hold_until(proven.map(|proven| proven.without_soak))
+            .unwrap_or(Permission::Yes)
+    }
+
+    /// Returns the sum of the soak times of the earlier groups and upstream clusters.
+    pub(super) fn total_soak_time(&self) -> SignedDuration {
+        let earlier = self.earlier.as_ref();
+        earlier.map_or(SignedDuration::ZERO, |earlier| earlier.soak_time)
     }
 
     /// Returns the reason why earlier groups block a live patch, or `None` if the patch is not
@@ -171,6 +188,7 @@ impl<'a> EarlierGroups<'a> {
         // still had nodes continue to apply.
         let group_count = usize::from(status.nodes > 0);
         self.groups += group_count;
+        self.soak_time = self.soak_time.saturating_add(soak);
         self.unhealthy |= status.unhealthy_reason.is_some();
         if group_count > 0 {
             let rebooted = own.and_then(|own| rebooted_at(status, own, soak));
@@ -180,14 +198,19 @@ impl<'a> EarlierGroups<'a> {
             let Some(from) = soaked_at(updates, soak) else {
                 continue;
             };
-            let first = ProvenUpdate { groups: 0, from };
+            let without_soak = soaked_at(updates, SignedDuration::ZERO).unwrap_or(from);
+            let first = ProvenUpdate {
+                groups: 0,
+                from,
+                without_soak,
+            };
             for name in &updates.packages {
                 let proven = self.packages.entry(name).or_insert(first);
-                proven.add_groups(group_count, from);
+                proven.add_groups(group_count, first);
             }
             for name in &updates.patches {
                 let proven = self.patches.entry(*name).or_insert(first);
-                proven.add_groups(group_count, from);
+                proven.add_groups(group_count, first);
             }
         }
     }
@@ -244,6 +267,6 @@ fn rebooted_at(group: &GroupStatus, own: &GroupStatus, soak: SignedDuration) -> 
     })
 }
 
-fn later(at: Timestamp, duration: SignedDuration) -> Timestamp {
+pub(super) fn later(at: Timestamp, duration: SignedDuration) -> Timestamp {
     at.saturating_add(duration).unwrap_or(Timestamp::MAX)
 }

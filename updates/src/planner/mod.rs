@@ -4,6 +4,7 @@
 //! docs/development/updates.md describes the phases and the effects of restarts.
 
 mod api_patch;
+mod assessment;
 mod backoff;
 mod canary;
 mod context;
@@ -20,6 +21,7 @@ mod phases;
 mod plan;
 mod quorum_hold;
 mod scheduler;
+mod selection;
 pub mod simulation;
 
 use std::collections::BTreeMap;
@@ -27,6 +29,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 
 pub use self::api_patch::{bans_patch, oldest_ban, spec_patch, unban_patch};
+pub use self::assessment::assess_nodes;
 use self::context::PlanContext;
 pub use self::estimate::estimate_duration;
 pub use self::input::{

@@ -28,4 +28,6 @@ pub(super) enum Permission {
     /// The operator does not install the update, because the host's own updater is responsible for
     /// the update.
     HostManaged,
+    /// The node first installs a fix that an administrator has requested.
+    AfterRequestedFix,
 }

@@ -22,8 +22,7 @@ const HISTORY_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
 const MAX_LISTED_PODS: usize = 3;
 /// Failure message for an update in which the host skipped all packages, if the update agent
 /// reports no reason.
-pub(super) const SKIPPED_MESSAGE: &str =
-    "all package updates depend on other updates that cannot be installed yet";
+pub(super) const SKIPPED_MESSAGE: &str = "the host skipped all due updates";
 /// Maximum length of a failure message in a `NodeUpdate`, in characters.
 const MAX_MESSAGE_CHARS: usize = 1024;
 
@@ -740,11 +739,32 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         }
         let before = self.node.spec().and_then(|spec| spec.backoff_of(t));
         let failure = t.failure.as_ref();
-        NextStep::Act(PlanAction::Finish {
-            retry: failure.and_then(|f| {
-                backoff::backoff_after(f, before, &self.ctx.spec.timeouts, self.ctx.now)
-            }),
-        })
+        let mut retry = failure
+            .and_then(|f| backoff::backoff_after(f, before, &self.ctx.spec.timeouts, self.ctx.now));
+        if let Some(retry) = &mut retry
+            && let Some(digest) = self.delayed_updates()
+        {
+            retry.due_digest = Some(digest);
+        }
+        NextStep::Act(PlanAction::Finish { retry })
+    }
+
+    /// Returns the digest of the updates that must wait after this failed update, or `None` if the
+    /// failure would also affect other updates.
+    fn delayed_updates(&self) -> Option<crate::TransactionId> {
+        let t = self.transaction;
+        let is_stopped = self.ctx.canary.stopped.iter().any(|stop| {
+            stop.transaction == t.id && stop.versions.iter().any(|v| v.to_item().is_some())
+        });
+
+        match t.failure.as_ref()?.reason {
+            Reason::DownloadFailed | Reason::UpdatesSkipped => {
+                Some(eligibility::digest_of(&t.packages, &t.patches))
+            }
+            Reason::HostProblem => None,
+            // The stop holds the failed versions until a retry or a ban, so only a reboot waits.
+            _ => is_stopped.then(|| eligibility::digest_of(&[], &[])),
+        }
     }
 
     /// Returns the first step toward an installation or a reboot. If the node holds the VIP and

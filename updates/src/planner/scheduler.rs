@@ -17,7 +17,7 @@ use super::{backoff, estimate, group_observation, phases};
 use crate::api::{
     NodeUpdateSpec, NodeUpdateStatus, Phase, Reason, RolloutStatuses, UpdateFailure, Version,
 };
-use crate::node_status::{hold_reasons, is_agent_silent};
+use crate::node_status::{hold_end, hold_reasons, is_agent_silent};
 use crate::upgrade_plan::DuePlan;
 use crate::{NodeRequest, WindowGate};
 
@@ -48,6 +48,8 @@ struct UpdateCandidate<'a, 'i> {
     /// Request or upgrade Plan that runs instead of package updates.
     task: Option<NodeTask<'a>>,
     requested: bool,
+    /// True if the node installs only a requested fix.
+    is_fix: bool,
     /// Reason why the node cannot start its update now, apart from its download and its position in
     /// the queue. `None` if there is no such reason.
     hold: Option<WaitReason>,
@@ -173,8 +175,10 @@ pub(super) fn schedule_updates<'a>(
                 continue;
             }
         };
-        let requested =
-            matches!(task, Some(NodeTask::Request(_))) || is_requested(node, status, ctx.now);
+        let is_fix = task.is_none() && ctx.rules.node_scope(node).fix.is_released();
+        let requested = is_fix
+            || matches!(task, Some(NodeTask::Request(_)))
+            || is_requested(node, status, ctx.now);
         // The stored group status that the rules use can be older than the failure.
         let is_wave_held = task.is_none()
             && held_wave.is_some_and(|held| ctx.rules.node_scope(node).group.wave >= held);
@@ -185,6 +189,7 @@ pub(super) fn schedule_updates<'a>(
             status,
             task,
             requested,
+            is_fix,
             hold: start_hold(node, requested, fleet, ctx).or(wave_hold),
             order_hold: None,
             may_download: task.is_none()
@@ -237,7 +242,7 @@ pub(super) fn schedule_updates<'a>(
 }
 
 /// Sets the `order_hold` of each candidate, and returns the gate for the starts of this pass. Plans
-/// and requests follow no stages, and `smartup updates run` chooses the canary.
+/// and requests follow no stages, and `smartup updates run NODE` chooses the canary.
 fn order_candidates<'a: 'i, 'i>(
     candidates: &mut [UpdateCandidate<'a, 'i>],
     held_wave: Option<usize>,
@@ -247,6 +252,9 @@ fn order_candidates<'a: 'i, 'i>(
     if candidates.iter().all(|c| c.hold.is_some()) {
         return gate;
     }
+
+    // A requested fix keeps the order, but only among the nodes that ignore their windows too.
+    let mut fix_gate = CanaryGate::new(ctx);
 
     // Other nodes wait only for a node that will start without the help of an administrator.
     let is_broken =
@@ -264,13 +272,17 @@ fn order_candidates<'a: 'i, 'i>(
             candidate.hold.is_some() && node.spec().is_some_and(|s| s.retry.is_some());
         if !is_blocked && !missed_window {
             gate.enqueue(node, candidate.versions(ctx));
+            if candidate.is_fix {
+                fix_gate.enqueue(node, candidate.versions(ctx));
+            }
         }
     }
 
     for candidate in candidates
         .iter_mut()
-        .filter(|c| c.task.is_none() && !c.requested)
+        .filter(|c| c.task.is_none() && (c.is_fix || !c.requested))
     {
+        let gate = if candidate.is_fix { &fix_gate } else { &gate };
         candidate.order_hold = gate.order_hold(candidate.node, candidate.versions(ctx));
     }
     gate
@@ -314,8 +326,10 @@ fn due_work<'a>(
     ctx: &PlanContext<'_, '_>,
 ) -> Result<(&'a NodeUpdateStatus, Option<NodeTask<'a>>), Option<WaitReason>> {
     let wait = |reason| Err(Some(WaitReason::for_reason(reason)));
-    if let Some(reason) = hold_reasons(ctx.input.spec, &node.node).into_iter().next() {
-        return wait(reason);
+    let holds = hold_reasons(ctx.input.spec, &node.node, ctx.now);
+    if let Some(reason) = holds.into_iter().next() {
+        let end = hold_end(ctx.input.spec, &node.node, ctx.now);
+        return Err(Some(WaitReason::until(reason, end)));
     }
     let Some(status) = node.status() else {
         return wait(Reason::NotReported);
@@ -350,7 +364,8 @@ fn due_work<'a>(
     if let Some(request) = request {
         return Ok((status, Some(NodeTask::Request(request))));
     }
-    let requested = is_requested(node, status, ctx.now);
+    let requested =
+        is_requested(node, status, ctx.now) || ctx.rules.node_scope(node).fix.is_released();
     // An upgrade Plan does not wait for the retry of failed updates.
     let held = if idle_reason.is_none() {
         updates_hold(node, status, only_reboot, requested, ctx)
@@ -404,10 +419,7 @@ fn updates_hold(
     requested: bool,
     ctx: &PlanContext<'_, '_>,
 ) -> Option<WaitReason> {
-    let retry = node
-        .spec()
-        .and_then(|s| s.retry.as_ref())
-        .filter(|r| r.not_before.0 > ctx.now && !requested);
+    let retry = eligibility::active_backoff(node, status, ctx.rules).filter(|_| !requested);
     if let Some(retry) = retry {
         let reason = &retry.failure.reason;
         let reason = if backoff::is_failure(reason) && *reason != Reason::UpdatesSkipped {

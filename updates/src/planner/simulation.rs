@@ -1,21 +1,23 @@
 //! Forecasts upcoming updates by running the planner's decisions in memory, on simulated hosts
 //! where every step succeeds. The simulation has no side effects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use super::assessment::report_fixes;
 use super::{
     AlertState, DrainObservation, EtcdState, JobObservation, JobState, NextStep, NodeCordon,
     NodeInput, OperationState, PlanAction, PlanInput, UpdatePlan, WaitReason, estimate_duration,
     plan_updates,
 };
 use crate::api::{
-    AgentProgress, DownloadProgress, NodeUpdate, Outcome, Phase, Reboots, RolloutStatuses,
-    Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun, UpdateTransaction,
+    AgentProgress, AvailableUpdate, DownloadProgress, NodeUpdate, Outcome, Phase, Reason, Reboots,
+    RolloutStatuses, Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun,
+    UpdateTransaction,
 };
 use crate::health::{Baseline, Verdict};
 use crate::{
-    BootId, CrashHold, MaintenanceWindow, PackageName, PatchName, UpdateSlot, UpdateStage,
-    node_status,
+    BootId, CrashHold, FixReport, MaintenanceWindow, PackageName, PatchName, UpdateSlot,
+    UpdateStage, node_status,
 };
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -45,7 +47,7 @@ pub struct SimulatedNode {
 
 impl SimulatedNode {
     /// Returns the planner's input for the node, without observations of pods or Jobs.
-    pub(super) fn input(&self) -> NodeInput<'_> {
+    pub(crate) fn input(&self) -> NodeInput<'_> {
         NodeInput {
             node: node_status::StatusInput {
                 name: &self.name,
@@ -180,30 +182,8 @@ pub fn simulate_updates(
     let horizon = now
         .saturating_add(FORECAST_PERIOD)
         .unwrap_or(Timestamp::MAX);
-    let mut first = None;
-    let mut more = false;
-    for _ in 0..MAX_ROUNDS {
-        let decided = simulation.decide_next();
-        if simulation.complete_downloads(&decided) {
-            continue;
-        }
-        first.get_or_insert_with(|| decided.waiting.clone());
-        if simulation.planned.len() >= MAX_PLANNED_UPDATES && decided.starts_updates() {
-            more = true;
-            break;
-        }
-        let observed = simulation.observe_groups(&decided);
-        let acted = simulation.apply_actions(&decided) | simulation.run_hosts();
-        if acted | observed {
-            continue;
-        }
-        match simulation.next_time(&decided).filter(|at| *at <= horizon) {
-            Some(at) => simulation.advance_to(at),
-            None => break,
-        }
-    }
+    let (first, more) = simulation.run_until(horizon);
     let waiting = first
-        .unwrap_or_default()
         .into_iter()
         .filter(|(name, _)| !simulation.planned.iter().any(|p| p.node == *name))
         .collect();
@@ -212,6 +192,49 @@ pub fn simulate_updates(
         waiting,
         more,
     }
+}
+
+/// Returns the missing security fixes of each node at `now`, by node name. Only the controller
+/// observes alerts, etcd and cluster operations, so such a cause comes from the `stored` status.
+pub fn current_fixes(
+    spec: &UpdateManagerSpec,
+    stored: &UpdateManagerStatus,
+    nodes: &[SimulatedNode],
+    locks: &[UpdateSlot],
+    now: Timestamp,
+) -> BTreeMap<String, FixReport> {
+    let input = PlanInput {
+        spec: Some(spec),
+        holds: &stored.crash_holds,
+        standings: &stored.standings,
+        cluster_reports: &[],
+        nodes: &nodes.iter().map(SimulatedNode::input).collect::<Vec<_>>(),
+        locks: &locks.iter().map(UpdateSlot::lock).collect::<Vec<_>>(),
+        etcd: &EtcdState::External,
+        operation: &OperationState::Idle,
+        alerts: &AlertState::Quiet,
+    };
+    let mut plan = plan_updates(&input, now);
+
+    let reasons: BTreeMap<_, _> = stored
+        .nodes
+        .iter()
+        .map(|node| (node.id.as_str(), &node.rpm_packages.reason))
+        .collect();
+    for (name, next) in &mut plan.nodes {
+        if let Some(Some(
+            reason @ (Reason::AlertsFiring
+            | Reason::QuorumAtRisk
+            | Reason::QuorumUnknown
+            | Reason::OperationInProgress),
+        )) = reasons.get(name)
+        {
+            *next = NextStep::Wait(WaitReason::for_reason(reason.clone()));
+        }
+    }
+
+    let names = nodes.iter().map(|node| node.name.clone());
+    names.zip(report_fixes(&input, &plan, now)).collect()
 }
 
 /// An owned copy of the planner's decision, so that the simulated state can be mutated while the
@@ -254,6 +277,34 @@ impl SimulatedDecision {
 }
 
 impl Simulation<'_> {
+    /// Runs the updates until `horizon`. Returns the initial wait reasons of the nodes, and whether
+    /// the simulation ended at [`MAX_PLANNED_UPDATES`].
+    fn run_until(&mut self, horizon: Timestamp) -> (Vec<(String, WaitReason)>, bool) {
+        let mut first = None;
+        let mut more = false;
+        for _ in 0..MAX_ROUNDS {
+            let decided = self.decide_next();
+            if self.complete_downloads(&decided) {
+                continue;
+            }
+            first.get_or_insert_with(|| decided.waiting.clone());
+            if self.planned.len() >= MAX_PLANNED_UPDATES && decided.starts_updates() {
+                more = true;
+                break;
+            }
+            let observed = self.observe_groups(&decided);
+            let acted = self.apply_actions(&decided) | self.run_hosts();
+            if acted | observed {
+                continue;
+            }
+            match self.next_time(&decided).filter(|at| *at <= horizon) {
+                Some(at) => self.advance_to(at),
+                None => break,
+            }
+        }
+        (first.unwrap_or_default(), more)
+    }
+
     fn decide_next(&self) -> SimulatedDecision {
         let baseline = Baseline::empty(self.now);
         self.decide_with(|_| (Some(&baseline), Some(&Verdict::Passed)))
@@ -448,7 +499,9 @@ impl Simulation<'_> {
         let openings = of_groups
             .flat_map(|(group, _)| &group.maintenance_windows)
             .chain(&self.spec.maintenance_windows)
-            .flat_map(|w: &MaintenanceWindow| w.openings(self.now, 1))
+            .flat_map(|w: &MaintenanceWindow| {
+                w.openings_outside(&self.spec.blackouts, self.now).take(1)
+            })
             .map(|o| o.from);
         waits.chain(openings).filter(|at| *at > self.now).min()
     }
@@ -547,9 +600,7 @@ fn simulate_host(
         Phase::ReleasingVip => status.has_vip = false,
         Phase::Installing => {
             if let Some(listing) = &mut status.packages {
-                listing
-                    .available
-                    .retain(|item| !transaction.packages.contains(&item.name));
+                remove_installed(&mut listing.available, &transaction.packages);
             }
             if let Some(listing) = &mut status.patches {
                 listing
@@ -580,6 +631,34 @@ fn simulate_host(
     true
 }
 
+/// Predicts the available builds after the installation of `packages`.
+fn remove_installed(available: &mut Vec<AvailableUpdate<PackageName>>, packages: &[PackageName]) {
+    let mut unneeded = BTreeSet::new();
+    available.retain_mut(|item| {
+        let Some(installed) = packages.iter().find(|p| p.is_same_package(&item.name)) else {
+            return true;
+        };
+        if item.name.cmp_version(installed).is_le() {
+            unneeded.extend(item.requires.drain(..));
+            return false;
+        }
+
+        item.security.take_if(|fix| fix.inherited);
+        if let Some(fix) = &mut item.security {
+            fix.since = None;
+        }
+        true
+    });
+
+    // The new dependencies of a skipped build disappear together with that build.
+    while let Some(name) = unneeded.pop_first() {
+        if !available.iter().any(|item| item.requires.contains(&name)) {
+            let orphans = available.extract_if(.., |i| i.name == name && i.installed.is_none());
+            unneeded.extend(orphans.flat_map(|item| item.requires));
+        }
+    }
+}
+
 /// Returns the progress that an update agent would report for the current phase of a transaction.
 fn agent_progress(
     transaction: &UpdateTransaction,
@@ -605,6 +684,8 @@ const SIMULATED_BOOT_IDS: [&str; 2] = [
     "00000000-0000-0000-0000-000000000002",
 ];
 
+#[cfg(test)]
+mod release_tests;
 #[cfg(test)]
 mod workload_tests;
 

@@ -191,3 +191,17 @@ fn benchmark_planner_pass() {
         );
     }
 }
+
+#[test]
+fn a_request_overrides_a_blackout_but_not_a_timed_suspension() {
+    let mut fleet = large_fleet();
+    let blackouts = serde_json::from_str(r#"[{"from":"2025-12-20","to":"2030-01-03"}]"#).unwrap();
+    fleet.edit(|spec| spec.blackouts = blackouts);
+    fleet.request("a50");
+    assert_eq!(fleet.decided(), "a50 starts in 0, 104 WindowClosed");
+
+    let end = serde_json::from_str(r#""2030-01-01T00:00:00Z""#).unwrap();
+    fleet.edit(|spec| spec.suspend_until = end);
+    let decided = fleet.decided();
+    assert!(!decided.contains("starts"), "{decided}");
+}

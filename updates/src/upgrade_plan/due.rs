@@ -408,6 +408,7 @@ pub(super) mod tests {
             plan: "k3s-agent".into(),
             hash: hash.into(),
             backoff: UpdateBackoff {
+                due_digest: None,
                 failure: UpdateFailure {
                     reason: Reason::PlanFailed,
                     message: String::new(),

@@ -88,6 +88,15 @@ matched!(
 );
 
 matched!(
+    /// ID of a vulnerability in the CVE list.
+    CveId,
+    "CVE ID",
+    "^CVE-[0-9]{4}-[0-9]{4,19}$",
+    max: 28,
+    "a CVE ID such as CVE-2026-12345"
+);
+
+matched!(
     /// An HTTP or HTTPS URL.
     WebUrl,
     "URL",

@@ -1,9 +1,8 @@
 //! `smartup updates history`: lists the finished updates.
 
 use clap::Args;
-use control::updates::client::REQUEST_TIMEOUT;
-use control::updates::history::{format_history, read_history};
-use engine::Result;
+use control::updates::history::{format_history, past_updates};
+use engine::{Error, Result};
 use jiff::Zoned;
 
 use crate::commands::api_target::ApiTargetArgs;
@@ -20,10 +19,28 @@ pub struct HistoryCommand {
 
 impl HistoryCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
-        let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        let history = read_history(&objects, &self.nodes).await?;
-        output::print_data(&history, self.format.output, |all| {
-            format_history(all, &self.nodes, Zoned::now().time_zone())
-        })
+        let sources = Box::pin(target.open_audit()).await?;
+        let nodes = Box::pin(sources.read_records(&self.nodes)).await?;
+        let mut errors = Vec::new();
+        if sources.lacks_nodes {
+            errors.push("the history of the other nodes is unavailable".to_owned());
+        }
+        for node in &nodes {
+            errors.extend(node.errors.iter().map(|e| format!("{}: {e}", node.node)));
+        }
+
+        let history = past_updates(nodes);
+        if errors.is_empty() || !history.is_empty() {
+            output::print_data(&history, self.format.output, |all| {
+                format_history(all, &self.nodes, Zoned::now().time_zone())
+            })?;
+        }
+
+        if errors.is_empty() {
+            return Ok(());
+        }
+        Err(Error::failed("the update history is incomplete")
+            .because(errors.join("\n  "))
+            .hint("resolve the reported errors, and run the command again"))
     }
 }

@@ -6,10 +6,12 @@ mod history;
 pub(super) mod node_requests;
 mod nodes;
 mod plan;
+mod report;
 mod retry;
 mod run;
 mod share;
 mod status;
+mod test_notification;
 mod windows;
 
 use std::process::ExitCode;
@@ -170,7 +172,11 @@ Examples:
   smartup updates plan
   smartup updates approve 3f9a0c1b7d2e")]
     Approve(WithDryRun<plan::ApproveCommand>),
-    /// Show the last ten updates of each node
+    /// Show the past updates of each node, with old and new versions
+    ///
+    /// Each host keeps its history, even after `smartup updates disable`. To read the history from
+    /// the hosts, use a cluster config or --local. A kubeconfig provides only the last ten updates
+    /// and the last 100 package changes of each node.
     #[command(after_help = "\
 Examples:
   # Show the history of all nodes
@@ -179,6 +185,21 @@ Examples:
   # Print the history of one node as JSON
   smartup updates history node1 -o json")]
     History(WithTarget<history::HistoryCommand>),
+    /// Report the missing and the installed security fixes of each node
+    ///
+    /// Shows since when and why each fix is missing, and when smartup installed the earlier fixes.
+    /// With a cluster config or --local, the command also works without the operator and without a
+    /// cluster. Each host then refreshes its package lists. The command installs nothing.
+    ///
+    /// The exit code is 1 if the fixes of a node are unknown, for example after a failed check.
+    #[command(after_help = "\
+Examples:
+  # Export the report of all hosts
+  smartup updates report -f cluster.yaml -o csv > fixes.csv
+
+  # Check whether this host lacks a security fix
+  sudo smartup updates report --local --exit-code")]
+    Report(WithTarget<report::ReportCommand>),
     /// Update nodes now, without waiting for a maintenance window
     ///
     /// The nodes are updated before any other waiting node. The request expires if the update
@@ -187,10 +208,21 @@ Examples:
     /// Bans and exclusions still apply, and so does the delay of the node's stage (see `smartup
     /// updates set-stage`). A node also still waits while updates are suspended, or while a safety
     /// check blocks the update, such as PodDisruptionBudgets or the etcd quorum check.
+    ///
+    /// With --package or --cve, the nodes install only that fix and its dependencies, regardless of
+    /// delays and soak times. A canary goes first, and every safety check applies. The command
+    /// waits for the result. The command fails if there is nothing to install, or if a node may
+    /// still lack the fix.
     #[command(after_help = "\
 Examples:
   # Update two nodes now
-  smartup updates run node1 node2")]
+  smartup updates run node1 node2
+
+  # Install the newest OpenSSL on all nodes now
+  smartup updates run --all --package openssl
+
+  # Fix one vulnerability on all nodes now
+  smartup updates run --all --cve CVE-2026-12345")]
     Run(WithDryRun<run::RunUpdateCommand>),
     /// Release the versions that a failed update has stopped
     ///
@@ -209,6 +241,15 @@ Examples:
   smartup updates ban bash=5.2.15-2+b8
   smartup updates retry")]
     Retry(WithDryRun<retry::RetryCommand>),
+    /// Send a test notification to the webhook
+    ///
+    /// The operator sends the notification with the URL, template and CAs of real notifications.
+    /// The command waits for the result, and fails if the webhook does not accept the notification.
+    #[command(after_help = "\
+Examples:
+  # Check that notifications arrive
+  smartup updates test-notification")]
+    TestNotification(WithDryRun<test_notification::TestNotificationCommand>),
     /// Let another cluster see which updates this cluster has installed
     ///
     /// Use this command to make a production cluster install each update only after a staging
@@ -275,6 +316,8 @@ impl UpdatesCommand {
             UpdatesAction::Plan(c) => c.command.run(&c.target).await,
             UpdatesAction::Approve(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::History(c) => c.command.run(&c.target).await,
+            UpdatesAction::Report(c) => return c.command.run(&c.target).await,
+            UpdatesAction::TestNotification(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Retry(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Run(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Share(c) => c.command.run(&c.api.into_target()).await,

@@ -3,7 +3,9 @@
 use clap::Args;
 use control::updates::client::REQUEST_TIMEOUT;
 use control::updates::edits::{patch_manager, patch_node_labels};
-use engine::Result;
+use engine::{Error, Result};
+use jiff::civil::DateTime;
+use jiff::{Span, Timestamp, Unit, Zoned};
 use updates::NodePolicy;
 use updates::edit::{ManagerEdit, NodeEdit};
 
@@ -41,17 +43,43 @@ pub struct SuspendCommand {
     /// host yet
     #[arg(long, conflicts_with = "nodes")]
     abort: bool,
+    /// Resume updates automatically at the start of a local date (2028-01-04), at a time
+    /// (2028-01-04T08:00, with Z for UTC), or after a duration (12h, 3d, 2w)
+    #[arg(
+        long,
+        value_name = "TIME",
+        conflicts_with = "abort",
+        value_parser = |text: &str| parse_end(text, &Zoned::now())
+    )]
+    until: Option<Timestamp>,
 }
 
 impl SuspendCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
-        let edit = if self.abort {
-            ManagerEdit::SuspendAndAbort
-        } else {
-            ManagerEdit::Suspend
+        let (cluster_edit, node_edit) = match self.until {
+            Some(end) => (ManagerEdit::SuspendUntil(end), NodeEdit::SuspendUntil(end)),
+            None if self.abort => (ManagerEdit::SuspendAndAbort, NodeEdit::Suspend),
+            None => (ManagerEdit::Suspend, NodeEdit::Suspend),
         };
-        edit_cluster_or_nodes(target, &self.nodes, edit, NodeEdit::Suspend).await
+        edit_cluster_or_nodes(target, &self.nodes, cluster_edit, node_edit).await
     }
+}
+
+/// Parses the value of `--until`. A time without an offset is in the time zone of `now`.
+fn parse_end(text: &str, now: &Zoned) -> Result<Timestamp, &'static str> {
+    let end = text
+        .parse::<Zoned>()
+        .map(Timestamp::from)
+        .or_else(|_| text.parse::<Timestamp>())
+        .or_else(|_| now.time_zone().to_timestamp(text.parse::<DateTime>()?))
+        .or_else(|_| now.checked_add(text.parse::<Span>()?).map(Timestamp::from))
+        .and_then(|end| end.round(Unit::Second))
+        .map_err(|_| "must be a date, a time or a duration, e.g. 2028-01-04T08:00 or 3d")?;
+
+    if end <= now.timestamp() {
+        return Err("must be in the future");
+    }
+    Ok(end)
 }
 
 #[derive(Debug, Args)]
@@ -74,9 +102,39 @@ async fn edit_cluster_or_nodes(
     node_edit: NodeEdit,
 ) -> Result<()> {
     let objects = target.open_objects(REQUEST_TIMEOUT).await?;
+    if matches!(node_edit, NodeEdit::SuspendUntil(_)) && objects.node_updates.is_none() {
+        return Err(Error::invalid(
+            "the third-party operator of this cluster does not support --until",
+        )
+        .hint("omit --until, and run `smartup updates resume` later"));
+    }
+
     if nodes.is_empty() {
         patch_manager(&objects, &[cluster_edit], print_line).await
     } else {
         patch_node_labels(&objects, nodes, node_edit, print_line).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn until_accepts_future_dates_times_and_durations() {
+        let now = "2026-12-28T12:00:00.2[Europe/Berlin]".parse().unwrap();
+        for (text, end) in [
+            ("2027-01-04", "2027-01-03T23:00:00Z"),
+            ("2027-01-04 08:00", "2027-01-04T07:00:00Z"),
+            ("2027-01-04T08:00Z", "2027-01-04T08:00:00Z"),
+            ("2027-01-04T08:00-05:00", "2027-01-04T13:00:00Z"),
+            ("90m", "2026-12-28T12:30:00Z"),
+            ("2w", "2027-01-11T11:00:00Z"),
+        ] {
+            assert_eq!(parse_end(text, &now).unwrap().to_string(), end);
+        }
+        for text in ["2026-12-28", "-1h", "2027-02-30", "monday"] {
+            assert!(parse_end(text, &now).is_err(), "{text}");
+        }
     }
 }

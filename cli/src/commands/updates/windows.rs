@@ -1,6 +1,7 @@
 //! `smartup updates window`: maintenance windows.
 
 use clap::{Args, Subcommand};
+use control::console::Console as _;
 use control::updates::client::REQUEST_TIMEOUT;
 use control::updates::edits::patch_manager;
 use control::updates::windows::{format_windows, list_windows};
@@ -25,10 +26,15 @@ enum WindowAction {
     /// Updates start only while a maintenance window is open. If the cluster config has an
     /// `updates` key, add the window to the config instead of using this command. `smartup apply`
     /// removes windows that the config does not list.
+    ///
+    /// To exclude date ranges such as holidays, set `blackouts` in the update settings.
     #[command(after_help = "\
 Examples:
   # Allow updates on weekdays from 01:00 to 02:30, Berlin time
-  smartup updates window add '0 1 * * 1-5' 1h30m --time-zone Europe/Berlin")]
+  smartup updates window add '0 1 * * 1-5' 1h30m --time-zone Europe/Berlin
+
+  # Allow updates on the second Sunday of each month. SUN#L is the last Sunday
+  smartup updates window add '0 1 * * SUN#2' 4h")]
     Add(WithDryRun<AddWindowCommand>),
     /// List the maintenance windows with their next three start times
     #[command(after_help = "\
@@ -38,8 +44,8 @@ Examples:
     List(WithTarget<ListWindowsCommand>),
     /// Remove a maintenance window
     ///
-    /// If you remove the last window, updates can start at any time. To pause updates, run
-    /// `smartup updates suspend`.
+    /// Removing the last window requires --any-time, because updates can then start immediately.
+    /// To pause updates, run `smartup updates suspend`.
     #[command(after_help = "\
 Examples:
   # Remove a window
@@ -80,12 +86,18 @@ struct RemoveWindowCommand {
     /// Time zone of the window, to select one of several windows with the same schedule
     #[arg(long, value_name = "ZONE", value_parser = parse_argument::<TimeZoneName>)]
     time_zone: Option<TimeZoneName>,
+    /// Allow the removal of the last window, so that updates and reboots can start at any time
+    #[arg(long)]
+    any_time: bool,
 }
 
 impl WindowCommand {
     pub async fn run(self) -> Result<()> {
         let (edit, api) = match self.command {
             WindowAction::Add(WithDryRun { command, api }) => {
+                if let Some(warning) = command.schedule.warning() {
+                    output::Terminal.warn(&warning);
+                }
                 let window = MaintenanceWindow {
                     schedule: command.schedule,
                     duration: command.duration,
@@ -99,7 +111,8 @@ impl WindowCommand {
                     duration: command.duration,
                     time_zone: command.time_zone,
                 };
-                (ManagerEdit::RemoveWindow(selector), api)
+                let any_time = command.any_time;
+                (ManagerEdit::RemoveWindow { selector, any_time }, api)
             }
             WindowAction::List(WithTarget { command, target }) => {
                 let objects = target.open_objects(REQUEST_TIMEOUT).await?;

@@ -17,7 +17,10 @@ fn report(minutes: i64, errors: &[&str]) -> NodeReport {
         at,
         errors: errors.iter().map(|e| (*e).to_owned()).collect(),
         last_attempt_at: None,
-        missing_fixes: Vec::new(),
+        packages: serde_json::from_value(
+            json!({ "checkedAt": at, "error": errors.first(), "available": [] }),
+        )
+        .unwrap(),
         outdated_services: Vec::new(),
         reboot_unknown: None,
         reboot_blocker: None,
@@ -94,7 +97,7 @@ fn describes_every_reason() {
     n2     slow     6.1.0-40-amd64   not supported   pending, 3 available      12 min ago    Sun 11-22 23:00 CET (22:00 UTC)   no maintenance window is open
     n3     slow     6.1.0-40-amd64   suspended       suspended                 -             -                                 the node has the label maintenance.virtuozzo.io/suspend
     n4     slow     6.1.0-40-amd64   suspended       suspended, 12 available   -             -                                 updates are suspended on storage nodes
-    n5     slow     6.1.0-40-amd64   up to date      unknown                   2 h ago       Sun 11-22 23:00 CET (22:00 UTC)   the check for updates failed: dnf: no route to host
+    n5     slow     6.1.0-40-amd64   up to date      unknown                   2 h ago       Sun 11-22 23:00 CET (22:00 UTC)   the check for updates failed
     n6     slow     6.1.0-40-amd64   unknown         unknown                   2 d ago       Sun 11-22 23:00 CET (22:00 UTC)   the update agent has not reported for more than 25 hours
     n7     -        -                unknown         unknown                   -             Sun 11-22 23:00 CET (22:00 UTC)   the update agent has not reported yet
     n8     slow     6.1.0-40-amd64   Installing      Held                      -             Sun 11-22 23:00 CET (22:00 UTC)   WaitsForItsTurn
@@ -107,6 +110,8 @@ fn describes_every_reason() {
     Invalid maintenance window: {"schedule":"@daily"}
     Invalid UpdateManager: @daily: is not a schedule
     The status may be outdated: no report from n6, n7
+    On n5: dnf: no route to host
+    On n3, n4, n5, n6, n7 and 4 more: missing security fixes are unknown without a recent and complete check
     "#);
 }
 
@@ -116,7 +121,7 @@ fn shows_queue_positions_phases_and_retry_times() {
         node(
             id,
             &json!({ "status": "UpToDate" }),
-            &json!({ "status": "Pending", "reason": reason }),
+            &json!({ "status": "Pending", "reason": reason, "until": matches!(id, "n4" | "n5").then_some("2026-11-21T18:00:00Z") }),
         )
     };
     let nodes = [
@@ -129,11 +134,9 @@ fn shows_queue_positions_phases_and_retry_times() {
         due("n7", "Broken"),
     ];
     let deferral = |reason: &str, message: &str| {
-        let until = "2026-11-21T18:00:00Z".parse().unwrap();
         Some(Deferral {
             reason: reason.into(),
             message: message.into(),
-            until,
         })
     };
     let all = [
@@ -196,8 +199,8 @@ fn shows_queue_positions_phases_and_retry_times() {
     the node is queued behind other nodes (position 2)
     the node is queued behind other nodes (position 1)
     an update is in progress: Draining
-    the last update failed and will be retried: postinst of bash; next attempt on Sat 11-21 19:00 CET (18:00 UTC)
-    a pod disruption budget blocks the drain: PodDisruptionBudget default/kept: pod web; next attempt on Sat 11-21 19:00 CET (18:00 UTC)
+    the last update failed and will be retried: postinst of bash; waiting until Sat 2026-11-21 19:00 CET (Sat 2026-11-21 18:00 UTC)
+    a pod disruption budget blocks the drain: PodDisruptionBudget default/kept: pod web; waiting until Sat 2026-11-21 19:00 CET (Sat 2026-11-21 18:00 UTC)
     no maintenance window is open
     the node has not recovered from its update
     ");
@@ -312,12 +315,10 @@ fn download_is_no_obstacle_to_a_requested_update() {
 #[test]
 fn lists_missing_security_fixes_with_their_nodes() {
     let report_missing = |fixes: &[(&str, &[&str])]| {
-        let fixes = fixes.iter().map(|(build, names)| MissingFix {
-            build: (*build).to_owned(),
-            names: names.iter().map(|n| (*n).to_owned()).collect(),
-        });
+        let fixes = fixes.iter().map(|(build, names)| json!({ "name": build, "since": "2026-11-20T00:00:00Z", "security": { "names": names } }));
         NodeReport {
-            missing_fixes: fixes.collect(),
+            packages: serde_json::from_value(json!({ "available": fixes.collect::<Vec<_>>() }))
+                .unwrap(),
             ..report(1, &[])
         }
     };
@@ -327,9 +328,9 @@ fn lists_missing_security_fixes_with_their_nodes() {
         .into();
     reports.insert("g".into(), report_missing(&[("curl=8.5.0-3", &[])]));
     insta::assert_snapshot!(missing_fixes_table(&reports).unwrap(), @"
-    MISSING SECURITY FIX   ADVISORIES               NODES
-    bash-5.2-2.x86_64      CVE-2026-1, CVE-2026-2   a, b, c, d, e, f
-    curl=8.5.0-3           -                        g
+    MISSING SECURITY FIX   ADVISORIES               NODES              SINCE
+    bash-5.2-2.x86_64      CVE-2026-1, CVE-2026-2   a, b, c, d, e, f   2026-11-20
+    curl=8.5.0-3           -                        g                  2026-11-20
     ");
     assert_eq!(missing_fixes_table(&Reports::new()), None);
 }
@@ -346,5 +347,36 @@ fn shows_the_failure_and_the_wait_of_an_update_in_progress() {
     insta::assert_snapshot!(describe_progress(&CanaryStatus::default(), &reports).join("\n"), @r"
     On h1: the update did not succeed: HealthCheckFailed: network/dns: timed out
     On h1: the update is waiting: pod-start: pending
+    ");
+}
+
+#[test]
+fn a_stopped_controller_does_not_leave_nodes_up_to_date() {
+    let at = now().timestamp();
+    let fix = json!({ "name": "ssl=2", "since": at, "security": {} });
+    let blocked =
+        json!([{ "update": fix, "cause": "Held", "message": "run `apt-mark unhold ssl`" }]);
+    let status = json!({ "reportedAt": at, "packages": { "checkedAt": at, "available": [], "blocked": blocked } });
+    let update = json!({ "metadata": { "name": "held" }, "status": status });
+    let mut reports = read_reports(vec![serde_json::from_value(update).unwrap()]);
+    reports.insert("stale".into(), report(26 * 60, &[]));
+
+    let nodes =
+        ["held", "stale"].map(|id| json!({ "id": id, "rpmPackages": { "status": "UpToDate" } }));
+    let webhook =
+        json!({ "type": "NotificationsDelivered", "status": "False", "message": "HTTP 403" });
+    let manager = json!({ "status": { "nodes": nodes, "conditions": [webhook] } });
+    insta::assert_snapshot!(format_status(&manager, &reports, &now()), @"
+    NODE    STAGE   KERNEL   LIVE PATCHES   PACKAGES   LAST REPORT   NEXT WINDOW   REASON
+    held    -       -        -              blocked    now           any time      the package manager holds or locks the package
+    stale   -       -        -              unknown    26 h ago      any time      the last successful check for updates is more than 25 hours old
+
+    No maintenance windows are configured. Updates can start at any time.
+    Notifications are failing (after a fix, run `smartup updates test-notification`): HTTP 403
+    On held: ssl=2: run `apt-mark unhold ssl`
+    On stale: missing security fixes are unknown without a recent and complete check
+
+    MISSING SECURITY FIX   ADVISORIES   NODES   SINCE
+    ssl=2                  -            held    2026-11-21
     ");
 }

@@ -35,6 +35,7 @@ use binary::Binary;
 use compared::{Compared, ComparedBinaries, run_all};
 use measure::reader::ProbeArgs;
 use peers::ansible::Playbook;
+use peers::unattended_upgrades;
 use simulate::Simulate;
 use target::Target;
 use vip::fault::Fault;
@@ -55,7 +56,7 @@ struct Cli {
         long,
         value_name = "PART",
         value_delimiter = ',',
-        default_value = "build,idle,failover,rollout,crowd,election"
+        default_value = "build,idle,failover,rollout,crowd,election,check"
     )]
     only: Vec<Part>,
     /// Number of repetitions of each fault in the failover benchmark
@@ -122,6 +123,8 @@ enum Part {
     Crowd,
     /// Write downtime when the etcd leader loses power, for each etcd timing
     Election,
+    /// Check for 300 package updates, compared with `unattended-upgrade --dry-run`
+    Check,
     /// Duration of `init` and `join`
     Init,
     /// Number of etcd elections during one hour of writes on a busy machine
@@ -154,6 +157,7 @@ struct Results {
     rollouts: Compared<rollout::Rollout>,
     crowds: Compared<crowd::Crowd>,
     elections: election::WriteOutages,
+    checks: Vec<unattended_upgrades::CheckTimes>,
     inits: Vec<init::Timings>,
     stability: Vec<stability::Stability>,
     applies: Vec<apply::ApplyResults>,
@@ -223,6 +227,7 @@ impl Results {
             Part::Rollout => self.rollouts.measure(builds, rollout::measure)?,
             Part::Crowd => self.crowds.measure(builds, crowd::measure)?,
             Part::Election => election::measure(current, &mut self.elections)?,
+            Part::Check => self.checks.push(unattended_upgrades::measure(current)?),
             Part::Init => self.inits.push(init::measure(current)?),
             Part::Stability => self.stability.push(stability::measure(current)?),
             Part::Apply => {
@@ -257,6 +262,7 @@ impl Results {
             Part::Failover => vip::results::targets(&self.failovers),
             Part::Rollout => rollout::targets(&self.rollouts),
             Part::Crowd => crowd::targets(&self.crowds),
+            Part::Check => unattended_upgrades::targets(&self.checks),
             _ => Vec::new(),
         }
     }
@@ -286,9 +292,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_select_six_benchmarks_and_all_sides() {
+    fn the_defaults_select_seven_benchmarks_and_all_sides() {
         let mut cli = Cli::try_parse_from(["bench"]).unwrap();
-        assert_eq!(cli.only, Part::value_variants()[..6]);
+        assert_eq!(cli.only, Part::value_variants()[..7]);
         cli.sides.sort();
         assert_eq!(cli.sides, Side::ALL);
         assert_eq!(cli.faults, Fault::ALL);

@@ -14,8 +14,8 @@ pub(super) enum DownloadState<'a> {
     /// The download has not started, or was interrupted. The controller limits the total time.
     Due,
     Running,
-    /// The download succeeded, and skipped these packages.
-    Done(&'a [PackageName]),
+    /// The download succeeded, and skipped these packages for these reasons.
+    Done(&'a [PackageName], Option<String>),
     Failed(String),
 }
 
@@ -31,10 +31,10 @@ pub(super) fn download_state<'a>(
     };
     match state {
         TaskState::Running => DownloadState::Running,
-        TaskState::Ended(TaskResult::Done(TaskOutput::Downloaded { left_out, .. })) => {
-            DownloadState::Done(left_out)
-        }
-        TaskState::Ended(TaskResult::Done(_)) => DownloadState::Done(&[]),
+        TaskState::Ended(TaskResult::Done(TaskOutput::Downloaded {
+            left_out, message, ..
+        })) => DownloadState::Done(left_out, message.clone()),
+        TaskState::Ended(TaskResult::Done(_)) => DownloadState::Done(&[], None),
         TaskState::Ended(TaskResult::Failed(reason) | TaskResult::Refused(reason)) => {
             DownloadState::Failed(reason.clone())
         }
@@ -81,7 +81,7 @@ pub(in crate::agent) fn download_progress(
 ) -> DownloadProgress {
     let (outcome, message, skipped_packages) = match download_state(&request.id, update) {
         DownloadState::Due | DownloadState::Running => (Outcome::Running, None, Vec::new()),
-        DownloadState::Done(skipped) => (Outcome::Done, None, skipped.to_vec()),
+        DownloadState::Done(skipped, message) => (Outcome::Done, message, skipped.to_vec()),
         DownloadState::Failed(reason) => (Outcome::Failed, Some(shorten_text(&reason)), Vec::new()),
     };
     DownloadProgress {

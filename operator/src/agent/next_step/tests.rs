@@ -157,6 +157,7 @@ impl World {
             vip_released: false,
             stopped_services: &[],
             listing_stale: false,
+            skipped: &[],
         })
     }
 
@@ -242,6 +243,7 @@ impl World {
                     TaskKind::Reboot { .. } => return self.power_cut(),
                     TaskKind::Download { .. } => TaskOutput::Downloaded {
                         left_out: vec![],
+                        message: None,
                         drain_first: false,
                     },
                     TaskKind::Install { items, .. } => {
@@ -394,6 +396,7 @@ struct Scenario {
     vip_released: bool,
     stopped_services: Vec<String>,
     listing_stale: bool,
+    skipped: Vec<PackageName>,
     gate: Option<(HostTask, TaskLog)>,
     check_unit: TaskUnitState,
 }
@@ -414,6 +417,7 @@ impl Scenario {
             vip_released: false,
             stopped_services: vec![],
             listing_stale: false,
+            skipped: vec![],
             gate: None,
             check_unit: TaskUnitState::Inactive,
         }
@@ -477,6 +481,7 @@ impl Scenario {
             vip_released: self.vip_released,
             stopped_services: &self.stopped_services,
             listing_stale: self.listing_stale,
+            skipped: &self.skipped,
         })
     }
 
@@ -1057,9 +1062,9 @@ fn repairs_partially_installed_packages_before_verification_succeeds() {
     let repaired = recover().ended(Some(TaskResult::Done(TaskOutput::Nothing {})));
     assert_eq!(repaired.reported(2), (Outcome::Done, String::new()));
     // The update listing predates the repair.
-    assert_eq!(installed_at(&repaired.update()), Some(at(1)));
+    assert_eq!(listing_outdated_at(&repaired.update()), Some(at(1)));
     assert_eq!(
-        installed_at(
+        listing_outdated_at(
             &Scenario {
                 unit: TaskUnitState::Running,
                 ..repaired
@@ -1191,11 +1196,14 @@ fn the_task_files_alone_determine_the_state_of_a_download() {
     let mut done =
         downloading_ahead(Inactive).ended(Some(TaskResult::Done(TaskOutput::Downloaded {
             left_out: skipped.clone(),
+            message: Some("not found".into()),
             drain_first: false,
         })));
     assert_eq!(download_step(&done), (None, Outcome::Done));
     let progress = download_progress(&download_request(), &done.update());
     assert_eq!(progress.skipped_packages, skipped);
+    assert_eq!(progress.message.as_deref(), Some("not found"));
+    assert!(listing_outdated_at(&done.update()).is_some());
     done.download.as_mut().unwrap().id = "0000000000000001".parse().unwrap();
     assert_eq!(download_step(&done), start, "the request is new");
     (done.download, done.transaction.phase) = (None, Phase::Downloading);
@@ -1275,4 +1283,18 @@ fn host_errors_are_expected_only_after_the_reboot_request() {
         let report = report_shutdown(&scenario.transaction, &scenario.task.unwrap(), at(9));
         assert_eq!(report.map(|report| report.outcome), expected);
     }
+}
+
+#[test]
+fn a_package_that_the_download_skipped_is_not_installed() {
+    let mut scenario = Scenario::of(Phase::Installing);
+    scenario.skipped = vec!["gone=2".parse().unwrap()];
+    scenario.transaction.patches.clear();
+    scenario
+        .transaction
+        .packages
+        .extend(scenario.skipped.clone());
+
+    let next = scenario.next(1).action;
+    assert!(matches!(next, Some(HostAction::StartTask { action, .. }) if action == install()));
 }

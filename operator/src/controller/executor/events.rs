@@ -161,17 +161,16 @@ pub(in super::super) fn rollout_stopped(stop: &StoppedUpdate) -> UpdateEvent {
 }
 
 /// Returns the event for the failure of the download that `before` requests. The host is unchanged,
-/// so the update counts as deferred. Returns `None` if the previous attempt also skipped all
-/// packages, because such attempts can repeat indefinitely.
+/// so the update counts as deferred. Returns `None` if the previous attempt failed for the same
+/// reason, because such attempts can repeat indefinitely.
 pub(super) fn download_failed(
     node: &str,
     before: &NodeUpdateSpec,
     failure: &UpdateFailure,
 ) -> Option<UpdateEvent> {
     let request = before.download.as_ref()?;
-    let is_skipped = |failure: &UpdateFailure| failure.reason == Reason::UpdatesSkipped;
-    let previous = before.retry.as_ref().map(|retry| &retry.failure);
-    if is_skipped(failure) && previous.is_some_and(is_skipped) {
+    let previous = before.retry.as_ref().map(|retry| &retry.failure.reason);
+    if previous == Some(&failure.reason) {
         return None;
     }
     Some(UpdateEvent {

@@ -15,12 +15,12 @@ mod hook_jobs;
 mod http_client;
 mod maintenance_conditions;
 mod metadata_changes;
+mod notifier;
 mod notify;
 mod notify_url;
 mod plan_jobs;
 mod slot_leases;
 mod stall_detector;
-mod wait_reason;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,14 +32,13 @@ use jiff::{SignedDuration, Timestamp};
 use k3s::{DrainSession, OperationWatch};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use tokio::task::JoinSet;
 use updates::api::{
-    DownloadRequest, DrainSettings, NodeUpdateSpec, NotifySettings, Phase, Reason, RolloutStatuses,
-    UpdateBackoff, UpdateFailure, UpdateManagerSpec, UpdateTransaction,
+    DownloadRequest, DrainSettings, NodeUpdateSpec, Phase, Reason, RolloutStatuses, UpdateBackoff,
+    UpdateFailure, UpdateManagerSpec, UpdateTransaction,
 };
 use updates::planner::{
     AlertState, CrashAttribution, DrainObservation, EtcdState, JobObservation, NextStep,
-    OperationState, PlanAction, PlanInput, UpdatePlan, plan_updates,
+    OperationState, PlanAction, PlanInput, UpdatePlan, assess_nodes, plan_updates,
 };
 use updates::upgrade_plan::{DuePlan, ObservedPlan, PlanRelease, PlanRun, due_plan, node_label};
 use updates::{NodeRequest, TransactionId, UpdateItem, names, node_status};
@@ -51,13 +50,13 @@ pub(super) use self::http_client::tests as http_tests;
 pub(super) use self::http_client::{error_causes, http_client};
 pub(super) use self::maintenance_conditions::MaintenanceConditions;
 pub(super) use self::slot_leases::LABEL;
-pub(super) use self::wait_reason::explain_wait;
 use updates::UpdateSlot;
 
 use self::api_writes::WriteResult;
 use self::health_checks::HealthChecks;
 use self::maintenance_conditions::{supports_conditions, write_conditions};
 use self::metadata_changes::MetadataChanges;
+use self::notifier::{Notifier, WebhookStatus};
 use self::stall_detector::StallDetector;
 use super::observed::{NodeView, ObservedCluster};
 use super::plan_watch::ReleasedPlan;
@@ -72,9 +71,6 @@ const CACHE_TTL: Duration = Duration::from_secs(5);
 /// The cache lifetime of an etcd state that is unknown or has an unhealthy member. The next
 /// server's update waits for that state to change.
 const UNHEALTHY_ETCD_TTL: Duration = Duration::from_secs(1);
-/// The time for which the controller waits for pending notifications during shutdown. The kubelet
-/// allows 10 s for the entire shutdown.
-const NOTIFY_FLUSH_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum number of nodes for which the controller executes update steps, or writes taints and
 /// conditions, concurrently.
 const MAX_CONCURRENT_NODES: usize = 8;
@@ -100,8 +96,7 @@ pub(super) struct Executor {
     etcd: Option<(Instant, EtcdState)>,
     alerts: Option<(Instant, AlertState)>,
     operations: OperationWatch,
-    /// The webhook notifications that are still being sent.
-    pending_notifications: JoinSet<()>,
+    pub(super) notifier: Notifier,
 }
 
 /// The planner's decisions for all nodes.
@@ -111,6 +106,9 @@ pub(super) struct NodeDecisions {
     pub(super) nodes: BTreeMap<String, NextStep>,
     /// The new rollout status of the node groups and clusters.
     pub(super) standings: RolloutStatuses,
+    /// The patch status of each node, by node name.
+    pub(super) assessments: BTreeMap<String, node_status::NodeAssessment>,
+    pub(super) webhook: WebhookStatus,
     unlock: Vec<u32>,
     attribution: Option<CrashAttribution>,
     /// The nodes on which the pending-drain taint must be added (true) or removed (false).
@@ -122,7 +120,16 @@ pub(super) struct NodeDecisions {
 }
 
 impl NodeDecisions {
-    fn from_plan(decision: UpdatePlan<'_>, cluster: &ObservedCluster, now: Timestamp) -> Self {
+    fn plan(
+        input: &PlanInput<'_>,
+        cluster: &ObservedCluster,
+        webhook: WebhookStatus,
+        now: Timestamp,
+    ) -> Self {
+        let decision = plan_updates(input, now);
+        let names = input.nodes.iter().map(|node| node.node.name.to_owned());
+        let assessments = names.zip(assess_nodes(input, &decision, now)).collect();
+
         let UpdatePlan {
             nodes,
             unlock,
@@ -149,6 +156,8 @@ impl NodeDecisions {
                 .map(|(name, next)| (name.to_owned(), next))
                 .collect(),
             standings,
+            assessments,
+            webhook,
             unlock,
             attribution,
             conditions,
@@ -355,7 +364,7 @@ impl Executor {
             etcd: None,
             alerts: None,
             operations: OperationWatch::default(),
-            pending_notifications: JoinSet::new(),
+            notifier: Notifier::new(clients.request_client.clone()),
         }
     }
 
@@ -501,7 +510,7 @@ impl Executor {
             operation,
             alerts,
         };
-        NodeDecisions::from_plan(plan_updates(&input, now), cluster, now)
+        NodeDecisions::plan(&input, cluster, self.notifier.status(), now)
     }
 
     /// Executes the planner's decisions. Steps whose preconditions have changed are left for the
@@ -656,49 +665,6 @@ impl Executor {
             taken.insert(*name);
         }
         taken
-    }
-
-    /// Sends the webhook notification for an event in the background, if notifications are enabled.
-    pub(super) fn notify_event(&mut self, cluster: &ObservedCluster, event: &UpdateEvent) {
-        let spec = spec_of(cluster);
-        let notify: Option<&NotifySettings> = spec.and_then(|s| s.notify.as_ref());
-        let UpdateEvent {
-            node,
-            transaction,
-            note,
-            notice,
-            ..
-        } = event.clone();
-        while self.pending_notifications.try_join_next().is_some() {}
-        if let (Some(notice), Some(notify)) = (notice, notify) {
-            let notification = notify::NotifiedUpdate {
-                notice,
-                node,
-                message: note,
-                transaction,
-            };
-            self.pending_notifications
-                .spawn(notify::notify_in_background(
-                    self.clients.request_client.clone(),
-                    spec.and_then(|s| s.ca_bundle.clone()),
-                    notify.clone(),
-                    notification,
-                ));
-        }
-    }
-
-    /// Waits up to [`NOTIFY_FLUSH_TIMEOUT`] for pending notifications before the process exits.
-    pub(super) async fn finish_notifications(mut self) {
-        let all = async { while self.pending_notifications.join_next().await.is_some() {} };
-        if tokio::time::timeout(NOTIFY_FLUSH_TIMEOUT, all)
-            .await
-            .is_err()
-        {
-            tracing::warn!(
-                "shutting down with undelivered notifications: {}",
-                self.pending_notifications.len()
-            );
-        }
     }
 }
 
@@ -1141,6 +1107,7 @@ impl NodeTransition<'_> {
             },
             not_before: Time(self.now + LABEL_RETRY_DELAY),
             failure_count: 1,
+            due_digest: None,
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Sends notifications about updates. Delivery runs in the background, and failures are only
-//! logged.
+//! Sends notifications about updates to the webhook.
 
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use kube::api::Api;
 use reqwest::Url;
 use serde::Deserialize;
 use serde_json::json;
-use updates::api::{Notice, NotifySettings};
+use updates::api::{Notice, NotifySettings, UpdateManagerSpec};
 use updates::{CaBundle, NotifyValues, WebUrl, names};
 
 use super::http_client::http_client;
@@ -36,7 +35,8 @@ const RETRY_DELAYS: [Duration; 3] = [
 /// The update event that a notification reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NotifiedUpdate {
-    pub(super) notice: Notice,
+    /// `None` for a test notification.
+    pub(super) notice: Option<Notice>,
     pub(super) node: String,
     pub(super) message: String,
     pub(super) transaction: String,
@@ -70,7 +70,7 @@ fn build_requests(
     let services =
         parse_service_url(address).map_err(|reason| format!("{URL_PLACEHOLDER} {reason}"))?;
     let message = match &notify.template {
-        Some(template) => template.render_text(update.values(&update.notice.to_string())),
+        Some(template) => template.render_text(update.values(&update.event())),
         None => update.message(),
     };
     Ok(services
@@ -90,6 +90,20 @@ fn service_request(service: ServiceRequest, message: &str) -> NotifyRequest {
 }
 
 impl NotifiedUpdate {
+    pub(super) fn test() -> Self {
+        Self {
+            notice: None,
+            node: "cluster".into(),
+            message: "this is a test notification".into(),
+            transaction: String::new(),
+        }
+    }
+
+    fn event(&self) -> String {
+        self.notice
+            .map_or_else(|| "test".into(), |notice| notice.to_string())
+    }
+
     /// Returns the default notification text, which is used if no template is configured.
     fn message(&self) -> String {
         format!("smart updates: {}: {}", self.node, self.message)
@@ -108,7 +122,7 @@ impl NotifiedUpdate {
 /// Returns the JSON body for a webhook, from the template if a template is configured.
 fn webhook_body(notify: &NotifySettings, update: &NotifiedUpdate) -> String {
     match &notify.template {
-        Some(template) => template.render_json(update.values(&update.notice.to_string())),
+        Some(template) => template.render_json(update.values(&update.event())),
         None => json!({ "text": update.message() }).to_string(),
     }
 }
@@ -123,6 +137,13 @@ enum DeliveryFailure {
     /// The delivery of the notification failed, and a retry cannot succeed. The value is the error
     /// message.
     Permanent(String),
+}
+
+impl DeliveryFailure {
+    fn into_message(self) -> String {
+        let (Self::Transient(message) | Self::Permanent(message)) = self;
+        message
+    }
 }
 
 /// Reads the notification URL from the Secret `smartup-notify`.
@@ -200,7 +221,7 @@ async fn send_request(
     }
     rejection_reason(&body).map_or(Ok(()), |reason| {
         Err(DeliveryFailure::Permanent(format!(
-            "the service rejected the notification: {reason}"
+            "the service rejected the notification: {reason:.200}"
         )))
     })
 }
@@ -239,34 +260,52 @@ fn root_cause(error: &reqwest::Error) -> String {
     cause.to_string()
 }
 
-/// Sends a notification if the settings select the event, and retries transient failures. The CAs
-/// in `ca_bundle` are trusted in addition to the Mozilla root CAs.
-pub(super) async fn notify_in_background(
+/// The destination of notifications.
+#[derive(Clone)]
+pub(super) struct Webhook {
     client: Client,
+    /// The CAs that are trusted in addition to the Mozilla root CAs.
     ca_bundle: Option<CaBundle>,
-    notify: NotifySettings,
-    update: NotifiedUpdate,
-) {
-    if !notify.is_enabled_for(update.notice) {
-        return;
+    pub(super) settings: NotifySettings,
+}
+
+impl Webhook {
+    /// Returns the webhook of a spec, or `None` if notifications are disabled.
+    pub(super) fn of(client: &Client, spec: &UpdateManagerSpec) -> Option<Self> {
+        Some(Self {
+            settings: spec.notify.clone()?,
+            client: client.clone(),
+            ca_bundle: spec.ca_bundle.clone(),
+        })
     }
-    let log_failure =
-        |reason: String| tracing::warn!(node = update.node, "cannot send a notification: {reason}");
-    let http = match http_client(ca_bundle.as_ref()) {
-        Ok(http) => http,
-        Err(e) => return log_failure(e.chain()),
-    };
-    let (client, http, notify, update) = (&client, &http, &notify, &update);
-    let attempt = move |mut delivered: usize| async move {
-        let sent = send_notification(client, http, notify, update, &mut delivered).await;
-        (delivered, sent)
-    };
-    let is_transient = |failure: &DeliveryFailure| matches!(failure, DeliveryFailure::Transient(_));
-    let sent = RetryPolicy::after_delays(RETRY_DELAYS)
-        .run_with_state(0, attempt, is_transient, |_: &DeliveryFailure| {})
-        .await;
-    if let Err(DeliveryFailure::Transient(reason) | DeliveryFailure::Permanent(reason)) = sent {
-        log_failure(reason);
+
+    /// Checks that the Secret contains a usable URL, without contacting the webhook.
+    pub(super) async fn check_url(&self) -> Result<(), String> {
+        let address = notify_address(&self.client)
+            .await
+            .map_err(DeliveryFailure::into_message)?;
+        build_requests(&address, &self.settings, &NotifiedUpdate::test()).map(drop)
+    }
+
+    /// Sends a notification. Retries transient failures, unless a user is waiting for a test.
+    pub(super) async fn deliver(&self, update: &NotifiedUpdate) -> Result<(), String> {
+        let http = &http_client(self.ca_bundle.as_ref()).map_err(|e| e.chain())?;
+        let attempt = move |mut delivered: usize| async move {
+            let sent =
+                send_notification(&self.client, http, &self.settings, update, &mut delivered).await;
+            (delivered, sent)
+        };
+        let should_retry = |failure: &DeliveryFailure| {
+            update.notice.is_some() && matches!(failure, DeliveryFailure::Transient(_))
+        };
+
+        RetryPolicy::after_delays(RETRY_DELAYS)
+            .run_with_state(0, attempt, should_retry, |_: &DeliveryFailure| {})
+            .await
+            .map_err(DeliveryFailure::into_message)
+            .inspect_err(|error| {
+                tracing::warn!(node = update.node, "cannot send a notification: {error}");
+            })
     }
 }
 
@@ -279,7 +318,7 @@ mod tests {
 
     fn update() -> NotifiedUpdate {
         NotifiedUpdate {
-            notice: Notice::Failed,
+            notice: Some(Notice::Failed),
             node: "h1".into(),
             message: "\"web\" is kept".into(),
             transaction: "00".into(),

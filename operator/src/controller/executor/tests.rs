@@ -103,6 +103,8 @@ fn decisions(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecis
         .map(|(name, action)| (name, NextStep::Act(action)))
         .collect();
     NodeDecisions {
+        assessments: BTreeMap::new(),
+        webhook: WebhookStatus::default(),
         expired_bans: None,
         nodes,
         standings: RolloutStatuses::default(),
@@ -365,6 +367,16 @@ async fn a_recreated_node_with_the_same_name_is_not_modified() {
     );
 }
 
+impl NodeDecisions {
+    /// Returns the decisions of a new leader, for tests without a runtime.
+    #[tokio::main(flavor = "current_thread")]
+    pub(in crate::controller) async fn for_test(cluster: &ObservedCluster, now: Timestamp) -> Self {
+        new_executor(&FakeApi::default())
+            .decide_next(cluster, &[], now)
+            .await
+    }
+}
+
 fn set_notify_url(api: &FakeApi, url: &str) {
     let value = serde_json::to_value(k8s_openapi::ByteString(url.as_bytes().to_vec())).unwrap();
     api.put(
@@ -374,16 +386,81 @@ fn set_notify_url(api: &FakeApi, url: &str) {
 }
 
 #[tokio::test]
+async fn a_failing_webhook_is_in_the_status_until_a_test_succeeds() {
+    let responses = [403, 500, 200].map(|code| (code, String::new()));
+    let (url, requests) = http_client::tests::serve_responses(responses.into()).await;
+    let (api, mut cluster) = cluster(
+        &[("h1", None)],
+        &json!({ "notify": { "events": ["started"] } }),
+    );
+    let mut executor = new_executor(&api);
+    // Stores the next change, and returns the reason of the condition.
+    let store = async |executor: &mut Executor, cluster: &mut ObservedCluster| {
+        executor.notifier.follow(cluster.manager.as_ref().unwrap());
+        let changed = executor.notifier.status_changed();
+        tokio::time::timeout(Duration::from_secs(30), changed)
+            .await
+            .unwrap();
+        let decided = executor.decide_next(cluster, &[], now()).await;
+        let writes = super::super::reconcile::plan_writes(cluster, &decided, None, now());
+        let manager = Arc::make_mut(cluster.manager.as_mut().unwrap());
+        manager.status = writes.status_write.unwrap().status;
+        let mut conditions = manager.status.conditions.iter();
+        conditions
+            .find(|c| c.type_ == updates::api::NOTIFICATIONS_DELIVERED)
+            .map(|c| c.reason.clone())
+    };
+    assert_eq!(
+        store(&mut executor, &mut cluster).await.unwrap(),
+        "InvalidWebhook"
+    );
+
+    set_notify_url(&api, &url);
+    executor = new_executor(&api);
+    assert_eq!(store(&mut executor, &mut cluster).await, None);
+    executor
+        .notifier
+        .notify(&events::update_started("h1", &transaction("Checking")));
+    assert_eq!(
+        store(&mut executor, &mut cluster).await.unwrap(),
+        "DeliveryFailed"
+    );
+
+    for (request, fails) in [("first", true), ("second", false)] {
+        // A new leader keeps the failure, and does not repeat the previous test.
+        executor = new_executor(&api);
+        executor.notifier.follow(cluster.manager.as_ref().unwrap());
+        assert!(executor.notifier.status().failure().is_some());
+
+        Arc::make_mut(cluster.manager.as_mut().unwrap()).test_requested = Some(request.into());
+        assert_eq!(store(&mut executor, &mut cluster).await.is_some(), fails);
+        let test = cluster
+            .manager
+            .as_ref()
+            .unwrap()
+            .status
+            .notification_test
+            .clone()
+            .unwrap();
+        assert_eq!(
+            (test.request.as_str(), test.error.is_some()),
+            (request, fails)
+        );
+    }
+    assert_eq!(requests.lock().unwrap().len(), 3);
+}
+
+#[tokio::test]
 async fn shutdown_waits_for_pending_notifications() {
     let (url, requests) = http_client::tests::serve_responses(vec![(200, String::new())]).await;
     let (api, cluster) = cluster(&[("h1", None)], &json!({ "notify": {} }));
     set_notify_url(&api, &url);
     let mut executor = new_executor(&api);
-    executor.notify_event(
-        &cluster,
-        &events::update_started("h1", &transaction("Checking")),
-    );
-    executor.finish_notifications().await;
+    executor.notifier.follow(cluster.manager.as_ref().unwrap());
+    executor
+        .notifier
+        .notify(&events::update_started("h1", &transaction("Checking")));
+    executor.notifier.flush().await;
     assert!(requests.lock().unwrap()[0].contains("smart updates: h1: update started (1 package)"));
 }
 
@@ -501,6 +578,7 @@ fn fail_download(reason: Reason) -> PlanAction {
         at: Time(now()),
     };
     let retry = UpdateBackoff {
+        due_digest: None,
         failure: failure.clone(),
         not_before: Time(now() + SignedDuration::from_hours(4)),
         failure_count: 1,
@@ -540,12 +618,12 @@ async fn a_download_takes_no_slot_and_is_cleared_by_a_withdrawal_or_a_start() {
 }
 
 #[tokio::test]
-async fn a_failed_download_sets_the_backoff_and_repeated_skips_are_reported_once() {
+async fn a_failed_download_sets_the_backoff_and_repetitions_are_reported_once() {
     let (api, mut cluster) = cluster(&[("h1", None)], &json!({}));
     let mut executor = new_executor(&api);
     for (reason, is_reported) in [
         (Reason::DownloadFailed, true),
-        (Reason::DownloadFailed, true),
+        (Reason::DownloadFailed, false),
         (Reason::UpdatesSkipped, true),
         (Reason::UpdatesSkipped, false),
         (Reason::DownloadFailed, true),

@@ -5,6 +5,7 @@ use cluster::shorten_list;
 use jiff::{SignedDuration, Timestamp};
 use k3s::Quorum;
 use templates::status_page::{HealthCard, Severity};
+use updates::FIX_OVERDUE_AGE;
 use updates::api::{Phase, StoppedUpdate};
 use updates::planner::EtcdState;
 use updates::time_format::{in_utc, time_ago};
@@ -17,9 +18,6 @@ const CERTIFICATE_WARNING_DAYS: i64 = 60;
 /// The number of days before a k3s certificate expires below which the status page shows a critical
 /// state. The alert `SmartupCertificatesExpiring` uses the same threshold.
 const CERTIFICATE_CRITICAL_DAYS: i64 = 30;
-/// The age of a missing security fix above which the status page shows a warning. The alert
-/// `SmartupSecurityFixesMissing` uses the same threshold.
-const FIX_WARNING_AGE: SignedDuration = SignedDuration::from_hours(8 * 24);
 /// The maximum number of node names on a health card of the status page.
 const MAX_NAMES: usize = 5;
 
@@ -34,7 +32,8 @@ pub(super) fn health_cards(
 ) -> Vec<HealthCard> {
     [
         ("Nodes", nodes_card(cluster)),
-        ("Updates", updates_card(cluster, now)),
+        ("Updates", updates_card(cluster)),
+        ("Security fixes", fixes_card(cluster, now)),
         ("etcd", etcd_card(etcd)),
         api_address_card(cluster),
         ("Certificates", certificates_card(cluster, now)),
@@ -80,7 +79,7 @@ fn nodes_card(cluster: &ObservedCluster) -> CardState {
     }
 }
 
-fn updates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
+fn updates_card(cluster: &ObservedCluster) -> CardState {
     let Some(manager) = &cluster.manager else {
         return unknown("No UpdateManager exists. Run smartup enable-updates to create one.");
     };
@@ -91,7 +90,7 @@ fn updates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
             reason.clone(),
         );
     }
-    let summary = manager.status.summary;
+    let summary = &manager.status.summary;
     let headline = format!("{} of {} up to date", summary.up_to_date, summary.nodes);
     let nodes = cluster.updates.keys();
     let broken: Vec<_> = nodes
@@ -120,27 +119,60 @@ fn updates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
     if !unmet.is_empty() {
         return (Severity::Warning, headline, unmet.join("; "));
     }
-    if let Some(since) = cluster.oldest_missing_fix()
-        && now.duration_since(since) > FIX_WARNING_AGE
-    {
-        let age = time_ago(now.duration_since(since));
-        return (
-            Severity::Warning,
-            headline,
-            format!("A security fix is not installed. The fix became available {age}."),
-        );
-    }
+
     let failed = cluster.failed_nodes();
-    let severity = if summary.unknown > 0 || failed > 0 {
+    let severity = if summary.with_all_fixes < summary.nodes || summary.blocked > 0 || failed > 0 {
         Severity::Warning
     } else {
         Severity::Ok
     };
     let detail = format!(
-        "{} pending, {failed} awaiting retry, {} suspended, {} unknown.",
-        summary.pending, summary.suspended, summary.unknown
+        "{} pending, {} blocked, {failed} awaiting retry, {} suspended, {} unknown.",
+        summary.pending, summary.blocked, summary.suspended, summary.unknown
     );
     (severity, headline, detail)
+}
+
+fn fixes_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
+    let summary = cluster
+        .manager
+        .as_ref()
+        .map(|manager| &manager.status.summary);
+    let Some(summary) = summary.filter(|summary| summary.nodes > 0) else {
+        return unknown("The operator has not reported any node status yet.");
+    };
+
+    let headline = format!(
+        "{} of {} have all fixes",
+        summary.with_all_fixes, summary.nodes
+    );
+    let (severity, checks) = match summary.unchecked {
+        0 => (
+            Severity::Ok,
+            "Every node has a recent and complete check.".into(),
+        ),
+        count => (
+            Severity::Unknown,
+            format!("Nodes without a recent and complete check: {count}."),
+        ),
+    };
+    let Some(since) = &summary.oldest_missing_fix else {
+        return (severity, headline, checks);
+    };
+
+    let (severity, state) = if now.duration_since(since.0) > FIX_OVERDUE_AGE {
+        (Severity::Critical, "An overdue fix")
+    } else {
+        (Severity::Warning, "A fix")
+    };
+    (
+        severity,
+        headline,
+        format!(
+            "{state} has been missing since {}. {checks}",
+            in_utc(since.0)
+        ),
+    )
 }
 
 fn etcd_card(etcd: &EtcdState) -> CardState {

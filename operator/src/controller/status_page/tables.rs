@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster::shorten_list;
 use jiff::Timestamp;
 use templates::status_page::PageTable;
-use updates::api::{NodeStatus, NodeUpdate, Reason, State, UpdateRun};
+use updates::PatchStatus;
+use updates::api::{ItemsStatus, NodeStatus, NodeUpdate, State, UpdateListing, UpdateRun};
 use updates::time_format::{duration_text, in_utc};
 
 use super::super::observed::ObservedCluster;
@@ -153,11 +154,11 @@ fn waiting_table(cluster: &ObservedCluster) -> PageTable {
     {
         let update = cluster.updates.get(&status.id);
         if update.is_none_or(|update| update.spec.transaction.is_none())
-            && let Some(reason) = wait_reason(status)
+            && let Some(patch_status) = worst_status(status)
         {
-            let detail = update.and_then(|update| wait_detail(reason, update));
+            let detail = update.map(|update| wait_details(status, update));
             waiting
-                .entry((reason, detail))
+                .entry((Reverse(patch_status), detail))
                 .or_default()
                 .push(&status.id);
         }
@@ -165,81 +166,120 @@ fn waiting_table(cluster: &ObservedCluster) -> PageTable {
     TableLayout {
         id: "waiting",
         title: "Pending updates",
-        columns: &["Nodes", "Reason", "Details"],
+        columns: &["Nodes", "Status", "Details"],
         if_empty: "No updates are pending.",
         command: "smartup updates status",
     }
-    .with_rows(waiting.into_iter().map(|((reason, detail), nodes)| {
-        vec![
-            shorten_list(&nodes, MAX_NAMES, ", "),
-            reason.meaning().into(),
-            detail.unwrap_or_default(),
-        ]
-    }))
+    .with_rows(
+        waiting
+            .into_iter()
+            .map(|((Reverse(status), detail), nodes)| {
+                vec![
+                    shorten_list(&nodes, MAX_NAMES, ", "),
+                    status.to_string(),
+                    detail.unwrap_or_default(),
+                ]
+            }),
+    )
 }
 
-fn wait_reason(status: &NodeStatus) -> Option<&Reason> {
-    [&status.rpm_packages, &status.ready_kernel]
-        .into_iter()
-        .filter(|items| items.status != State::UpToDate)
-        .find_map(|items| items.reason.as_ref())
+/// Returns the status of a node that is not up to date.
+fn worst_status(status: &NodeStatus) -> Option<PatchStatus> {
+    let stored = |items: &ItemsStatus| {
+        let reason = items
+            .reason
+            .clone()
+            .filter(|_| items.status != State::UpToDate)?;
+        Some(PatchStatus::of(reason, items.until.as_ref().map(|at| at.0)))
+    };
+    stored(&status.rpm_packages).max(stored(&status.ready_kernel))
 }
 
-/// Returns the details that the update agent or the controller recorded for a wait reason.
-fn wait_detail(reason: &Reason, update: &NodeUpdate) -> Option<String> {
-    if matches!(reason, Reason::CheckFailed | Reason::RepositoryUnreachable) {
-        let status = update.status.as_ref()?;
-        let packages = status
-            .packages
-            .iter()
-            .flat_map(|l| l.error.iter().chain(&l.unreachable));
-        let patches = status.patches.iter().flat_map(|l| &l.error);
-        let errors: Vec<_> = packages.chain(patches).collect();
-        return Some(shorten_list(&errors, MAX_NAMES, "; "));
+/// Returns the errors, blockers and failures that the update agent or the controller has recorded.
+fn wait_details(status: &NodeStatus, update: &NodeUpdate) -> String {
+    let mut details = Vec::new();
+    if let Some(report) = &update.status {
+        details.extend(
+            report
+                .packages
+                .iter()
+                .flat_map(UpdateListing::errors)
+                .cloned(),
+        );
+        details.extend(
+            report
+                .patches
+                .iter()
+                .flat_map(UpdateListing::errors)
+                .cloned(),
+        );
+        details.extend(report.reboot.blocked_by.clone());
+        let blocked = report.packages.iter().flat_map(|listing| &listing.blocked);
+        let missing = blocked.filter(|blocked| blocked.is_missing());
+        details
+            .extend(missing.map(|blocked| format!("{}: {}", blocked.update.name, blocked.message)));
     }
-    if *reason == Reason::RebootBlocked {
-        return update.status.as_ref()?.reboot.blocked_by.clone();
+
+    if let Some(backoff) = &update.spec.retry
+        && (status.rpm_packages.has_due_work() || status.ready_kernel.has_due_work())
+    {
+        details.insert(0, format!("Last attempt: {}", backoff.failure.message));
     }
-    let backoff = update
-        .spec
-        .retry
-        .as_ref()
-        .filter(|_| *reason != Reason::VersionStopped)?;
-    let next_attempt = in_utc(backoff.not_before.0);
-    Some(format!(
-        "Last attempt: {}. Next attempt at {next_attempt} or later.",
-        backoff.failure.message
-    ))
+    shorten_list(&details, MAX_NAMES, "; ")
 }
 
 fn security_table(cluster: &ObservedCluster) -> PageTable {
     let mut by_package = BTreeMap::new();
     for (node, report) in cluster.reports() {
-        for fix in report.missing_fixes() {
-            let entry = by_package.entry(&fix.name);
-            let (since, names, nodes) = entry.or_insert((fix.since.0, BTreeSet::new(), Vec::new()));
-            *since = fix.since.0.min(*since);
-            names.extend(fix.security.iter().flat_map(|security| &security.names));
+        for fix in report
+            .packages
+            .iter()
+            .flat_map(UpdateListing::missing_fixes)
+        {
+            let entry = by_package.entry((fix.build, fix.block));
+            let (since, names, nodes) = entry.or_insert((fix.since, BTreeSet::new(), Vec::new()));
+            *since = fix.since.min(*since);
+            names.extend(fix.advisories);
             nodes.push(node);
         }
     }
     let mut missing: Vec<_> = by_package.into_iter().collect();
     missing.sort_by_key(|(_, (since, ..))| *since);
+
+    let summary = cluster
+        .manager
+        .as_ref()
+        .map(|manager| &manager.status.summary);
     TableLayout {
         id: "security",
         title: "Missing security fixes",
-        columns: &["Package", "Advisories", "Available since", "Nodes"],
-        if_empty: "No node reports a missing security fix.",
-        command: "smartup updates status",
+        columns: &[
+            "Package",
+            "Advisories",
+            "Missing since",
+            "Nodes",
+            "Cause on the host",
+        ],
+        if_empty: if summary.is_some_and(|s| s.nodes > 0 && s.unchecked == 0) {
+            "No node lacks a security fix."
+        } else {
+            "Unknown, because not every node has a recent and complete check."
+        },
+        command: "smartup updates report",
     }
-    .with_rows(missing.into_iter().map(|(package, (since, names, nodes))| {
-        vec![
-            package.to_string(),
-            shorten_list(&Vec::from_iter(names), MAX_NAMES, ", "),
-            since.strftime("%Y-%m-%d").to_string(),
-            shorten_list(&nodes, MAX_NAMES, ", "),
-        ]
-    }))
+    .with_rows(
+        missing
+            .into_iter()
+            .map(|((package, block), (since, names, nodes))| {
+                vec![
+                    package.to_string(),
+                    shorten_list(&Vec::from_iter(names), MAX_NAMES, ", "),
+                    since.strftime("%Y-%m-%d").to_string(),
+                    shorten_list(&nodes, MAX_NAMES, ", "),
+                    block.map(|(_, message)| message).unwrap_or_default(),
+                ]
+            }),
+    )
 }
 
 fn fleet_table(cluster: &ObservedCluster) -> PageTable {

@@ -8,6 +8,7 @@ use templates::status_page::Severity;
 use updates::planner::EtcdVoter;
 
 use super::super::observed::{ManagerView, NodeView};
+use super::super::{ControllerMetrics, NodeDecisions, plan_writes};
 use super::*;
 
 const NOW: &str = "2026-10-23T10:00:00Z";
@@ -78,10 +79,10 @@ fn report_with_missing_fix(package: &str) -> Value {
 fn degraded_cluster() -> ObservedCluster {
     let waiting = json!({
         "id": "agent1",
-        "rpmPackages": { "status": "Pending", "reason": "RetryLater" },
+        "rpmPackages": { "status": "Pending", "reason": "RetryLater", "until": NOW },
         "readyKernel": { "status": "UpToDate", "reason": "NotSupported" },
     });
-    let status = json!({ "nodes": [waiting], "summary": { "nodes": 4, "upToDate": 2 } });
+    let status = json!({ "nodes": [waiting], "summary": { "nodes": 4, "upToDate": 2, "withAllFixes": 3, "oldestMissingFix": EARLIER } });
     let mut cluster = cluster_with(&json!({}), &status);
     let failure = json!({ "reason": "InstallFailed", "message": "<b>no</b> room", "at": EARLIER });
     let broken = json!({ "transaction": {
@@ -147,19 +148,55 @@ fn text_from_a_node_is_html_escaped() {
 }
 
 #[test]
-fn an_old_fix_and_a_wrong_clock_are_not_ok() {
+fn a_wrong_clock_is_not_ok() {
     let mut cluster = cluster_with(&json!({}), &json!({}));
-    let mut report = report_with_missing_fix("ssl=2");
-    report["snapshots"] = json!({ "intervalSeconds": 3600, "newest": "2030-01-01T00:00:00Z" });
+    let report =
+        json!({ "snapshots": { "intervalSeconds": 3600, "newest": "2030-01-01T00:00:00Z" } });
     add_node(&mut cluster, "server1", json!({}), report);
-    assert_eq!(page_of(&cluster).cards[1].severity, Severity::Ok);
-    let later = build_page(
-        &cluster,
-        &EtcdState::Unknown,
-        "2026-11-01T00:00:00Z".parse().unwrap(),
-    );
-    assert_eq!(later.cards[1].severity, Severity::Warning);
-    assert_eq!(later.cards[5].severity, Severity::Critical);
+    assert_eq!(page_of(&cluster).cards[6].severity, Severity::Critical);
+}
+
+#[test]
+fn cards_and_metrics_are_green_only_after_a_clean_check() {
+    let (now, old) = (NOW.parse().unwrap(), "2026-10-01T00:00:00Z");
+    let fix =
+        |since| json!({ "name": "ssl=2", "installed": "ssl=1", "since": since, "security": {} });
+    for (field, value, severity) in [
+        ("available", json!([]), Severity::Ok),
+        ("available", json!([fix(EARLIER)]), Severity::Warning),
+        (
+            "blocked",
+            json!([{ "update": fix(old), "cause": "Held", "message": "m" }]),
+            Severity::Critical,
+        ),
+        ("error", json!("no lists"), Severity::Unknown),
+        ("unreachable", json!(["vendor"]), Severity::Unknown),
+        ("checkedAt", json!(old), Severity::Unknown),
+    ] {
+        let mut report = json!({ "packages": { "checkedAt": NOW, "available": [] } });
+        report["packages"][field] = value;
+        let mut cluster = cluster_with(&json!({}), &json!({}));
+        add_node(&mut cluster, "agent1", json!({}), report);
+        let decided = NodeDecisions::for_test(&cluster, now);
+        let write = plan_writes(&cluster, &decided, None, now)
+            .status_write
+            .unwrap();
+        Arc::make_mut(cluster.manager.as_mut().unwrap()).status = write.status;
+
+        let (page, is_clean) = (page_of(&cluster), severity == Severity::Ok);
+        assert_eq!(page.cards[2].severity, severity, "{field}");
+        assert_eq!(page.cards[1].severity == Severity::Ok, is_clean, "{field}");
+        assert_eq!(page.activity[1].rows.is_empty(), is_clean, "{field}");
+
+        let (mut registry, mut text) = (crate::health_server::metrics_registry(), String::new());
+        ControllerMetrics::new(&mut registry).record_patching(&decided);
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        assert_eq!(
+            text.contains("smartup_nodes_missing_security_fixes 0\n"),
+            is_clean,
+            "{field}"
+        );
+    }
 }
 
 #[test]
@@ -191,7 +228,7 @@ fn etcd_is_ok_only_if_healthy_and_fault_tolerant() {
             &EtcdState::Voters(all.collect()),
             Timestamp::UNIX_EPOCH,
         );
-        assert_eq!(page.cards[2].severity, severity, "{healthy} of {voters}");
+        assert_eq!(page.cards[3].severity, severity, "{healthy} of {voters}");
     }
 }
 

@@ -5,7 +5,10 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ToSpan as _};
 use templates::status_page::{WindowBar, WindowLane, WindowTimeline};
 use updates::api::UpdateManagerSpec;
-use updates::{MaintenanceWindow, WindowGate, WindowOpening, window_gate};
+use updates::{
+    Blackout, MaintenanceWindow, WindowGate, WindowOpening, describe_blackouts, window_at,
+    window_gate,
+};
 
 const DAYS: u8 = 7;
 /// The maximum number of openings that are drawn per maintenance window. The value covers one
@@ -30,11 +33,15 @@ impl WeekAxis {
         (100.0 * elapsed.div_duration_f64(week)).clamp(0.0, 100.0)
     }
 
-    fn label(&self, at: Timestamp) -> String {
-        self.zone
-            .to_datetime(at)
-            .strftime("%a %-d %b %H:%M")
-            .to_string()
+    /// Formats `at` in the time zone of `window`. Names the zone if the axis uses another zone.
+    fn label(&self, at: Timestamp, window: Option<&MaintenanceWindow>) -> String {
+        let zone = window.map(MaintenanceWindow::zone).unwrap_or_default();
+        let format = if *zone.get() == self.zone {
+            "%a %-d %b %H:%M"
+        } else {
+            "%a %-d %b %H:%M %Z"
+        };
+        at.to_zoned(zone.get().clone()).strftime(format).to_string()
     }
 }
 
@@ -49,9 +56,10 @@ pub(super) fn window_timeline(spec: Option<&UpdateManagerSpec>, now: Timestamp) 
         zone,
     };
     let days = axis.start.series(1.day()).take(DAYS.into());
+    let blackouts = spec.map_or(&[][..], |spec| &spec.blackouts);
     let lanes = sets
         .into_iter()
-        .map(|(name, windows)| window_lane(name, windows, &axis, now));
+        .map(|(name, windows)| window_lane(name, windows, blackouts, &axis, now));
     WindowTimeline {
         zone: axis.zone.iana_name().unwrap_or("UTC").into(),
         days: days.map(|day| day.strftime("%a %-d").to_string()).collect(),
@@ -83,51 +91,74 @@ fn window_sets(spec: &UpdateManagerSpec) -> Vec<(String, &[MaintenanceWindow])> 
 fn window_lane(
     name: String,
     windows: &[MaintenanceWindow],
+    blackouts: &[Blackout],
     axis: &WeekAxis,
     now: Timestamp,
 ) -> WindowLane {
-    let (state, open_until) = match window_gate(windows, now) {
-        WindowGate::Always => (
-            "No maintenance windows are configured. Updates can start at any time.".into(),
-            Some(Timestamp::MAX),
-        ),
-        WindowGate::Open(until) => (format!("Open until {}.", axis.label(until)), Some(until)),
-        WindowGate::Closed(_) => ("Closed.".into(), None),
-    };
-    let mut upcoming: Vec<_> = windows
+    let gate = window_gate(windows, blackouts, now);
+    let mut summary = vec![match gate {
+        WindowGate::Always => {
+            "No maintenance windows are configured. Updates can start at any time.".into()
+        }
+        WindowGate::Open(until) => {
+            format!("Open until {}.", axis.label(until, window_at(windows, now)))
+        }
+        WindowGate::Closed(_) => "Closed.".into(),
+    }];
+
+    let mut openings: Vec<_> = windows
         .iter()
-        .flat_map(|w| upcoming_openings(w, axis, now))
+        .flat_map(|w| upcoming_openings(w, blackouts, axis, now))
         .collect();
-    upcoming.sort_by_key(|opening| opening.from);
-    let listed = upcoming.iter().take(MAX_LISTED);
-    let listed: Vec<_> = listed
-        .map(|o| format!("{} to {}", axis.label(o.from), axis.label(o.until)))
-        .collect();
-    let current = open_until.map(|until| WindowOpening { from: now, until });
-    let bars = current.iter().chain(&upcoming).map(|opening| WindowBar {
+    openings.sort_by_key(|opening| opening.from);
+    let listed = openings.iter().take(MAX_LISTED).map(|opening| {
+        let label = |at| axis.label(at, window_at(windows, opening.from));
+        format!("{} to {}", label(opening.from), label(opening.until))
+    });
+    if !openings.is_empty() {
+        summary.push(format!("Next: {}.", listed.collect::<Vec<_>>().join("; ")));
+    }
+    summary.extend(describe_blackouts(blackouts, now));
+
+    if let WindowGate::Open(until) = gate {
+        openings.insert(0, WindowOpening { from: now, until });
+    } else if windows.is_empty() {
+        openings = between_blackouts(blackouts, now);
+    }
+    let bars = openings.iter().map(|opening| WindowBar {
         start: axis.percent(opening.from),
         width: axis.percent(opening.until) - axis.percent(opening.from),
     });
     WindowLane {
         name,
-        summary: if listed.is_empty() {
-            state
-        } else {
-            format!("{state} Next: {}.", listed.join("; "))
-        },
+        summary: summary.join(" "),
         bars: bars.filter(|bar| bar.width > 0.0).collect(),
     }
+}
+
+/// Returns the periods after `now` that are outside all blackouts.
+fn between_blackouts(blackouts: &[Blackout], now: Timestamp) -> Vec<WindowOpening> {
+    let starts = std::iter::once(now).chain(blackouts.iter().map(|b| b.end));
+    starts
+        .filter(|from| *from >= now && !blackouts.iter().any(|b| b.contains(*from)))
+        .map(|from| {
+            let later = blackouts.iter().map(|b| b.start).filter(|at| *at > from);
+            let until = later.min().unwrap_or(Timestamp::MAX);
+            WindowOpening { from, until }
+        })
+        .collect()
 }
 
 /// Returns the upcoming openings of a maintenance window in this week. Later openings are added if
 /// the summary text needs more entries.
 fn upcoming_openings(
     window: &MaintenanceWindow,
+    blackouts: &[Blackout],
     axis: &WeekAxis,
     now: Timestamp,
 ) -> Vec<WindowOpening> {
-    let first = window.openings(now, 1).pop();
-    std::iter::successors(first, |last| window.openings(last.from, 1).pop())
+    window
+        .openings_outside(blackouts, now)
         .take(MAX_DRAWN)
         .enumerate()
         .take_while(|(index, opening)| *index < MAX_LISTED || axis.percent(opening.from) < 100.0)

@@ -85,7 +85,7 @@ fn handles_a_day_that_a_time_zone_skipped() {
 #[test]
 fn combines_multiple_windows() {
     assert_eq!(
-        window_gate(&[], at("2026-01-01T00:00:00Z")),
+        window_gate(&[], &[], at("2026-01-01T00:00:00Z")),
         WindowGate::Always
     );
     let two = [
@@ -115,10 +115,11 @@ fn combines_multiple_windows() {
             WindowGate::Closed(Some(at("2026-01-03T01:00:00Z"))),
         ),
     ] {
-        assert_eq!(window_gate(&two, at(now)), expected, "{now}");
+        assert_eq!(window_gate(&two, &[], at(now)), expected, "{now}");
     }
     let WindowGate::Open(until) = window_gate(
         &[window("0 * * * *", "1h", "UTC")],
+        &[],
         at("2026-01-01T00:30:00Z"),
     ) else {
         panic!("closed")
@@ -242,7 +243,7 @@ proptest! {
     #[test]
     fn gate_is_open_if_any_window_is_open(windows in prop::collection::vec(any_window(), 1..4), now in any_time()) {
         let open: Vec<_> = windows.iter().filter_map(|w| w.open_at(now)).collect();
-        match window_gate(&windows, now) {
+        match window_gate(&windows, &[], now) {
             WindowGate::Always => prop_assert!(false),
             WindowGate::Open(until) => {
                 prop_assert!(open.iter().all(|o| *o <= until) && !open.is_empty());
@@ -257,5 +258,50 @@ proptest! {
                 prop_assert!(windows.iter().all(|w| w.openings(now, 1)[0].from >= next));
             }
         }
+    }
+}
+
+fn blackout(from: &str, to: &str) -> serde_json::Result<Blackout> {
+    let dates = serde_json::json!({ "from": from, "to": to, "timeZone": "Europe/Berlin" });
+    let blackout = Blackout::deserialize(&dates)?;
+    assert_eq!(serde_json::json!(blackout), dates);
+    Ok(blackout)
+}
+
+#[test]
+fn blackouts_close_every_window_on_their_days() {
+    use WindowGate::{Always, Closed, Open};
+    // The blackouts are adjacent and unordered, and summer time starts on the last day.
+    let blackouts = [("2026-03-29", "2026-03-29"), ("2026-03-20", "2026-03-28")]
+        .map(|(from, to)| blackout(from, to).unwrap());
+    let march = |time: &str| at(&format!("2026-03-{time}:00:00Z"));
+    let nightly = [window("0 20 * * *", "6h", "UTC")];
+    let mondays = [window("0 1 * * MON", "1h", "UTC")];
+
+    for (windows, now, expected) in [
+        (&[][..], "19T22", Always),
+        (&[], "19T23", Closed(Some(march("29T22")))),
+        (&[], "29T22", Always),
+        (&nightly, "19T21", Open(march("19T23"))),
+        (&nightly, "25T21", Closed(Some(march("29T22")))),
+        (&nightly, "29T22", Open(march("30T02"))),
+        (&mondays, "17T00", Closed(Some(march("30T01")))),
+    ] {
+        let gate = window_gate(windows, &blackouts, march(now));
+        assert_eq!(gate, expected, "{now}");
+    }
+
+    let starts = |now| -> Vec<_> {
+        let openings = nightly[0].openings_outside(&blackouts, march(now));
+        openings.take(2).map(|opening| opening.from).collect()
+    };
+    assert_eq!(starts("19T12"), ["19T20", "29T22"].map(march));
+    assert_eq!(starts("29T21"), ["29T22", "30T20"].map(march));
+}
+
+#[test]
+fn rejects_invalid_blackouts() {
+    for to in ["2026-01-03", "2027-02-30", "9999-12-31"] {
+        assert!(blackout("2026-12-20", to).is_err(), "{to}");
     }
 }

@@ -4,6 +4,7 @@ mod canaries;
 mod disruption;
 mod downloads;
 mod health_gate;
+mod requested_fixes;
 
 use std::collections::BTreeMap;
 
@@ -200,6 +201,23 @@ fn with_plan<T>(
         plan.standings.canary
     });
     with_stored_plan(state, &stored, holds, spec, hosts, read)
+}
+
+/// Returns the backoff with which the planner ends the update or the download of `host`.
+fn resulting_backoff(host: Host) -> Option<crate::api::UpdateBackoff> {
+    let spec = UpdateManagerSpec::default();
+    with_plan(
+        &AlertState::Quiet,
+        &OperationState::Idle,
+        &[],
+        &spec,
+        &[host],
+        |plan| match plan.nodes.into_iter().next().unwrap().1 {
+            NextStep::Act(PlanAction::Finish { retry }) => retry,
+            NextStep::Act(PlanAction::FailDownload { retry, .. }) => Some(retry),
+            other => panic!("{other:?}"),
+        },
+    )
 }
 
 /// Runs the planner once, and passes the plan to `read`.

@@ -1038,11 +1038,7 @@ impl Fleet {
             .iter()
             .filter(|(p, b)| host.installed.get(*p).is_none_or(|v| *v < b.version));
         let available = available
-            .map(|(p, b)| AvailableUpdate {
-                name: package_name(p, b.version),
-                since: Time(since(p, b)),
-                security: None,
-            })
+            .map(|(p, b)| AvailableUpdate::new(package_name(p, b.version), Time(since(p, b))))
             .collect();
         let now = Time(self.now + host.clock_offset);
         let status = update
@@ -1054,6 +1050,8 @@ impl Fleet {
             error: None,
             unreachable: Vec::new(),
             available,
+            blocked: Vec::new(),
+            replaced_updater: None,
         });
         self.builds
             .settle_dates(name, status, Some(host.joined_at), self.now);
@@ -1411,7 +1409,7 @@ impl Fleet {
     /// Asserts that the downloads in the planner's decision respect `maxConcurrent` and the
     /// maintenance windows, and precede every installation.
     fn check_downloads(&self, decision: &UpdatePlan<'_>) {
-        let gate = window_gate(&self.spec.maintenance_windows, self.now);
+        let gate = window_gate(&self.spec.maintenance_windows, &[], self.now);
         let (mut running, mut requests) = (0, 0);
         for (name, next) in &decision.nodes {
             let host = &self.hosts[*name];
@@ -1524,7 +1522,7 @@ impl Fleet {
 
     fn check_start(&self, name: &str, host: &Host, transaction: &UpdateTransaction) {
         let is_request = transaction.request.is_some();
-        let gate = window_gate(&self.spec.maintenance_windows, self.now);
+        let gate = window_gate(&self.spec.maintenance_windows, &[], self.now);
         assert!(
             is_request || !matches!(gate, WindowGate::Closed(_)),
             "outside of any window"
@@ -1540,7 +1538,10 @@ impl Fleet {
             "etcd would lose quorum without {name}"
         );
         let update = host.update.as_ref().unwrap();
+        let digest =
+            crate::planner::eligibility::digest_of(&transaction.packages, &transaction.patches);
         let retry = update.spec.retry.as_ref();
+        let retry = retry.filter(|r| r.due_digest.as_ref().is_none_or(|held| *held == digest));
         assert!(
             is_request
                 || transaction.plan.is_some()

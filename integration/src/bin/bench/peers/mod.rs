@@ -4,3 +4,4 @@ pub(crate) mod ansible;
 pub(crate) mod kube_vip;
 pub(crate) mod kured;
 pub(crate) mod manual;
+pub(crate) mod unattended_upgrades;

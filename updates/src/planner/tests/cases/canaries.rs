@@ -621,3 +621,23 @@ fn locks_and_damaged_state_are_host_problems() {
         "Waiting for cache lock: Could not get lock"
     ));
 }
+
+#[test]
+fn only_the_stop_delays_the_failed_node() {
+    let after = |reason, packages: &[&str]| {
+        let mut h1 = host("h1", &lacks(packages));
+        h1.update.spec.retry = resulting_backoff(failed(&["a"], reason));
+        [h1]
+    };
+    let mut cluster = Cluster::new();
+    cluster.pass(&[failed(&["a"], "InstallFailed")]);
+
+    assert_eq!(
+        cluster.pass(&after("InstallFailed", &["a"])),
+        "VersionStopped"
+    );
+    assert_eq!(cluster.pass(&after("InstallFailed", &["a", "b"])), "starts");
+    cluster.retry();
+    assert_eq!(cluster.pass(&after("InstallFailed", &["a"])), "starts");
+    assert_eq!(cluster.pass(&after("HostProblem", &["b"])), "RetryLater");
+}

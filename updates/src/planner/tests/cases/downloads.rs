@@ -93,15 +93,15 @@ fn failed_download_backs_off_without_a_slot() {
     let step = |h1: Host| next_steps(&json!({}), &[h1]);
     let requested = |minutes| due("h1").downloading(&["a"], minutes);
     let failed = || requested(5).with_download_result("Failed", &[]);
-    let first = "h1 backs off for 4h after DownloadFailed";
+    let first = "h1 backs off for 5m after DownloadFailed";
     assert_eq!(step(failed()), first);
     assert_eq!(step(requested(60)), first);
-    let third = "h1 backs off for 16h after DownloadFailed";
+    let third = "h1 backs off for 20m after DownloadFailed";
     assert_eq!(step(failed().after_failures("DownloadFailed")), third);
     assert_eq!(step(failed().after_failures("Crashed")), third);
     assert_eq!(
         next_steps(&closed_window(true), &[failed()]),
-        "h1 backs off for 2h after DownloadFailed"
+        "h1 backs off for 5m after DownloadFailed"
     );
 }
 
@@ -116,7 +116,7 @@ fn update_that_can_install_nothing_does_not_start() {
     };
     assert_eq!(
         step(&lacks(&["a"]), &["a"]),
-        "h1 backs off for 4h after UpdatesSkipped"
+        "h1 backs off for 20m after UpdatesSkipped"
     );
     assert_eq!(
         step(&lacks(&["a", "b"]), &["a", "b"]),
@@ -154,7 +154,7 @@ fn server_downloads_k3s_after_the_update_of_another_server() {
     assert_eq!(step(false, None), "s1 downloads k3s");
     assert_eq!(
         step(false, Some("Failed")),
-        "s1 backs off for 4h after DownloadFailed"
+        "s1 backs off for 5m after DownloadFailed"
     );
 }
 
@@ -338,4 +338,18 @@ fn exclusion_aborts_an_update_only_before_the_host_is_modified() {
         assert_eq!(step(phase), "h1 goes to Finalizing Some(SpecChanged)");
     }
     assert_eq!(step("Installing"), "h1 Updating");
+}
+
+#[test]
+fn backoff_of_a_download_delays_no_other_version() {
+    for (outcome, waits) in [("Failed", "h1 RetryLater"), ("Done", "h1 UpdatesSkipped")] {
+        let step = |packages: &[&str]| {
+            let failed = due("h1").downloading(&["a"], 5);
+            let mut h1 = host("h1", &lacks(packages));
+            h1.update.spec.retry = resulting_backoff(failed.with_download_result(outcome, &["a"]));
+            next_steps(&json!({}), &[h1])
+        };
+        assert_eq!(step(&["a"]), waits);
+        assert_eq!(step(&["a", "b"]), "h1 downloads a b");
+    }
 }

@@ -1,0 +1,19 @@
+//! `smartup updates test-notification`: sends a test notification through the operator.
+
+use clap::Args;
+use control::updates::client::REQUEST_TIMEOUT;
+use control::updates::status::test_notification;
+use engine::Result;
+
+use super::print_line;
+use crate::commands::api_target::ApiTargetArgs;
+
+#[derive(Debug, Args)]
+pub struct TestNotificationCommand {}
+
+impl TestNotificationCommand {
+    pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
+        let objects = target.open_objects(REQUEST_TIMEOUT).await?;
+        test_notification(&objects, print_line).await
+    }
+}

@@ -1,0 +1,226 @@
+//! Combines the recent history in the Kubernetes API with the complete history on the hosts.
+
+use std::collections::BTreeMap;
+
+use cluster::HostSpec;
+use engine::{Error, ErrorReason, Result};
+use kube::api::ObjectMeta;
+use lifecycle::job::Job;
+use lifecycle::job::audit::GetUpdateHistory;
+use operator::{StoredHistory, UpdateRecord};
+use serde::Deserialize;
+use updates::api::UpdateRun;
+
+use crate::console::Console;
+use crate::hosts::local;
+use crate::hosts::remote::RemoteHosts;
+use crate::updates::client::{ApiRoute, REQUEST_TIMEOUT, UpdateObjects, local_kubeconfig};
+use crate::updates::edits::no_such_node;
+
+/// The hosts that a command can query directly.
+pub enum Hosts {
+    /// The host on which the command runs.
+    Local,
+    /// The hosts of a cluster config, over SSH.
+    Remote(Box<RemoteHosts>),
+}
+
+/// The update history of one node.
+#[derive(Debug, Default)]
+pub struct NodeRecords {
+    /// Name of the node, or the name in cluster.yaml if the host is unreachable.
+    pub node: String,
+    /// The updates of the node.
+    pub records: Vec<UpdateRecord>,
+    /// Reasons why records may be missing.
+    pub errors: Vec<String>,
+    /// The host's entry in cluster.yaml, if known.
+    pub(super) host: Option<HostSpec>,
+    /// True if the host has returned its history.
+    pub(super) responded: bool,
+}
+
+/// The API and the hosts that provide the history and the missing fixes.
+pub struct AuditSources {
+    pub(super) api: Option<UpdateObjects>,
+    hosts: Option<Hosts>,
+    /// True if the cluster may have nodes that no source covers.
+    pub lacks_nodes: bool,
+}
+
+impl AuditSources {
+    /// Uses only the Kubernetes API.
+    ///
+    /// # Errors
+    /// Fails if smartup's operator is not installed.
+    pub async fn of_api(api: UpdateObjects) -> Result<Self> {
+        require_operator(&api).await?;
+        Ok(Self {
+            api: Some(api),
+            hosts: None,
+            lacks_nodes: false,
+        })
+    }
+
+    /// Uses the hosts, and also the operator of their cluster if there is one.
+    pub async fn of_hosts(hosts: Hosts, console: &dyn Console) -> Self {
+        let mut lacks_nodes = false;
+        let api = Box::pin(find_operator(&hosts)).await.unwrap_or_else(|e| {
+            if !e.is(ErrorReason::UpdatesNotEnabled) {
+                lacks_nodes = matches!(hosts, Hosts::Local);
+                console.notice(&format!("Continuing without the operator: {}", e.chain()));
+            }
+            None
+        });
+
+        Self {
+            api,
+            hosts: Some(hosts),
+            lacks_nodes,
+        }
+    }
+
+    /// Runs a job on a host of the cluster config, or on this host if there is no cluster config.
+    pub(super) async fn call<J: Job>(&self, host: Option<&HostSpec>, job: J) -> Result<J::Output> {
+        match (&self.hosts, host) {
+            (Some(Hosts::Remote(remote)), Some(host)) => Box::pin(remote.call(host, &job)).await,
+            _ => Box::pin(local::query(job)).await,
+        }
+    }
+
+    /// Returns the history of the `selected` nodes, sorted by name. An empty list selects all nodes.
+    ///
+    /// # Errors
+    /// Fails if a node is unknown, if an API request fails, or if this host cannot be queried. An
+    /// unreachable remote host is an entry with an error.
+    pub async fn read_records(&self, selected: &[String]) -> Result<Vec<NodeRecords>> {
+        let mut recent = BTreeMap::new();
+        if let Some(api) = &self.api {
+            // A node without a NodeUpdate must not be absent from the report.
+            let nodes = api.node_labels().await?.into_keys();
+            recent.extend(nodes.map(|node| (node, Vec::new())));
+            for update in api.read_node_updates::<RecentUpdates>().await? {
+                let name = update.metadata.name.unwrap_or_default();
+                recent.insert(name, update.status.unwrap_or_default().history);
+            }
+        }
+
+        let mut stored = Vec::new();
+        match &self.hosts {
+            None => {}
+            Some(Hosts::Local) => stored.push(self.call(None, GetUpdateHistory).await?.into()),
+            Some(Hosts::Remote(remote)) => {
+                let results = remote.call_all(&remote.cluster.hosts, &GetUpdateHistory);
+                stored.extend(results.await.into_iter().map(remote_records));
+            }
+        }
+
+        select(merge(stored, recent), selected)
+    }
+}
+
+impl From<(String, StoredHistory)> for NodeRecords {
+    fn from((node, StoredHistory { records, errors }): (String, StoredHistory)) -> Self {
+        Self {
+            node,
+            records,
+            errors,
+            host: None,
+            responded: true,
+        }
+    }
+}
+
+fn remote_records((host, result): (&HostSpec, Result<(String, StoredHistory)>)) -> NodeRecords {
+    let unreachable = |e: Error| NodeRecords {
+        node: host.host.to_string(),
+        errors: vec![e.chain_with_hint()],
+        ..NodeRecords::default()
+    };
+    NodeRecords {
+        host: Some(host.clone()),
+        ..result.map_or_else(unreachable, NodeRecords::from)
+    }
+}
+
+/// Connects to the operator's API. Returns `None` if the target is this host and not a server.
+async fn find_operator(hosts: &Hosts) -> Result<Option<UpdateObjects>> {
+    let route = match (hosts, local_kubeconfig()) {
+        (Hosts::Remote(remote), _) => ApiRoute::from_hosts(remote).await?,
+        (Hosts::Local, Ok(path)) => ApiRoute::from_kubeconfigs(&[path], None).await?,
+        (Hosts::Local, Err(_)) => return Ok(None),
+    };
+
+    let api = UpdateObjects::find(route.with_timeout(REQUEST_TIMEOUT), false).await?;
+    require_operator(&api).await?;
+    Ok(Some(api))
+}
+
+async fn require_operator(api: &UpdateObjects) -> Result<()> {
+    api.read_manager().await?;
+    if api.node_updates.is_none() {
+        return Err(Error::failed(
+            "cannot read the update history: this cluster runs a third-party update operator \
+             instead of smartup's",
+        ));
+    }
+    Ok(())
+}
+
+/// The fields of a `NodeUpdate` that the history needs.
+#[derive(Clone, Deserialize)]
+struct RecentUpdates {
+    metadata: ObjectMeta,
+    status: Option<RecentRuns>,
+}
+
+#[derive(Clone, Default, Deserialize)]
+struct RecentRuns {
+    #[serde(default)]
+    history: Vec<UpdateRun>,
+}
+
+/// Adds the `recent` updates of each node in the API to the records of the hosts. The API has the
+/// latest result of an update, and the host has all changes. Hosts with the same name stay separate.
+pub(super) fn merge(
+    mut nodes: Vec<NodeRecords>,
+    mut recent: BTreeMap<String, Vec<UpdateRun>>,
+) -> Vec<NodeRecords> {
+    let finished = |run| UpdateRecord::Finished(Box::new(run));
+    for NodeRecords { node, records, .. } in &mut nodes {
+        for mut run in recent.remove(node).unwrap_or_default() {
+            let is_same = |record: &UpdateRecord| *record.transaction() == run.transaction;
+            if let Some(index) = records.iter().position(is_same) {
+                run.changes = records.remove(index).changes().to_vec();
+                run.changes_omitted = false;
+            }
+            records.push(finished(run));
+        }
+    }
+
+    nodes.extend(recent.into_iter().map(|(node, runs)| NodeRecords {
+        node,
+        records: runs.into_iter().map(finished).collect(),
+        ..NodeRecords::default()
+    }));
+    nodes.sort_by(|a, b| a.node.cmp(&b.node));
+    nodes
+}
+
+/// Keeps the `selected` nodes, and the unreachable hosts that could be one of those nodes.
+pub(super) fn select(mut nodes: Vec<NodeRecords>, selected: &[String]) -> Result<Vec<NodeRecords>> {
+    let is_unreachable = |node: &NodeRecords| !node.responded && !node.errors.is_empty();
+    let names: Vec<_> = nodes.iter().map(|node| node.node.as_str()).collect();
+    if let Some(unknown) = selected.iter().find(|name| !names.contains(&name.as_str()))
+        && !nodes.iter().any(is_unreachable)
+    {
+        return Err(no_such_node(unknown, &names));
+    }
+
+    let has_responded = |name: &String| nodes.iter().any(|n| n.responded && n.node == *name);
+    let all_responded = selected.iter().all(has_responded);
+    if !selected.is_empty() {
+        nodes.retain(|n| selected.contains(&n.node) || (!all_responded && is_unreachable(n)));
+    }
+    Ok(nodes)
+}

@@ -1,0 +1,223 @@
+//! Installs specific fixes now, and follows the rollout.
+//!
+//! The nodes first look up the builds. The installation is then released to all nodes together, so
+//! that the fastest lookup does not choose the canary.
+
+mod outcome;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use engine::{Error, Result};
+use k8s_openapi::api::core::v1::Node;
+use kube::ResourceExt as _;
+use kube::api::ListParams;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+use updates::api::{FixRollout, NodeUpdate, Outcome, Phase};
+use updates::names::{FIX_ANNOTATION, INSTANCE, NAMESPACE};
+
+use self::outcome::NodeProgress;
+pub use self::outcome::{FixOutcome, FixState, check_outcomes};
+use super::client::{UpdateObjects, api_error};
+use super::status_fields::find_node;
+use crate::console::Console;
+
+/// The interval between polls of the rollout.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The time for which a node that has found a fix waits for the lookups of the other nodes. Slower
+/// nodes join the rollout later.
+const RELEASE_DELAY: Duration = Duration::from_secs(120);
+/// The time without any lookup, download or update after which the waiting nodes count as blocked.
+/// The time covers a change of the controller's leader.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time for which the API may be unavailable. The value is the default reboot timeout, because
+/// the fix may reboot the only server.
+const API_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+
+/// Requests the fixes of `rollout`, and returns the outcome for each node and target after the
+/// rollout has finished or stalled. The request is then withdrawn. A dry run only
+/// validates the request, and returns no outcomes.
+///
+/// # Errors
+/// Refuses if other fixes are being installed. Fails if an API request fails, or if `stop` is
+/// canceled.
+pub async fn run_fix(
+    objects: &UpdateObjects,
+    mut rollout: FixRollout,
+    stop: &CancellationToken,
+    console: &dyn Console,
+) -> Result<Vec<FixOutcome>> {
+    let (stored, _) = read_rollout(objects).await?;
+    if let Some(other) = stored.filter(|s| rollout.request.at.0 < s.request.expires_at()) {
+        if other.nodes != rollout.nodes || other.request.targets().ne(rollout.request.targets()) {
+            let targets = other.request.targets().collect::<Vec<_>>().join(", ");
+            return Err(
+                Error::refused(format!("a request for {targets} is in progress"))
+                    .hint(format!("wait for that request, or {}", withdrawal_hint())),
+            );
+        }
+        rollout = other;
+    }
+    write_rollout(objects, &rollout, false).await?;
+    if objects.dry_run {
+        return Ok(Vec::new());
+    }
+
+    let outcomes = follow(objects, &mut rollout, stop, console).await;
+    if let Err(e) = write_rollout(objects, &rollout, true).await {
+        let message = "cannot withdraw the request, which stays valid for up to 24h";
+        console.error(&Error::failed(message).because(e).hint(withdrawal_hint()));
+    }
+    outcomes
+}
+
+fn withdrawal_hint() -> String {
+    format!("run `kubectl -n {NAMESPACE} annotate updatemanager {INSTANCE} {FIX_ANNOTATION}-`")
+}
+
+/// Returns the stored request, if any, and the resource version of the `UpdateManager`.
+async fn read_rollout(objects: &UpdateObjects) -> Result<(Option<FixRollout>, Option<String>)> {
+    let manager = objects.read_manager().await?;
+    let stored = FixRollout::from_annotations(manager.annotations());
+    Ok((stored, manager.resource_version()))
+}
+
+/// Stores `rollout`, or removes it if `withdraw` is true. Keeps the request of another command.
+async fn write_rollout(
+    objects: &UpdateObjects,
+    rollout: &FixRollout,
+    withdraw: bool,
+) -> Result<()> {
+    let (at, text) = (&rollout.request.at, json!(rollout).to_string());
+    loop {
+        let (stored, version) = read_rollout(objects).await?;
+        if stored.is_some_and(|s| s.request.at != *at && at.0 < s.request.expires_at()) {
+            return Ok(());
+        }
+
+        let annotations = json!({ FIX_ANNOTATION: (!withdraw).then_some(&text) });
+        let patch =
+            json!({ "metadata": { "resourceVersion": version, "annotations": annotations } });
+        let patched = objects.patch(&objects.managers, INSTANCE, &patch).await?;
+        if patched.is_some() {
+            return Ok(());
+        }
+    }
+}
+
+async fn follow(
+    objects: &UpdateObjects,
+    rollout: &mut FixRollout,
+    stop: &CancellationToken,
+    console: &dyn Console,
+) -> Result<Vec<FixOutcome>> {
+    let mut outcomes: Vec<FixOutcome> = Vec::new();
+    let (mut active_at, mut found_at, mut failed_at) = (Instant::now(), None, None);
+    loop {
+        let poll = async {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            observe(objects, rollout).await
+        };
+        let Some(polled) = stop.run_until_cancelled(poll).await else {
+            return Err(Error::failed("interrupted").hint(
+                "an update that has modified its host continues; run `smartup updates status`",
+            ));
+        };
+        let observed = match polled {
+            Ok(observed) => observed,
+            Err(e) => {
+                if failed_at.is_none() {
+                    console.warn(&format!("{} (retrying)", e.chain()));
+                }
+                if failed_at.get_or_insert_with(Instant::now).elapsed() > API_TIMEOUT {
+                    return Err(e);
+                }
+                continue;
+            }
+        };
+        if !observed.is_requested {
+            return Err(Error::failed("the request has expired or was withdrawn")
+                .hint("run the command again"));
+        }
+
+        for (index, outcome) in observed.outcomes.iter().enumerate() {
+            if outcomes.get(index) != Some(outcome) {
+                console.notice(&outcome.to_string());
+            }
+        }
+        outcomes = observed.outcomes;
+
+        let has = |state| outcomes.iter().any(|outcome| outcome.state == state);
+        let is_looking_up = has(FixState::LookingUp);
+        if failed_at.take().is_some() || observed.is_busy || is_looking_up {
+            active_at = Instant::now();
+        }
+        let is_open = is_looking_up || has(FixState::Pending);
+        if !is_open || active_at.elapsed() > STALL_TIMEOUT {
+            return Ok(outcomes.into_iter().map(FixOutcome::withdrawn).collect());
+        }
+
+        if !rollout.request.install && has(FixState::Pending) {
+            let waited = found_at.get_or_insert_with(Instant::now).elapsed();
+            if !is_looking_up || waited > RELEASE_DELAY {
+                rollout.request.install = true;
+                write_rollout(objects, rollout, false).await?;
+            }
+        }
+    }
+}
+
+/// The state of a rollout at one poll.
+struct Observation {
+    outcomes: Vec<FixOutcome>,
+    /// True if any node is downloading or updating, so that a waiting node may still start.
+    is_busy: bool,
+    /// True if the request is stored and has not expired.
+    is_requested: bool,
+}
+
+async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observation> {
+    let (manager, request) = (objects.read_manager().await?, &rollout.request);
+    let now = objects.api_time().await?;
+    let nodes = objects.nodes.list(&ListParams::default()).await;
+    let nodes = nodes.map_err(|e| api_error("cannot list the nodes", e))?;
+    let updates: Vec<NodeUpdate> = objects.read_node_updates().await?;
+    let updates: BTreeMap<_, _> = updates.iter().map(|u| (u.name_any(), u)).collect();
+
+    let mut outcomes = Vec::new();
+    for node in nodes.iter().filter(|n| rollout.selects(&n.name_any())) {
+        let name = node.name_any();
+        let progress = NodeProgress {
+            request,
+            update: updates.get(&name).copied(),
+            is_ready: is_ready(node),
+            wait: find_node(&manager.data, &name).and_then(|entry| entry.packages?.reason),
+            now,
+        };
+        outcomes.extend(request.targets().map(|t| progress.outcome(&name, t)));
+    }
+
+    let stored = FixRollout::from_annotations(manager.annotations());
+    Ok(Observation {
+        outcomes,
+        is_busy: updates.values().any(|update| is_busy(update)),
+        is_requested: now < request.expires_at()
+            && stored.is_some_and(|stored| stored.request.at == request.at),
+    })
+}
+
+fn is_ready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|s| &s.conditions).flatten();
+    conditions.any(|c| c.type_ == "Ready" && c.status == "True")
+}
+
+/// Returns true if a node has an unfinished download, or an update that will end by itself.
+fn is_busy(update: &NodeUpdate) -> bool {
+    let progress = update.status.as_ref().and_then(|s| s.download.as_ref());
+    let is_downloading = update.spec.download.as_ref().is_some_and(|request| {
+        progress.is_none_or(|p| p.id != request.id || p.outcome == Outcome::Running)
+    });
+    let transaction = update.spec.transaction.as_ref();
+    is_downloading || transaction.is_some_and(|t| t.phase != Phase::Broken)
+}

@@ -1,0 +1,314 @@
+//! Decides whether a node has a requested fix.
+
+use std::fmt;
+
+use engine::{Error, Result};
+use jiff::{SignedDuration, Timestamp};
+use updates::PackageName;
+use updates::api::{
+    AvailableUpdate, BlockCause, FixBuilds, FixRequest, NodeUpdate, NodeUpdateStatus, Phase,
+    Reason, Tristate, UpdateFailure, UpdateListing,
+};
+
+use crate::console::shorten_names;
+
+/// The time after which an idle node without a lookup counts as unknown. The update agent stops a
+/// check after 15 minutes.
+const LOOKUP_TIMEOUT: SignedDuration = SignedDuration::from_mins(16);
+
+/// The state of a requested fix on a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FixState {
+    /// The node has not reported the builds yet.
+    LookingUp,
+    /// The node is installing the fix, or is waiting to start.
+    Pending,
+    /// The node has installed the fix since the request.
+    Installed,
+    /// The node had the fix before the request, or does not have the named package.
+    Unchanged,
+    /// The fix is installed, but the old version may still be running.
+    NotRunning,
+    /// The update is blocked or has failed.
+    Failed,
+    /// There is no evidence of whether the node has the fix.
+    Unknown,
+}
+
+/// The state of one requested package name or CVE ID on one node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FixOutcome {
+    node: String,
+    target: String,
+    pub(super) state: FixState,
+    details: String,
+}
+
+impl FixOutcome {
+    /// Returns the outcome after the request is withdrawn.
+    pub(super) fn withdrawn(mut self) -> Self {
+        if self.state == FixState::Pending {
+            self.state = FixState::Failed;
+        }
+        self
+    }
+}
+
+impl fmt::Display for FixOutcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = match self.state {
+            FixState::LookingUp | FixState::Pending => "pending",
+            FixState::Installed => "installed",
+            FixState::Unchanged => "unchanged",
+            FixState::NotRunning => "not running",
+            FixState::Failed => "failed",
+            FixState::Unknown => "unknown",
+        };
+        let (node, target, details) = (&self.node, &self.target, &self.details);
+        write!(f, "{node}: {target}: {state}: {details}")
+    }
+}
+
+/// Checks that a request has succeeded.
+///
+/// # Errors
+/// Fails if a node may still lack a fix, or if no node installed anything for one of the targets.
+pub fn check_outcomes(request: &FixRequest, outcomes: &[FixOutcome]) -> Result<()> {
+    let mut open: Vec<_> = outcomes
+        .iter()
+        .filter(|o| !matches!(o.state, FixState::Installed | FixState::Unchanged))
+        .map(|o| o.node.as_str())
+        .collect();
+    open.dedup();
+    if !open.is_empty() {
+        let message = format!("the fix is not confirmed on {}", shorten_names(&open));
+        return Err(Error::failed(message).hint("resolve the causes, and run the command again"));
+    }
+
+    let installed = outcomes.iter().filter(|o| o.state == FixState::Installed);
+    let mut targets = request.targets();
+    match targets.find(|target| installed.clone().all(|o| o.target != *target)) {
+        Some(target) => Err(Error::failed(format!("no node has an update for {target}"))
+            .hint("run `smartup updates report` to list the missing fixes")),
+        None => Ok(()),
+    }
+}
+
+/// The observed state of a node that a request selects.
+pub(super) struct NodeProgress<'a> {
+    pub request: &'a FixRequest,
+    pub update: Option<&'a NodeUpdate>,
+    pub is_ready: bool,
+    /// The controller's reason why the node is waiting.
+    pub wait: Option<Reason>,
+    pub now: Timestamp,
+}
+
+type Verdict = (FixState, String);
+
+impl NodeProgress<'_> {
+    pub(super) fn outcome(&self, node: &str, target: &str) -> FixOutcome {
+        let (state, details) = self.verdict(target);
+        FixOutcome {
+            node: node.to_owned(),
+            target: target.to_owned(),
+            state,
+            details,
+        }
+    }
+
+    fn verdict(&self, target: &str) -> Verdict {
+        if let Some(t) = self.update.and_then(|u| u.spec.transaction.as_ref()) {
+            let cause = t.failure.as_ref().map(describe_failure);
+            let details = match cause.as_ref().or(t.waiting_for.as_ref()) {
+                Some(cause) => format!("{} ({cause})", t.phase),
+                None => t.phase.to_string(),
+            };
+            return match t.phase {
+                Phase::Broken => (FixState::Failed, details),
+                _ => (FixState::Pending, details),
+            };
+        }
+
+        let status = self.update.and_then(|u| u.status.as_ref());
+        let builds = status
+            .and_then(|status| status.fix.as_ref())
+            .filter(|lookup| lookup.request == self.request.at)
+            .and_then(|lookup| lookup.targets.iter().find(|b| b.target == target));
+        let (Some(status), Some(builds)) = (status, builds) else {
+            return self.without_lookup(status);
+        };
+        let Some(listing) = &status.packages else {
+            return (FixState::Unknown, Reason::NotSupported.clause());
+        };
+        if let Some(error) = &listing.error {
+            return (FixState::Unknown, error.clone());
+        }
+
+        self.while_missing(builds, listing)
+            .unwrap_or_else(|| self.without_updates(builds, status, listing))
+    }
+
+    fn without_lookup(&self, status: Option<&NodeUpdateStatus>) -> Verdict {
+        let requested = self.request.at.0;
+        let idle_since = status.and_then(NodeUpdateStatus::last_attempt_at);
+        let since = idle_since.map_or(requested, |at| at.max(requested));
+
+        if !self.is_ready {
+            (FixState::Unknown, Reason::NodeNotReady.clause())
+        } else if self.now.duration_since(since) > LOOKUP_TIMEOUT {
+            (FixState::Unknown, "the update agent did not respond".into())
+        } else {
+            (FixState::LookingUp, "looking up the builds".into())
+        }
+    }
+
+    /// Returns the verdict for a node that still lacks one of `builds`, or whose update failed.
+    fn while_missing(
+        &self,
+        builds: &FixBuilds,
+        listing: &UpdateListing<PackageName>,
+    ) -> Option<Verdict> {
+        builds.missing.first()?;
+        let names = describe_builds(&builds.missing);
+        let provides =
+            |update: &AvailableUpdate<_>| builds.missing.iter().any(|b| update.provides(b));
+
+        if let Some(failure) = self.update?.spec.fix_failure() {
+            return Some((FixState::Failed, describe_failure(failure)));
+        }
+        if listing.available.iter().any(provides) {
+            let wait = self.wait.as_ref().filter(|_| self.request.install);
+            let wait = wait.map(|reason| format!(" ({})", reason.clause()));
+            return Some((FixState::Pending, names + &wait.unwrap_or_default()));
+        }
+
+        let mut blocked = listing.blocked.iter();
+        let blocked = blocked.find(|b| b.cause != BlockCause::NotRunning && provides(&b.update));
+        if let Some(blocked) = blocked {
+            return Some((FixState::Failed, blocked.message.clone()));
+        }
+
+        // A build also disappears from the listing if the repository withdraws the build.
+        let unconfirmed = builds.missing.iter().find(|b| !builds.is_installed(b))?;
+        let details = format!("no selected repository offers {unconfirmed}");
+        Some((FixState::Failed, builds.error.clone().unwrap_or(details)))
+    }
+
+    /// Returns the verdict for a node that has nothing left to install.
+    fn without_updates(
+        &self,
+        builds: &FixBuilds,
+        status: &NodeUpdateStatus,
+        listing: &UpdateListing<PackageName>,
+    ) -> Verdict {
+        let names = describe_builds(&builds.installed);
+        // After an installation, an unrelated repository does not call the fix into question.
+        let unreachable = listing.unreachable.first();
+        let unreachable = unreachable.filter(|_| builds.missing.is_empty());
+        if let Some(error) = builds.error.as_ref().or(unreachable) {
+            let details = format!("the lookup is incomplete: {error}");
+            return (FixState::Unknown, details);
+        }
+
+        let mut cves = self.request.cves.iter();
+        let is_cve = cves.any(|cve| cve.as_str() == builds.target);
+        if builds.installed.is_empty() && is_cve {
+            let details = "no changelog or advisory of the host's packages names this ID";
+            return (FixState::Unknown, details.into());
+        }
+        if builds.installed.is_empty() {
+            return (FixState::Unchanged, "no such package is installed".into());
+        }
+
+        let not_running = listing.blocked.iter().find(|blocked| {
+            let mut names = builds.installed.iter().map(PackageName::name);
+            blocked.cause == BlockCause::NotRunning
+                && names.any(|name| name == blocked.update.name.name())
+        });
+        if let Some(blocked) = not_running {
+            (FixState::NotRunning, blocked.message.clone())
+        } else if status.reboot.needed == Tristate::Yes {
+            let details = format!("the host has {names}, but requires `smartup reboot`");
+            (FixState::NotRunning, details)
+        } else if builds.missing.is_empty() {
+            (FixState::Unchanged, format!("the host already has {names}"))
+        } else {
+            (FixState::Installed, names)
+        }
+    }
+}
+
+fn describe_failure(failure: &UpdateFailure) -> String {
+    format!("{}: {}", failure.reason, failure.message)
+}
+
+fn describe_builds(builds: &[PackageName]) -> String {
+    let names: Vec<_> = builds.iter().map(ToString::to_string).collect();
+    shorten_names(&names.iter().map(String::as_str).collect::<Vec<_>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const AT: &str = "2026-11-21T12:00:00Z";
+    const CVE: &str = "CVE-2026-1000";
+
+    /// Returns the state of a node, and whether the command succeeds.
+    fn judge(mut builds: Value, mut listing: Value) -> (FixState, bool) {
+        builds["target"] = CVE.into();
+        let fields = listing.as_object_mut().unwrap();
+        fields.entry("available").or_insert(json!([]));
+        let update: NodeUpdate = serde_json::from_value(json!({
+            "metadata": {},
+            "spec": { "stage": "fast", "requestedStage": "fast", "check": "a",
+                      "fix": { "at": AT, "cves": [CVE], "install": true } },
+            "status": { "agentVersion": "1", "reportedAt": AT, "kernel": "6", "check": "a",
+                        "packages": listing, "fix": { "request": AT, "targets": [builds] } },
+        }))
+        .unwrap();
+
+        let progress = NodeProgress {
+            request: update.spec.fix.as_ref().unwrap(),
+            update: Some(&update),
+            is_ready: true,
+            wait: None,
+            now: AT.parse().unwrap(),
+        };
+        let outcome = progress.outcome("n1", CVE);
+        let state = outcome.state;
+        (state, check_outcomes(progress.request, &[outcome]).is_ok())
+    }
+
+    #[test]
+    fn the_command_succeeds_only_with_evidence_of_a_new_running_fix() {
+        use FixState::{Failed, Installed, NotRunning, Pending, Unchanged, Unknown};
+
+        let update = |old| json!({ "name": "ab=3", "installed": old, "since": AT });
+        let offers = |old| json!({ "available": [update(old)] });
+        let blocks = |cause| json!({ "blocked": [{ "update": update("ab=1"), "cause": cause, "message": "m" }] });
+        let lacked = json!({ "missing": ["ab=2"] });
+        let had = json!({ "installed": ["ab=2"] });
+        let got = json!({ "missing": ["ab=2"], "installed": ["ab=2"] });
+        let partial = json!({ "installed": ["ab=2"], "error": "e" });
+
+        for (builds, listing, state) in [
+            (&got, offers("ab=2"), Installed),
+            (&got, blocks("NotRunning"), NotRunning),
+            (&got, json!({ "error": "e" }), Unknown),
+            (&lacked, offers("ab=1"), Pending),
+            (&lacked, blocks("Held"), Failed),
+            (&lacked, json!({}), Failed),
+            (&had, json!({}), Unchanged),
+            (&had, json!({ "unreachable": ["e"] }), Unknown),
+            (&partial, json!({}), Unknown),
+            (&json!({}), offers("ab=1"), Unknown),
+        ] {
+            let result = judge(builds.clone(), listing.clone());
+            assert_eq!(result, (state, state == Installed), "{builds} {listing}");
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! Tests the notification webhook from the controller, which sends the real notifications.
+
+use std::time::{Duration, Instant};
+
+use cluster::json::status_of;
+use engine::{Error, Result};
+use jiff::Timestamp;
+use serde_json::json;
+use updates::names::{INSTANCE, NAMESPACE, TEST_NOTIFICATION_ANNOTATION};
+
+use super::super::client::{UpdateObjects, missing_manager};
+use super::super::status_fields::StatusFields;
+
+/// The maximum time to wait for the result, which covers a leader election and one delivery.
+const RESULT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Requests a test notification, and waits for the result. `report` receives the outcome.
+///
+/// # Errors
+/// Fails if notifications are disabled, if the delivery fails, or if the controller does not respond.
+pub async fn test_notification(objects: &UpdateObjects, report: impl Fn(&str)) -> Result<()> {
+    if objects
+        .read_manager_json()
+        .await?
+        .pointer("/spec/notify")
+        .is_none()
+    {
+        return Err(
+            Error::failed("cannot send a test notification: notifications are disabled")
+                .hint("set `notify: {}` in the update settings"),
+        );
+    }
+
+    let request = Timestamp::now().to_string();
+    let patch = json!({ "metadata": { "annotations": { TEST_NOTIFICATION_ANNOTATION: request } } });
+    objects
+        .patch(&objects.managers, INSTANCE, &patch)
+        .await?
+        .ok_or_else(missing_manager)?;
+    if objects.dry_run {
+        report(&objects.describe_change("requested a test notification"));
+        return Ok(());
+    }
+
+    let started_at = Instant::now();
+    while started_at.elapsed() < RESULT_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let status: StatusFields = status_of(&objects.read_manager_json().await?);
+        let Some(test) = status
+            .notification_test
+            .filter(|test| test.request == request)
+        else {
+            continue;
+        };
+
+        if let Some(error) = test.error {
+            return Err(Error::failed(format!("cannot deliver the test notification: {error}"))
+                .hint(format!("check the key `url` of the Secret smartup-notify in the namespace {NAMESPACE}")));
+        }
+        report("The webhook accepted the test notification.");
+        return Ok(());
+    }
+
+    Err(Error::failed(format!(
+        "the controller reported no result for the test notification within {}s",
+        RESULT_TIMEOUT.as_secs()
+    ))
+    .hint(format!(
+        "run `kubectl -n {NAMESPACE} get pods` to check the controller"
+    )))
+}

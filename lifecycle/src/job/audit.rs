@@ -1,0 +1,51 @@
+//! Jobs that report the installed and the missing updates of a host. The jobs need no cluster.
+
+use std::path::Path;
+
+use engine::{Error, HostFacts, Result};
+use operator::StoredHistory;
+use packages::HostAccess;
+use serde::{Deserialize, Serialize};
+use updates::PackageName;
+use updates::api::{PackageSelection, UpdateListing};
+
+use super::{Job, JobContext};
+
+/// A job that returns the node name and the update history of the host. A host that cannot be a
+/// node returns its hostname.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct GetUpdateHistory;
+
+impl Job for GetUpdateHistory {
+    type Output = (String, StoredHistory);
+    const RUNS_IN_ANY_CLUSTER: bool = true;
+
+    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
+        if !rustix::process::geteuid().is_root() {
+            return Err(
+                Error::refused("reading the updates of a host requires root")
+                    .hint("run the command as root"),
+            );
+        }
+
+        let node = match HostFacts::gather().await.and_then(|f| k3s::node_name(&f)) {
+            Ok(name) => name.to_string(),
+            Err(_) => rustix::system::uname().nodename().to_string_lossy().into(),
+        };
+        Ok((node, StoredHistory::read(Path::new("/"))))
+    }
+}
+
+/// A job that refreshes the package lists, and returns the updates that the host lacks under its
+/// own policy. The job installs nothing.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ListMissingUpdates;
+
+impl Job for ListMissingUpdates {
+    type Output = UpdateListing<PackageName>;
+    const RUNS_IN_ANY_CLUSTER: bool = true;
+
+    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
+        operator::check_packages(&HostAccess::this_host(), &PackageSelection::default()).await
+    }
+}

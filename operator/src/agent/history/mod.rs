@@ -1,0 +1,130 @@
+//! The update history on the host.
+//!
+//! The update agent records the requested builds before an installation, and the result of the
+//! whole update at the end. In between, the task runner records the outcome of each build, because
+//! the task runner outlives the operator. A history that cannot be written never blocks an update.
+
+mod record;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use std::path::Path;
+use std::time::Duration;
+
+use engine::{Context as _, Result};
+use packages::{HostAccess, PackageManager};
+use updates::api::{NodeUpdate, Phase, UpdateRun};
+use updates::{K3sUpdate, PackageName, TransactionId};
+
+pub use self::record::UpdateRecord;
+use self::record::{limit_changes, settle};
+pub use self::store::StoredHistory;
+use self::store::edit_record;
+use super::task::{HostTask, InstallItems, TaskKind, TaskLog};
+
+/// The timeout for listing the installed packages, which normally takes less than a second.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn log_failure(result: Result<()>) {
+    if let Err(e) = result {
+        tracing::warn!("cannot write the update history: {}", e.chain());
+    }
+}
+
+/// Records the requested builds if `action` installs packages.
+pub(super) fn record_request(root: &Path, object: &NodeUpdate, action: &TaskKind) {
+    if let TaskKind::Install { items, .. } = action
+        && let InstallItems::Packages(requested) = items
+        && let Some(transaction) = &object.spec.transaction
+    {
+        let listing = object.status.as_ref().and_then(|s| s.packages.as_ref());
+        let listed = listing.map_or(&[][..], |listing| &listing.available);
+        log_failure(edit_record(root, &transaction.id, |record, now| {
+            record.add_requested(requested, listed, now);
+        }));
+    }
+}
+
+/// Records the result of an update that is finishing, and copies the changes from the host to the
+/// update's entry in `history`.
+pub(super) fn record_result(root: &Path, object: &NodeUpdate, history: &mut [UpdateRun]) {
+    if let Some(transaction) = &object.spec.transaction
+        && transaction.phase == Phase::Finalizing
+        && let Some(run) = history.iter_mut().find(|r| r.transaction == transaction.id)
+    {
+        // The flag remains set if the record is unreadable.
+        run.changes_omitted = true;
+        log_failure(edit_record(root, &transaction.id, |record, _| {
+            run.changes = std::mem::take(record.changes_mut());
+            run.changes_omitted = false;
+            *record = UpdateRecord::Finished(Box::new(run.clone()));
+        }));
+        limit_changes(history);
+    }
+}
+
+/// Returns the k3s release that a task installs or repairs.
+fn requested_k3s(action: &TaskKind) -> Option<PackageName> {
+    match action {
+        TaskKind::Install {
+            items: InstallItems::K3s(K3sUpdate::Release(release)),
+            ..
+        }
+        | TaskKind::Recover {
+            k3s: Some(K3sUpdate::Release(release)),
+            ..
+        } => K3sUpdate::release_package(release).ok(),
+        _ => None,
+    }
+}
+
+/// Returns the release of this host's k3s binary, or `None` if the release is unknown.
+async fn installed_k3s() -> Option<PackageName> {
+    Box::pin(k3s::Installation::load()).await.ok()?;
+    K3sUpdate::release_package(&k3s::version_of(&k3s::paths::binary()).await?).ok()
+}
+
+/// Records the current k3s release of this host if `task` replaces the release.
+pub(super) async fn record_old_k3s(task: &HostTask) {
+    if let (Some(id), Some(release)) = (&task.transaction, requested_k3s(&task.action)) {
+        let installed = installed_k3s().await.filter(|old| *old != release);
+        log_failure(edit_record(Path::new("/"), id, |record, now| {
+            let change = record.change_to(&release, now);
+            change.from = change.from.take().or(installed);
+        }));
+    }
+}
+
+/// Records which builds this host has after an installation or a repair. If the host cannot be
+/// queried, the outcomes remain unknown.
+pub(super) async fn record_outcomes(host: &HostAccess, task: &HostTask, log: &TaskLog) {
+    let Some(id) = &task.transaction else { return };
+    let changes_packages = match &task.action {
+        TaskKind::Install { items, .. } => matches!(items, InstallItems::Packages(_)),
+        TaskKind::Recover { k3s, .. } => k3s.is_none(),
+        _ => false,
+    };
+
+    if changes_packages {
+        log_failure(record_packages(host, id, log).await);
+    } else if let Some(release) = requested_k3s(&task.action)
+        && let Some(installed) = installed_k3s().await
+    {
+        log_failure(edit_record(Path::new("/"), id, |record, now| {
+            settle(record.change_to(&release, now), installed == release, now);
+        }));
+    }
+}
+
+async fn record_packages(host: &HostAccess, id: &TransactionId, log: &TaskLog) -> Result<()> {
+    let query = PackageManager::detect(host)?.installed(host);
+    let installed = tokio::time::timeout(QUERY_TIMEOUT, query)
+        .await
+        .context("cannot list the installed packages")??;
+
+    let attempted = log.transaction.clone().unwrap_or_default();
+    edit_record(Path::new("/"), id, |record, now| {
+        record.settle_packages(&attempted, &installed, now);
+    })
+}

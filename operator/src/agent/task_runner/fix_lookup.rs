@@ -1,0 +1,37 @@
+//! The part of an update check that serves `smartup updates run --package` and `--cve`.
+
+use std::time::Duration;
+
+use engine::{Error, Result};
+use packages::{HostAccess, PackageManager};
+use updates::api::FixLookup;
+
+use crate::agent::task::{CheckResult, FixTask};
+
+/// The timeout for a lookup. The rest of the 15 minutes of a check is for the listing.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+/// Returns the builds for a request. `check` is the result of the listing that has just finished.
+pub(super) async fn run(host: &HostAccess, task: &FixTask, check: &CheckResult) -> FixLookup {
+    let result = tokio::time::timeout(LOOKUP_TIMEOUT, look_up(host, task, check)).await;
+    match result {
+        Ok(Ok(lookup)) => lookup,
+        Ok(Err(e)) => task.failed(&e.chain()),
+        Err(_) => task.failed("the lookup timed out; use --package"),
+    }
+}
+
+async fn look_up(host: &HostAccess, task: &FixTask, check: &CheckResult) -> Result<FixLookup> {
+    let manager = PackageManager::detect(host)?;
+    match (task, &check.packages) {
+        (FixTask::Confirm(lookup), _) => {
+            let mut lookup = lookup.clone();
+            lookup.confirm(&manager.installed(host).await?);
+            Ok(lookup)
+        }
+        (FixTask::LookUp(request), Some(Ok(listed))) => {
+            manager.look_up_fixes(host, request, listed).await
+        }
+        (FixTask::LookUp(_), _) => Err(Error::failed("the check for updates failed")),
+    }
+}

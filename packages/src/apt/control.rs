@@ -1,0 +1,177 @@
+//! Package records in the format of deb-control(5), and the relations between the packages.
+
+use std::cmp::Ordering;
+
+use deb_version::compare_versions;
+
+/// A reference to a real or virtual package, such as `libc6 (>= 2.36)`.
+#[derive(Debug)]
+pub(super) struct Relation {
+    pub name: String,
+    pub arch: Option<String>,
+    operator: String,
+    version: Option<String>,
+}
+
+impl Relation {
+    fn parse(text: &str) -> Self {
+        let (name, bound) = text.split_once('(').unwrap_or((text, ""));
+        let mut name = name.trim().split(':').map(str::to_owned);
+        let version = bound.trim_matches(|c: char| c.is_whitespace() || "<=>)".contains(c));
+        Self {
+            name: name.next().unwrap_or_default(),
+            arch: name.next(),
+            operator: bound.matches(['<', '=', '>']).collect(),
+            version: (!version.is_empty()).then(|| version.to_owned()),
+        }
+    }
+
+    /// Returns true if `build` is or provides the package in an accepted version.
+    fn matches(&self, build: &Build) -> bool {
+        (build.name == self.name && self.accepts(Some(&build.version)))
+            || build.provides.iter().any(|provided| {
+                provided.name == self.name && self.accepts(provided.version.as_deref())
+            })
+    }
+
+    fn accepts(&self, version: Option<&str>) -> bool {
+        let Some(bound) = &self.version else {
+            return true;
+        };
+        // `compare_versions` requires ASCII, like dpkg.
+        let version = version.filter(|version| version.is_ascii() && bound.is_ascii());
+        // The obsolete operators `<` and `>` include equality (Debian Policy Manual, section 7.1).
+        version.is_some_and(|version| match compare_versions(version, bound) {
+            Ordering::Less => self.operator.starts_with('<'),
+            Ordering::Equal => !["<<", ">>"].contains(&self.operator.as_str()),
+            Ordering::Greater => self.operator.starts_with('>'),
+        })
+    }
+}
+
+impl std::fmt::Display for Relation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.version {
+            Some(version) => write!(f, "{} ({} {version})", self.name, self.operator),
+            None => f.write_str(&self.name),
+        }
+    }
+}
+
+/// The record of one version of a package.
+#[derive(Debug, Default)]
+pub(super) struct Build {
+    pub name: String,
+    /// The name that apt uses, which has the suffix `:ARCH` for a foreign architecture.
+    pub id: String,
+    pub version: String,
+    /// The architecture. A package for all architectures counts as native.
+    pub arch: String,
+    multi_arch: String,
+    /// The download size in bytes.
+    pub size: Option<u64>,
+    pub installed: bool,
+    pub held: bool,
+    /// True if the repository offers the build to only some hosts.
+    pub phased: bool,
+    /// The dependencies. Each dependency is a list of alternatives.
+    pub depends: Vec<Vec<Relation>>,
+    /// The relations of the fields `Breaks` and `Conflicts`.
+    pub conflicts: Vec<Relation>,
+    provides: Vec<Relation>,
+}
+
+impl Build {
+    /// Parses the output of `apt-cache show` or `dpkg-query --status`. `native` is the architecture
+    /// of the host.
+    pub(super) fn parse_all(records: &str, native: &str) -> Vec<Self> {
+        let builds = records.split("\n\n").map(|text| Self::parse(text, native));
+        builds.filter(|build| !build.name.is_empty()).collect()
+    }
+
+    fn parse(record: &str, native: &str) -> Self {
+        let mut build = Self {
+            arch: native.to_owned(),
+            ..Self::default()
+        };
+        let unfolded = record.replace("\n ", " ").replace("\n\t", " ");
+        for (field, value) in unfolded.lines().filter_map(|line| line.split_once(':')) {
+            let value = value.trim();
+            let items = value.split(',').filter(|item| !item.trim().is_empty());
+            match field.to_ascii_lowercase().as_str() {
+                "package" => build.name = value.to_ascii_lowercase(),
+                "version" => value.clone_into(&mut build.version),
+                "architecture" if value != "all" => value.clone_into(&mut build.arch),
+                "multi-arch" => value.clone_into(&mut build.multi_arch),
+                "size" => build.size = value.parse().ok(),
+                "phased-update-percentage" => build.phased = value != "100",
+                "status" => {
+                    build.held = value.starts_with("hold ");
+                    build.installed =
+                        !value.ends_with("not-installed") && !value.ends_with("config-files");
+                }
+                "depends" | "pre-depends" => build
+                    .depends
+                    .extend(items.map(|item| item.split('|').map(Relation::parse).collect())),
+                "breaks" | "conflicts" => build.conflicts.extend(items.map(Relation::parse)),
+                "provides" => build.provides.extend(items.map(Relation::parse)),
+                _ => {}
+            }
+        }
+
+        build.id = if build.arch == native {
+            build.name.clone()
+        } else {
+            format!("{}:{}", build.name, build.arch)
+        };
+        build
+    }
+
+    /// Returns the name of the package and the names of the virtual packages that it provides.
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        let provided = self.provides.iter().map(|relation| relation.name.as_str());
+        std::iter::once(self.name.as_str()).chain(provided)
+    }
+
+    /// Returns true if this build satisfies one of the `alternatives` on which `owner` depends.
+    pub(super) fn satisfies(&self, alternatives: &[Relation], owner: &Self) -> bool {
+        alternatives.iter().any(|relation| {
+            relation.matches(self)
+                && match relation.arch.as_deref() {
+                    Some("any") => true,
+                    Some(arch) => self.arch == arch,
+                    None => self.arch == owner.arch || self.multi_arch == "foreign",
+                }
+        })
+    }
+
+    /// Returns true if the builds of two packages cannot be installed at the same time.
+    pub(super) fn conflicts_with(&self, other: &Self) -> bool {
+        if self.name == other.name {
+            // All architectures of a package must have the same version.
+            return self.version != other.version || self.multi_arch != "same";
+        }
+        self.rejects(other) || other.rejects(self)
+    }
+
+    fn rejects(&self, other: &Self) -> bool {
+        self.conflicts.iter().any(|relation| {
+            let arch = relation.arch.as_deref();
+            relation.matches(other) && arch.is_none_or(|arch| arch == "any" || arch == other.arch)
+        })
+    }
+
+    /// Returns true if this build depends on a different version of the package `other`.
+    pub(super) fn needs_other_version_of(&self, other: &Self) -> bool {
+        self.depends.iter().any(|alternatives| {
+            let mismatch = |r: &Relation| r.name == other.name && !r.matches(other);
+            alternatives.iter().all(mismatch)
+        })
+    }
+}
+
+impl std::fmt::Display for Build {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}={}", self.id, self.version)
+    }
+}

@@ -1,0 +1,123 @@
+//! Finds the builds that update a named package or fix a vulnerability.
+
+mod advisories;
+mod changelogs;
+
+use std::collections::BTreeSet;
+
+use engine::{Error, Result};
+use updates::api::{BlockCause, FixBuilds, FixLookup, FixRequest};
+use updates::{FoundUpdate, NamePattern, PackageName, matches_wildcard};
+
+use crate::{HostAccess, PackageManager};
+
+impl PackageManager {
+    /// Finds the builds for each target of `request`. `listed` contains the updates that the host
+    /// lacks. Uses the metadata of the last refresh, and installs nothing. With apt, a CVE lookup
+    /// downloads about one package of each pending source package.
+    ///
+    /// # Errors
+    /// Fails if the package manager fails, or if it has no CVE data and the request has a CVE ID.
+    pub async fn look_up_fixes(
+        self,
+        host: &HostAccess,
+        request: &FixRequest,
+        listed: &[FoundUpdate<PackageName>],
+    ) -> Result<FixLookup> {
+        let listed: Vec<_> = listed
+            .iter()
+            .filter(|update| !matches!(update.blocked, Some((BlockCause::NotRunning, _))))
+            .collect();
+        let (installed, sources) = if self == Self::Apt {
+            let sources = changelogs::installed_sources(host).await?;
+            (sources.keys().cloned().collect(), sources)
+        } else {
+            (self.installed(host).await?, changelogs::Sources::new())
+        };
+
+        let by_name = |name| named_builds(name, &listed, &installed, &sources);
+        let mut targets: Vec<_> = request.packages.iter().map(by_name).collect();
+        match self {
+            _ if request.cves.is_empty() => {}
+            Self::Apt => {
+                targets.extend(changelogs::look_up(host, &request.cves, &listed, &sources).await?);
+            }
+            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper | Self::TransactionalUpdate => {
+                for cve in &request.cves {
+                    targets.push(advisories::look_up(self, host, cve, &installed).await?);
+                }
+            }
+            Self::Pacman | Self::Image(_) => {
+                return Err(Error::failed(
+                    "the package manager of the host has no CVE data; use --package",
+                ));
+            }
+        }
+
+        Ok(FixLookup {
+            request: request.at.clone(),
+            targets,
+        })
+    }
+}
+
+/// Returns the newest update of each package that matches `name`. The name of a Debian source
+/// package also matches, because an update of `openssl` alone would leave `libssl3` vulnerable.
+fn named_builds(
+    name: &NamePattern,
+    listed: &[&FoundUpdate<PackageName>],
+    installed: &BTreeSet<PackageName>,
+    sources: &changelogs::Sources,
+) -> FixBuilds {
+    let is_named = |build: &PackageName| {
+        let mut names = std::iter::once(build).chain(sources.get(build));
+        names.any(|other| matches_wildcard(name.as_str(), other.name()))
+    };
+
+    let mut updates = listed.to_vec();
+    updates.retain(|update| {
+        let old = update.installed.as_ref();
+        old.is_some_and(|old| is_named(old) || is_named(&update.name))
+    });
+    // An installable build takes precedence over a newer blocked build.
+    updates.sort_by(|a, b| {
+        (a.name.name(), a.blocked.is_some())
+            .cmp(&(b.name.name(), b.blocked.is_some()))
+            .then_with(|| b.name.cmp_version(&a.name))
+    });
+    updates.dedup_by(|a, b| a.name.name() == b.name.name());
+
+    let is_current = |build: &&PackageName| {
+        is_named(build) && updates.iter().all(|u| u.name.name() != build.name())
+    };
+    FixBuilds {
+        missing: updates.iter().map(|update| update.name.clone()).collect(),
+        installed: installed.iter().filter(is_current).cloned().collect(),
+        ..FixBuilds::new(name.as_str())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_source_name_selects_the_newest_build_of_its_libraries() {
+        let build = |text: &str| text.parse::<PackageName>().unwrap();
+        let update = |old, new| FoundUpdate {
+            installed: Some(build(old)),
+            ..build(new).into()
+        };
+        let listed = [
+            &update("libssl3=1", "libssl3=9"),
+            &update("libssl3=1", "libssl3=10"),
+            &update("bash=1", "bash=2"),
+        ];
+        let sources = [(build("libssl3=1"), build("openssl=1"))].into();
+        let installed = ["libssl3=1", "bash=1", "openssl=10"].map(build).into();
+
+        let found = named_builds(&"openssl".parse().unwrap(), &listed, &installed, &sources);
+        assert_eq!(found.missing, [build("libssl3=10")]);
+        assert_eq!(found.installed, [build("openssl=10")]);
+    }
+}

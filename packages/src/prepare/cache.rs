@@ -1,0 +1,222 @@
+//! Bounds the package cache. The only cache is the download directory of the package manager, so
+//! no package is stored twice.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use engine::{Result, directory_entries, remove_file};
+use updates::PackageName;
+
+use crate::output::{check_output, command_error};
+use crate::{HostAccess, PackageManager, PackageTransaction};
+
+/// Maximum size in bytes of the cached packages that no pending update needs. The old and the new
+/// packages of a typical update fit, including a kernel of about 100 MiB.
+pub(super) const CACHE_LIMIT: u64 = 512 << 20;
+/// Levels of subdirectories in the cache of an rpm-based package manager. yum has the most:
+/// `ARCH/RELEASE/REPOSITORY/packages`.
+const RPM_CACHE_DEPTH: u8 = 4;
+
+/// The state of the transaction for which the cache is trimmed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TransactionState {
+    /// The new builds are still needed, and do not count against the limit.
+    Pending,
+    Installed,
+}
+
+/// A package name, and a version without the epoch. The names of rpm files omit the epoch.
+type Build = (String, String);
+
+#[derive(Debug)]
+struct CachedFile {
+    path: PathBuf,
+    build: Build,
+    bytes: u64,
+    /// The inode change time in seconds. apt copies the modification time from the server.
+    stored_at: i64,
+}
+
+/// Deletes the files that [`surplus_files`] selects. A failure must not stop an update, and is only
+/// logged.
+pub(super) async fn trim_cache(
+    manager: PackageManager,
+    host: &HostAccess,
+    transaction: &PackageTransaction,
+    state: TransactionState,
+    limit: u64,
+) {
+    let trimmed = list_cache(manager, host).await.and_then(|files| {
+        surplus_files(files, transaction, state, limit)
+            .iter()
+            .try_for_each(|file| remove_file(&file.path).map(drop))
+    });
+    if let Err(e) = trimmed {
+        tracing::warn!("cannot clean the package cache: {}", e.chain());
+    }
+}
+
+/// Returns the files to delete. Of a package in `transaction`, only the old and the new build can
+/// remain. Those builds have priority within `limit`, followed by the most recent downloads.
+fn surplus_files(
+    mut files: Vec<CachedFile>,
+    transaction: &PackageTransaction,
+    state: TransactionState,
+    limit: u64,
+) -> Vec<CachedFile> {
+    let build_of = |package: &PackageName| new_build(package.name(), &package.version());
+    let replaced = transaction.changes.iter().filter_map(|c| c.from.as_ref());
+    let old: BTreeSet<_> = replaced.map(build_of).collect();
+    let new: BTreeSet<_> = transaction.packages().map(build_of).collect();
+    let names: BTreeSet<_> = transaction.packages().map(PackageName::name).collect();
+
+    if state == TransactionState::Pending {
+        files.retain(|file| !new.contains(&file.build));
+    }
+    files.sort_by_key(|f| Reverse((old.contains(&f.build), new.contains(&f.build), f.stored_at)));
+
+    let mut room = limit;
+    files.retain(|CachedFile { build, bytes, .. }| {
+        let is_superseded =
+            names.contains(build.0.as_str()) && !old.contains(build) && !new.contains(build);
+        let is_surplus = is_superseded || *bytes > room;
+        if !is_surplus {
+            room -= bytes;
+        }
+        is_surplus
+    });
+    files
+}
+
+async fn list_cache(manager: PackageManager, host: &HostAccess) -> Result<Vec<CachedFile>> {
+    const ACTION: &str = "locate the package cache";
+    let list = |directory: &str, depth| package_files(&host.host_path(directory), depth);
+
+    Ok(match manager {
+        PackageManager::Apt => {
+            let query = ["apt-config", "shell", "DIRECTORY", "Dir::Cache::Archives/d"];
+            let out = host.run_command(&query).await?;
+            let directory = out.stdout.split('\'').nth(1);
+            let directory = directory.ok_or_else(|| command_error(ACTION, &out))?;
+            let mut files = list(directory, 0);
+            files.extend(list(&format!("{directory}partial"), 0));
+            files
+        }
+        PackageManager::Pacman => {
+            let out = host.run_command(&["pacman-conf", "CacheDir"]).await?;
+            check_output(ACTION, &out)?;
+            // pacman downloads into the first directory.
+            let first = out.stdout.lines().take(1);
+            first.flat_map(|directory| list(directory, 0)).collect()
+        }
+        PackageManager::Dnf4 => list("/var/cache/dnf", RPM_CACHE_DEPTH),
+        PackageManager::Dnf5 => list("/var/cache/libdnf5", RPM_CACHE_DEPTH),
+        PackageManager::Yum => list("/var/cache/yum", RPM_CACHE_DEPTH),
+        PackageManager::Zypper | PackageManager::TransactionalUpdate => {
+            list("/var/cache/zypp/packages", RPM_CACHE_DEPTH)
+        }
+        PackageManager::Image(_) => Vec::new(),
+    })
+}
+
+/// Lists the package files in `directory` and in `depth` levels below. Follows no symbolic links,
+/// and skips a directory that an administrator uses as an apt or pacman repository.
+fn package_files(directory: &Path, depth: u8) -> Vec<CachedFile> {
+    let mut files = Vec::new();
+    for entry in directory_entries(directory) {
+        let (Ok(metadata), Ok(name)) = (entry.metadata(), entry.file_name().into_string()) else {
+            continue;
+        };
+
+        if metadata.is_dir() && depth > 0 {
+            files.extend(package_files(&entry.path(), depth - 1));
+        } else if name.split('.').next() == Some("Packages") || name.contains(".db.tar") {
+            return Vec::new();
+        } else if metadata.is_file() {
+            files.extend(parse_file_name(&name).map(|build| CachedFile {
+                path: entry.path(),
+                build,
+                bytes: metadata.len(),
+                stored_at: metadata.ctime(),
+            }));
+        }
+    }
+    files
+}
+
+/// Parses the name of a deb, rpm or pacman file, including signatures and failed downloads.
+fn parse_file_name(file: &str) -> Option<Build> {
+    if let Some(stem) = file.trim_end_matches(".FAILED").strip_suffix(".deb") {
+        let mut parts = stem.split('_');
+        return Some(new_build(parts.next()?, &parts.next()?.replace("%3a", ":")));
+    }
+
+    let (build, _arch) = match file.strip_suffix(".rpm") {
+        Some(stem) => stem.rsplit_once('.')?,
+        None => file.split_once(".pkg.tar")?.0.rsplit_once('-')?,
+    };
+    let (rest, release) = build.rsplit_once('-')?;
+    let (name, version) = rest.rsplit_once('-')?;
+    Some(new_build(name, &format!("{version}-{release}")))
+}
+
+fn new_build(name: &str, version: &str) -> Build {
+    let version = version.split_once(':').map_or(version, |(_, rest)| rest);
+    (name.to_owned(), version.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::TransactionState::{Installed, Pending};
+    use super::*;
+    use crate::PackageChange;
+
+    #[test]
+    fn keeps_the_pending_builds_and_fills_the_limit_by_priority() {
+        for (package, file) in [
+            ("N:i386=1:V-1", "N_1%3aV-1_i386.deb"),
+            ("N-1:V-1.el9.x86_64", "N-V-1.el9.x86_64.rpm"),
+            ("N-1:V-1.any", "N-1:V-1-any.pkg.tar.zst"),
+        ] {
+            let fill = |form: &str, id: &str| {
+                let (name, version) = id.split_at(1);
+                form.replace('N', &format!("lib-{name}"))
+                    .replace('V', version)
+            };
+            let mut transaction = PackageTransaction::default();
+            transaction.changes.insert(PackageChange {
+                from: Some(fill(package, "a2").parse().unwrap()),
+                to: fill(package, "a3").parse().unwrap(),
+            });
+            let deleted = |state, limit| {
+                let ids = ["a1", "a2", "a3", "b1", "c1"].into_iter().zip(0..);
+                let files = ids.map(|(id, stored_at)| CachedFile {
+                    path: id.into(),
+                    build: parse_file_name(&fill(file, id)).unwrap(),
+                    bytes: 10,
+                    stored_at,
+                });
+                let surplus = surplus_files(files.collect(), &transaction, state, limit);
+                let ids: Vec<_> = surplus.iter().map(|f| f.path.to_str().unwrap()).collect();
+                ids.join(" ")
+            };
+
+            assert_eq!(deleted(Installed, 100), "a1");
+            assert_eq!(deleted(Installed, 30), "b1 a1");
+            assert_eq!(deleted(Installed, 19), "a3 c1 b1 a1");
+            assert_eq!(deleted(Pending, 0), "a2 c1 b1 a1");
+        }
+    }
+
+    #[test]
+    fn ignores_other_files_and_local_repositories() {
+        let cache = tempfile::tempdir().unwrap();
+        let add = |name: &str| {
+            std::fs::write(cache.path().join(name), "").unwrap();
+            package_files(cache.path(), 0).len()
+        };
+        assert_eq!(["lock", "aa_1_all.deb", "Packages.gz"].map(add), [0, 1, 0]);
+    }
+}

@@ -1,0 +1,262 @@
+//! Prepares an installation. A package that cannot be resolved or downloaded blocks only itself and
+//! the packages that depend on it.
+
+mod cache;
+pub(crate) mod first_cause;
+pub(crate) mod locks;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use engine::{Error, ErrorKind, Result};
+use updates::{BannedPackages, PackageName, is_host_problem};
+
+use self::cache::{CACHE_LIMIT, TransactionState, trim_cache};
+use crate::resolve::{DryRun, ExcludedPackage, ResolvedUpdate, resolve_requested};
+use crate::{HostAccess, PackageManager, PackageTransaction, apt, dnf, pacman, zypper};
+
+/// Maximum time to search for the packages that cannot be downloaded. Each attempt can wait for a
+/// network timeout, and the default of `timeouts.download` is one hour.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+
+impl PackageManager {
+    /// Downloads the largest part of `allowed` that can be installed without other builds. Checks
+    /// the free space first if `check_space` is true.
+    ///
+    /// # Errors
+    /// Fails if the host needs a repair, has too little space or stays locked, or if no package can
+    /// be downloaded.
+    pub async fn download_allowed(
+        self,
+        host: &HostAccess,
+        allowed: &BTreeSet<PackageName>,
+        check_space: bool,
+    ) -> Result<ResolvedUpdate> {
+        self.wait_until_idle(host).await?;
+        self.ensure_no_partial_installs(host, allowed).await?;
+        let planned = self.resolve_allowed(host, allowed).await?;
+        if planned.transaction.is_empty() {
+            return Ok(planned);
+        }
+
+        if check_space {
+            self.make_room(host, &planned.transaction).await?;
+        }
+        match self.download(host, &planned.transaction).await {
+            Ok(()) => return Ok(planned),
+            Err(e) if is_host_problem(&e.message) => return Err(e),
+            Err(e) => tracing::warn!("{}", e.chain()),
+        }
+
+        // A repository may have replaced a build since the last check.
+        self.refresh_metadata(host).await?;
+        let current = self.resolve_allowed(host, allowed).await?;
+        if current.transaction.is_empty() {
+            return Ok(current);
+        }
+        let Err(error) = self.download(host, &current.transaction).await else {
+            return Ok(current);
+        };
+
+        let error = with_remedy(error);
+        let mut rest = self
+            .download_rest(host, &current.transaction, &error)
+            .await?;
+        if rest.transaction.is_empty() && current.transaction == planned.transaction {
+            return Err(error);
+        }
+        rest.excluded.extend(current.excluded);
+        Ok(rest)
+    }
+
+    /// Limits the package cache to 512 MiB after the installation of `transaction`, and deletes
+    /// superseded builds. A failure is only logged.
+    pub async fn clean_cache(self, host: &HostAccess, transaction: &PackageTransaction) {
+        trim_cache(
+            self,
+            host,
+            transaction,
+            TransactionState::Installed,
+            CACHE_LIMIT,
+        )
+        .await;
+    }
+
+    /// Trims the cache before a download. If the space is insufficient, empties the cache.
+    async fn make_room(self, host: &HostAccess, transaction: &PackageTransaction) -> Result<()> {
+        let check_with = async |limit| {
+            trim_cache(self, host, transaction, TransactionState::Pending, limit).await;
+            self.check_download_space(host, transaction).await
+        };
+        match check_with(CACHE_LIMIT).await {
+            Err(e) if e.kind == ErrorKind::Refused => check_with(0).await,
+            checked => checked,
+        }
+    }
+
+    async fn refresh_metadata(self, host: &HostAccess) -> Result<()> {
+        match self {
+            Self::Apt => apt::refresh::refresh_repositories(host).await.map(drop),
+            Self::Dnf4 | Self::Dnf5 | Self::Yum => {
+                dnf::refresh_repositories(self, host).await.map(drop)
+            }
+            Self::Zypper | Self::TransactionalUpdate => {
+                zypper::refresh_repositories(host).await.map(drop)
+            }
+            Self::Pacman => pacman::refresh_repositories(host).await,
+            Self::Image(_) => Ok(()),
+        }
+    }
+
+    /// Downloads the largest possible part of a transaction whose download failed with `error`.
+    async fn download_rest(
+        self,
+        host: &HostAccess,
+        failed: &PackageTransaction,
+        error: &Error,
+    ) -> Result<ResolvedUpdate> {
+        let missing = match self {
+            // Arch Linux does not support partial upgrades.
+            Self::Pacman => return Err(error.clone()),
+            // Only apt continues after a failed file, so its cache shows the failures.
+            Self::Apt if error.kind == ErrorKind::Failed => {
+                apt::uncached_builds(host, failed).await?
+            }
+            _ => BTreeSet::new(),
+        };
+        let allowed = &failed.packages().cloned().collect::<BTreeSet<_>>() - &missing;
+
+        let started = Instant::now();
+        let attempt = async |subset: &BTreeSet<PackageName>| {
+            if started.elapsed() > SEARCH_TIMEOUT {
+                return Ok(Err(error.chain_with_hint()));
+            }
+            let transaction = match self.dry_run_within(host, subset, &allowed).await? {
+                Ok(transaction) => transaction,
+                rejected => return Ok(rejected),
+            };
+            match self.download(host, &transaction).await {
+                Ok(()) => Ok(Ok(transaction)),
+                Err(e) if is_host_problem(&e.message) => Err(e),
+                Err(e) => Ok(Err(with_remedy(e).chain_with_hint())),
+            }
+        };
+        let requested = &failed.wanted - &missing;
+        let mut rest = resolve_requested(&requested, &BannedPackages::default(), attempt).await?;
+
+        let reason = error.chain_with_hint();
+        rest.excluded
+            .splice(..0, exclude_all(&missing, &reason).excluded);
+        Ok(rest)
+    }
+
+    /// Ensures that no unrelated package is partially installed. apt would configure such a package
+    /// along with the update, and any failure would be attributed to the update. For other package
+    /// managers, runs the recovery instead.
+    async fn ensure_no_partial_installs(
+        self,
+        host: &HostAccess,
+        requested: &BTreeSet<PackageName>,
+    ) -> Result<()> {
+        if self != Self::Apt {
+            return self.recover(host, None).await;
+        }
+
+        let requested: BTreeSet<_> = requested.iter().map(PackageName::name).collect();
+        let mut partial = self.unclean_packages(host).await?;
+        partial.retain(|name| !requested.contains(name.as_str()));
+        if partial.is_empty() {
+            return Ok(());
+        }
+
+        Err(Error::refused(format!(
+            "partially installed packages require manual repair: {}",
+            partial.join(", ")
+        ))
+        .hint(
+            "on the node: (1) list the affected packages with `dpkg --audit`, (2) run `dpkg \
+             --configure -a`, (3) run `apt-get -f install`",
+        ))
+    }
+
+    /// Resolves the largest part of `allowed` that needs no other builds. On Arch Linux, the
+    /// transaction contains either all available upgrades or nothing.
+    ///
+    /// # Errors
+    /// Fails if the package manager fails.
+    pub async fn resolve_allowed(
+        self,
+        host: &HostAccess,
+        allowed: &BTreeSet<PackageName>,
+    ) -> Result<ResolvedUpdate> {
+        let refuse_partial = |cause: String| {
+            let reason = format!("pacman does not support partial upgrades, and {cause}");
+            Ok(exclude_all(allowed, &reason))
+        };
+        let omitted = self.omitted_upgrades(host, allowed).await?;
+        if !omitted.is_empty() {
+            return refuse_partial(format!("the update omits {}", omitted.join(", ")));
+        }
+
+        // A new package is installed only as a dependency, unless the package replaces an installed
+        // package.
+        let installed = self.installed(host).await?;
+        let names: BTreeSet<_> = installed.iter().map(PackageName::name).collect();
+        let is_new = |package: &PackageName| !names.contains(package.name());
+        let successors = if allowed.iter().any(is_new) {
+            self.successors(host).await?
+        } else {
+            BTreeMap::new()
+        };
+        let mut requested = allowed - &installed;
+        requested.retain(|package| !is_new(package) || successors.contains_key(package));
+
+        let resolved = resolve_requested(&requested, &BannedPackages::default(), async |subset| {
+            self.dry_run_within(host, subset, allowed).await
+        })
+        .await?;
+        match resolved.excluded.first() {
+            Some(ExcludedPackage { package, reason }) if self == Self::Pacman => {
+                refuse_partial(format!("{package} cannot be installed: {reason}"))
+            }
+            _ => Ok(resolved),
+        }
+    }
+
+    /// Simulates the installation of `requested`, and rejects any build outside `allowed`.
+    async fn dry_run_within(
+        self,
+        host: &HostAccess,
+        requested: &BTreeSet<PackageName>,
+        allowed: &BTreeSet<PackageName>,
+    ) -> Result<DryRun> {
+        Ok(self
+            .dry_run(host, requested)
+            .await?
+            .and_then(|transaction| {
+                if let Some(other) = transaction.packages().find(|p| !allowed.contains(p)) {
+                    return Err(format!("requires {other}, which is not part of the update"));
+                }
+                Ok(transaction)
+            }))
+    }
+}
+
+fn exclude_all(packages: &BTreeSet<PackageName>, reason: &str) -> ResolvedUpdate {
+    let excluded = packages.iter().map(|package| ExcludedPackage {
+        package: package.clone(),
+        reason: reason.to_owned(),
+    });
+    ResolvedUpdate {
+        transaction: PackageTransaction::default(),
+        excluded: excluded.collect(),
+    }
+}
+
+/// Adds a hint to the error of a download. A refusal already has a hint.
+fn with_remedy(error: Error) -> Error {
+    if error.kind == ErrorKind::Refused {
+        return error;
+    }
+    error.hint("check the repository, or skip the version with `smartup updates ban`")
+}

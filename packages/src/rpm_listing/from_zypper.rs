@@ -1,0 +1,167 @@
+//! Queries zypper for the facts of a [`Catalog`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use engine::Result;
+use updates::PackageName;
+use updates::api::BlockCause;
+
+use super::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
+use crate::output::check_output;
+use crate::zypper::{
+    find_successors, full_upgrade, is_success, list_security_fixes, parse_xml, solvable_build,
+    zypper_command, zypper_error,
+};
+use crate::{HostAccess, PackageTransaction};
+
+const METADATA_SCRIPT: &str = include_str!("primary.sh");
+/// The exit code of a search without results. See zypper(8), EXIT CODES.
+const NOT_FOUND: i32 = 104;
+
+/// Adds the updates, blocks and fixes to a catalog of installed builds. Returns the transaction of
+/// a full upgrade, or `None` if zypper refuses a full upgrade.
+pub(super) async fn fill_catalog(
+    host: &HostAccess,
+    catalog: &mut Catalog,
+) -> Result<Option<PackageTransaction>> {
+    catalog.priorities = enabled_repositories(host).await?;
+    catalog.fixes = list_security_fixes(host).await?;
+    let transaction = full_upgrade(host).await?;
+    if let Some(transaction) = &transaction {
+        catalog.successors = find_successors(host, transaction).await?;
+    }
+
+    let newest = query_builds(host, &["list-updates", "--all"]).await?;
+    let candidates = transaction.iter().flat_map(PackageTransaction::packages);
+    let names = newest.keys().chain(candidates).map(|p| p.name().to_owned());
+    catalog.offered = providers(host, &names.collect()).await?;
+    for (name, build) in newest {
+        catalog.offered.entry(name).or_insert(build);
+    }
+
+    let locked = query_builds(host, &["locks", "--solvables"]).await?;
+    let frozen = locked.keys().filter(|p| catalog.installed.contains_key(p));
+    let frozen: BTreeSet<_> = frozen.map(PackageName::name).collect();
+    for build in catalog.offered.keys() {
+        if locked.contains_key(build) || frozen.contains(build.name()) {
+            let message = format!(
+                "{} is locked; find the lock with `zypper locks`, and run `zypper removelock`",
+                build.name()
+            );
+            catalog
+                .blocks
+                .insert(build.clone(), (BlockCause::Held, message));
+        }
+    }
+
+    // zypper installs a build that its vendor has retracted if the exact version is requested.
+    let search = [
+        "search",
+        "--details",
+        "--match-exact",
+        "--provides",
+        "retracted-patch-package()",
+    ];
+    for build in query_builds(host, &search).await?.into_keys() {
+        let message = format!("the vendor has retracted {build}; wait for a newer version");
+        catalog.blocks.insert(build, (BlockCause::Pinned, message));
+    }
+    Ok(transaction)
+}
+
+/// Returns the builds that provide any of the capability names.
+pub(super) async fn providers(host: &HostAccess, names: &BTreeSet<String>) -> Result<Builds> {
+    if names.is_empty() {
+        return Ok(Builds::new());
+    }
+    let names = names
+        .iter()
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .join(" ");
+    let aliases = enabled_repositories(host).await?.into_keys();
+
+    let argv: Vec<_> = WITHOUT_SYMBOLS
+        .into_iter()
+        .chain(["bash", "-c", METADATA_SCRIPT, "bash", &names])
+        .map(str::to_owned)
+        .chain(aliases.map(|alias| format!("/var/cache/zypp/raw/{}", alias.replace('/', "_"))))
+        .collect();
+    let out = host.run_command(&argv).await?;
+    check_output("read package metadata", &out)?;
+    parse_builds(&out.stdout)
+}
+
+/// Returns the alias and the priority of each enabled repository.
+async fn enabled_repositories(host: &HostAccess) -> Result<BTreeMap<String, i32>> {
+    let xml = query(host, &["repos"]).await?;
+    Ok(parse_xml(&xml)?
+        .descendants()
+        .filter(|node| node.has_tag_name("repo") && node.attribute("enabled") == Some("1"))
+        .filter_map(|node| {
+            let priority = node.attribute("priority")?.parse().ok()?;
+            Some((node.attribute("alias")?.to_owned(), priority))
+        })
+        .collect())
+}
+
+/// Returns the builds in the output of a subcommand. The only metadata is the repository, if any.
+async fn query_builds(host: &HostAccess, arguments: &[&str]) -> Result<Builds> {
+    let xml = query(host, arguments).await?;
+    let mut builds = Builds::new();
+    for node in parse_xml(&xml)?.descendants() {
+        if node.attribute("kind") == Some("package")
+            && let Some(name) = solvable_build(node, "edition", "arch")
+        {
+            let aliases = node
+                .children()
+                .filter_map(|source| source.attribute("alias"));
+            builds
+                .entry(name)
+                .or_default()
+                .repositories
+                .extend(aliases.map(str::to_owned));
+        }
+    }
+    Ok(builds)
+}
+
+async fn query(host: &HostAccess, arguments: &[&str]) -> Result<String> {
+    let argv = zypper_command(&[&["--no-refresh"], arguments].concat());
+    let out = host.run_command(&argv).await?;
+    if is_success(&out) || out.code == Some(NOT_FOUND) {
+        Ok(out.stdout)
+    } else {
+        Err(zypper_error("list available updates", &out))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_the_cached_metadata_with_and_without_line_breaks() {
+        let fixture = include_str!("../../fixtures/zypper-primary.xml");
+        for xml in [fixture.to_owned(), fixture.replace('\n', "")] {
+            let root = tempfile::tempdir().unwrap();
+            std::fs::create_dir_all(root.path().join("lab/repodata")).unwrap();
+            std::fs::write(root.path().join("lab/repodata/primary.xml"), xml).unwrap();
+            let out = std::process::Command::new("bash")
+                .args(["-c", METADATA_SCRIPT, "bash", "lab-base lab-needy"])
+                .arg(root.path().join("lab"))
+                .output()
+                .unwrap();
+
+            let builds = parse_builds(&String::from_utf8(out.stdout).unwrap()).unwrap();
+            let [base, needy] = builds.values().collect::<Vec<_>>()[..] else {
+                panic!("{builds:?}");
+            };
+            assert_eq!(base.download, Some(6333));
+            assert_eq!(base.published, "2026-11-21T15:24:48Z".parse().ok());
+            assert!(base.repositories.iter().eq(["lab"]));
+            assert!(base.provides.iter().eq(["lab-base = 2-1"]));
+            assert!(needy.requires.iter().eq(["lab-base >= 2"]));
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Lists the updates that a host with dnf, yum or zypper lacks. This module and the `from_` modules
+//! query the tools. The other modules are pure.
+
+mod capability;
+mod catalog;
+mod from_dnf;
+mod from_zypper;
+mod graph;
+mod selection;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use engine::Result;
+use updates::api::PackageSelection;
+use updates::{BannedPackages, PackageName};
+
+use self::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
+use self::graph::Graph;
+use crate::dnf::automatic::AutomaticPolicy;
+use crate::output::check_output;
+use crate::resolve::resolve_requested;
+use crate::{AvailableUpgrades, HostAccess, PackageManager, PackageTransaction, dnf, zypper};
+
+/// The maximum length of a chain of new dependencies that only an older build has. Each step costs
+/// one query. A build with a longer chain is omitted.
+const MAX_DEPENDENCY_DEPTH: usize = 5;
+
+fn uses_zypper(manager: PackageManager) -> bool {
+    matches!(
+        manager,
+        PackageManager::Zypper | PackageManager::TransactionalUpdate
+    )
+}
+
+/// Refreshes the repositories, and lists the updates that the host lacks.
+pub(crate) async fn available(
+    manager: PackageManager,
+    host: &HostAccess,
+    selection: &PackageSelection,
+) -> Result<AvailableUpgrades> {
+    let policy = if selection.ignore_host_policy {
+        AutomaticPolicy::default()
+    } else {
+        AutomaticPolicy::of_host(manager, host)?.unwrap_or_default()
+    };
+    let unreachable = if uses_zypper(manager) {
+        zypper::refresh_repositories(host).await?
+    } else {
+        dnf::refresh_repositories(manager, host).await?
+    };
+
+    let mut catalog = Catalog {
+        installed: installed_builds(host).await?,
+        ..Catalog::default()
+    };
+    let full_upgrade = if uses_zypper(manager) {
+        from_zypper::fill_catalog(host, &mut catalog).await?
+    } else {
+        from_dnf::fill_catalog(manager, host, &policy, &mut catalog).await?
+    };
+    let full_upgrade = match full_upgrade {
+        Some(transaction) => transaction,
+        None => partial_upgrade(manager, host, &catalog).await?,
+    };
+    catalog.candidates = full_upgrade.packages().cloned().collect();
+    add_dependencies(manager, host, &policy, &mut catalog).await?;
+
+    let security_only = selection.security_only.unwrap_or(policy.security_only);
+    Ok(AvailableUpgrades {
+        unreachable,
+        ..selection::select_updates(&catalog, security_only, &selection.repositories)
+    })
+}
+
+/// Returns the total size in bytes of the package files of a transaction.
+pub(crate) async fn download_size(
+    manager: PackageManager,
+    host: &HostAccess,
+    transaction: &PackageTransaction,
+) -> Result<u64> {
+    let names = transaction
+        .packages()
+        .map(|p| p.name().to_owned())
+        .collect();
+    let builds = providers(manager, host, &AutomaticPolicy::default(), &names).await?;
+    let sizes = transaction
+        .packages()
+        .filter_map(|p| builds.get(p)?.download);
+    Ok(sizes.fold(0, u64::saturating_add))
+}
+
+async fn installed_builds(host: &HostAccess) -> Result<Builds> {
+    let format = "@\\t%{NAME}\\t%{EPOCHNUM}:%{VERSION}-%{RELEASE}\\t%{ARCH}\\t\\t\\t\\t\
+                  %|VENDOR?{%{VENDOR}}|\\n@provides\\n[%{PROVIDENEVRS}\\n]\
+                  @requires\\n[%{REQUIRENEVRS}\\n]@conflicts\\n[%{CONFLICTNEVRS}\\n]";
+    let out = host
+        .run_command(&[WITHOUT_SYMBOLS, ["rpm", "-qa", "--qf", format]].concat())
+        .await?;
+    check_output("list installed packages", &out)?;
+    parse_builds(&out.stdout)
+}
+
+/// Returns the offered builds that provide any of the capability names.
+async fn providers(
+    manager: PackageManager,
+    host: &HostAccess,
+    policy: &AutomaticPolicy,
+    names: &BTreeSet<String>,
+) -> Result<Builds> {
+    if uses_zypper(manager) {
+        from_zypper::providers(host, names).await
+    } else {
+        from_dnf::providers(manager, host, policy, names).await
+    }
+}
+
+/// Finds the largest possible upgrade after the package manager has refused a full upgrade.
+async fn partial_upgrade(
+    manager: PackageManager,
+    host: &HostAccess,
+    catalog: &Catalog,
+) -> Result<PackageTransaction> {
+    let requested = selection::newest_allowed(catalog);
+    let dry_run = async |subset: &BTreeSet<PackageName>| {
+        if uses_zypper(manager) {
+            zypper::dry_run(host, subset).await
+        } else {
+            dnf::dry_run(manager, host, subset).await
+        }
+    };
+    let resolved = resolve_requested(&requested, &BannedPackages::default(), dry_run).await?;
+    Ok(resolved.transaction)
+}
+
+/// Adds the new packages that the offered builds may pull in.
+async fn add_dependencies(
+    manager: PackageManager,
+    host: &HostAccess,
+    policy: &AutomaticPolicy,
+    catalog: &mut Catalog,
+) -> Result<()> {
+    let mut queried = BTreeSet::new();
+    for _ in 0..MAX_DEPENDENCY_DEPTH {
+        let names = &Graph::new(catalog).missing_names() - &queried;
+        if names.is_empty() {
+            break;
+        }
+        for (name, build) in providers(manager, host, policy, &names).await? {
+            catalog.offered.entry(name).or_insert(build);
+        }
+        queried.extend(names);
+    }
+
+    // A repository can lack readable metadata, for example a plain directory in zypper.
+    for candidate in &catalog.candidates {
+        catalog.offered.entry(candidate.clone()).or_default();
+    }
+    Ok(())
+}

@@ -1,0 +1,173 @@
+//! The updates that a host lacks.
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::schema;
+
+/// Result of a check for updates.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct UpdateListing<T> {
+    /// Time of the last successful check for updates. Unset before the first successful check.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub checked_at: Option<Time>,
+    /// Error of the last check for updates. Unset if the check succeeded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+    /// Repositories that were unreachable during the last successful check, each with its error.
+    /// The list of updates from these repositories may be out of date.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreachable: Vec<String>,
+    /// Updates that the last successful check found, including new dependencies. A package can
+    /// have several builds, which are listed from the oldest to the newest version.
+    pub available: Vec<AvailableUpdate<T>>,
+    /// Updates that the host lacks, but that an installation cannot provide.
+    #[serde(
+        default = "Vec::<BlockedUpdate<T>>::new",
+        skip_serializing_if = "Vec::is_empty"
+    )]
+    pub blocked: Vec<BlockedUpdate<T>>,
+    /// Automatic updater that smartup has replaced on the host, with the updater's policy. Unset if
+    /// no updater was enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 1024))]
+    pub replaced_updater: Option<String>,
+}
+
+impl<T> Default for UpdateListing<T> {
+    fn default() -> Self {
+        Self {
+            checked_at: None,
+            error: None,
+            unreachable: Vec::new(),
+            available: Vec::new(),
+            blocked: Vec::new(),
+            replaced_updater: None,
+        }
+    }
+}
+
+/// An update that something on the host prevents.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct BlockedUpdate<T> {
+    /// The update that the host lacks.
+    pub update: AvailableUpdate<T>,
+    /// Cause of the block.
+    pub cause: BlockCause,
+    /// Human-readable details of the cause, and the remedy.
+    #[schemars(length(max = 1024))]
+    pub message: String,
+}
+
+/// Reason why a host lacks an update although its repositories offer the update.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+)]
+pub enum BlockCause {
+    /// The package manager has a hold or a lock on the package.
+    Held,
+    /// A pin, a priority or the vendor selects another version.
+    Pinned,
+    /// The package manager or the host's automatic updater excludes the package.
+    Excluded,
+    /// The update comes from a repository that is not selected.
+    RepositoryNotSelected,
+    /// The update requires a removal, or a package that cannot be installed.
+    KeptBack,
+    /// The update is installed, but the old version is still running.
+    NotRunning,
+}
+
+/// An available package update or live patch.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct AvailableUpdate<T> {
+    /// Name of the package build or live patch.
+    pub name: T,
+    /// Time when the update was published. If the repository has no such date, the time when the
+    /// node first saw the update.
+    #[schemars(schema_with = "schema::time_schema")]
+    pub since: Time,
+    /// Security fixes in the update. Unset if the distribution does not mark the update as a
+    /// security update.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "SecurityFix")]
+    pub security: Option<SecurityFix>,
+    /// Installed build that the update replaces. Unset for a new package or a live patch.
+    #[serde(
+        default = "Option::<T>::default",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub installed: Option<T>,
+    /// Time since which the host has lacked an older build that this build replaced in the
+    /// repository. Unset if there was no such build.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub behind_since: Option<Time>,
+    /// Other available builds that must be installed together with this build. A newer build of
+    /// the same package also satisfies an entry.
+    #[serde(default = "Vec::<T>::new", skip_serializing_if = "Vec::is_empty")]
+    pub requires: Vec<T>,
+}
+
+impl<T> AvailableUpdate<T> {
+    /// Returns an ordinary update without dependencies.
+    pub fn new(name: T, since: Time) -> Self {
+        Self {
+            name,
+            since,
+            security: None,
+            installed: None,
+            behind_since: None,
+            requires: Vec::new(),
+        }
+    }
+
+    /// Returns the time since which the host has lacked a security fix that the update includes, or
+    /// `None` for an ordinary update.
+    pub fn fix_since(&self) -> Option<Timestamp> {
+        let earlier = self.security.as_ref()?.since.as_ref();
+        Some(earlier.map_or(self.since.0, |earlier| earlier.0.min(self.since.0)))
+    }
+}
+
+/// Security fixes in an update.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+pub struct SecurityFix {
+    /// Up to 16 vulnerability or advisory IDs, e.g. `CVE-2026-12345`. Empty if the distribution
+    /// provides no IDs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16), inner(length(max = 64)))]
+    pub names: Vec<String>,
+    /// Time since which the host has lacked a fix, if an older build first provided the fix.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub since: Option<Time>,
+    /// True if the build is an ordinary update that includes the fix of an older build.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub inherited: bool,
+}
+
+impl SecurityFix {
+    /// Returns a security fix with the given vulnerability or advisory IDs. Drops IDs longer than
+    /// 64 bytes. Keeps only the last 16 IDs in lexicographic order, which favors the CVEs of recent
+    /// years.
+    pub fn named(names: impl IntoIterator<Item = String>) -> Self {
+        const MAX_NAMES: usize = 16;
+        const MAX_NAME_LENGTH: usize = 64;
+        let mut names: Vec<String> = names
+            .into_iter()
+            .filter(|n| n.len() <= MAX_NAME_LENGTH)
+            .collect();
+        names.sort_unstable();
+        names.drain(..names.len().saturating_sub(MAX_NAMES));
+        Self {
+            names,
+            ..Self::default()
+        }
+    }
+}

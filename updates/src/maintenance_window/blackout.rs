@@ -1,0 +1,96 @@
+//! Date ranges in which no update starts.
+
+use std::fmt;
+
+use jiff::Timestamp;
+use jiff::civil::Date;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::{Deserialize, Serialize};
+
+use crate::TimeZoneName;
+
+/// A range of whole days in which all maintenance windows are closed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "BlackoutDates")]
+pub struct Blackout {
+    #[serde(flatten)]
+    dates: BlackoutDates,
+    /// Start of the first day.
+    #[serde(skip)]
+    pub start: Timestamp,
+    /// Start of the day after the last day.
+    #[serde(skip)]
+    pub end: Timestamp,
+}
+
+/// A range of whole days in which no update starts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+struct BlackoutDates {
+    /// First day without updates, e.g. `2027-12-20`.
+    #[schemars(with = "String", extend("format" = "date"))]
+    from: Date,
+    /// Last day without updates, e.g. `2028-01-03`.
+    #[schemars(with = "String", extend("format" = "date"))]
+    to: Date,
+    /// IANA time zone of the dates, e.g. `Europe/Berlin`. Defaults to UTC.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    time_zone: Option<TimeZoneName>,
+}
+
+impl Blackout {
+    /// Returns true if `at` is on a day of the blackout.
+    pub fn contains(&self, at: Timestamp) -> bool {
+        (self.start..self.end).contains(&at)
+    }
+
+    /// Returns the time zone of the dates.
+    fn zone(&self) -> TimeZoneName {
+        self.dates.time_zone.clone().unwrap_or_default()
+    }
+}
+
+impl TryFrom<BlackoutDates> for Blackout {
+    type Error = String;
+
+    fn try_from(dates: BlackoutDates) -> Result<Self, String> {
+        let BlackoutDates { from, to, .. } = dates;
+        if to < from {
+            return Err(format!(
+                "the last day of a blackout ({to}) must not be before the first day ({from})"
+            ));
+        }
+
+        let zone = dates.time_zone.clone().unwrap_or_default();
+        let start_of = |day: Date| zone.get().to_timestamp(day.into());
+        let invalid = |e: jiff::Error| format!("invalid blackout from {from} to {to}: {e}");
+        Ok(Self {
+            start: start_of(from).map_err(invalid)?,
+            end: to.tomorrow().and_then(start_of).map_err(invalid)?,
+            dates,
+        })
+    }
+}
+
+impl fmt::Display for Blackout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let BlackoutDates { from, to, .. } = self.dates;
+        write!(f, "from {from} through {to} ({})", self.zone())
+    }
+}
+
+impl JsonSchema for Blackout {
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "Blackout".into()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        BlackoutDates::json_schema(generator)
+    }
+}
+
+/// Returns a sentence for each current or future blackout.
+pub fn describe_blackouts(blackouts: &[Blackout], now: Timestamp) -> impl Iterator<Item = String> {
+    let pending = blackouts.iter().filter(move |b| now < b.end);
+    pending.map(|blackout| format!("Blackout: no update starts {blackout}."))
+}

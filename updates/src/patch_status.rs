@@ -1,0 +1,277 @@
+//! The patch status of a node or of a missing fix, from which every display derives.
+
+use std::fmt;
+
+use jiff::{SignedDuration, Timestamp};
+
+use crate::PackageName;
+use crate::api::{AvailableUpdate, BlockCause, BlockedUpdate, Reason, State, UpdateListing};
+use crate::time_format::in_utc;
+
+/// Age after which a report or a check of an update agent is outdated. An update agent checks for
+/// updates every 24 hours (Virtuozzo's manual, section 7.4), and the check may take one hour.
+pub const AGENT_REPORT_TIMEOUT: SignedDuration = SignedDuration::from_hours(25);
+
+/// Age after which a missing security fix is overdue: the default security delay of one day, plus
+/// a week until the next maintenance window. `SmartupSecurityFixesMissing` uses the same age.
+pub const FIX_OVERDUE_AGE: SignedDuration = SignedDuration::from_hours(8 * 24);
+
+/// Status of a node or of one update. The variants are ordered from the best to the worst.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PatchStatus {
+    /// A recent and complete check found nothing that the node lacks.
+    UpToDate,
+    /// The update will be installed without the help of an administrator.
+    Waiting {
+        /// End of the current wait, if known. Another wait can follow.
+        until: Option<Timestamp>,
+        /// Reason for the wait.
+        reason: Reason,
+    },
+    /// The update is not installed until the cause is removed.
+    Blocked(Reason),
+    /// No recent and complete check shows which updates the node lacks.
+    Unknown(Reason),
+}
+
+impl PatchStatus {
+    /// Classifies the reason why an update is not installed. `until` is the end of the wait.
+    pub fn of(reason: Reason, until: Option<Timestamp>) -> Self {
+        match reason {
+            Reason::NotReported
+            | Reason::AgentNotReporting
+            | Reason::CheckFailed
+            | Reason::CheckOutdated
+            | Reason::RepositoryUnreachable
+            | Reason::NotSupported => Self::Unknown(reason),
+            // Such an attempt has a retry time, but can repeat forever.
+            Reason::UpdatesSkipped | Reason::RebootBlocked => Self::Blocked(reason),
+            Reason::Updating
+            | Reason::Downloading
+            | Reason::Queued
+            | Reason::HoldsVirtualIP
+            | Reason::TopologyBusy
+            | Reason::OperationInProgress
+            | Reason::WindowTooShort
+            | Reason::WaitingForCanary
+            | Reason::WaitingForEarlierStage
+            | Reason::WaitingForUpstream
+            | Reason::HostManaged
+            | Reason::NotInstalled => Self::Waiting { until, reason },
+            _ if until.is_some() => Self::Waiting { until, reason },
+            _ => Self::Blocked(reason),
+        }
+    }
+
+    /// Returns the state in the API, which shows a suspension as a separate state.
+    pub fn state(&self) -> State {
+        match self {
+            Self::UpToDate => State::UpToDate,
+            Self::Unknown(_) => State::Unknown,
+            _ if self.reason().is_some_and(is_suspension) => State::Suspended,
+            Self::Waiting { .. } => State::Pending,
+            Self::Blocked(_) => State::Blocked,
+        }
+    }
+
+    /// Returns the reason, or `None` if the node is up to date.
+    pub fn reason(&self) -> Option<&Reason> {
+        match self {
+            Self::UpToDate => None,
+            Self::Waiting { reason, .. } | Self::Blocked(reason) | Self::Unknown(reason) => {
+                Some(reason)
+            }
+        }
+    }
+
+    /// Returns the end of the current wait, if known.
+    pub fn until(&self) -> Option<Timestamp> {
+        match self {
+            Self::Waiting { until, .. } => *until,
+            _ => None,
+        }
+    }
+}
+
+fn is_suspension(reason: &Reason) -> bool {
+    matches!(
+        reason,
+        Reason::ManuallySuspended
+            | Reason::ClusterSuspended
+            | Reason::StorageNode
+            | Reason::ImageBasedUpdatesDisabled
+            | Reason::InvalidStage
+            | Reason::InvalidSpec
+    )
+}
+
+impl From<BlockCause> for PatchStatus {
+    fn from(cause: BlockCause) -> Self {
+        Self::Blocked(match cause {
+            BlockCause::Held => Reason::PackageHeld,
+            BlockCause::Pinned => Reason::PackagePinned,
+            BlockCause::Excluded => Reason::PackageExcluded,
+            BlockCause::RepositoryNotSelected => Reason::RepositoryNotSelected,
+            BlockCause::KeptBack => Reason::KeptBack,
+            BlockCause::NotRunning => Reason::NotRunning,
+        })
+    }
+}
+
+impl fmt::Display for PatchStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::UpToDate => "up to date",
+            Self::Waiting { .. } => "waiting",
+            Self::Blocked(_) => "blocked",
+            Self::Unknown(_) => "unknown",
+        })?;
+        if let Some(until) = self.until() {
+            write!(f, " until {}", in_utc(until))?;
+        }
+        self.reason()
+            .map_or(Ok(()), |reason| write!(f, ": {}", reason.clause()))
+    }
+}
+
+/// A package that lacks at least one security fix.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MissingFix {
+    /// Newest build with the fix.
+    pub build: PackageName,
+    /// Build that the fix replaces, if known.
+    pub installed: Option<PackageName>,
+    /// Vulnerability or advisory IDs. Empty if the distribution provides no IDs.
+    pub advisories: Vec<String>,
+    /// Time since which the host has lacked the oldest fix of the package.
+    pub since: Timestamp,
+    /// Cause and remedy, if something on the host prevents the fix.
+    pub block: Option<(BlockCause, String)>,
+}
+
+impl MissingFix {
+    /// Combines the builds of one package, oldest first. Returns `None` if no build is a fix.
+    pub(crate) fn of_builds(builds: &[AvailableUpdate<PackageName>]) -> Option<Self> {
+        let newest = builds.iter().rfind(|build| build.security.is_some())?;
+        let fixes = builds.iter().filter_map(|build| build.security.as_ref());
+        let mut advisories: Vec<_> = fixes.flat_map(|fix| &fix.names).cloned().collect();
+        advisories.sort_unstable();
+        advisories.dedup();
+
+        Some(Self {
+            build: newest.name.clone(),
+            installed: newest.installed.clone(),
+            advisories,
+            since: builds.iter().filter_map(AvailableUpdate::fix_since).min()?,
+            block: None,
+        })
+    }
+
+    pub(crate) fn of_blocked(blocked: &BlockedUpdate<PackageName>) -> Option<Self> {
+        Some(Self {
+            block: Some((blocked.cause, blocked.message.clone())),
+            ..Self::of_builds(std::slice::from_ref(&blocked.update))?
+        })
+    }
+}
+
+impl<T> BlockedUpdate<T> {
+    /// Returns false for an ordinary update that the administrator has chosen not to install.
+    pub fn is_missing(&self) -> bool {
+        self.update.security.is_some()
+            || matches!(self.cause, BlockCause::KeptBack | BlockCause::NotRunning)
+    }
+}
+
+impl<T> UpdateListing<T> {
+    /// Returns the reason why the host may lack more updates than the listing contains.
+    pub fn unchecked_reason(&self, now: Timestamp) -> Option<Reason> {
+        match &self.checked_at {
+            _ if self.error.is_some() => Some(Reason::CheckFailed),
+            None => Some(Reason::NotReported),
+            Some(at) if now.duration_since(at.0) > AGENT_REPORT_TIMEOUT => {
+                Some(Reason::CheckOutdated)
+            }
+            Some(_) => (!self.unreachable.is_empty()).then_some(Reason::RepositoryUnreachable),
+        }
+    }
+
+    /// Returns the errors of the check and of each repository.
+    pub fn errors(&self) -> impl Iterator<Item = &String> {
+        self.error.iter().chain(&self.unreachable)
+    }
+
+    /// Returns the time since which the host has lacked its oldest missing fix.
+    pub(crate) fn oldest_missing_fix(&self) -> Option<Timestamp> {
+        let blocked = self.blocked.iter().map(|blocked| &blocked.update);
+        self.available
+            .iter()
+            .chain(blocked)
+            .filter_map(AvailableUpdate::fix_since)
+            .min()
+    }
+}
+
+impl UpdateListing<PackageName> {
+    /// Returns the available builds of each package.
+    pub(crate) fn builds_by_package(
+        &self,
+    ) -> impl Iterator<Item = &[AvailableUpdate<PackageName>]> {
+        self.available
+            .chunk_by(|a, b| a.name.is_same_package(&b.name))
+    }
+
+    /// Returns the known security fixes that the host lacks, including the blocked fixes.
+    pub fn missing_fixes(&self) -> impl Iterator<Item = MissingFix> {
+        self.builds_by_package()
+            .filter_map(MissingFix::of_builds)
+            .chain(self.blocked.iter().filter_map(MissingFix::of_blocked))
+    }
+}
+
+/// The status of a host's packages, with each missing security fix.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FixReport {
+    /// Status of all packages, including ordinary updates.
+    pub status: PatchStatus,
+    /// Reason why `fixes` may be incomplete. `None` after a recent and complete check.
+    pub unchecked: Option<Reason>,
+    /// Errors of the last check.
+    pub errors: Vec<String>,
+    /// Time of the last successful check.
+    pub checked_at: Option<Timestamp>,
+    /// Known missing fixes, each with its own status.
+    pub fixes: Vec<(MissingFix, PatchStatus)>,
+}
+
+impl FixReport {
+    /// Returns the report for a host without the schedule of a cluster.
+    pub fn of_listing(listing: &UpdateListing<PackageName>, now: Timestamp) -> Self {
+        let available = PatchStatus::of(Reason::NotInstalled, None);
+        let with_status = |fix: MissingFix| {
+            let blocked = fix
+                .block
+                .as_ref()
+                .map(|(cause, _)| PatchStatus::from(*cause));
+            (fix, blocked.unwrap_or_else(|| available.clone()))
+        };
+
+        let unchecked = listing.unchecked_reason(now);
+        let blocked = listing
+            .blocked
+            .iter()
+            .filter(|blocked| blocked.is_missing());
+        let statuses = blocked
+            .map(|blocked| blocked.cause.into())
+            .chain(listing.available.first().map(|_| available.clone()))
+            .chain(unchecked.clone().map(PatchStatus::Unknown));
+
+        Self {
+            status: statuses.max().unwrap_or(PatchStatus::UpToDate),
+            unchecked,
+            errors: listing.errors().cloned().collect(),
+            checked_at: listing.checked_at.as_ref().map(|at| at.0),
+            fixes: listing.missing_fixes().map(with_status).collect(),
+        }
+    }
+}
