@@ -84,7 +84,7 @@ async fn run_all_operations(manager: PackageManager, text: &str) {
         .iter()
         .filter_map(|name| name.parse().ok())
         .collect();
-    if let Ok(found) = manager.available(&host(text), &Default::default()).await {
+    if let Ok(found) = manager.available(&host(text), &Default::default(), &[]).await {
         desired.extend(found.upgrades.into_iter().take(6).map(|u| u.package));
     }
     let _ = manager.omitted_upgrades(&host(text), &desired).await;

@@ -6,7 +6,7 @@
 //! use packages::{HostAccess, PackageManager};
 //! let host = HostAccess::this_host();
 //! let manager = PackageManager::detect(&host)?;
-//! let available = manager.available(&host, &Default::default()).await?;
+//! let available = manager.available(&host, &Default::default(), &[]).await?;
 //! let requested = available.upgrades.into_iter().take(1).map(|u| u.package).collect();
 //! let resolved = manager.resolve(&host, &requested, &updates::BannedPackages::default()).await?;
 //! manager.download(&host, &resolved.transaction).await?;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::{Error, Result};
-use updates::api::PackageSelection;
+use updates::api::{PackageSelection, SecurityFix};
 use updates::{BannedPackages, PackageName};
 
 use crate::apt::kernels::{OldKernelPackage, old_kernels, remove_kernels};
@@ -22,6 +22,9 @@ impl PackageManager {
     /// host lacks. `selection` overrides the [policy of the host's updater](Self::updater_policy).
     /// An unreachable repository does not block the upgrades from other repositories.
     ///
+    /// `known_fixes` has the security builds of earlier checks. A build that includes such a fix is
+    /// listed as a fix, even if no repository marks the fix anymore.
+    ///
     /// # Errors
     /// Fails if the package manager fails, or if no repository is reachable. With [`Self::Pacman`]
     /// and [`Self::Yum`], a single unreachable repository is an error, because pacman does not
@@ -30,11 +33,12 @@ impl PackageManager {
         self,
         host: &HostAccess,
         selection: &PackageSelection,
+        known_fixes: &[(PackageName, SecurityFix)],
     ) -> Result<AvailableUpgrades> {
         match self {
-            Self::Apt => apt::listing::available(host, selection).await,
+            Self::Apt => apt::listing::available(host, selection, known_fixes).await,
             Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper | Self::TransactionalUpdate => {
-                rpm_listing::available(self, host, selection).await
+                rpm_listing::available(self, host, selection, known_fixes).await
             }
             Self::Pacman => pacman::listing::available(host, selection).await,
             Self::Image(updater) => Ok(AvailableUpgrades {

@@ -1,6 +1,7 @@
 //! A test helper that runs the `packages` crate on a lab host. The usage is
 //! `manager MANAGER COMMAND`. The helper reads JSON from stdin and writes JSON to stdout. The command
-//! `available` reads its `PackageSelection` from `$MANAGER_SELECTION`.
+//! `available` reads its `PackageSelection` from `$MANAGER_SELECTION`, and the known fixes from
+//! `$MANAGER_KNOWN_FIXES`.
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
@@ -63,10 +64,12 @@ async fn run() -> Result<String> {
         "available" => {
             let selection = std::env::var("MANAGER_SELECTION");
             let selection = parse(selection.as_deref().unwrap_or("{}"))?;
-            json(&manager.available(&host, &selection).await?)
+            let fixes = std::env::var("MANAGER_KNOWN_FIXES");
+            let fixes: Vec<_> = parse(fixes.as_deref().unwrap_or("[]"))?;
+            json(&manager.available(&host, &selection, &fixes).await?)
         }
         "look-up-fixes" => {
-            let available = manager.available(&host, &parse("{}")?).await?;
+            let available = manager.available(&host, &parse("{}")?, &[]).await?;
             let found = |upgrade: packages::PackageUpgrade| updates::FoundUpdate {
                 installed: upgrade.installed,
                 requires: upgrade.requires,

@@ -10,6 +10,9 @@ use serde_json::json;
 use crate::common::manager::{ManagerClient, manager_lab};
 use crate::common::{Control, FILE, smartup, yaml};
 
+/// The security builds that earlier checks have found.
+const KNOWN_FIXES: &str = r#"[["fixed=2", {}], ["moved=2", {}], ["replaced=2", {}]]"#;
+
 #[test]
 fn debian12() -> Result<()> {
     lists_missing_updates(Variant::Debian12)
@@ -79,6 +82,7 @@ fn lists_missing_updates(variant: Variant) -> Result<()> {
     let host = lab.host("h1")?;
     for case in [
         superseded_versions,
+        fixes_without_a_security_repository,
         dependencies_and_marks,
         blocked_fixes,
         updater_policy,
@@ -99,7 +103,7 @@ fn prepare(host: &Host, script: &str) -> Result<()> {
 /// Checks the whole listing for the JSON `selection`. `expected` separates the entries with commas.
 fn expect(host: &Host, selection: &str, expected: &str) -> Result<AvailableUpgrades> {
     let output = host.sh(&format!(
-        "MANAGER_SELECTION='{selection}' manager apt available"
+        "MANAGER_KNOWN_FIXES='{KNOWN_FIXES}' MANAGER_SELECTION='{selection}' manager apt available"
     ))?;
     let listing: AvailableUpgrades = serde_json::from_str(&output)?;
 
@@ -167,6 +171,21 @@ fn superseded_versions(host: &Host) -> Result<()> {
     expect(host, "{}", "phased=2, ssh=10").map(drop)
 }
 
+fn fixes_without_a_security_repository(host: &Host) -> Result<()> {
+    prepare(
+        host,
+        "package installed fixed 2; package installed moved 1; package installed replaced 1
+         package main moved 2; for p in fixed moved replaced; do package main $p 3; done
+         publish; sed -i /security/d /etc/apt/sources.list",
+    )?;
+    let fixes = "moved=2 fix, replaced=3 inherited";
+    let listing = expect(host, r#"{"securityOnly": true}"#, fixes)?;
+    ensure!(listing.unreachable.len() == 1, "{listing:?}");
+
+    let blocked = "moved=2 fix RepositoryNotSelected, replaced=3 inherited RepositoryNotSelected";
+    expect(host, r#"{"repositories": ["*-Security"]}"#, blocked).map(drop)
+}
+
 fn dependencies_and_marks(host: &Host) -> Result<()> {
     prepare(
         host,
@@ -179,6 +198,7 @@ fn dependencies_and_marks(host: &Host) -> Result<()> {
          for ARCH in i386 $(dpkg --print-architecture); do
            package installed zlib 1 'Multi-Arch: same'; package security zlib 2 'Multi-Arch: same'
          done
+         echo 'APT::Get::AutomaticRemove true;' > /etc/apt/apt.conf.d/case
          publish; apt-mark auto addon lib zlib:i386",
     )?;
     let listing = expect(

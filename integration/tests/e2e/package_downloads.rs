@@ -179,6 +179,22 @@ impl Tasks<'_> {
         self.0.host.sh("rm /srv/repo/lab-damaged*").map(drop)
     }
 
+    fn installs_an_older_build_of_a_new_dependency(&self) -> Result<()> {
+        self.publish("lab-user|1||\nlab-user|2|with=lab-new|\nlab-new|2||\nlab-new|3||\n")?;
+        self.update(&["lab-user", "lab-new"], 2)
+    }
+
+    fn verifies_signatures_before_the_installation(&self) -> Result<()> {
+        let host = self.0.host;
+        self.publish("lab-unsigned|1||\nlab-unsigned|2||\n")?;
+        host.sh("sed -i s/gpgcheck=0/gpgcheck=1/ /etc/yum.repos.d/lab.repo")?;
+
+        let result = self.download(&["lab-unsigned"], 2)?;
+        let failure = result["failed"].to_string();
+        ensure!(failure.contains("not signed"), "{result:#}");
+        Ok(())
+    }
+
     fn reports_the_first_cause(&self) -> Result<()> {
         self.publish("lab-bad|1||\nlab-bad|2||echo cannot find the disk >&2; seq 8 >&2; exit 1\n")?;
         self.download(&["lab-bad"], 2)?;
@@ -215,7 +231,11 @@ fn check_tasks(kind: &str, os: &str, variant: Variant) -> Result<()> {
     tasks.bounds_the_cache()?;
     // pacman installs all upgrades or none.
     if kind != "pacman" {
+        tasks.installs_an_older_build_of_a_new_dependency()?;
         tasks.skips_only_the_broken_files()?;
+    }
+    if os == "fedora" {
+        tasks.verifies_signatures_before_the_installation()?;
     }
     tasks.reports_the_first_cause()
 }

@@ -162,7 +162,24 @@ fn run_all_checks(kind: &str, manager: &str, variant: Variant) -> Result<()> {
     if kind == "dnf" {
         check_dnf_automatic(tried)?;
     }
-    check_install_reasons(tried)
+    check_install_reasons(tried)?;
+    check_missing_advisories(tried)
+}
+
+/// Checks that `securityOnly` distinguishes a host with all fixes from a host without advisories.
+fn check_missing_advisories(tried: &ManagerClient<'_>) -> Result<()> {
+    for (advisories, is_unknown) in [("held 1 CVE-2026-1\n", false), ("", true)] {
+        // `If-Modified-Since` hides a second change of the index within one second.
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        tried.host.write("/srv/fixes", 0o644, advisories)?;
+        packages(tried.host, tried.kind, "")?;
+
+        let found = available(tried, &json!({ "securityOnly": true }))?;
+        let mut problems = found.unreachable.iter();
+        let is_reported = problems.any(|problem| problem.name == "security advisories");
+        ensure!(is_reported == is_unknown, "{found:#?}");
+    }
+    Ok(())
 }
 
 /// Checks that smartup reports exactly the CVEs of `dnf updateinfo` or `zypper list-patches`.

@@ -225,7 +225,9 @@ pub(super) async fn find_packages(
     selection: &PackageSelection,
     unreachable: &mut Vec<String>,
 ) -> engine::Result<Vec<FoundUpdate<PackageName>>> {
-    let available = manager.available(host, selection).await?;
+    let seen = StateDir::in_root(Path::new("/")).first_seen()?;
+    let known_fixes = seen.known_fixes();
+    let available = manager.available(host, selection, &known_fixes).await?;
     let failed = available.unreachable.iter();
     unreachable.extend(failed.map(|repository| shorten_text(&repository.to_string())));
 

@@ -1,7 +1,10 @@
 //! The controller's metrics for Prometheus.
 
+use std::sync::{Arc, OnceLock};
+
 use jiff::Timestamp;
-use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -76,20 +79,41 @@ pub(super) struct ControllerMetrics {
     reboots: Family<NodeLabel, Gauge>,
     phases: Family<PhaseLabel, Gauge>,
     updates: Family<EventLabel, Counter>,
-    bans: Gauge,
+    bans: OptionalGauge,
     stopped: Family<StopLabel, Gauge>,
     held_back: Family<NodeLabel, Gauge>,
     certificates: Family<NodeLabel, Gauge>,
-    snapshots_overdue: Gauge,
-    unfixed_nodes: Gauge,
-    unchecked_nodes: Gauge,
-    webhook_failing: Gauge,
+    snapshots_overdue: OptionalGauge,
+    unfixed_nodes: OptionalGauge,
+    unchecked_nodes: OptionalGauge,
+    webhook_failing: OptionalGauge,
     oldest_fix: Gauge,
-    failed_nodes: Gauge,
+    failed_nodes: OptionalGauge,
 }
 
-fn gauge(registry: &mut Registry, name: &str, help: &str) -> Gauge {
-    let gauge = Gauge::default();
+/// A gauge that has no sample until it is set. A standby controller does not watch the cluster, so
+/// it must not report that nothing is wrong.
+#[derive(Debug, Clone, Default)]
+struct OptionalGauge(Arc<OnceLock<Gauge>>);
+
+impl OptionalGauge {
+    fn set(&self, value: i64) {
+        self.0.get_or_init(Gauge::default).set(value);
+    }
+}
+
+impl EncodeMetric for OptionalGauge {
+    fn encode(&self, encoder: MetricEncoder<'_>) -> std::fmt::Result {
+        self.0.get().map_or(Ok(()), |gauge| gauge.encode(encoder))
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Gauge
+    }
+}
+
+fn gauge(registry: &mut Registry, name: &str, help: &str) -> OptionalGauge {
+    let gauge = OptionalGauge::default();
     registry.register(name, help, gauge.clone());
     gauge
 }
@@ -106,11 +130,11 @@ impl ControllerMetrics {
             reboots: Family::default(),
             phases: Family::default(),
             updates: Family::default(),
-            bans: Gauge::default(),
+            bans: OptionalGauge::default(),
             stopped: Family::default(),
             held_back: Family::default(),
             certificates: Family::default(),
-            snapshots_overdue: Gauge::default(),
+            snapshots_overdue: OptionalGauge::default(),
             unfixed_nodes: gauge(
                 registry,
                 "nodes_missing_security_fixes",
@@ -132,7 +156,7 @@ impl ControllerMetrics {
                 "Unix time since which the oldest missing security fix has been available. 0 if \
                  no missing fix is known",
             ),
-            failed_nodes: Gauge::default(),
+            failed_nodes: OptionalGauge::default(),
         };
         // Initialize the counters to 0. Prometheus sees no increase for a counter that first
         // appears at 1.
@@ -337,5 +361,25 @@ impl ControllerMetrics {
                     .inc();
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_standby_controller_reports_no_number_of_missing_fixes() {
+        let mut registry = Registry::default();
+        let metrics = ControllerMetrics::new(&mut registry);
+        let reports_zero = || {
+            let mut text = String::new();
+            prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+            text.contains("\nnodes_missing_security_fixes 0")
+        };
+        assert!(!reports_zero());
+
+        metrics.unfixed_nodes.set(0);
+        assert!(reports_zero());
     }
 }

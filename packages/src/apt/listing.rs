@@ -1,5 +1,6 @@
 //! Lists the updates that a host lacks.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::{Error, Result};
@@ -11,7 +12,7 @@ use crate::apt::offer::{Block, Offer, Restrictions};
 use crate::apt::policy::Policy;
 use crate::apt::refresh::refresh_repositories;
 use crate::apt::requirements::{Installed, Requirements, requirements};
-use crate::apt::versions::{Sources, VersionTable, parse_sources};
+use crate::apt::versions::{Source, Sources, VersionTable, parse_sources};
 use crate::apt::{query, simulated_changes};
 use crate::{AvailableUpgrades, BlockedUpgrade, HostAccess, PackageUpgrade, UnreachableRepository};
 
@@ -21,6 +22,7 @@ const ACTION: &str = "list available updates";
 pub(crate) async fn available(
     host: &HostAccess,
     selection: &PackageSelection,
+    known_fixes: &[(PackageName, SecurityFix)],
 ) -> Result<AvailableUpgrades> {
     let mut unreachable = refresh_repositories(host).await?;
 
@@ -43,17 +45,28 @@ pub(crate) async fn available(
     let installed = Installed::new(&builds);
     let ids = builds.iter().map(|build| build.id.clone()).collect();
     let mut offers = cache.offers_with_dependencies(ids, &installed).await?;
+    restore_fixes(&mut offers, known_fixes);
     defer_phased_updates(host, &mut offers).await?;
     unreachable.extend(remove_invalid_names(&mut offers));
+
+    let security_only = selection.security_only == Some(true);
+    if security_only
+        && !cache.sources.values().any(Source::is_security)
+        && offers.iter().any(|offer| offer.tracked)
+    {
+        unreachable.push(UnreachableRepository {
+            name: "security repository".to_owned(),
+            reason: "cannot identify security fixes, because no package index has `-security` in \
+                     its label, suite or codename; add a security repository, or unset \
+                     host.packages.securityOnly"
+                .to_owned(),
+        });
+    }
 
     let requirements = requirements(&installed, &offers);
     Ok(AvailableUpgrades {
         unreachable,
-        ..select(
-            &offers,
-            &requirements,
-            selection.security_only == Some(true),
-        )?
+        ..select(&offers, &requirements, security_only)?
     })
 }
 
@@ -165,6 +178,27 @@ impl Cache<'_> {
     }
 }
 
+/// Marks the oldest offer that includes each known fix that the host lacks. A point release can
+/// remove a fix from the security archive.
+fn restore_fixes(offers: &mut [Offer], known_fixes: &[(PackageName, SecurityFix)]) {
+    for (fix, _) in known_fixes {
+        for offer in offers.iter_mut().filter(|o| o.build.name == fix.name()) {
+            let compare = |version: &String| {
+                let build: PackageName = format!("{}={version}", offer.build.id).parse().ok()?;
+                build.is_same_package(fix).then(|| build.cmp_version(fix))
+            };
+            if offer.installed.as_ref().and_then(compare) == Some(Ordering::Less)
+                && let Some(order) = compare(&offer.build.version)
+                && order.is_ge()
+            {
+                offer.inherited = order.is_gt() && (offer.inherited || !offer.security);
+                offer.security = true;
+                break;
+            }
+        }
+    }
+}
+
 /// Removes the upgrades whose phased rollout has not reached the host. Only apt can determine that.
 async fn defer_phased_updates(host: &HostAccess, offers: &mut Vec<Offer>) -> Result<()> {
     let is_phased = |o: &Offer| o.build.phased && o.installed.is_some() && !o.security;
@@ -240,7 +274,7 @@ impl Entry<'_> {
             download: build.size,
             impact: UpdateImpact::of_package(&build.name),
             security: self.is_fix.then(|| SecurityFix {
-                inherited: !self.offer.security,
+                inherited: !self.offer.security || self.offer.inherited,
                 ..SecurityFix::default()
             }),
             requires: requires
@@ -308,11 +342,12 @@ fn select(
         if let Some(entry) = fix.or(ordinary)
             && let Some(block) = entry.block()
         {
+            let upgrade = entry.upgrade(offers)?;
             blocked.push(BlockedUpgrade {
                 upgrade: PackageUpgrade {
-                    security: fix.map(|_| SecurityFix::default()),
+                    security: fix.and(upgrade.security),
                     requires: Vec::new(),
-                    ..entry.upgrade(offers)?
+                    ..upgrade
                 },
                 cause: block.cause,
                 message: block.message.clone(),

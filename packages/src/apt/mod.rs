@@ -22,14 +22,19 @@ use crate::{HostAccess, PackageChange, PackageTransaction};
 /// Options for every apt-get command. The options forbid package removals, keep locally modified
 /// configuration files, wait up to 120 seconds for the dpkg lock, and keep dpkg in the process
 /// group of apt-get. apt must not add the other packages of the same source package, because any
-/// such package can be banned.
-const OPTIONS: [&str; 16] = [
+/// such package can be banned. With `Mark-Auto`, an upgrade keeps its manual or automatic mark, and
+/// a new package is marked as automatic, even if apt is killed.
+const OPTIONS: [&str; 20] = [
     "-q",
     "-y",
+    "-o",
+    "APT::Get::Mark-Auto=true",
     "-o",
     "APT::Install-Recommends=false",
     "-o",
     "APT::Get::Remove=false",
+    "-o",
+    "APT::Get::AutomaticRemove=false",
     "-o",
     "APT::Get::Upgrade-By-Source-Package=false",
     "-o",
@@ -155,6 +160,24 @@ pub(crate) async fn dry_run(
     Ok(Err(rejection_reason(&out.stdout, &out.stderr)))
 }
 
+/// Returns the builds among `new_packages` that `requested` pulls in if apt prefers those builds to
+/// its candidates. The set is empty if apt rejects the request.
+pub(crate) async fn new_dependencies(
+    host: &HostAccess,
+    requested: &BTreeSet<PackageName>,
+    new_packages: &BTreeSet<PackageName>,
+) -> Result<BTreeSet<PackageName>> {
+    // With `--only-upgrade`, naming a new package selects its version without requesting it.
+    let arguments = version_arguments(&(requested | new_packages));
+    let argv = apt_command(
+        &["-s", "--only-upgrade", "install"],
+        arguments.iter().map(String::as_str),
+    );
+    let changes = simulated_changes(&host.run_command(&argv).await?.stdout)?;
+    let builds = changes.into_iter().map(|change| change.to);
+    Ok(builds.filter(|b| new_packages.contains(b)).collect())
+}
+
 /// Summarizes why apt rejected a transaction: unmet dependencies, forbidden removals and error
 /// messages.
 fn rejection_reason(stdout: &str, stderr: &str) -> String {
@@ -237,13 +260,12 @@ pub(crate) async fn install_transaction(
 ) -> Result<()> {
     let requested = version_arguments(&transaction.wanted);
     let argv = apt_command(&["install"], requested.iter().map(String::as_str));
-    let out = run_keeping_marks(host, &argv, &requested).await?;
-    check_output("install packages", &out)
+    check_output("install packages", &host.run_command(&argv).await?)
 }
 
-/// Runs the installation command `argv`, which names the builds in `requested`. apt marks such
-/// packages as manually installed, so `autoremove` would never remove them. Afterwards, this
-/// function marks each of them as automatic, unless the package was manual before.
+/// Runs the installation command `argv`, which names the builds in `requested`. Despite `Mark-Auto`,
+/// apt marks a named build as manually installed if the build is already unpacked. Afterwards, this
+/// function marks each package as automatic, unless the package was manual before.
 async fn run_keeping_marks(
     host: &HostAccess,
     argv: &[String],

@@ -22,8 +22,11 @@ pub(super) struct Offer {
     pub build: Build,
     /// The installed version of the package.
     pub installed: Option<String>,
-    /// True if a security archive has this version.
+    /// True if a security archive has this version, or if this is the oldest offer that includes a
+    /// known fix.
     pub security: bool,
+    /// True if `security` is due to an older build that has left the repositories.
+    pub inherited: bool,
     /// True if the host normally gets updates from the repository of the build. False, for example,
     /// for backports.
     pub tracked: bool,
@@ -70,6 +73,7 @@ impl Restrictions<'_> {
             offers.push(Offer {
                 installed: table.installed.clone(),
                 security: version.sources.iter().any(|source| source.is_security()),
+                inherited: false,
                 tracked: self.selects(version) && (!pinned || (has_own_pin && regular)),
                 block: self.block(&build, version, pinned),
                 dependency_only: self.whitelist_block(&build),

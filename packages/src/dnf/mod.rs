@@ -364,7 +364,21 @@ pub(crate) async fn download_packages(
     argv.splice(1..1, metadata_option(manager));
     argv.splice(1..1, local_key_options(host)?);
     argv.insert(1, "-y".into());
-    check_output("download packages", &host.run_command(&argv).await?)
+    check_output("download packages", &host.run_command(&argv).await?)?;
+    if manager != PackageManager::Dnf5 {
+        return Ok(());
+    }
+
+    // dnf 5 verifies signatures only in a transaction, where one bad signature fails all packages.
+    let test = ["--setopt=tsflags=test", "--setopt=keepcache=True"];
+    let mut argv = upgrade_command(manager, host, &test, &installed, requested);
+    argv.splice(1..1, local_key_options(host)?);
+    argv.splice(1..1, words(&["-C", "-y"]));
+    let out = run_query(manager, host, &argv).await?;
+    if out.stderr.contains("Signature verification failed") {
+        return Err(command_error("verify the downloaded packages", &out));
+    }
+    Ok(())
 }
 
 pub(crate) async fn install_transaction(

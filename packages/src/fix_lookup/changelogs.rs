@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use engine::{Error, Result};
 use updates::api::FixBuilds;
-use updates::{CveId, FoundUpdate, PackageName};
+use updates::{CveId, FoundUpdate, PackageName, UpdateImpact};
 
 use crate::HostAccess;
 use crate::download_space::check_cache_space;
@@ -85,8 +85,38 @@ pub(super) async fn look_up(
         fixed.retain(|build| missing.iter().all(|other| other.name() != build.name()));
         fixed.sort();
         fixed.dedup();
+        require_kernel(result, installed);
     }
     Ok(results)
+}
+
+/// Returns the name under which advisories list a source package. Signed kernels and Ubuntu's
+/// kernel metapackages have source packages of their own.
+pub(super) fn advisory_name(source: &PackageName) -> &str {
+    match source.name() {
+        name if name.starts_with("linux-signed") || name.starts_with("linux-meta") => "linux",
+        name => name,
+    }
+}
+
+/// Marks the result for a kernel vulnerability as incomplete if the result has no kernel. Headers
+/// and tools such as `linux-libc-dev` contain the kernel's changelog, but not the fix.
+fn require_kernel(result: &mut FixBuilds, installed: &Sources) {
+    let builds = result.missing.iter().chain(&result.installed);
+    let names: BTreeSet<_> = builds.map(PackageName::name).collect();
+    let affects_kernel = installed
+        .iter()
+        .any(|(build, source)| advisory_name(source) == "linux" && names.contains(build.name()));
+    let has_kernel = names
+        .iter()
+        .any(|name| UpdateImpact::of_package(name) == Some(UpdateImpact::Kernel));
+
+    if affects_kernel && !has_kernel {
+        result.record_error(
+            "the ID affects the kernel, but no installed or installable kernel names the ID; check \
+             that the kernel's metapackage is installed, and is neither held nor excluded",
+        );
+    }
 }
 
 /// The pending builds of one source package with their sizes in bytes, from small to large.
@@ -277,5 +307,25 @@ linux (6.1.8-1) stable-security; urgency=high
         }
         assert_eq!(find("CVE-2026-1000"), (vec![], vec![current]));
         assert_eq!(find("CVE-2026-4000"), (vec![], vec![]));
+    }
+
+    #[test]
+    fn kernel_headers_are_no_evidence_of_a_kernel_fix() {
+        let build = |text: &str| text.parse::<PackageName>().unwrap();
+        let installed = Sources::from([
+            (build("linux-libc-dev=1"), build("linux=1")),
+            (build("linux-firmware=1"), build("linux-firmware=1")),
+        ]);
+
+        for (missing, is_complete) in [
+            ("linux-libc-dev=2", false),
+            ("linux-libc-dev=2 linux-image-amd64=2", true),
+            ("linux-firmware=2", true),
+        ] {
+            let mut result = FixBuilds::new("CVE-2026-1000");
+            result.missing.extend(missing.split(' ').map(build));
+            require_kernel(&mut result, &installed);
+            assert_eq!(result.error.is_none(), is_complete, "{missing}");
+        }
     }
 }

@@ -70,8 +70,11 @@ fn named_builds(
     sources: &changelogs::Sources,
 ) -> FixBuilds {
     let is_named = |build: &PackageName| {
-        let mut names = std::iter::once(build).chain(sources.get(build));
-        names.any(|other| matches_wildcard(name.as_str(), other.name()))
+        let source = sources.get(build);
+        std::iter::once(build.name())
+            .chain(source.map(PackageName::name))
+            .chain(source.map(changelogs::advisory_name))
+            .any(|other| matches_wildcard(name.as_str(), other))
     };
 
     let mut updates = listed.to_vec();
@@ -79,13 +82,18 @@ fn named_builds(
         let old = update.installed.as_ref();
         old.is_some_and(|old| is_named(old) || is_named(&update.name))
     });
-    // An installable build takes precedence over a newer blocked build.
+    // An installable build takes precedence over a newer blocked build, but does not hide the
+    // security fix in that build.
     updates.sort_by(|a, b| {
         (a.name.name(), a.blocked.is_some())
             .cmp(&(b.name.name(), b.blocked.is_some()))
             .then_with(|| b.name.cmp_version(&a.name))
     });
-    updates.dedup_by(|a, b| a.name.name() == b.name.name());
+    updates.dedup_by(|next, kept| {
+        let is_fix = next.security.as_ref().is_some_and(|fix| !fix.inherited);
+        let adds_fix = is_fix && next.name.cmp_version(&kept.name).is_gt();
+        next.name.name() == kept.name.name() && !adds_fix
+    });
 
     let is_current = |build: &&PackageName| {
         is_named(build) && updates.iter().all(|u| u.name.name() != build.name())
@@ -119,5 +127,26 @@ mod tests {
         let found = named_builds(&"openssl".parse().unwrap(), &listed, &installed, &sources);
         assert_eq!(found.missing, [build("libssl3=10")]);
         assert_eq!(found.installed, [build("openssl=10")]);
+    }
+
+    #[test]
+    fn linux_selects_the_signed_kernel_and_its_newer_blocked_fix() {
+        let build = |text: &str| text.parse::<PackageName>().unwrap();
+        let old = build("linux-image-amd64=1");
+        let installable = FoundUpdate {
+            installed: Some(old.clone()),
+            ..build("linux-image-amd64=2").into()
+        };
+        let pinned = FoundUpdate {
+            name: build("linux-image-amd64=3"),
+            security: Some(updates::api::SecurityFix::default()),
+            blocked: Some((BlockCause::Pinned, String::new())),
+            ..installable.clone()
+        };
+        let sources = [(old.clone(), build("linux-signed-amd64=1"))].into();
+
+        let (name, listed) = ("linux".parse().unwrap(), [&pinned, &installable]);
+        let found = named_builds(&name, &listed, &[old].into(), &sources);
+        assert_eq!(found.missing, [installable.name, pinned.name]);
     }
 }

@@ -126,12 +126,16 @@ impl PackageManager {
         };
         let allowed = &failed.packages().cloned().collect::<BTreeSet<_>>() - &missing;
 
+        let added = failed.changes.iter().filter(|c| c.from.is_none());
+        let new_packages = &added.map(|c| c.to.clone()).collect::<BTreeSet<_>>() - &missing;
+
         let started = Instant::now();
         let attempt = async |subset: &BTreeSet<PackageName>| {
             if started.elapsed() > SEARCH_TIMEOUT {
                 return Ok(Err(error.chain_with_hint()));
             }
-            let transaction = match self.dry_run_within(host, subset, &allowed).await? {
+            let dry_run = self.dry_run_within(host, subset, &allowed, &new_packages);
+            let transaction = match dry_run.await? {
                 Ok(transaction) => transaction,
                 rejected => return Ok(rejected),
             };
@@ -141,7 +145,10 @@ impl PackageManager {
                 Err(e) => Ok(Err(with_remedy(e).chain_with_hint())),
             }
         };
-        let requested = &failed.wanted - &missing;
+        let mut requested = &failed.wanted - &missing;
+        if self == Self::Apt {
+            requested = &requested - &new_packages;
+        }
         let mut rest = resolve_requested(&requested, &BannedPackages::default(), attempt).await?;
 
         let reason = error.chain_with_hint();
@@ -210,9 +217,11 @@ impl PackageManager {
         };
         let mut requested = allowed - &installed;
         requested.retain(|package| !is_new(package) || successors.contains_key(package));
+        let new_packages = allowed.iter().filter(|p| is_new(p)).cloned().collect();
 
         let resolved = resolve_requested(&requested, &BannedPackages::default(), async |subset| {
-            self.dry_run_within(host, subset, allowed).await
+            self.dry_run_within(host, subset, allowed, &new_packages)
+                .await
         })
         .await?;
         match resolved.excluded.first() {
@@ -224,21 +233,31 @@ impl PackageManager {
     }
 
     /// Simulates the installation of `requested`, and rejects any build outside `allowed`.
+    /// `new_packages` has the allowed builds of the packages that are not installed.
     async fn dry_run_within(
         self,
         host: &HostAccess,
         requested: &BTreeSet<PackageName>,
         allowed: &BTreeSet<PackageName>,
+        new_packages: &BTreeSet<PackageName>,
     ) -> Result<DryRun> {
-        Ok(self
-            .dry_run(host, requested)
-            .await?
-            .and_then(|transaction| {
-                if let Some(other) = transaction.packages().find(|p| !allowed.contains(p)) {
-                    return Err(format!("requires {other}, which is not part of the update"));
-                }
-                Ok(transaction)
-            }))
+        let within = |transaction: PackageTransaction| {
+            if let Some(other) = transaction.packages().find(|p| !allowed.contains(p)) {
+                return Err(format!("requires {other}, which is not part of the update"));
+            }
+            Ok(transaction)
+        };
+        let result = self.dry_run(host, requested).await?.and_then(within);
+        if result.is_ok() || self != Self::Apt || new_packages.is_empty() {
+            return Ok(result);
+        }
+
+        // apt takes the candidate of a new dependency, unless the request names another version.
+        let completed = requested | &apt::new_dependencies(host, requested, new_packages).await?;
+        if completed == *requested {
+            return Ok(result);
+        }
+        Ok(self.dry_run(host, &completed).await?.and_then(within))
     }
 }
 

@@ -185,6 +185,17 @@ async fn list_fixes(
     Ok(fixes)
 }
 
+/// Returns true if any repository has an advisory, including one that is already installed.
+pub(super) async fn has_advisories(manager: PackageManager, host: &HostAccess) -> Result<bool> {
+    let all = if manager == PackageManager::Yum {
+        "all"
+    } else {
+        "--all"
+    };
+    let output = query(manager, host, &[], &["updateinfo", "list", all]).await?;
+    Ok(!parse_advisories(&output).is_empty())
+}
+
 /// Parses the advisory list of dnf or yum. A line has the format
 /// `NAME Important/Sec. bash-5.2-2.x86_64`. dnf 5 prints a header and then lines in the format
 /// `NAME security Important bash-5.2-2.x86_64 2026-12-01 10:00:00`.

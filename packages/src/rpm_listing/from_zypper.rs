@@ -92,6 +92,14 @@ pub(super) async fn providers(host: &HostAccess, names: &BTreeSet<String>) -> Re
     parse_builds(&out.stdout)
 }
 
+/// Returns true if any repository has a patch, including one that is already installed.
+pub(super) async fn has_advisories(host: &HostAccess) -> Result<bool> {
+    let xml = query(host, &["list-patches", "--all"]).await?;
+    Ok(parse_xml(&xml)?
+        .descendants()
+        .any(|node| node.has_tag_name("update")))
+}
+
 /// Returns the alias and the priority of each enabled repository.
 async fn enabled_repositories(host: &HostAccess) -> Result<BTreeMap<String, i32>> {
     let xml = query(host, &["repos"]).await?;

@@ -13,7 +13,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 use engine::Result;
-use updates::api::PackageSelection;
+use updates::api::{PackageSelection, SecurityFix};
 use updates::{BannedPackages, PackageName};
 
 use self::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
@@ -21,7 +21,10 @@ use self::graph::Graph;
 use crate::dnf::automatic::AutomaticPolicy;
 use crate::output::check_output;
 use crate::resolve::resolve_requested;
-use crate::{AvailableUpgrades, HostAccess, PackageManager, PackageTransaction, dnf, zypper};
+use crate::{
+    AvailableUpgrades, HostAccess, PackageManager, PackageTransaction, UnreachableRepository, dnf,
+    zypper,
+};
 
 /// The maximum length of a chain of new dependencies that only an older build has. Each step costs
 /// one query. A build with a longer chain is omitted.
@@ -39,13 +42,14 @@ pub(crate) async fn available(
     manager: PackageManager,
     host: &HostAccess,
     selection: &PackageSelection,
+    known_fixes: &[(PackageName, SecurityFix)],
 ) -> Result<AvailableUpgrades> {
     let policy = if selection.ignore_host_policy {
         AutomaticPolicy::default()
     } else {
         AutomaticPolicy::of_host(manager, host)?.unwrap_or_default()
     };
-    let unreachable = if uses_zypper(manager) {
+    let mut unreachable = if uses_zypper(manager) {
         zypper::refresh_repositories(host).await?
     } else {
         dnf::refresh_repositories(manager, host).await?
@@ -67,11 +71,52 @@ pub(crate) async fn available(
     catalog.candidates = full_upgrade.packages().cloned().collect();
     add_dependencies(manager, host, &policy, &mut catalog).await?;
 
+    restore_fixes(&mut catalog, known_fixes);
     let security_only = selection.security_only.unwrap_or(policy.security_only);
+    if security_only && are_fixes_unknown(manager, host, &catalog).await? {
+        unreachable.push(UnreachableRepository {
+            name: "security advisories".to_owned(),
+            reason: "cannot identify security fixes, because no repository publishes advisories; \
+                     set host.packages.securityOnly to false"
+                .to_owned(),
+        });
+    }
+
     Ok(AvailableUpgrades {
         unreachable,
         ..selection::select_updates(&catalog, security_only, &selection.repositories)
     })
+}
+
+/// Returns true if updates are pending, but no repository marks its fixes.
+async fn are_fixes_unknown(
+    manager: PackageManager,
+    host: &HostAccess,
+    catalog: &Catalog,
+) -> Result<bool> {
+    if catalog.candidates.is_empty() || !catalog.fixes.is_empty() {
+        return Ok(false);
+    }
+
+    let has_advisories = if uses_zypper(manager) {
+        from_zypper::has_advisories(host).await?
+    } else {
+        from_dnf::has_advisories(manager, host).await?
+    };
+    Ok(!has_advisories)
+}
+
+/// Adds the known fixes that an offered build includes, but that no advisory covers anymore. Fedora
+/// and EPEL can drop an advisory together with the superseded build.
+fn restore_fixes(catalog: &mut Catalog, known_fixes: &[(PackageName, SecurityFix)]) {
+    for (build, fix) in known_fixes {
+        let includes =
+            |new: &PackageName| new.name() == build.name() && new.cmp_version(build).is_ge();
+        if catalog.offered.keys().any(includes) && !catalog.fixes.keys().any(includes) {
+            let names = fix.names.iter().cloned().collect();
+            catalog.fixes.insert(build.clone(), names);
+        }
+    }
 }
 
 /// Returns the total size in bytes of the package files of a transaction.

@@ -163,3 +163,21 @@ fn leaves_the_packages_of_virtuozzo_hybrid_server_alone() {
         ["bash-2"]
     );
 }
+
+#[test]
+fn a_fix_outlives_its_advisory_until_it_is_installed() {
+    let mut catalog = catalog(&[
+        "fixed 2 installed",
+        "fixed 3 candidate",
+        "lacking 1 installed",
+        "lacking 3 candidate",
+        "withdrawn 1 installed",
+    ]);
+    let known = ["fixed", "lacking", "withdrawn"].map(|name| {
+        let build = package_name(name, "2-1", "noarch").unwrap();
+        (build, updates::api::SecurityFix::default())
+    });
+
+    super::restore_fixes(&mut catalog, &known);
+    assert_eq!(lines(&select_updates(&catalog, true, &[])), ["lacking-3"]);
+}

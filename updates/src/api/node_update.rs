@@ -112,9 +112,14 @@ impl NodeUpdateSpec {
     }
 
     /// Returns the failure or deferral that has ended the request in `fix` on this node.
-    pub fn fix_failure(&self) -> Option<&UpdateFailure> {
-        let failure = &self.retry.as_ref()?.failure;
-        (failure.at.0 >= self.fix.as_ref()?.at.0).then_some(failure)
+    pub fn fix_failure<'a>(&'a self, status: &'a NodeUpdateStatus) -> Option<&'a UpdateFailure> {
+        let requested = self.fix.as_ref()?.at.0;
+
+        // The backoff keeps an earlier harmful failure, so only the history shows a later deferral.
+        let recorded = status.history.iter().filter_map(|run| run.failure.as_ref());
+        std::iter::once(&self.retry.as_ref()?.failure)
+            .chain(recorded)
+            .find(|failure| failure.at.0 >= requested)
     }
 
     /// Returns the backoff from the last failure of the same kind of work as `transaction`. An

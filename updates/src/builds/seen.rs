@@ -75,6 +75,15 @@ impl SeenUpdates {
             .retain(|_, sighting| now.duration_since(sighting.last) < SIGHTING_TTL);
     }
 
+    /// Returns the builds that were security fixes when a repository offered them. The host may have
+    /// installed them since.
+    pub fn known_fixes(&self) -> Vec<(PackageName, SecurityFix)> {
+        let sightings = self.0.iter();
+        sightings
+            .filter_map(|(name, sighting)| Some((name.parse().ok()?, sighting.fix.clone()?)))
+            .collect()
+    }
+
     /// Records the live patches that a check found at `now`, and returns their listing.
     pub fn list_patches(
         &mut self,
@@ -308,6 +317,8 @@ mod tests {
             assert_eq!(update.fix_since(), Some(day(0)));
             assert_eq!(update.behind_since, Some(Time(day(0))));
             assert!(seen.0.len() <= 31);
+            let known = (build(1, 2).name, SecurityFix::default());
+            assert_eq!(seen.known_fixes(), [known]);
         }
 
         assert_eq!(check(&mut seen, build(2, 99), 99).security, None);

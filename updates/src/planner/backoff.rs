@@ -107,7 +107,11 @@ pub(super) fn next_backoff(
     now: Timestamp,
 ) -> UpdateBackoff {
     let kind = FailureKind::of(&failure.reason);
+    // Downloads are retried within minutes, so their count would inflate the longer delays.
+    let is_download =
+        |f: &UpdateFailure| matches!(f.reason, Reason::DownloadFailed | Reason::UpdatesSkipped);
     let attempts = before
+        .filter(|b| is_download(failure) || !is_download(&b.failure))
         .filter(|b| FailureKind::of(&b.failure.reason) == kind)
         .map_or(0, |b| b.failure_count)
         .saturating_add(1);
@@ -397,5 +401,20 @@ mod tests {
             "after the last reboot"
         );
         assert_eq!(delay_hours(&[rebooted; 10]), Some(7 * 24));
+    }
+
+    #[test]
+    fn failed_downloads_do_not_lengthen_the_delay_after_another_failure() {
+        let (now, timeouts) = (Timestamp::UNIX_EPOCH, PhaseTimeouts::default());
+        let mut backoff = None;
+        for reason in std::iter::repeat_n(Reason::DownloadFailed, 6).chain([Reason::HostProblem]) {
+            let failure = UpdateFailure {
+                reason,
+                message: String::new(),
+                at: Time(now),
+            };
+            backoff = Some(next_backoff(&failure, backoff.as_ref(), &timeouts, now));
+        }
+        assert_eq!(backoff.unwrap().not_before.0, now + MIN_RETRY_DELAY);
     }
 }

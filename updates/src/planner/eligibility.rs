@@ -1,5 +1,7 @@
 //! Eligibility of a node for an update, and the transaction that is due on it.
 
+use std::collections::HashMap;
+
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sha2::{Digest as _, Sha256};
@@ -8,7 +10,7 @@ use super::backoff;
 use super::canary::versions;
 use super::filter::{NodeScope, UpdateFilter};
 use super::input::NodeInput;
-use super::permission::Permission;
+use super::permission::{Choice, Permission};
 use super::plan::WaitReason;
 use super::selection;
 use crate::api::{
@@ -129,9 +131,12 @@ pub(super) fn eligibility_of(
         top_refusal = Some(top_refusal.map_or(permission, |before| before.min(permission)));
         false
     };
-    if selection::decide(listed_updates(status.packages.as_ref()), scope, rules)
-        .iter()
-        .any(|decision| due(decision.permission))
+
+    let decisions = selection::decide(listed_updates(status.packages.as_ref()), scope, rules);
+    if let Some(choices) = scope.choices {
+        choices.get_or_init(|| decisions.iter().map(|decision| decision.choice).collect());
+    }
+    if decisions.iter().any(|decision| due(decision.permission))
         || listed_updates(status.patches.as_ref())
             .iter()
             .any(|item| due(rules.patch_permission(item, scope)))
@@ -212,9 +217,24 @@ pub(super) fn due_packages<'r>(
     scope: NodeScope<'r>,
     rules: &'r UpdateFilter<'_>,
 ) -> impl Iterator<Item = &'r PackageName> {
+    choices(status, scope, rules)
+        .filter_map(|(name, choice)| (choice != Choice::Omitted).then_some(name))
+}
+
+/// Returns the listed builds of a node, each with its choice. Reuses the result of
+/// [`eligibility_of`].
+pub(super) fn choices<'r>(
+    status: &'r NodeUpdateStatus,
+    scope: NodeScope<'r>,
+    rules: &'r UpdateFilter<'_>,
+) -> impl Iterator<Item = (&'r PackageName, Choice)> {
     let listed = listed_updates(status.packages.as_ref());
-    let decided = listed.iter().zip(selection::decide(listed, scope, rules));
-    decided.filter_map(|(item, decision)| decision.is_selected.then_some(&item.name))
+    let known = scope.choices.and_then(|choices| choices.get().cloned());
+    let choices = known.unwrap_or_else(|| {
+        let decisions = selection::decide(listed, scope, rules);
+        decisions.iter().map(|decision| decision.choice).collect()
+    });
+    listed.iter().map(|item| &item.name).zip(choices)
 }
 
 /// Returns the newest due live patch. Each live patch includes all earlier patches.
@@ -372,15 +392,16 @@ pub(super) fn cancel_reason(
     let patches = status
         .map(|s| listed_updates(s.patches.as_ref()))
         .unwrap_or_default();
-    let decisions = selection::decide(packages, scope, rules);
+    let decisions: HashMap<_, _> = (packages.iter().map(|item| &item.name))
+        .zip(selection::decide(packages, scope, rules))
+        .collect();
     transaction
         .packages
         .iter()
         .find_map(|name| {
-            let permission = rules.refusal(name, scope).or_else(|| {
-                let at = packages.iter().position(|item| item.name == *name)?;
-                Some(decisions.get(at)?.permission)
-            })?;
+            let permission = rules
+                .refusal(name, scope)
+                .or_else(|| Some(decisions.get(name)?.permission))?;
             spec_change(name, permission)
         })
         .or_else(|| {

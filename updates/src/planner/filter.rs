@@ -2,6 +2,7 @@
 
 mod requested_fix;
 
+use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
@@ -10,7 +11,7 @@ use self::requested_fix::RequestedFix;
 use super::canary::reboots;
 use super::group_rules::{GroupRules, later};
 use super::input::{NodeInput, PlanInput};
-use super::permission::Permission;
+use super::permission::{Choice, Permission};
 use crate::api::{
     Approval, AvailableUpdate, CanaryStatus, Installer, StageDelays, UpdateManagerSpec, Version,
 };
@@ -38,6 +39,8 @@ pub(super) struct UpdateFilter<'a> {
     /// Update rules for the nodes that belong to no node group.
     ungrouped: GroupRules<'a>,
     security_delays: StageDelays,
+    /// Storage for [`NodeScope::choices`], by node name.
+    choices: HashMap<&'a str, OnceCell<Vec<Choice>>>,
     pub(super) now: Timestamp,
 }
 
@@ -59,6 +62,9 @@ pub(super) struct NodeScope<'h> {
     /// request.
     requested: Option<Timestamp>,
     pub(super) fix: RequestedFix<'h>,
+    /// The choice for each listed build, which a pass computes only once. `None` for a node that is
+    /// not part of the input.
+    pub(super) choices: Option<&'h OnceCell<Vec<Choice>>>,
 }
 
 impl NodeScope<'_> {
@@ -149,6 +155,9 @@ impl<'a> UpdateFilter<'a> {
                 .collect(),
             ungrouped: GroupRules::new(spec, None, standings, now),
             security_delays: spec.security_delays.within(&spec.stage_delays),
+            choices: (input.nodes.iter())
+                .map(|node| (node.name(), OnceCell::new()))
+                .collect(),
             now,
         }
     }
@@ -168,6 +177,7 @@ impl<'a> UpdateFilter<'a> {
             is_reboot_stopped: self.stopped_reboots.contains(node.name()),
             requested: node.run_requested,
             fix: RequestedFix::of(node, self.now).unwrap_or_default(),
+            choices: self.choices.get(node.name()),
         }
     }
 
@@ -217,9 +227,22 @@ impl<'a> UpdateFilter<'a> {
         node: NodeScope<'_>,
     ) -> Option<Timestamp> {
         item.behind_since.as_ref()?;
+        Some(self.soak_limit(item, node))
+    }
+
+    /// Returns true if a build is still missing a week after the limit on its soak times.
+    pub(super) fn is_overdue(
+        &self,
+        item: &AvailableUpdate<PackageName>,
+        node: NodeScope<'_>,
+    ) -> bool {
+        later(self.soak_limit(item, node), MAX_EXTRA_DELAY) <= self.now
+    }
+
+    fn soak_limit(&self, item: &AvailableUpdate<PackageName>, node: NodeScope<'_>) -> Timestamp {
         let due = self.due_at(node.stage, item, item.fix_since());
         let soak = node.group.total_soak_time();
-        Some(later(later(due, soak), MAX_EXTRA_DELAY))
+        later(later(due, soak), MAX_EXTRA_DELAY)
     }
 
     /// Returns the reason why a package is refused because of the installer setting, a ban, an

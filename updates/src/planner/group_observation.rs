@@ -1,6 +1,7 @@
 //! Computes the rollout status of each node group: whether the nodes are healthy, and since when
 //! the nodes have had the updates that later groups wait for.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::Hash;
 
@@ -10,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::backoff;
 use super::context::PlanContext;
 use super::eligibility;
+use super::group_rules::overtaking::newest_tested;
 use super::group_rules::{find_group_status, soak_time, soaked_at};
 use super::input::NodeInput;
 use super::permission::Permission;
@@ -295,22 +297,23 @@ impl<'a> GroupObservation<'a> {
         // Updates that were due but skipped by the host do not block later groups either.
         let skipped_attempt = node.spec().and_then(|spec| spec.retry.as_ref());
         let skipped_attempt = skipped_attempt.filter(|_| eligibility::were_updates_skipped(node));
-        let could_install = |since: &Time, permission: &dyn Fn() -> Permission| {
-            skipped_attempt
-                .is_none_or(|retry| since.0 > retry.failure.at.0 || permission() != Permission::Yes)
+        let could_install = |since: &Time, is_due: &dyn Fn() -> bool| {
+            skipped_attempt.is_none_or(|retry| since.0 > retry.failure.at.0 || !is_due())
         };
         // If the last check for updates failed, the previously known updates still count.
         let packages = last_known(status.packages.as_ref());
-        let decisions = selection::decide(packages, scope, ctx.rules);
-        for (item, decision) in packages.iter().zip(decisions) {
+        let decisions = LazyCell::new(|| selection::decide(packages, scope, ctx.rules));
+        for (at, item) in packages.iter().enumerate() {
             if !item.name.is_k3s_update() {
-                let lacks = could_install(&item.since, &|| decision.permission);
+                let is_due = || decisions.get(at).map(|d| d.permission) == Some(Permission::Yes);
+                let lacks = could_install(&item.since, &is_due);
                 let known = self.packages.entry(&item.name).or_default();
                 known.lacks |= lacks;
             }
         }
         for item in last_known(status.patches.as_ref()) {
-            let lacks = could_install(&item.since, &|| ctx.rules.patch_permission(item, scope));
+            let is_due = || ctx.rules.patch_permission(item, scope) == Permission::Yes;
+            let lacks = could_install(&item.since, &is_due);
             self.patches.entry(item.name).or_default().lacks |= lacks;
         }
         let Some(transaction) = node.transaction() else {
@@ -390,9 +393,14 @@ impl<'a> GroupObservation<'a> {
             has_nodes: self.nodes > 0,
             now,
         };
+
+        // The newest tested build of an awaited package stays on record after its replacement.
+        let tested = newest_tested(known);
         let packages = later
             .iter()
-            .flat_map(|group| group.packages.keys().copied());
+            .flat_map(|group| group.packages.keys().copied())
+            .flat_map(|name| [Some(name), tested.get(&name.package()).copied()])
+            .flatten();
         let packages = tracker.rollout_states(&self.packages, packages.collect(), |updates| {
             updates.packages.iter().collect()
         });

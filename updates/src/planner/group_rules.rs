@@ -1,9 +1,12 @@
 //! The rules of each node group, indexed for fast evaluation on thousands of nodes.
 
+pub(super) mod overtaking;
+
 use std::collections::HashMap;
 
 use jiff::{SignedDuration, Timestamp};
 
+use self::overtaking::{Precedence, Progress};
 use super::permission::Permission;
 use crate::AGENT_REPORT_TIMEOUT;
 use crate::api::{
@@ -44,6 +47,8 @@ struct EarlierGroups<'a> {
     reboots: Option<Timestamp>,
     /// Sum of the soak times of the earlier node groups and upstream clusters.
     soak_time: SignedDuration,
+    /// Progress of each earlier node group and upstream cluster that has nodes.
+    progress: Vec<Progress<'a>>,
 }
 
 /// Rollout progress of a package or live patch that earlier node groups already have.
@@ -91,14 +96,14 @@ impl<'a> GroupRules<'a> {
                 let clusters = spec.upstream_clusters.iter().map(|cluster| {
                     let status =
                         find_group_status(&standings.upstream_clusters, Some(&cluster.name));
-                    (cluster.soak_time, status)
+                    (cluster.soak_time, status, Precedence::Upstream)
                 });
                 let before = spec.groups.iter().filter(|(_, other)| *other < wave);
                 let before = before.map(|(group, _)| {
                     let status = find_group_status(&standings.groups, Some(&group.name));
-                    (group.soak_time, status)
+                    (group.soak_time, status, precedence_of(group, spec, now))
                 });
-                EarlierGroups::new(clusters.chain(before), own)
+                EarlierGroups::new(clusters.chain(before), own, now)
             },
             now,
         }
@@ -127,6 +132,25 @@ impl<'a> GroupRules<'a> {
         let proven = self.earlier.as_ref().and_then(|e| e.packages.get(package));
         self.hold_until(proven.map(|proven| proven.without_soak))
             .unwrap_or(Permission::Yes)
+    }
+
+    /// Returns true if an overdue update may include `build` without waiting for earlier groups.
+    pub(super) fn may_overtake(&self, build: &PackageName) -> bool {
+        self.earlier.as_ref().is_none_or(|earlier| {
+            let all = earlier.progress.iter();
+            all.filter(|group| group.released.contains(build)).count() == earlier.groups
+        })
+    }
+
+    /// Returns true if each earlier group that uses the package has tested a sound build that is
+    /// newer than `installed`.
+    pub(super) fn is_behind_earlier_groups(
+        &self,
+        installed: &PackageName,
+        is_sound: impl Fn(&PackageName) -> bool,
+    ) -> bool {
+        let mut all = self.earlier.iter().flat_map(|earlier| &earlier.progress);
+        all.all(|group| group.is_ahead_of(installed, &is_sound))
     }
 
     /// Returns the sum of the soak times of the earlier groups and upstream clusters.
@@ -161,17 +185,25 @@ impl<'a> EarlierGroups<'a> {
     /// Combines the soak time and status of each earlier group and upstream cluster. `own` is the
     /// status of the waiting group. Returns `None` if `earlier` is empty.
     fn new(
-        earlier: impl Iterator<Item = (Option<WindowDuration>, Option<&'a GroupStatus>)>,
+        earlier: impl Iterator<Item = (Option<WindowDuration>, Option<&'a GroupStatus>, Precedence)>,
         own: Option<&GroupStatus>,
+        now: Timestamp,
     ) -> Option<Self> {
         let mut all: Option<Self> = None;
-        for (soak, status) in earlier {
+        let is_done = |updates: &GroupUpdates| {
+            soaked_at(updates, SignedDuration::ZERO).is_some_and(|at| at <= now)
+        };
+        for (soak, status, precedence) in earlier {
             let all = all.get_or_insert_with(|| Self {
                 reboots: Some(Timestamp::MIN),
                 ..Self::default()
             });
             if let Some(status) = status {
                 all.add(status, soak_time(soak), own);
+                if status.nodes > 0 {
+                    let progress = Progress::new(&status.updates, precedence, is_done);
+                    all.progress.push(progress);
+                }
             } else {
                 // A group that was just added to the spec has no status yet, and blocks all
                 // updates.
@@ -222,6 +254,15 @@ impl<'a> EarlierGroups<'a> {
             Some(proven) => (proven.groups == self.groups).then_some(proven.from),
             None => (self.groups == 0).then_some(Timestamp::MIN),
         }
+    }
+}
+
+fn precedence_of(group: &NodeGroup, spec: &UpdateManagerSpec, now: Timestamp) -> Precedence {
+    let is_manual = group.approval.unwrap_or(spec.approval) == Approval::Manual;
+    let windows = group.windows(&spec.maintenance_windows);
+    match window_gate(windows, &spec.blackouts, now) {
+        WindowGate::Closed(_) if !is_manual => Precedence::WindowClosed,
+        _ => Precedence::Local,
     }
 }
 

@@ -2,6 +2,16 @@
 
 use jiff::Timestamp;
 
+/// Whether the next update of a node installs a build.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Choice {
+    Omitted,
+    Due,
+    /// Replacements have delayed the update for so long that the build no longer waits for nodes
+    /// whose maintenance window is closed.
+    Overdue,
+}
+
 /// Permission to install a package or live patch. The variants are ordered from the most relevant
 /// to the least relevant for the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,7 +1,7 @@
 //! The scheduler decides which nodes start an update, and why the other nodes wait.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
 
@@ -12,6 +12,7 @@ use super::download::{self, DownloadBudget};
 use super::eligibility::{self, Eligibility};
 use super::group_budget::GroupBudget;
 use super::input::NodeInput;
+use super::permission::Choice;
 use super::plan::{NextStep, PlanAction, WaitReason};
 use super::{backoff, estimate, group_observation, phases};
 use crate::api::{
@@ -256,6 +257,15 @@ fn order_candidates<'a: 'i, 'i>(
     // A requested fix keeps the order, but only among the nodes that ignore their windows too.
     let mut fix_gate = CanaryGate::new(ctx);
 
+    // The repository may replace an overdue build again before another node's window opens.
+    let overdue: HashSet<_> = candidates
+        .iter()
+        .filter(|c| c.task.is_none() && c.hold.is_none())
+        .flat_map(|c| eligibility::choices(c.status, ctx.rules.node_scope(c.node), ctx.rules))
+        .filter(|(_, choice)| *choice == Choice::Overdue)
+        .filter_map(|(name, _)| versions::of_package(name))
+        .collect();
+
     // Other nodes wait only for a node that will start without the help of an administrator.
     let is_broken =
         |node: &NodeInput<'_>| node.transaction().is_some_and(|t| t.phase == Phase::Broken);
@@ -271,7 +281,10 @@ fn order_candidates<'a: 'i, 'i>(
         let missed_window =
             candidate.hold.is_some() && node.spec().is_some_and(|s| s.retry.is_some());
         if !is_blocked && !missed_window {
-            gate.enqueue(node, candidate.versions(ctx));
+            let hold = candidate.hold.as_ref();
+            let is_closed = hold.is_some_and(|hold| hold.reason == Reason::WindowClosed);
+            let due = candidate.versions(ctx);
+            gate.enqueue(node, due.filter(|v| !is_closed || !overdue.contains(v)));
             if candidate.is_fix {
                 fix_gate.enqueue(node, candidate.versions(ctx));
             }

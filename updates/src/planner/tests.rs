@@ -179,15 +179,15 @@ fn another_server_starts_instead_of_the_server_with_the_vip() {
 fn benchmark_planner_pass() {
     for (description, recent) in [
         ("all are due", false),
-        ("all have 200 updates within their delay", true),
+        ("all have 300 updates within their delay", true),
     ] {
-        let mut fleet = Fleet::large(5000, 200, recent);
+        let mut fleet = Fleet::large(5000, 300, recent);
         fleet.finish_downloads();
-        let mut times: Vec<_> = (0..100).map(|_| fleet.measure_planner_pass()).collect();
+        let mut times: Vec<_> = (0..5).map(|_| fleet.measure_planner_pass()).collect();
         times.sort_unstable();
         println!(
             "5000 nodes, {description}: shortest {:?}, median {:?}",
-            times[0], times[50]
+            times[0], times[2]
         );
     }
 }

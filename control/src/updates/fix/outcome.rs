@@ -4,11 +4,11 @@ use std::fmt;
 
 use engine::{Error, Result};
 use jiff::{SignedDuration, Timestamp};
-use updates::PackageName;
 use updates::api::{
     AvailableUpdate, BlockCause, FixBuilds, FixRequest, NodeUpdate, NodeUpdateStatus, Phase,
     Reason, Tristate, UpdateFailure, UpdateListing,
 };
+use updates::{PackageName, UpdateImpact};
 
 use crate::console::shorten_names;
 
@@ -145,7 +145,7 @@ impl NodeProgress<'_> {
             return (FixState::Unknown, error.clone());
         }
 
-        self.while_missing(builds, listing)
+        self.while_missing(builds, status, listing)
             .unwrap_or_else(|| self.without_updates(builds, status, listing))
     }
 
@@ -167,6 +167,7 @@ impl NodeProgress<'_> {
     fn while_missing(
         &self,
         builds: &FixBuilds,
+        status: &NodeUpdateStatus,
         listing: &UpdateListing<PackageName>,
     ) -> Option<Verdict> {
         builds.missing.first()?;
@@ -174,7 +175,7 @@ impl NodeProgress<'_> {
         let provides =
             |update: &AvailableUpdate<_>| builds.missing.iter().any(|b| update.provides(b));
 
-        if let Some(failure) = self.update?.spec.fix_failure() {
+        if let Some(failure) = self.update?.spec.fix_failure(status) {
             return Some((FixState::Failed, describe_failure(failure)));
         }
         if listing.available.iter().any(provides) {
@@ -222,21 +223,34 @@ impl NodeProgress<'_> {
         }
 
         let not_running = listing.blocked.iter().find(|blocked| {
-            let mut names = builds.installed.iter().map(PackageName::name);
+            let mut installed = builds.installed.iter();
             blocked.cause == BlockCause::NotRunning
-                && names.any(|name| name == blocked.update.name.name())
+                && installed.any(|build| may_share_code(build, &blocked.update.name))
         });
         if let Some(blocked) = not_running {
             (FixState::NotRunning, blocked.message.clone())
         } else if status.reboot.needed == Tristate::Yes {
             let details = format!("the host has {names}, but requires `smartup reboot`");
             (FixState::NotRunning, details)
-        } else if builds.missing.is_empty() {
+        } else if builds.missing.is_empty() && is_cve {
             (FixState::Unchanged, format!("the host already has {names}"))
+        } else if builds.missing.is_empty() {
+            let details = format!("the update policy selects nothing newer than {names}");
+            (FixState::Unchanged, details)
         } else {
             (FixState::Installed, names)
         }
     }
+}
+
+/// Returns true if the code of `requested` may be in `other`. A kernel's metapackage contains no
+/// code, and a library such as `openssl-libs` has the version of its main package.
+fn may_share_code(requested: &PackageName, other: &PackageName) -> bool {
+    let is_kernel =
+        |build: &PackageName| UpdateImpact::of_package(build.name()) == Some(UpdateImpact::Kernel);
+    requested.name() == other.name()
+        || requested.cmp_version(other).is_eq()
+        || (is_kernel(requested) && is_kernel(other))
 }
 
 fn describe_failure(failure: &UpdateFailure) -> String {
@@ -309,6 +323,22 @@ mod tests {
         ] {
             let result = judge(builds.clone(), listing.clone());
             assert_eq!(result, (state, state == Installed), "{builds} {listing}");
+        }
+    }
+
+    #[test]
+    fn a_fix_is_not_running_while_its_kernel_or_library_is_not() {
+        use FixState::{Installed, NotRunning};
+
+        for (requested, waiting, state) in [
+            ("linux-image-generic=9", "linux-image-6.1-9=6.1", NotRunning),
+            ("openssl=3.5-2", "openssl-libs=3.5-2", NotRunning),
+            ("openssl=3.5-2", "linux-image-6.1-9=6.1", Installed),
+        ] {
+            let builds = json!({ "missing": [requested], "installed": [requested] });
+            let update = json!({ "name": waiting, "since": AT });
+            let blocked = json!({ "update": update, "cause": "NotRunning", "message": "m" });
+            assert_eq!(judge(builds, json!({ "blocked": [blocked] })).0, state);
         }
     }
 }

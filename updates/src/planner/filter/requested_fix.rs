@@ -22,7 +22,7 @@ impl<'a> RequestedFix<'a> {
     pub(super) fn of(node: &NodeInput<'a>, now: Timestamp) -> Option<Self> {
         let (spec, status) = (node.spec()?, node.status()?);
         let request = spec.fix.as_ref()?;
-        if now >= request.expires_at() || spec.fix_failure().is_some() {
+        if now >= request.expires_at() || spec.fix_failure(status).is_some() {
             return None;
         }
 

@@ -43,7 +43,11 @@ impl Graph {
             return vec![None; self.0.len()];
         }
         refused.sort_by_key(|(_, p)| (!matches!(p, Permission::Soaking(_)), *p));
+        self.reversed().spread(refused.into_iter().rev())
+    }
 
+    /// Returns the graph that leads from each build to its dependents.
+    pub(super) fn reversed(&self) -> Self {
         let mut dependents = vec![Vec::new(); self.0.len()];
         for from in 0..self.0.len() {
             for to in self.edges(from) {
@@ -52,6 +56,6 @@ impl Graph {
                 }
             }
         }
-        Self(dependents).spread(refused.into_iter().rev())
+        Self(dependents)
     }
 }

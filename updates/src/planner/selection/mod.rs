@@ -7,17 +7,17 @@ use std::collections::HashMap;
 
 use self::graph::Graph;
 use super::filter::{NodeScope, UpdateFilter};
-use super::permission::Permission;
-use crate::PackageName;
+use super::permission::{Choice, Permission};
 use crate::api::AvailableUpdate;
+use crate::{PackageName, WindowGate};
 
 /// The decision on one build of a listing.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Decision {
     /// Permission to install the build together with its dependencies.
     pub(super) permission: Permission,
-    /// True if the next update installs the build. At most one build of a package is selected.
-    pub(super) is_selected: bool,
+    /// The next update installs at most one build of a package.
+    pub(super) choice: Choice,
 }
 
 struct Build<'l> {
@@ -30,6 +30,8 @@ struct Build<'l> {
     as_dependency: Permission,
     /// False for a new package that is installed only as a dependency.
     is_root: bool,
+    /// True if replacements of the build or of a dependency have made the build overdue.
+    is_overdue: bool,
 }
 
 /// Returns one decision for each build in `listed`, which has the builds of each package next to
@@ -43,7 +45,7 @@ pub(super) fn decide(
         .iter()
         .map(|item| Decision {
             permission: rules.package_permission(item, scope),
-            is_selected: false,
+            choice: Choice::Omitted,
         })
         .collect();
     // Most nodes only wait for their delays, and need no dependency graph.
@@ -56,6 +58,7 @@ pub(super) fn decide(
     let graph = dependencies(&builds);
     mark_new_dependencies(&mut builds, &graph);
     apply_refusals(&mut builds, &graph, scope, rules);
+    release_overdue(&mut builds, &graph, scope, rules);
     for package in builds.chunk_by_mut(|a, b| a.package == b.package) {
         prefer_older_fixes(package, scope, rules);
     }
@@ -65,12 +68,10 @@ pub(super) fn decide(
     roots.sort_by_key(|(_, permission)| *permission);
     let outcomes = graph.spread(roots).into_iter().zip(select(&builds, &graph));
 
-    for ((decision, build), (of_root, is_selected)) in
-        decisions.iter_mut().zip(&builds).zip(outcomes)
-    {
+    for ((decision, build), (of_root, choice)) in decisions.iter_mut().zip(&builds).zip(outcomes) {
         let of_root = of_root.filter(|p| *p == Permission::Yes || !build.is_root);
         decision.permission = of_root.unwrap_or(build.permission);
-        decision.is_selected = is_selected;
+        decision.choice = choice;
     }
     decisions
 }
@@ -96,6 +97,7 @@ fn builds_of<'l>(
                 _ => rules.dependency_permission(item, scope),
             },
             is_root: true,
+            is_overdue: false,
         });
     }
 
@@ -184,6 +186,50 @@ fn apply_refusals(
     }
 }
 
+/// Lets overdue builds pass the earlier groups that have tested a replaced build instead.
+fn release_overdue(
+    builds: &mut [Build<'_>],
+    graph: &Graph,
+    scope: NodeScope<'_>,
+    rules: &UpdateFilter<'_>,
+) {
+    let is_replacement = |build: &Build<'_>| build.item.behind_since.is_some();
+    if !builds.iter().any(is_replacement) {
+        return;
+    }
+
+    let awaits_groups = |p| matches!(p, Permission::Soaking(_) | Permission::WaitingForUpstream);
+    let all = builds.iter().enumerate();
+    let awaited = all.filter(|(_, b)| is_replacement(b) && awaits_groups(b.as_dependency));
+    let awaited = graph.reversed().spread(awaited.map(|(at, _)| (at, ())));
+    let refusals = graph.refusals(builds.iter().map(|build| match build.as_dependency {
+        p if awaits_groups(p) && scope.group.may_overtake(&build.item.name) => Permission::Yes,
+        p => p,
+    }));
+
+    // Outside the window, `smartup updates run` keeps the order of the groups.
+    let released = match scope.group.gate {
+        WindowGate::Always | WindowGate::Open(_) => Permission::Yes,
+        WindowGate::Closed(Some(opens)) => Permission::Soaking(opens),
+        WindowGate::Closed(None) => Permission::WaitingForUpstream,
+    };
+    let is_sound =
+        |name: &PackageName| !rules.is_banned(name) && rules.failure_hold(name, scope).is_none();
+
+    for ((build, awaited), refusal) in builds.iter_mut().zip(awaited).zip(refusals) {
+        build.is_overdue =
+            (is_replacement(build) || awaited.is_some()) && rules.is_overdue(build.item, scope);
+        if build.is_overdue
+            && refusal.is_none()
+            && awaits_groups(build.permission)
+            && let Some(installed) = &build.item.installed
+            && scope.group.is_behind_earlier_groups(installed, is_sound)
+        {
+            build.permission = build.permission.min(released);
+        }
+    }
+}
+
 /// Restores the full delay of the builds of one package that are due only because of a fix that an
 /// older build provides.
 fn prefer_older_fixes(package: &mut [Build<'_>], scope: NodeScope<'_>, rules: &UpdateFilter<'_>) {
@@ -205,7 +251,7 @@ fn prefer_older_fixes(package: &mut [Build<'_>], scope: NodeScope<'_>, rules: &U
 }
 
 /// Returns, for each build, whether the next update installs the build.
-fn select(builds: &[Build<'_>], graph: &Graph) -> Vec<bool> {
+fn select(builds: &[Build<'_>], graph: &Graph) -> Vec<Choice> {
     let due = || {
         let all = builds.iter().enumerate();
         all.filter(|(_, b)| b.is_root && b.permission == Permission::Yes)
@@ -222,12 +268,16 @@ fn select(builds: &[Build<'_>], graph: &Graph) -> Vec<bool> {
 
     // Following only the newest builds leaves out the dependencies of the superseded builds.
     let newest_of = |at: usize| *newest.get(builds.get(at)?.package)?;
-    let mut selected = vec![false; builds.len()];
-    let mut pending: Vec<_> = due().filter_map(newest_of).collect();
-    while let Some(at) = pending.pop() {
-        if let Some(slot @ false) = selected.get_mut(at) {
-            *slot = true;
-            pending.extend(graph.edges(at).filter_map(newest_of));
+    let mut selected = vec![Choice::Omitted; builds.len()];
+    let (overdue, others): (Vec<_>, Vec<_>) =
+        due().partition(|at| builds.get(*at).is_some_and(|build| build.is_overdue));
+    for (roots, choice) in [(overdue, Choice::Overdue), (others, Choice::Due)] {
+        let mut pending: Vec<_> = roots.into_iter().filter_map(newest_of).collect();
+        while let Some(at) = pending.pop() {
+            if let Some(slot @ Choice::Omitted) = selected.get_mut(at) {
+                *slot = choice;
+                pending.extend(graph.edges(at).filter_map(newest_of));
+            }
         }
     }
     selected

@@ -341,6 +341,74 @@ fn a_soak_time_longer_than_the_release_interval_does_not_starve() {
     assert_eq!(installs(1, 15), ["10: image-10=10 linux=10"]);
 }
 
+/// Returns a spec that updates `fast` on the days 4, 11, …, and then all others on the days 8, 15, ….
+fn weekly_groups() -> Value {
+    let on = |day: &str| json!([{ "schedule": format!("0 1 * * {day}"), "duration": "8h" }]);
+    json!({ "groups": [
+        { "name": "dev", "nodeSelector": { "tier": "fast" }, "maintenanceWindows": on("TUE") },
+        { "name": "prod", "maintenanceWindows": on("SAT") },
+    ]})
+}
+
+/// Returns the updates of `stable` within 25 days, if each day's fix replaces the previous fix.
+fn daily_fixes(spec: Value, prepare: impl Fn(&mut Cluster<'_>)) -> Vec<String> {
+    let spec = serde_json::from_value(spec).unwrap();
+    let releases: Vec<_> = (1..=25).map(|day| release("linux", day).fix()).collect();
+    let mut cluster = Cluster::new(&spec, &["fast", "stable"], &releases, 1);
+    prepare(&mut cluster);
+    cluster.timeline(25)
+}
+
+#[test]
+fn a_build_that_is_always_replaced_between_two_groups_does_not_starve() {
+    let expected = ["22: image-22=22 linux=22"];
+    assert_eq!(daily_fixes(weekly_groups(), |_| ()), expected);
+
+    let mut parallel = weekly_groups();
+    parallel["groups"][1]["parallelWith"] = json!("dev");
+    assert_eq!(daily_fixes(parallel, |_| ()), expected);
+
+    let only_in_prod = daily_fixes(weekly_groups(), |cluster| {
+        cluster.hosts[0].installed.insert("linux".into(), i64::MAX);
+    });
+    assert_eq!(only_in_prod, expected);
+}
+
+#[test]
+fn an_overdue_build_respects_untested_packages_approvals_bans_and_stops() {
+    let mut untested = weekly_groups();
+    untested["groups"][0]["maintenanceWindows"][0]["schedule"] = json!("0 1 1 1 *");
+
+    let mut manual = weekly_groups();
+    manual["groups"][0]["approval"] = json!("manual");
+    manual["approvedPackages"] = json!(["linux=4", "image-4=4"]);
+
+    let mut banned = weekly_groups();
+    banned["bannedPackages"] = json!(["image-22=22"]);
+
+    for spec in [untested, manual, banned] {
+        assert!(daily_fixes(spec.clone(), |_| ()).is_empty(), "{spec}");
+    }
+
+    let stopped = daily_fixes(weekly_groups(), |cluster| {
+        let canary = json!({ "stopped": [{
+            "versions": ["image-22=22"], "node": "fast", "transaction": "0123456789abcdef",
+            "failure": { "reason": "InstallFailed", "message": "", "at": day(0) },
+        }]});
+        cluster.simulation.standings.canary = serde_json::from_value(canary).unwrap();
+    });
+    assert!(stopped.is_empty());
+}
+
+#[test]
+fn a_fix_does_not_starve_behind_a_dependency_that_is_always_replaced() {
+    let spec = serde_json::from_value(weekly_groups()).unwrap();
+    let mut releases = vec![release("ssh", 1).fix().needs("lib", 1)];
+    releases.extend((1..=25).map(|day| release("lib", day)));
+    let cluster = Cluster::new(&spec, &["fast", "stable"], &releases, 1);
+    assert_eq!(cluster.timeline(25), ["22: lib=22 ssh=1"]);
+}
+
 fn random_releases(dice: &mut Dice) -> Vec<Release> {
     let intervals =
         ["app", "lib", "linux", "ssh"].map(|p| (p, dice.pick(&[2, 7, 30, 90]).unwrap()));
@@ -363,15 +431,14 @@ fn random_releases(dice: &mut Dice) -> Vec<Release> {
 }
 
 /// Checks the limits in "Time until an update is installed" in docs/concepts/updates.md.
-fn simulate_year(seed: u64, kept: usize, has_window: bool) {
-    let window = has_window.then(|| json!({ "schedule": "0 1 * * 0", "duration": "8h" }));
-    let spec = serde_json::from_value(json!({ "maintenanceWindows": window.as_slice() })).unwrap();
+fn simulate_year(seed: u64, kept: usize, spec: Value, until_window: i64, for_groups: i64) {
+    let spec = serde_json::from_value(spec).unwrap();
     let releases = random_releases(&mut Dice(seed | 1));
     let mut cluster = Cluster::new(&spec, &["fast", "slow", "stable"], &releases, kept);
 
-    let until_window = if has_window { 6 } else { 0 };
     let extra = if kept == ALL { 0 } else { 7 };
-    let limits = [(0, 0), (14 + extra, 1), (42 + extra, 1)];
+    let later = |delay: i64| (delay + extra + for_groups, 1 + for_groups);
+    let limits = [(0, 0), later(14), later(42)];
 
     for today in 1..=365 {
         cluster.run_day(today);
@@ -398,9 +465,14 @@ proptest! {
 
     #[test]
     fn every_release_of_a_year_is_installed_in_time(seed: u64) {
+        let weekly = json!({ "maintenanceWindows": [{ "schedule": "0 1 * * 0", "duration": "8h" }] });
+        let mut groups = weekly_groups();
+        groups["groups"][0]["soakTime"] = json!("48h");
+
         for kept in [1, 3, ALL] {
-            simulate_year(seed, kept, false);
-            simulate_year(seed, kept, true);
+            simulate_year(seed, kept, json!({}), 0, 0);
+            simulate_year(seed, kept, weekly.clone(), 6, 0);
+            simulate_year(seed, kept, groups.clone(), 6, 14 + 2);
         }
     }
 }

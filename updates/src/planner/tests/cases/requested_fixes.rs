@@ -87,6 +87,26 @@ fn a_request_overrides_an_earlier_backoff_for_one_attempt() {
 }
 
 #[test]
+fn a_deferral_ends_the_request_while_an_earlier_failure_stays_on_record() {
+    let failure = |reason: &str, at: &str| json!({ "reason": reason, "message": "m", "at": at });
+    let retry = json!({
+        "failure": failure("InstallFailed", "2026-11-20T00:00:00Z"),
+        "failureCount": 1, "notBefore": "2026-11-22T00:00:00Z",
+    });
+    let history = json!([{
+        "transaction": "0123456789abcdef", "startedAt": AT, "finishedAt": AT,
+        "packages": 2, "patches": 0, "rebooted": false, "failure": failure("DrainFailed", AT),
+    }]);
+
+    let mut host = requested("h1");
+    host.update.spec.retry = serde_json::from_value(retry).unwrap();
+    assert_eq!(steps(json!({}), std::slice::from_ref(&host)), ["fix+lib"]);
+
+    host.update.status.as_mut().unwrap().history = serde_json::from_value(history).unwrap();
+    assert_eq!(steps(json!({}), &[host]), ["RetryLater"]);
+}
+
+#[test]
 fn the_window_applies_again_after_the_installation() {
     let mut host = requested("h1");
     let listing = host.update.status.as_mut().unwrap().packages.as_mut();
