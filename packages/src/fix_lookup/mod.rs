@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use engine::{Error, Result};
 use updates::api::{BlockCause, FixBuilds, FixLookup, FixRequest};
-use updates::{FoundUpdate, NamePattern, PackageName, matches_wildcard};
+use updates::{FoundUpdate, NamePattern, PackageName, UpdateImpact, matches_wildcard};
 
 use crate::{HostAccess, PackageManager};
 
@@ -98,11 +98,29 @@ fn named_builds(
     let is_current = |build: &&PackageName| {
         is_named(build) && updates.iter().all(|u| u.name.name() != build.name())
     };
-    FixBuilds {
+    let mut result = FixBuilds {
         missing: updates.iter().map(|update| update.name.clone()).collect(),
         installed: installed.iter().filter(is_current).cloned().collect(),
         ..FixBuilds::new(name.as_str())
+    };
+
+    if name.as_str() == "linux" && !sources.is_empty() && leaves_kernel_behind(&result) {
+        result.record_error(
+            "only the kernel's headers or tools have an update; install the kernel's metapackage",
+        );
     }
+    result
+}
+
+/// Returns true if the missing builds contain no kernel, and are newer than every installed kernel.
+fn leaves_kernel_behind(builds: &FixBuilds) -> bool {
+    let is_kernel =
+        |build: &PackageName| UpdateImpact::of_package(build.name()) == Some(UpdateImpact::Kernel);
+    let has_kernel = |new: &PackageName| {
+        let mut installed = builds.installed.iter();
+        is_kernel(new) || installed.any(|old| is_kernel(old) && old.cmp_version(new).is_ge())
+    };
+    !builds.missing.is_empty() && !builds.missing.iter().any(has_kernel)
 }
 
 #[cfg(test)]
@@ -127,6 +145,30 @@ mod tests {
         let found = named_builds(&"openssl".parse().unwrap(), &listed, &installed, &sources);
         assert_eq!(found.missing, [build("libssl3=10")]);
         assert_eq!(found.installed, [build("openssl=10")]);
+    }
+
+    #[test]
+    fn newer_headers_do_not_update_the_kernel() {
+        let build = |text: &str| text.parse::<PackageName>().unwrap();
+        let headers = FoundUpdate {
+            installed: Some(build("linux-libc-dev=1")),
+            ..build("linux-libc-dev=2").into()
+        };
+
+        for (kernel, is_complete) in [
+            ("linux-image-1-amd64=1", false),
+            ("linux-image-2-amd64=2", true),
+        ] {
+            let installed = [kernel, "linux-libc-dev=1"].map(build);
+            let sources = installed.clone().map(|b| (b, build("linux=1"))).into();
+            let found = named_builds(
+                &"linux".parse().unwrap(),
+                &[&headers],
+                &installed.into(),
+                &sources,
+            );
+            assert_eq!(found.error.is_none(), is_complete, "{kernel}");
+        }
     }
 
     #[test]
