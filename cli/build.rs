@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 const ROOT: &str = "..";
 /// The test crates of the workspace. The build ID excludes their sources, because these crates are
 /// not part of the binary.
-const TEST_CRATES: [&str; 2] = ["fuzz", "integration"];
+const TEST_CRATES: [&str; 3] = ["fuzz", "integration", "simulation"];
 
 /// The initial value of the 64-bit FNV-1a hash that computes the build ID. The ID distinguishes
 /// builds, and is not a security measure.

@@ -1,39 +1,33 @@
-//! Runs jobs on this host, and shows their progress. SIGINT and SIGTERM stop a job after its
-//! current step.
+//! Creates the host set of a command that acts on this host.
 
-use control::hosts::local::LocalRunner;
-use engine::Result;
-use lifecycle::job::{Job, JobContext, execute};
+use std::sync::Arc;
 
-use crate::output::{OutputArgs, ProgressDisplay};
-use crate::signals::stop_on_signal;
+use control::console::ProgressOptions;
+use control::hosts::local::LocalHost;
+use engine::{Machine, Result, RunMode};
+use k3s::{K3sHost, NetworkConnector};
 
-/// A [`LocalRunner`] that starts a new progress display for each job.
-pub struct JobRunner<'a> {
-    output: &'a OutputArgs,
-    verbose: u8,
+use crate::output::Terminal;
+
+/// Returns this host before the discovery of its k3s installation.
+pub fn undiscovered_host(machine: &Machine) -> K3sHost {
+    K3sHost::new(machine.clone(), Arc::new(NetworkConnector))
 }
 
-impl<'a> JobRunner<'a> {
-    /// Creates a runner for jobs on this host. `verbose` is the number of `-v` flags.
-    pub fn new(output: &'a OutputArgs, verbose: u8) -> Self {
-        Self { output, verbose }
-    }
-}
+/// Returns the host set that contains only this host.
+pub async fn this_host(
+    machine: &Machine,
+    dry_run: bool,
+    progress: ProgressOptions,
+) -> Result<LocalHost> {
+    let host = undiscovered_host(machine);
+    // Each job repeats the discovery, and only diagnostic jobs continue after a failure.
+    let host = Box::pin(host.rediscover()).await.unwrap_or(host);
 
-impl LocalRunner for JobRunner<'_> {
-    async fn run<J: Job>(&self, job: J) -> Result<J::Output> {
-        let progress = ProgressDisplay::start(self.output.events, self.verbose > 0, false);
-        let result = progress.run(job).await;
-        progress.finish().await;
-        result
-    }
-}
-
-/// A progress display is also a [`LocalRunner`], which shows all of its jobs in that one display.
-impl LocalRunner for ProgressDisplay {
-    async fn run<J: Job>(&self, job: J) -> Result<J::Output> {
-        let mut context = JobContext::local(self.reporter(), stop_on_signal()?);
-        execute(job, None, &mut context).await
-    }
+    let mode = if dry_run {
+        RunMode::DryRun
+    } else {
+        RunMode::Apply
+    };
+    LocalHost::new(host, Arc::new(Terminal), mode, progress)
 }

@@ -1,7 +1,6 @@
 //! Installs the log subscriber.
 
 use engine::{Error, Result};
-use lifecycle::job::ForwardingLogWriter;
 use tracing::Level;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -12,7 +11,7 @@ use crate::commands::{Cli, LogFormat};
 use crate::output::{LogWriter, PlainLogFormat};
 
 /// The log targets of smartup's own code: the workspace crates that are linked into the binary.
-const CRATES: [&str; 13] = [
+const CRATES: [&str; 14] = [
     "cluster",
     "control",
     "engine",
@@ -23,6 +22,7 @@ const CRATES: [&str; 13] = [
     "lifecycle",
     "operator",
     "packages",
+    "safety",
     "smartup",
     "templates",
     "updates",
@@ -42,10 +42,10 @@ pub fn init_logging(cli: &Cli) -> Result<()> {
     };
     let stderr = stderr_layer(cli.log_format, is_plain);
     let registry = tracing_subscriber::registry();
-    if cli.serves_job() {
+    if let Some(log) = cli.forwarded_log() {
         // The records of libraries are not forwarded, because kube can log the body of a response.
         let forwarding = tracing_subscriber::fmt::layer()
-            .with_writer(|| ForwardingLogWriter)
+            .with_writer(move || log.clone())
             .with_ansi(false)
             .without_time()
             .with_filter(smartup_debug_filter());

@@ -10,7 +10,7 @@ mod signals;
 use std::ffi::OsStr;
 use std::process::ExitCode;
 
-use engine::Error;
+use engine::{Error, Machine};
 
 use crate::commands::parse_command_line;
 
@@ -36,18 +36,13 @@ fn main() -> ExitCode {
             return exit::report_error(&Error::failed("cannot start the async runtime").because(e));
         }
     };
-    let result = runtime.block_on(async {
-        // Many commands do not need k3s on this host. A job that needs k3s reports the error.
-        // Every job loads the installation itself, so `smartup node` does not load it here.
-        if !cli.serves_job()
-            && let Err(error) = Box::pin(k3s::Installation::load()).await
-        {
-            tracing::debug!("cannot identify the k3s installation: {}", error.chain());
-        }
-        let result = commands::run_command(cli).await;
+
+    let machine = Machine::local();
+    let result = tokio::task::LocalSet::new().block_on(&runtime, async {
+        let result = commands::run_command(&machine, cli).await;
         let arguments: Vec<_> = std::env::args_os().skip(1).collect();
         let command_line = format!("smartup {}", arguments.join(OsStr::new(" ")).display());
-        engine::log_run(&command_line, None, result.as_ref().err()).await;
+        engine::log_run(&machine, &command_line, None, result.as_ref().err()).await;
         result
     });
     match result {

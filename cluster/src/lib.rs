@@ -10,6 +10,7 @@ mod join_credentials;
 pub mod json;
 mod k3s;
 pub mod k3s_keys;
+mod manifest;
 mod names;
 mod network;
 mod node_attributes;
@@ -36,6 +37,7 @@ pub use k3s::release_reference::ReleaseReference;
 pub use k3s::source::K3sSource;
 pub use k3s::validation::check_setting;
 pub use k3s::version::K3sVersion;
+pub use manifest::{ManifestObject, ManifestSpec, ObjectRef, parse_manifest};
 pub use names::{InterfaceName, NodeName, TcpPort};
 pub use network::address::{Subnet, Vip};
 pub use network::api_address::{ApiAddress, ApiHost, DnsName, Endpoint, HEALTH_PORT};
@@ -45,8 +47,7 @@ pub use network::vrrp::{AdvertInterval, RouterId, VrrpPriority, VrrpSettings, Vr
 pub use node_attributes::{LabelKey, LabelValue, NodeAttributes, Taint, TaintEffect};
 pub use node_service::NodeService;
 pub use payload::{
-    ADDON_PREFIX, EnvValue, EnvVariable, FileSpec, HostFile, HostPayload, Manifest, ManifestSpec,
-    SecretText, addon_name, check_manifest, check_variable,
+    EnvValue, EnvVariable, FileSpec, HostFile, HostPayload, SecretText, check_variable,
 };
 pub use role::{ContainerRuntime, RequestedRole, Role};
 pub use secret::{AuthPass, JoinToken};

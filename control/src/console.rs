@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::{Error, EventReporter, Result, RunEvent, StateChange, StepOutcome};
+use engine::{Error, EventReporter, Result, RunEvent, RunMode, StateChange, StepOutcome};
 use fleet::apply::HostActivity;
 use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
+use futures::future::LocalBoxFuture;
 use tokio_util::sync::CancellationToken;
 
 /// The interface through which an operation shows messages and progress to the user, and prompts
@@ -22,6 +23,16 @@ pub trait Console: Send + Sync {
 
     /// Starts a progress display for the named hosts. A [`HostId`] is an index into `names`.
     fn host_progress(&self, names: Vec<String>, options: ProgressOptions) -> Box<dyn HostProgress>;
+
+    /// Starts a display for the steps of a job on this host. The future completes after the reporter
+    /// is dropped and all events are shown. By default, nothing is shown.
+    fn step_progress(
+        &self,
+        _options: ProgressOptions,
+        _mode: RunMode,
+    ) -> (EventReporter, LocalBoxFuture<'static, ()>) {
+        (EventReporter::default(), Box::pin(async {}))
+    }
 
     /// Checks that [`Self::confirm`] can prompt the user, so that an operation can fail early.
     ///

@@ -133,7 +133,10 @@ impl Environment {
             default_kubeconfig: std::env::home_dir()
                 .map(|home| home.join(".kube/config"))
                 .filter(exists),
-            is_node: Path::new(Host::STATE).exists() || k3s::host_binary().is_ok(),
+            is_node: [Host::STATE, "/etc/rancher/node"]
+                .iter()
+                .any(|path| Path::new(path).exists())
+                || k3s::host_binary(&k3s::K3sHost::at("/")).is_ok(),
             is_kubectl_plugin: std::env::args_os()
                 .next()
                 .is_some_and(|argv0| is_kubectl_plugin(&argv0)),
@@ -299,5 +302,16 @@ mod tests {
     fn detects_the_kubectl_plugin_by_its_file_name() {
         assert!(is_kubectl_plugin(OsStr::new("/usr/bin/kubectl-smartup")));
         assert!(!is_kubectl_plugin(OsStr::new("/kubectl-smartup/smartup")));
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn the_recommended_flags_resolve_an_ambiguous_reset() {
+        let reset = |flag| resolve(flag, Scope::Unconfirmed, environment(ALL));
+        let hint = reset(None).unwrap_err().hint.unwrap();
+
+        assert!(hint.contains("`--local`") && hint.contains("`-f env.yaml`"));
+        assert_eq!(reset(Some(Target::Local)).unwrap(), Target::Local);
+        assert_eq!(reset(Some(config("env.yaml"))).unwrap(), config("env.yaml"));
     }
 }

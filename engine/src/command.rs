@@ -1,11 +1,14 @@
 //! Runs commands on this host.
 
 use std::ffi::OsStr;
+use std::path::PathBuf;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use async_trait::async_trait;
 use tokio::io::AsyncRead;
 use tokio::process::Command;
+use tokio::time::Instant;
 
 use crate::command_log::log_command;
 use crate::{Context as _, Error, OutputTail, Result};
@@ -57,44 +60,53 @@ pub const MAX_OUTPUT: usize = 64 << 20;
 /// The number of trailing bytes that are kept from each output stream of a hook.
 const MAX_HOOK_OUTPUT: usize = 256 << 10;
 
-/// Runs a command to completion in the C locale, without standard input. A non-zero exit code is
-/// not an error.
-///
-/// # Errors
-/// Fails if the command cannot be started, or writes more than [`MAX_OUTPUT`] bytes to one stream.
-/// Kills the command and fails if the command exceeds `timeout`.
-pub async fn run_command<A: AsRef<OsStr>>(
-    binary: &str,
-    args: &[A],
-    timeout: Duration,
-) -> Result<CommandOutput> {
-    let (code, [mut stdout, mut stderr]) = run(binary, args, timeout, MAX_OUTPUT).await?;
-    Ok(CommandOutput {
-        code,
-        stdout: stdout.complete_text(binary)?,
-        stderr: stderr.complete_text(binary)?,
-    })
+/// The binaries of a host. The methods of [`crate::Machine`] with the same names give the details.
+#[async_trait]
+pub trait Commands: Send + Sync {
+    /// Runs a command to completion. A non-zero exit code is not an error.
+    async fn run(&self, binary: &str, args: &[&OsStr], timeout: Duration) -> Result<CommandOutput>;
+
+    /// Runs a command without arguments, whose output can have any size.
+    async fn run_hook(&self, binary: &str, timeout: Duration) -> Result<CommandOutput> {
+        self.run(binary, &[], timeout).await
+    }
+
+    /// Returns the path of a binary in `PATH`.
+    fn which(&self, name: &OsStr) -> Option<PathBuf>;
 }
 
-/// Runs a user-provided hook like [`run_command`], but without an output limit. Keeps the last 256
-/// KiB of each output stream.
-///
-/// # Errors
-/// Fails if the hook cannot be started, or exceeds `timeout`.
-pub async fn run_hook(binary: &str, timeout: Duration) -> Result<CommandOutput> {
-    let (code, [mut stdout, mut stderr]) =
-        run(binary, &[] as &[&str], timeout, MAX_HOOK_OUTPUT).await?;
-    Ok(CommandOutput {
-        code,
-        stdout: stdout.text(),
-        stderr: stderr.text(),
-    })
+/// Runs commands as children of this process.
+pub(crate) struct LocalCommands;
+
+#[async_trait]
+impl Commands for LocalCommands {
+    async fn run(&self, binary: &str, args: &[&OsStr], timeout: Duration) -> Result<CommandOutput> {
+        let (code, [mut stdout, mut stderr]) = run(binary, args, timeout, MAX_OUTPUT).await?;
+        Ok(CommandOutput {
+            code,
+            stdout: stdout.complete_text(binary)?,
+            stderr: stderr.complete_text(binary)?,
+        })
+    }
+
+    async fn run_hook(&self, binary: &str, timeout: Duration) -> Result<CommandOutput> {
+        let (code, [mut stdout, mut stderr]) = run(binary, &[], timeout, MAX_HOOK_OUTPUT).await?;
+        Ok(CommandOutput {
+            code,
+            stdout: stdout.text(),
+            stderr: stderr.text(),
+        })
+    }
+
+    fn which(&self, name: &OsStr) -> Option<PathBuf> {
+        which::which(name).ok()
+    }
 }
 
 /// Runs a command. Returns the exit code, and the last `limit` bytes of stdout and of stderr.
-async fn run<A: AsRef<OsStr>>(
+async fn run(
     binary: &str,
-    args: &[A],
+    args: &[&OsStr],
     timeout: Duration,
     limit: usize,
 ) -> Result<(Option<i32>, [OutputTail; 2])> {
@@ -165,7 +177,8 @@ mod tests {
         let script = "#!/bin/sh\nhead -c 3000000 /dev/zero\necho; echo last\nexit 3\n";
         std::fs::write(&path, script).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
-        let out = run_hook(path.to_str().unwrap(), Duration::from_secs(60))
+        let out = LocalCommands
+            .run_hook(path.to_str().unwrap(), Duration::from_secs(60))
             .await
             .unwrap();
         assert_eq!(out.code, Some(3));

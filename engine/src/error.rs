@@ -39,8 +39,8 @@ pub enum ErrorReason {
     OtherCluster,
     /// The request changes a setting that is fixed for the life of the cluster.
     ImmutableSetting,
-    /// The new k3s version did not work, and the host attempted a rollback.
-    UpgradeRolledBack,
+    /// k3s did not work with a new version or configuration, and the host attempted a rollback.
+    RolledBack,
     /// The cluster has no `UpdateManager`.
     UpdatesNotEnabled,
 }

@@ -1,26 +1,30 @@
-//! The local host on which steps run.
+//! The host on which steps run.
 
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::wait::ProbeResult;
 use crate::{
-    Error, EventReporter, HostFacts, HostOption, Journal, Result, RunEvent, SeLinux, Systemd,
+    Checkpoint, Error, EventReporter, FileState, HostFacts, HostOption, Journal, Machine, Result,
+    RunEvent, SeLinux, UndoRecord, mark_changed,
 };
 
 /// The initial delay between two probes of a wait. The delay doubles up to `MAX_PROBE_DELAY`.
 const INITIAL_PROBE_DELAY: Duration = Duration::from_millis(25);
 const MAX_PROBE_DELAY: Duration = Duration::from_millis(200);
 
-/// The local host on which steps run, with the resources that steps need.
+/// The host on which steps run, with the resources that steps need.
 #[derive(Debug)]
 pub struct Host {
     /// The journal of the changes that smartup made to this host.
     pub journal: Journal,
-    /// The D-Bus connection to systemd.
-    pub systemd: Systemd,
+    /// The previous files of a configuration change that is not verified yet.
+    pub checkpoint: Checkpoint,
+    machine: Machine,
     /// The facts about the host at the start of the run.
     pub facts: HostFacts,
     /// The reporter for progress events.
@@ -30,6 +34,14 @@ pub struct Host {
     pub stop: CancellationToken,
     /// The time at which all waits of this run time out.
     pub deadline: Instant,
+}
+
+impl Deref for Host {
+    type Target = Machine;
+
+    fn deref(&self) -> &Machine {
+        &self.machine
+    }
 }
 
 impl Host {
@@ -45,23 +57,46 @@ impl Host {
     /// The name of the directory in [`Self::STATE`] that holds the update agent's persistent state.
     pub const UPDATES: &'static str = "updates";
 
-    /// Opens the journal, connects to systemd and gathers the host facts. Does not change the host.
+    /// Opens the journal and gathers the host facts. Does not change the host.
     ///
     /// # Errors
-    /// Fails if the system bus is unreachable, `ip` cannot be run, or the journal cannot be read.
+    /// Fails if `ip` cannot be run, or if the journal cannot be read.
     pub async fn open(
+        machine: &Machine,
         reporter: EventReporter,
         stop: CancellationToken,
         timeout: Duration,
     ) -> Result<Self> {
         Ok(Self {
-            journal: Journal::open(PathBuf::from(Self::STATE).join("journal.jsonl"))?,
-            systemd: Systemd::connect().await?,
-            facts: HostFacts::gather().await?,
+            journal: Journal::open(machine, PathBuf::from(Self::STATE).join("journal.jsonl"))?,
+            checkpoint: Checkpoint::new(
+                machine.fs.clone(),
+                Path::new(Self::STATE).join("checkpoint.json"),
+            ),
+            machine: machine.clone(),
+            facts: HostFacts::gather(machine).await?,
             reporter,
             stop,
             deadline: Instant::now() + timeout,
         })
+    }
+
+    /// Records that the file at `path` is about to change from `current` to content with the
+    /// checksum `after`, and marks the unit `read_by` for a restart or reload.
+    pub(crate) fn record_file_change(
+        &self,
+        path: &Path,
+        current: Option<&FileState>,
+        after: &str,
+        read_by: Option<&str>,
+    ) -> Result<()> {
+        self.journal.record(UndoRecord::File {
+            path: path.to_owned(),
+            before: current.cloned(),
+            after: after.to_owned(),
+        })?;
+        self.checkpoint.save(path, current, after, read_by)?;
+        read_by.map_or(Ok(()), |unit| mark_changed(self, unit))
     }
 
     /// Returns the SELinux mode. Unless SELinux is disabled, the security contexts of written files
@@ -113,7 +148,7 @@ impl Host {
                 ))
                 .hint(format!(
                     "run the same command again to keep waiting, or increase {}",
-                    HostOption::Timeout
+                    HostOption::Timeout.name(self.syntax)
                 )));
             }
             tokio::time::sleep(delay).await;

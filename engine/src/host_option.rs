@@ -1,47 +1,30 @@
 //! Names of host options in hints: flags for `init` and `join`, cluster.yaml keys for `apply`,
 //! `plan` and `doctor -f`.
 
-use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
-
-static CLUSTER_FILE_SYNTAX: AtomicBool = AtomicBool::new(false);
-
-/// Switches all later hints of this process from flags to cluster.yaml keys. The switch is global
-/// because a process runs a single job.
-pub fn use_cluster_file_syntax() {
-    CLUSTER_FILE_SYNTAX.store(true, Ordering::Relaxed);
-}
-
-/// Returns the name of the command that applies a changed [`HostOption`] to a host, for use in a
-/// hint.
-pub fn setup_command() -> &'static str {
-    match Syntax::current() {
-        Syntax::Flag => "`smartup init` or `smartup join`",
-        Syntax::ClusterFile => "`smartup apply`",
-    }
-}
-
-/// Returns the flag that selects the target of a command that a hint suggests: `--local`, or
-/// `-f FILE` if hints use the cluster.yaml syntax.
-pub fn target_flag() -> &'static str {
-    match Syntax::current() {
-        Syntax::Flag => "--local",
-        Syntax::ClusterFile => "-f FILE",
-    }
-}
-
-#[derive(Debug, Clone, Copy)]
-enum Syntax {
+/// The form in which the user specified the host options of a run.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum OptionSyntax {
+    /// The options are flags of `init` or `join`.
+    #[default]
     Flag,
+    /// The options are keys in cluster.yaml.
     ClusterFile,
 }
 
-impl Syntax {
-    fn current() -> Self {
-        if CLUSTER_FILE_SYNTAX.load(Ordering::Relaxed) {
-            Self::ClusterFile
-        } else {
-            Self::Flag
+impl OptionSyntax {
+    /// Returns the name of the command that applies a changed [`HostOption`] to a host.
+    pub fn setup_command(self) -> &'static str {
+        match self {
+            Self::Flag => "`smartup init` or `smartup join`",
+            Self::ClusterFile => "`smartup apply`",
+        }
+    }
+
+    /// Returns the flag that selects the target of a command that a hint suggests.
+    pub fn target_flag(self) -> &'static str {
+        match self {
+            Self::Flag => "--local",
+            Self::ClusterFile => "-f FILE",
         }
     }
 }
@@ -81,13 +64,24 @@ pub enum HostOption {
 }
 
 impl HostOption {
-    /// Formats the option with a value for a hint, as a flag such as `--ignore disk` or as a
-    /// cluster.yaml key. Separate the values of a list with commas.
-    pub fn with_value(self, value: &str) -> String {
-        self.render(Syntax::current(), Some(value))
+    /// Formats the option without a value.
+    pub fn name(self, syntax: OptionSyntax) -> String {
+        self.render(syntax, None)
     }
 
-    fn render(self, syntax: Syntax, value: Option<&str>) -> String {
+    /// Formats the option as a flag and as a key, for a hint that does not depend on the command.
+    pub fn in_both_syntaxes(self, value: Option<&str>) -> String {
+        let flag = self.render(OptionSyntax::Flag, value);
+        format!("{flag} ({})", self.render(OptionSyntax::ClusterFile, value))
+    }
+
+    /// Formats the option with a value for a hint, as a flag such as `--ignore disk` or as a
+    /// cluster.yaml key. Separate the values of a list with commas.
+    pub fn with_value(self, syntax: OptionSyntax, value: &str) -> String {
+        self.render(syntax, Some(value))
+    }
+
+    fn render(self, syntax: OptionSyntax, value: Option<&str>) -> String {
         let (flag, key) = match self {
             Self::Endpoint => ("--endpoint", "endpoint"),
             Self::Firewall => ("--firewall", "firewall"),
@@ -106,25 +100,19 @@ impl HostOption {
         };
         let Some(value) = value else {
             return match syntax {
-                Syntax::Flag => flag.to_owned(),
-                Syntax::ClusterFile => format!("`{key}` in cluster.yaml"),
+                OptionSyntax::Flag => flag.to_owned(),
+                OptionSyntax::ClusterFile => format!("`{key}` in cluster.yaml"),
             };
         };
         match (syntax, self, key.split_once('.')) {
-            (Syntax::Flag, Self::K3sArg, _) => format!("{flag}={value}"),
-            (Syntax::Flag, ..) => format!("{flag} {value}"),
+            (OptionSyntax::Flag, Self::K3sArg, _) => format!("{flag}={value}"),
+            (OptionSyntax::Flag, ..) => format!("{flag} {value}"),
             (_, Self::Ignore | Self::K3sArg, _) => format!("`{key}: [{value}]` in cluster.yaml"),
             (.., Some((parent, child))) => {
                 format!("`{parent}: {{{child}: {value}}}` in cluster.yaml")
             }
             (.., None) => format!("`{key}: {value}` in cluster.yaml"),
         }
-    }
-}
-
-impl fmt::Display for HostOption {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.render(Syntax::current(), None))
     }
 }
 
@@ -165,9 +153,9 @@ mod tests {
                 "k3sArgs: [--debug]",
             ),
         ] {
-            assert_eq!(option.render(Syntax::Flag, value), flag);
+            assert_eq!(option.render(OptionSyntax::Flag, value), flag);
             assert_eq!(
-                option.render(Syntax::ClusterFile, value),
+                option.render(OptionSyntax::ClusterFile, value),
                 format!("`{key}` in cluster.yaml")
             );
         }

@@ -17,6 +17,7 @@ mod history;
 mod host;
 mod host_option;
 mod lock;
+mod machine;
 mod network;
 mod os;
 mod output_tail;
@@ -27,9 +28,7 @@ mod step;
 mod systemd;
 mod wait;
 
-pub use command::{
-    CommandOutput, MAX_OUTPUT, SUDO_PASSWORD_VARIABLE, child_command, run_command, run_hook,
-};
+pub use command::{CommandOutput, Commands, MAX_OUTPUT, SUDO_PASSWORD_VARIABLE, child_command};
 pub use command_log::{log_command, redact_script};
 pub use error::{Context, Error, ErrorKind, ErrorReason, Result};
 pub use event::{EventReporter, RunEvent, StateChange, StepOutcome};
@@ -37,22 +36,22 @@ pub use fs::checksum::encode_hex;
 pub use fs::drift::{FileDrift, WrittenFile, written_files};
 pub use fs::file_state::FileState;
 pub use fs::file_step::{Edit, FileContent, FileStep};
-pub use fs::files::{
-    directory_entries, read_optional, remove_empty_directory, remove_file, replace_file,
-    write_atomically,
-};
-pub use fs::install::{back_up_file, backup_path, has_content, hash, install_file, same_content};
-pub use fs::remove_tree::remove_tree;
-pub use fs::restore_file::RestoreFileStep;
+pub use fs::file_system::{Access, FileSystem, Interceptor};
+pub use fs::files::if_found;
+pub use fs::install::{backup_path, install_file};
+pub use fs::restore_file::{RestoreFileStep, restore_checkpoint};
 pub use fs::symlink::SymlinkStep;
 pub use history::audit_log::{audit_changes, log_run};
+pub use history::checkpoint::Checkpoint;
 pub use history::journal::{Journal, JournalEntry, UndoRecord};
 pub use history::undo::{UndoOptions, undo_all};
 pub use history::undo_timer::UndoTimer;
 pub use history::undone_change::{UndoOutcome, UndoneChange};
 pub use host::Host;
-pub use host_option::{HostOption, setup_command, target_flag, use_cluster_file_syntax};
+pub use host_option::{HostOption, OptionSyntax};
 pub use lock::HostLock;
+pub use machine::Machine;
+pub use machine::os::Os;
 pub use network::addresses::{has_address, has_address_at};
 pub use network::listeners::{Listener, listeners};
 pub use network::overlap::check_network_overlap;
@@ -68,8 +67,10 @@ pub use output_tail::OutputTail;
 pub use preflight::{CheckVerdict, PreflightFinding, PreflightReport};
 pub use retry::{RetryPolicy, exponential_delay};
 pub use step::{RunMode, RunSummary, Step, StepPlan, StepRun, StepState, run_plans};
+pub use systemd::manager::{ServiceManager, UnitAction};
 pub use systemd::marker::mark_changed;
 pub use systemd::steps::{OnChange, ReloadUnitStep, UnitStep};
 pub use systemd::unit_command::UnitCommand;
-pub use systemd::{Systemd, UnitState, UnitUptime, last_lines};
+pub use systemd::unit_log::last_lines;
+pub use systemd::{Systemd, UnitState, UnitUptime};
 pub use wait::ProbeResult;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::fs::{FlockOperation, flock};
 
-use crate::{Context as _, Error, Result};
+use crate::{Context as _, Error, Machine, Result};
 
 /// An exclusive lock that allows only one run at a time on a host. The lock never becomes stale,
 /// because the kernel releases the lock when the process exits for any reason.
@@ -22,13 +22,15 @@ impl HostLock {
     /// # Errors
     /// Fails with `Refused` if another run holds the lock. Fails with `Failed` if the file cannot
     /// be opened or locked.
-    pub fn acquire(path: &Path) -> Result<Self> {
-        let file = File::options()
-            .create(true)
-            .write(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(path)
+    pub fn acquire(machine: &Machine, path: &Path) -> Result<Self> {
+        let mut options = File::options();
+        options.create(true).write(true).truncate(false).mode(0o600);
+
+        // The lock file holds no state, so creating the file does not count as a change.
+        let file = machine
+            .fs
+            .path_for_read(path)
+            .and_then(|real| options.open(real))
             .context(format!("cannot open lock file {}", path.display()))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Self(file)),
@@ -53,12 +55,14 @@ mod tests {
     fn refuses_a_second_lock_until_the_first_is_released() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("lock");
-        let first = HostLock::acquire(&path).unwrap();
+        let first = HostLock::acquire(&Machine::local(), &path).unwrap();
         assert_eq!(
-            HostLock::acquire(&path).unwrap_err().kind,
+            HostLock::acquire(&Machine::local(), &path)
+                .unwrap_err()
+                .kind,
             ErrorKind::Refused
         );
         drop(first);
-        HostLock::acquire(&path).unwrap();
+        HostLock::acquire(&Machine::local(), &path).unwrap();
     }
 }

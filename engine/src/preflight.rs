@@ -2,7 +2,7 @@
 
 use cluster::PreflightCheck;
 
-use crate::{Error, ErrorKind, HostOption};
+use crate::{Error, ErrorKind, HostOption, OptionSyntax};
 
 /// The verdict of a preflight check: passed, warning or failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
@@ -82,7 +82,11 @@ impl PreflightReport {
     /// # Errors
     /// Fails with a single error that lists all remaining failures. The error has the first kind
     /// that occurs among the failures, in the order `Refused`, `Invalid`, `Failed`.
-    pub fn ensure_passed(&self, ignore: &[PreflightCheck]) -> Result<(), Error> {
+    pub fn ensure_passed(
+        &self,
+        syntax: OptionSyntax,
+        ignore: &[PreflightCheck],
+    ) -> Result<(), Error> {
         let failed: Vec<&PreflightFinding> = self
             .0
             .iter()
@@ -108,13 +112,35 @@ impl PreflightReport {
             lines.join("\n")
         ));
         e.kind = kind.unwrap_or(ErrorKind::Failed);
+        if !failed.iter().all(|f| can_be_harmless(f.check)) {
+            return Err(e.hint("fix the problems and run the command again"));
+        }
+
         let names: Vec<&str> = failed.iter().map(|f| f.check.name()).collect();
         Err(e.hint(format!(
             "fix the problems and run the command again. If you know that a failure is harmless, \
              ignore the check with {}",
-            HostOption::Ignore.with_value(&names.join(","))
+            HostOption::Ignore.with_value(syntax, &names.join(","))
         )))
     }
+}
+
+/// Returns true if the check can fail on a host that would work, for example because a router
+/// answers ARP requests for every address. An error suggests an override only for such checks.
+fn can_be_harmless(check: PreflightCheck) -> bool {
+    matches!(
+        check,
+        PreflightCheck::DefaultRoute
+            | PreflightCheck::NetworkOverlap
+            | PreflightCheck::Memory
+            | PreflightCheck::Disk
+            | PreflightCheck::Selinux
+            | PreflightCheck::Ports
+            | PreflightCheck::Firewall
+            | PreflightCheck::SourceAddress
+            | PreflightCheck::KeepalivedConfig
+            | PreflightCheck::Vip
+    )
 }
 
 #[cfg(test)]
@@ -132,7 +158,7 @@ mod tests {
             PreflightFinding::fail(PreflightCheck::Disk, &Error::failed("full")),
             PreflightFinding::warn(PreflightCheck::Clock, "unknown", "chrony"),
         ]);
-        let e = report.ensure_passed(&[]).unwrap_err();
+        let e = report.ensure_passed(OptionSyntax::Flag, &[]).unwrap_err();
         assert_eq!(e.kind, ErrorKind::Refused);
         assert!(
             e.message.contains("2 preflight checks")
@@ -142,11 +168,16 @@ mod tests {
             "{}",
             e.message
         );
-        let e = report.ensure_passed(&[PreflightCheck::Ports]).unwrap_err();
+        let e = report
+            .ensure_passed(OptionSyntax::Flag, &[PreflightCheck::Ports])
+            .unwrap_err();
         assert_eq!(e.kind, ErrorKind::Failed);
         assert!(
             report
-                .ensure_passed(&[PreflightCheck::Ports, PreflightCheck::Disk])
+                .ensure_passed(
+                    OptionSyntax::Flag,
+                    &[PreflightCheck::Ports, PreflightCheck::Disk]
+                )
                 .is_ok()
         );
     }

@@ -1,10 +1,9 @@
 //! Steps, plans and runs: check → apply → check again.
 
-use std::time::Instant;
-
 use async_trait::async_trait;
+use tokio::time::Instant;
 
-use crate::{Context as _, Error, Host, Result, RunEvent, StateChange, StepOutcome, audit_changes};
+use crate::{Error, Host, Result, RunEvent, StateChange, StepOutcome, audit_changes};
 
 /// The result of comparing the host with the desired state of a step.
 ///
@@ -190,12 +189,9 @@ impl<'a> StepRun<'a> {
             Ok((StepOutcome::Unchanged, _)) => self.summary.unchanged += 1,
             Ok(_) => self.summary.changed += 1,
             Err(e) => {
-                let (kind, hint) = (e.kind, e.hint.clone());
-                let mut e = Err::<(), _>(e)
-                    .context(format!("step '{name}' failed"))
-                    .err()
-                    .unwrap_or_else(|| Error::failed(name));
-                (e.kind, e.hint) = (kind, hint);
+                let (kind, reason) = (e.kind, e.reason);
+                let mut e = e.within(format!("step '{name}' failed"));
+                (e.kind, e.reason) = (kind, reason);
                 return Err(e);
             }
         }
@@ -215,7 +211,7 @@ async fn run_step(
     if mode == RunMode::DryRun {
         return Ok((StepOutcome::WouldChange, changes));
     }
-    audit_changes();
+    audit_changes(host);
     let mut remaining = Vec::new();
     for _ in 0..step.max_attempts() {
         step.apply(host).await?;

@@ -71,9 +71,9 @@ impl FirewalldStatus {
         let unit = host.systemd.unit_state(UNIT).await?;
         Ok(if unit.is_running() {
             Self::Running
-        } else if unit.load == "masked" && !mask::is_ours(host) {
+        } else if unit.load == "masked" && !mask::is_ours(host)? {
             Self::Masked
-        } else if !offline::is_installed() {
+        } else if !offline::is_installed(host)? {
             Self::Absent
         } else if unit.is_enabled() {
             Self::Stopped

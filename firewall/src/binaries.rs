@@ -1,9 +1,8 @@
 //! Locates and runs the firewall binaries.
 
-use std::path::Path;
 use std::time::Duration;
 
-use engine::{CommandOutput, Error, Result, run_command};
+use engine::{CommandOutput, Error, Machine, Result};
 
 /// The path of `nft` on all supported distributions. The node filter's unit names this path, also
 /// before the package is installed.
@@ -11,28 +10,37 @@ pub(crate) const NFT: &str = "/usr/sbin/nft";
 /// The directories that are searched for firewall binaries. A user's `PATH` may lack these
 /// directories.
 const DIRECTORIES: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/usr/local/sbin"];
+/// The errors of `nft` for a missing table, and for a kernel without nftables. `nft` exits with 1
+/// after every error, so only the text identifies the cause.
+const NO_TABLE_ERRORS: [&str; 3] = [
+    "No such file or directory",
+    "not supported",
+    "cache initialization failed: Invalid argument",
+];
 const NFT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the path of a firewall binary in the standard system directories, or `None` if the
 /// binary is not installed there. Ignores `PATH`.
-pub(crate) fn find_binary(name: &str) -> Option<String> {
-    DIRECTORIES
-        .iter()
-        .map(|directory| format!("{directory}/{name}"))
-        .find(|path| Path::new(path).exists())
+pub(crate) fn find_binary(machine: &Machine, name: &str) -> Result<Option<String>> {
+    for path in DIRECTORIES.map(|directory| format!("{directory}/{name}")) {
+        if machine.fs.exists(&path)? {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns true if the binary [`NFT`] exists.
-pub(crate) fn has_nft() -> bool {
-    Path::new(NFT).exists()
+pub(crate) fn has_nft(machine: &Machine) -> Result<bool> {
+    machine.fs.exists(NFT)
 }
 
 /// Runs `nft`, and returns its output.
 ///
 /// # Errors
 /// Fails if `nft` is missing, or does not exit with 0 within 10 s.
-pub(crate) async fn run_nft(args: &[&str]) -> Result<String> {
-    let output = run_command(NFT, args, NFT_TIMEOUT).await?;
+pub(crate) async fn run_nft(machine: &Machine, args: &[&str]) -> Result<String> {
+    let output = machine.run(NFT, args, NFT_TIMEOUT).await?;
     if output.success() {
         Ok(output.stdout)
     } else {
@@ -45,13 +53,15 @@ pub(crate) async fn run_nft(args: &[&str]) -> Result<String> {
 ///
 /// # Errors
 /// Fails if `nft` is missing, or cannot read the ruleset.
-pub(crate) async fn list_table(table: &str) -> Result<Option<String>> {
+pub(crate) async fn list_table(machine: &Machine, table: &str) -> Result<Option<String>> {
     let args = ["list", "table", "inet", table];
-    let output = run_command(NFT, &args, NFT_TIMEOUT).await?;
+    let output = machine.run(NFT, &args, NFT_TIMEOUT).await?;
     if output.success() {
         Ok(Some(output.stdout))
-    } else if output.stderr.contains("No such file or directory") {
-        // nft exits with 1 after every error. Only the text identifies ENOENT.
+    } else if NO_TABLE_ERRORS
+        .iter()
+        .any(|text| output.stderr.contains(text))
+    {
         Ok(None)
     } else {
         Err(command_error("nft", &args, &output))

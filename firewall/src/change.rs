@@ -60,15 +60,9 @@ impl FirewallChange {
         })
     }
 
-    /// Decodes a firewall change from a journal record. Returns `None` for a record of another
-    /// component.
-    pub fn from_record(undo: &UndoRecord) -> Option<Self> {
-        match undo {
-            UndoRecord::Other { component, data } if component == JOURNAL_COMPONENT => {
-                Self::deserialize(data).ok()
-            }
-            _ => None,
-        }
+    /// Decodes the data of a journal record of this crate.
+    pub fn from_data(data: &serde_json::Value) -> Result<Self> {
+        Self::deserialize(data).context("cannot parse a firewall change in smartup's change record")
     }
 }
 
@@ -76,12 +70,18 @@ impl FirewallChange {
 pub(crate) struct ChangeHistory(pub Vec<FirewallChange>);
 
 impl ChangeHistory {
-    pub fn of(host: &Host) -> Self {
-        let entries = host.journal.entries();
-        let changes = entries
-            .iter()
-            .filter_map(|entry| FirewallChange::from_record(&entry.undo));
-        Self(changes.collect())
+    /// Reads the changes from the journal. Fails on an invalid record, because the records
+    /// distinguish smartup's rules from the administrator's rules.
+    pub fn of(host: &Host) -> Result<Self> {
+        let mut changes = Vec::new();
+        for entry in host.journal.entries() {
+            if let UndoRecord::Other { component, data } = &entry.undo
+                && component == JOURNAL_COMPONENT
+            {
+                changes.push(FirewallChange::from_data(data)?);
+            }
+        }
+        Ok(Self(changes))
     }
 
     /// Returns the number of firewall rule removals in the journal. The journal drops duplicate

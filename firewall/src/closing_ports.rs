@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use cluster::{PortProtocol, PortRange};
-use engine::StateChange;
+use engine::{Machine, Result, StateChange};
 
 use crate::{FirewallRule, FirewallRules, ssh};
 
@@ -12,24 +12,27 @@ use crate::{FirewallRule, FirewallRules, ssh};
 const DHCP_CLIENTS: [u16; 2] = [68, 546];
 
 /// Returns one change for each listening port that no required rule covers.
-pub(crate) async fn closing_ports(rules: &FirewallRules) -> Vec<StateChange> {
-    let (required, ssh_ports) = (rules.required_rules(), ssh::ssh_ports().await);
+pub(crate) async fn closing_ports(
+    machine: &Machine,
+    rules: &FirewallRules,
+) -> Result<Vec<StateChange>> {
+    let (required, ssh_ports) = (rules.required_rules(), ssh::ssh_ports(machine).await?);
     let mut closing = BTreeMap::new();
-    for listener in engine::listeners() {
+    for listener in engine::listeners(machine)? {
         let (port, protocol) = (listener.port, listener.protocol);
         if will_close(listener.address, port, protocol, &required, &ssh_ports) {
             closing.entry((port, protocol.as_str())).or_insert(listener);
         }
     }
-    closing
+    Ok(closing
         .iter()
         .map(|((port, protocol), listener)| {
             StateChange::new(format!(
                 "close {port}/{protocol} ({})",
-                listener.process_name()
+                listener.process_name(machine)
             ))
         })
-        .collect()
+        .collect())
 }
 
 fn will_close(

@@ -2,7 +2,8 @@
 
 use crate::firewalld::zone_file::xml_tags;
 use crate::other_firewalls::{iptables_filters, nft_filters};
-use crate::settings::parse_network;
+use crate::restrictions::{of_rich_rule, of_ufw_rules};
+use crate::settings::{Services, parse_network};
 use crate::ssh::configured_ports;
 use crate::ufw::command::AddedRules;
 use crate::ufw::is_yes;
@@ -14,6 +15,8 @@ pub fn read_output(text: &str) {
     iptables_filters(text);
     is_yes(text, "ENABLED");
     AddedRules::parse(text);
+    of_rich_rule(text, &Services::new());
+    of_ufw_rules(text);
     configured_ports(text);
     xml_tags(text.as_bytes());
     if let Ok(ports) = text.parse::<PortRange>() {

@@ -16,7 +16,7 @@ pub(crate) fn suggest_no_firewall(error: Error) -> Error {
     error.hint(hint)
 }
 
-/// Returns the flag or the cluster.yaml key that selects `mode`.
+/// Returns the flag and the cluster.yaml key that select `mode`.
 pub(crate) fn mode_option(mode: FirewallMode) -> String {
-    HostOption::Firewall.with_value(&mode.to_string())
+    HostOption::Firewall.in_both_syntaxes(Some(&mode.to_string()))
 }

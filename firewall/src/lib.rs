@@ -5,6 +5,8 @@
 //! [`undo_change`] removes the added rules. The host firewall opens a port to every source, and the
 //! [`NodeFilter`] restricts the cluster-internal ports to nodes and pods.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod backend;
 mod binaries;
 mod change;
@@ -18,6 +20,7 @@ mod node_filter;
 mod other_firewalls;
 mod preflight;
 mod requirements;
+mod restrictions;
 mod rule;
 mod ruleset_watch;
 mod settings;

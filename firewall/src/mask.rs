@@ -10,7 +10,7 @@
 
 use engine::{Error, Host, Result, UndoneChange};
 
-use crate::change::FirewallChange;
+use crate::change::{ChangeHistory, FirewallChange};
 use crate::firewalld::UNIT;
 
 /// Records the change in the journal, and then masks the firewalld unit.
@@ -21,11 +21,8 @@ pub(crate) async fn mask_firewalld(host: &Host) -> Result<()> {
 
 /// Returns true if smartup masked the firewalld unit. smartup does not remove a mask that an
 /// administrator created.
-pub(crate) fn is_ours(host: &Host) -> bool {
-    host.journal
-        .entries()
-        .iter()
-        .any(|e| FirewallChange::from_record(&e.undo) == Some(FirewallChange::Mask))
+pub(crate) fn is_ours(host: &Host) -> Result<bool> {
+    Ok(ChangeHistory::of(host)?.0.contains(&FirewallChange::Mask))
 }
 
 /// Disables and unmasks the firewalld unit. smartup masks the unit only on a host that had no

@@ -3,16 +3,13 @@
 //! The table is independent of the host firewall. A packet must pass both.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
 use std::net::IpAddr;
-use std::path::Path;
 
 use async_trait::async_trait;
 use cluster::PortSpec;
 use engine::{
-    Context as _, FileStep, Host, PackageStep, ProbeResult, Result, Step, StepState, UndoneChange,
-    remove_file,
+    Context as _, FileStep, Host, Machine, PackageStep, ProbeResult, Result, Step, StepState,
+    UndoneChange,
 };
 use ipnet::IpNet;
 use templates::firewall::{NodeFilterRules, NodeFilterUnit, RestrictedPorts, SourceNetwork};
@@ -54,8 +51,8 @@ impl NodeFilter {
     }
 
     /// Returns true if the unit file of the node filter exists.
-    pub(crate) fn is_installed() -> bool {
-        Path::new(&Self::unit_file()).exists()
+    pub(crate) fn is_installed(machine: &Machine) -> Result<bool> {
+        machine.fs.exists(Self::unit_file())
     }
 
     /// Returns the step that installs `nft`. The step does not enable `nftables.service`.
@@ -100,20 +97,29 @@ impl NodeFilter {
     ///
     /// # Errors
     /// Fails if `nft` cannot read the ruleset, for example without root privileges.
-    pub async fn is_loaded() -> Result<bool> {
-        Ok(has_nft() && loaded_rules().await?.is_some())
+    pub async fn is_loaded(machine: &Machine) -> Result<bool> {
+        Ok(has_nft(machine)? && loaded_rules(machine).await?.is_some())
     }
 
     /// Replaces the node filter's nftables table atomically, and saves the ruleset for the next
     /// boot. An identical saved ruleset is not written again.
-    async fn load(&self) -> Result<()> {
+    async fn load(&self, machine: &Machine) -> Result<()> {
         let rules = self.rules().render()?;
-        if fs::read_to_string(SAVED_RULES).is_ok_and(|saved| saved == rules) {
-            return run_nft(&["-f", SAVED_RULES]).await.map(drop);
+        if machine
+            .fs
+            .read_to_string(SAVED_RULES)
+            .is_ok_and(|saved| saved == rules)
+        {
+            return run_nft(machine, &["-f", SAVED_RULES]).await.map(drop);
         }
-        write_new_rules(&rules).context(format!("cannot write {NEW_RULES}"))?;
-        run_nft(&["-f", NEW_RULES]).await?;
-        fs::rename(NEW_RULES, SAVED_RULES).context(format!("cannot write {SAVED_RULES}"))
+        machine
+            .fs
+            .write_atomically(NEW_RULES, rules.as_bytes(), 0o644)?;
+        run_nft(machine, &["-f", NEW_RULES]).await?;
+        machine
+            .fs
+            .rename(NEW_RULES, SAVED_RULES)
+            .context(format!("cannot write {SAVED_RULES}"))
     }
 
     fn rules(&self) -> NodeFilterRules<'static> {
@@ -133,12 +139,6 @@ impl NodeFilter {
     }
 }
 
-fn write_new_rules(rules: &str) -> io::Result<()> {
-    let mut file = File::create(NEW_RULES)?;
-    file.write_all(rules.as_bytes())?;
-    file.sync_all()
-}
-
 fn source_network(network: &IpNet) -> SourceNetwork {
     SourceNetwork {
         family: if network.addr().is_ipv4() {
@@ -152,8 +152,8 @@ fn source_network(network: &IpNet) -> SourceNetwork {
 
 /// Returns the `nft` listing of the node filter's table, or `None` if the table is missing or was
 /// flushed.
-async fn loaded_rules() -> Result<Option<String>> {
-    let listing = list_table(NodeFilter::TABLE).await?;
+async fn loaded_rules(machine: &Machine) -> Result<Option<String>> {
+    let listing = list_table(machine, NodeFilter::TABLE).await?;
     Ok(listing.filter(|listing| has_final_rules(listing)))
 }
 
@@ -191,8 +191,13 @@ impl NodeFilterLoader {
     ///
     /// # Errors
     /// Fails if nft rejects the ruleset. The previous table and the saved ruleset then remain.
-    pub async fn enforce(&mut self, desired: Option<NodeFilter>, open_etcd: bool) -> Result<bool> {
-        let outcome = self.load_if_changed(desired, open_etcd).await;
+    pub async fn enforce(
+        &mut self,
+        machine: &Machine,
+        desired: Option<NodeFilter>,
+        open_etcd: bool,
+    ) -> Result<bool> {
+        let outcome = self.load_if_changed(machine, desired, open_etcd).await;
         if outcome.is_err() {
             self.ruleset = RulesetWatch::default();
         }
@@ -201,43 +206,46 @@ impl NodeFilterLoader {
 
     async fn load_if_changed(
         &mut self,
+        machine: &Machine,
         desired: Option<NodeFilter>,
         open_etcd: bool,
     ) -> Result<bool> {
         if self.filter == desired
             && self.etcd_is_open == open_etcd
             && self.listing.is_some()
-            && (!self.ruleset.needs_check() || self.listing == loaded_rules().await?)
+            && (!self.ruleset.needs_check() || self.listing == loaded_rules(machine).await?)
         {
             return Ok(false);
         }
         match &desired {
-            Some(filter) => filter.load().await?,
-            None if Path::new(SAVED_RULES).exists() => _ = run_nft(&["-f", SAVED_RULES]).await?,
+            Some(filter) => filter.load(machine).await?,
+            None if machine.fs.exists(SAVED_RULES)? => {
+                run_nft(machine, &["-f", SAVED_RULES]).await?;
+            }
             None => return Ok(false),
         }
         if open_etcd {
             let table = NodeFilter::TABLE;
             let rule = format!("insert rule inet {table} input tcp dport 2379-2380 accept");
-            run_nft(&[&rule]).await?;
+            run_nft(machine, &[&rule]).await?;
         }
         self.etcd_is_open = open_etcd;
-        self.listing = loaded_rules().await?;
+        self.listing = loaded_rules(machine).await?;
         self.filter = desired;
         Ok(true)
     }
 }
 
 /// Deletes the node filter's nftables table and saved ruleset.
-pub(crate) async fn remove_filter() -> Result<UndoneChange> {
+pub(crate) async fn remove_filter(machine: &Machine) -> Result<UndoneChange> {
     let description = format!("nftables table {}", NodeFilter::TABLE);
-    remove_file(Path::new(NEW_RULES))?;
-    remove_file(Path::new(SAVED_RULES))?;
-    // `nft` also fails on a kernel without nftables, which must not prevent a reset.
-    if !matches!(list_table(NodeFilter::TABLE).await, Ok(Some(_))) {
+    machine.fs.remove_file(NEW_RULES)?;
+    machine.fs.remove_file(SAVED_RULES)?;
+
+    if !has_nft(machine)? || list_table(machine, NodeFilter::TABLE).await?.is_none() {
         return Ok(UndoneChange::already_gone(description));
     }
-    run_nft(&["delete", "table", "inet", NodeFilter::TABLE]).await?;
+    run_nft(machine, &["delete", "table", "inet", NodeFilter::TABLE]).await?;
     Ok(UndoneChange::reverted(format!("{description} removed")))
 }
 
@@ -250,7 +258,7 @@ impl Step for RecordStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let history = ChangeHistory::of(host);
+        let history = ChangeHistory::of(host)?;
         Ok(if history.0.contains(&FirewallChange::NodeFilter) {
             StepState::InSync
         } else {
@@ -271,8 +279,8 @@ impl Step for RulesStep {
         "node filter rules".into()
     }
 
-    async fn check(&self, _host: &Host) -> Result<StepState> {
-        Ok(if NodeFilter::is_loaded().await? {
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        Ok(if NodeFilter::is_loaded(host).await? {
             StepState::InSync
         } else {
             StepState::drifted(format!("load the nftables table {}", NodeFilter::TABLE))
@@ -281,7 +289,7 @@ impl Step for RulesStep {
 
     async fn apply(&self, host: &Host) -> Result<()> {
         host.wait_for(&self.name(), "the node filter", async || {
-            Ok(if NodeFilter::is_loaded().await? {
+            Ok(if NodeFilter::is_loaded(host).await? {
                 ProbeResult::Done(())
             } else {
                 ProbeResult::still_missing(format!(

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cluster::json::{lenient, lenient_list, read_or_default};
+use engine::Machine;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -30,9 +31,9 @@ const IGNORED_TABLES: [&str; 9] = [
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a description of each nftables or iptables firewall that filters incoming traffic.
-pub(crate) async fn active_firewalls() -> Vec<String> {
+pub(crate) async fn active_firewalls(machine: &Machine) -> Vec<String> {
     let mut found = Vec::new();
-    if let Some(json) = command_output("nft", &["-j", "list", "ruleset"]).await {
+    if let Some(json) = command_output(machine, "nft", &["-j", "list", "ruleset"]).await {
         found.extend(
             nft_filters(&json)
                 .into_iter()
@@ -47,7 +48,7 @@ pub(crate) async fn active_firewalls() -> Vec<String> {
         "ip6tables-save",
     ] {
         if found.is_empty()
-            && command_output(binary, &["-t", "filter"])
+            && command_output(machine, binary, &["-t", "filter"])
                 .await
                 .is_some_and(|save| iptables_filters(&save))
         {
@@ -59,8 +60,9 @@ pub(crate) async fn active_firewalls() -> Vec<String> {
 }
 
 /// Runs a binary and returns stdout. Returns `None` if the binary is missing or fails.
-async fn command_output(binary: &str, args: &[&str]) -> Option<String> {
-    engine::run_command(binary, args, COMMAND_TIMEOUT)
+async fn command_output(machine: &Machine, binary: &str, args: &[&str]) -> Option<String> {
+    machine
+        .run(binary, args, COMMAND_TIMEOUT)
         .await
         .ok()
         .filter(engine::CommandOutput::success)

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use cluster::{
     AllowedFrom, FirewallMode, HEALTH_PORT, PortProtocol, PortRange, PreflightCheck, Role,
 };
-use engine::{Error, Host, PreflightFinding, Result, setup_command};
+use engine::{Error, Host, OptionSyntax, PreflightFinding, Result};
 
 use crate::backend::{FirewalldStatus, masked_error};
 use crate::hints::mode_option;
@@ -26,7 +26,7 @@ pub async fn preflight(host: &Host, rules: &FirewallRules) -> Vec<PreflightFindi
 async fn examine(host: &Host, rules: &FirewallRules) -> Result<PreflightFinding> {
     let allowed = &rules.settings.allow;
     if allowed.iter().any(|entry| entry.from == AllowedFrom::Nodes) {
-        check_public_ports(rules, &ssh::ssh_ports().await)?;
+        check_public_ports(rules, &ssh::ssh_ports(host).await?)?;
     }
     let firewalld = FirewalldStatus::of(host).await?;
     let ufw = ufw::is_active(host).await?;
@@ -34,15 +34,16 @@ async fn examine(host: &Host, rules: &FirewallRules) -> Result<PreflightFinding>
     // The rules of firewalld and ufw would look like the administrator's own rules.
     if firewalld != FirewalldStatus::Running {
         if !ufw {
-            others = other_firewalls::active_firewalls().await;
+            others = other_firewalls::active_firewalls(host).await;
         } else if rules.settings.mode == FirewallMode::Auto {
-            ufw::check_ipv6(rules)?;
+            ufw::check_ipv6(host, rules)?;
         }
     }
     let detected = HostFirewalls {
         firewalld,
         ufw,
         others,
+        syntax: host.syntax,
     };
     detected.check(rules)
 }
@@ -72,6 +73,7 @@ fn check_public_ports(rules: &FirewallRules, ssh_ports: &BTreeSet<u16>) -> Resul
 
 /// The firewalls that the preflight check detected on a host: firewalld, ufw and other rule sets.
 struct HostFirewalls {
+    syntax: OptionSyntax,
     firewalld: FirewalldStatus,
     /// True if ufw is active.
     ufw: bool,
@@ -107,7 +109,7 @@ impl HostFirewalls {
                 format!(
                     "run `systemctl disable firewalld`, or run `systemctl start firewalld` and \
                      then {}. The cluster requires {required}",
-                    setup_command()
+                    self.syntax.setup_command()
                 ),
             ),
             (_, true) => PreflightFinding::ok(CHECK, "ufw is active"),
@@ -188,6 +190,7 @@ mod tests {
         let detected = HostFirewalls {
             firewalld,
             ufw,
+            syntax: OptionSyntax::Flag,
             others: other.into_iter().collect(),
         };
         [

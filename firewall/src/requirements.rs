@@ -6,6 +6,7 @@ use cluster::{
     AllowedFrom, AllowedPort, Cni, FirewallMode, FirewallSettings, HEALTH_PORT, InterfaceName,
     NodeService, PortProtocol, PortRange, PortSpec, Role, TcpPort,
 };
+use engine::{Machine, Result};
 use ipnet::IpNet;
 
 use crate::{FirewallRule, NodeFilter};
@@ -51,17 +52,45 @@ pub struct FirewallRules {
     pub settings: FirewallSettings,
     /// True if the host firewall must not open [`Self::node_only_ports`].
     pub omits_node_ports: bool,
+    /// True if the host firewall must not open the API port, unless `firewall.allow` lists the port.
+    pub omits_api_port: bool,
 }
 
 impl FirewallRules {
     /// Returns the firewall rules for an adopted host. In the mode `auto` without the node filter,
     /// the rules omit the node-only ports, because the existing firewall already admits the other
     /// nodes. Without the filter, another rule would open etcd, the kubelet and VXLAN to everyone.
-    #[must_use]
-    pub fn for_adopted_host(mut self) -> Self {
+    ///
+    /// # Errors
+    /// Fails if the unit directory cannot be read.
+    pub fn for_adopted_host(mut self, machine: &Machine) -> Result<Self> {
         self.omits_node_ports =
-            self.settings.mode == FirewallMode::Auto && !NodeFilter::is_installed();
+            self.settings.mode == FirewallMode::Auto && !NodeFilter::is_installed(machine)?;
+        Ok(self.keeping_api_access())
+    }
+
+    /// Returns the rules for a k3s that smartup did not install. In the mode `auto`, the rules omit
+    /// the API port, because the existing firewall already admits the intended clients.
+    #[must_use]
+    pub fn keeping_api_access(mut self) -> Self {
+        self.omits_api_port = self.settings.mode == FirewallMode::Auto;
         self
+    }
+
+    /// Returns the required rules that open a port to every source without a request by the user.
+    /// Neither the node filter nor an entry of `firewall.allow` covers such a port.
+    pub(crate) fn implicit_public_rules(&self) -> Vec<FirewallRule> {
+        let mut covered = self.node_only_ports();
+        covered.extend(self.settings.allow.iter().map(|entry| entry.port));
+
+        let mut rules = self.required_rules();
+        rules.retain(|rule| {
+            matches!(rule, FirewallRule::Port { .. })
+                && !covered
+                    .iter()
+                    .any(|spec| FirewallRule::from(*spec).covers(rule))
+        });
+        rules
     }
 
     /// Returns the rules for the host firewall, without duplicates: the ports of the cluster (k3s,
@@ -119,7 +148,7 @@ impl FirewallRules {
     fn cluster_rules(&self) -> Vec<FirewallRule> {
         let (api, is_server) = (self.port.get(), self.role == Role::Server);
         let ports = [
-            is_server.then_some(tcp(api, api)),
+            (is_server && !self.omits_api_port).then_some(tcp(api, api)),
             self.health.then_some(tcp(HEALTH_PORT, HEALTH_PORT)),
             is_server.then_some(tcp(ETCD.0, ETCD.1)),
             Some(tcp(KUBELET, KUBELET)),
@@ -222,6 +251,7 @@ pub(crate) mod tests {
             cni: None,
             settings: FirewallSettings::default(),
             omits_node_ports: false,
+            omits_api_port: false,
         }
     }
 
@@ -252,13 +282,38 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn an_adoption_opens_the_api_port_only_on_request() {
+        let root = tempfile::tempdir().unwrap();
+        for (anywhere, is_opened) in [(&[][..], false), (&["9443/tcp"], true)] {
+            let rules = allowing(Role::Server, &[], anywhere);
+            let rules = rules.for_adopted_host(&Machine::at(root.path())).unwrap();
+            assert_eq!(
+                rules.required_rules().contains(&port("9443/tcp")),
+                is_opened
+            );
+        }
+    }
+
+    #[test]
+    fn only_unfiltered_ports_that_the_user_did_not_list_are_implicitly_public() {
+        let mut rules = allowing(Role::Server, &["9100/tcp"], &["9440/tcp"]);
+        rules.health = true;
+        assert_eq!(rules.implicit_public_rules(), [port("9443/tcp")]);
+    }
+
+    #[test]
     fn a_host_without_the_node_filter_opens_only_public_ports() {
         let mut rules = allowing(Role::Server, &["9100/tcp"], &["8080/tcp"]);
         rules.trusted.clear();
         rules.omits_node_ports = true;
         assert_eq!(rules.summary_text(), "VRRP, 9443/tcp, 8080/tcp");
         rules.settings.mode = FirewallMode::Firewalld;
-        assert!(!rules.for_adopted_host().omits_node_ports);
+        assert!(
+            !rules
+                .for_adopted_host(&Machine::local())
+                .unwrap()
+                .omits_node_ports
+        );
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use cluster::PortSpec;
 use ipnet::IpNet;
 
 use crate::{FirewallRule, PortProtocol, PortRange};
@@ -25,6 +26,18 @@ pub(crate) struct ZoneSettings {
 pub(crate) struct ServiceSettings {
     ports: Option<Vec<(String, String)>>,
     protocols: Option<Vec<String>>,
+}
+
+impl ServiceSettings {
+    /// Returns the TCP and UDP ports of the service.
+    pub fn port_specs(&self) -> impl Iterator<Item = PortSpec> {
+        port_specs(self.ports.as_deref())
+    }
+}
+
+fn port_specs(ports: Option<&[(String, String)]>) -> impl Iterator<Item = PortSpec> {
+    let ports = ports.into_iter().flatten();
+    ports.filter_map(|(ports, protocol)| format!("{ports}/{protocol}").parse().ok())
 }
 
 /// The definitions of firewalld services, by service name.
@@ -52,6 +65,11 @@ impl ActiveZones {
         claiming.cloned().collect()
     }
 
+    /// Returns true if source addresses are bound to `zone`.
+    pub fn has_sources(&self, zone: &str) -> bool {
+        self.bound_to(zone, "sources").next().is_some()
+    }
+
     /// Returns zone settings that contain only the sources of `zone`.
     pub fn source_settings(&self, zone: &str) -> ZoneSettings {
         ZoneSettings {
@@ -70,6 +88,18 @@ impl ZoneSettings {
     /// Returns the names of the services that the zone allows.
     pub fn services(&self) -> &[String] {
         self.services.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the rich rules of the zone.
+    pub fn rich_rules(&self) -> impl Iterator<Item = &str> {
+        self.rules_str.iter().flatten().map(String::as_str)
+    }
+
+    /// Returns the ports that the zone opens, including the ports of its services.
+    pub fn port_specs(&self, services: &Services) -> Vec<PortSpec> {
+        let services = self.services().iter().filter_map(|s| services.get(s));
+        let indirect = services.flat_map(ServiceSettings::port_specs);
+        port_specs(self.ports.as_deref()).chain(indirect).collect()
     }
 
     /// Returns the ports that the zone opens directly, without the ports of its services.

@@ -1,26 +1,33 @@
 //! Detects the SSH ports, which the firewall must never block.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::Path;
 use std::time::Duration;
+
+use engine::{Machine, Result};
+
+use crate::binaries::find_binary;
 
 /// Returns the ports in the configuration of sshd, and the server port of the current SSH session.
 /// The port of the session can differ if sshd uses a socket unit, or if the configuration has
 /// changed since the login.
-pub(crate) async fn ssh_ports() -> BTreeSet<u16> {
-    let binary = if Path::new("/usr/sbin/sshd").exists() {
-        "/usr/sbin/sshd"
+///
+/// # Errors
+/// Fails if sshd is installed but cannot be run. A firewall must not start with unknown SSH ports.
+pub(crate) async fn ssh_ports(machine: &Machine) -> Result<BTreeSet<u16>> {
+    let mut ports = BTreeSet::from_iter(session_port(machine));
+    let in_path = || machine.which("sshd").map(|_| "sshd".to_owned());
+    let Some(sshd) = find_binary(machine, "sshd")?.or_else(in_path) else {
+        return Ok(ports);
+    };
+
+    let output = machine.run(&sshd, &["-T"], Duration::from_secs(10)).await?;
+    if output.success() {
+        ports.extend(configured_ports(&output.stdout));
     } else {
-        "sshd"
-    };
-    let configured = match engine::run_command(binary, &["-T"], Duration::from_secs(10)).await {
-        Ok(out) if out.success() => configured_ports(&out.stdout),
         // `sshd -T` can fail, for example without host keys. Assume the default port.
-        Ok(_) => BTreeSet::from([22]),
-        Err(_) => BTreeSet::new(),
-    };
-    configured.into_iter().chain(session_port()).collect()
+        ports.insert(22);
+    }
+    Ok(ports)
 }
 
 /// Parses the ports from the `port` and `listenaddress` lines in the output of `sshd -T`.
@@ -37,17 +44,24 @@ pub(crate) fn configured_ports(text: &str) -> BTreeSet<u16> {
 
 /// Returns the server port of the current SSH session, if any. Also searches the environments of
 /// the ancestor processes, because sudo removes `SSH_CONNECTION`.
-fn session_port() -> Option<u16> {
-    let mut pid = std::process::id();
+fn session_port(machine: &Machine) -> Option<u16> {
+    let mut pid = machine.process_id();
     while pid > 1 {
-        if let Some(port) = fs::read(format!("/proc/{pid}/environ"))
+        if let Some(port) = machine
+            .fs
+            .read(format!("/proc/{pid}/environ"))
             .ok()
             .as_deref()
             .and_then(server_port)
         {
             return Some(port);
         }
-        pid = parent_pid(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?)?;
+        pid = parent_pid(
+            &machine
+                .fs
+                .read_to_string(format!("/proc/{pid}/status"))
+                .ok()?,
+        )?;
     }
     None
 }

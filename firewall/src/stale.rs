@@ -32,8 +32,12 @@ fn stale_additions<'a>(
 }
 
 /// Returns a description of each stale firewall rule that [`remove`] would remove.
-pub(crate) fn describe(host: &Host, backend: Backend, rules: &FirewallRules) -> Vec<StateChange> {
-    let history = ChangeHistory::of(host);
+pub(crate) fn describe(
+    host: &Host,
+    backend: Backend,
+    rules: &FirewallRules,
+) -> Result<Vec<StateChange>> {
+    let history = ChangeHistory::of(host)?;
     let mut changes = Vec::new();
     for (_, rule) in stale_additions(&history, backend, rules) {
         let change = StateChange::new(format!("remove the rule for {rule}"));
@@ -41,13 +45,13 @@ pub(crate) fn describe(host: &Host, backend: Backend, rules: &FirewallRules) -> 
             changes.push(change);
         }
     }
-    changes
+    Ok(changes)
 }
 
 /// Removes the firewall rules that smartup added but no longer requires. Each rule is removed only
 /// once, so the administrator can then add the same rule.
 pub(crate) async fn remove(host: &Host, backend: Backend, rules: &FirewallRules) -> Result<()> {
-    let history = ChangeHistory::of(host);
+    let history = ChangeHistory::of(host)?;
     for (addition, _) in stale_additions(&history, backend, rules) {
         // The record follows the removal, so that an interrupted run repeats the removal.
         remove_rule(host, addition).await?;
@@ -101,8 +105,11 @@ mod tests {
         let removal = FirewallChange::Removed {
             addition: Box::new(first.clone()),
         };
-        let record = removal.to_record().unwrap();
-        assert_eq!(FirewallChange::from_record(&record), Some(removal.clone()));
+        let mut data = serde_json::to_value(&removal).unwrap();
+        assert_eq!(FirewallChange::from_data(&data).unwrap(), removal);
+        data["addition"].as_object_mut().unwrap().remove("optional");
+        assert!(FirewallChange::from_data(&data).is_err());
+
         let mut history = ChangeHistory(vec![first.clone(), removal]);
         assert!(stale(&history, Backend::Firewalld, &[]).is_empty());
 

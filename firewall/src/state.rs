@@ -2,7 +2,9 @@
 
 use engine::{Host, Result};
 
+use crate::change::{ChangeHistory, FirewallChange};
 use crate::firewalld::{Firewalld, UNIT, was_flushed};
+use crate::restrictions::{OmittedRules, Restriction};
 use crate::{Backend, FirewallRules, RuleState, ufw};
 
 /// The host firewall that smartup configures, and the state of the required rules.
@@ -24,7 +26,7 @@ pub async fn firewall_state(host: &Host, rules: &FirewallRules) -> Result<Firewa
     let backend = Backend::detect(host, rules.settings.mode).await?;
     let rules = match backend {
         None => Vec::new(),
-        Some(Backend::Ufw) => ufw::rule_states(rules).await?,
+        Some(Backend::Ufw) => ufw::rule_states(host, rules).await?,
         Some(Backend::Firewalld) => firewalld_states(host, rules).await?,
     };
     Ok(FirewallState { backend, rules })
@@ -34,8 +36,8 @@ async fn firewalld_states(host: &Host, rules: &FirewallRules) -> Result<Vec<Rule
     if host.systemd.active_state(UNIT).await? != "active" {
         return Ok(unknown_states(rules));
     }
-    let mut states = required_states(&Firewalld::connect(host).await?, host, rules).await?;
-    if was_flushed().await {
+    let (mut states, _) = required_states(&Firewalld::connect(host).await?, host, rules).await?;
+    if was_flushed(host).await {
         for state in &mut states {
             state.runtime = Some(false);
         }
@@ -43,16 +45,36 @@ async fn firewalld_states(host: &Host, rules: &FirewallRules) -> Result<Vec<Rule
     Ok(states)
 }
 
-/// Returns the state of each required rule in a running firewalld.
+/// Returns the state of each required rule in a running firewalld. The rules that would widen a
+/// restriction of the administrator are returned separately.
 pub(crate) async fn required_states(
     firewalld: &Firewalld<'_>,
     host: &Host,
     rules: &FirewallRules,
-) -> Result<Vec<RuleState>> {
+) -> Result<(Vec<RuleState>, OmittedRules)> {
     let (required, subnets) = (rules.required_rules(), node_subnets(host, rules));
-    firewalld
-        .rule_states(&required, rules.interface.as_str(), &subnets)
-        .await
+    let interface = rules.interface.as_str();
+    let mut states = firewalld
+        .rule_states(&required, interface, &subnets)
+        .await?;
+
+    let mut missing = rules.implicit_public_rules();
+    missing.retain(|rule| states.iter().any(|s| s.rule == *rule && s.is_missing()));
+    if missing.is_empty() {
+        return Ok((states, OmittedRules::default()));
+    }
+
+    let history = ChangeHistory::of(host)?;
+    let is_own = |name: &str, open: &Restriction| {
+        history.0.iter().any(|change| {
+            matches!(change, FirewallChange::Add { zone, rule, .. }
+                if zone == name && open.is_widened_by(rule))
+        })
+    };
+    let omitted = OmittedRules::select(missing, &firewalld.restrictions(interface, is_own).await?);
+
+    states.retain(|state| !omitted.contains(&state.rule));
+    Ok((states, omitted))
 }
 
 fn unknown_states(rules: &FirewallRules) -> Vec<RuleState> {

@@ -1,14 +1,15 @@
 //! The plan for the host firewall, and the steps for firewalld.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster::FirewallMode;
 use engine::{
-    Error, Host, PackageStep, ProbeResult, Result, StateChange, Step, StepPlan, StepState,
+    Error, Host, Machine, PackageStep, ProbeResult, Result, StateChange, Step, StepPlan, StepState,
     UndoRecord,
 };
+use tokio::time::Instant;
 
 use crate::backend::{FirewalldStatus, RULES_STEP, masked_error};
 use crate::change::{ChangeHistory, FirewallChange};
@@ -91,7 +92,7 @@ impl Step for InstallStep {
     async fn apply(&self, host: &Host) -> Result<()> {
         mask::mask_firewalld(host).await?;
         let result = self.0.apply(host).await;
-        if result.is_err() && !offline::is_installed() {
+        if result.is_err() && !offline::is_installed(host)? {
             // The administrator must be able to start firewalld after a manual installation.
             host.systemd.unmask_unit(UNIT).await?;
         }
@@ -108,13 +109,13 @@ impl StartStep {
     /// Allows the SSH ports in the permanent configuration of a stopped firewalld.
     async fn allow_ssh(&self, host: &Host, ports: &BTreeSet<u16>) -> Result<()> {
         let (interface_zone, default_zone) = tokio::join!(
-            offline::zone_of(self.rules.interface.as_str()),
-            offline::default_zone()
+            offline::zone_of(host, self.rules.interface.as_str()),
+            offline::default_zone(host)
         );
         let zones = BTreeSet::from([interface_zone?, default_zone?]);
         for zone in &zones {
             for port in ports {
-                if !offline::allows_ssh(zone, *port).await? {
+                if !offline::allows_ssh(host, zone, *port).await? {
                     let rule = ssh_rule(*port);
                     // The runtime rule needs no undo, because the rule disappears when firewalld
                     // stops.
@@ -124,11 +125,11 @@ impl StartStep {
                         runtime: false,
                         permanent: true,
                         optional: false,
-                        generation: ChangeHistory::of(host).generation(),
+                        generation: ChangeHistory::of(host)?.generation(),
                     };
                     zone_file::record_zone_files(host, zone)?;
                     host.journal.record(change.to_record()?)?;
-                    offline::change_rule(RuleAction::Add, &rule, zone).await?;
+                    offline::change_rule(host, RuleAction::Add, &rule, zone).await?;
                 }
             }
         }
@@ -149,12 +150,12 @@ impl StartStep {
                     .as_str()
                 {
                     "RUNNING" => Ok(ProbeResult::Done(())),
-                    "FAILED" => Err(startup_error("firewalld failed to load its rules")),
+                    "FAILED" => Err(startup_error(host, "firewalld failed to load its rules")),
                     other => Ok(ProbeResult::still_missing(other)),
                 },
-                "failed" => Err(startup_error("firewalld exited after startup")),
+                "failed" => Err(startup_error(host, "firewalld exited after startup")),
                 "inactive" if started_at.elapsed() > QUEUE_GRACE_PERIOD => {
-                    Err(startup_error("firewalld exited after startup"))
+                    Err(startup_error(host, "firewalld exited after startup"))
                 }
                 other => Ok(ProbeResult::still_missing(other)),
             }
@@ -170,8 +171,8 @@ fn ssh_rule(port: u16) -> FirewallRule {
     }
 }
 
-fn startup_error(message: &str) -> Error {
-    let log = std::fs::read_to_string(LOG).unwrap_or_default();
+fn startup_error(machine: &Machine, message: &str) -> Error {
+    let log = machine.fs.read_to_string(LOG).unwrap_or_default();
     let lines: Vec<&str> = log.lines().collect();
     let last = lines[lines.len().saturating_sub(4)..].join("\n");
     let message = if last.is_empty() {
@@ -196,7 +197,7 @@ impl Step for StartStep {
             FirewalldStatus::Masked => return Err(masked_error()),
             FirewalldStatus::Absent | FirewalldStatus::Stopped | FirewalldStatus::Disabled => {
                 let mut changes = vec![StateChange::new(format!("allow SSH and start {UNIT}"))];
-                changes.extend(closing_ports(&self.rules).await);
+                changes.extend(closing_ports(host, &self.rules).await?);
                 StepState::Drifted(changes)
             }
             FirewalldStatus::Running => match host.systemd.active_state(UNIT).await?.as_str() {
@@ -208,7 +209,7 @@ impl Step for StartStep {
                 {
                     "RUNNING" => StepState::InSync,
                     "FAILED" => {
-                        return Err(startup_error("firewalld failed to load its rules"));
+                        return Err(startup_error(host, "firewalld failed to load its rules"));
                     }
                     _ => StepState::drifted(format!("wait for {UNIT}")),
                 },
@@ -221,7 +222,7 @@ impl Step for StartStep {
         if FirewalldStatus::of(host).await? == FirewalldStatus::Running {
             return self.wait_until_running(host).await;
         }
-        let ports = ssh::ssh_ports().await;
+        let ports = ssh::ssh_ports(host).await?;
         self.allow_ssh(host, &ports).await?;
         let unit = host.systemd.unit_state(UNIT).await?;
         if !host
@@ -269,7 +270,7 @@ impl Step for OpenPortsStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let mut changes = stale::describe(host, Backend::Firewalld, &self.rules);
+        let mut changes = stale::describe(host, Backend::Firewalld, &self.rules)?;
         if FirewalldStatus::of(host).await? != FirewalldStatus::Running {
             let interface = &self.rules.interface;
             changes.extend(self.rules.required_rules().iter().map(|rule| match rule {
@@ -279,23 +280,31 @@ impl Step for OpenPortsStep {
             return Ok(StepState::from_changes(changes));
         }
         let subnets = node_subnets(host, &self.rules);
-        let fingerprint = kernel_rules()
+        let fingerprint = kernel_rules(host)
             .await
-            .map(|listing| Fingerprint::of_host(&self.rules, &subnets, &listing));
-        if fingerprint.as_ref().is_some_and(Fingerprint::is_verified) {
+            .map(|listing| Fingerprint::of_host(host, &self.rules, &subnets, &listing));
+        if fingerprint
+            .as_ref()
+            .is_some_and(|known| known.is_verified(host))
+        {
             return Ok(StepState::from_changes(changes));
         }
         let firewalld = Firewalld::connect(host).await?;
-        let missing = missing_rules(&firewalld, host, &self.rules).await?;
+        let (mut missing, omitted) = required_states(&firewalld, host, &self.rules).await?;
+        missing.retain(RuleState::is_missing);
+        if !missing.is_empty() {
+            omitted.warn(&host.reporter);
+        }
+
         for state in &missing {
             refuse_conflict(&firewalld, state).await?;
             changes.push(describe_missing(state));
         }
         if let Some(fingerprint) = fingerprint {
             if missing.is_empty() {
-                fingerprint.mark_verified();
+                fingerprint.mark_verified(host);
             }
-        } else if was_flushed().await {
+        } else if was_flushed(host).await {
             // The first listing is not enough, because firewalld may have been starting.
             let restart = "restart firewalld (its rules are missing from the kernel)";
             changes.insert(0, StateChange::new(restart));
@@ -305,14 +314,14 @@ impl Step for OpenPortsStep {
 
     async fn apply(&self, host: &Host) -> Result<()> {
         let firewalld = Firewalld::connect(host).await?;
-        if was_flushed().await {
+        if was_flushed(host).await {
             // After a flush, a reload of firewalld 1.3.3 fails and leaves a table that drops all
             // new connections, including SSH.
             host.systemd.restart_unit(UNIT).await?;
             host.wait_for(&self.name(), "firewalld to load its rules", async || {
                 // D-Bus calls fail until the new process has registered its name.
                 Ok(match firewalld.daemon_state().await {
-                    Ok(state) if state == "RUNNING" && !was_flushed().await => {
+                    Ok(state) if state == "RUNNING" && !was_flushed(host).await => {
                         ProbeResult::Done(())
                     }
                     Ok(state) => ProbeResult::still_missing(state),
@@ -323,22 +332,13 @@ impl Step for OpenPortsStep {
         }
         // The removal comes first, because a stale range can contain a required port.
         stale::remove(host, Backend::Firewalld, &self.rules).await?;
-        for state in missing_rules(&firewalld, host, &self.rules).await? {
+        let (states, _) = required_states(&firewalld, host, &self.rules).await?;
+        for state in states.into_iter().filter(RuleState::is_missing) {
             let optional = self.rules.is_optional(&state.rule);
             add_rule(host, &firewalld, state, optional).await?;
         }
         Ok(())
     }
-}
-
-async fn missing_rules(
-    firewalld: &Firewalld<'_>,
-    host: &Host,
-    rules: &FirewallRules,
-) -> Result<Vec<RuleState>> {
-    let mut states = required_states(firewalld, host, rules).await?;
-    states.retain(RuleState::is_missing);
-    Ok(states)
 }
 
 fn describe_missing(state: &RuleState) -> StateChange {
@@ -416,7 +416,7 @@ async fn add_rule(
             runtime: targets.contains(&ConfigTarget::Runtime),
             permanent,
             optional,
-            generation: ChangeHistory::of(host).generation(),
+            generation: ChangeHistory::of(host)?.generation(),
         };
         host.journal.record(change.to_record()?)?;
         for target in targets {

@@ -1,7 +1,6 @@
 //! Reverts the firewall changes that are recorded in the journal.
 
-use engine::{Context as _, Host, Result, UndoneChange};
-use serde::Deserialize;
+use engine::{Host, Result, UndoneChange};
 
 use crate::change::{ChangeHistory, FirewallChange};
 use crate::firewalld::{ConfigTarget, Firewalld, RuleAction, UNIT};
@@ -13,20 +12,19 @@ use crate::{firewalld::offline, firewalld::zone_file, mask, node_filter, ufw};
 /// # Errors
 /// Fails if the journal entry is not a firewall change, or if the firewall cannot be changed.
 pub async fn undo_change(host: &Host, data: &serde_json::Value) -> Result<UndoneChange> {
-    let change = FirewallChange::deserialize(data)
-        .context("cannot parse a firewall change in smartup's change record")?;
+    let change = FirewallChange::from_data(data)?;
     let description = match &change {
         FirewallChange::Add { zone, rule, .. } => {
             format!("firewall rule for {rule} in zone {zone}")
         }
         FirewallChange::Ufw { command, .. } => format!("ufw rule `{command}`"),
         FirewallChange::Removed { .. } => "obsolete firewall rule".to_owned(),
-        FirewallChange::NodeFilter => return node_filter::remove_filter().await,
+        FirewallChange::NodeFilter => return node_filter::remove_filter(host).await,
         FirewallChange::Mask => return mask::unmask_firewalld(host).await,
-        FirewallChange::Zone(files) => return zone_file::restore_zone_files(files),
+        FirewallChange::Zone(files) => return zone_file::restore_zone_files(host, files),
     };
     // If smartup has removed the rule before, an equal rule belongs to the administrator.
-    if !ChangeHistory::of(host).was_removed(&change) && remove_rule(host, &change).await? {
+    if !ChangeHistory::of(host)?.was_removed(&change) && remove_rule(host, &change).await? {
         Ok(UndoneChange::reverted(format!("{description} removed")))
     } else {
         Ok(UndoneChange::already_gone(description))
@@ -43,7 +41,7 @@ pub(crate) async fn remove_rule(host: &Host, change: &FirewallChange) -> Result<
             permanent,
             ..
         } => (zone, rule, *runtime, *permanent),
-        FirewallChange::Ufw { command, .. } => return ufw::delete_rule(command).await,
+        FirewallChange::Ufw { command, .. } => return ufw::delete_rule(host, command).await,
         _ => return Ok(false),
     };
     if host.systemd.active_state(UNIT).await? == "active" {
@@ -58,9 +56,10 @@ pub(crate) async fn remove_rule(host: &Host, change: &FirewallChange) -> Result<
                 .await?;
         return Ok(removed_runtime || removed_permanent);
     }
-    let exists = permanent && offline::is_installed() && offline::has_rule(rule, zone).await?;
+    let exists =
+        permanent && offline::is_installed(host)? && offline::has_rule(host, rule, zone).await?;
     if exists {
-        offline::change_rule(RuleAction::Remove, rule, zone).await?;
+        offline::change_rule(host, RuleAction::Remove, rule, zone).await?;
     }
     Ok(exists)
 }

@@ -1,9 +1,9 @@
 //! Runs the sessions with all hosts, and passes messages between them and the orchestrator.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::RunEvent;
+use engine::{RunEvent, RunMode};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -11,8 +11,9 @@ use tokio_util::sync::CancellationToken;
 use crate::job::JobRequest;
 use crate::orchestrator::{HostId, HostOrder, HostOutcome, ListedHost, Orchestrator};
 use crate::protocol::{FromNode, ToNode};
-use crate::session::{SessionContext, SessionInput, run_session};
 use crate::ssh::SshTarget;
+use crate::transport::{JobTransport, Session, SessionInput};
+use crate::upload::LocalFile;
 
 /// The maximum time to wait for the sessions with the hosts to close after the run has finished. A
 /// session of `smartup plan` uses this time to remove its uploaded files.
@@ -26,6 +27,10 @@ pub struct HostWork {
     pub target: SshTarget,
     /// The job to run on the host.
     pub job: JobRequest,
+    /// The files that the host can request, keyed by SHA-256 checksum.
+    pub files: BTreeMap<String, LocalFile>,
+    /// The mode of the command.
+    pub mode: RunMode,
 }
 
 /// A progress notification about one host, for display to the user.
@@ -54,7 +59,7 @@ pub enum HostActivity<'a> {
 /// `confirm` is called at most once, after all hosts are checked, and returns false to cancel the
 /// run. After `stop` is cancelled, each host finishes its current step and starts no new step.
 pub async fn apply_hosts(
-    context: Arc<SessionContext>,
+    transport: &dyn JobTransport,
     work: Vec<HostWork>,
     mut orchestrator: Orchestrator,
     stop: CancellationToken,
@@ -64,18 +69,19 @@ pub async fn apply_hosts(
     let (sender, mut inputs) = unbounded_channel::<(HostId, SessionInput)>();
     let mut sessions = JoinSet::new();
     let mut order_senders = Vec::new();
-    for (host, HostWork { target, job, .. }) in work.into_iter().enumerate() {
-        let (orders, receiver) = unbounded_channel();
-        order_senders.push(orders);
-        let (context, sender) = (context.clone(), sender.clone());
-        sessions.spawn(async move {
-            // The send fails only if the receiver is dropped, and then the message is no longer
-            // needed.
-            run_session(&context, &target, job, receiver, |input| {
-                drop(sender.send((host, input)));
-            })
-            .await;
-        });
+    for (host, work) in work.into_iter().enumerate() {
+        let (order_sender, orders) = unbounded_channel();
+        order_senders.push(order_sender);
+        let sender = sender.clone();
+        let session = Session {
+            request: work.job,
+            files: work.files,
+            mode: work.mode,
+            orders,
+            // Sending fails only if the run is over.
+            on_input: Box::new(move |input| drop(sender.send((host, input)))),
+        };
+        sessions.spawn(transport.run(work.target, session));
     }
     drop(sender);
     let mut confirm = Some(confirm);

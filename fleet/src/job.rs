@@ -13,8 +13,10 @@ use serde::{Deserialize, Serialize};
 pub struct JobRequest {
     /// The name that selects the job type on the host.
     pub job: String,
-    /// The cluster for which the job is intended.
-    pub cluster: ClusterIdentity,
+    /// The cluster for which the job is intended. `None` if the user runs the command on the host.
+    pub cluster: Option<ClusterIdentity>,
+    /// If true, the host runs the checks of the job, and returns a description of its changes.
+    pub dry_run: bool,
     /// The parameters of the job.
     pub input: Payload,
     /// True if the host also sends its debug log to the control side.

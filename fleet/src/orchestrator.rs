@@ -8,7 +8,8 @@
 //! 2. For a new cluster, the first server initializes the cluster.
 //! 3. The other new servers join. Each server starts when the previous server is a voting member,
 //!    because etcd accepts only one learner at a time.
-//! 4. The agent nodes follow, several at a time.
+//! 4. The agent nodes follow, several at a time. Changes to existing agent nodes start with a
+//!    single node, speed up with each success, and stop at the first failure.
 //!
 //! All new hosts are prepared concurrently (packages, files, firewall), so only the start of k3s is
 //! serialized.
@@ -26,10 +27,9 @@ use cluster::{EtcdTiming, NodeName, Role};
 use engine::{Error, ErrorKind, ErrorReason};
 
 use crate::protocol::{
-    ClusterNode, FromNode, HostPlacement, HostState, JoinTokens, SetupSurvey, ToNode, VrrpWire,
-    WireSecret,
+    ClusterNode, FromNode, HostPlacement, HostState, JoinTokens, NodeImpact, SetupSurvey, ToNode,
+    VrrpWire, WireSecret,
 };
-use crate::prune::check_prune_limit;
 use crate::rolling::position;
 
 /// Index of a host in the list given to `Orchestrator::new`.
@@ -116,9 +116,21 @@ pub struct RunResults<'a> {
     pub hosts: Vec<(HostId, &'a ListedHost, Option<&'a HostOutcome>)>,
     /// The nodes that cluster.yaml does not list. `None` if no server could list the nodes.
     pub unlisted_nodes: Option<Vec<&'a ClusterNode>>,
+    /// True if a host was told to start its setup.
+    pub has_started: bool,
 }
 
 impl RunResults<'_> {
+    /// Returns true if the run began to change hosts and did not finish.
+    pub fn is_partial(&self) -> bool {
+        let has_changed = self.hosts.iter().any(|(.., outcome)| match outcome {
+            Some(HostOutcome::Changed | HostOutcome::Removed(_)) => true,
+            Some(HostOutcome::Failed { unknown, .. }) => *unknown,
+            _ => false,
+        });
+        (self.has_started || has_changed) && !self.all_succeeded()
+    }
+
     /// Returns true if every host succeeded.
     pub fn all_succeeded(&self) -> bool {
         let mut hosts = self.hosts.iter();
@@ -194,6 +206,11 @@ impl HostProgress {
 
     fn needs_join_token(&self) -> bool {
         self.survey.as_ref().is_some_and(|s| s.needs_join_token)
+    }
+
+    /// Returns the effect of the setup on an existing node, or `None` outside a rollout.
+    fn impact(&self) -> Option<NodeImpact> {
+        self.survey.as_ref()?.impact
     }
 
     fn is_started(&self) -> bool {
@@ -490,7 +507,9 @@ impl Orchestrator {
             ));
         };
         let nodes = self.node_lists().find(|nodes| !nodes.is_empty());
-        check_prune_limit(nodes.unwrap_or_default(), &unlisted).err()
+        let all: Vec<_> = nodes.into_iter().flatten().map(|node| node.role).collect();
+        let unlisted: Vec<_> = unlisted.iter().map(|node| node.role).collect();
+        safety::removal::check_prune_limit(&all, &unlisted).err()
     }
 
     /// Adds a host that cluster.yaml does not list to the results, and returns the ID of the host.
@@ -510,6 +529,7 @@ impl Orchestrator {
         RunResults {
             hosts: self.host_outcomes().collect(),
             unlisted_nodes: self.unlisted_nodes(),
+            has_started: self.progress.iter().any(HostProgress::is_started),
         }
     }
 
@@ -580,7 +600,7 @@ impl Orchestrator {
     /// trusted and are ignored.
     fn node_lists(&self) -> impl Iterator<Item = &[ClusterNode]> {
         let servers = self.progress.iter().filter(|s| s.is_server());
-        servers.filter_map(|s| Some(s.survey.as_ref()?.nodes.as_slice()))
+        servers.filter_map(|s| s.survey.as_ref()?.nodes.as_deref())
     }
 
     /// Overrides the outcome of a host with the result of a check or a change that ran after the
@@ -616,13 +636,16 @@ impl Orchestrator {
     /// first. A dead etcd member may be removed early only in that case, because two remaining
     /// voting members cannot tolerate a restart.
     pub fn joining_server_without_restarts(&self) -> Option<HostId> {
-        let pending = self.listed_servers().filter(|(_, s)| s.is_pending());
-        let (nodes, joining): (Vec<_>, Vec<_>) = pending.partition(|(_, s)| {
+        let (host, _) = self.listed_servers().find(|(_, s)| s.is_pending())?;
+        (!self.changes_existing_server()).then_some(host)
+    }
+
+    /// Returns true if a server that is already a node of the cluster has pending changes.
+    pub fn changes_existing_server(&self) -> bool {
+        self.listed_servers().any(|(_, s)| {
             let node = s.node_name().and_then(|name| self.cluster_node(name));
-            node.is_some() && s.cluster_ca().is_some()
-        });
-        let (host, _) = joining.first()?;
-        nodes.is_empty().then_some(*host)
+            s.is_pending() && node.is_some() && s.cluster_ca().is_some()
+        })
     }
 
     /// Returns the server nodes to prune that cannot belong to a listed host. The result is empty
@@ -675,7 +698,13 @@ impl Orchestrator {
         members.sort_by_key(|n| {
             let host = &self.progress[*n];
             let order = position(Role::Server, host.holds_vip());
-            (Some(*n) != self.vip_san_server, host.lacks_vip_san(), order)
+            let is_intact = host.impact() != Some(NodeImpact::Repair);
+            (
+                Some(*n) != self.vip_san_server,
+                is_intact,
+                host.lacks_vip_san(),
+                order,
+            )
         });
         let new = numbers.clone().filter(|n| {
             self.progress[*n].is_pending_server()
@@ -866,7 +895,8 @@ impl Orchestrator {
         ));
         let hint = format!(
             "run the command without --only to update the peer list of {other} first. If {other} \
-             is permanently lost, run `smartup remove -f FILE {other}`"
+             is permanently lost, run `smartup remove -f FILE {other}`, and delete its entry from \
+             cluster.yaml"
         );
         host_progress.outcome = Some(HostOutcome::Failed {
             error: error.hint(hint),
@@ -1340,6 +1370,17 @@ impl Orchestrator {
             let reason = self.no_join_token_reason();
             orders.extend(self.skip_hosts(without, &reason));
         }
+        let (mut with, mut existing): (Vec<HostId>, Vec<HostId>) = with
+            .into_iter()
+            .partition(|n| self.progress[*n].impact().is_none());
+        match self.rollout_capacity() {
+            Ok(capacity) => {
+                existing.sort_by_key(|n| self.progress[*n].impact());
+                with.extend(existing.into_iter().take(capacity));
+            }
+            Err(reason) => orders.extend(self.skip_hosts(existing, &reason)),
+        }
+
         let active = self
             .selected_hosts()
             .filter(|s| s.is_selected_agent() && s.is_released() && s.outcome.is_none())
@@ -1355,13 +1396,39 @@ impl Orchestrator {
         orders
     }
 
+    /// Returns how many more existing agent nodes may start their change now, or the reason why the
+    /// rollout has stopped.
+    ///
+    /// Nodes can have different settings, so one success does not clear all other nodes. After the
+    /// first node, no more nodes change concurrently than have succeeded.
+    fn rollout_capacity(&self) -> Result<usize, String> {
+        let (mut succeeded, mut active) = (0_usize, 0);
+        let started = self
+            .progress
+            .iter()
+            .filter(|s| s.is_selected_agent() && s.is_released() && s.impact().is_some());
+        for agent in started {
+            match &agent.outcome {
+                None => active += 1,
+                Some(outcome) if outcome.is_success() => succeeded += 1,
+                Some(_) => {
+                    return Err(format!(
+                        "the rollout stopped because {} failed",
+                        agent.listed.name
+                    ));
+                }
+            }
+        }
+        Ok(succeeded.max(1).saturating_sub(active))
+    }
+
     /// Returns true if the agent nodes no longer need to wait for this server.
     fn unblocks_agents(&self, host: HostId) -> bool {
         let server = &self.progress[host];
         // The first server is a voting member from the start, but other hosts can join only after
-        // its API responds.
+        // its API responds. A change to an existing server must succeed completely.
         server.outcome.is_some()
-            || server.joined
+            || (server.joined && server.impact().is_none())
             || (server.voted && Some(host) != self.first_server && server.cluster_ca().is_none())
     }
 
@@ -1430,7 +1497,8 @@ mod tests {
             needs_join_token,
             needs_upgrade: false,
             adopts_without_restart: false,
-            nodes: Vec::new(),
+            impact: None,
+            nodes: None,
         })
     }
 
@@ -1480,6 +1548,33 @@ mod tests {
             .iter()
             .map(|o| format!("h{}: {}", o.host + 1, label(o)))
             .collect()
+    }
+
+    #[test]
+    fn a_rollout_starts_slowly_and_stops_at_the_first_failure() {
+        let mut orchestrator = Orchestrator::new(listed(1, 6), 32, false);
+        for host in 0..7 {
+            let impact = match host {
+                1 => NodeImpact::Live,
+                6 => NodeImpact::Repair,
+                _ => NodeImpact::Restart,
+            };
+            let survey = SetupSurvey {
+                changed: 1,
+                impact: Some(impact),
+                ..SetupSurvey::default()
+            };
+            orchestrator.handle_message(host, &member(Some("ca"), host == 0));
+            orchestrator.handle_message(host, &FromNode::Surveyed(survey));
+        }
+        assert_eq!(describe(&orchestrator.start_changes()), ["h1: go"]);
+
+        let mut after = |host, message| describe(&orchestrator.handle_message(host, &message));
+        assert!(after(0, FromNode::ApiReady).is_empty());
+        assert_eq!(after(0, done()), ["h7: go"]);
+        assert_eq!(after(6, done()), ["h3: go"]);
+        assert_eq!(after(2, done()), ["h4: go", "h5: go"]);
+        assert_eq!(after(3, failed()), ["h2: stop", "h6: stop"]);
     }
 
     #[test]
@@ -1794,7 +1889,7 @@ mod tests {
         c.handle_message(
             0,
             &FromNode::Surveyed(SetupSurvey {
-                nodes,
+                nodes: Some(nodes),
                 ..SetupSurvey::default()
             }),
         );
@@ -1827,7 +1922,7 @@ mod tests {
                 c.handle_message(host, &FromNode::State(state));
                 let survey = SetupSurvey {
                     changed: 1,
-                    nodes: names[..2 + others].iter().map(node).collect(),
+                    nodes: Some(names[..2 + others].iter().map(node).collect()),
                     ..SetupSurvey::default()
                 };
                 c.handle_message(host, &FromNode::Surveyed(survey));
@@ -1862,7 +1957,7 @@ mod tests {
         for (host, changed) in [(0, changes), (1, 0)] {
             let survey = SetupSurvey {
                 changed,
-                nodes: nodes.to_vec(),
+                nodes: Some(nodes.to_vec()),
                 ..SetupSurvey::default()
             };
             c.handle_message(host, &FromNode::Surveyed(survey));
@@ -1990,7 +2085,7 @@ mod tests {
             has_attributes: false,
         }];
         let survey = SetupSurvey {
-            nodes,
+            nodes: Some(nodes),
             ..SetupSurvey::default()
         };
         c.handle_message(1, &FromNode::Surveyed(survey.clone()));

@@ -225,8 +225,7 @@ pub struct SetupJob {
     /// The content of the k3s file registries.yaml. `None` restores the state from before smartup
     /// wrote the file.
     pub registries: Option<WireSecret>,
-    /// The environment variables, files and manifests that cluster.yaml specifies for the host.
-    #[serde(default)]
+    /// The environment variables and files that cluster.yaml specifies for the host.
     pub payload: HostPayload,
     /// The schedule by which a server uploads etcd snapshots to backup targets. `None` disables the
     /// uploads.
@@ -267,12 +266,10 @@ pub struct HostPlacement {
     /// the existing token or generates a new token.
     pub token: Option<WireSecret>,
     /// True if this server restarts k3s to add the VIP or the endpoint to the API certificate.
-    #[serde(default)]
     pub adds_vip_san: bool,
     /// The addresses of all listed servers, including witnesses. A server that issues join tokens
     /// admits these addresses, so that servers in other subnets can reach etcd. Empty for an agent
     /// node.
-    #[serde(default)]
     pub servers: Vec<IpAddr>,
 }
 
@@ -465,7 +462,6 @@ pub struct ClusterMember {
     /// True for a server that encrypts all Secrets in etcd.
     pub encrypts_secrets: bool,
     /// True for an adopted server whose API certificate lacks the VIP or the endpoint.
-    #[serde(default)]
     pub lacks_vip_san: bool,
 }
 
@@ -484,8 +480,23 @@ pub struct SetupSurvey {
     /// True if the adoption of this host neither restarts k3s nor reloads keepalived.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub adopts_without_restart: bool,
-    /// The nodes of the cluster. Empty unless the host is a server with a reachable API.
-    pub nodes: Vec<ClusterNode>,
+    /// The effect of the changes on an existing node. `None` for a new node and for an adoption.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub impact: Option<NodeImpact>,
+    /// The nodes of the cluster. `None` unless the host is a server with a reachable API.
+    pub nodes: Option<Vec<ClusterNode>>,
+}
+
+/// The effect of a setup on an existing node. A rollout visits the nodes in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeImpact {
+    /// k3s is not active, or an interrupted run has left a change that is not verified.
+    Repair,
+    /// k3s restarts.
+    Restart,
+    /// k3s keeps running.
+    Live,
 }
 
 /// A node of the cluster, as reported by the Kubernetes API.
@@ -639,8 +650,8 @@ mod tests {
         for line in [
             r#"{"type":"go","issue_join_tokens":true}"#,
             r#"{"type":"get_join_tokens","servers":["10.0.1.12"]}"#,
-            r#"{"type":"job","job":"reset","cluster":{"api":"10.0.0.10","ca":null},"input":{"packages":true}}"#,
-            r#"{"type":"job","job":"reset","cluster":{"api":"10.0.0.10","ca":null},"input":{},"forward_logs":true}"#,
+            r#"{"type":"job","job":"reset","cluster":{"api":"10.0.0.10","ca":null},"dry_run":false,"input":{"packages":true}}"#,
+            r#"{"type":"job","job":"reset","cluster":{"api":"10.0.0.10","ca":null},"dry_run":false,"input":{},"forward_logs":true}"#,
             r#"{"type":"probe_ports","at":[{"at":"[fd00::11]:8472","transport":"udp","smartup":true}]}"#,
         ] {
             let parsed: ToNode = serde_json::from_str(line).unwrap();
@@ -658,8 +669,7 @@ mod tests {
         });
         let payload = json!({
             "env": { "A": { "value": "b", "secret": true } },
-            "files": [file],
-            "manifests": [{ "addon": "smartup-a", "content": "b" }]
+            "files": [file]
         });
         let allow = json!([{ "port": "9100/tcp", "from": "nodes" }]);
         let job = json!({

@@ -5,7 +5,6 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tracing::Instrument as _;
 
 use crate::printable::printable;
-use crate::session::SessionContext;
 use crate::ssh::{self, CommandExit, SshTarget};
 
 /// The maximum number of bytes that are kept from the output of a user-supplied remote command.
@@ -21,26 +20,21 @@ const TRUNCATION_NOTICE: &str = "\n(output truncated after 4 MiB)";
 /// Fails if the host is unreachable, if sudo does not grant root access, or if the command cannot
 /// be started.
 pub async fn run_command_line(
-    context: &SessionContext,
+    options: &ssh::SshOptions,
     target: &SshTarget,
     line: &str,
 ) -> Result<(CommandExit, String)> {
-    connect_and_run(context, target, line)
+    connect_and_run(options, target, line)
         .instrument(target.span())
         .await
 }
 
 async fn connect_and_run(
-    context: &SessionContext,
+    options: &ssh::SshOptions,
     target: &SshTarget,
     line: &str,
 ) -> Result<(CommandExit, String)> {
-    let _permit = context
-        .permits
-        .acquire()
-        .await
-        .context("cannot acquire an SSH connection slot")?;
-    let connection = ssh::connect(target, &context.ssh).await?;
+    let connection = ssh::connect(target, options).await?;
     // Redirecting stderr to stdout preserves the order of the output. The user's command can contain
     // secrets, and must stay off the first line, which is logged.
     let script = format!("exec 2>&1\n{line}");

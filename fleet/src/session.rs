@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::{Context as _, Error, ErrorReason, Result};
+use engine::{Context as _, Error, ErrorReason, Result, RunMode};
+use futures::future::BoxFuture;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
@@ -15,68 +16,97 @@ use crate::job::JobRequest;
 use crate::printable::printable;
 use crate::protocol::{FromNode, ToNode};
 use crate::ssh::{self, CommandExit, RemoteProcess, RemoteStdin, SshConnection, SshTarget, Stdout};
+use crate::transport::{JobTransport, Session, SessionInput};
 use crate::upload::{self, BinarySet, LocalFile};
 
 /// The interval between keepalive messages. A node that receives no message for one minute assumes
 /// that the control side has disconnected.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The settings and resources that the sessions with all hosts share.
+/// The transport that runs each job as `smartup node` over SSH. The transport uploads the smartup
+/// binary first if necessary.
 #[derive(Debug, Clone)]
-pub struct SessionContext {
-    /// The options for the SSH connections.
-    pub ssh: ssh::SshOptions,
-    /// The smartup binaries that can be uploaded to the hosts.
-    pub binaries: BinarySet,
-    /// The files that hosts can request, keyed by SHA-256 checksum.
-    pub files: BTreeMap<String, LocalFile>,
-    /// True if an uploaded smartup binary remains on the host after the session. If false, the
-    /// session also does not upload the files that the host requests.
-    pub keep: bool,
-    /// Limits the number of hosts that connect or receive files concurrently.
-    pub permits: Arc<Semaphore>,
+pub struct SshTransport {
+    ssh: ssh::SshOptions,
+    binaries: BinarySet,
+    permits: Arc<Semaphore>,
 }
 
-/// An event that an SSH session with a host passes to the caller: upload progress, a message from
-/// the node, or the loss of the session.
-#[derive(Debug)]
-pub enum SessionInput {
-    /// The progress of a file upload, reported each time the percentage increases.
-    Sending {
-        /// The kind of the uploaded file, for example `k3s`.
-        file_kind: &'static str,
-        /// The upload progress, in percent.
-        percent: u64,
-    },
-    /// The node sent a message.
-    Message(FromNode),
-    /// The session failed to start, or was interrupted before the node reported a result.
-    Lost(Error),
-}
-
-/// Runs `job` on a host over SSH, and uploads the smartup binary first if necessary.
-///
-/// Forwards `orders` to the node, and passes each message from the node to `on_input` until the job
-/// ends. Closing the `orders` channel notifies the node that no further requests follow.
-pub async fn run_session(
-    shared: &SessionContext,
-    target: &SshTarget,
-    job: JobRequest,
-    orders: UnboundedReceiver<ToNode>,
-    on_input: impl Fn(SessionInput),
-) {
-    let result = try_run_session(shared, target, job, orders, &on_input)
-        .instrument(target.span())
-        .await;
-    if let Err(e) = result {
-        on_input(SessionInput::Lost(e));
+impl SshTransport {
+    /// Creates a transport with which at most `parallel` hosts connect or receive files at a time.
+    pub fn new(ssh: ssh::SshOptions, binaries: BinarySet, parallel: usize) -> Self {
+        Self {
+            ssh,
+            binaries,
+            permits: Arc::new(Semaphore::new(parallel)),
+        }
     }
 }
 
-async fn try_run_session(
-    shared: &SessionContext,
+impl JobTransport for SshTransport {
+    fn run(&self, target: SshTarget, session: Session) -> BoxFuture<'static, ()> {
+        let transport = self.clone();
+        Box::pin(async move {
+            let Session {
+                request,
+                files,
+                mode,
+                orders,
+                on_input,
+            } = session;
+            let session = run_session(
+                &transport, &target, request, &files, mode, orders, &on_input,
+            );
+            if let Err(error) = session.instrument(target.span()).await {
+                on_input(SessionInput::Lost(error));
+            }
+        })
+    }
+
+    fn check_reachable<'a>(&'a self, target: &'a SshTarget) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async {
+            ssh::connect(target, &self.ssh).await?.close().await;
+            Ok(())
+        })
+    }
+
+    fn upload<'a>(
+        &'a self,
+        target: &'a SshTarget,
+        file: &'a LocalFile,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async {
+            let connection = ssh::connect(target, &self.ssh).await?;
+            let sent = upload::upload_file(&connection, file, |_| {}).await;
+            connection.close().await;
+            sent
+        })
+    }
+
+    fn remove_upload<'a>(
+        &'a self,
+        target: &'a SshTarget,
+        file: &'a LocalFile,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async {
+            let connection = ssh::connect(target, &self.ssh).await?;
+            let removed = upload::remove_upload(&connection, file).await;
+            connection.close().await;
+            removed
+        })
+    }
+
+    fn ssh_options(&self) -> Option<&ssh::SshOptions> {
+        Some(&self.ssh)
+    }
+}
+
+async fn run_session(
+    shared: &SshTransport,
     target: &SshTarget,
     job: JobRequest,
+    files: &BTreeMap<String, LocalFile>,
+    mode: RunMode,
     orders: UnboundedReceiver<ToNode>,
     on_input: &impl Fn(SessionInput),
 ) -> Result<()> {
@@ -96,7 +126,8 @@ async fn try_run_session(
     drop(permit);
     let forwarder = tokio::spawn(forward_orders(stdin, orders));
     let mut next = Some(first);
-    let (mut has_result, mut keep) = (false, shared.keep);
+    let mut has_result = false;
+    let mut keep = mode == RunMode::Apply;
     while let Some(message) = next {
         has_result |= matches!(message, FromNode::Done { .. } | FromNode::Failed(_));
         if let FromNode::Failed(failure) = &message {
@@ -104,8 +135,7 @@ async fn try_run_session(
             keep &= failure.reason != Some(ErrorReason::OtherCluster);
         }
         if let FromNode::NeedsFile { sha256 } = &message
-            && let Some(file) = shared.files.get(sha256)
-            && shared.keep
+            && let Some(file) = files.get(sha256)
         {
             let _permit = shared
                 .permits
@@ -176,7 +206,7 @@ struct StartedNode {
 }
 
 async fn start_node(
-    shared: &SessionContext,
+    shared: &SshTransport,
     connection: &SshConnection,
     job: &JobRequest,
     on_input: &impl Fn(SessionInput),

@@ -6,7 +6,7 @@ use std::fs;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use engine::{Context as _, Error, Host, Result};
+use engine::{Context as _, Error, Host, Machine, Result};
 use tokio::io::AsyncReadExt as _;
 use tokio::io::AsyncWriteExt as _;
 
@@ -74,9 +74,22 @@ impl LocalFile {
         Ok(Self {
             kind,
             path: path.to_owned(),
-            sha256: engine::hash(path).context(&context)?,
+            sha256: engine::FileSystem::local().hash(path).context(&context)?,
             size,
         })
+    }
+
+    /// Copies the file to [`Self::remote_path`] on a machine that needs no SSH.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or written.
+    pub fn copy_to(&self, machine: &Machine) -> Result<()> {
+        let copy =
+            |to: &mut fs::File| std::io::copy(&mut fs::File::open(&self.path)?, to).map(drop);
+        let created = machine.fs.create_private_dir_all(UPLOAD_DIR);
+        let copied =
+            created.and_then(|()| machine.fs.replace_file(self.remote_path(), 0o755, copy));
+        copied.context(format!("cannot upload {}", self.path.display()))
     }
 
     /// Returns the path of the file on a host. The file name contains the checksum, so the same

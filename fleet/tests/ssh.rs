@@ -304,10 +304,19 @@ async fn rejects_a_changed_host_key_even_with_accept_new() {
         &[
             "127.0.0.1",
             &place,
-            &format!("ssh-keygen -R '{}'", sshd.name()),
+            &format!("ssh-keygen -R '{}' -f FILE", sshd.name()),
         ],
     );
     assert_eq!(sshd.read("known_hosts"), text);
+
+    run(Command::new("ssh-keygen")
+        .args(["-R", &sshd.name(), "-f"])
+        .arg(sshd.path("known_hosts")));
+    let options = SshOptions {
+        accept_new: true,
+        ..sshd.options()
+    };
+    connect(&sshd.target(), &options).await.unwrap();
 }
 
 #[tokio::test]

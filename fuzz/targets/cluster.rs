@@ -23,7 +23,7 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         Some((b'd', text)) => secrets(text),
         Some((b'e', text)) => scalar_values(text),
         Some((b'f', text)) => {
-            let _ = cluster::check_manifest(text);
+            let _ = cluster::parse_manifest(text, false);
         }
         _ => return Corpus::Reject,
     }
@@ -114,7 +114,4 @@ fn scalar_values(text: &str) {
     round_trip::<ContainerRuntime>(text);
     round_trip::<PreflightCheck>(text);
     let _ = text.parse::<ImageArchive>();
-    if let Ok(name) = cluster::addon_name(text.as_ref()) {
-        assert!(name.parse::<NodeName>().is_ok() && !name.contains('.'));
-    }
 }

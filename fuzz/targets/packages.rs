@@ -31,7 +31,8 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         _ => return Corpus::Reject,
     };
     // The fake host never blocks, so a single poll completes the future.
-    let done = pin!(run_all_operations(manager, text)).poll(&mut Context::from_waker(Waker::noop()));
+    let done =
+        pin!(run_all_operations(manager, text)).poll(&mut Context::from_waker(Waker::noop()));
     assert!(done.is_ready());
     Corpus::Keep
 });
@@ -84,7 +85,10 @@ async fn run_all_operations(manager: PackageManager, text: &str) {
         .iter()
         .filter_map(|name| name.parse().ok())
         .collect();
-    if let Ok(found) = manager.available(&host(text), &Default::default(), &[]).await {
+    if let Ok(found) = manager
+        .available(&host(text), &Default::default(), &[])
+        .await
+    {
         desired.extend(found.upgrades.into_iter().take(6).map(|u| u.package));
     }
     let _ = manager.omitted_upgrades(&host(text), &desired).await;

@@ -189,6 +189,8 @@ fn edits(json: &str) {
 fn plan(update: &NodeUpdate) {
     let labels = BTreeMap::new();
     let node = |name, server| NodeInput {
+        baseline: None,
+        health: None,
         node: StatusInput {
             name,
             labels: &labels,

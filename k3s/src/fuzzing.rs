@@ -2,6 +2,7 @@
 //! and administrators.
 
 use cluster::{K3sVersion, Role};
+use engine::OptionSyntax;
 use prost::Message as _;
 
 use crate::etcd::client::{InitialCluster, proto};
@@ -70,7 +71,7 @@ pub fn compare_versions(text: &str) {
             version: version.clone(),
         });
         let _ = may_change_server("h0", other, &nodes.collect::<Vec<_>>());
-        let _ = may_join(role, own, other);
+        let _ = may_join(OptionSyntax::Flag, role, own, other);
     }
     let _ = may_change_agent("h0", own, other, Some(other));
     let _ = may_change_etcd(own, &[]);
@@ -88,7 +89,7 @@ pub fn read_output(text: &str) {
     remove::unescape_mount(text);
     packet_filter::removal_of_k3s(text);
     let lines: Vec<String> = text.lines().map(str::to_owned).collect();
-    diagnose_log(&lines);
+    diagnose_log(OptionSyntax::Flag, &lines);
     crash_loop::repeated_exit_message(&lines);
 }
 

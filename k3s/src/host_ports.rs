@@ -5,25 +5,19 @@
 //! the input and the result of each CNI call, which is enough to repeat the call.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cluster::json::{lenient, lenient_list, read_or_default};
-use engine::{
-    Context as _, Error, Host, Result, StateChange, Step, StepState, directory_entries, run_command,
-};
+use engine::{Context as _, Error, Host, Result, StateChange, Step, StepState};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::io::AsyncWriteExt as _;
-use tokio::process::Command;
 
-use crate::{Installation, paths};
+use crate::{K3sHost, paths};
 
 /// The directory in which libcni caches one file for each network interface of a pod.
 const CACHE: &str = "/var/lib/cni/results";
@@ -99,38 +93,44 @@ struct CapabilityArgs {
 ///
 /// # Errors
 /// Fails if iptables cannot list the rules.
-pub async fn lost_host_ports() -> Result<Vec<LostHostPorts>> {
-    let suspects = without_rules(read_cache(Path::new(CACHE))).await?;
+pub async fn lost_host_ports(k3s: &K3sHost) -> Result<Vec<LostHostPorts>> {
+    let suspects = without_rules(k3s, read_cache(k3s, Path::new(CACHE))?).await?;
     if suspects.is_empty() {
         return Ok(suspects);
     }
     tokio::time::sleep(RECHECK_DELAY).await;
-    let mut lost = without_rules(suspects).await?;
-    lost.retain(|pod| pod.call.is_current());
+    let mut lost = without_rules(k3s, suspects).await?;
+    lost.retain(|pod| pod.call.is_current(k3s));
     Ok(lost)
 }
 
 /// Returns every running pod that has hostPorts, sorted by name.
-fn read_cache(directory: &Path) -> Vec<LostHostPorts> {
-    let mut pods: Vec<LostHostPorts> = directory_entries(directory)
+fn read_cache(k3s: &K3sHost, directory: &Path) -> Result<Vec<LostHostPorts>> {
+    let mut pods: Vec<LostHostPorts> = k3s
+        .fs
+        .entries(directory)?
+        .into_iter()
         .filter_map(|entry| {
             // The container runtime can write or delete an entry at any time.
-            let content = std::fs::read(entry.path()).ok()?;
-            LostHostPorts::parse(entry.path(), &content)
+            let content = k3s.fs.read(&entry).ok()?;
+            LostHostPorts::parse(entry, &content)
         })
-        .filter(|pod| pod.call.is_current())
+        .filter(|pod| pod.call.is_current(k3s))
         .collect();
     pods.sort_by(|a, b| a.pod.cmp(&b.pod));
-    pods
+    Ok(pods)
 }
 
-async fn without_rules(mut pods: Vec<LostHostPorts>) -> Result<Vec<LostHostPorts>> {
+async fn without_rules(k3s: &K3sHost, mut pods: Vec<LostHostPorts>) -> Result<Vec<LostHostPorts>> {
     let mut listings = BTreeMap::new();
     for binary in ["iptables", "ip6tables"] {
         if pods.iter().any(|pod| pod.call.iptables == binary) {
             // Without iptables, portmap uses nftables directly.
-            if let Ok(path) = which::which_in(binary, Some(search_path()?), "/") {
-                listings.insert(binary, list_rules(&path.to_string_lossy()).await?);
+            if let Some(path) = search_path(k3s)
+                .iter()
+                .find_map(|directory| k3s.which(directory.join(binary)))
+            {
+                listings.insert(binary, list_rules(k3s, &path.to_string_lossy()).await?);
             }
         }
     }
@@ -143,14 +143,18 @@ async fn without_rules(mut pods: Vec<LostHostPorts>) -> Result<Vec<LostHostPorts
 
 /// Returns the output of `iptables -S` for the hostPort chain [`CHAIN`], or for the whole table
 /// `nat` if the chain cannot be listed.
-async fn list_rules(iptables: &str) -> Result<String> {
-    let chain = run_command(iptables, &["-w", "-t", "nat", "-S", CHAIN], COMMAND_TIMEOUT).await?;
+async fn list_rules(k3s: &K3sHost, iptables: &str) -> Result<String> {
+    let chain = k3s
+        .run(iptables, &["-w", "-t", "nat", "-S", CHAIN], COMMAND_TIMEOUT)
+        .await?;
     if chain.success() {
         return Ok(chain.stdout);
     }
     // The error for a missing chain differs between versions of iptables. The whole table can be
     // large, but its listing succeeds without the chain.
-    let table = run_command(iptables, &["-w", "-t", "nat", "-S"], COMMAND_TIMEOUT).await?;
+    let table = k3s
+        .run(iptables, &["-w", "-t", "nat", "-S"], COMMAND_TIMEOUT)
+        .await?;
     if table.success() {
         return Ok(table.stdout);
     }
@@ -169,17 +173,17 @@ fn has_rule(listing: &str, container_id: &str) -> bool {
 
 /// Returns a PATH that selects the same iptables as k3s does: the binary of the host, unless the
 /// host has none or the k3s setting `prefer-bundled-bin` is true.
-fn search_path() -> Result<OsString> {
-    let own = std::env::var_os("PATH").unwrap_or_default();
+fn search_path(k3s: &K3sHost) -> Vec<PathBuf> {
+    let own = k3s.env_var("PATH").unwrap_or_default();
     let mut directories: Vec<PathBuf> = std::env::split_paths(&own).collect();
-    let bundled = paths::data().join("data/current/bin/aux");
-    let settings = Installation::current().and_then(|k3s| k3s.settings().ok());
+    let bundled = paths::data(k3s).join("data/current/bin/aux");
+    let settings = k3s.installation().and_then(|own| own.settings(k3s).ok());
     if settings.is_some_and(|settings| settings.is_true("prefer-bundled-bin")) {
         directories.insert(0, bundled);
     } else {
         directories.push(bundled);
     }
-    std::env::join_paths(directories).context("cannot add the binaries of k3s to PATH")
+    directories
 }
 
 /// Returns the directories of `bin_dir` and `bin_dirs` in a containerd config, followed by
@@ -312,8 +316,8 @@ impl LostHostPorts {
     ///
     /// # Errors
     /// Fails if the plugin is missing, fails, or takes longer than 30 seconds.
-    pub async fn restore(&self) -> Result<()> {
-        self.call.repeat().await.map_err(|error| {
+    pub async fn restore(&self, k3s: &K3sHost) -> Result<()> {
+        self.call.repeat(k3s).await.map_err(|error| {
             let (namespace, name) = self.pod.split_once('/').unwrap_or_default();
             Error::failed(format!("cannot restore the hostPort rules of pod {self}"))
                 .because(error)
@@ -360,65 +364,67 @@ fn describe_mapping(mapping: &Value) -> Option<String> {
 impl PortmapCall {
     /// Returns true if the CNI cache file and the network namespace of the pod still exist. A cache
     /// file alone can outlive its pod after a reboot.
-    fn is_current(&self) -> bool {
-        self.cache_file.exists() && self.netns.exists()
+    fn is_current(&self, k3s: &K3sHost) -> bool {
+        // An unreadable path must not delete the rules of a running pod.
+        [&self.cache_file, &self.netns]
+            .iter()
+            .all(|path| k3s.fs.exists(path).unwrap_or(true))
     }
 
-    async fn repeat(&self) -> Result<()> {
-        self.run("ADD").await?;
-        if !self.is_current() {
+    async fn repeat(&self, k3s: &K3sHost) -> Result<()> {
+        self.run(k3s, "ADD").await?;
+        if !self.is_current(k3s) {
             // The pod was deleted in the meantime, so nothing else would remove the new rules.
-            self.run("DEL").await?;
+            self.run(k3s, "DEL").await?;
         }
         Ok(())
     }
 
-    async fn run(&self, operation: &str) -> Result<()> {
-        let config = paths::data().join("agent/etc/containerd/config.toml");
-        let directories = plugin_directories(&std::fs::read_to_string(config).unwrap_or_default());
+    async fn run(&self, k3s: &K3sHost, operation: &str) -> Result<()> {
+        let config = paths::data(k3s).join("agent/etc/containerd/config.toml");
+        let directories = plugin_directories(&k3s.fs.read_text(config)?.unwrap_or_default());
         let directory = directories
             .iter()
-            .find(|directory| directory.join(PLUGIN).exists())
+            .find(|directory| k3s.which(directory.join(PLUGIN)).is_some())
             .ok_or_else(|| Error::failed("the CNI plugin portmap is not installed"))?;
-        let mut command = Command::new(directory.join(PLUGIN));
-        command
-            .env("PATH", search_path()?)
-            .env("CNI_COMMAND", operation)
-            .env("CNI_CONTAINERID", &self.container_id)
-            .env("CNI_NETNS", &self.netns)
-            .env("CNI_IFNAME", &self.interface)
-            .env("CNI_PATH", directory)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .kill_on_drop(true);
-        let request = self.request.to_string();
-        let exchange = async {
-            let mut child = command.spawn()?;
-            if let Some(mut stdin) = child.stdin.take() {
-                stdin.write_all(request.as_bytes()).await?;
-            }
-            child.wait_with_output().await
-        };
-        let output = tokio::time::timeout(COMMAND_TIMEOUT, exchange)
+        let path = std::env::join_paths(search_path(k3s))
+            .context("cannot add the binaries of k3s to PATH")?;
+
+        // A CNI plugin reads its request from standard input, and its parameters from variables.
+        let args = [
+            "-c".to_owned(),
+            r#"printf %s "$0" | env "$@""#.to_owned(),
+            self.request.to_string(),
+            format!("PATH={}", path.display()),
+            format!("CNI_COMMAND={operation}"),
+            format!("CNI_CONTAINERID={}", self.container_id),
+            format!("CNI_NETNS={}", self.netns.display()),
+            format!("CNI_IFNAME={}", self.interface),
+            format!("CNI_PATH={}", directory.display()),
+            directory.join(PLUGIN).display().to_string(),
+        ];
+        let output = k3s
+            .run("sh", &args, COMMAND_TIMEOUT)
             .await
-            .context("portmap timed out")?
             .context("cannot run portmap")?;
-        if output.status.success() {
+        if output.success() {
             return Ok(());
         }
         // A CNI plugin reports an error as JSON on its standard output.
-        let reported: CniError = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        let cause = reported.msg.as_deref().unwrap_or(&stderr).trim();
+        let reported: CniError = serde_json::from_str(&output.stdout).unwrap_or_default();
+
+        let cause = reported.msg.as_deref().unwrap_or(&output.stderr).trim();
         Err(Error::failed(format!("portmap failed: {cause}")))
     }
 }
 
 /// The step that restores the missing hostPort rules of running pods. The rules belong to the
 /// container runtime, so the step writes nothing to the journal.
-#[derive(Debug, Clone, Copy)]
-pub struct HostPortsStep;
+#[derive(Debug, Clone)]
+pub struct HostPortsStep {
+    /// The host on which the pods run.
+    pub k3s: K3sHost,
+}
 
 #[async_trait(?Send)]
 impl Step for HostPortsStep {
@@ -427,7 +433,7 @@ impl Step for HostPortsStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let lost = lost_host_ports().await?;
+        let lost = lost_host_ports(&self.k3s).await?;
         let changes = lost
             .iter()
             .map(|pod| StateChange::new(format!("restore the hostPort rules of pod {pod}")));
@@ -437,8 +443,8 @@ impl Step for HostPortsStep {
     async fn apply(&self, host: &Host) -> Result<()> {
         // One failure must not leave the other pods unreachable.
         let mut failures = Vec::new();
-        for pod in lost_host_ports().await? {
-            failures.extend(pod.restore().await.err());
+        for pod in lost_host_ports(&self.k3s).await? {
+            failures.extend(pod.restore(&self.k3s).await.err());
         }
         let last = failures.pop();
         for error in failures {
@@ -536,10 +542,10 @@ mod tests {
         ] {
             std::fs::write(cache.path().join(name), content).unwrap();
         }
-        let pods = read_cache(cache.path());
+        let pods = read_cache(&K3sHost::at("/"), cache.path()).unwrap();
         assert_eq!(pods.len(), 1);
         assert!(pods[0].call.cache_file.ends_with("running"));
-        assert!(read_cache(&deleted).is_empty());
+        assert!(read_cache(&K3sHost::at("/"), &deleted).unwrap().is_empty());
     }
 
     #[test]

@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use engine::{Error, Result};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use http::header::AUTHORIZATION;
 use kube::Config;
 use kube::client::ConfigExt as _;
 use reqwest::redirect::Policy;
@@ -26,40 +28,127 @@ const CHANNELS_TIMEOUT: Duration = Duration::from_secs(20);
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The way in which a client verifies the certificate of a k3s server.
-pub(crate) enum ServerTrust {
+#[derive(Debug, Clone)]
+pub enum ServerTrust {
     /// The client accepts only a k3s server certificate that one of these CAs has issued.
     Only(Vec<Certificate>),
     /// The client accepts any certificate of the k3s server, without verification.
     Unverified,
     /// The client accepts any certificate of the k3s server, and adds the certificate to each
-    /// response as `TlsInfo` so that the caller can inspect the certificate.
+    /// response as a [`PeerCertificate`](crate::PeerCertificate).
     Inspect,
 }
 
-/// Returns a client for a k3s server. The client bypasses proxies and has a timeout of 5 s.
-pub(crate) fn for_server(trust: ServerTrust) -> Result<Client> {
-    let builder = direct_builder(SERVER_TIMEOUT);
-    let builder = match trust {
-        ServerTrust::Only(roots) => builder.tls_certs_only(roots),
-        ServerTrust::Unverified => builder.tls_danger_accept_invalid_certs(true),
-        ServerTrust::Inspect => builder.tls_danger_accept_invalid_certs(true).tls_info(true),
-    };
-    builder
-        .build()
-        .map_err(|e| Error::failed("cannot create an HTTPS client").because(e))
+/// The kind of server that receives a request from a host. The destination determines the timeouts
+/// and the proxy, TLS and redirect settings.
+#[derive(Debug, Clone)]
+pub enum Destination {
+    /// A k3s server. The request bypasses proxies and has a timeout of 5 s.
+    Server(ServerTrust),
+    /// The k3s server on this host. The request bypasses proxies.
+    LocalServer {
+        /// The only trusted CAs.
+        roots: Vec<Certificate>,
+        /// The timeout for the entire request.
+        timeout: Duration,
+    },
+    /// A public host with the files of a k3s release.
+    Releases {
+        /// If true, plain HTTP is refused, also after a redirect.
+        https_only: bool,
+    },
+    /// A mirror of the k3s releases. Redirects are followed only within the origin of the request.
+    Mirror {
+        /// If true, plain HTTP is refused.
+        https_only: bool,
+        /// The CAs that are trusted in addition to the system's CAs.
+        cluster_cas: Vec<Certificate>,
+    },
 }
 
-/// Returns a client for the k3s server on this host. The client bypasses proxies and trusts only
-/// `roots`.
-pub(crate) fn for_local_server(
-    roots: Vec<Certificate>,
-    timeout: Duration,
-) -> reqwest::Result<Client> {
-    Client::builder()
-        .no_proxy()
-        .timeout(timeout)
-        .tls_certs_only(roots)
-        .build()
+/// Returns a client with the settings for `destination`.
+pub(crate) fn for_destination(destination: Destination) -> reqwest::Result<Client> {
+    let server = || direct_builder(SERVER_TIMEOUT);
+    let unverified_server = || server().tls_danger_accept_invalid_certs(true);
+
+    let builder = match destination {
+        Destination::Server(ServerTrust::Only(roots)) => server().tls_certs_only(roots),
+        Destination::Server(ServerTrust::Unverified) => unverified_server(),
+        Destination::Server(ServerTrust::Inspect) => unverified_server().tls_info(true),
+        Destination::LocalServer { roots, timeout } => Client::builder()
+            .no_proxy()
+            .timeout(timeout)
+            .tls_certs_only(roots),
+        Destination::Releases { https_only } => download_builder(https_only),
+        Destination::Mirror {
+            https_only,
+            cluster_cas,
+        } => download_builder(https_only)
+            .tls_certs_merge(cluster_cas)
+            .redirect(same_origin_redirects()),
+    };
+    builder.build()
+}
+
+/// A failure to send an HTTP request or to receive its response.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct HttpError(#[from] BoxError);
+
+impl From<reqwest::Error> for HttpError {
+    fn from(error: reqwest::Error) -> Self {
+        Self(error.into())
+    }
+}
+
+/// An HTTP request for a [`Connector`](crate::Connector).
+#[must_use]
+pub struct HttpRequest {
+    head: http::request::Builder,
+    body: Vec<u8>,
+}
+
+impl HttpRequest {
+    /// Returns a GET request. An invalid `url` causes an error when the request is sent.
+    pub fn get(url: impl AsRef<str>) -> Self {
+        Self {
+            head: http::Request::get(url.as_ref()),
+            body: Vec::new(),
+        }
+    }
+
+    /// Returns a PUT request. An invalid `url` causes an error when the request is sent.
+    pub fn put(url: impl AsRef<str>, body: impl Into<Vec<u8>>) -> Self {
+        Self {
+            head: http::Request::put(url.as_ref()),
+            body: body.into(),
+        }
+    }
+
+    /// Adds a user name and a password (RFC 7617).
+    pub fn basic_auth(self, user: &str, password: &str) -> Self {
+        self.authorize("Basic", &STANDARD.encode(format!("{user}:{password}")))
+    }
+
+    /// Adds a bearer token (RFC 6750).
+    pub fn bearer_auth(self, token: &str) -> Self {
+        self.authorize("Bearer", token)
+    }
+
+    fn authorize(mut self, scheme: &str, credentials: &str) -> Self {
+        self.head = self
+            .head
+            .header(AUTHORIZATION, format!("{scheme} {credentials}"));
+        self
+    }
+
+    pub(crate) fn build(self) -> Result<http::Request<Vec<u8>>, BoxError> {
+        let mut request = self.head.body(self.body)?;
+        if let Some(credentials) = request.headers_mut().get_mut(AUTHORIZATION) {
+            credentials.set_sensitive(true);
+        }
+        Ok(request)
+    }
 }
 
 /// Returns an HTTP/1.1 client for health checks, with the CA and the client certificate in
@@ -74,24 +163,6 @@ pub(crate) fn for_api_probe(
         .http1_only()
         .pool_max_idle_per_host(idle_connections);
     Ok(builder.build()?)
-}
-
-/// Returns a client for the files of a k3s release. If `https_only` is true, the client refuses
-/// plain HTTP, also after a redirect.
-pub(crate) fn for_releases(https_only: bool) -> reqwest::Result<Client> {
-    download_builder(https_only).build()
-}
-
-/// Returns a client like [`for_releases`] that also trusts `cluster_cas`, and that follows
-/// redirects only within the origin of the first request.
-pub(crate) fn for_mirror(
-    https_only: bool,
-    cluster_cas: Vec<Certificate>,
-) -> reqwest::Result<Client> {
-    download_builder(https_only)
-        .tls_certs_merge(cluster_cas)
-        .redirect(same_origin_redirects())
-        .build()
 }
 
 /// Returns a client for the list of k3s release channels, with a timeout of 20 s.

@@ -1,8 +1,11 @@
 //! Manages k3s on a host: installs the binary, the systemd unit and the environment file, starts
 //! k3s, waits for readiness, and reverts these changes.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod config;
 mod config_plan;
+mod connector;
 mod etcd;
 mod fixed_paths;
 #[cfg(fuzzing)]
@@ -10,6 +13,7 @@ pub mod fuzzing;
 mod host_ports;
 pub mod http_client;
 mod install;
+mod k3s_host;
 mod kubernetes;
 pub mod paths;
 mod removal;
@@ -23,12 +27,17 @@ pub use config::{
     EffectiveSettings, SettingSource, SettingSources, read_drop_in, reported_settings,
 };
 pub use config_plan::{configured_node_ips, planned_installation};
+pub use connector::{
+    ApiUsage, Connector, Destination, NetworkConnector, PeerCertificate, ServerTrust,
+};
 pub use etcd::client::{
     EtcdClient, EtcdError, Member, MemberHealth, MemberId, MemberRemoval, MemberState,
     etcd_members, etcd_members_for_display,
 };
+pub use etcd::endpoint::{EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdStatus};
 pub use etcd::local_member::{may_depart, may_stop_here};
-pub use etcd::quorum::{Quorum, no_space_error};
+pub use etcd::proto as etcd_proto;
+pub use etcd::quota::no_space_error;
 pub use etcd::snapshot::{
     EtcdSnapshot, SnapshotName, list_snapshots, save_snapshot, snapshot_directory,
 };
@@ -42,18 +51,15 @@ pub use install::binary::{
     version_of,
 };
 pub use install::cgroups::check_cgroups;
+pub use install::datastore::{examine_datastore, remove_data_guard, starts_empty};
 pub use install::images::{ImageArchive, ImageSources, ImagesStep};
-pub use install::installation::{
-    DropIn, Installation, Origin, effective_settings, host_binary, node_name,
-};
+pub use install::installation::{DropIn, Installation, Origin};
 pub use install::preflight::{
     ClusterPreflight, check_etcd_access, check_fsync, cluster_preflight, other_role_error,
     preflight,
 };
 pub use install::steps::{K3sSteps, plan};
-pub use kubernetes::addons::{
-    Addon, AddonWarning, clear_addon_checksum, delete_addon, list_addons,
-};
+pub use k3s_host::{K3sHost, effective_settings, host_binary};
 pub use kubernetes::api::{JoinResponse, JoinTarget};
 pub use kubernetes::api_certificate::serves_address;
 pub use kubernetes::api_error::{api_failure, describe_api_error, is_transient};
@@ -61,7 +67,9 @@ pub use kubernetes::client::{ClusterApi, api_client, check_api};
 pub use kubernetes::connector::{
     ApiService, client_builder, client_with_connector, keepalive_client_builder,
 };
-pub use kubernetes::delete_node::{NodeDeletion, delete_node, delete_node_with_password};
+pub use kubernetes::delete_node::{
+    NodeDeletion, delete_node, delete_node_password, delete_node_with_password,
+};
 pub use kubernetes::drain::{
     CORDON, CordonOwner, DrainObstacles, DrainOptions, DrainProgress, DrainResult, DrainRules,
     DrainSession, PodName, SkipReason, cordon_node, drain_node, find_obstacles, is_cordoned,
@@ -79,7 +87,8 @@ pub use kubernetes::volumes::volumes_on;
 pub use removal::credentials::{erase_credentials, known_tokens, stop_all_units};
 pub use removal::handover::Handover;
 pub use removal::pod_routes::PodRoutes;
-pub use removal::remove::undo_k3s;
+pub use removal::remove::{check_k3s_record, undo_k3s};
+pub use safety::quorum::Quorum;
 pub use secrets::bootstrap_token::{create_bootstrap_token, revoke_bootstrap_tokens};
 pub use secrets::certificates::{
     RenewableCertificates, StoredCertificate, read_certificates, record_unrenewed_certificates,
@@ -90,10 +99,10 @@ pub use secrets::encryption::{
     encrypt_stored_secrets, generate_secrets_key, prepare_secrets_encryption, prepared_key,
     secrets_encryption_step,
 };
-pub use secrets::token_rotation::{rotate_token, token_step};
+pub use secrets::token_rotation::{rotate_token, starts_with_token, token_step};
 pub use service::diagnose::{StartFailure, diagnose_log};
 pub use service::node_health::MIN_UPTIME;
-pub use service::restart::{outage_restart_plan, restart_plan};
+pub use service::restart::{config_rollback_plans, outage_restart_plan, restart_plan};
 pub use settings::cluster_network::ClusterNetwork;
 pub use settings::cluster_settings::{ClusterSettings, SettingDifference};
 pub use settings::cni::{installed_cni, reports_missing_cni};
@@ -102,6 +111,7 @@ pub use settings::env_file::{AGENT_TOKEN, EnvFile};
 pub use settings::flags::K3sFlags;
 pub use settings::kept_settings::KeptSetting;
 pub use settings::role_flags::{check_agent_files, flags_of_the_other_role, unknown_flags};
+pub use tower::BoxError;
 pub use upgrade::host_upgrade::{
     K3sUpgrade, check_join_version, check_version_unchanged, retry_request, version_to_upgrade,
 };

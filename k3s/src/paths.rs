@@ -1,7 +1,6 @@
 //! The paths and unit names of k3s on this host.
 //!
-//! The functions use [`Installation::current`], and return the defaults if no installation has been
-//! discovered.
+//! The functions return the defaults if the host has no installation.
 
 use std::path::PathBuf;
 
@@ -10,126 +9,128 @@ use cluster::Role;
 pub use crate::fixed_paths::{
     DEFAULT_BINARY, DEFAULT_CONFIG, DEFAULT_DATA, KUBECONFIG, KUBELET, REGISTRIES, env,
 };
-use crate::{Installation, Origin};
+use crate::{K3sHost, Origin};
 
 /// The names of the systemd units for k3s that smartup, Virtuozzo's manual and the k3s installer
 /// create.
 const STANDARD_UNITS: [&str; 3] = ["k3s-server.service", "k3s-agent.service", "k3s.service"];
 
 /// Returns the data directory of k3s.
-pub fn data() -> PathBuf {
-    Installation::current().map_or_else(|| DEFAULT_DATA.into(), |k3s| k3s.data_dir.clone())
+pub fn data(k3s: &K3sHost) -> PathBuf {
+    k3s.installation()
+        .map_or_else(|| DEFAULT_DATA.into(), |own| own.data_dir.clone())
 }
 
 /// Returns the main config file of k3s. The file is optional.
-pub fn config_file() -> PathBuf {
-    Installation::current().map_or_else(|| DEFAULT_CONFIG.into(), |k3s| k3s.config_file.clone())
+pub fn config_file(k3s: &K3sHost) -> PathBuf {
+    k3s.installation()
+        .map_or_else(|| DEFAULT_CONFIG.into(), |own| own.config_file.clone())
 }
 
 /// Returns the path of the k3s binary that smartup installs and upgrades: the binary of the k3s
 /// unit on an adopted host, otherwise [`DEFAULT_BINARY`].
-pub fn binary() -> PathBuf {
-    Installation::current()
-        .filter(|k3s| k3s.origin == Origin::Adopted)
-        .map_or_else(|| DEFAULT_BINARY.into(), |k3s| k3s.binary.clone())
+pub fn binary(k3s: &K3sHost) -> PathBuf {
+    k3s.installation()
+        .filter(|own| own.origin == Origin::Adopted)
+        .map_or_else(|| DEFAULT_BINARY.into(), |own| own.binary.clone())
 }
 
 /// Returns the directory from which k3s imports image archives at startup.
-pub fn images() -> PathBuf {
-    data().join("agent/images")
+pub fn images(k3s: &K3sHost) -> PathBuf {
+    data(k3s).join("agent/images")
 }
 
 /// Returns the path of the file in which k3s records the image archives that it has imported. k3s
 /// maintains the file only if the file already exists.
-pub fn imported() -> PathBuf {
-    images().join(".cache.json")
+pub fn imported(k3s: &K3sHost) -> PathBuf {
+    images(k3s).join(".cache.json")
 }
 
 /// Returns the path of the k3s file `server/cred/passwd`, which contains the passwords with which
 /// servers and agent nodes authenticate.
-pub fn passwd() -> PathBuf {
-    data().join("server/cred/passwd")
+pub fn passwd(k3s: &K3sHost) -> PathBuf {
+    data(k3s).join("server/cred/passwd")
 }
 
 /// Returns the file with the server token, in the format `K10<hash>::server:<secret>`.
-pub fn node_token() -> PathBuf {
-    data().join("server/node-token")
+pub fn node_token(k3s: &K3sHost) -> PathBuf {
+    data(k3s).join("server/node-token")
 }
 
 /// Returns the file with the agent token. Without a separate agent token, the file contains the
 /// server token.
-pub fn agent_token() -> PathBuf {
-    data().join("server/agent-token")
+pub fn agent_token(k3s: &K3sHost) -> PathBuf {
+    data(k3s).join("server/agent-token")
 }
 
 /// Returns the directory with a server's certificates.
-pub fn server_certificates() -> PathBuf {
-    data().join("server/tls")
+pub fn server_certificates(k3s: &K3sHost) -> PathBuf {
+    data(k3s).join("server/tls")
 }
 
 /// Returns the k3s directory `agent`, which contains the certificates that both servers and agent
 /// nodes have.
-pub fn node_certificates() -> PathBuf {
-    data().join("agent")
+pub fn node_certificates(k3s: &K3sHost) -> PathBuf {
+    data(k3s).join("agent")
 }
 
 /// Returns the CA certificate that signs the API server's certificate, as served at `/cacerts`.
-pub fn server_ca() -> PathBuf {
-    server_certificates().join("server-ca.crt")
+pub fn server_ca(k3s: &K3sHost) -> PathBuf {
+    server_certificates(k3s).join("server-ca.crt")
 }
 
 /// Returns an agent node's copy of [`server_ca`].
-pub fn agent_ca() -> PathBuf {
-    node_certificates().join("server-ca.crt")
+pub fn agent_ca(k3s: &K3sHost) -> PathBuf {
+    node_certificates(k3s).join("server-ca.crt")
 }
 
 /// Returns the data directory of etcd, which a server creates at its first start.
-pub fn etcd() -> PathBuf {
-    data().join("server/db/etcd")
+pub fn etcd(k3s: &K3sHost) -> PathBuf {
+    data(k3s).join("server/db/etcd")
 }
 
 /// Returns the directory whose manifests a k3s server applies to the cluster automatically.
-pub fn manifests() -> PathBuf {
-    data().join("server/manifests")
+pub fn manifests(k3s: &K3sHost) -> PathBuf {
+    data(k3s).join("server/manifests")
 }
 
 /// Returns the kubeconfig of the k3s agent, which can read all Nodes. A kubelet cannot read other
 /// Nodes in Kubernetes 1.32 and later.
-pub fn agent_kubeconfig() -> PathBuf {
-    data().join("agent/k3scontroller.kubeconfig")
+pub fn agent_kubeconfig(k3s: &K3sHost) -> PathBuf {
+    data(k3s).join("agent/k3scontroller.kubeconfig")
 }
 
 /// Returns the kubelet's kubeconfig, which can access the objects of its own node.
-pub fn kubelet_kubeconfig() -> PathBuf {
-    data().join("agent/kubelet.kubeconfig")
+pub fn kubelet_kubeconfig(k3s: &K3sHost) -> PathBuf {
+    data(k3s).join("agent/kubelet.kubeconfig")
 }
 
 /// Returns the path of the cluster's CA certificate on a host with `role`. The file exists after
 /// k3s has joined the cluster in that role.
-pub fn ca(role: Role) -> PathBuf {
+pub fn ca(k3s: &K3sHost, role: Role) -> PathBuf {
     match role {
-        Role::Server => server_ca(),
-        Role::Agent => agent_ca(),
+        Role::Server => server_ca(k3s),
+        Role::Agent => agent_ca(k3s),
     }
 }
 
 /// Returns the kubeconfig with which a host in `role` queries the API.
-pub fn kubeconfig(role: Role) -> PathBuf {
+pub fn kubeconfig(k3s: &K3sHost, role: Role) -> PathBuf {
     match role {
         Role::Server => KUBECONFIG.into(),
-        Role::Agent => agent_kubeconfig(),
+        Role::Agent => agent_kubeconfig(k3s),
     }
 }
 
 /// Returns the name of the systemd unit that runs k3s in `role`. The default is `k3s-ROLE.service`
 /// (Virtuozzo's manual, section 7.4.1).
-pub fn unit(role: Role) -> String {
-    Installation::of_role(role).unit.clone()
+pub fn unit(k3s: &K3sHost, role: Role) -> String {
+    k3s.of_role(role).unit.clone()
 }
 
 /// Returns every unit that can run k3s on this host, without duplicates. The units may not exist.
-pub fn known_units() -> Vec<String> {
-    standard_units_and(Installation::current().map(|k3s| k3s.unit.clone()))
+pub fn known_units(k3s: &K3sHost) -> Vec<String> {
+    standard_units_and(k3s.installation().map(|own| own.unit.clone()))
 }
 
 fn standard_units_and(current: Option<String>) -> Vec<String> {

@@ -45,6 +45,7 @@ fn run(args: &[&str], heartbeat: Option<&str>, verdict: &str, codes: &str) -> Ru
     let script = CheckScript {
         port: 9443,
         tls_dir: "/tls",
+        cluster_ca_file: "/nonexistent",
         heartbeat_file: heartbeat_file.to_str().unwrap(),
         unready_file: unready_file.to_str().unwrap(),
         verdict_file: verdict_file.to_str().unwrap(),
@@ -111,5 +112,40 @@ fn without_an_argument_the_script_checks_readiness_and_changes_nothing() {
         assert_eq!(run.requests, [READY]);
         assert_eq!(run.heartbeat.as_deref(), Some("alive\n"));
         assert_eq!(run.verdict, "1\n");
+    }
+}
+
+#[test]
+fn a_server_with_an_unrelated_ca_is_unhealthy() {
+    let pem =
+        |body| format!("-----BEGIN CERTIFICATE-----\nMIIB\n{body}\n-----END CERTIFICATE-----\n");
+    let directory = tempfile::tempdir().unwrap();
+    let at = |name| directory.path().join(name);
+    let script = CheckScript {
+        port: 9443,
+        tls_dir: ".",
+        cluster_ca_file: "recorded",
+        heartbeat_file: "heartbeat",
+        unready_file: "unready",
+        verdict_file: "verdict",
+    };
+    let script = format!("curl() {{ :; }}\n{}", script.render().unwrap());
+
+    for (recorded, current, verdict) in [
+        (pem("a"), pem("a"), "0\n"),
+        (pem("a").trim().into(), pem("a").trim().into(), "0\n"),
+        (pem("a") + &pem("b"), pem("c") + &pem("b"), "0\n"),
+        (pem("a"), pem("b"), "1\n"),
+        (pem("a"), String::new(), "1\n"),
+    ] {
+        fs::write(at("recorded"), recorded).unwrap();
+        fs::write(at("server-ca.crt"), &current).unwrap();
+        let status = Command::new("/bin/sh")
+            .args(["-c", &script, "check", "backstop"])
+            .current_dir(directory.path())
+            .status();
+
+        assert_eq!(status.unwrap().success(), verdict == "0\n", "{current}");
+        assert_eq!(fs::read_to_string(at("verdict")).unwrap(), verdict);
     }
 }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use cluster::{InterfaceName, TcpPort, VrrpPriority, VrrpSettings, VrrpVersion};
-use engine::{Error, Result, write_atomically};
+use engine::{Error, Machine, Result};
 use ipnet::IpNet;
 use templates::keepalived::{CheckScript, K3sDropIn, KeepalivedConfig, KeepalivedDropIn};
 
@@ -54,6 +54,7 @@ impl KeepalivedSettings {
     /// changed the host. keepalived 2.2.8 and later reject a track file in a missing directory.
     pub(crate) fn write_validation_copy(
         &self,
+        machine: &Machine,
         release: KeepalivedRelease,
         directory: &Path,
     ) -> Result<PathBuf> {
@@ -65,8 +66,12 @@ impl KeepalivedSettings {
             &state.to_string_lossy(),
             &TrackFiles::in_directory(directory),
         )?;
-        write_atomically(&check, self.check_script()?.as_bytes(), 0o755)?;
-        write_atomically(&config, text.as_bytes(), 0o600)?;
+        machine
+            .fs
+            .write_atomically(&check, self.check_script()?.as_bytes(), 0o755)?;
+        machine
+            .fs
+            .write_atomically(&config, text.as_bytes(), 0o600)?;
         Ok(config)
     }
 
@@ -118,6 +123,7 @@ impl KeepalivedSettings {
         CheckScript {
             port: self.port.get(),
             tls_dir: &self.k3s_tls_dir.to_string_lossy().replace('\'', r"'\''"),
+            cluster_ca_file: paths::CLUSTER_CA,
             heartbeat_file: paths::HEARTBEAT,
             unready_file: paths::UNREADY,
             verdict_file: paths::VERDICT,
@@ -224,9 +230,13 @@ pub(crate) mod tests {
     fn the_validation_copy_refers_only_to_its_own_directory() {
         let directory = tempfile::tempdir().unwrap();
         let config = settings(false, None, &[])
-            .write_validation_copy(KeepalivedRelease::NEWEST, directory.path())
+            .write_validation_copy(
+                &Machine::local(),
+                KeepalivedRelease::NEWEST,
+                directory.path(),
+            )
             .unwrap();
-        let text = std::fs::read_to_string(config).unwrap();
+        let text = Machine::local().fs.read_to_string(config).unwrap();
         let paths: Vec<_> = text
             .split(['"', ' '])
             .filter(|word| word.starts_with('/'))

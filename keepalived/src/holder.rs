@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use cluster::{AdvertInterval, InterfaceName, VrrpSettings};
-use engine::{Context as _, Error, Result, run_command};
+use engine::{Context as _, Error, Machine, Result};
 use serde::Deserialize;
 
 use crate::wire::{self, ClaimKind, MacAddress, ObservedRouter, ProbePace};
@@ -27,15 +27,22 @@ pub struct VipHolders {
 /// # Errors
 /// Fails if the interface cannot be used to send or receive raw packets.
 pub async fn find_vip_holders(
+    machine: &Machine,
     interface: &InterfaceName,
     vip: IpAddr,
     vrrp: Option<&VrrpSettings>,
 ) -> Result<VipHolders> {
     let (claims, routers) = tokio::try_join!(
-        wire::who_has(interface, vip, ProbePace::Careful),
-        wire::listen_for_advertisements(interface, vip.is_ipv6(), listen_duration(vrrp), |_| false)
+        wire::who_has(machine, interface, vip, ProbePace::Careful),
+        wire::listen_for_advertisements(
+            machine,
+            interface,
+            vip.is_ipv6(),
+            listen_duration(vrrp),
+            |_| false
+        )
     )?;
-    let claims = wire::without_sibling_nics(interface, vip, claims, &routers).await?;
+    let claims = wire::without_sibling_nics(machine, interface, vip, claims, &routers).await?;
     Ok(VipHolders {
         advertised_by: routers
             .iter()
@@ -58,11 +65,13 @@ pub async fn find_vip_holders(
 /// Fails if the interface cannot be used to send or receive raw packets, or if the IP address of
 /// the replying host is unknown.
 pub async fn find_vip_holder(
+    machine: &Machine,
     interface: &InterfaceName,
     vip: IpAddr,
     vrrp: Option<&VrrpSettings>,
 ) -> Result<Option<IpAddr>> {
     let routers = wire::listen_for_advertisements(
+        machine,
         interface,
         vip.is_ipv6(),
         listen_duration(vrrp),
@@ -73,18 +82,22 @@ pub async fn find_vip_holder(
         // A link-local address is not a node address.
         return match h.advertisement.source {
             IpAddr::V6(a) if a.is_unicast_link_local() => {
-                find_neighbour(interface, vip, h.mac).await.map(Some)
+                find_neighbour(machine, interface, vip, h.mac)
+                    .await
+                    .map(Some)
             }
             source => Ok(Some(source)),
         };
     }
-    match wire::who_has(interface, vip, ProbePace::Quick)
+    match wire::who_has(machine, interface, vip, ProbePace::Quick)
         .await?
         .into_iter()
         .find(|c| c.kind == ClaimKind::Holds)
     {
         None => Ok(None),
-        Some(claim) => find_neighbour(interface, vip, claim.mac).await.map(Some),
+        Some(claim) => find_neighbour(machine, interface, vip, claim.mac)
+            .await
+            .map(Some),
     }
 }
 
@@ -99,14 +112,20 @@ fn listen_duration(vrrp: Option<&VrrpSettings>) -> Duration {
 
 /// Looks up the IP address for a MAC address in the kernel's neighbor table. The table normally has
 /// an entry for each node, because the nodes exchange traffic.
-async fn find_neighbour(interface: &InterfaceName, vip: IpAddr, mac: MacAddress) -> Result<IpAddr> {
+async fn find_neighbour(
+    machine: &Machine,
+    interface: &InterfaceName,
+    vip: IpAddr,
+    mac: MacAddress,
+) -> Result<IpAddr> {
     let family = if vip.is_ipv6() { "-6" } else { "-4" };
-    let out = run_command(
-        "ip",
-        &["-j", family, "neigh", "show", "dev", interface.as_str()],
-        Duration::from_secs(10),
-    )
-    .await?;
+    let out = machine
+        .run(
+            "ip",
+            &["-j", family, "neigh", "show", "dev", interface.as_str()],
+            Duration::from_secs(10),
+        )
+        .await?;
     let text = if out.stdout.trim().is_empty() {
         "[]"
     } else {

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use cluster::{AdvertInterval, InterfaceName, RouterId};
+use engine::Machine;
 
 use crate::wire::{self, VrrpAdvertisement};
 
@@ -17,13 +18,17 @@ const LISTEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Returns `None` if no advertisement arrives, or if the interface cannot be used. The preflight
 /// checks report both conditions. The password is never taken from the network.
 pub async fn learn_vrrp(
+    machine: &Machine,
     interface: &InterfaceName,
     vip: IpAddr,
 ) -> Option<(RouterId, AdvertInterval)> {
-    let routers =
-        wire::listen_for_advertisements(interface, vip.is_ipv6(), LISTEN_TIMEOUT, move |router| {
-            settings_for(&router.advertisement, vip).is_some()
-        });
+    let routers = wire::listen_for_advertisements(
+        machine,
+        interface,
+        vip.is_ipv6(),
+        LISTEN_TIMEOUT,
+        move |router| settings_for(&router.advertisement, vip).is_some(),
+    );
     let routers = routers.await.ok()?;
     routers
         .iter()

@@ -17,6 +17,8 @@
 //! [`preflight`] and [`wire_preflight`] check the host and the network before any change, [`plan`]
 //! returns the setup steps, and [`find_vip_holder`] finds the server that holds the VIP.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 #[cfg(test)]
 mod check_script_tests;
 mod config;

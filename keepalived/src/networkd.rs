@@ -9,10 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cluster::InterfaceName;
-use engine::{
-    Error, FileStep, Host, ReloadUnitStep, Result, StepPlan, directory_entries, read_optional,
-    run_command,
-};
+use engine::{Error, FileStep, Host, Machine, ReloadUnitStep, Result, StepPlan};
 use templates::keepalived::NetworkdDropIn;
 
 const UNIT: &str = "systemd-networkd.service";
@@ -45,7 +42,7 @@ pub async fn networkd_plan(host: &Host, interface: &InterfaceName) -> Result<Ste
     if !host.systemd.is_running(UNIT).await? {
         return Ok(plan);
     }
-    let status = match link_status(interface).await {
+    let status = match link_status(host, interface).await {
         Ok(status) => status,
         Err(error) => {
             let message = format!(
@@ -64,7 +61,7 @@ pub async fn networkd_plan(host: &Host, interface: &InterfaceName) -> Result<Ste
         return Ok(plan);
     };
     let drop_in = drop_in_directory(CONFIG_DIRECTORY, network_file).join(DROP_IN);
-    match decide(&read_config(network_file)?, &drop_in) {
+    match decide(&read_config(host, network_file)?, &drop_in) {
         Decision::WriteDropIn => {
             plan.push(FileStep::new(drop_in, NetworkdDropIn {}.render()?).read_by(UNIT));
             plan.push(ReloadUnitStep { unit: UNIT.into() });
@@ -85,10 +82,10 @@ pub async fn networkd_plan(host: &Host, interface: &InterfaceName) -> Result<Ste
     Ok(plan)
 }
 
-async fn link_status(interface: &InterfaceName) -> Result<String> {
+async fn link_status(machine: &Machine, interface: &InterfaceName) -> Result<String> {
     let name = interface.as_str();
     let args = ["status", "--full", "--no-pager", "--lines=0", "--", name];
-    let output = run_command("networkctl", &args, NETWORKCTL_TIMEOUT).await?;
+    let output = machine.run("networkctl", &args, NETWORKCTL_TIMEOUT).await?;
     if output.success() {
         Ok(output.stdout)
     } else {
@@ -116,18 +113,21 @@ fn drop_in_directory(parent: &str, network_file: &Path) -> PathBuf {
 }
 
 /// Returns the paths and contents of a network file and its drop-ins, in the order of parsing.
-fn read_config(network_file: &Path) -> Result<Vec<(PathBuf, String)>> {
+fn read_config(machine: &Machine, network_file: &Path) -> Result<Vec<(PathBuf, String)>> {
     let mut drop_ins = BTreeMap::new();
     for parent in DIRECTORIES {
-        for entry in directory_entries(&drop_in_directory(parent, network_file)) {
-            if entry.path().extension() == Some(OsStr::new("conf")) {
-                drop_ins.insert(entry.file_name(), entry.path());
+        for path in machine
+            .fs
+            .entries(drop_in_directory(parent, network_file))?
+        {
+            if path.extension() == Some(OsStr::new("conf")) {
+                drop_ins.insert(path.file_name().map(OsStr::to_owned), path);
             }
         }
     }
     let mut files = Vec::new();
     for path in std::iter::once(network_file.to_owned()).chain(drop_ins.into_values()) {
-        if let Some(file) = read_optional(&path)? {
+        if let Some(file) = machine.fs.read_optional(&path)? {
             files.push((path, String::from_utf8_lossy(&file.content).into_owned()));
         }
     }

@@ -4,6 +4,9 @@
 pub const CONFIG: &str = "/etc/keepalived/keepalived.conf";
 /// The script with which keepalived checks the health of the API server.
 pub const CHECK: &str = "/etc/keepalived/check_apiserver.sh";
+/// The copy of the cluster's server CA outside the data directory of k3s. If this file exists, the
+/// health checks fail on a server with an unrelated CA.
+pub const CLUSTER_CA: &str = "/var/lib/smartup/server-ca.crt";
 /// The iproute2 file that registers the protocol number with which keepalived labels the VIP.
 pub const ADDRESS_PROTOCOL: &str = "/etc/iproute2/rt_addrprotos.d/keepalived.conf";
 /// The systemd unit of keepalived.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use cluster::{PreflightCheck, VrrpSettings};
-use engine::{CheckVerdict, Error, Host, ImageTool, PreflightFinding, Result, read_optional};
+use engine::{CheckVerdict, Error, Host, ImageTool, PreflightFinding, Result};
 
 use crate::existing::{ExistingConfig, examine_config, parse_vrrp_settings};
 use crate::version::{self, KeepalivedRelease};
@@ -20,14 +20,15 @@ const SUFFICIENT_ADVERTISEMENTS: usize = 3;
 /// Runs the preflight checks `keepalived` and `keepalived-config`, which verify that a supported
 /// keepalived is installed or installable, and that no conflicting configuration exists.
 pub async fn preflight(host: &Host, settings: &KeepalivedSettings) -> Vec<PreflightFinding> {
-    let release = version::installed_release().await;
+    let release = version::installed_release(host).await;
     let mut found = vec![match &release {
-        Ok(None) => match ImageTool::detect(Path::new("/")) {
-            Some(tool) => PreflightFinding::fail(
+        Ok(None) => match ImageTool::detect(host) {
+            Err(e) => PreflightFinding::fail(PreflightCheck::Keepalived, &e),
+            Ok(Some(tool)) => PreflightFinding::fail(
                 PreflightCheck::Keepalived,
                 &tool.missing_package_error("keepalived"),
             ),
-            None => {
+            Ok(None) => {
                 PreflightFinding::ok(PreflightCheck::Keepalived, "keepalived will be installed")
             }
         },
@@ -71,8 +72,10 @@ pub async fn wire_preflight(
     settings: &KeepalivedSettings,
     joining: bool,
 ) -> Vec<PreflightFinding> {
-    let is_takeover = settings.k3s_tls_dir.join("server-ca.crt").exists()
-        && !host.journal.has_written(Path::new(paths::CONFIG));
+    let is_takeover = match host.fs.exists(settings.k3s_tls_dir.join("server-ca.crt")) {
+        Ok(has_ca) => has_ca && !host.journal.has_written(Path::new(paths::CONFIG)),
+        Err(e) => return vec![PreflightFinding::fail(PreflightCheck::Vip, &e)],
+    };
     let check = |observation: &WireObservation| {
         let found = check_wire(settings, joining, observation);
         if is_takeover {
@@ -139,6 +142,7 @@ async fn observe_wire(
     };
     let (claims, routers) = tokio::try_join!(
         wire::who_has(
+            host,
             &settings.interface,
             vip,
             if joining {
@@ -147,9 +151,10 @@ async fn observe_wire(
                 ProbePace::Careful
             }
         ),
-        wire::listen_for_advertisements(&settings.interface, vip.is_ipv6(), timeout, is_done)
+        wire::listen_for_advertisements(host, &settings.interface, vip.is_ipv6(), timeout, is_done)
     )?;
-    let claims = wire::without_sibling_nics(&settings.interface, vip, claims, &routers).await?;
+    let claims =
+        wire::without_sibling_nics(host, &settings.interface, vip, claims, &routers).await?;
     Ok(WireObservation {
         has_unmanaged_vip,
         claims,
@@ -168,7 +173,7 @@ pub fn manual_vrrp_settings(host: &Host, vip: IpAddr) -> Result<Option<VrrpSetti
     if host.journal.has_written(path) {
         return Ok(None);
     }
-    let Some(file) = read_optional(path)? else {
+    let Some(file) = host.fs.read_optional(path)? else {
         return Ok(None);
     };
     let text = String::from_utf8_lossy(&file.content);
@@ -193,7 +198,7 @@ pub(crate) fn check_replaceable(
     if host.journal.has_written(path) {
         return Ok(());
     }
-    let Some(file) = read_optional(path)? else {
+    let Some(file) = host.fs.read_optional(path)? else {
         return Ok(());
     };
     let text = String::from_utf8_lossy(&file.content);

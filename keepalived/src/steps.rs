@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use engine::{
-    Context as _, Error, FileStep, Host, OnChange, Result, SeLinux, StateChange, Step, StepPlan,
-    StepState, UnitStep, read_optional, run_command, write_atomically,
+    Context as _, Error, FileStep, Host, Machine, OnChange, Result, SeLinux, StateChange, Step,
+    StepPlan, StepState, UnitStep,
 };
 
 use crate::KeepalivedSettings;
@@ -65,8 +65,8 @@ struct ConfigStep {
 impl ConfigStep {
     /// Returns the installed keepalived release. A dry run on a host without keepalived assumes the
     /// newest release.
-    async fn release() -> Result<KeepalivedRelease> {
-        let installed = version::installed_release().await?;
+    async fn release(machine: &Machine) -> Result<KeepalivedRelease> {
+        let installed = version::installed_release(machine).await?;
         Ok(installed.unwrap_or(KeepalivedRelease::NEWEST))
     }
 
@@ -88,25 +88,29 @@ impl ConfigStep {
     /// Validates a copy of the configuration with `keepalived --config-test`. That command accepts
     /// an empty or executable file, a source address that is not local, and a script that is not
     /// executable. The types and the other steps rule out those mistakes.
-    async fn test_config(&self, release: KeepalivedRelease) -> Result<()> {
-        let Some(binary) = version::find_binary() else {
+    async fn test_config(&self, machine: &Machine, release: KeepalivedRelease) -> Result<()> {
+        let Some(binary) = version::find_binary(machine)? else {
             return Ok(());
         };
         // keepalived rejects a script below a world-writable directory such as /tmp.
-        let directory = tempfile::Builder::new()
-            .prefix("smartup-keepalived-")
-            .tempdir_in("/run")
+        let temporary = machine
+            .fs
+            .path_for_read("/run")
+            .and_then(|run| tempfile::TempDir::with_prefix_in("smartup-keepalived-", run))
             .context("cannot create a directory in /run")?;
+        let directory = Path::new("/run").join(temporary.path().file_name().unwrap_or_default());
         let config = self
             .settings
-            .write_validation_copy(release, directory.path())?;
+            .write_validation_copy(machine, release, &directory)?;
+
         let config = config.to_string_lossy();
-        let out = run_command(
-            &binary.to_string_lossy(),
-            &["--config-test", "--use-file", &config],
-            Duration::from_secs(20),
-        )
-        .await?;
+        let out = machine
+            .run(
+                &binary.to_string_lossy(),
+                &["--config-test", "--use-file", &config],
+                Duration::from_secs(20),
+            )
+            .await?;
         if out.success() {
             return Ok(());
         }
@@ -136,17 +140,19 @@ impl Step for ConfigStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let release = Self::release().await?;
+        let release = Self::release(host).await?;
         check_replaceable(host, &self.settings, release)?;
         let state = self.config_file(release)?.check(host).await?;
         if state != StepState::InSync {
-            self.test_config(release).await?;
+            self.test_config(host, release).await?;
         }
         Ok(state)
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        self.config_file(Self::release().await?)?.apply(host).await
+        self.config_file(Self::release(host).await?)?
+            .apply(host)
+            .await
     }
 }
 
@@ -177,8 +183,9 @@ impl Step for DropInsStep {
             (self.k3s_unit.as_str(), self.k3s_drop_in.as_path()),
         ] {
             let state = host.systemd.unit_state(unit).await?;
-            let unread =
-                state.exists() && drop_in.exists() && !state.drop_ins.iter().any(|d| d == drop_in);
+            let unread = state.exists()
+                && host.fs.exists(drop_in)?
+                && !state.drop_ins.iter().any(|d| d == drop_in);
             if state.stale || unread {
                 changes.push(StateChange::new(format!("reload the unit files of {unit}")));
             }
@@ -201,11 +208,14 @@ impl StateFileStep {
     async fn desired_content(&self, host: &Host) -> Result<Option<&'static str>> {
         let path = Path::new(paths::STATE);
         if host.systemd.active_state(&self.k3s_unit).await? == "active" {
-            let is_correct = read_optional(path)?.is_some_and(|f| f.content.trim_ascii() == b"0");
+            let is_correct = host
+                .fs
+                .read_optional(path)?
+                .is_some_and(|f| f.content.trim_ascii() == b"0");
             return Ok((!is_correct).then_some("0\n"));
         }
         let keepalived_runs = host.systemd.is_running(paths::UNIT).await?;
-        Ok((keepalived_runs && !path.exists()).then_some("1\n"))
+        Ok((keepalived_runs && !host.fs.exists(path)?).then_some("1\n"))
     }
 }
 
@@ -228,17 +238,23 @@ impl Step for StateFileStep {
             return Ok(());
         };
         let directory = Path::new(paths::STATE_DIRECTORY);
-        fs::create_dir_all(directory)
-            .and_then(|()| fs::set_permissions(directory, fs::Permissions::from_mode(0o755)))
+        host.fs
+            .create_dir_all(directory)
+            .and_then(|()| {
+                host.fs
+                    .set_permissions(directory, fs::Permissions::from_mode(0o755))
+            })
             .context(format!("cannot create directory {}", directory.display()))?;
-        write_atomically(Path::new(paths::STATE), text.as_bytes(), 0o644)?;
+        host.fs
+            .write_atomically(Path::new(paths::STATE), text.as_bytes(), 0o644)?;
         if host.selinux() != SeLinux::Disabled {
-            let out = run_command(
-                "restorecon",
-                &["-R", paths::STATE_DIRECTORY],
-                Duration::from_secs(30),
-            )
-            .await?;
+            let out = host
+                .run(
+                    "restorecon",
+                    &["-R", paths::STATE_DIRECTORY],
+                    Duration::from_secs(30),
+                )
+                .await?;
             if !out.success() {
                 return Err(Error::failed(format!(
                     "cannot restore the SELinux context of {}: {}",

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use engine::Machine;
+
 use crate::paths;
 
 /// The health of the local API server, as keepalived sees it.
@@ -58,8 +60,13 @@ impl TrackFiles {
 
     /// Reads the health verdict for the local API server from the track files. Like keepalived,
     /// treats an empty or missing file as 0.
-    pub fn read(&self) -> Verdict {
-        let is_set = |path| std::fs::read_to_string(path).is_ok_and(|text| text.trim() == "1");
+    pub fn read(&self, machine: &Machine) -> Verdict {
+        let is_set = |path| {
+            machine
+                .fs
+                .read_to_string(path)
+                .is_ok_and(|text| text.trim() == "1")
+        };
         if is_set(&self.unhealthy) {
             Verdict::Unhealthy
         } else if is_set(&self.unready) {

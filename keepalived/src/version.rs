@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use engine::{Error, Result, run_command};
+use engine::{Error, Machine, Result};
 
 /// A keepalived version as major, minor and patch number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,27 +42,31 @@ impl KeepalivedRelease {
 
 /// Returns the path of the keepalived binary, or `None` if keepalived is not installed. Searches
 /// fixed directories, because a user's `PATH` often lacks the `sbin` directories.
-pub(crate) fn find_binary() -> Option<PathBuf> {
-    ["/usr/sbin", "/sbin", "/usr/local/sbin", "/usr/bin"]
-        .iter()
-        .map(|d| Path::new(d).join("keepalived"))
-        .find(|p| p.exists())
+pub(crate) fn find_binary(machine: &Machine) -> Result<Option<PathBuf>> {
+    for directory in ["/usr/sbin", "/sbin", "/usr/local/sbin", "/usr/bin"] {
+        let path = Path::new(directory).join("keepalived");
+        if machine.fs.exists(&path)? {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the installed keepalived release, or `None` if keepalived is not installed.
 ///
 /// # Errors
 /// Fails if `keepalived --version` cannot be run, or if the output cannot be parsed.
-pub(crate) async fn installed_release() -> Result<Option<KeepalivedRelease>> {
-    let Some(binary) = find_binary() else {
+pub(crate) async fn installed_release(machine: &Machine) -> Result<Option<KeepalivedRelease>> {
+    let Some(binary) = find_binary(machine)? else {
         return Ok(None);
     };
-    let out = run_command(
-        &binary.to_string_lossy(),
-        &["--version"],
-        Duration::from_secs(10),
-    )
-    .await?;
+    let out = machine
+        .run(
+            &binary.to_string_lossy(),
+            &["--version"],
+            Duration::from_secs(10),
+        )
+        .await?;
     // keepalived prints its version to stderr.
     let text = format!("{}{}", out.stderr, out.stdout);
     parse_release(&text).map(Some).ok_or_else(|| {

@@ -164,7 +164,7 @@ fn check_vip_for_join(
             "check that no unrelated host uses the VIP. If the network blocks multicast \
              (224.0.0.18, ff02::12), allow multicast or set up all servers with {}. Servers that \
              cannot receive VRRP traffic from each other would all claim the VIP",
-            HostOption::Unicast
+            HostOption::Unicast.in_both_syntaxes(None)
         );
         return PreflightFinding::fail(PreflightCheck::Vip, &Error::refused(message).hint(hint));
     }

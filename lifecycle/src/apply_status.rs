@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use cluster::Role;
 use engine::{Context as _, Error, Result};
 use fleet::apply_status::ApplyStatus;
+use k3s::K3sHost;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, Patch, PatchParams};
 use serde_json::{Value, json};
@@ -14,8 +15,8 @@ const NAMESPACE: &str = "kube-system";
 const NAME: &str = "smartup-apply";
 
 /// Returns the `ConfigMap` API for `kube-system`, with the admin credentials of this server.
-async fn config_maps() -> Result<Api<ConfigMap>> {
-    let client = k3s::api_client(&k3s::paths::kubeconfig(Role::Server), None).await?;
+async fn config_maps(k3s: &K3sHost) -> Result<Api<ConfigMap>> {
+    let client = k3s::api_client(k3s, &k3s::paths::kubeconfig(k3s, Role::Server), None).await?;
     Ok(Api::namespaced(client, NAMESPACE))
 }
 
@@ -30,12 +31,12 @@ fn api_error(action: &str, e: &kube::Error) -> Error {
 ///
 /// # Errors
 /// Fails if the API is unreachable or rejects the request.
-pub async fn write_apply_status(status: &ApplyStatus) -> Result<()> {
+pub async fn write_apply_status(k3s: &K3sHost, status: &ApplyStatus) -> Result<()> {
     let object = json!({
         "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": NAME }, "data": status,
     });
     let params = PatchParams::apply("smartup").force();
-    let written = config_maps()
+    let written = config_maps(k3s)
         .await?
         .patch(NAME, &params, &Patch::Apply(object))
         .await;
@@ -47,8 +48,8 @@ pub async fn write_apply_status(status: &ApplyStatus) -> Result<()> {
 ///
 /// # Errors
 /// Fails if the API is unreachable, or if the `ConfigMap` does not contain a valid status.
-pub async fn read_apply_status() -> Result<Option<ApplyStatus>> {
-    let found = config_maps().await?.get_opt(NAME).await;
+pub async fn read_apply_status(k3s: &K3sHost) -> Result<Option<ApplyStatus>> {
+    let found = config_maps(k3s).await?.get_opt(NAME).await;
     let Some(object) = found.map_err(|e| api_error("read", &e))? else {
         return Ok(None);
     };

@@ -1,14 +1,14 @@
 //! Copies the running binary to a fixed path for a systemd unit. The running binary can be in any
 //! location.
 
-use std::fs::{self, File, Metadata};
+use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use engine::{Context as _, Host, Result, Step, StepState, install_file, same_content};
+use engine::{Context as _, Host, Machine, Result, Step, StepState, install_file};
 
 /// A step that copies the running binary to the path from which a systemd unit runs smartup.
 pub struct BinaryCopyStep {
@@ -26,9 +26,10 @@ impl BinaryCopyStep {
     ///
     /// # Errors
     /// Fails if the path of the running binary is unknown.
-    pub fn new(copy: &'static str, unit: &'static str) -> Result<Self> {
-        let own =
-            std::env::current_exe().context("cannot determine the path of the smartup binary")?;
+    pub fn new(machine: &Machine, copy: &'static str, unit: &'static str) -> Result<Self> {
+        let own = machine
+            .current_exe()
+            .context("cannot determine the path of the smartup binary")?;
         Ok(Self { own, copy, unit })
     }
 }
@@ -39,9 +40,10 @@ impl Step for BinaryCopyStep {
         format!("binary for {}", self.unit)
     }
 
-    async fn check(&self, _host: &Host) -> Result<StepState> {
+    async fn check(&self, host: &Host) -> Result<StepState> {
         let copy = Path::new(self.copy);
-        let is_same = has_stamp_of(&self.own, copy) || same_content(&self.own, copy)?;
+        let is_same =
+            has_stamp_of(host, &self.own, copy) || host.fs.same_content(&self.own, copy)?;
         Ok(if is_same {
             StepState::InSync
         } else {
@@ -54,23 +56,23 @@ impl Step for BinaryCopyStep {
             Path::new(self.copy),
             format!("cannot install {}", self.copy),
         );
-        let source = fs::metadata(&self.own).context(&error_context)?;
+        let source = host.fs.metadata(&self.own).context(&error_context)?;
         install_file(host, &self.own, copy, 0o755, self.unit).await?;
-        stamp_copy(&source, copy).context(error_context)
+        stamp_copy(host, &source, copy).context(error_context)
     }
 }
 
 /// Sets the mtime of the copy to the ctime of the source, so that the files can be compared without
 /// reading the contents. rsync uses the mtime of the source, but all reproducible builds have the
 /// same mtime.
-fn stamp_copy(source: &Metadata, copy: &Path) -> io::Result<()> {
-    change_time(source).map_or(Ok(()), |time| File::open(copy)?.set_modified(time))
+fn stamp_copy(machine: &Machine, source: &Metadata, copy: &Path) -> io::Result<()> {
+    change_time(source).map_or(Ok(()), |time| machine.fs.open(copy)?.set_modified(time))
 }
 
 /// Returns true if neither the source binary nor its copy has been written or replaced since
 /// [`stamp_copy`], based on their sizes and timestamps.
-fn has_stamp_of(source: &Path, copy: &Path) -> bool {
-    let (Ok(source), Ok(copy)) = (fs::metadata(source), fs::metadata(copy)) else {
+fn has_stamp_of(machine: &Machine, source: &Path, copy: &Path) -> bool {
+    let (Ok(source), Ok(copy)) = (machine.fs.metadata(source), machine.fs.metadata(copy)) else {
         return false;
     };
     source.len() == copy.len()
@@ -86,6 +88,8 @@ fn change_time(file: &Metadata) -> Option<SystemTime> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     /// Rewrites `file` until the coarse kernel clock has advanced past the ctime of `stamp`.
@@ -99,17 +103,18 @@ mod tests {
 
     #[test]
     fn a_stamp_holds_until_one_of_the_files_is_written() {
+        let machine = Machine::local();
         let directory = tempfile::tempdir().unwrap();
         let [source, copy] = ["source", "copy"].map(|name| directory.path().join(name));
         for written in [&source, &copy] {
             fs::write(&source, "one").unwrap();
             let stamp = fs::metadata(&source).unwrap();
             write_after(&stamp, &copy, "one");
-            assert!(!has_stamp_of(&source, &copy));
-            stamp_copy(&stamp, &copy).unwrap();
-            assert!(has_stamp_of(&source, &copy));
+            assert!(!has_stamp_of(&machine, &source, &copy));
+            stamp_copy(&machine, &stamp, &copy).unwrap();
+            assert!(has_stamp_of(&machine, &source, &copy));
             write_after(&stamp, written, "two");
-            assert!(!has_stamp_of(&source, &copy));
+            assert!(!has_stamp_of(&machine, &source, &copy));
         }
     }
 }

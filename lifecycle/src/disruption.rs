@@ -1,12 +1,13 @@
 //! Prepares a server for a temporary stop: blocks other operations, checks the etcd quorum, and
 //! moves the VIP. With an endpoint, the k3s unit withdraws the server from the load balancer.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use cluster::Role;
-use engine::{Error, ErrorReason, Host, HostFacts, Result, StepState};
-use k3s::{ClusterLease, LeaseHolder};
+use engine::{Context as _, Error, ErrorReason, Host, HostFacts, Result, StepState};
+use k3s::{ClusterLease, K3sHost, LeaseHolder, Quorum};
 use kube::Client;
 
 use crate::health;
@@ -16,20 +17,23 @@ use crate::setup::SetupParts;
 /// The timeout for another server to take over the VIP. The value is several times the duration of
 /// a normal failover.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The file that exists while keepalived is stopped for a handover of the VIP. The file is on a
+/// tmpfs, because a reboot also starts keepalived.
+const HANDOVER_MARKER: &str = "/run/smartup-vip-handover";
 
 /// Returns a Kubernetes client with the administrator's credentials of this server. The client
 /// connects to `url`, or to the local API server if `url` is `None`.
 ///
 /// # Errors
 /// Refuses if this host is not a server.
-pub async fn admin_client(url: Option<&str>) -> Result<Client> {
+pub async fn admin_client(k3s: &K3sHost, url: Option<&str>) -> Result<Client> {
     let path = Path::new(k3s::paths::KUBECONFIG);
-    if !path.exists() {
+    if !k3s.fs.exists(path)? {
         return Err(Error::refused("this host is not a k3s server").hint(
             "run the command as root on a server, or select a cluster with `-f cluster.yaml`",
         ));
     }
-    k3s::api_client(path, url).await
+    k3s::api_client(k3s, path, url).await
 }
 
 /// Acquires the Lease that prevents concurrent operations on the cluster.
@@ -37,20 +41,21 @@ pub async fn admin_client(url: Option<&str>) -> Result<Client> {
 /// # Errors
 /// Refuses if another operation is in progress.
 pub async fn acquire_cluster_lease(
+    k3s: &K3sHost,
     host: &Host,
     client: &Client,
     operation: &str,
 ) -> Result<ClusterLease> {
     let holder = LeaseHolder {
-        host: k3s::node_name(&host.facts)?.to_string(),
-        pid: std::process::id(),
+        host: k3s.node_name()?.to_string(),
+        pid: host.process_id(),
         operation: operation.to_owned(),
     };
     let lease = ClusterLease::acquire(client, &holder, |message| {
         host.report_waiting("lease", message);
     })
     .await?;
-    engine::audit_changes();
+    engine::audit_changes(host);
     Ok(lease)
 }
 
@@ -59,7 +64,7 @@ pub async fn acquire_cluster_lease(
 ///
 /// # Errors
 /// Fails if no other server serves the API before the deadline of `host`.
-pub async fn withdraw_from_api(host: &Host, membership: &Membership) -> Result<()> {
+pub async fn withdraw_from_api(k3s: &K3sHost, host: &Host, membership: &Membership) -> Result<()> {
     if let Some(unit) = membership.api_unit() {
         host.systemd.stop_unit(unit).await?;
     }
@@ -70,9 +75,12 @@ pub async fn withdraw_from_api(host: &Host, membership: &Membership) -> Result<(
         Some(_) => "another server to take over the VIP",
         None => "another server to respond through the endpoint",
     };
-    let (kubeconfig, url) = (k3s::paths::kubeconfig(Role::Server), membership.api_url());
+    let (kubeconfig, url) = (
+        k3s::paths::kubeconfig(k3s, Role::Server),
+        membership.api_url(),
+    );
     host.wait_for(membership.api.kind(), awaited, async || {
-        Ok(match k3s::check_api(&kubeconfig, &url).await {
+        Ok(match k3s::check_api(k3s, &kubeconfig, &url).await {
             Ok(()) => engine::ProbeResult::Done(()),
             Err(e) => engine::ProbeResult::still_missing(e.chain()),
         })
@@ -85,15 +93,20 @@ pub async fn withdraw_from_api(host: &Host, membership: &Membership) -> Result<(
 /// update.
 ///
 /// # Errors
-/// Returns `Refused` if another operation is in progress, or if the operator is updating another
-/// server. Fails if the API is unreachable.
+/// Returns `Refused` if another operation is in progress, if the operator is updating another
+/// server, or if etcd is full. Fails if the API is unreachable.
 pub async fn acquire_server_lease(
+    k3s: &K3sHost,
     host: &Host,
     client: &Client,
     operation: &str,
-    except: &str,
+    except: Option<&str>,
 ) -> Result<ClusterLease> {
-    let lease = acquire_cluster_lease(host, client, operation).await?;
+    let lease = match acquire_cluster_lease(k3s, host, client, operation).await {
+        Ok(lease) => lease,
+        Err(error) => return Err(full_etcd_error(k3s).await.unwrap_or(error)),
+    };
+
     // The check runs while the Lease is held, so that the operator cannot start an update after the
     // check.
     match refuse_during_updates(client, except).await {
@@ -105,18 +118,23 @@ pub async fn acquire_server_lease(
     }
 }
 
+/// Returns the refusal with the repair procedure if etcd is known to be full.
+async fn full_etcd_error(k3s: &K3sHost) -> Option<Error> {
+    k3s::no_space_error(k3s, &k3s::etcd_members(k3s).await.ok()?)
+}
+
 /// Refuses if smart updates are in progress on a server other than `except`.
-pub(crate) async fn refuse_during_updates(client: &Client, except: &str) -> Result<()> {
+pub(crate) async fn refuse_during_updates(client: &Client, except: Option<&str>) -> Result<()> {
     let updating = operator::updating_nodes(client)
         .await
         .map_err(|e| unknown_updates_error(&e))?;
-    if updating.iter().all(|node| node == except) {
+    if updating.iter().all(|node| Some(node.as_str()) == except) {
         return Ok(());
     }
     let nodes = k3s::list_nodes(client).await?;
-    let server = nodes
-        .iter()
-        .find(|n| n.role == Role::Server && n.name != except && updating.contains(&n.name));
+    let server = nodes.iter().find(|n| {
+        n.role == Role::Server && Some(n.name.as_str()) != except && updating.contains(&n.name)
+    });
     match server {
         Some(server) => Err(Error::refused(format!(
             "server {} is being updated, and stopping a second server could cause etcd to lose \
@@ -144,7 +162,6 @@ pub struct Disruption<'a> {
     /// The cluster Lease. `None` on an agent node, which does not affect quorum. Also `None` if k3s
     /// keeps running, or for an urgent repair.
     lease: Option<ClusterLease>,
-    handed_over: bool,
 }
 
 impl<'a> Disruption<'a> {
@@ -153,8 +170,13 @@ impl<'a> Disruption<'a> {
     /// # Errors
     /// Returns `Refused` if another operation is in progress or a server is being updated. Fails if
     /// the API is unreachable.
-    pub async fn begin(host: &Host, membership: &'a Membership, operation: &str) -> Result<Self> {
-        Self::begin_except(host, membership, operation, "").await
+    pub async fn begin(
+        k3s: &K3sHost,
+        host: &Host,
+        membership: &'a Membership,
+        operation: &str,
+    ) -> Result<Self> {
+        Self::begin_except(k3s, host, membership, operation, None).await
     }
 
     /// Starts a disruption as part of the operator's update of this node. On a server, this
@@ -163,32 +185,32 @@ impl<'a> Disruption<'a> {
     /// # Errors
     /// Fails for the same reasons as [`Disruption::begin`].
     pub async fn begin_within_update(
+        k3s: &K3sHost,
         host: &Host,
         membership: &'a Membership,
         operation: &str,
     ) -> Result<Self> {
-        let name = k3s::node_name(&host.facts)?.to_string();
-        Self::begin_except(host, membership, operation, &name).await
+        let name = k3s.node_name()?.to_string();
+        Self::begin_except(k3s, host, membership, operation, Some(&name)).await
     }
 
     /// Starts a disruption, and ignores an update that is in progress on the node named `updating`.
     async fn begin_except(
+        k3s: &K3sHost,
         host: &Host,
         membership: &'a Membership,
         operation: &str,
-        updating: &str,
+        updating: Option<&str>,
     ) -> Result<Self> {
         let lease = if membership.role == Role::Server {
             // Until an adoption has started this unit, the API address may lead to no server.
             let is_unpublished = match membership.api_unit() {
-                Some(unit) if k3s::Installation::is_adopted() => {
-                    !host.systemd.is_running(unit).await?
-                }
+                Some(unit) if k3s.is_adopted() => !host.systemd.is_running(unit).await?,
                 _ => false,
             };
             let url = (!is_unpublished).then(|| membership.api_url());
-            let client = admin_client(url.as_deref()).await?;
-            Some(acquire_server_lease(host, &client, operation, updating).await?)
+            let client = admin_client(k3s, url.as_deref()).await?;
+            Some(acquire_server_lease(k3s, host, &client, operation, updating).await?)
         } else {
             None
         };
@@ -199,54 +221,81 @@ impl<'a> Disruption<'a> {
     }
 
     /// Starts a disruption for an operation that may stop k3s. The Lease is acquired only if a k3s
-    /// server is running on this host. Proceeds without the Lease if the API is unreachable,
-    /// because the operation may be the repair.
+    /// server is running on this host. Proceeds without the Lease only if the API is unavailable both
+    /// at the API address and on this server, because the operation is then a repair.
     ///
     /// # Errors
     /// Returns `Refused` if another operation is in progress or a server is being updated.
     pub async fn begin_if_running(
+        k3s: &K3sHost,
         host: &Host,
         membership: &'a Membership,
         operation: &str,
     ) -> Result<Self> {
-        let unit = k3s::paths::unit(Role::Server);
+        let unit = k3s::paths::unit(k3s, Role::Server);
         if membership.role == Role::Agent || host.systemd.active_state(&unit).await? != "active" {
             return Ok(Self::without_lease(membership));
         }
-        match Self::begin(host, membership, operation).await {
-            Err(e) if e.is(ErrorReason::ApiUnavailable) => {
-                let message = format!(
-                    "continuing without the Lease that blocks other smartup \
-                    operations: {}",
-                    e.chain()
-                );
-                host.reporter.warn(message, None);
-                Ok(Self::without_lease(membership))
-            }
-            result => result,
+
+        let error = match Self::begin(k3s, host, membership, operation).await {
+            Err(error) if error.is(ErrorReason::ApiUnavailable) => error,
+            result => return result,
+        };
+
+        // A failed request alone does not show that no other operation is in progress.
+        let own_url = format!(
+            "https://{}",
+            SocketAddr::new(membership.node_ip, membership.port.get())
+        );
+        let kubeconfig = Path::new(k3s::paths::KUBECONFIG);
+        if k3s::check_api(k3s, kubeconfig, &own_url).await.is_ok() {
+            let client = admin_client(k3s, Some(&own_url)).await?;
+            let lease = acquire_server_lease(k3s, host, &client, operation, None).await?;
+            return Ok(Self {
+                lease: Some(lease),
+                ..Self::without_lease(membership)
+            });
         }
+
+        let message = format!(
+            "continuing without the Lease that blocks other smartup operations: {}",
+            error.chain()
+        );
+        host.reporter.warn(message, None);
+        Ok(Self::without_lease(membership))
     }
 
     /// Starts the disruption for a setup. Call this function before the first step, so that a
     /// refusal leaves the host unchanged. The Lease is taken only if k3s or keepalived will restart.
     ///
     /// # Errors
-    /// Refuses if another operation is in progress, or if restarting k3s would lose etcd quorum.
+    /// Refuses if another operation is in progress, or if restarting k3s could lose etcd quorum.
+    /// Also refuses a restart if etcd is full.
     pub async fn begin_setup(
+        k3s: &K3sHost,
         host: &Host,
         membership: &'a Membership,
         parts: &SetupParts,
     ) -> Result<Self> {
-        let k3s_unit = k3s::paths::unit(Role::Server);
-        if host.systemd.active_state(&k3s_unit).await? != "active" {
+        let k3s_unit = k3s::paths::unit(k3s, Role::Server);
+        let state = host.systemd.active_state(&k3s_unit).await?;
+        // A full etcd causes a crash loop, which a change of one server cannot repair.
+        if state == "activating"
+            && let Some(error) = full_etcd_error(k3s).await
+        {
+            return Err(error);
+        }
+        if state != "active" {
             return Ok(Self::without_lease(membership));
         }
+
         let restarts_k3s = will_affect(host, parts, &k3s_unit).await?;
         if !restarts_k3s && !reloads_keepalived(host, parts).await? {
             return Ok(Self::without_lease(membership));
         }
-        let disruption = Self::begin_if_running(host, membership, "restarting k3s").await?;
-        if restarts_k3s && let Err(e) = k3s::may_stop_here(host, membership.node_ip).await {
+
+        let disruption = Self::begin_if_running(k3s, host, membership, "restarting k3s").await?;
+        if restarts_k3s && let Err(e) = k3s::may_stop_here(k3s, host, membership.node_ip).await {
             return disruption.end(host, Err(e)).await;
         }
         Ok(disruption)
@@ -259,7 +308,6 @@ impl<'a> Disruption<'a> {
         Self {
             membership,
             lease: None,
-            handed_over: false,
         }
     }
 
@@ -267,28 +315,31 @@ impl<'a> Disruption<'a> {
     /// the VIP if this server holds the VIP and another healthy server exists.
     ///
     /// # Errors
-    /// Returns `Refused` if stopping this member would lose etcd quorum. Fails if no other server
+    /// Returns `Refused` if stopping this member could lose etcd quorum. Fails if no other server
     /// takes over the VIP.
-    pub async fn prepare_to_stop(&mut self, host: &Host) -> Result<()> {
+    pub async fn prepare_to_stop(&self, k3s: &K3sHost, host: &Host) -> Result<()> {
         if self.membership.role == Role::Agent {
             return Ok(());
         }
-        k3s::may_stop_here(host, self.membership.node_ip).await?;
+
+        let members = k3s::may_stop_here(k3s, host, self.membership.node_ip).await?;
         if let Some(lease) = &self.lease {
             lease.ensure_held().await?;
         }
-        if self.membership.vip().is_none() {
+
+        let can_hand_over = self.membership.vip().is_some() && Quorum::of(&members).healthy > 1;
+        if !can_hand_over || !self.membership.holds_vip(&HostFacts::gather(host).await?) {
             return Ok(());
         }
-        let has_other_voters = k3s::etcd_members()
-            .await
-            .is_ok_and(|m| m.iter().filter(|m| !m.learner && m.is_healthy()).count() > 1);
-        if !has_other_voters || !self.membership.holds_vip(&HostFacts::gather().await?) {
-            return Ok(());
-        }
-        self.handed_over = true;
-        let handover =
-            tokio::time::timeout(HANDOVER_TIMEOUT, withdraw_from_api(host, self.membership)).await;
+
+        host.fs
+            .write(HANDOVER_MARKER, "")
+            .context(format!("cannot write {HANDOVER_MARKER}"))?;
+        let handover = tokio::time::timeout(
+            HANDOVER_TIMEOUT,
+            withdraw_from_api(k3s, host, self.membership),
+        )
+        .await;
         handover.unwrap_or_else(|_| {
             Err(Error::failed(
                 "no other server took over the VIP within 15s, so this server keeps the VIP",
@@ -306,11 +357,7 @@ impl<'a> Disruption<'a> {
     /// # Errors
     /// Returns the error in `result`. Otherwise, fails if keepalived does not start.
     pub async fn end<T>(self, host: &Host, result: Result<T>) -> Result<T> {
-        let started = if self.handed_over {
-            host.systemd.start_unit(keepalived::paths::UNIT).await
-        } else {
-            Ok(())
-        };
+        let started = finish_handover(host).await;
         if let Some(lease) = self.lease {
             lease.release().await;
         }
@@ -318,9 +365,23 @@ impl<'a> Disruption<'a> {
     }
 }
 
+/// Starts keepalived if this run or an interrupted run has stopped keepalived to hand over the VIP.
+pub(crate) async fn finish_handover(host: &Host) -> Result<()> {
+    if !host.fs.exists(HANDOVER_MARKER)? {
+        return Ok(());
+    }
+
+    // A reset may have disabled keepalived since the handover.
+    let unit = keepalived::paths::UNIT;
+    if host.systemd.unit_state(unit).await?.is_enabled() {
+        host.systemd.start_unit(unit).await?;
+    }
+    host.fs.remove_file(HANDOVER_MARKER)
+}
+
 /// Returns true if the setup will start or restart the k3s server, or reload keepalived.
-pub(crate) async fn is_disruptive(host: &Host, parts: &SetupParts) -> Result<bool> {
-    let k3s_unit = k3s::paths::unit(Role::Server);
+pub(crate) async fn is_disruptive(k3s: &K3sHost, host: &Host, parts: &SetupParts) -> Result<bool> {
+    let k3s_unit = k3s::paths::unit(k3s, Role::Server);
     Ok(will_affect(host, parts, &k3s_unit).await? || reloads_keepalived(host, parts).await?)
 }
 
@@ -331,7 +392,7 @@ async fn reloads_keepalived(host: &Host, parts: &SetupParts) -> Result<bool> {
 }
 
 /// Returns true if a step of the setup will restart or reload `unit`.
-async fn will_affect(host: &Host, parts: &SetupParts, unit: &str) -> Result<bool> {
+pub(crate) async fn will_affect(host: &Host, parts: &SetupParts, unit: &str) -> Result<bool> {
     for step in parts.prepare.0.iter().chain(&parts.start.0) {
         if step.affected_unit() == Some(unit) && step.check(host).await? != StepState::InSync {
             return Ok(true);

@@ -2,6 +2,8 @@
 //! diagnosis. Both the local commands and `smartup node` use this crate. The crates `cli` and
 //! `fleet` coordinate operations across several hosts.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod age;
 mod apply_status;
 mod binary_copy;
@@ -12,6 +14,7 @@ mod error_log;
 pub mod health;
 pub mod job;
 mod lock;
+pub mod manifests;
 mod membership;
 mod node_filter;
 pub mod operator_image;
@@ -28,7 +31,7 @@ mod table;
 mod upgrade;
 
 pub use lock::lock_host;
-pub use membership::{Membership, check_node_name};
+pub use membership::Membership;
 pub use node_filter::follow_nodes;
 pub use table::format_table;
 pub use upgrade::k3s_update::change_k3s;

@@ -11,7 +11,7 @@ use engine::{Host, HostLock, Result};
 /// Returns `Refused` if another run holds the lock.
 pub fn lock_host(host: &Host, dry_run: bool) -> Result<Option<HostLock>> {
     if host.facts.root && !dry_run {
-        HostLock::acquire(Path::new(HostLock::PATH)).map(Some)
+        HostLock::acquire(host, Path::new(HostLock::PATH)).map(Some)
     } else {
         Ok(None)
     }

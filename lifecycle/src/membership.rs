@@ -8,11 +8,12 @@ use cluster::{
     AgeRecipient, ApiAddress, ApiHost, Cni, ContainerRuntime, DnsName, FirewallSettings,
     InterfaceName, K3sConfig, NodeName, NodeService, Role, TcpPort, Vip,
 };
-use engine::{Error, FileStep, Host, HostFacts, Result, read_optional};
+use engine::{Error, FileStep, Host, HostFacts, Machine, Result};
 use firewall::FirewallRules;
 use fleet::protocol::VrrpWire;
 use ipnet::IpNet;
-use k3s::{ClusterApi, ClusterNetwork, ClusterSettings};
+use k3s::{ClusterApi, ClusterNetwork, ClusterSettings, K3sHost};
+use safety::identity::check_node_name;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -43,8 +44,10 @@ pub struct Membership {
     /// The network interface that has the node's IP address and carries the pod traffic.
     pub interface: InterfaceName,
     /// The name under which the node joined. `None` if the hostname was not a valid node name.
+    #[serde(deserialize_with = "Option::deserialize")]
     pub node_name: Option<NodeName>,
     /// The recorded k3s settings that must be the same on all servers. `None` on an agent node.
+    #[serde(deserialize_with = "Option::deserialize")]
     pub cluster_settings: Option<ClusterSettings>,
     /// The IP address of this node.
     pub node_ip: IpAddr,
@@ -61,6 +64,7 @@ pub struct Membership {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub services: BTreeSet<NodeService>,
     /// The VRRP settings. `None` on a host that does not run keepalived.
+    #[serde(deserialize_with = "Option::deserialize")]
     pub vrrp: Option<VrrpWire>,
     /// The age recipients for which a server encrypts the tokens that are stored with snapshots. If
     /// the list is empty, the server does not encrypt the tokens.
@@ -78,9 +82,9 @@ impl Membership {
     ///
     /// # Errors
     /// Fails if the file is unreadable or corrupt.
-    pub fn load() -> Result<Option<Self>> {
+    pub fn load(machine: &Machine) -> Result<Option<Self>> {
         let path = Self::path();
-        let Some(file) = read_optional(&path)? else {
+        let Some(file) = machine.fs.read_optional(&path)? else {
             return Ok(None);
         };
         serde_json::from_slice(&file.content)
@@ -101,8 +105,8 @@ impl Membership {
     /// # Errors
     /// Returns `Refused` if smartup has not set up this host. Fails if the file is unreadable or
     /// corrupt.
-    pub fn require() -> Result<Self> {
-        Self::load()?.ok_or_else(|| {
+    pub fn require(machine: &Machine) -> Result<Self> {
+        Self::load(machine)?.ok_or_else(|| {
             Error::refused("smartup has not set up this host").hint(
                 "to manage a cluster from another machine, pass `-f cluster.yaml`. If smartup did \
                  not create the cluster, first run `smartup adopt` (for a cluster from the k3s \
@@ -115,8 +119,8 @@ impl Membership {
     ///
     /// # Errors
     /// Fails if the file cannot be removed.
-    pub fn forget() -> Result<()> {
-        engine::remove_file(&Self::path())
+    pub fn forget(machine: &Machine) -> Result<()> {
+        machine.fs.remove_file(Self::path())
     }
 
     /// Returns the current name of this host's Node, after checking that the name is the one under
@@ -125,8 +129,8 @@ impl Membership {
     /// # Errors
     /// Refuses if the hostname or the k3s setting `node-name` has changed the name since the node
     /// joined.
-    pub fn node_name(&self, facts: &HostFacts) -> Result<NodeName> {
-        let current = k3s::node_name(facts)?;
+    pub fn node_name(&self, k3s: &K3sHost) -> Result<NodeName> {
+        let current = k3s.node_name()?;
         check_node_name(self.node_name.as_ref(), &current).map(|()| current)
     }
 
@@ -136,21 +140,7 @@ impl Membership {
     /// # Errors
     /// Refuses if this host is a server that joined with another address.
     pub fn check_address(&self, address: Option<IpAddr>) -> Result<()> {
-        let recorded = self.node_ip;
-        if self.role == Role::Agent || address == Some(recorded) {
-            return Ok(());
-        }
-        let change = address.map_or_else(
-            || "the host no longer has that address".to_owned(),
-            |address| format!("its address would change to {address}"),
-        );
-        let description =
-            format!("this server joined etcd with the address {recorded}, but {change}");
-        Err(Error::refused(description).hint(format!(
-            "make sure that the server's network interface has the address {recorded}, and do not \
-             specify a different node IP. To change the address, remove the server with `smartup \
-             remove -f cluster.yaml HOST` and join the server again"
-        )))
+        safety::identity::check_address(self.role, self.node_ip, address)
     }
 
     /// Returns true if this host runs the Kubernetes API server, which means that the host is a
@@ -240,9 +230,9 @@ impl Membership {
 
     /// Returns the inputs for the firewall rules of this host. A CNI plugin that is installed on
     /// the host takes precedence over the recorded plugin.
-    pub fn firewall_rules(&self) -> FirewallRules {
+    pub fn firewall_rules(&self, machine: &Machine) -> FirewallRules {
         let cni = if self.has_external_cni() {
-            k3s::installed_cni().or(self.cni)
+            k3s::installed_cni(machine).or(self.cni)
         } else {
             None
         };
@@ -258,6 +248,7 @@ impl Membership {
             cni,
             settings: self.firewall.clone(),
             omits_node_ports: false,
+            omits_api_port: false,
         }
     }
 
@@ -315,34 +306,17 @@ pub(crate) fn node_addresses(facts: &HostFacts, settings: &k3s::K3sSettings) -> 
 
 /// Returns the SHA-256 of the CA certificate that k3s uses on this host in either role, even if
 /// smartup did not set up k3s. Returns `None` if the host has no such certificate.
-pub(crate) fn host_ca() -> Result<Option<String>> {
-    Ok(ca_hash(Role::Server)?.or(ca_hash(Role::Agent)?))
-}
-
-/// Checks that a member still has the `recorded` node name. After a change, k3s would register a
-/// second Node at its next start.
-///
-/// # Errors
-/// Refuses if the names differ.
-pub fn check_node_name(recorded: Option<&NodeName>, current: &NodeName) -> Result<()> {
-    let Some(recorded) = recorded.filter(|name| *name != current) else {
-        return Ok(());
-    };
-    let description =
-        format!("this host joined as node {recorded}, but its node name is now {current}");
-    Err(Error::refused(description).hint(format!(
-        "run `hostnamectl set-hostname {recorded}` on the host, or set the k3s setting \
-         `node-name` to {recorded}. A node cannot be renamed while it is in the cluster. If \
-         `kubectl get nodes` already lists {current}, also (1) restart k3s on the host, (2) \
-         run `smartup remove --local {current}` on a server"
-    )))
+pub(crate) fn host_ca(k3s: &K3sHost) -> Result<Option<String>> {
+    Ok(ca_hash(k3s, Role::Server)?.or(ca_hash(k3s, Role::Agent)?))
 }
 
 /// Returns the hex-encoded SHA-256 of the CA certificate that k3s uses in `role`, or `None` if the
 /// file does not exist.
-pub(crate) fn ca_hash(role: Role) -> Result<Option<String>> {
+pub(crate) fn ca_hash(k3s: &K3sHost, role: Role) -> Result<Option<String>> {
     // The copy on an agent node can have an additional line break.
-    Ok(engine::read_optional(&k3s::paths::ca(role))?
+    Ok(k3s
+        .fs
+        .read_optional(k3s::paths::ca(k3s, role))?
         .map(|file| engine::encode_hex(&Sha256::digest(file.content.trim_ascii()))))
 }
 
@@ -393,6 +367,16 @@ mod tests {
         membership.check_address(Some(membership.node_ip)).unwrap();
         assert!(membership.check_address("10.0.0.12".parse().ok()).is_err());
         let text = serde_json::to_string_pretty(&membership).unwrap();
+        let fields: serde_json::Map<_, _> = serde_json::from_str(&text).unwrap();
+        for key in ["node_name", "cluster_settings", "vrrp"] {
+            let mut damaged = fields.clone();
+            damaged.remove(key);
+            assert!(
+                serde_json::from_value::<Membership>(damaged.into()).is_err(),
+                "{key}"
+            );
+        }
+
         let restored: Membership = serde_json::from_str(&text).unwrap();
         assert_eq!(restored.snapshot_recipients, membership.snapshot_recipients);
         assert_eq!(
@@ -419,7 +403,7 @@ mod tests {
         let server = planned(&options).decide().unwrap();
         assert_eq!(server.api_unit(), Some(crate::health::paths::UNIT));
         assert_eq!(server.kubeconfig_url(), "https://lb:6443");
-        let rules = server.firewall_rules();
+        let rules = server.firewall_rules(&Machine::local());
         assert!(rules.health && !rules.vrrp);
         options.witness = true;
         assert_eq!(planned(&options).decide().unwrap().api_unit(), None);
@@ -440,13 +424,5 @@ mod tests {
         assert_eq!(names(&member), ["k8s.example.org"]);
         member.role = Role::Agent;
         assert!(names(&member).is_empty());
-    }
-
-    #[test]
-    fn only_the_case_of_a_hostname_can_change() {
-        let name = |text: &str| text.parse::<NodeName>().unwrap();
-        check_node_name(Some(&name("node-c")), &name("Node-C")).unwrap();
-        let error = check_node_name(Some(&name("node-c")), &name("node-d")).unwrap_err();
-        assert_eq!(error.kind, engine::ErrorKind::Refused);
     }
 }

@@ -12,6 +12,7 @@ use firewall::{NodeFilter, NodeFilterLoader, RulesetWatch};
 use futures::StreamExt as _;
 use ipnet::IpNet;
 use jiff::Timestamp;
+use k3s::K3sHost;
 use k3s::restore::{RestoreMarker, RestoreStage};
 use tokio::sync::watch;
 
@@ -35,12 +36,12 @@ const HOST_PORT_INTERVAL: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// Fails if the path of the running binary is unknown.
-pub fn node_filter_plan(membership: &Membership) -> Result<(StepPlan, StepPlan)> {
+pub fn node_filter_plan(k3s: &K3sHost, membership: &Membership) -> Result<(StepPlan, StepPlan)> {
     let (mut package, mut filter) = (StepPlan::default(), StepPlan::default());
     package.push(NodeFilter::package_step());
     filter.push(NodeFilter::record_step());
-    filter.push(BinaryCopyStep::new(BINARY_PATH, NodeFilter::UNIT)?);
-    let k3s_unit = k3s::paths::unit(membership.role);
+    filter.push(BinaryCopyStep::new(k3s, BINARY_PATH, NodeFilter::UNIT)?);
+    let k3s_unit = k3s::paths::unit(k3s, membership.role);
     filter.push(NodeFilter::unit_step(BINARY_PATH, &k3s_unit)?);
     filter.push(UnitStep {
         unit: NodeFilter::UNIT.into(),
@@ -67,7 +68,7 @@ struct ClusterAddresses {
 impl ClusterAddresses {
     /// Returns the desired node filter for this host, or `None` while the addresses of the nodes or
     /// of the admitted servers are unknown.
-    fn filter(&self, membership: &Membership, now: Timestamp) -> Option<NodeFilter> {
+    fn filter(&self, k3s: &K3sHost, membership: &Membership, now: Timestamp) -> Option<NodeFilter> {
         let mut nodes = self.nodes.clone()?;
         // The server that holds the VIP can use the VIP as its source address.
         if let Some(vip) = membership.vip() {
@@ -77,7 +78,7 @@ impl ClusterAddresses {
             nodes,
             pods: membership.networks.clone(),
             servers: self.etcd_sources(membership.interface.as_str(), now)?,
-            ports: membership.firewall_rules().node_only_ports(),
+            ports: membership.firewall_rules(k3s).node_only_ports(),
         })
     }
 
@@ -106,34 +107,37 @@ impl ClusterAddresses {
 ///
 /// # Errors
 /// Refuses to start if smartup has not set up this host.
-pub async fn follow_nodes() -> Result<()> {
-    let membership = Membership::require()?;
+pub async fn follow_nodes(k3s: &K3sHost) -> Result<()> {
+    let membership = Membership::require(k3s)?;
     if membership.vrrp.is_some() {
         // The other loops can block on the disk, which must not delay a failover.
         let (node_ip, port) = (membership.node_ip, membership.port);
-        tokio::spawn(health::report_to_keepalived(node_ip, port));
+        tokio::spawn(health::report_to_keepalived(k3s.clone(), node_ip, port));
     }
     let (sender, receiver) = watch::channel(ClusterAddresses::default());
     tokio::join!(
-        Box::pin(watch_nodes(&sender)),
-        Box::pin(watch_admissions(membership.role, &sender)),
-        Box::pin(enforce_filter(receiver)),
-        Box::pin(restore_host_ports()),
+        Box::pin(watch_nodes(k3s, &sender)),
+        Box::pin(watch_admissions(k3s, membership.role, &sender)),
+        Box::pin(enforce_filter(k3s, receiver)),
+        Box::pin(restore_host_ports(k3s)),
     );
     Ok(())
 }
 
-async fn watch_nodes(addresses: &watch::Sender<ClusterAddresses>) {
+async fn watch_nodes(k3s: &K3sHost, addresses: &watch::Sender<ClusterAddresses>) {
     let mut errors = ErrorLog::default();
     loop {
-        errors.record(watch_nodes_once(addresses).await.err());
+        errors.record(watch_nodes_once(k3s, addresses).await.err());
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
-async fn watch_nodes_once(addresses: &watch::Sender<ClusterAddresses>) -> Result<()> {
-    let kubeconfig = k3s::paths::agent_kubeconfig();
-    let mut changes = pin!(k3s::watch_node_addresses(&kubeconfig).await?);
+async fn watch_nodes_once(
+    k3s: &K3sHost,
+    addresses: &watch::Sender<ClusterAddresses>,
+) -> Result<()> {
+    let kubeconfig = k3s::paths::agent_kubeconfig(k3s);
+    let mut changes = pin!(k3s::watch_node_addresses(k3s, &kubeconfig).await?);
     let mut last = None;
     while let Some(nodes) = changes.next().await {
         if last.as_ref() == Some(&nodes) {
@@ -141,7 +145,7 @@ async fn watch_nodes_once(addresses: &watch::Sender<ClusterAddresses>) -> Result
         }
         last = Some(nodes.clone());
         // At boot, the unit can start before the interfaces have their addresses.
-        let links = HostFacts::gather().await?.links;
+        let links = HostFacts::gather(k3s).await?.links;
         addresses.send_modify(|addresses| {
             addresses.nodes = Some(nodes);
             addresses.links = links;
@@ -150,7 +154,7 @@ async fn watch_nodes_once(addresses: &watch::Sender<ClusterAddresses>) -> Result
     Ok(())
 }
 
-async fn watch_admissions(role: Role, addresses: &watch::Sender<ClusterAddresses>) {
+async fn watch_admissions(k3s: &K3sHost, role: Role, addresses: &watch::Sender<ClusterAddresses>) {
     if role == Role::Agent {
         addresses.send_modify(|addresses| addresses.admitted = Some(BTreeMap::new()));
         return;
@@ -158,7 +162,7 @@ async fn watch_admissions(role: Role, addresses: &watch::Sender<ClusterAddresses
     let mut errors = ErrorLog::default();
     loop {
         let api_has_responded = addresses.borrow().nodes.is_some();
-        errors.record(watch_admissions_once(addresses).await.err());
+        errors.record(watch_admissions_once(k3s, addresses).await.err());
         // If only this watch fails, the filter must still follow the nodes.
         if api_has_responded {
             addresses.send_modify(|addresses| _ = addresses.admitted.get_or_insert_default());
@@ -167,31 +171,34 @@ async fn watch_admissions(role: Role, addresses: &watch::Sender<ClusterAddresses
     }
 }
 
-async fn watch_admissions_once(addresses: &watch::Sender<ClusterAddresses>) -> Result<()> {
+async fn watch_admissions_once(
+    k3s: &K3sHost,
+    addresses: &watch::Sender<ClusterAddresses>,
+) -> Result<()> {
     let kubeconfig = Path::new(k3s::paths::KUBECONFIG);
-    let mut changes = pin!(k3s::watch_joining_servers(kubeconfig).await?);
+    let mut changes = pin!(k3s::watch_joining_servers(k3s, kubeconfig).await?);
     while let Some(admitted) = changes.next().await {
         addresses.send_modify(|addresses| addresses.admitted = Some(admitted));
     }
     Ok(())
 }
 
-async fn enforce_filter(mut addresses: watch::Receiver<ClusterAddresses>) {
+async fn enforce_filter(k3s: &K3sHost, mut addresses: watch::Receiver<ClusterAddresses>) {
     let mut loader = NodeFilterLoader::default();
     let (mut membership_errors, mut load_errors) = (ErrorLog::default(), ErrorLog::default());
     loop {
         // `apply` changes the ports and the networks without restarting this unit.
-        let membership = Membership::require();
+        let membership = Membership::require(k3s);
         let filter = {
             let addresses = addresses.borrow_and_update();
             let membership = membership.as_ref().ok();
-            membership.and_then(|membership| addresses.filter(membership, Timestamp::now()))
+            membership.and_then(|membership| addresses.filter(k3s, membership, k3s.now()))
         };
         membership_errors.record(membership.err());
         let nodes = filter.as_ref().map(|filter| filter.nodes.len());
-        let marker = RestoreMarker::load().ok().flatten();
+        let marker = RestoreMarker::load(k3s).ok().flatten();
         let open_etcd = marker.is_some_and(|marker| is_rejoining(&marker.stage));
-        let outcome = loader.enforce(filter, open_etcd).await;
+        let outcome = loader.enforce(k3s, filter, open_etcd).await;
         if matches!(outcome, Ok(true)) {
             tracing::info!(nodes, "loaded the node filter");
         }
@@ -210,12 +217,12 @@ fn is_rejoining(stage: &RestoreStage) -> bool {
 
 /// Periodically restores the hostPort rules that a flush of the ruleset has removed, and never
 /// returns. The CNI plugin only creates the rules of a new pod.
-async fn restore_host_ports() {
+async fn restore_host_ports(k3s: &K3sHost) {
     let (mut ruleset, mut errors) = (RulesetWatch::default(), ErrorLog::default());
     loop {
         tokio::time::sleep(HOST_PORT_INTERVAL).await;
         if ruleset.needs_check() {
-            let error = restore_host_ports_once().await.err();
+            let error = restore_host_ports_once(k3s).await.err();
             if error.is_some() {
                 ruleset = RulesetWatch::default();
             }
@@ -226,10 +233,10 @@ async fn restore_host_ports() {
 
 /// Restores the lost hostPort rules of every pod on this host. Continues after a failure, and
 /// returns the last error.
-async fn restore_host_ports_once() -> Result<()> {
+async fn restore_host_ports_once(k3s: &K3sHost) -> Result<()> {
     let mut outcome = Ok(());
-    for lost in k3s::lost_host_ports().await? {
-        match lost.restore().await {
+    for lost in k3s::lost_host_ports(k3s).await? {
+        match lost.restore(k3s).await {
             Ok(()) => tracing::info!("restored the hostPort rules of {lost}"),
             Err(error) => outcome = Err(error),
         }

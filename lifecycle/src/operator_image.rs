@@ -4,8 +4,9 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use cluster::ContainerRuntime;
-use engine::{Error, ErrorKind, Host, Result, RunMode, StepPlan, StepRun};
+use engine::{Error, ErrorKind, Host, Machine, Result, RunMode, StepPlan, StepRun};
 use fleet::upload::BinarySet;
+use k3s::K3sHost;
 use operator::image::{ImageStep, OperatorImage, StaticBinary};
 
 use crate::lock::lock_host;
@@ -55,9 +56,9 @@ pub(crate) fn check_build(sender: &str) -> Result<()> {
 /// # Errors
 /// Returns `Refused` if the binary is dynamically linked. Fails if the binary is missing or cannot
 /// be read.
-pub fn operator_image() -> Result<OperatorImage> {
+pub fn operator_image(machine: &Machine) -> Result<OperatorImage> {
     let binary = if engine::platform::IS_LINUX {
-        StaticBinary::running_binary()?
+        StaticBinary::running_binary(machine)?
     } else {
         let binaries = BinarySet::find(&[])?;
         StaticBinary::read(&binaries.for_arch(std::env::consts::ARCH)?.path)?
@@ -74,8 +75,8 @@ pub fn operator_image() -> Result<OperatorImage> {
 ///
 /// Returns `None` if this binary is dynamically linked. The setup then continues without the image,
 /// and `enable-updates` reports the problem.
-pub(crate) fn operator_image_if_possible() -> Result<Option<OperatorImage>> {
-    match operator_image() {
+pub(crate) fn operator_image_if_possible(machine: &Machine) -> Result<Option<OperatorImage>> {
+    match operator_image(machine) {
         Ok(image) => Ok(Some(image)),
         Err(e) if e.kind == ErrorKind::Refused => {
             tracing::info!("skipping the installation of the operator image: {e}");
@@ -92,32 +93,36 @@ pub(crate) fn operator_image_if_possible() -> Result<Option<OperatorImage>> {
 /// Returns `Refused` if this binary is dynamically linked, or if another smartup run is in progress
 /// on this host.
 pub async fn install_operator_image(
+    k3s: &K3sHost,
     host: &Host,
     runtime: Option<ContainerRuntime>,
 ) -> Result<bool> {
     let _lock = lock_host(host, false)?;
-    run_image_step(host, runtime, RunMode::Apply).await
+    run_image_step(k3s, host, runtime, RunMode::Apply).await
 }
 
 /// Returns true if [`install_operator_image`] would change this host.
 pub(crate) async fn is_operator_image_missing(
+    k3s: &K3sHost,
     host: &Host,
     runtime: Option<ContainerRuntime>,
 ) -> Result<bool> {
-    run_image_step(host, runtime, RunMode::DryRun).await
+    run_image_step(k3s, host, runtime, RunMode::DryRun).await
 }
 
 async fn run_image_step(
+    k3s: &K3sHost,
     host: &Host,
     runtime: Option<ContainerRuntime>,
     mode: RunMode,
 ) -> Result<bool> {
     let runtime = runtime
-        .or(Membership::load()?.map(|m| m.runtime))
+        .or(Membership::load(k3s)?.map(|m| m.runtime))
         .unwrap_or_default();
     let mut plan = StepPlan::default();
     plan.push(ImageStep {
-        image: operator_image()?,
+        k3s: k3s.clone(),
+        image: operator_image(host)?,
         runtime,
     });
     let mut run = StepRun::new(host, mode, plan.0.len());

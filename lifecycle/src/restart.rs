@@ -2,6 +2,7 @@
 
 use cluster::Role;
 use engine::{Host, Result, run_plans};
+use k3s::K3sHost;
 use serde::{Deserialize, Serialize};
 
 use crate::disruption::{Disruption, admin_client, refuse_during_updates};
@@ -28,49 +29,57 @@ pub enum RestartK3s {
 impl RestartK3s {
     /// Checks that k3s on this server may restart: no server is being updated, and etcd keeps
     /// quorum. Changes nothing, and always passes on an agent node or in an outage.
-    pub(crate) async fn check(self, host: &Host) -> Result<()> {
-        let membership = Membership::require()?;
+    pub(crate) async fn check(self, k3s: &K3sHost, host: &Host) -> Result<()> {
+        let membership = Membership::require(k3s)?;
         if self == Self::Outage || membership.role == Role::Agent {
             return Ok(());
         }
-        let unit = k3s::paths::unit(Role::Server);
+        let unit = k3s::paths::unit(k3s, Role::Server);
         if host.systemd.is_running(&unit).await? {
-            let client = admin_client(Some(&membership.api_url())).await?;
-            refuse_during_updates(&client, "").await?;
+            let client = admin_client(k3s, Some(&membership.api_url())).await?;
+            refuse_during_updates(&client, None).await?;
         }
-        k3s::may_stop_here(host, membership.node_ip).await
+        k3s::may_stop_here(k3s, host, membership.node_ip)
+            .await
+            .map(drop)
     }
 
     /// Restarts k3s on this host in this mode, and waits until the node is ready. The caller must
     /// hold the host's lock.
-    pub(crate) async fn restart(self, host: &Host) -> Result<()> {
-        let membership = Membership::require()?;
+    pub(crate) async fn restart(self, k3s: &K3sHost, host: &Host) -> Result<()> {
+        let membership = Membership::require(k3s)?;
         let (role, api) = (membership.role, membership.cluster_api());
-        let unit = k3s::paths::unit(role);
-        membership.node_name(&host.facts)?;
+        let unit = k3s::paths::unit(k3s, role);
+        membership.node_name(k3s)?;
+
         let operation = "restarting k3s";
         let disruption = match self {
             Self::Outage => {
-                engine::mark_changed(&unit)?;
-                return run_plans(host, &[&k3s::outage_restart_plan(role, &api)]).await;
+                engine::mark_changed(k3s, &unit)?;
+                return run_plans(host, &[&k3s::outage_restart_plan(k3s, role, &api)]).await;
             }
             Self::WithinUpdate => {
-                Disruption::begin_within_update(host, &membership, operation).await
+                Disruption::begin_within_update(k3s, host, &membership, operation).await
             }
             // The cluster can need a stopped server to regain its quorum.
             _ if !host.systemd.is_running(&unit).await? => {
                 Ok(Disruption::without_lease(&membership))
             }
-            _ => Disruption::begin(host, &membership, operation).await,
+            _ => Disruption::begin(k3s, host, &membership, operation).await,
         };
-        let mut disruption = disruption.map_err(engine::Error::before_any_change)?;
+        let disruption = disruption.map_err(engine::Error::before_any_change)?;
+
         let result = async {
-            let prepared = disruption.prepare_to_stop(host).await;
+            let prepared = disruption.prepare_to_stop(k3s, host).await;
             prepared.map_err(engine::Error::before_any_change)?;
             if self != Self::IfChanged {
-                engine::mark_changed(&unit)?;
+                engine::mark_changed(k3s, &unit)?;
             }
-            run_plans(host, &[&k3s::restart_plan(role, membership.node_ip, &api)]).await
+            run_plans(
+                host,
+                &[&k3s::restart_plan(k3s, role, membership.node_ip, &api)],
+            )
+            .await
         }
         .await;
         disruption.end(host, result).await

@@ -3,15 +3,12 @@
 use std::time::Duration;
 
 use cluster::Role;
-use engine::{
-    Context as _, Error, EventReporter, FileDrift, Host, Result, WrittenFile, written_files,
-};
+use engine::{Error, EventReporter, FileDrift, Host, Result, WrittenFile, written_files};
 use firewall::RuleState;
 use fleet::apply_status::ApplyStatus;
 use fleet::protocol::VrrpWire;
-use k3s::NodeInfo;
+use k3s::{K3sHost, NodeInfo};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use crate::apply_status::read_apply_status;
@@ -19,19 +16,8 @@ use crate::doctor::on_link_vip;
 use crate::membership::Membership;
 use crate::table::format_table;
 
-/// The status that a remote host renders and returns when several hosts are queried.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct HostStatus {
-    /// The status report in the format of `-o json`.
-    pub report: Value,
-    /// The human-readable status of the cluster, as the host sees the cluster.
-    pub cluster: String,
-    /// The human-readable status of the host.
-    pub host: String,
-}
-
 /// The complete status of the host and its cluster, in the format of `-o json`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct StatusReport {
     host: ThisHost,
     /// The address and the current holder of the VIP. `None` if the cluster has an endpoint.
@@ -50,6 +36,12 @@ pub struct StatusReport {
 }
 
 impl StatusReport {
+    /// Ranks the host's view of the cluster, with the best view first. A witness or an agent node
+    /// can be outside the subnet of the VIP.
+    pub fn view_rank(&self) -> (bool, bool) {
+        (self.host.role == Role::Agent, self.host.witness)
+    }
+
     /// True if the API is reachable through the VIP or the endpoint.
     pub fn is_api_reachable(&self) -> bool {
         self.api.reachable
@@ -57,7 +49,7 @@ impl StatusReport {
 }
 
 /// A value, or the reason why the value could not be determined.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 enum MaybeKnown<T> {
     Yes(T),
@@ -70,11 +62,11 @@ impl<T> MaybeKnown<T> {
     }
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct ThisHost {
     name: String,
     role: Role,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     witness: bool,
     address: std::net::IpAddr,
     units: Vec<UnitReport>,
@@ -82,7 +74,7 @@ struct ThisHost {
     firewall: MaybeKnown<Vec<RuleReport>>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct UnitReport {
     unit: String,
     active: String,
@@ -91,7 +83,7 @@ struct UnitReport {
     restarts: u32,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct RuleReport {
     rule: String,
     zone: Option<String>,
@@ -110,7 +102,7 @@ impl From<RuleState> for RuleReport {
     }
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct VipState {
     address: String,
     /// True if this host holds the VIP.
@@ -121,7 +113,7 @@ struct VipState {
     node: Option<String>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct ApiState {
     url: String,
     /// True if the API responds at `url`.
@@ -130,47 +122,35 @@ struct ApiState {
     error: Option<String>,
 }
 
-/// Returns the status of this host as JSON and as text, for a client that queries several hosts.
-///
-/// # Errors
-/// Returns the same errors as [`gather_status`].
-pub async fn describe_host(stop: CancellationToken) -> Result<HostStatus> {
-    let report = gather_status(stop).await?;
-    let value = serde_json::to_value(&report).context("cannot serialize the status")?;
-    Ok(HostStatus {
-        report: value,
-        cluster: format_cluster(&report),
-        host: format_host(&report, "HOST  "),
-    })
-}
-
 /// Collects the status of this host and of its cluster.
 ///
 /// # Errors
 /// Fails if smartup has not set up this host, or if the host cannot be inspected. Other failures
 /// appear in the report as unknown values.
-pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
-    let membership = Membership::load()?.ok_or_else(|| {
+pub async fn gather_status(k3s: &K3sHost, stop: CancellationToken) -> Result<StatusReport> {
+    let membership = Membership::load(k3s)?.ok_or_else(|| {
         Error::failed("smartup has not set up this host").hint(
             "pass `-f cluster.yaml` to show the status of a cluster. To make this host a node, \
              run `smartup init` or `smartup join`",
         )
     })?;
-    let host = Host::open(EventReporter::default(), stop, Duration::from_secs(30)).await?;
+    let host = Host::open(k3s, EventReporter::default(), stop, Duration::from_secs(30)).await?;
     let settings = membership
         .vrrp
         .as_ref()
         .map(VrrpWire::to_settings)
         .transpose()?;
     let url = membership.api_url();
-    let kubeconfig = &k3s::paths::kubeconfig(membership.role);
+    let kubeconfig = &k3s::paths::kubeconfig(k3s, membership.role);
+    let uses_sqlite = k3s.uses_sqlite()?;
+
     let (nodes, api, etcd, apply, firewall, holder) = tokio::join!(
-        async { k3s::list_nodes(&k3s::api_client(kubeconfig, None).await?).await },
-        k3s::check_api(kubeconfig, &url),
+        async { k3s::list_nodes(&k3s::api_client(k3s, kubeconfig, None).await?).await },
+        k3s::check_api(k3s, kubeconfig, &url),
         async {
             match membership.role {
-                Role::Server if k3s::Installation::of_role(Role::Server).uses_sqlite() => None,
-                Role::Server => Some(k3s::etcd_members_for_display().await),
+                Role::Server if uses_sqlite => None,
+                Role::Server => Some(k3s::etcd_members_for_display(k3s).await),
                 Role::Agent => Some(Err(Error::failed(
                     "the etcd status is available only on servers",
                 ))),
@@ -178,7 +158,7 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
         },
         async {
             match membership.role {
-                Role::Server => read_apply_status().await,
+                Role::Server => read_apply_status(k3s).await,
                 Role::Agent => Ok(None),
             }
         },
@@ -186,7 +166,8 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
         async {
             match on_link_vip(&membership, &host.facts) {
                 Some(vip) => {
-                    keepalived::find_vip_holder(&membership.interface, vip, settings.as_ref()).await
+                    keepalived::find_vip_holder(k3s, &membership.interface, vip, settings.as_ref())
+                        .await
                 }
                 None => Err(Error::failed("this host is not in the subnet of the VIP")),
             }
@@ -207,7 +188,7 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
     };
     let mut units = Vec::new();
     for unit in [
-        Some(k3s::paths::unit(membership.role)),
+        Some(k3s::paths::unit(k3s, membership.role)),
         membership.api_unit().map(str::to_owned),
     ]
     .into_iter()
@@ -225,12 +206,12 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
     }
     Ok(StatusReport {
         host: ThisHost {
-            name: k3s::node_name(&host.facts)?.to_string(),
+            name: k3s.node_name()?.to_string(),
             role: membership.role,
             witness: membership.witness,
             address: membership.node_ip,
             units,
-            files: written_files(&host.journal)?,
+            files: written_files(&host, &host.journal)?,
             firewall: MaybeKnown::of(firewall),
         },
         vip: membership.vip().map(|vip| VipState {
@@ -258,12 +239,14 @@ pub async fn gather_status(stop: CancellationToken) -> Result<StatusReport> {
 }
 
 async fn rule_reports(host: &Host, membership: &Membership) -> Result<Vec<RuleReport>> {
-    Ok(firewall::firewall_state(host, &membership.firewall_rules())
-        .await?
-        .rules
-        .into_iter()
-        .map(RuleReport::from)
-        .collect())
+    Ok(
+        firewall::firewall_state(host, &membership.firewall_rules(host))
+            .await?
+            .rules
+            .into_iter()
+            .map(RuleReport::from)
+            .collect(),
+    )
 }
 
 /// Formats a status report as human-readable text.
@@ -275,7 +258,8 @@ pub fn render_status(report: &StatusReport) -> String {
     )
 }
 
-fn format_cluster(report: &StatusReport) -> String {
+/// Formats the status of the cluster, as the reporting host sees the cluster.
+pub fn format_cluster(report: &StatusReport) -> String {
     let StatusReport {
         vip,
         api,
@@ -341,7 +325,8 @@ fn format_cluster(report: &StatusReport) -> String {
     text.join("\n")
 }
 
-fn format_host(report: &StatusReport, title: &str) -> String {
+/// Formats the status of the reporting host. The first line starts with `title`.
+pub fn format_host(report: &StatusReport, title: &str) -> String {
     let host = &report.host;
     let mut text = vec![format!(
         "{title} {} ({}, {})",

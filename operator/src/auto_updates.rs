@@ -10,8 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use engine::{
-    Context as _, Host, HostLock, Journal, Result, Systemd, UndoRecord, UndoneChange,
-    remove_empty_directory, remove_file, write_atomically,
+    Context as _, FileSystem, Host, HostLock, Journal, Machine, Result, UndoRecord, UndoneChange,
 };
 use packages::{HostAccess, PackageManager, UpdaterPolicy};
 use serde::{Deserialize, Serialize};
@@ -130,10 +129,7 @@ impl<'a> AutoUpdateHold<'a> {
         let new = hold_services(self.root)?;
         self.reloaded &= new.is_empty();
         if !self.reloaded {
-            Systemd::connect_to_root(self.root)
-                .await?
-                .daemon_reload()
-                .await?;
+            Machine::at(self.root).systemd.daemon_reload().await?;
             self.reloaded = true;
         }
         Ok(new)
@@ -153,9 +149,10 @@ fn hold_services(root: &Path) -> Result<Vec<&'static str>> {
     if enabled.is_empty() {
         return Ok(enabled);
     }
-    let host_path = |path: &str| root.join(path.trim_start_matches('/'));
-    let _lock = HostLock::acquire(&host_path(HostLock::PATH))?;
-    let journal = Journal::open(host_path(Host::STATE).join("journal.jsonl"))?;
+
+    let machine = Machine::at(root);
+    let _lock = HostLock::acquire(&machine, Path::new(HostLock::PATH))?;
+    let journal = Journal::open(&machine, Path::new(Host::STATE).join("journal.jsonl"))?;
     for service in &enabled {
         let data = serde_json::to_value(HeldRecord {
             service: (*service).to_owned(),
@@ -168,7 +165,11 @@ fn hold_services(root: &Path) -> Result<Vec<&'static str>> {
         let directory = drop_in_directory(root, service);
         fs::create_dir_all(&directory)
             .context(format!("cannot create directory {}", directory.display()))?;
-        write_atomically(&directory.join(DROP_IN), DROP_IN_TEXT.as_bytes(), 0o644)?;
+        FileSystem::local().write_atomically(
+            directory.join(DROP_IN),
+            DROP_IN_TEXT.as_bytes(),
+            0o644,
+        )?;
     }
     Ok(enabled)
 }
@@ -179,8 +180,8 @@ fn release_service(root: &Path, service: &str) -> Result<bool> {
     let directory = drop_in_directory(root, service);
     let file = directory.join(DROP_IN);
     let held = file.exists();
-    remove_file(&file)?;
-    remove_empty_directory(&directory)?;
+    FileSystem::local().remove_file(&file)?;
+    FileSystem::local().remove_empty_directory(&directory)?;
     Ok(held)
 }
 
@@ -204,10 +205,7 @@ pub async fn release_services(root: &Path) -> Result<Vec<&'static str>> {
         }
     }
     if !released.is_empty() {
-        Systemd::connect_to_root(root)
-            .await?
-            .daemon_reload()
-            .await?;
+        Machine::at(root).systemd.daemon_reload().await?;
     }
     Ok(released)
 }
@@ -216,14 +214,14 @@ pub async fn release_services(root: &Path) -> Result<Vec<&'static str>> {
 ///
 /// # Errors
 /// Fails if the entry cannot be parsed or the drop-in cannot be removed.
-pub fn undo_hold(data: &serde_json::Value) -> Result<UndoneChange> {
+pub fn undo_hold(machine: &Machine, data: &serde_json::Value) -> Result<UndoneChange> {
     let held: HeldRecord = serde_json::from_value(data.clone()).context(
         "cannot parse the entry for the host's automatic updates in smartup's change \
             record",
     )?;
     let description = format!("drop-in that disables {}", held.service);
     // The reset reloads systemd at the end, so no reload is needed here.
-    Ok(if release_service(Path::new("/"), &held.service)? {
+    Ok(if release_service(machine.fs.root(), &held.service)? {
         UndoneChange::reverted(format!("{description} removed"))
     } else {
         UndoneChange::already_gone(description)
@@ -262,7 +260,7 @@ mod tests {
         let written = at("etc/systemd/system/apt-daily-upgrade.service.d/90-smartup.conf");
         assert_eq!(fs::read_to_string(&written).unwrap(), DROP_IN_TEXT);
         let journal = || {
-            Journal::open(at("var/lib/smartup/journal.jsonl"))
+            Journal::open(&Machine::local(), at("var/lib/smartup/journal.jsonl"))
                 .unwrap()
                 .entries()
         };
@@ -289,7 +287,8 @@ mod tests {
             "",
         )
         .unwrap();
-        let other = HostLock::acquire(&root.path().join("run/smartup.lock")).unwrap();
+        let other =
+            HostLock::acquire(&Machine::local(), &root.path().join("run/smartup.lock")).unwrap();
         assert_eq!(
             hold_services(root.path()).unwrap_err().kind,
             engine::ErrorKind::Refused

@@ -538,6 +538,23 @@ mod tests {
     }
 
     #[test]
+    fn the_credential_that_all_nodes_share_can_change_only_flannel_annotations() {
+        let request = json!({ "name": "n1", "userInfo": { "username": "system:k3s-controller" } });
+        let plain = json!({ "metadata": { "name": "n1" } });
+        for (name, expected) in [
+            ("flannel.alpha.coreos.com/public-ip", true),
+            ("etcd.k3s.cattle.io/remove", false),
+            ("k3s.io/node-args", false),
+        ] {
+            let annotated = json!({ "metadata": { "annotations": { name: "true" } } });
+            for change in [[&plain, &annotated], [&annotated, &plain]] {
+                let result = admitted("smartup-node", &request, change);
+                assert_eq!(result, Some(expected), "{change:?}");
+            }
+        }
+    }
+
+    #[test]
     fn the_credential_that_all_nodes_share_cannot_change_any_label() {
         let request = json!({ "name": "n1", "userInfo": { "username": "system:k3s-controller" } });
         let is_admitted = |before: &Value, after: &Value| {

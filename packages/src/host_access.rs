@@ -1,5 +1,7 @@
 //! Runs commands on a host, either directly or from a pod on that host.
 
+use std::fs::{self, DirEntry};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::Stdio;
@@ -187,6 +189,14 @@ impl Drop for ProcessGroup {
             // An error means that the process group has already exited.
             let _ = kill_process_group(leader, Signal::KILL);
         }
+    }
+}
+
+/// Lists a directory. A missing directory has no entries, but an unreadable directory is an error.
+pub(crate) fn list_directory(directory: &Path) -> Result<Vec<DirEntry>> {
+    match fs::read_dir(directory).and_then(Iterator::collect) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        entries => entries.context(format!("cannot list {}", directory.display())),
     }
 }
 

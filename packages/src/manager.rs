@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use engine::{Error, ImageTool, PackageInstaller, Result};
+use engine::{Error, ImageTool, Machine, PackageInstaller, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::{HostAccess, ImageUpdater};
@@ -45,7 +45,7 @@ impl PackageManager {
     /// Fails if the host has no supported package manager.
     pub fn detect(host: &HostAccess) -> Result<Self> {
         let root = host.host_path("/");
-        match ImageTool::detect(&root) {
+        match ImageTool::detect(&Machine::at(&root))? {
             Some(ImageTool::TransactionalUpdate) => return Ok(Self::TransactionalUpdate),
             // If both tools are installed, rpm-ostree is preferred because rpm-ostree also manages
             // layered packages.

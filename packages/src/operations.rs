@@ -310,7 +310,7 @@ impl PackageManager {
         match self {
             Self::Apt => apt::unclean_packages(host).await,
             Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => rpm::unclean_packages(host).await,
-            Self::Pacman => Ok(pacman::unclean_packages(host)),
+            Self::Pacman => pacman::unclean_packages(host),
             // An incomplete update never becomes the running system.
             Self::TransactionalUpdate | Self::Image(_) => Ok(Vec::new()),
         }

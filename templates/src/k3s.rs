@@ -1,4 +1,4 @@
-//! Templates of the k3s unit, and of the drop-in that excludes pod interfaces from NetworkManager.
+//! Templates of the k3s unit, and of the drop-ins for that unit and for NetworkManager.
 
 use serde::Serialize;
 
@@ -39,6 +39,24 @@ impl NetworkManagerDropIn {
         render_template(
             "k3s/networkmanager.conf",
             include_str!("../k3s/networkmanager.conf.tera"),
+            self,
+        )
+    }
+}
+
+/// The systemd drop-in that prevents a server from starting without its datastore.
+#[derive(Debug, Serialize)]
+pub struct DataGuard<'a> {
+    /// The data directory of k3s, with each `%` doubled.
+    pub data_dir: &'a str,
+}
+
+impl DataGuard<'_> {
+    /// Renders the drop-in for the k3s unit.
+    pub fn render(&self) -> Result<String, RenderError> {
+        render_template(
+            "k3s/data-guard.conf",
+            include_str!("../k3s/data-guard.conf.tera"),
             self,
         )
     }

@@ -66,6 +66,9 @@ pub struct CheckScript<'a> {
     /// The directory with the TLS certificates of the k3s server, escaped for use between single
     /// quotes in the health check script.
     pub tls_dir: &'a str,
+    /// The path of the recorded CA of the cluster. If the file exists, the script fails on a
+    /// server with an unrelated CA.
+    pub cluster_ca_file: &'a str,
     /// The path of the heartbeat file, which the node filter daemon writes and keepalived's health
     /// check script truncates.
     pub heartbeat_file: &'a str,
@@ -217,6 +220,7 @@ mod tests {
         let script = CheckScript {
             port: 9443,
             tls_dir: "/var/lib/rancher/k3s/server/tls",
+            cluster_ca_file: "/var/lib/smartup/server-ca.crt",
             heartbeat_file: "/run/keepalived-smartup/heartbeat",
             unready_file: "/run/keepalived-smartup/api-unready",
             verdict_file: "/run/keepalived-smartup/api-unhealthy",

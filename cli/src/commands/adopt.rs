@@ -6,10 +6,11 @@ use std::process::ExitCode;
 use clap::{ArgGroup, Args};
 use cluster::{ApiAddress, Endpoint, SshHost, Vip};
 use control::adopt::config_files::write_config;
-use control::adopt::generated_config::generate_config;
+use control::adopt::generated_config::{GeneratedConfig, generate_config};
 use control::adopt::upstream_cluster::describe_cluster;
 use control::apply::setup::run_apply;
-use engine::{Error, Result};
+use control::hosts::deployment::{Deployment, Goal};
+use engine::{Context as _, Error, Result};
 
 use super::args::{ConfirmArgs, api_address};
 use super::connect::ConnectArgs;
@@ -33,7 +34,7 @@ use crate::output::{self, OutputArgs};
 #[command(after_help = "\
 Examples:
   # Write cluster.yaml for the cluster of node1, and preview the changes
-  smartup adopt node1 --vip 10.0.0.10 --dry-run
+  smartup adopt node1 --vip 10.0.0.10 --dry-run --write-config
 
   # Adopt the hosts in cluster.yaml
   smartup adopt -f cluster.yaml")]
@@ -50,10 +51,12 @@ pub struct AdoptCommand {
     endpoint: Option<Endpoint>,
     #[command(flatten)]
     config: ConfigFileArgs,
-    /// Print the planned changes without changing any host. With SERVER, the cluster config is
-    /// still written
+    /// Print the planned changes without changing any host or writing the cluster config
     #[arg(long)]
     dry_run: bool,
+    /// Write the cluster config and its secrets even in a dry run
+    #[arg(long, requires_all = ["dry_run", "server"])]
+    write_config: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
     #[command(flatten)]
@@ -68,14 +71,30 @@ impl AdoptCommand {
             output::require_terminal()?;
         }
         let api = api_address(self.vip, self.endpoint.as_ref());
+        let mut path = self.config.path();
+        // The directory must exist until the run has read the config and its secrets.
+        let temporary;
         if let (Some(server), Some(api)) = (&self.server, &api) {
-            self.write_file(server, api).await?;
+            let config = self.generate(server, api).await?;
+            if self.dry_run && !self.write_config {
+                temporary = tempfile::tempdir().context("cannot create a temporary directory")?;
+                anstream::eprintln!(
+                    "Would write this config to {}:\n{}",
+                    path.display(),
+                    config.text
+                );
+                path = temporary.path().join("cluster.yaml");
+                write_config(&path, &config)?;
+            } else {
+                save_config(&path, server, &config)?;
+            }
+            for warning in &config.warnings {
+                anstream::eprintln!("warning: {warning}");
+            }
         }
-        let mut remote = self
-            .connect
-            .load_hosts(&self.config.path(), !self.dry_run)?
-            .with_files()?;
-        remote.adopts = true;
+
+        let remote = self.connect.load_hosts(&path, !self.dry_run)?;
+        let remote = Deployment::new(remote, Goal::Adoption)?;
         let agreed = (!self.dry_run).then_some(self.confirm.yes);
         let progress = self.output.progress(verbose);
         let (orchestrator, hosts) = run_apply(&[], progress, &remote, None, agreed).await?;
@@ -83,8 +102,8 @@ impl AdoptCommand {
         print_report(&self.output, &results, &*hosts, self.dry_run, &remote.file)
     }
 
-    /// Queries a server for the nodes of its cluster, and writes the config and its secret files.
-    async fn write_file(&self, server: &SshHost, api: &ApiAddress) -> Result<()> {
+    /// Queries a server for the nodes of its cluster, and generates the config.
+    async fn generate(&self, server: &SshHost, api: &ApiAddress) -> Result<GeneratedConfig> {
         let path = self.config.path();
         let file = path.display();
         if path.exists() {
@@ -95,19 +114,22 @@ impl AdoptCommand {
         }
         let load = |file: &Path, keep: bool| self.connect.load_hosts(file, keep);
         let cluster = describe_cluster(server, Some(api.clone()), &load, !self.dry_run).await?;
-        let config = generate_config(server, api, &cluster);
-        let secrets = write_config(&path, &config)?;
-        anstream::eprintln!("Wrote the config for the cluster of {server} to {file}.");
-        if !config.secrets.is_empty() {
-            anstream::eprintln!(
-                "Wrote {} to {}. Do not commit this directory to version control.",
-                cluster::pluralize(config.secrets.len(), "secret"),
-                secrets.display()
-            );
-        }
-        for warning in &config.warnings {
-            anstream::eprintln!("warning: {warning}");
-        }
-        Ok(())
+        Ok(generate_config(server, api, &cluster))
     }
+}
+
+/// Writes the config and its secret files, and tells the user where the files are.
+fn save_config(path: &Path, server: &SshHost, config: &GeneratedConfig) -> Result<()> {
+    let secrets = write_config(path, config)?;
+
+    let file = path.display();
+    anstream::eprintln!("Wrote the config for the cluster of {server} to {file}.");
+    if !config.secrets.is_empty() {
+        anstream::eprintln!(
+            "Wrote {} to {}. Do not commit this directory to version control.",
+            cluster::pluralize(config.secrets.len(), "secret"),
+            secrets.display()
+        );
+    }
+    Ok(())
 }

@@ -4,10 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use control::console::ProgressOptions;
 use control::hosts::prompt_target;
 use control::hosts::remote::RemoteHosts;
+use control::hosts::set::HostSet;
 use control::target::{Scope, Target};
-use control::updates::audit::{AuditSources, Hosts};
+use control::updates::audit::AuditSources;
 use control::updates::client::{
     ApiRoute, REQUEST_TIMEOUT, UpdateObjects, describe_context, local_kubeconfig,
 };
@@ -90,11 +92,16 @@ impl ApiTargetArgs {
     /// # Errors
     /// Fails if the target is invalid, or if a kubeconfig does not lead to smartup's operator.
     pub async fn open_audit(&self) -> Result<AuditSources> {
-        let hosts = match self.resolve()? {
-            Target::Local => Hosts::Local,
-            Target::Config(file) => {
-                Hosts::Remote(Box::new(self.target.connect().load_hosts(&file, false)?))
-            }
+        let hosts: Box<dyn HostSet> = match self.resolve()? {
+            Target::Local => Box::new(
+                crate::local::this_host(
+                    &engine::Machine::local(),
+                    true,
+                    ProgressOptions::default(),
+                )
+                .await?,
+            ),
+            Target::Config(file) => Box::new(self.target.connect().load_hosts(&file, false)?),
             Target::Kubeconfig(_) => {
                 return match self.open_objects(REQUEST_TIMEOUT).await {
                     Err(e) if e.is(ErrorReason::UpdatesNotEnabled) => {
@@ -132,7 +139,7 @@ impl ApiTargetArgs {
     pub fn describe_target(&self) -> Result<String> {
         Ok(match self.resolve()? {
             Target::Config(file) => prompt_target::config(&file),
-            Target::Local => prompt_target::cluster(None),
+            Target::Local => prompt_target::local_cluster(),
             Target::Kubeconfig(paths) => describe_context(&paths, self.context.as_deref())?,
         })
     }

@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use control::apply::report::{ApplyFailure, exit_code, first_failure};
 use control::apply::setup::run_apply;
 use control::apply::watch::apply_changes;
-use control::hosts::remote::RemoteHosts;
+use control::hosts::deployment::{Deployment, Goal};
 use engine::Result;
 
 use super::args::{ConfirmArgs, parse_duration};
@@ -101,8 +101,8 @@ struct ApplyArgs<F: ValueEnum + Clone + Send + Sync + 'static = OutputFormat> {
     /// access to all servers
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     only: Vec<String>,
-    /// Remove nodes that the cluster config does not list, and delete the objects of manifests that
-    /// the config no longer lists. `smartup plan` only shows these removals
+    /// Remove nodes that the cluster config does not list, and delete the objects that its
+    /// manifests no longer contain. `smartup plan` only shows these removals
     #[arg(long, conflicts_with = "only")]
     prune: bool,
     #[command(flatten)]
@@ -121,7 +121,7 @@ impl ApplyCommand {
         }
         if self.watch {
             let load = || self.load_remote();
-            let apply = async |remote: &RemoteHosts| {
+            let apply = async |remote: &Deployment| {
                 let applied = self.apply_once(remote, verbose).await;
                 applied.map(|(_, failure)| failure)
             };
@@ -134,22 +134,20 @@ impl ApplyCommand {
     }
 
     /// Loads the current cluster config and the files that the config references.
-    fn load_remote(&self) -> Result<RemoteHosts> {
+    fn load_remote(&self) -> Result<Deployment> {
         let remote = self
             .common
             .connect
             .load_hosts(&self.common.config.path(), true)?;
-        let mut remote = remote.with_files()?;
-        remote.prunes = self.common.prune;
-        remote.reconciles_cluster = true;
-        Ok(remote)
+        let prune = self.common.prune;
+        Deployment::new(remote, Goal::Cluster { prune })
     }
 
     /// Applies the cluster config and prints the report. Returns the exit code and the first
     /// failure.
     async fn apply_once(
         &self,
-        remote: &RemoteHosts,
+        remote: &Deployment,
         verbose: u8,
     ) -> Result<(ExitCode, Option<ApplyFailure>)> {
         let (orchestrator, hosts) = run_apply(
@@ -186,13 +184,12 @@ impl ApplyCommand {
 
 impl PlanCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
-        let mut remote = self
+        let remote = self
             .common
             .connect
-            .load_hosts(&self.common.config.path(), false)?
-            .with_files()?;
-        remote.prunes = self.common.prune;
-        remote.reconciles_cluster = true;
+            .load_hosts(&self.common.config.path(), false)?;
+        let prune = self.common.prune;
+        let remote = Deployment::new(remote, Goal::Cluster { prune })?;
         let output = self.common.output.without_markdown();
         let (orchestrator, hosts) = run_apply(
             &self.common.only,

@@ -12,9 +12,9 @@ use cluster::{
     K3sArg, K3sConfig, K3sMirror, K3sSource, PreflightCheck, ReleaseReference, Role, TcpPort,
     Timeout, Vip,
 };
-use control::hosts::remote::RemoteHosts;
+use control::hosts::set::HostSet;
 use control::target::Scope;
-use engine::{Error, Result};
+use engine::{Error, Machine, Result};
 use k3s::ImageSources;
 use lifecycle::removal::node::RemovalOptions;
 use lifecycle::setup::{SetupRequest, VrrpChoice};
@@ -96,15 +96,16 @@ pub struct ReachArgs {
 }
 
 impl ReachArgs {
-    /// Loads the hosts of the cluster config. Returns `None` if the command targets the local host.
-    pub fn load_remote(&self) -> Result<Option<RemoteHosts>> {
-        self.target.load_remote(true)
-    }
-
-    /// Loads the hosts of the cluster config like [`Self::load_remote`], but `scope` restricts the
-    /// kinds of target that the command accepts.
-    pub fn load_remote_in(&self, scope: Scope) -> Result<Option<RemoteHosts>> {
-        self.target.load_remote_in(scope, true)
+    /// Returns the hosts of the cluster config, or only this host.
+    pub async fn hosts(
+        &self,
+        machine: &Machine,
+        scope: Scope,
+        dry_run: bool,
+        verbose: u8,
+    ) -> Result<Box<dyn HostSet>> {
+        let progress = self.output.progress(verbose);
+        self.target.hosts(machine, scope, dry_run, progress).await
     }
 }
 

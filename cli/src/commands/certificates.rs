@@ -5,13 +5,11 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use control::hosts::prompt_target;
 use control::hosts::rollout::HostResult;
-use control::secrets::certificate_renewal::{Renewal, preview_renewal, renew_all};
-use control::secrets::local_renewal::{preview_local_renewal, renew_locally};
-use engine::Result;
-use serde::Serialize;
+use control::secrets::certificate_renewal::{Renewal, RenewalReport, renew_certificates};
+use control::target::Scope;
+use engine::{Machine, Result};
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs};
-use crate::local::JobRunner;
 use crate::{exit, output};
 
 /// Manage the k3s certificates
@@ -50,54 +48,49 @@ struct RenewCommand {
     reach: ReachArgs,
 }
 
-/// The result of a certificate renewal on each host.
-#[derive(Debug, Serialize)]
-struct RenewalReport {
-    hosts: Vec<HostResult<Renewal>>,
-}
-
-impl RenewalReport {
-    fn describe(&self) -> String {
-        let mut lines = vec![HostResult::describe_all(&self.hosts, Renewal::describe)];
-        if self
-            .hosts
-            .iter()
-            .flat_map(|host| &host.value)
-            .any(|host| host.renewed)
-        {
-            lines.push(
-                "Existing kubeconfigs were not renewed, and their client certificates are valid \
+fn describe_renewal(report: &RenewalReport) -> String {
+    let mut lines = vec![HostResult::describe_all(&report.hosts, Renewal::describe)];
+    if report
+        .hosts
+        .iter()
+        .flat_map(|host| &host.value)
+        .any(|host| host.renewed)
+    {
+        lines.push(
+            "Existing kubeconfigs were not renewed, and their client certificates are valid \
                  for at most one year. To get a new kubeconfig, run `smartup kubeconfig`."
-                    .into(),
-            );
-        }
-        lines.join("\n")
+                .into(),
+        );
     }
+    lines.join("\n")
 }
 
 impl CertificatesCommand {
-    pub async fn run(self, verbose: u8) -> Result<ExitCode> {
+    pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
         let CertificatesAction::Renew(renew) = self.action;
-        renew.run(verbose).await
+        renew.run(machine, verbose).await
     }
 }
 
 impl RenewCommand {
-    async fn run(self, verbose: u8) -> Result<ExitCode> {
-        if self.dry_run.enabled {
-            return self.reach.output.print_dry_run(self.preview().await);
+    async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
+        let dry_run = self.dry_run.enabled;
+        let hosts = self
+            .reach
+            .hosts(machine, Scope::ConfigOrLocal, dry_run, verbose)
+            .await?;
+        let target = prompt_target::hosts(&*hosts);
+
+        let report =
+            renew_certificates(&*hosts, |message| self.confirm_restart(&target, message)).await;
+        if dry_run {
+            return self
+                .reach
+                .output
+                .print_dry_run(report.map(|_| hosts.planned()));
         }
-        let remote = self.reach.load_remote()?;
-        let target = prompt_target::hosts(remote.as_ref());
-        let confirm = |message: &str| self.confirm_restart(&target, message);
-        let runner = JobRunner::new(&self.reach.output, verbose);
-        let hosts = match &remote {
-            Some(remote) => renew_all(remote, confirm).await,
-            None => renew_locally(&runner, confirm).await.map(|host| vec![host]),
-        };
-        let succeeded = hosts.iter().all(|hosts| HostResult::all_succeeded(hosts));
-        let report = hosts.map(|hosts| RenewalReport { hosts });
-        self.reach.output.print(report, RenewalReport::describe)?;
+        let succeeded = report.iter().all(RenewalReport::succeeded);
+        self.reach.output.print(report, describe_renewal)?;
         Ok(exit::report_code(succeeded))
     }
 
@@ -109,12 +102,5 @@ impl RenewCommand {
             return Ok(());
         }
         output::require_confirmation(target, message)
-    }
-
-    async fn preview(&self) -> Result<Vec<String>> {
-        if let Some(remote) = self.reach.target.load_remote(false)? {
-            return preview_renewal(&remote).await;
-        }
-        preview_local_renewal().await
     }
 }

@@ -91,7 +91,7 @@ impl ConfigCommand {
             ConfigAction::Schema => {
                 anstream::println!(
                     "{}",
-                    serde_json::to_string_pretty(&file::json_schema(&updates_rules()))
+                    serde_json::to_string_pretty(&file::json_schema(updates_rules()))
                         .context("cannot print the schema")?
                 );
             }

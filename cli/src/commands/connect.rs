@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use clap::Args;
 use control::hosts::remote::{ConnectOptions, RemoteHosts};
-use engine::Result;
+use engine::{Result, RunMode};
+use fleet::session::SshTransport;
 use fleet::ssh::{self, PassphraseStore, SudoPasswords};
+use fleet::upload::BinarySet;
 
 use crate::output::{self, Terminal};
 
@@ -32,6 +34,25 @@ pub struct ConnectArgs {
         help_heading = SSH_OPTIONS
     )]
     pub parallel: Option<u16>,
+    #[arg(skip)]
+    shared: SharedSshState,
+}
+
+/// The state that remains if a command loads the cluster config again, as `apply --watch` does.
+#[derive(Debug, Clone)]
+struct SharedSshState {
+    sudo_passwords: SudoPasswords,
+    host_keys: ssh::HostKeyState,
+}
+
+impl Default for SharedSshState {
+    fn default() -> Self {
+        let prompt = |user: &str| output::suspend_live_lines(|| ssh::prompt_sudo_password(user));
+        Self {
+            sudo_passwords: SudoPasswords::new(prompt),
+            host_keys: ssh::HostKeyState::default(),
+        }
+    }
 }
 
 impl ConnectArgs {
@@ -41,7 +62,7 @@ impl ConnectArgs {
     }
 
     /// Reads the cluster config in `file`, and prepares the connections to its hosts. If `keep` is
-    /// true, the uploaded smartup binary stays on each host.
+    /// true, the uploaded smartup binary stays on each host. Otherwise, the command is a dry run.
     ///
     /// # Errors
     /// Fails if the config or a secret file that the config references is unreadable or invalid.
@@ -49,19 +70,25 @@ impl ConnectArgs {
         let passphrases = PassphraseStore::from(|file: &Path| {
             output::suspend_live_lines(|| ssh::prompt_passphrase(file))
         });
-        let sudo_passwords = SudoPasswords::new(|user: &str| {
-            output::suspend_live_lines(|| ssh::prompt_sudo_password(user))
-        });
+        let ssh = ssh::SshOptions {
+            accept_new: self.accept_new_host_keys,
+            passphrases,
+            sudo_passwords: self.shared.sudo_passwords.clone(),
+            host_keys: self.shared.host_keys.clone(),
+            ..ssh::SshOptions::default()
+        };
+
+        let binaries = BinarySet::find(&self.binary)?;
         let options = ConnectOptions {
-            ssh: ssh::SshOptions {
-                accept_new: self.accept_new_host_keys,
-                passphrases,
-                sudo_passwords,
-                ..ssh::SshOptions::default()
-            },
-            binaries: self.binary.clone(),
+            transport: Arc::new(SshTransport::new(ssh, binaries, self.parallel())),
+            connector: Arc::new(k3s::NetworkConnector),
+            workstation: engine::Machine::local(),
             parallel: self.parallel(),
-            keep,
+            mode: if keep {
+                RunMode::Apply
+            } else {
+                RunMode::DryRun
+            },
         };
         RemoteHosts::load(file, options, Arc::new(Terminal))
     }

@@ -7,8 +7,8 @@ use clap::Args;
 use control::config::input::read_file;
 use control::hosts::prompt_target;
 use control::target::Scope;
-use control::updates::disable::{describe_result, disable_all, disable_locally, planned_changes};
-use engine::Result;
+use control::updates::disable::{describe_result, disable};
+use engine::{Machine, Result};
 use lifecycle::job::operator::DisableUpdates;
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs};
@@ -50,38 +50,33 @@ pub struct DisableCommand {
 }
 
 impl DisableCommand {
-    pub async fn run(self, verbose: u8) -> Result<ExitCode> {
-        if self.dry_run.enabled {
-            return self.common.output.print_dry_run(self.preview().await);
-        }
-        let remote = self.common.load_remote_in(Scope::Operator)?;
-        let manifest = self.manifest.as_deref().map(read_file).transpose()?;
-        if !self.confirm.yes {
+    pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
+        let (output, dry_run) = (&self.common.output, self.dry_run.enabled);
+        let hosts = self
+            .common
+            .hosts(machine, Scope::Operator, dry_run, verbose)
+            .await?;
+        let job = DisableUpdates {
+            manifest: self.manifest.as_deref().map(read_file).transpose()?,
+            now: self.no_wait,
+        };
+
+        if !dry_run && !self.confirm.yes {
             output::require_confirmation(
-                &prompt_target::cluster(remote.as_ref()),
+                &prompt_target::cluster(&*hosts),
                 "This uninstalls the operator and deletes its settings, including all maintenance \
                  windows and bans.\n",
             )?;
         }
-        let progress = ProgressDisplay::start(self.common.output.events, verbose > 0, false);
-        let disable = self.job(manifest);
-        let done = match &remote {
-            Some(remote) => disable_all(remote, &disable, &progress.reporter()).await,
-            None => disable_locally(disable, &progress).await,
-        };
+
+        let progress = ProgressDisplay::start(output.events, verbose > 0, dry_run);
+        let done = disable(&*hosts, &job, &progress.reporter()).await;
         progress.finish().await;
-        self.common.output.print(done, describe_result)?;
+
+        if dry_run {
+            return output.print_dry_run(done.map(|_| hosts.planned()));
+        }
+        output.print(done, describe_result)?;
         Ok(ExitCode::SUCCESS)
-    }
-
-    fn job(&self, manifest: Option<String>) -> DisableUpdates {
-        let now = self.no_wait;
-        DisableUpdates { manifest, now }
-    }
-
-    async fn preview(&self) -> Result<Vec<String>> {
-        let manifest = self.manifest.as_deref().map(read_file).transpose()?;
-        let remote = self.common.target.load_remote_in(Scope::Operator, false)?;
-        planned_changes(remote.as_ref(), self.job(manifest)).await
     }
 }

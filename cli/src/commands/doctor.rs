@@ -53,7 +53,8 @@ impl DoctorCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
         let failed = match self.target.load_remote(false)? {
             None => {
-                let found = examine_this_host(&self.checks, stop_on_signal()?).await?;
+                let k3s = k3s::K3sHost::local_or_recorded().await;
+                let found = examine_this_host(&k3s, &self.checks, stop_on_signal()?).await?;
                 output::print_data(&found, self.format.output, |found| {
                     findings::format_single_host(found)
                 })?;

@@ -9,14 +9,12 @@ use cluster::SshHost;
 use control::adopt::upstream_cluster::upstream_hosts;
 use control::apply::operator_setup::{install_operator, install_question};
 use control::config::input::read_file;
-use control::config::updates_config::{manager_manifest, schedule_warnings};
-use control::console::Console as _;
-use control::hosts::local::LocalRunner as _;
+use control::config::updates_config::manager_manifest;
 use control::hosts::prompt_target;
-use control::hosts::remote::RemoteHosts;
+use control::hosts::set::HostSet;
 use control::target::Scope;
-use control::updates::enable::{planned_changes, preview, summary, takeovers};
-use engine::{Error, Result};
+use control::updates::enable::{prepare, summary};
+use engine::{Error, Machine, Result};
 use lifecycle::job::operator::EnableUpdates;
 use lifecycle::operator_install::{EnableRequest, EnableResult, PlansRequest};
 use serde_json::Value;
@@ -115,27 +113,30 @@ pub struct EnableUpdatesCommand {
 }
 
 impl EnableUpdatesCommand {
-    pub async fn run(self, verbose: u8) -> Result<ExitCode> {
-        let remote = match &self.server {
+    pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
+        let (output, dry_run) = (&self.common.output, self.dry_run.enabled);
+        let hosts: Box<dyn HostSet> = match &self.server {
             Some(server) => {
                 let connect = self.common.target.connect();
-                Some(upstream_hosts(server, &|file, keep| connect.load_hosts(file, keep)).await?)
+                Box::new(
+                    upstream_hosts(server, &|file, _| connect.load_hosts(file, !dry_run)).await?,
+                )
             }
-            None => self
-                .common
-                .target
-                .load_remote_in(Scope::Operator, !self.dry_run.enabled)?,
+            None => {
+                self.common
+                    .hosts(machine, Scope::Operator, dry_run, verbose)
+                    .await?
+            }
         };
-        let config = remote.as_ref().and_then(|r| r.cluster.updates.as_ref());
-        let request = self.request(config)?;
-        let output = &self.common.output;
-        if self.dry_run.enabled {
-            return output.print_dry_run(planned_changes(remote.as_ref(), &request).await);
-        }
-        if !self.confirm.yes {
+        let request = self.request(hosts.config().and_then(|r| r.cluster.updates.as_ref()))?;
+        if !dry_run && !self.confirm.yes {
             output::require_terminal()?;
         }
-        let done = self.enable(remote.as_ref(), request, verbose).await;
+
+        let done = self.enable(&*hosts, request, verbose).await;
+        if dry_run {
+            return output.print_dry_run(done.map(|_| hosts.planned()));
+        }
         output.print(done, |done| summary(done, verbose > 0))?;
         Ok(ExitCode::SUCCESS)
     }
@@ -180,25 +181,16 @@ impl EnableUpdatesCommand {
 
     async fn enable(
         &self,
-        remote: Option<&RemoteHosts>,
+        hosts: &dyn HostSet,
         request: EnableRequest,
         verbose: u8,
     ) -> Result<EnableResult> {
         // The preview rejects a request without a schedule before any host gets the image.
-        let (hosts, preview) = preview(remote, &request).await?;
-        for warning in schedule_warnings(&preview.spec) {
-            output::Terminal.warn(&warning);
-        }
-        if request.manifest.is_none() {
-            for takeover in takeovers(remote, &preview).await {
-                output::Terminal.notice(&format!("Automatic updates: {takeover}"));
-            }
-        }
-
-        if !self.confirm.yes {
+        let (surveyed, preview) = prepare(hosts, &request).await?;
+        if !hosts.is_dry_run() && !self.confirm.yes {
             let target = match &self.server {
                 Some(server) => format!("the cluster of {server}"),
-                None => prompt_target::cluster(remote),
+                None => prompt_target::cluster(hosts),
             };
             output::require_confirmation(&target, &install_question(&preview))?;
         }
@@ -209,10 +201,7 @@ impl EnableUpdatesCommand {
             awaits_cni: false,
         };
         let progress = ProgressDisplay::start(self.common.output.events, verbose > 0, false);
-        let done = match remote {
-            Some(remote) => install_operator(remote, &hosts, &job, &progress.reporter()).await,
-            None => progress.run(job).await,
-        };
+        let done = install_operator(hosts, &surveyed, &job, &progress.reporter()).await;
         progress.finish().await;
         done
     }

@@ -12,7 +12,7 @@ pub struct HealthCommand {}
 
 impl HealthCommand {
     pub async fn run(self) -> Result<ExitCode> {
-        lifecycle::health::serve().await?;
+        lifecycle::health::serve(&k3s::K3sHost::local_or_recorded().await).await?;
         Ok(ExitCode::SUCCESS)
     }
 }

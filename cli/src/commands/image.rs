@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use engine::{Context as _, Result};
+use engine::{Context as _, Machine, Result};
 use lifecycle::operator_image::operator_image;
 
 /// Export the container image of the operator
@@ -40,7 +40,7 @@ Examples:
 impl ImageCommand {
     pub fn run(self) -> Result<ExitCode> {
         let ImageAction::Save { file } = self.command;
-        let image = operator_image()?;
+        let image = operator_image(&Machine::local())?;
         let message = format!("cannot write the image to {}", file.display());
         let digest = if file == Path::new("-") {
             image

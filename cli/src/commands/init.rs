@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::{ArgGroup, Args};
 use cluster::{AuthPass, DnsName, Endpoint, JoinToken, Role, TcpPort, Vip};
 use control::config::input::read_secret;
-use engine::{Error, Result};
+use engine::{Error, Machine, Result};
 use lifecycle::setup::VrrpChoice;
 
 use super::args::{HostArgs, api_address};
@@ -74,7 +74,7 @@ pub struct InitCommand {
 }
 
 impl InitCommand {
-    pub async fn run(self, verbose: u8) -> Result<ExitCode> {
+    pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
         let api = api_address(self.vip, self.endpoint.as_ref())
             .ok_or_else(|| Error::invalid("--vip or --endpoint is required"))?;
         let token = match &self.token_file {
@@ -94,6 +94,6 @@ impl InitCommand {
                 .setup_request(Role::Server, true, api, self.port, token, vrrp)?;
         request.options.dns_name = self.dns_name;
         request.options.secrets_encryption = self.no_secrets_encryption.then_some(false);
-        Box::pin(local_run::run_setup(request, &self.host, verbose)).await
+        Box::pin(local_run::run_setup(machine, request, &self.host, verbose)).await
     }
 }

@@ -6,7 +6,8 @@ use std::process::ExitCode;
 use clap::{ArgGroup, Args};
 use cluster::{ApiAddress, AuthPass, Endpoint, JoinCredentials, JoinToken, Role, TcpPort, Vip};
 use control::config::input::read_secret;
-use engine::{Error, Result};
+use engine::{Error, Machine, Result};
+use k3s::K3sHost;
 use lifecycle::setup::{SetupRequest, VrrpChoice, has_joined};
 
 use super::args::{HostArgs, RoleArg, api_address};
@@ -86,8 +87,11 @@ pub struct JoinCommand {
 }
 
 impl JoinCommand {
-    pub async fn run(self, verbose: u8) -> Result<ExitCode> {
-        let join_token = self.join_token()?;
+    pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
+        let k3s = &crate::local::undiscovered_host(machine)
+            .rediscover()
+            .await?;
+        let join_token = self.join_token(k3s)?;
         let role = Role::from(self.role);
         let witness = matches!(self.role, RoleArg::Witness);
         if join_token.role != role {
@@ -123,17 +127,17 @@ impl JoinCommand {
             agent_token: join_token.agent_token,
             ..request
         };
-        Box::pin(local_run::run_setup(request, &self.host, verbose)).await
+        Box::pin(local_run::run_setup(machine, request, &self.host, verbose)).await
     }
 
     /// Returns a `Refused` error if the k3s token lacks the hash of the cluster CA, because the
     /// token could then be sent to an unverified server. The check passes with
     /// `--unsafe-skip-ca-verification`, and on a host that has already joined and therefore has the
     /// CA.
-    fn check_pinned(&self, token: &JoinToken, api: &ApiAddress) -> Result<()> {
+    fn check_pinned(&self, k3s: &K3sHost, token: &JoinToken, api: &ApiAddress) -> Result<()> {
         if token.ca_hash().is_some()
             || self.unsafe_skip_ca_verification
-            || has_joined(self.role.into())
+            || has_joined(k3s, self.role.into())?
         {
             return Ok(());
         }
@@ -160,7 +164,7 @@ impl JoinCommand {
 
     /// Reads the join token from `--join-token-file`, or builds the join token from `--token-file`
     /// and the API address flags.
-    fn join_token(&self) -> Result<JoinCredentials> {
+    fn join_token(&self, k3s: &K3sHost) -> Result<JoinCredentials> {
         if let Some(file) = &self.join_token_file {
             return Ok(JoinCredentials::parse(&read_secret(file, "join token")?)?);
         }
@@ -172,7 +176,7 @@ impl JoinCommand {
             ));
         };
         let token = JoinToken::parse(&read_secret(token_file, "token")?)?;
-        self.check_pinned(&token, &api)?;
+        self.check_pinned(k3s, &token, &api)?;
         Ok(JoinCredentials {
             role: self.role.into(),
             api,

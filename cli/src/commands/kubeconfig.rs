@@ -60,7 +60,7 @@ impl KubeconfigCommand {
     pub async fn run(self) -> Result<ExitCode> {
         let admin = match self.target.load_remote(false)? {
             Some(remote) => cluster_admin_access(&remote, self.name).await?,
-            None => local_admin_access(self.name)?,
+            None => local_admin_access(&engine::Machine::local(), self.name)?,
         };
         if !self.merge {
             print!("{}", admin.expose()?);

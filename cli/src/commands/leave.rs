@@ -3,14 +3,12 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use control::hosts::local::{self, LocalRunner as _};
 use control::hosts::prompt_target;
-use engine::Result;
-use lifecycle::job::DryRun;
+use engine::{Machine, Result};
 use lifecycle::job::removal::LeaveCluster;
 
 use super::args::RemovalArgs;
-use crate::local::JobRunner;
+use crate::local::this_host;
 use crate::output::reset::describe_reset;
 use crate::output::{self, OutputArgs};
 
@@ -37,20 +35,22 @@ pub struct LeaveCommand {
 }
 
 impl LeaveCommand {
-    pub async fn run(self, verbose: u8) -> Result<ExitCode> {
-        if self.removal.dry_run.enabled {
-            let job = DryRun(LeaveCluster(self.removal.options()));
-            return self.output.print_dry_run(local::query(job).await);
-        }
-        if !self.removal.confirm.yes {
+    pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
+        let dry_run = self.removal.dry_run.enabled;
+        let host = this_host(machine, dry_run, self.output.progress(verbose)).await?;
+        if !dry_run && !self.removal.confirm.yes {
             output::require_confirmation(
-                &prompt_target::hosts(None),
+                &prompt_target::hosts(&host),
                 "This drains this node, removes the node from the cluster, and reverts smartup's \
                  changes on this host.\n",
             )?;
         }
+
         let job = LeaveCluster(self.removal.options());
-        let departure = JobRunner::new(&self.output, verbose).run(job).await;
+        let Some(departure) = host.change(&host.spec, &job).await.transpose() else {
+            return self.output.print_dry_run(Ok(host.planned()));
+        };
+
         self.output.print(departure, |all| {
             format!(
                 "{}\n{}",

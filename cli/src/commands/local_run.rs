@@ -3,8 +3,9 @@
 use std::process::ExitCode;
 
 use cluster::{ApiAddress, Role};
-use control::apply::local_setup::{LocalSetupOptions, set_up_locally};
-use engine::{Error, Result, RunSummary};
+use engine::{Error, Machine, Result, RunSummary};
+use lifecycle::job::JobContext;
+use lifecycle::job::setup::{LocalSetupOptions, set_up_locally};
 use lifecycle::setup::SetupRequest;
 use serde::Serialize;
 use serde_json::json;
@@ -35,30 +36,35 @@ struct SetupReport<'a> {
 ///
 /// # Errors
 /// Fails if an input is invalid, or if a preflight check or a step fails.
-pub async fn run_setup(request: SetupRequest, args: &HostArgs, verbose: u8) -> Result<ExitCode> {
+pub async fn run_setup(
+    machine: &Machine,
+    request: SetupRequest,
+    args: &HostArgs,
+    verbose: u8,
+) -> Result<ExitCode> {
     let progress = ProgressDisplay::start(args.output.events, verbose > 0, args.dry_run);
     let options = LocalSetupOptions {
         dry_run: args.dry_run,
         ignore: &args.ignore,
         timeout: args.timeout,
     };
-    let done = match stop_on_signal() {
-        Ok(stop) => {
-            set_up_locally(request, &options, progress.reporter(), stop)
-                .instrument(lifecycle::job::job_span("setup"))
-                .await
-        }
-        Err(error) => Err(error),
+    let setup = async {
+        let k3s = crate::local::undiscovered_host(machine)
+            .rediscover()
+            .await?;
+        let mut context = JobContext::local(k3s, progress.reporter(), stop_on_signal()?);
+        Box::pin(set_up_locally(request, &options, &mut context)).await
     };
+    let done = setup.instrument(lifecycle::job::job_span("setup")).await;
     progress.finish().await;
     if args.output.events.is_some() {
-        print_host_done_event(done.as_ref().map(|(_, _, summary)| *summary), args.dry_run);
+        print_host_done_event(done.as_ref().map(|(_, summary)| *summary), args.dry_run);
     }
-    let (setup, node, summary) = done?;
+    let (setup, summary) = done?;
     let url = setup.k3s.join_url();
     let report = SetupReport {
         role: setup.membership.role,
-        node,
+        node: setup.planned.node_name()?.to_string(),
         api: &setup.membership.api,
         url: &url,
         dry_run: args.dry_run,

@@ -47,8 +47,8 @@ mod usage_tip;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
-use engine::Result;
 use engine::platform::require_linux;
+use engine::{Machine, Result};
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
 
@@ -92,9 +92,12 @@ pub struct Cli {
 }
 
 impl Cli {
-    /// Returns true for `smartup node`, which only runs a job from another host.
-    pub fn serves_job(&self) -> bool {
-        matches!(self.command, Command::Node(_))
+    /// Returns the writer for the log that `smartup node` forwards, or `None` for other commands.
+    pub fn forwarded_log(&self) -> Option<lifecycle::job::ForwardingLogWriter> {
+        match &self.command {
+            Command::Node(node) => Some(node.log.clone()),
+            _ => None,
+        }
     }
 
     /// Returns the number of worker threads for the async runtime: 1 for the host daemons
@@ -184,7 +187,7 @@ impl Command {
 
 /// Runs the subcommand that the parsed command line selects, and returns the exit code of the
 /// process.
-pub async fn run_command(cli: Cli) -> Result<ExitCode> {
+pub async fn run_command(machine: &Machine, cli: Cli) -> Result<ExitCode> {
     if let Some(name) = cli.command.host_command() {
         require_linux(name)?;
     }
@@ -193,39 +196,39 @@ pub async fn run_command(cli: Cli) -> Result<ExitCode> {
         Command::Apply(c) => c.run(cli.verbose).boxed_local(),
         Command::Plan(c) => c.run(cli.verbose).boxed_local(),
         Command::Adopt(c) => c.run(cli.verbose).boxed_local(),
-        Command::Init(c) => c.run(cli.verbose).boxed_local(),
-        Command::Join(c) => c.run(cli.verbose).boxed_local(),
-        Command::Token(c) => c.run(cli.verbose).boxed_local(),
-        Command::Certificates(c) => c.run(cli.verbose).boxed_local(),
+        Command::Init(c) => c.run(machine, cli.verbose).boxed_local(),
+        Command::Join(c) => c.run(machine, cli.verbose).boxed_local(),
+        Command::Token(c) => c.run(machine, cli.verbose).boxed_local(),
+        Command::Certificates(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Status(c) => c.run().boxed_local(),
         Command::Doctor(c) => c.run(cli.verbose).boxed_local(),
         Command::Support(c) => c.run().boxed_local(),
         Command::Drill(c) => c.run(cli.verbose).boxed_local(),
         Command::Kubeconfig(c) => c.run().boxed_local(),
-        Command::Upgrade(c) => c.run(cli.verbose).boxed_local(),
+        Command::Upgrade(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Run(c) => c.run().boxed_local(),
         Command::Drain(c) => c.run().boxed_local(),
         Command::Cordon(c) => c.run().boxed_local(),
         Command::Uncordon(c) => c.run().boxed_local(),
         Command::Reboot(c) => c.run().boxed_local(),
-        Command::Leave(c) => c.run(cli.verbose).boxed_local(),
-        Command::Remove(c) => c.run(cli.verbose).boxed_local(),
+        Command::Leave(c) => c.run(machine, cli.verbose).boxed_local(),
+        Command::Remove(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Replace(c) => c.run(cli.verbose).boxed_local(),
-        Command::Reset(c) => c.run(cli.verbose).boxed_local(),
-        Command::Snapshot(c) => c.run(cli.verbose).boxed_local(),
-        Command::EnableUpdates(c) => c.run(cli.verbose).boxed_local(),
-        Command::Disable(c) => c.run(cli.verbose).boxed_local(),
+        Command::Reset(c) => c.run(machine, cli.verbose).boxed_local(),
+        Command::Snapshot(c) => c.run(machine, cli.verbose).boxed_local(),
+        Command::EnableUpdates(c) => c.run(machine, cli.verbose).boxed_local(),
+        Command::Disable(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Config(c) => return c.run(),
         Command::Image(c) => return c.run(),
-        Command::Operator(c) => c.run().boxed_local(),
-        Command::Updates(c) => c.run(cli.verbose).boxed_local(),
+        Command::Operator(c) => c.run(machine).boxed_local(),
+        Command::Updates(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Ui(c) => c.run().boxed_local(),
         Command::Completion(c) => return c.run(),
         Command::Version => {
             anstream::print!("{}", Cli::command().render_version());
             return Ok(ExitCode::SUCCESS);
         }
-        Command::Node(c) => c.run().map(Ok).boxed_local(),
+        Command::Node(c) => c.run(machine).map(Ok).boxed_local(),
         Command::NodeFilter(c) => c.run().boxed_local(),
         Command::Health(c) => c.run().boxed_local(),
         Command::Man(c) => return c.run(),

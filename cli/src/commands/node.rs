@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use engine::Machine;
 use lifecycle::job;
 
 /// Run a job from stdin (internal: smartup runs this command over SSH)
@@ -11,10 +12,17 @@ pub struct NodeCommand {
     /// User and machine that requested the job, for the audit log
     #[arg(long, value_name = "USER@MACHINE")]
     sent_by: Option<String>,
+    #[arg(skip)]
+    pub log: job::ForwardingLogWriter,
 }
 
 impl NodeCommand {
-    pub async fn run(self) -> ExitCode {
-        job::serve_job(self.sent_by.as_deref()).await
+    pub async fn run(self, machine: &Machine) -> ExitCode {
+        job::serve_job(
+            crate::local::undiscovered_host(machine),
+            &self.log,
+            self.sent_by.as_deref(),
+        )
+        .await
     }
 }

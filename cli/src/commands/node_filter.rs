@@ -12,7 +12,7 @@ pub struct NodeFilterCommand {}
 
 impl NodeFilterCommand {
     pub async fn run(self) -> Result<ExitCode> {
-        lifecycle::follow_nodes().await?;
+        lifecycle::follow_nodes(&k3s::K3sHost::local_or_recorded().await).await?;
         Ok(ExitCode::SUCCESS)
     }
 }

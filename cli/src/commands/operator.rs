@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
-use engine::{Context as _, Result};
+use engine::{Context as _, Machine, Result};
 use lifecycle::operator_image::operator_image;
 use operator::image::ImageReference;
 use operator::{ManifestOptions, PodContext};
@@ -136,7 +136,7 @@ impl From<PodArgs> for PodContext {
 /// the image that smartup builds from its own binary.
 fn image_or_default(requested: Option<ImageReference>) -> Result<ImageReference> {
     requested.map_or_else(
-        || operator_image().map(|image| image.reference().clone()),
+        || operator_image(&Machine::local()).map(|image| image.reference().clone()),
         Ok,
     )
 }
@@ -166,7 +166,7 @@ impl OperatorCommand {
         )
     }
 
-    pub async fn run(self) -> Result<ExitCode> {
+    pub async fn run(self, machine: &Machine) -> Result<ExitCode> {
         match self.command {
             OperatorAction::Manifest {
                 image,
@@ -202,11 +202,21 @@ impl OperatorCommand {
             }
             OperatorAction::RunTask {
                 unit: TaskUnitArg::Update,
-            } => operator::run_task(operator::TaskUnit::Update, lifecycle::change_k3s).await?,
+            } => Box::pin(run_task(machine, operator::TaskUnit::Update)).await?,
             OperatorAction::RunTask {
                 unit: TaskUnitArg::Check,
-            } => operator::run_task(operator::TaskUnit::Check, lifecycle::change_k3s).await?,
+            } => Box::pin(run_task(machine, operator::TaskUnit::Check)).await?,
         }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+async fn run_task(machine: &Machine, unit: operator::TaskUnit) -> Result<()> {
+    // Packages must be repairable while D-Bus is broken. Only a change of k3s requires the
+    // installation.
+    let host = crate::local::undiscovered_host(machine);
+    let host = host.rediscover().await.unwrap_or(host);
+    let change_k3s = async |task| lifecycle::change_k3s(&host.rediscover().await?, task).await;
+
+    operator::run_task(&host, unit, change_k3s).await
 }

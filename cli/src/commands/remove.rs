@@ -3,15 +3,11 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use control::hosts::local::{self, LocalRunner as _};
 use control::hosts::prompt_target;
-use control::hosts::remote::RemoteHosts;
 use control::removal::departing_host::find_departing_host;
-use control::removal::host_removal::{preview_removal, remove_host};
-use engine::{EventReporter, Result};
-use lifecycle::job::DryRun;
-use lifecycle::job::removal::RemoveNode;
-use lifecycle::removal::node::RemovalPart;
+use control::removal::host_removal::remove_host;
+use control::target::Scope;
+use engine::{EventReporter, Machine, Result};
 use serde::Serialize;
 
 use super::args::{ReachArgs, RemovalArgs};
@@ -50,14 +46,26 @@ struct RemoveResult<'a> {
 }
 
 impl RemoveCommand {
-    pub async fn run(self, verbose: u8) -> Result<ExitCode> {
-        if self.removal.dry_run.enabled {
-            return self.reach.output.print_dry_run(self.preview().await);
+    pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
+        let dry_run = self.removal.dry_run.enabled;
+        let hosts = self
+            .reach
+            .hosts(machine, Scope::ConfigOrLocal, dry_run, verbose)
+            .await?;
+        let remove = async |reporter: EventReporter| {
+            let host = find_departing_host(&*hosts, &self.host).await?;
+            remove_host(&*hosts, &host, self.removal.options(), &reporter).await
+        };
+        if dry_run {
+            return self
+                .reach
+                .output
+                .print_dry_run(remove(EventReporter::default()).await);
         }
-        let remote = self.reach.load_remote()?;
+
         if !self.removal.confirm.yes {
             output::require_confirmation(
-                &prompt_target::cluster(remote.as_ref()),
+                &prompt_target::cluster(&*hosts),
                 &format!(
                     "This removes {} from the cluster. The node's local k3s data will be lost.\n",
                     self.host
@@ -65,10 +73,7 @@ impl RemoveCommand {
             )?;
         }
         let progress = ProgressDisplay::start(self.reach.output.events, verbose > 0, false);
-        let done = match &remote {
-            Some(remote) => self.remove_over_ssh(remote, &progress.reporter()).await,
-            None => self.remove_locally(&progress).await,
-        };
+        let done = remove(progress.reporter()).await;
         progress.finish().await;
         let removal = done.map(|changes| RemoveResult {
             host: &self.host,
@@ -83,41 +88,5 @@ impl RemoveCommand {
                 }
             })?;
         Ok(ExitCode::SUCCESS)
-    }
-
-    async fn remove_locally(&self, progress: &ProgressDisplay) -> Result<Vec<String>> {
-        let mut done = progress.run(self.local_job()).await?;
-        if !done.is_empty() {
-            done.push(format!(
-                "If {} is still running, run `smartup reset --removed` on that host.",
-                self.host
-            ));
-        }
-        Ok(done)
-    }
-
-    async fn remove_over_ssh(
-        &self,
-        remote: &RemoteHosts,
-        reporter: &EventReporter,
-    ) -> Result<Vec<String>> {
-        let host = find_departing_host(remote, &self.host).await?;
-        remove_host(remote, &host, self.removal.options(), reporter).await
-    }
-
-    async fn preview(&self) -> Result<Vec<String>> {
-        let Some(remote) = self.reach.target.load_remote(false)? else {
-            return local::query(DryRun(self.local_job())).await;
-        };
-        let host = find_departing_host(&remote, &self.host).await?;
-        preview_removal(&remote, &host, self.removal.options()).await
-    }
-
-    fn local_job(&self) -> RemoveNode {
-        RemoveNode {
-            identifiers: vec![self.host.clone()],
-            options: self.removal.options(),
-            part: RemovalPart::All,
-        }
     }
 }

@@ -6,8 +6,6 @@ use std::process::ExitCode;
 use clap::Args;
 use cluster::SshHost;
 use control::hosts::prompt_target;
-use control::hosts::remote::RemoteHosts;
-use control::removal::host_removal::{DepartingHost, remove_host};
 use control::removal::replacement::ReplacementPlan;
 use engine::Result;
 use serde::Serialize;
@@ -15,7 +13,7 @@ use serde::Serialize;
 use super::args::RemovalArgs;
 use super::connect::ConnectArgs;
 use super::target::ConfigFileArgs;
-use crate::output::{self, OutputArgs, ProgressDisplay};
+use crate::output::{self, OutputArgs};
 
 /// Replace a node with a new host
 ///
@@ -58,22 +56,16 @@ impl ReplaceCommand {
         let remote = self.connect.load_hosts(&self.config.path(), !dry_run)?;
         let (options, progress) = (self.removal.options(), self.output.progress(verbose));
         let plan = Box::pin(ReplacementPlan::new(remote, &self.old, &self.new, options)).await?;
-        if dry_run {
-            let changes = Box::pin(plan.preview(progress)).await;
-            return self.output.print_dry_run(changes);
-        }
-        if !self.removal.confirm.yes {
+        if !dry_run && !self.removal.confirm.yes {
             let target = prompt_target::config(&self.config.path());
             output::require_confirmation(&target, &self.question(&plan))?;
         }
-        let remove_host = async |remote: &RemoteHosts, host: &DepartingHost| {
-            let display = ProgressDisplay::start(self.output.events, verbose > 0, false);
-            let changes = remove_host(remote, host, options, &display.reporter()).await;
-            display.finish().await;
-            changes
-        };
-        let replacement = plan.prepare()?;
-        let done = Box::pin(replacement.run(progress, remove_host)).await;
+
+        let done = Box::pin(plan.run(progress)).await;
+        if dry_run {
+            return self.output.print_dry_run(done);
+        }
+
         let result = done.map(|changes| ReplaceResult {
             old: self.old.as_str(),
             new: self.new.as_str(),

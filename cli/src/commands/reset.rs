@@ -1,26 +1,21 @@
 //! `smartup reset`: reverts smartup's changes on this host or on all hosts of a cluster config.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
 use clap::Args;
-use cluster::Role;
-use control::hosts::local::{self, LocalRunner as _};
 use control::hosts::prompt_target;
 use control::hosts::remote::RemoteHosts;
 use control::hosts::rollout::HostResult;
-use control::removal::cluster_reset::{preview_cluster_reset, reset_hosts, survey_for_reset};
+use control::removal::cluster_reset::{reset_hosts, survey_for_reset};
+use control::removal::local_reset::reset_this_host;
 use control::target::Scope;
-use engine::{EventReporter, Host, Result, UndoneChange};
-use lifecycle::Membership;
-use lifecycle::job::DryRun;
+use engine::{Machine, Result};
 use lifecycle::job::removal::ResetHost;
-use lifecycle::removal::reset::{ResetMode, check_departure, describe_change};
-use tokio_util::sync::CancellationToken;
+use lifecycle::removal::reset::ResetMode;
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs};
 use crate::exit::report_code;
-use crate::local::JobRunner;
+use crate::local::this_host;
 use crate::output;
 use crate::output::reset::{describe_host_reset, describe_reset};
 
@@ -69,20 +64,21 @@ pub struct ResetCommand {
 }
 
 impl ResetCommand {
-    pub async fn run(self, verbose: u8) -> Result<ExitCode> {
-        if self.dry_run.enabled {
-            return self.reach.output.print_dry_run(self.preview().await);
-        }
-        match self.reach.load_remote_in(self.scope())? {
-            Some(remote) => self.reset_all(&remote, verbose).await,
-            None => self.reset_locally(verbose).await,
+    pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
+        let hosts = self
+            .reach
+            .hosts(machine, self.scope(), self.dry_run.enabled, verbose)
+            .await?;
+        match hosts.config() {
+            Some(remote) => self.reset_all(remote, verbose).await,
+            None => self.reset_locally(machine, verbose).await,
         }
     }
 
     async fn reset_all(&self, remote: &RemoteHosts, verbose: u8) -> Result<ExitCode> {
         let hosts = survey_for_reset(remote).await?;
         let names: Vec<&str> = hosts.iter().map(|host| host.spec.host.as_str()).collect();
-        if !self.confirm.yes {
+        if !self.confirm.yes && !self.dry_run.enabled {
             output::require_confirmation(
                 &prompt_target::config(&remote.file),
                 &format!(
@@ -95,6 +91,14 @@ impl ResetCommand {
         }
         let progress = self.reach.output.progress(verbose);
         let results = reset_hosts(remote, &hosts, self.packages, progress).await;
+        if self.dry_run.enabled {
+            return self
+                .reach
+                .output
+                .print_dry_run(results.map(|_| remote.planned()));
+        }
+
+        let results = results?;
         let succeeded = HostResult::all_succeeded(&results);
         self.reach.output.print(Ok(results), |all| {
             HostResult::describe_all(all, describe_host_reset)
@@ -102,28 +106,20 @@ impl ResetCommand {
         Ok(report_code(succeeded))
     }
 
-    async fn reset_locally(self, verbose: u8) -> Result<ExitCode> {
-        let done = self.confirm_and_reset(verbose).await;
+    async fn reset_locally(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
+        let host = this_host(
+            machine,
+            self.dry_run.enabled,
+            self.reach.output.progress(verbose),
+        )
+        .await?;
+        let reset = reset_this_host(&host, self.local_job(), self.confirm.yes);
+
+        let Some(done) = reset.await.transpose() else {
+            return self.reach.output.print_dry_run(Ok(host.planned()));
+        };
         self.reach.output.print(done, |all| describe_reset(all))?;
         Ok(ExitCode::SUCCESS)
-    }
-
-    async fn confirm_and_reset(&self, verbose: u8) -> Result<Vec<UndoneChange>> {
-        let (quiet, stop) = (EventReporter::default(), CancellationToken::new());
-        let host = Host::open(quiet, stop, Duration::ZERO).await?;
-        if host.journal.entries().is_empty() {
-            anstream::eprintln!("warning: smartup has made no changes on this host");
-        } else {
-            if !self.force {
-                check_departure(&host).await?;
-            }
-            if !self.confirm.yes {
-                confirm_reset(&host, self.removed)?;
-            }
-        }
-        JobRunner::new(&self.reach.output, verbose)
-            .run(self.local_job())
-            .await
     }
 
     fn scope(&self) -> Scope {
@@ -147,37 +143,4 @@ impl ResetCommand {
         };
         ResetHost { packages, mode }
     }
-
-    async fn preview(&self) -> Result<Vec<String>> {
-        let Some(remote) = self.reach.target.load_remote_in(self.scope(), false)? else {
-            return local::query(DryRun(self.local_job())).await;
-        };
-        preview_cluster_reset(&remote, self.packages).await
-    }
-}
-
-fn confirm_reset(host: &Host, removed: bool) -> Result<()> {
-    let entries = host.journal.entries();
-    let stays_member = k3s::Installation::is_adopted() && !removed;
-    let effect = if stays_member {
-        "keeps k3s and its data"
-    } else {
-        "removes this host from the cluster"
-    };
-    let mut text = format!(
-        "This {effect} and reverts {}:\n",
-        cluster::pluralize(entries.len(), "change")
-    );
-    for entry in entries.iter().rev() {
-        text.push_str("  ");
-        text.push_str(&describe_change(&entry.undo));
-        text.push('\n');
-    }
-    if !stays_member && Membership::load()?.is_some_and(|m| m.role == Role::Server) {
-        text.push_str(
-            "This host is a server, and a reset does not remove its etcd member.\n\
-             To remove the server from a running cluster, run `smartup leave` instead.\n",
-        );
-    }
-    output::require_confirmation(&prompt_target::hosts(None), &text)
 }

@@ -7,28 +7,26 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use cluster::{AgeRecipient, JoinCredentials, JoinToken};
 use control::config::input::read_secret;
-use control::hosts::local::{self, LocalRunner as _};
+use control::hosts::local::LocalHost;
 use control::hosts::prompt_target;
 use control::restore::snapshot_restore::SnapshotRestore;
 use control::restore::snapshots::{
     SnapshotList, SnapshotRow, list_snapshots, read_recipients, run_backup, save_snapshots,
 };
 use control::target::Scope;
-use engine::Result;
 use engine::platform::require_linux;
+use engine::{Machine, Result};
 use fleet::protocol::WireSecret;
 use k3s::SnapshotName;
 use lifecycle::format_table;
-use lifecycle::job::DryRun;
 use lifecycle::job::snapshot::{BackUp, RejoinCluster, SaveSnapshot, StopForRestore};
 use lifecycle::snapshot::{BackupReport, ListedSnapshot, TokenStorage};
 use serde::Serialize;
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs, parse_duration};
 use crate::exit;
-use crate::local::JobRunner;
-use crate::output::{self, OutputArgs, Terminal};
-use crate::signals::stop_on_signal;
+use crate::local::this_host;
+use crate::output::{self, OutputArgs};
 
 /// Save and restore etcd snapshots
 ///
@@ -147,7 +145,7 @@ struct RestoreCommand {
     /// snapshot or its stored server token is encrypted
     #[arg(long, value_name = "FILE")]
     identity: Option<PathBuf>,
-    /// Permanently lost server to leave out of the restore (repeatable). The server must remain
+    /// Permanently lost host to leave out of the restore (repeatable). A server must remain
     /// powered off until you reinstall it
     #[arg(long, value_name = "HOST", conflicts_with = "local")]
     without: Vec<String>,
@@ -216,13 +214,13 @@ struct RejoinCommand {
 }
 
 impl SnapshotCommand {
-    pub async fn run(self, verbose: u8) -> Result<ExitCode> {
+    pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
         match self.command {
-            SnapshotAction::Save(c) => c.run().await,
-            SnapshotAction::List(c) => c.run().await,
-            SnapshotAction::Restore(c) => Box::pin(c.run(verbose)).await,
-            SnapshotAction::Stop(c) => c.run(verbose).await,
-            SnapshotAction::Rejoin(c) => c.run(verbose).await,
+            SnapshotAction::Save(c) => c.run(machine).await,
+            SnapshotAction::List(c) => c.run(machine).await,
+            SnapshotAction::Restore(c) => Box::pin(c.run(machine, verbose)).await,
+            SnapshotAction::Stop(c) => c.run(machine, verbose).await,
+            SnapshotAction::Rejoin(c) => c.run(machine, verbose).await,
         }
     }
 }
@@ -263,9 +261,9 @@ fn print_snapshots(list: SnapshotList, output: &OutputArgs) -> Result<ExitCode> 
 }
 
 impl SaveCommand {
-    async fn run(self) -> Result<ExitCode> {
+    async fn run(self, machine: &Machine) -> Result<ExitCode> {
         if self.upload {
-            return self.run_upload().await;
+            return self.run_upload(machine).await;
         }
         let from_file = self.recipients_file.as_deref().map(read_recipients);
         let mut recipients = from_file.transpose()?.unwrap_or_default();
@@ -274,26 +272,35 @@ impl SaveCommand {
             name: self.name,
             recipients,
         };
-        let (dry_run, output) = (self.dry_run.enabled, &self.reach.output);
-        match self.reach.target.load_remote(!dry_run)? {
-            None if dry_run => output.print_dry_run(local::query(DryRun(job)).await),
-            Some(remote) if dry_run => {
-                remote.survey(remote.cluster.servers()).await?;
-                output.print_dry_run(remote.preview(remote.cluster.servers(), &DryRun(job)).await)
-            }
-            remote => print_snapshots(save_snapshots(remote.as_ref(), job).await?, output),
+
+        let hosts = self
+            .reach
+            .hosts(machine, Scope::ConfigOrLocal, self.dry_run.enabled, 0)
+            .await?;
+        let saved = save_snapshots(&*hosts, job).await;
+        if hosts.is_dry_run() {
+            return self
+                .reach
+                .output
+                .print_dry_run(saved.map(|_| hosts.planned()));
         }
+        print_snapshots(saved?, &self.reach.output)
     }
 
-    async fn run_upload(&self) -> Result<ExitCode> {
-        let (if_due, dry_run) = (self.if_due, self.dry_run.enabled);
-        let (job, scope) = (BackUp { if_due }, Scope::local_if(if_due));
-        let remote = self.reach.target.load_remote_in(scope, !dry_run)?;
-        if dry_run {
-            let changes = run_backup(remote.as_ref(), DryRun(job)).await;
-            return self.reach.output.print_dry_run(changes);
+    async fn run_upload(&self, machine: &Machine) -> Result<ExitCode> {
+        let if_due = self.if_due;
+        let hosts = self
+            .reach
+            .hosts(machine, Scope::local_if(if_due), self.dry_run.enabled, 0)
+            .await?;
+        let done = run_backup(&*hosts, BackUp { if_due }).await;
+        if hosts.is_dry_run() {
+            return self
+                .reach
+                .output
+                .print_dry_run(done.map(|_| hosts.planned()));
         }
-        let done = run_backup(remote.as_ref(), job).await;
+
         let report = done.as_ref().ok().and_then(Option::as_ref);
         let complete = report.is_none_or(|report| report.failures.is_empty());
         self.reach.output.print(done, |report| match report {
@@ -316,9 +323,12 @@ impl SaveCommand {
 }
 
 impl ListSnapshotsCommand {
-    async fn run(self) -> Result<ExitCode> {
-        let remote = self.reach.load_remote_in(Scope::config_if(self.all))?;
-        let list = list_snapshots(remote.as_ref(), self.all).await?;
+    async fn run(self, machine: &Machine) -> Result<ExitCode> {
+        let hosts = self
+            .reach
+            .hosts(machine, Scope::config_if(self.all), false, 0)
+            .await?;
+        let list = list_snapshots(&*hosts, self.all).await?;
         print_snapshots(list, &self.reach.output)
     }
 }
@@ -332,7 +342,7 @@ struct RestoreReport {
 }
 
 impl RestoreCommand {
-    async fn run(self, verbose: u8) -> Result<ExitCode> {
+    async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
         let token = self
             .token_file
             .as_ref()
@@ -347,16 +357,15 @@ impl RestoreCommand {
             without: self.without,
             allow_other_cluster: self.allow_other_cluster,
             confirmed: self.confirm.yes,
-            dry_run: self.dry_run,
             timeout: self.timeout,
             progress: output.progress(verbose),
         };
-        let done = if let Some(remote) = self.reach.target.load_remote_in(scope, !self.dry_run)? {
-            Box::pin(restore.restore_cluster(remote, token, stop_on_signal)).await
-        } else {
-            let runner = JobRunner::new(output, verbose);
-            Box::pin(restore.restore_locally(token, &runner, &Terminal)).await
-        };
+
+        let hosts = self
+            .reach
+            .hosts(machine, scope, self.dry_run, verbose)
+            .await?;
+        let done = Box::pin(restore.run(&*hosts, token)).await;
         let done = done.map(|changes| RestoreReport {
             dry_run: self.dry_run,
             changes,
@@ -375,28 +384,27 @@ impl RestoreCommand {
 }
 
 impl StopCommand {
-    async fn run(self, verbose: u8) -> Result<ExitCode> {
+    async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
         require_linux("smartup snapshot stop")?;
-        if self.dry_run.enabled {
-            let changes = local::query(DryRun(StopForRestore)).await;
-            return self.output.print_dry_run(changes);
-        }
-        if !self.confirm.yes {
+        let host = this_host(machine, self.dry_run.enabled, self.output.progress(verbose)).await?;
+        if !self.confirm.yes && !host.is_dry_run() {
             output::require_confirmation(
-                &prompt_target::hosts(None),
+                &prompt_target::hosts(&host),
                 "This stops k3s on this server. k3s remains stopped, even after a reboot, until \
                  you run `smartup snapshot rejoin`.\n",
             )?;
         }
-        let done = JobRunner::new(&self.output, verbose)
-            .run(StopForRestore)
-            .await;
-        print_done(done, &self.output)
+
+        print_done(
+            &host,
+            host.change(&host.spec, &StopForRestore).await,
+            &self.output,
+        )
     }
 }
 
 impl RejoinCommand {
-    async fn run(self, verbose: u8) -> Result<ExitCode> {
+    async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
         require_linux("smartup snapshot rejoin")?;
         let join_token = self
             .join_token_file
@@ -409,15 +417,22 @@ impl RejoinCommand {
             finish: true,
             timeout: self.timeout,
         };
-        if self.dry_run.enabled {
-            return self.output.print_dry_run(local::query(DryRun(job)).await);
-        }
-        let done = JobRunner::new(&self.output, verbose).run(job).await;
-        print_done(done, &self.output)
+
+        let host = this_host(machine, self.dry_run.enabled, self.output.progress(verbose)).await?;
+        print_done(&host, host.change(&host.spec, &job).await, &self.output)
     }
 }
 
-fn print_done(done: Result<Vec<String>>, output: &OutputArgs) -> Result<ExitCode> {
+fn print_done(
+    host: &LocalHost,
+    done: Result<Option<Vec<String>>>,
+    output: &OutputArgs,
+) -> Result<ExitCode> {
+    let done = done.map(|changes| changes.unwrap_or_else(|| host.planned()));
+    if host.is_dry_run() {
+        return output.print_dry_run(done);
+    }
+
     output.print(done.map(|changes| DoneReport { changes }), |all| {
         all.changes.join("\n")
     })?;

@@ -4,11 +4,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use cluster::json::{lenient, read_or_default};
 use engine::Result;
 use lifecycle::job::host::GetStatus;
-use lifecycle::status::{self, HostStatus};
-use serde::Deserialize;
+use lifecycle::status::{self, StatusReport};
 use serde_json::{Value, json};
 
 use super::target::TargetArgs;
@@ -50,7 +48,8 @@ impl StatusCommand {
         loop {
             let code = match &remote {
                 None => {
-                    let report = status::gather_status(stop.clone()).await?;
+                    let k3s = k3s::K3sHost::local_or_recorded().await;
+                    let report = status::gather_status(&k3s, stop.clone()).await?;
                     self.clear_screen();
                     output::print_data(&report, self.format.output, status::render_status)?;
                     exit::report_code(report.is_api_reachable())
@@ -80,77 +79,40 @@ impl StatusCommand {
 
     fn print_all(
         &self,
-        responses: Vec<(&cluster::HostSpec, Result<HostStatus>)>,
+        responses: Vec<(&cluster::HostSpec, Result<StatusReport>)>,
     ) -> Result<ExitCode> {
-        let all: Vec<(&str, Result<HostStatus, String>)> = responses
+        let all: Vec<(&str, Result<StatusReport, String>)> = responses
             .into_iter()
             .map(|(host, status)| (host.host.as_str(), status.map_err(|e| e.chain())))
             .collect();
         let data: Vec<Value> = all
             .iter()
             .map(|(host, status)| match status {
-                Ok(status) => json!({ "host": host, "report": status.report }),
+                Ok(status) => json!({ "host": host, "report": status }),
                 Err(error) => json!({ "host": host, "error": error }),
             })
             .collect();
         output::print_data(&data, self.format.output, |_| describe_all(&all))?;
         Ok(exit::report_code(all.iter().all(|(_, status)| {
-            status.as_ref().is_ok_and(|status| {
-                read_or_default::<ReportSummary>(&status.report)
-                    .api
-                    .reachable
-            })
+            status.as_ref().is_ok_and(StatusReport::is_api_reachable)
         })))
     }
-}
-
-/// The fields of a host's status report that determine the exit code of `smartup status`, and which
-/// host's view of the cluster is printed.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ReportSummary {
-    #[serde(deserialize_with = "lenient")]
-    api: ApiSummary,
-    #[serde(deserialize_with = "lenient")]
-    host: HostSummary,
-}
-
-/// The `api` section of a host's status report, reduced to whether the Kubernetes API is reachable.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ApiSummary {
-    #[serde(deserialize_with = "lenient")]
-    reachable: bool,
-}
-
-/// The `host` section of a host's status report, reduced to the role (server or agent) and whether
-/// the host is a witness.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct HostSummary {
-    #[serde(deserialize_with = "lenient")]
-    role: String,
-    #[serde(deserialize_with = "lenient")]
-    witness: bool,
 }
 
 /// Formats the output of `smartup status`: the status of the cluster, followed by the status of
 /// each host. The cluster status comes from a server that is not a witness if possible, because a
 /// witness or an agent node can be outside the subnet of the VIP.
-fn describe_all(all: &[(&str, Result<HostStatus, String>)]) -> String {
-    let statuses: Vec<&HostStatus> = all
+fn describe_all(all: &[(&str, Result<StatusReport, String>)]) -> String {
+    let statuses: Vec<&StatusReport> = all
         .iter()
         .filter_map(|(_, status)| status.as_ref().ok())
         .collect();
-    let best = statuses.iter().min_by_key(|status| {
-        let ReportSummary { host, .. } = read_or_default(&status.report);
-        (host.role != "server", host.witness)
-    });
-    let mut text: Vec<String> = best.iter().map(|t| t.cluster.clone()).collect();
+    let best = statuses.iter().min_by_key(|status| status.view_rank());
+    let mut text: Vec<String> = best.iter().map(|t| status::format_cluster(t)).collect();
     for (host, status) in all {
         text.push(String::new());
         text.push(match status {
-            Ok(status) => status.host.clone(),
+            Ok(status) => status::format_host(status, "HOST  "),
             Err(error) => format!("HOST   {host}: {error}"),
         });
     }

@@ -3,9 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use control::console::ProgressOptions;
 use control::hosts::remote::RemoteHosts;
+use control::hosts::set::HostSet;
 use control::target::{Environment, Scope, Target, config_path};
-use engine::{Error, Result};
+use engine::{Error, Machine, Result};
 
 use super::connect::ConnectArgs;
 
@@ -48,12 +50,17 @@ pub struct TargetArgs {
     local: bool,
     #[command(flatten)]
     connect: Option<ConnectArgs>,
+    #[arg(skip)]
+    default_connect: ConnectArgs,
 }
 
 impl TargetArgs {
     /// Returns the SSH flags of the command, or their defaults if no SSH flag is set.
     pub fn connect(&self) -> ConnectArgs {
-        self.connect.clone().unwrap_or_default()
+        self.connect
+            .as_ref()
+            .unwrap_or(&self.default_connect)
+            .clone()
     }
 
     /// Determines what the command acts on: a cluster config, a kubeconfig or this host. `scope`
@@ -83,6 +90,23 @@ impl TargetArgs {
                 .hint("pass `-f FILE`, or remove the SSH options"));
         }
         Ok(target)
+    }
+
+    /// Returns the hosts of the cluster config, or only this host. A read-only command is a dry run.
+    ///
+    /// # Errors
+    /// Fails if there is no target, or if the cluster config is unreadable or invalid.
+    pub async fn hosts(
+        &self,
+        machine: &Machine,
+        scope: Scope,
+        dry_run: bool,
+        progress: ProgressOptions,
+    ) -> Result<Box<dyn HostSet>> {
+        Ok(match self.load_remote_in(scope, !dry_run)? {
+            Some(remote) => Box::new(remote),
+            None => Box::new(crate::local::this_host(machine, dry_run, progress).await?),
+        })
     }
 
     /// Loads the hosts of the cluster config. Returns `None` if the target is this host. If `keep`

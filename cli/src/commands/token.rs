@@ -8,14 +8,12 @@ use cluster::JoinCredentials;
 use control::config::input::read_secret;
 use control::hosts::prompt_target;
 use control::hosts::rollout::HostResult;
-use control::secrets::local_rotation::{RotationReport, preview_local_rotation, rotate_locally};
-use control::secrets::token_rotation::{preview_rotation, rotate_tokens};
+use control::secrets::token_rotation::{RotationReport, rotate_tokens};
 use control::target::Scope;
-use engine::Result;
+use engine::{Machine, Result};
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs};
 use super::token_create::CreateTokenCommand;
-use crate::local::JobRunner;
 use crate::{exit, output};
 
 /// Create join tokens, and rotate the server and agent tokens
@@ -84,34 +82,28 @@ fn describe_rotation(report: &RotationReport) -> String {
 }
 
 impl TokenCommand {
-    pub async fn run(self, verbose: u8) -> Result<ExitCode> {
+    pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
         match self.action {
-            TokenAction::Create(create) => create.run().await,
-            TokenAction::Rotate(rotate) => rotate.run(verbose).await,
+            TokenAction::Create(create) => create.run(machine).await,
+            TokenAction::Rotate(rotate) => rotate.run(machine, verbose).await,
         }
     }
 }
 
 impl RotateCommand {
-    async fn run(self, verbose: u8) -> Result<ExitCode> {
+    async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
         let join_token = match &self.join_token_file {
             Some(file) => Some(JoinCredentials::parse(&read_secret(file, "join token")?)?),
             None => None,
         };
         let scope = Scope::local_if(join_token.is_some());
         let dry_run = self.dry_run.enabled;
-        let remote = self.reach.target.load_remote_in(scope, !dry_run)?;
-        if dry_run {
-            let changes = match &remote {
-                Some(remote) => preview_rotation(remote).await,
-                None => preview_local_rotation(join_token).await,
-            };
-            return self.reach.output.print_dry_run(changes);
-        }
-        if !self.confirm.yes {
+        let hosts = self.reach.hosts(machine, scope, dry_run, verbose).await?;
+
+        if !self.confirm.yes && !dry_run {
             output::require_confirmation(
-                &prompt_target::hosts(remote.as_ref()),
-                if remote.is_some() {
+                &prompt_target::hosts(&*hosts),
+                if hosts.config().is_some() {
                     "This rotates the server token and the agent token, and restarts k3s on all \
                  hosts, one server at a time.\n"
                 } else {
@@ -119,14 +111,15 @@ impl RotateCommand {
                 },
             )?;
         }
-        let report = match &remote {
-            Some(remote) => rotate_tokens(remote).await.map(|hosts| RotationReport {
-                hosts,
-                pending_servers: Vec::new(),
-            }),
-            None => rotate_locally(join_token, &JobRunner::new(&self.reach.output, verbose)).await,
-        };
-        let succeeded = report.iter().all(|r| HostResult::all_succeeded(&r.hosts));
+
+        let report = rotate_tokens(&*hosts, join_token).await;
+        if dry_run {
+            return self
+                .reach
+                .output
+                .print_dry_run(report.map(|_| hosts.planned()));
+        }
+        let succeeded = report.iter().all(RotationReport::succeeded);
         self.reach.output.print(report, describe_rotation)?;
         Ok(exit::report_code(succeeded))
     }

@@ -5,11 +5,13 @@ use std::process::ExitCode;
 
 use clap::Args;
 use cluster::{JoinCredentials, Role};
-use control::secrets::join_tokens::{create_join_token, preview_join_token};
+use control::console::ProgressOptions;
+use control::secrets::join_tokens::create_join_token;
 use engine::platform::require_linux;
-use engine::{Error, Result};
+use engine::{Error, Machine, Result};
 
 use super::args::{DryRunArgs, RoleArg};
+use crate::local::this_host;
 use crate::output::{OutputFormat, print_dry_run};
 
 /// Create a join token for a new node
@@ -45,7 +47,7 @@ pub struct CreateTokenCommand {
 }
 
 impl CreateTokenCommand {
-    pub async fn run(self) -> Result<ExitCode> {
+    pub async fn run(self, machine: &Machine) -> Result<ExitCode> {
         require_linux("smartup token create")?;
         let role = Role::from(self.role);
         if role == Role::Agent && !self.node_ip.is_empty() {
@@ -54,11 +56,11 @@ impl CreateTokenCommand {
                     .hint("omit --node-ip, because agent nodes do not connect to etcd"),
             );
         }
-        if self.dry_run.enabled {
-            let changes = preview_join_token(role, &self.node_ip).await?;
-            return print_dry_run(changes, OutputFormat::Table);
-        }
-        let join_token = create_join_token(role, &self.node_ip).await?;
+
+        let host = this_host(machine, self.dry_run.enabled, ProgressOptions::default()).await?;
+        let Some(join_token) = create_join_token(&host, role, &self.node_ip).await? else {
+            return print_dry_run(host.planned(), OutputFormat::Table);
+        };
         println!("{}", join_token.expose()?);
         anstream::eprintln!("{}", describe_join_token(&join_token));
         Ok(ExitCode::SUCCESS)

@@ -1,18 +1,19 @@
 //! `smartup upgrade`: upgrades k3s on this host or on all hosts of a cluster config.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use cluster::K3sMirror;
+use cluster::{K3sMirror, K3sVersion};
 use control::apply::setup::confirm_changes;
+use control::console::HostProgress;
+use control::hosts::deployment::{Deployment, Goal};
 use control::hosts::prompt_target;
-use control::hosts::remote::RemoteHosts;
-use control::upgrade::cluster_upgrade::ClusterUpgrade;
-use control::upgrade::local_upgrade::{LocalUpgrade, no_version_error};
+use control::hosts::set::HostSet;
+use control::upgrade::cluster_upgrade::{ClusterUpgrade, UpgradeReport};
 use control::upgrade::upgrade_releases::OfferedReleases;
-use engine::{Result, RunSummary};
+use engine::{Error, Machine, Result, RunSummary};
 use lifecycle::job::upgrade::UpgradeResult;
 use serde_json::json;
 
@@ -21,7 +22,7 @@ use super::local_run::print_host_done_event;
 use super::target::TargetArgs;
 use crate::exit;
 use crate::output::setup_report::{plan_exit_code, print_report};
-use crate::output::{self, OutputArgs, OutputFormat, ProgressDisplay};
+use crate::output::{self, OutputArgs, OutputFormat};
 
 /// Upgrade k3s on all hosts or on this host
 ///
@@ -101,40 +102,58 @@ pub struct UpgradeCommand {
 }
 
 impl UpgradeCommand {
-    pub async fn run(self, verbose: u8) -> Result<ExitCode> {
+    pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
         if !self.confirm.yes && !self.dry_run {
             output::require_terminal()?;
         }
-        let remote = self
-            .target
-            .load_remote(!self.dry_run)?
-            .map(RemoteHosts::with_files)
-            .transpose()?;
-        let releases = match (&self.to, &self.k3s_binary, &remote) {
-            (Some(to), ..) => OfferedReleases::of_version(to, self.k3s_mirror.clone()).await?,
-            (None, Some(path), _) => OfferedReleases::of_path(path).await?,
-            (None, None, Some(remote)) => OfferedReleases::of_config(remote).await?,
-            (None, None, None) => return Err(no_version_error()),
-        };
-        match remote {
-            Some(remote) => self.upgrade_cluster(remote, releases, verbose).await,
-            None => self.upgrade_locally(releases, verbose).await,
-        }
-    }
 
-    async fn upgrade_locally(&self, releases: OfferedReleases, verbose: u8) -> Result<ExitCode> {
-        let upgrade = LocalUpgrade::plan(releases).await?;
-        let version = &upgrade.version;
-        if !self.confirm.yes && !self.dry_run {
+        let progress = self.output.progress(verbose);
+        let hosts: Box<dyn HostSet> = match self.target.load_remote(!self.dry_run)? {
+            Some(remote) => Box::new(Deployment::new(remote, Goal::Hosts)?),
+            None => Box::new(crate::local::this_host(machine, self.dry_run, progress).await?),
+        };
+        let releases = match (&self.to, &self.k3s_binary, hosts.config()) {
+            (Some(to), ..) => OfferedReleases::of_version(to, self.k3s_mirror.clone()).await?,
+            (None, Some(path), _) => {
+                OfferedReleases::of_path(&engine::Machine::local(), path).await?
+            }
+            (None, None, Some(remote)) => OfferedReleases::of_config(remote).await?,
+            (None, None, None) => {
+                return Err(Error::invalid("no k3s version specified")
+                    .hint("pass `--to VERSION` or `--k3s-binary PATH`"));
+            }
+        };
+
+        let version = releases.target.clone();
+        if hosts.is_local() && !self.confirm.yes && !self.dry_run {
             output::require_confirmation(
-                &prompt_target::hosts(None),
+                &prompt_target::hosts(&*hosts),
                 &format!("This installs k3s {version} on this host and restarts k3s.\n"),
             )?;
         }
-        let progress = ProgressDisplay::start(self.output.events, verbose > 0, self.dry_run);
-        let (drain, timeout) = (!self.no_drain, self.timeout.unwrap_or(DEFAULT_TIMEOUT));
-        let done = upgrade.run(&progress, self.dry_run, drain, timeout).await;
-        progress.finish().await;
+        let confirm = |changes: &[String]| {
+            let prompt = |remote| confirm_changes(remote, changes, "smartup upgrade --dry-run");
+            self.confirm.yes || hosts.config().is_none_or(prompt)
+        };
+
+        let upgrade = ClusterUpgrade {
+            dry_run: self.dry_run,
+            drain: !self.no_drain,
+            health_checks: !self.no_health_checks,
+            timeout: self.timeout,
+            // Nodes are drained one at a time, unless the user knows that the cluster has room.
+            parallel_drains: self.target.connect().parallel.map_or(1, usize::from),
+            progress,
+        };
+        let report = Box::pin(upgrade.run(&*hosts, releases, confirm)).await?;
+
+        match hosts.config().zip(report.progress.as_deref()) {
+            Some((remote, progress)) => self.print_hosts(&report, progress, &remote.file, &version),
+            None => self.print_local(report.into_result(), &version),
+        }
+    }
+
+    fn print_local(&self, done: Result<UpgradeResult>, version: &K3sVersion) -> Result<ExitCode> {
         if self.output.events.is_some() {
             print_host_done_event(done.as_ref().map(|result| result.summary), self.dry_run);
         }
@@ -159,34 +178,15 @@ impl UpgradeCommand {
         Ok(exit::success_code(self.exit_code, changed > 0))
     }
 
-    async fn upgrade_cluster(
+    fn print_hosts(
         &self,
-        mut remote: RemoteHosts,
-        releases: OfferedReleases,
-        verbose: u8,
+        report: &UpgradeReport,
+        progress: &dyn HostProgress,
+        file: &Path,
+        target: &K3sVersion,
     ) -> Result<ExitCode> {
-        let target = releases.target.clone();
-        let upgrade = ClusterUpgrade {
-            dry_run: self.dry_run,
-            drain: !self.no_drain,
-            health_checks: !self.no_health_checks,
-            timeout: self.timeout,
-            // Nodes are drained one at a time, unless the user knows that the cluster has room.
-            parallel_drains: self.target.connect().parallel.map_or(1, usize::from),
-            progress: self.output.progress(verbose),
-        };
-        let confirm = |remote: &RemoteHosts, changes: &[String]| {
-            self.confirm.yes || confirm_changes(remote, changes, "smartup upgrade --dry-run")
-        };
-        let report = upgrade.run(&mut remote, releases, confirm).await?;
-        let (results, file) = (report.results(), &remote.file);
-        let code = print_report(
-            &self.output,
-            &results,
-            &*report.progress,
-            self.dry_run,
-            file,
-        )?;
+        let results = report.results();
+        let code = print_report(&self.output, &results, progress, self.dry_run, file)?;
         let is_text =
             self.output.events.is_none() && self.output.format.output == OutputFormat::Table;
         if self.dry_run && is_text {
@@ -202,7 +202,3 @@ impl UpgradeCommand {
         Ok(plan_exit_code(code, self.exit_code, &results))
     }
 }
-
-/// The default of `--timeout` for an upgrade of the local host. `smartup apply` has the same
-/// default.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);

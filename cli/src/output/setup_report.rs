@@ -165,7 +165,7 @@ fn format_report(
     }
     text.extend(describe_unlisted_nodes(results, file));
     let mut counts = summarize_outcomes(results);
-    if !plan && !results.all_succeeded() {
+    if !plan && results.is_partial() {
         counts.push_str("\nRun the same command again to resume.");
     }
     text.push(counts);
@@ -202,7 +202,6 @@ mod tests {
           hint: make all servers in cluster.yaml reachable, or delete permanently lost servers from cluster.yaml
         not started: h2: cannot determine which cluster this host belongs to
         3 hosts: 2 failed, 1 not started
-        Run the same command again to resume.
         ");
         assert_eq!(
             exit_code(&orchestrator.results()),

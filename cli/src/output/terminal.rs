@@ -1,10 +1,11 @@
 //! Connects the operations of the `control` crate to the terminal.
 
 use control::console::{Console, HostProgress, ProgressOptions};
-use engine::{Error, Result};
+use engine::{Error, EventReporter, Result, RunMode};
+use futures::future::LocalBoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use super::{EventFormat, MultiHostProgress};
+use super::{EventFormat, MultiHostProgress, ProgressDisplay};
 use crate::{exit, signals};
 
 /// The console that writes to stderr, reads confirmations from stdin, and handles signals.
@@ -26,6 +27,16 @@ impl Console for Terminal {
     fn host_progress(&self, names: Vec<String>, options: ProgressOptions) -> Box<dyn HostProgress> {
         let events = options.events.then_some(EventFormat::Json);
         Box::new(MultiHostProgress::new(names, events, options.verbose))
+    }
+
+    fn step_progress(
+        &self,
+        options: ProgressOptions,
+        mode: RunMode,
+    ) -> (EventReporter, LocalBoxFuture<'static, ()>) {
+        let events = options.events.then_some(EventFormat::Json);
+        let display = ProgressDisplay::start(events, options.verbose, mode == RunMode::DryRun);
+        (display.reporter(), Box::pin(display.finish()))
     }
 
     fn require_interactive(&self) -> Result<()> {

@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 
 use super::API_VERSION;
 use super::api::ApiKeys;
-use super::files::Manifests;
 use super::host_spec::{
     HostNodes, HostSettings, HostSpec, LocatedHost, SharedSettings, SshSpec, read_hosts,
 };
@@ -48,9 +47,9 @@ config_keys! {
         snapshots: Snapshots = optional("snapshots"),
         // `UpdatesRules::key_schema` provides the description and the schema of this key.
         updates: Option<UpdatesTable> = optional("updates"),
-        /// Paths to Kubernetes manifests that k3s applies, which can contain `HelmChart` resources. If
-        /// you remove a manifest, only `smartup apply --prune` deletes its objects.
-        manifests: Manifests = optional("manifests"),
+        /// Kubernetes manifests to apply, which can contain `HelmChart` resources. An entry is a path, or
+        /// `{source: PATH, secret: true}`. Only `smartup apply --prune` deletes objects.
+        manifests: Vec<ManifestSpec> = optional("manifests"),
         settings: HostSettings = Flatten,
         /// Settings for all hosts of one role. These settings take precedence over the top-level
         /// settings, and the settings of a host take precedence over both.
@@ -156,7 +155,7 @@ pub struct ClusterSpec {
     /// The fields of the `UpdateManager` spec that the config sets. `None` if the config does not
     /// manage the operator.
     pub updates: Option<Value>,
-    /// Manifests that k3s applies. Each manifest has a distinct Addon name.
+    /// The manifests that smartup applies through the Kubernetes API.
     pub manifests: Vec<ManifestSpec>,
     /// The addresses of all servers that run the API, for unicast VRRP. An empty list selects
     /// multicast.
@@ -315,7 +314,7 @@ fn read_root(
         snapshot_recipients: keys.snapshots.recipients,
         snapshot_schedule: keys.snapshots.schedule,
         updates,
-        manifests: keys.manifests.0,
+        manifests: keys.manifests,
         unicast: peers,
         ssh: shared.all.ssh,
         hosts: hosts.into_iter().map(|h| h.spec).collect(),

@@ -21,7 +21,7 @@ k3s:
   # Keys of the k3s config file, for all hosts. Agent nodes receive only the keys that `k3s agent` accepts.
   # config: {disable: [traefik], kubelet-arg: [max-pods=200]}
 
-# Kubernetes manifests that k3s applies. A manifest can contain HelmChart resources.
+# Kubernetes manifests that smartup applies. A manifest can contain HelmChart resources.
 # manifests: [manifests/cert-manager.yaml]
 
 # Automatic OS updates. The operator drains, patches and reboots one node at a time.

@@ -4,11 +4,11 @@ use std::path::{Component, Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::keys::{config_keys, mapping_schema, read_mapping, required, with_default};
+use super::keys::{config_keys, mapping_schema, optional, read_mapping, required, with_default};
 use super::table::{ValueReader, list_items};
-use super::tree::YamlNode;
+use super::tree::{YamlNode, YamlValue};
 use super::value::{ConfigValue, scalar_values, text_schema};
-use crate::{FileSpec, InvalidInput, ManifestSpec, addon_name};
+use crate::{FileSpec, InvalidInput, ManifestSpec};
 
 /// The directory that holds smartup's journal and state on a host.
 const STATE_DIRECTORY: &str = "/var/lib/smartup";
@@ -22,8 +22,8 @@ config_keys! {
         path: Option<HostPath> = required("path", "set `path` to an absolute path on the host"),
         /// Owner of the file, in the form USER:GROUP. Defaults to root:root.
         owner: Owner = with_default("owner", Owner("root:root".to_owned())),
-        /// Permissions of the file, in octal notation. Defaults to 0644.
-        mode: Mode = with_default("mode", Mode(0o644)),
+        /// Permissions of the file, in octal notation. Defaults to 0644, or to 0600 if `secret` is true.
+        mode: Option<Mode> = optional("mode"),
         /// If true, diffs hide the content of the file. Defaults to false.
         secret: bool = with_default("secret", false),
     }
@@ -44,11 +44,12 @@ impl ConfigValue for FileSpec {
     fn read(reader: &mut ValueReader<'_>, node: YamlNode, _: &'static str) -> Option<Self> {
         let example = "`{source: audit.yaml, path: /etc/rancher/k3s/audit.yaml}`";
         let keys: FileKeys = read_mapping(reader, node, "the file entry", example)?;
+        let default_mode = if keys.secret { 0o600 } else { 0o644 };
         Some(Self {
             source: keys.source?,
             path: keys.path?.0,
             owner: keys.owner.0,
-            mode: keys.mode.0,
+            mode: keys.mode.map_or(default_mode, |mode| mode.0),
             secret: keys.secret,
         })
     }
@@ -127,40 +128,35 @@ fn parse_mode(text: &str) -> Result<u32, InvalidInput> {
         })
 }
 
-/// The list under `manifests` in cluster.yaml. Two manifests with the same Addon name are an error.
-#[derive(Default)]
-pub(super) struct Manifests(pub Vec<ManifestSpec>);
+config_keys! {
+    /// A Kubernetes manifest that smartup applies.
+    struct ManifestKeys {
+        /// Path to a local YAML or JSON file, relative to the config.
+        source: Option<PathBuf> = required("source", "set `source` to the path of a local file"),
+        /// If true, diffs and errors hide the content of the manifest. Defaults to false.
+        secret: bool = with_default("secret", false),
+    }
+}
 
-impl ConfigValue for Manifests {
+impl ConfigValue for ManifestSpec {
     fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
-        let mut manifests: Vec<ManifestSpec> = Vec::new();
-        for node in list_items(reader, node, key)? {
-            let Some(source) = reader.scalar_text(&node, key).map(PathBuf::from) else {
-                continue;
-            };
-            let addon = match addon_name(&source) {
-                Ok(addon) => addon,
-                Err(error) => {
-                    reader.report_problem(node.at, error.to_string());
-                    continue;
-                }
-            };
-            // Files with the same Addon name would delete each other's objects.
-            if let Some(earlier) = manifests.iter().find(|earlier| earlier.addon == addon) {
-                let message = format!(
-                    "the manifests '{}' and '{}' have the same Addon name {addon}",
-                    earlier.source.display(),
-                    source.display()
-                );
-                reader.report_with_hint(node.at, message, "rename one of the files");
-            }
-            manifests.push(ManifestSpec { source, addon });
+        if !matches!(node.value, YamlValue::Table(_)) {
+            return Some(Self {
+                source: PathBuf::read(reader, node, key)?,
+                secret: false,
+            });
         }
-        Some(Self(manifests))
+
+        let example = "`{source: database.yaml, secret: true}`";
+        let keys: ManifestKeys = read_mapping(reader, node, "the manifest entry", example)?;
+        Some(Self {
+            source: keys.source?,
+            secret: keys.secret,
+        })
     }
 
     fn schema() -> Value {
-        Vec::<PathBuf>::schema()
+        json!({ "anyOf": [PathBuf::schema(), mapping_schema::<ManifestKeys>()] })
     }
 }
 
@@ -178,7 +174,8 @@ mod tests {
     fn files_have_defaults() {
         let keys = "files:
 - {source: a, path: /etc//a}
-- {source: b, path: /etc/b, owner: '0:adm', mode: 0600, secret: true}";
+- {source: b, path: /etc/b, owner: '0:adm', mode: 0640, secret: true}
+- {source: c, path: /etc/c, secret: true}";
         let cluster = parse(keys).unwrap();
         let files: Vec<_> = cluster.hosts[0]
             .files
@@ -189,7 +186,8 @@ mod tests {
             files,
             [
                 ("/etc/a", "root:root", 0o644, false),
-                ("/etc/b", "0:adm", 0o600, true)
+                ("/etc/b", "0:adm", 0o640, true),
+                ("/etc/c", "root:root", 0o600, true)
             ]
         );
     }
@@ -214,15 +212,13 @@ mod tests {
     }
 
     #[test]
-    fn manifests_need_distinct_addon_names() {
-        let cluster = parse("manifests: [app.v1.yaml, app.v2.yaml]").unwrap();
-        assert_eq!(
-            cluster.manifests[1],
-            ManifestSpec {
-                source: "app.v2.yaml".into(),
-                addon: "smartup-app-v2".into()
-            }
-        );
-        assert!(parse("manifests: [a/my-app.yaml, b/My_App.yml]").is_none());
+    fn a_manifest_is_a_path_or_a_mapping() {
+        let cluster = parse("manifests: [a.yaml, {source: b.yaml, secret: true}]").unwrap();
+        let expected = [("a.yaml", false), ("b.yaml", true)].map(|(source, secret)| ManifestSpec {
+            source: source.into(),
+            secret,
+        });
+        assert_eq!(cluster.manifests, expected);
+        assert!(parse("manifests: [{secret: true}]").is_none());
     }
 }

@@ -174,7 +174,7 @@ pub struct HostSpec {
 
 impl HostSpec {
     /// Returns the spec of a host whose other settings all have their defaults.
-    pub(super) fn with_defaults(host: SshHost, role: Role, ssh: SshSpec) -> Self {
+    pub fn with_defaults(host: SshHost, role: Role, ssh: SshSpec) -> Self {
         Self {
             host,
             role,

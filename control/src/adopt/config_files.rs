@@ -91,5 +91,12 @@ mod tests {
         assert!(write(&[("A", "new"), ("B", "two")]).is_err());
         assert!(!directory.join("A").exists());
         assert_eq!(std::fs::read_to_string(directory.join("B")).unwrap(), "one");
+
+        let hint = write(&[("B", "two")]).unwrap_err().hint.unwrap();
+        assert!(hint.starts_with("move the file"), "{hint}");
+        std::fs::rename(directory.join("B"), directory.join("B.old")).unwrap();
+        write(&[("B", "two")]).unwrap();
+        let read = |name| std::fs::read_to_string(directory.join(name)).unwrap();
+        assert_eq!(["B", "B.old"].map(read), ["two", "one"]);
     }
 }

@@ -1,15 +1,16 @@
 //! Reports the nodes that wait for a CNI plugin after `apply` has set up a cluster without flannel.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use engine::{Result, RunEvent};
 use fleet::apply::HostActivity;
 use fleet::orchestrator::Orchestrator;
 use k3s::NodeInfo;
+use tokio::time::Instant;
 
 use crate::console::HostProgress;
 use crate::hosts::cluster_nodes::list_nodes;
-use crate::hosts::remote::RemoteHosts;
+use crate::hosts::deployment::Deployment;
 
 /// The maximum time that `smartup apply` waits for a CNI plugin to start on all nodes.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -20,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 ///
 /// Does nothing unless the cluster config sets `flannel-backend: none` and all hosts have succeeded.
 pub async fn report(
-    remote: &RemoteHosts,
+    remote: &Deployment,
     orchestrator: &Orchestrator,
     hosts: &mut dyn HostProgress,
 ) -> bool {
@@ -53,7 +54,7 @@ pub async fn report(
 }
 
 /// Lists the nodes. Polls for up to [`START_TIMEOUT`] while a CNI plugin may still be starting.
-async fn wait_for_cni(remote: &RemoteHosts, has_manifests: bool) -> Result<Vec<NodeInfo>> {
+async fn wait_for_cni(remote: &Deployment, has_manifests: bool) -> Result<Vec<NodeInfo>> {
     let start = Instant::now();
     loop {
         let nodes = list_nodes(remote).await?;

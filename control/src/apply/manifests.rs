@@ -1,34 +1,35 @@
-//! The phase of `apply` that waits for k3s to apply `manifests`, and that prunes removed manifests.
+//! The phase of `apply` that applies `manifests`, and that prunes the objects that they no longer
+//! contain.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use cluster::HostSpec;
+use cluster::{HostSpec, ObjectRef};
 use engine::{Result, RunEvent, StateChange, StepOutcome};
 use fleet::apply::HostActivity;
 use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
-use lifecycle::job::manifests::{ManifestDrift, SyncManifests, manifest_checksum};
+use lifecycle::job::manifests::{ApplyManifests, CompareManifests};
+use lifecycle::manifests::ManifestDrift;
+use tokio::time::Instant;
 
-use crate::console::HostProgress;
+use crate::console::{HostProgress, relay_events};
+use crate::hosts::deployment::Deployment;
 use crate::hosts::prompt_target;
-use crate::hosts::remote::RemoteHosts;
 
 const STEP: &str = "manifests";
 /// The maximum time that `smartup plan` waits for an unavailable Kubernetes API when it checks the
 /// manifests.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Waits until k3s has applied the manifests, and adds the result to the report of one server. With
-/// `--prune`, also deletes the objects of removed manifests.
+/// Applies the manifests through one server, and adds the result to the report of that server. With
+/// `--prune`, also deletes the objects that no manifest contains anymore.
 ///
 /// `agreed` is true if no prompt is needed, and `None` for a plan. `timeout` overrides the timeout
 /// of the server.
 ///
 /// # Errors
-/// Fails if the prompt fails. Other failures become the result of the server.
+/// Fails if the prompt fails. Failures of the jobs become the result of the server.
 pub async fn sync_from_file(
-    remote: &RemoteHosts,
+    remote: &Deployment,
     orchestrator: &mut Orchestrator,
     hosts: &mut dyn HostProgress,
     timeout: Option<Duration>,
@@ -36,150 +37,121 @@ pub async fn sync_from_file(
 ) -> Result<()> {
     let started = Instant::now();
     let plan = agreed.is_none();
-    if remote.cluster.manifests.is_empty() && !remote.prunes {
+    let prune = orchestrator.prunes();
+    if remote.cluster.manifests.is_empty() && !prune {
         return Ok(());
     }
-    let Some((id, server)) = select_server(remote, orchestrator, plan) else {
+    let Some((id, server)) = select_server(remote, orchestrator) else {
         return Ok(());
     };
-    let mut checksums = BTreeMap::new();
-    for manifest in &remote.cluster.manifests {
-        let content = remote.payload_files.content(&manifest.source)?;
-        checksums.insert(manifest.addon.clone(), manifest_checksum(&content.0));
-    }
-    let timeout = if plan {
-        PLAN_TIMEOUT
+
+    let timeout = timeout.unwrap_or(server.timeout.get());
+    let job = CompareManifests {
+        objects: remote.payload_files.manifest_objects().to_vec(),
+        prune,
+        timeout: if plan { PLAN_TIMEOUT } else { timeout },
+    };
+    let drift = if plan && orchestrator.cluster_ca().is_none() {
+        ManifestDrift::of_new_cluster(&job.objects)
     } else {
-        timeout.unwrap_or(server.timeout.get())
+        remote.call(server, &job).await
     };
-    let mut job = SyncManifests {
-        checksums,
-        prune: remote.prunes && agreed != Some(false),
-        dry_run: plan,
-        timeout_s: timeout.as_secs().max(1),
-    };
-    let mut result = run_job(remote, (id, server), &job, hosts).await;
-    // The prompt for the setup did not list the deletions.
-    if remote.prunes
-        && !job.prune
-        && let Ok(drift) = &result
-        && !drift.unlisted.is_empty()
-    {
-        if !confirm_pruning(remote, &drift.unlisted)? {
-            let reason = "the deletion of the objects of removed manifests was not confirmed";
-            orchestrator.set_outcome(id, HostOutcome::NotStarted(reason.into()));
-            return Ok(());
-        }
-        job.prune = true;
-        result = run_job(remote, (id, server), &job, hosts).await;
-    }
-    let drift = match result {
+    let ManifestDrift {
+        pending: mut changes,
+        unlisted: mut delete,
+    } = match drift {
         Ok(drift) => drift,
         Err(error) => {
             orchestrator.set_outcome(id, HostOutcome::from_error(&error));
             return Ok(());
         }
     };
-    if !job.prune && !drift.unlisted.is_empty() {
-        let warning = RunEvent::Warning {
-            message: format!(
-                "the objects of removed manifests remain in the cluster: {}",
-                drift.unlisted.join(", ")
-            ),
-            hint: Some("to delete the objects, run `smartup apply --prune`".to_owned()),
-        };
-        hosts.handle_activity(id, &HostActivity::Event(&warning));
+
+    if !prune && !delete.is_empty() {
+        hosts.handle_activity(id, &HostActivity::Event(&unlisted_warning(&delete)));
         hosts.print_warnings();
+        delete.clear();
     }
-    let changes = describe_changes(&drift, job.prune);
-    if !changes.is_empty() {
-        let outcome = if plan {
-            StepOutcome::WouldChange
-        } else {
-            StepOutcome::Changed
+    changes.extend(delete.iter().map(describe_deletion));
+    if changes.is_empty() {
+        return Ok(());
+    }
+    if agreed == Some(false) && !confirm(remote, &changes)? {
+        let reason = "the changes of the manifests were not confirmed";
+        orchestrator.set_outcome(id, HostOutcome::NotStarted(reason.into()));
+        return Ok(());
+    }
+
+    let outcome = if plan {
+        Ok(StepOutcome::WouldChange)
+    } else {
+        let job = ApplyManifests {
+            objects: job.objects,
+            delete,
+            timeout,
         };
-        hosts.add_step(orchestrator, id, STEP, outcome, changes, started.elapsed());
+        let applied = relay_events(
+            async |reporter| remote.run(server, &job, reporter).await,
+            |activity| hosts.handle_activity(id, activity),
+        );
+        applied.await.map(|()| StepOutcome::Changed)
+    };
+    match outcome {
+        Ok(outcome) => hosts.add_step(orchestrator, id, STEP, outcome, changes, started.elapsed()),
+        Err(error) => orchestrator.set_outcome(id, HostOutcome::from_error(&error)),
     }
     Ok(())
 }
 
-/// Selects the server that runs the job that waits for the manifests and prunes removed manifests.
-///
-/// Returns `None` if the setup of any API server did not succeed, because that server can still
-/// apply outdated files. A plan also needs an existing cluster whose API has responded.
+/// Selects the server that runs the jobs. Returns `None` if the setup succeeded on no API server, or
+/// if the setup of a host was declined or stopped.
 fn select_server<'a>(
-    remote: &'a RemoteHosts,
+    remote: &'a Deployment,
     orchestrator: &Orchestrator,
-    plan: bool,
 ) -> Option<(HostId, &'a HostSpec)> {
-    if plan && orchestrator.cluster_nodes().is_none() {
+    let mut outcomes = orchestrator.host_outcomes();
+    if outcomes.any(|(_, _, outcome)| matches!(outcome, Some(HostOutcome::NotStarted(_)))) {
         return None;
     }
-    let mut candidates = Vec::new();
-    for server in remote.cluster.api_servers() {
+
+    let candidates = remote.cluster.api_servers().filter_map(|server| {
         let (id, _, outcome) = orchestrator
             .host_outcomes()
             .find(|(_, listed, _)| listed.name == server.host.as_str())?;
         let outcome = outcome.filter(|outcome| outcome.is_success())?;
-        if !plan || orchestrator.is_member(id) {
-            candidates.push((matches!(outcome, HostOutcome::WouldChange), id, server));
-        }
-    }
-    // k3s can be stopped on a server with pending changes.
-    let best = candidates.into_iter().min_by_key(|(pending, ..)| *pending);
+        Some((matches!(outcome, HostOutcome::WouldChange), id, server))
+    });
+
+    // In a plan, k3s can be stopped or missing on a server with pending changes.
+    let best = candidates.min_by_key(|(pending, id, _)| (*pending, !orchestrator.is_member(*id)));
     best.map(|(_, id, server)| (id, server))
 }
 
-async fn run_job(
-    remote: &RemoteHosts,
-    (id, server): (HostId, &HostSpec),
-    job: &SyncManifests,
-    hosts: &mut dyn HostProgress,
-) -> Result<ManifestDrift> {
-    let hosts = RefCell::new(hosts);
-    let watch = |activity: &HostActivity<'_>| {
-        if matches!(activity, HostActivity::Event(_)) {
-            hosts.borrow_mut().handle_activity(id, activity);
-        }
-    };
-    remote.run_watched(server, job, watch).await
+fn unlisted_warning(unlisted: &[ObjectRef]) -> RunEvent {
+    let names: Vec<String> = unlisted.iter().map(ToString::to_string).collect();
+    RunEvent::Warning {
+        message: format!(
+            "objects that no manifest contains anymore remain in the cluster: {}",
+            cluster::shorten_list(&names, 10, ", ")
+        ),
+        hint: Some("to delete the objects, run `smartup apply --prune`".to_owned()),
+    }
 }
 
-fn confirm_pruning(remote: &RemoteHosts, addons: &[String]) -> Result<bool> {
-    let lines: Vec<String> = addons.iter().map(|name| describe_pruning(name)).collect();
+fn describe_deletion(object: &ObjectRef) -> StateChange {
+    let consequence = match object.kind.as_str() {
+        "Namespace" => ", with everything in it",
+        "CustomResourceDefinition" => ", with all objects of that kind",
+        "HelmChart" => ", which uninstalls the chart",
+        _ => "",
+    };
+    StateChange::new(format!("delete {object}{consequence}"))
+}
+
+fn confirm(remote: &Deployment, changes: &[StateChange]) -> Result<bool> {
+    let lines: Vec<&str> = changes.iter().map(|c| c.description.as_str()).collect();
     let question = format!("Planned changes:\n  {}\n", lines.join("\n  "));
     remote
         .console
         .confirm(&prompt_target::config(&remote.file), &question)
-}
-
-fn describe_pruning(addon: &str) -> String {
-    format!("delete all objects of the manifest {addon}")
-}
-
-fn describe_changes(drift: &ManifestDrift, prune: bool) -> Vec<StateChange> {
-    let mut changes: Vec<String> = drift
-        .pending
-        .iter()
-        .map(|name| format!("apply the manifest {name}"))
-        .collect();
-    if prune {
-        changes.extend(drift.unlisted.iter().map(|name| describe_pruning(name)));
-    }
-    changes.into_iter().map(StateChange::new).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_removed_manifest_is_a_change_only_with_prune() {
-        let drift = ManifestDrift {
-            pending: Vec::new(),
-            unlisted: vec!["smartup-a".to_owned()],
-        };
-        assert!(describe_changes(&drift, false).is_empty());
-        assert_eq!(describe_changes(&drift, true).len(), 1);
-    }
 }

@@ -2,7 +2,6 @@
 
 pub mod cni;
 pub mod file_watch;
-pub mod local_setup;
 pub mod manifests;
 pub mod node_attributes;
 pub mod operator_setup;

@@ -2,12 +2,12 @@
 //! API after the hosts have been set up.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use cluster::{ClusterSpec, NodeAttributes, NodeName};
 use engine::{Error, EventReporter, Result, StateChange, StepOutcome};
 use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
 use lifecycle::job::cluster::SetAttributes;
+use tokio::time::Instant;
 
 use crate::console::HostProgress;
 use crate::hosts::prompt_target;

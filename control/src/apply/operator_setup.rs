@@ -1,8 +1,8 @@
-//! Installs the operator over SSH, for `smartup enable-updates` and for the `updates` key of
+//! Installs the operator, for `smartup enable-updates` and for the `updates` key of
 //! cluster.yaml.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::HostSpec;
 use cluster::json::read_or_default;
@@ -10,12 +10,14 @@ use engine::{Error, EventReporter, Result, RunEvent, StateChange, StepOutcome};
 use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
 use lifecycle::job::operator::{EnableUpdates, InstallImage, PreviewTakeover, PreviewUpdates};
 use lifecycle::operator_install::{EnablePreview, EnableRequest, EnableResult, PlansRequest};
+use tokio::time::Instant;
 
 use crate::config::updates_config::{describe_schedule, manager_manifest, schedule_warnings};
 use crate::console::{HostProgress, relay_events, shorten_names};
 use crate::hosts::prompt_target;
 use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::SurveyedHost;
+use crate::hosts::set::HostSet;
 
 /// The name of the step that installs the operator, as shown in the report of `smartup apply` and
 /// `smartup plan`.
@@ -45,13 +47,22 @@ pub fn install_question(preview: &EnablePreview) -> String {
 /// Describes the automatic updaters that the operator would replace on `hosts`, with one line for
 /// each distinct policy. `spec` is the spec of the `UpdateManager`.
 pub async fn preview_takeovers<'a>(
-    remote: &RemoteHosts,
+    remote: &dyn HostSet,
     hosts: impl IntoIterator<Item = &'a HostSpec>,
     spec: &serde_json::Value,
 ) -> Vec<String> {
     let job: PreviewTakeover = read_or_default(spec);
     let results = remote.call_all(hosts, &job).await.into_iter();
-    describe_takeovers(results.map(|(host, result)| (host.host.as_str(), result)))
+    describe_takeovers(results.map(|(host, result)| {
+        (
+            if remote.is_local() {
+                "this host"
+            } else {
+                host.host.as_str()
+            },
+            result,
+        )
+    }))
 }
 
 /// Groups the results of [`PreviewTakeover`] by policy.
@@ -73,18 +84,19 @@ pub fn describe_takeovers<'a>(
     lines.collect()
 }
 
-/// Refuses to replace an operator that was installed from a custom manifest, because cluster.yaml
-/// cannot specify that manifest.
+/// Refuses to replace an operator that was installed from a custom manifest or by another tool,
+/// because cluster.yaml cannot specify that manifest.
 fn refuse_custom_operator(preview: EnablePreview) -> Result<EnablePreview> {
     if !preview.has_custom_operator {
         return Ok(preview);
     }
-    Err(
-        Error::refused("the operator was installed from a custom manifest").hint(
-            "to keep this operator, remove the `updates` key from the cluster config. To replace \
-             the operator, run `smartup enable-updates` without --manifest",
-        ),
+    Err(Error::refused(
+        "the operator was installed from a custom manifest, or with Helm or kubectl",
     )
+    .hint(
+        "to keep this operator, remove the `updates` key from the cluster config. To replace \
+             the operator, run `smartup enable-updates` without --manifest",
+    ))
 }
 
 /// Installs or updates the operator according to the key `updates` in cluster.yaml after all hosts
@@ -200,30 +212,34 @@ fn choose_server<'a>(
     servers.min_by_key(|(id, _)| !orchestrator.is_member(*id))
 }
 
-/// Installs the operator's image on `hosts`, and then installs the operator from a server.
+/// Installs the operator's image on `hosts`, and then installs the operator from a server. The
+/// result of a dry run is empty.
 ///
 /// # Errors
 /// Fails if any host cannot get the image, or if the job fails.
 pub async fn install_operator(
-    remote: &RemoteHosts,
+    remote: &dyn HostSet,
     hosts: &[SurveyedHost<'_>],
     job: &EnableUpdates,
     reporter: &EventReporter,
 ) -> Result<EnableResult> {
-    // A custom manifest has its own image.
-    if job.request.manifest.is_none() {
+    // A custom manifest has its own image. Without cluster.yaml, `init` and `join` import the image.
+    if job.request.manifest.is_none() && !remote.is_local() {
         install_images(remote, hosts, reporter).await?;
     }
     let job = |resumed: bool| EnableUpdates {
         resumed: resumed || job.resumed,
         ..job.clone()
     };
-    remote.run_on_a_server(job, reporter).await
+    Ok(remote
+        .change_on_a_server(job, reporter)
+        .await?
+        .unwrap_or_default())
 }
 
 /// Installs the operator's image on every host.
 async fn install_images(
-    remote: &RemoteHosts,
+    remote: &dyn HostSet,
     hosts: &[SurveyedHost<'_>],
     reporter: &EventReporter,
 ) -> Result<()> {
@@ -253,14 +269,20 @@ async fn install_images(
 
 /// Installs the operator's image on one host, and reports the result as a step.
 async fn install_image(
-    remote: &RemoteHosts,
+    remote: &dyn HostSet,
     host: &SurveyedHost<'_>,
     reporter: &EventReporter,
 ) -> Result<()> {
     host.reached()?;
     let host = host.spec;
     let (step, started) = (format!("operator image on {}", host.host), Instant::now());
-    let changed = remote.call(host, &InstallImage::new(host.runtime)).await?;
+    let Some(changed) = remote
+        .change(host, &InstallImage::new(host.runtime))
+        .await?
+    else {
+        return Ok(());
+    };
+
     let outcome = if changed {
         StepOutcome::Changed
     } else {

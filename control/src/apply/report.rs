@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use cluster::Role;
 use engine::{Error, ErrorKind, ErrorReason};
 use fleet::orchestrator::{HostOutcome, RunResults};
 
@@ -13,8 +14,8 @@ use crate::console::{outcome_name, shorten_names};
 pub struct ApplyFailure {
     /// The message of the first error of the failed `smartup apply` run.
     pub message: String,
-    /// True if any host started a rollback of its k3s upgrade.
-    pub upgrade_rolled_back: bool,
+    /// True if a retry would restart a node that was rolled back, or spread a suspect change.
+    pub is_final: bool,
 }
 
 /// Returns the exit code of a run on multiple hosts: the code of the first refusal, or otherwise of
@@ -35,13 +36,27 @@ pub fn first_failure(results: &RunResults<'_>) -> Option<ApplyFailure> {
     let causes = describe_causes(results).into_iter();
     let cause = causes.chain([summarize_outcomes(results)]).next();
     let message = cause.filter(|_| !results.all_succeeded())?;
-    let upgrade_rolled_back = failed_hosts(results)
+    let rolled_back = failed_hosts(results)
         .iter()
-        .any(|(_, error)| error.is(ErrorReason::UpgradeRolledBack));
+        .any(|(_, error)| error.is(ErrorReason::RolledBack));
     Some(ApplyFailure {
         message,
-        upgrade_rolled_back,
+        is_final: rolled_back || has_lost_canary(results),
     })
+}
+
+/// Returns true if the rollout stopped because an agent node was lost during its change. The change
+/// may have cut the connection, and the next run would skip that node and change another node.
+fn has_lost_canary(results: &RunResults<'_>) -> bool {
+    let (mut is_lost, mut is_stopped) = (false, false);
+    for (_, listed, outcome) in &results.hosts {
+        match (listed.role, outcome) {
+            (Role::Agent, Some(HostOutcome::Failed { unknown: true, .. })) => is_lost = true,
+            (Role::Agent, Some(HostOutcome::NotStarted(_))) => is_stopped = true,
+            _ => {}
+        }
+    }
+    is_lost && is_stopped
 }
 
 /// Returns the failed hosts with their errors. Refusals come last, because a refusal is often the
@@ -183,7 +198,6 @@ fn count_outcome(results: &RunResults<'_>, text: &str) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use cluster::Role;
     use fleet::orchestrator::{ListedHost, Orchestrator};
 
     use super::*;
@@ -224,11 +238,35 @@ mod tests {
         let error = Error::failed("cannot download k3s");
         orchestrator.set_outcome(0, HostOutcome::from_error(&error));
         let failure = first_failure(&orchestrator.results()).unwrap();
-        assert!(!failure.upgrade_rolled_back);
-        let error = Error::failed("k3s exited").with_reason(ErrorReason::UpgradeRolledBack);
+        assert!(!failure.is_final);
+        let error = Error::failed("k3s exited").with_reason(ErrorReason::RolledBack);
         orchestrator.set_outcome(1, HostOutcome::from_error(&error));
         let failure = first_failure(&orchestrator.results()).unwrap();
-        assert!(failure.upgrade_rolled_back);
+        assert!(failure.is_final);
+    }
+
+    #[test]
+    fn a_change_that_may_have_cut_off_an_agent_node_is_not_retried() {
+        let stopped = || HostOutcome::NotStarted("the rollout stopped".into());
+        for (unknown, other, is_final) in [
+            (true, stopped(), true),
+            (false, stopped(), false),
+            (true, HostOutcome::Changed, false),
+        ] {
+            let listed = ListedHost {
+                name: "h1".into(),
+                role: Role::Agent,
+                witness: false,
+                selected: true,
+            };
+            let mut orchestrator = Orchestrator::new(vec![listed.clone(), listed], 8, false);
+            let error = Error::failed("the connection was lost");
+            orchestrator.set_outcome(0, HostOutcome::Failed { error, unknown });
+            orchestrator.set_outcome(1, other);
+
+            let failure = first_failure(&orchestrator.results()).unwrap();
+            assert_eq!(failure.is_final, is_final);
+        }
     }
 
     #[test]

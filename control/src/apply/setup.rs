@@ -12,6 +12,7 @@ use super::operator_setup::enable_from_config;
 use super::report::{describe_failures, failed_hosts};
 use super::{cni, manifests, node_attributes};
 use crate::console::{HostProgress, ProgressOptions};
+use crate::hosts::deployment::Deployment;
 use crate::hosts::prompt_target;
 use crate::hosts::remote::RemoteHosts;
 use crate::removal::dead_members::remove_dead_members;
@@ -27,7 +28,7 @@ use crate::upgrade::upgrade_releases::OfferedReleases;
 /// # Errors
 /// Returns the first error of a host. Also fails if the run stopped before all hosts were set up.
 pub async fn set_up_hosts(
-    remote: &RemoteHosts,
+    remote: &Deployment,
     only: &[String],
     progress: ProgressOptions,
 ) -> Result<()> {
@@ -37,7 +38,7 @@ pub async fn set_up_hosts(
 
 /// Returns the changes that [`set_up_hosts`] would make, each with the name of its host.
 pub async fn preview_setup(
-    remote: &RemoteHosts,
+    remote: &Deployment,
     only: &[String],
     progress: ProgressOptions,
 ) -> Result<Vec<String>> {
@@ -54,7 +55,7 @@ pub async fn preview_setup(
 
 /// Fails unless the setup of every host succeeded. Returns the error of the first failed host, and
 /// shows the other failures.
-fn require_success(remote: &RemoteHosts, orchestrator: &Orchestrator) -> Result<()> {
+fn require_success(remote: &Deployment, orchestrator: &Orchestrator) -> Result<()> {
     let failures = failed_hosts(&orchestrator.results());
     if let Some((&(host, error), others)) = failures.split_first() {
         for line in describe_failures(others) {
@@ -78,19 +79,19 @@ fn require_success(remote: &RemoteHosts, orchestrator: &Orchestrator) -> Result<
 pub async fn run_apply(
     only: &[String],
     progress: ProgressOptions,
-    remote: &RemoteHosts,
+    remote: &Deployment,
     timeout: Option<Duration>,
     agreed: Option<bool>,
 ) -> Result<(Orchestrator, Box<dyn HostProgress>)> {
     let plan = agreed.is_none();
-    let reconciles = remote.reconciles_cluster && only.is_empty();
+    let reconciles = remote.reconciles_cluster() && only.is_empty();
     let set_up = async |upgrade_to: Option<&K3sVersion>, agreed: Option<bool>| {
         let work = remote.setup_work(only, timeout, plan, upgrade_to)?;
         let listed = work.iter().map(|work| work.listed.clone()).collect();
         let orchestrator = Orchestrator::new(listed, remote.parallel, plan)
             .with_token(remote.token.clone())
-            .adopting(remote.adopts)
-            .pruning(remote.prunes);
+            .adopting(remote.adopts())
+            .pruning(remote.prunes());
         run_setup(remote, work, orchestrator, progress, agreed).await
     };
     // If the config has no single k3s version, each host refuses a version change.
@@ -132,7 +133,7 @@ pub async fn run_apply(
         reinstalled_hosts::add_to_plan(remote, &mut orchestrator, &mut *hosts).await;
     }
     // An adoption changes nothing in the cluster. A later `apply` runs the remaining steps.
-    if orchestrator.has_to_stop() || remote.adopts {
+    if orchestrator.has_to_stop() || remote.adopts() {
         return Ok((orchestrator, hosts));
     }
     if reconciles {
@@ -176,7 +177,7 @@ fn mark_changed(orchestrator: &mut Orchestrator, upgraded: &[HostId]) {
 /// needed, and `None` for a plan. If the returned flag is true, no host was changed because k3s
 /// must be upgraded first.
 async fn run_setup(
-    remote: &RemoteHosts,
+    remote: &Deployment,
     work: Vec<HostWork>,
     orchestrator: Orchestrator,
     progress: ProgressOptions,
@@ -210,7 +211,7 @@ async fn run_setup(
         stop.run_until_cancelled(removal).await.is_some()
     };
     let orchestrator = fleet::apply::apply_hosts(
-        remote.common.clone(),
+        &*remote.transport,
         work,
         orchestrator,
         stop.clone(),

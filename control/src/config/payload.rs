@@ -4,21 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use cluster::{
-    ClusterSpec, Cni, EnvValue, EnvVariable, HostFile, HostPayload, HostSpec, Manifest, SecretText,
-    check_manifest, check_variable, k3s_keys,
+    ClusterSpec, Cni, EnvValue, EnvVariable, HostFile, HostPayload, HostSpec, ManifestObject,
+    SecretText, check_variable, k3s_keys, parse_manifest,
 };
 use engine::{Context as _, Error, Result};
 
 use crate::config::input::{into_invalid, read_secret, resolve_path};
 
-/// The maximum combined size of `env`, `files` and `manifests` for one host, in MiB of JSON. The
-/// whole setup job must fit into one protocol message of 16 MiB.
+/// The maximum size of `manifests`, and of `env` and `files` for one host, in MiB of JSON. A job must
+/// fit into one protocol message of 16 MiB.
 const MAX_PAYLOAD_MIB: usize = 8;
 
 /// The content of the local files that `env`, `files` and `manifests` refer to, keyed by the path
 /// as written in cluster.yaml.
 #[derive(Debug, Clone, Default)]
-pub struct PayloadFiles(BTreeMap<PathBuf, SecretText>);
+pub struct PayloadFiles {
+    contents: BTreeMap<PathBuf, SecretText>,
+    objects: Vec<ManifestObject>,
+}
 
 impl PayloadFiles {
     /// Reads each local file that `env`, `files` and `manifests` refer to once, and checks the
@@ -53,26 +56,32 @@ impl PayloadFiles {
             };
             match text {
                 Ok(text) => {
-                    files.0.insert(source.to_owned(), SecretText(text));
+                    files.contents.insert(source.to_owned(), SecretText(text));
                 }
                 Err(error) => errors.push(error),
             }
         }
         let is_complete = errors.is_empty();
         for manifest in &cluster.manifests {
-            if let Some(text) = files.0.get(&manifest.source)
-                && let Err(error) = check_manifest(&text.0)
-            {
-                let path = resolve_path(directory, &manifest.source);
-                errors.push(Error::invalid(format!("{}: {error}", path.display())));
+            let Some(text) = files.contents.get(&manifest.source) else {
+                continue;
+            };
+            match parse_manifest(&text.0, manifest.secret) {
+                Ok(objects) => files.add_objects(objects),
+                Err(error) => {
+                    let path = resolve_path(directory, &manifest.source);
+                    errors.push(Error::invalid(format!("{}: {error}", path.display())));
+                }
             }
         }
+        errors.extend(check_size(&files.objects, "`manifests`").err());
+
         if is_complete {
             let mut reported = BTreeSet::new();
             let failures = cluster
                 .hosts
                 .iter()
-                .filter_map(|host| files.payload(cluster, host).err());
+                .filter_map(|host| files.payload(host).err());
             errors.extend(failures.filter(|error| reported.insert(error.chain())));
         }
         if errors.is_empty() {
@@ -82,10 +91,26 @@ impl PayloadFiles {
         }
     }
 
+    /// Adds the objects of a manifest. As with `kubectl apply`, the last definition of an object wins.
+    fn add_objects(&mut self, objects: Vec<ManifestObject>) {
+        for object in objects {
+            let mut known = self.objects.iter_mut();
+            match known.find(|known| known.reference.names_same(&object.reference)) {
+                Some(known) => *known = object,
+                None => self.objects.push(object),
+            }
+        }
+    }
+
+    /// Returns the objects of all manifests, in the order of cluster.yaml.
+    pub fn manifest_objects(&self) -> &[ManifestObject] {
+        &self.objects
+    }
+
     /// Returns the paths of the local files that `env`, `files` and `manifests` refer to, as
     /// written in cluster.yaml.
     pub fn sources(&self) -> impl Iterator<Item = &Path> {
-        self.0.keys().map(PathBuf::as_path)
+        self.contents.keys().map(PathBuf::as_path)
     }
 
     /// Returns the previously read content of the local file whose path in cluster.yaml is
@@ -94,7 +119,7 @@ impl PayloadFiles {
     /// # Errors
     /// Fails if [`Self::read`] did not read the file.
     pub fn content(&self, source: &Path) -> Result<&SecretText> {
-        self.0.get(source).ok_or_else(|| {
+        self.contents.get(source).ok_or_else(|| {
             Error::failed(format!(
                 "internal error: {} was not read (please report this bug)",
                 source.display()
@@ -105,15 +130,14 @@ impl PayloadFiles {
     /// Returns the CNI plugin of the first manifest that names a known plugin.
     pub fn cni(&self, cluster: &ClusterSpec) -> Option<Cni> {
         let mut manifests = cluster.manifests.iter();
-        manifests.find_map(|manifest| Cni::named_in(&self.0.get(&manifest.source)?.0))
+        manifests.find_map(|manifest| Cni::named_in(&self.contents.get(&manifest.source)?.0))
     }
 
-    /// Returns the environment variables, files and manifests that smartup sends to a host. Only
-    /// servers that run the API receive the manifests.
+    /// Returns the environment variables and files that smartup sends to a host.
     ///
     /// # Errors
     /// Returns `Invalid` for an invalid variable, and for a payload that exceeds 8 MiB.
-    pub fn payload(&self, cluster: &ClusterSpec, host: &HostSpec) -> Result<HostPayload> {
+    pub fn payload(&self, host: &HostSpec) -> Result<HostPayload> {
         let mut payload = HostPayload::default();
         for (name, value) in &host.env {
             let variable = self.variable(name, value)?;
@@ -137,22 +161,8 @@ impl PayloadFiles {
                 secret: file.secret,
             });
         }
-        if host.runs_api() {
-            for manifest in &cluster.manifests {
-                payload.manifests.push(Manifest {
-                    addon: manifest.addon.clone(),
-                    content: self.content(&manifest.source)?.clone(),
-                });
-            }
-        }
-        let encoded = serde_json::to_vec(&payload).context("cannot serialize the files")?;
-        if encoded.len() > MAX_PAYLOAD_MIB << 20 {
-            return Err(Error::invalid(format!(
-                "`env`, `files` and `manifests` exceed {MAX_PAYLOAD_MIB} MiB for {}",
-                host.host
-            ))
-            .hint("install large applications through a HelmChart resource or a GitOps tool"));
-        }
+
+        check_size(&payload, &format!("`env` and `files` of {}", host.host))?;
         Ok(payload)
     }
 
@@ -175,6 +185,17 @@ impl PayloadFiles {
     }
 }
 
+fn check_size(value: &impl serde::Serialize, keys: &str) -> Result<()> {
+    let encoded = serde_json::to_vec(value).context(format!("cannot serialize {keys}"))?;
+    if encoded.len() > MAX_PAYLOAD_MIB << 20 {
+        return Err(
+            Error::invalid(format!("{keys} exceed {MAX_PAYLOAD_MIB} MiB"))
+                .hint("install large applications through a HelmChart resource or a GitOps tool"),
+        );
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -195,15 +216,13 @@ mod tests {
         let files = PayloadFiles::read(&cluster, directory.path())
             .map_err(|errors| errors.iter().map(Error::chain).collect::<Vec<_>>())?;
         let hosts = cluster.hosts.iter().take(3);
-        Ok(hosts.map(|h| files.payload(&cluster, h).unwrap()).collect())
+        Ok(hosts.map(|h| files.payload(h).unwrap()).collect())
     }
 
     #[test]
-    fn only_api_servers_receive_manifests() {
+    fn a_variable_from_a_file_is_a_secret_without_the_line_break() {
         let top = "manifests: [m.yaml]\nenv: {A: {file: a}}\nfiles: [{source: a, path: /etc/a}]";
         let found = payloads(top, &[("m.yaml", MANIFEST), ("a", "hunter2\n")]).unwrap();
-        let counts: Vec<usize> = found.iter().map(|p| p.manifests.len()).collect();
-        assert_eq!(counts, [1, 0, 0]);
         assert!(found[2].env["A"].secret);
         assert_eq!(found[2].env["A"].value.0, "hunter2");
         assert_eq!(found[2].files[0].content.0, "hunter2\n");
@@ -216,10 +235,12 @@ mod tests {
             ("b.yaml", "chart: cilium"),
             ("c", "calico"),
         ];
-        let files =
-            PayloadFiles(BTreeMap::from(contents.map(|(name, text)| {
-                (PathBuf::from(name), SecretText(text.to_owned()))
-            })));
+        let files = PayloadFiles {
+            objects: Vec::new(),
+            contents: BTreeMap::from(
+                contents.map(|(name, text)| (PathBuf::from(name), SecretText(text.to_owned()))),
+            ),
+        };
         let cni = |manifests: &str| {
             let text = format!(
                 "vip: 10.0.0.10\nmanifests: [{manifests}]\nhosts: [{{host: a, role: server}}]"

@@ -1,5 +1,7 @@
 //! Connects the `updates` key of cluster.yaml to the `UpdateManager` API.
 
+use std::sync::LazyLock;
+
 use cluster::file::UpdatesRules;
 use cluster::json::{lenient, lenient_list, read_or_default};
 use serde::Deserialize;
@@ -10,7 +12,13 @@ use updates::{Blackout, CronSchedule, names};
 const KIND: &str = "UpdateManager";
 
 /// Returns the schema and the validation of the `UpdateManager` spec.
-pub fn updates_rules() -> UpdatesRules {
+pub fn updates_rules() -> &'static UpdatesRules {
+    // Generating the schema takes much longer than parsing a cluster config.
+    static RULES: LazyLock<UpdatesRules> = LazyLock::new(generate_rules);
+    &RULES
+}
+
+fn generate_rules() -> UpdatesRules {
     let crds = updates::api::crds();
     let crd = crds.iter().find(|crd| crd.spec.names.kind == KIND);
     let root = crd
@@ -123,7 +131,7 @@ mod tests {
 
     fn parse(updates: &str) -> Result<Value, FileProblems> {
         let text = format!("vip: 10.0.0.10\nhosts: [{{host: a, role: server}}]\n{updates}");
-        let cluster = ClusterSpec::parse_with_updates(&text, |_| None, &updates_rules())?;
+        let cluster = ClusterSpec::parse_with_updates(&text, |_| None, updates_rules())?;
         Ok(cluster.updates.unwrap())
     }
 

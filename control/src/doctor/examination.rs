@@ -7,8 +7,9 @@ use cluster::TcpPort;
 use cluster::file::HostSpec;
 use engine::{Error, Result};
 use fleet::protocol::{self, FromNode, HostExamination, PortProbeResult, ToNode};
-use fleet::session::{SessionInput, run_session};
+use fleet::transport::SessionInput;
 use futures::future::join_all;
+use k3s::K3sHost;
 use lifecycle::doctor::{DoctorFinding, DoctorVerdict, ExaminedHost, examine_host, port_probe};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
@@ -25,10 +26,11 @@ use crate::hosts::remote::RemoteHosts;
 /// # Errors
 /// Fails if this host cannot be examined.
 pub async fn examine_this_host(
+    k3s: &K3sHost,
     checks: &[String],
     stop: CancellationToken,
 ) -> Result<Vec<DoctorFinding>> {
-    let examined = ExaminedHost::this_host(None, stop).await;
+    let examined = ExaminedHost::this_host(k3s, None, stop).await;
     let examined = Arc::new(examined.map_err(suggest_file)?);
     let mut found = examine_host(&examined, checks).await;
     let skipped = checks
@@ -69,21 +71,12 @@ pub async fn examine_cluster(remote: &RemoteHosts, checks: &[String]) -> Result<
     for host in &remote.cluster.hosts {
         let (requests, receiver) = unbounded_channel();
         let (sender, input) = unbounded_channel();
-        let (common, target, job) = (
-            remote.common.clone(),
-            remote.ssh_target(host),
-            remote.request(&protocol::DoctorJob {
-                only: checks.to_vec(),
-                options: remote.host_options(host),
-                password: password.clone(),
-            })?,
-        );
-        sessions.spawn(async move {
-            run_session(&common, &target, job, receiver, |input| {
-                drop(sender.send(input));
-            })
-            .await;
-        });
+        let job = remote.request(&protocol::DoctorJob {
+            only: checks.to_vec(),
+            options: remote.diagnostic_options(host),
+            password: password.clone(),
+        })?;
+        sessions.spawn(remote.session(host, job, receiver, move |input| drop(sender.send(input))));
         links.push((host, DoctorLink { requests, input }));
     }
     let mut found = Vec::new();

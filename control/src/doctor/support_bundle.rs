@@ -62,11 +62,11 @@ async fn collect_files(
     let mut bundle = BundleFiles::from([(SUMMARY.into(), version.into())]);
     let Some(remote) = remote else {
         console.notice("Collecting from this host only. To include all hosts, pass `-f FILE`.");
-        let host = rustix::system::uname();
+        let k3s = k3s::K3sHost::local_or_recorded().await;
         add_host(
             &mut bundle,
-            &host.nodename().to_string_lossy(),
-            Box::pin(collect_support(stop.clone())).await?,
+            &k3s.hostname(),
+            Box::pin(collect_support(&k3s, stop.clone())).await?,
         );
         return Ok(bundle);
     };

@@ -9,7 +9,7 @@ use cluster::file::HostSpec;
 use engine::{Error, EventReporter, Result, RunEvent};
 use fleet::drill::{ApiRequestKind, DrillFault, DrillJob, DrillOrder, DrillReply, ParticipantInfo};
 use fleet::protocol::{FromNode, ToNode};
-use fleet::session::{SessionInput, run_session};
+use fleet::transport::SessionInput;
 use lifecycle::drill::{LINK_DOWN_DURATION, MAX_FAULT_DURATION, VIP_POLL_INTERVAL};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
@@ -696,21 +696,17 @@ impl<'a> DrillSession<'a> {
         if link.disconnect_reason.is_empty() {
             "the SSH connection is not established yet".clone_into(&mut link.disconnect_reason);
         }
-        let (common, target, input, generation) = (
-            self.remote.common.clone(),
-            self.remote.ssh_target(link.host),
-            self.input.clone(),
-            link.generation,
-        );
-        let job = self.remote.request(&DrillJob);
-        self.sessions.spawn(async move {
-            // Sending fails only if the drill is over.
-            let forward = |message| drop(input.send((host, generation, message)));
-            match job {
-                Ok(job) => run_session(&common, &target, job, order_receiver, forward).await,
-                Err(error) => forward(SessionInput::Lost(error)),
+        let input = self.input.clone();
+        let generation = link.generation;
+        // Sending fails only if the drill is over.
+        let forward = move |message| drop(input.send((host, generation, message)));
+        match self.remote.request(&DrillJob) {
+            Ok(job) => {
+                let session = self.remote.session(link.host, job, order_receiver, forward);
+                self.sessions.spawn(session);
             }
-        });
+            Err(error) => forward(SessionInput::Lost(error)),
+        }
     }
 
     /// Sends a drill order to `host` without waiting for a reply. A lost connection is ignored here

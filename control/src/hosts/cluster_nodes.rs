@@ -1,14 +1,15 @@
 //! Queries the current nodes of the cluster through a server.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::{HostSpec, NodeName};
 use engine::{Error, ErrorReason, Result};
 use k3s::NodeInfo;
 use lifecycle::job::cluster::ListNodes;
 use lifecycle::job::host::{GetHostInfo, HostInfo};
+use tokio::time::Instant;
 
-use crate::hosts::remote::RemoteHosts;
+use crate::hosts::set::HostSet;
 
 /// The time to wait for nodes to become Ready. A kubelet on a busy host can miss a status update.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,8 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// Fails if no server in cluster.yaml can list the nodes.
-pub async fn list_nodes(remote: &RemoteHosts) -> Result<Vec<NodeInfo>> {
-    Ok(find_working_server(remote).await?.1)
+pub async fn list_nodes(hosts: &dyn HostSet) -> Result<Vec<NodeInfo>> {
+    Ok(find_working_server(hosts).await?.1)
 }
 
 /// Returns the first server in cluster.yaml whose API lists the nodes, together with the nodes.
@@ -31,18 +32,19 @@ pub async fn list_nodes(remote: &RemoteHosts) -> Result<Vec<NodeInfo>> {
 ///
 /// # Errors
 /// Fails if no server is reachable, or if no server lists the nodes within `ELECTION_TIMEOUT`.
-pub async fn find_working_server(remote: &RemoteHosts) -> Result<(&HostSpec, Vec<NodeInfo>)> {
+pub async fn find_working_server(hosts: &dyn HostSet) -> Result<(&HostSpec, Vec<NodeInfo>)> {
     let started = Instant::now();
     loop {
         let (mut failures, mut any_reached) = (Vec::new(), false);
-        for server in remote.cluster.api_servers() {
-            let nodes = remote.call(server, &ListNodes).await;
+        for server in hosts.api_servers() {
+            let nodes = hosts.call(server, &ListNodes).await;
             any_reached |= !nodes
                 .as_ref()
                 .is_err_and(|e| e.is(ErrorReason::HostUnreachable));
             match nodes {
                 Ok(nodes) => return Ok((server, nodes)),
                 Err(e) if e.is(ErrorReason::OtherCluster) => return Err(e.on_host(&server.host)),
+                Err(e) if hosts.is_local() => return Err(e),
                 Err(e) => failures.push(format!("{}: {}", server.host, e.chain_with_hint())),
             }
         }
@@ -57,12 +59,12 @@ pub async fn find_working_server(remote: &RemoteHosts) -> Result<(&HostSpec, Vec
     }
 }
 
-/// Queries a host over SSH for its identity, including its cluster membership.
+/// Queries a host for its identity, including its cluster membership.
 ///
 /// # Errors
 /// Fails if the host is unreachable. Refuses if the host belongs to another cluster.
-pub async fn identify_host(remote: &RemoteHosts, host: &HostSpec) -> Result<HostInfo> {
-    remote.call(host, &GetHostInfo).await.map_err(|e| {
+pub async fn identify_host(hosts: &dyn HostSet, host: &HostSpec) -> Result<HostInfo> {
+    hosts.call(host, &GetHostInfo).await.map_err(|e| {
         if e.is(ErrorReason::OtherCluster) {
             e.on_host(&host.host)
         } else {
@@ -75,8 +77,8 @@ pub async fn identify_host(remote: &RemoteHosts, host: &HostSpec) -> Result<Host
 ///
 /// # Errors
 /// Fails if the host is unreachable, belongs to another cluster, or belongs to no cluster.
-pub async fn query_node_name(remote: &RemoteHosts, host: &HostSpec) -> Result<NodeName> {
-    let member = identify_host(remote, host).await?.member;
+pub async fn query_node_name(hosts: &dyn HostSet, host: &HostSpec) -> Result<NodeName> {
+    let member = identify_host(hosts, host).await?.member;
     let name = member.and_then(|member| member.node);
     name.ok_or_else(|| Error::failed(format!("{} is not a member of any cluster", host.host)))
 }
@@ -85,10 +87,10 @@ pub async fn query_node_name(remote: &RemoteHosts, host: &HostSpec) -> Result<No
 ///
 /// # Errors
 /// Fails if a node is not Ready within `READY_TIMEOUT`, or if no server can list the nodes.
-pub async fn wait_until_ready(remote: &RemoteHosts, names: &[NodeName]) -> Result<()> {
+pub async fn wait_until_ready(hosts: &dyn HostSet, names: &[NodeName]) -> Result<()> {
     let started = Instant::now();
     loop {
-        let nodes = list_nodes(remote).await;
+        let nodes = list_nodes(hosts).await;
         let seen = nodes.as_deref().unwrap_or_default();
         let Some(unready) = names
             .iter()

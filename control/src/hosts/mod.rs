@@ -3,8 +3,11 @@
 pub mod api_tunnel;
 pub mod clock;
 pub mod cluster_nodes;
+pub mod deployment;
 pub mod local;
 pub mod prompt_target;
 pub mod remote;
 pub mod rollout;
+pub mod runner;
+pub mod set;
 pub mod shell_command;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::config::input::display_name;
-use crate::hosts::remote::RemoteHosts;
+use crate::hosts::set::HostSet;
 
 /// Returns the target description for a confirmation prompt about the cluster in the config `file`,
 /// in the form `the cluster in PATH`.
@@ -16,20 +16,27 @@ pub fn config(file: &Path) -> String {
 }
 
 /// Returns the target description for the confirmation prompt of a command that changes the hosts
-/// of `remote`, or only this host if `remote` is `None`.
-pub fn hosts(remote: Option<&RemoteHosts>) -> String {
-    let Some(remote) = remote else {
-        let system = rustix::system::uname();
-        return format!("this host ({})", system.nodename().to_string_lossy());
-    };
-    config(&remote.file)
+/// of `set`.
+pub fn hosts(set: &dyn HostSet) -> String {
+    set.config()
+        .map_or_else(this_host, |remote| config(&remote.file))
 }
 
 /// Returns the target description for the confirmation prompt of a command that changes a whole
-/// cluster. If `remote` is `None`, the target is the cluster of this host.
-pub fn cluster(remote: Option<&RemoteHosts>) -> String {
-    match remote {
+/// cluster. In a local run, the target is the cluster of this host.
+pub fn cluster(set: &dyn HostSet) -> String {
+    match set.config() {
         Some(remote) => config(&remote.file),
-        None => format!("the cluster of {}", hosts(None)),
+        None => local_cluster(),
     }
+}
+
+/// Returns the target description for the cluster of this host.
+pub fn local_cluster() -> String {
+    format!("the cluster of {}", this_host())
+}
+
+fn this_host() -> String {
+    let system = rustix::system::uname();
+    format!("this host ({})", system.nodename().to_string_lossy())
 }

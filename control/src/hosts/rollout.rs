@@ -8,7 +8,8 @@ use lifecycle::job::host::{GetHostInfo, HostInfo};
 use serde::Serialize;
 
 use crate::hosts::cluster_nodes::list_nodes;
-use crate::hosts::remote::RemoteHosts;
+use crate::hosts::runner::JobRunner;
+use crate::hosts::set::HostSet;
 
 /// The hint for a failure in the middle of a rolling operation.
 pub const RESUME_HINT: &str = "run the same command again to resume";
@@ -54,7 +55,7 @@ impl RollingHost for SurveyedHost<'_> {
     }
 }
 
-impl RemoteHosts {
+impl JobRunner {
     /// Checks that `hosts` belong to this cluster or to no cluster. Unreachable hosts are returned
     /// with their errors. All later jobs carry the hash of the cluster's CA.
     ///
@@ -89,6 +90,24 @@ impl RemoteHosts {
         if let Some(ca) = ca {
             self.ca.get_or_init(|| ca.to_owned());
         }
+    }
+
+    /// Converts the outcomes of a rolling operation into one printable result per host.
+    ///
+    /// # Errors
+    /// Returns the first failure in a local run or a dry run, which have no report of failed hosts.
+    pub fn results<T>(
+        &self,
+        outcomes: Vec<(&SurveyedHost<'_>, Outcome<T>)>,
+    ) -> Result<Vec<HostResult<T>>> {
+        for (host, outcome) in &outcomes {
+            if let Outcome::Failed(error) = outcome
+                && (self.is_local() || self.is_dry_run())
+            {
+                return Err(self.on_host(host.spec, error.clone()));
+            }
+        }
+        Ok(HostResult::from_outcomes(outcomes))
     }
 
     /// Returns the settings of a rolling operation with `strategy` and the concurrency limit from
@@ -126,41 +145,75 @@ pub fn common_ca<'a, 'b: 'a>(
     }
 }
 
-/// Returns the servers among `hosts`, after checking that the list includes every server of the
-/// cluster. `consequence` describes what would happen to a missing server.
+/// Returns the servers among `surveyed`. `consequence` describes what would happen to a server that
+/// the operation misses.
 ///
 /// # Errors
-/// Fails if a server is unreachable. Refuses if cluster.yaml does not list a server.
-pub async fn require_all_servers<'a, 'b>(
-    remote: &RemoteHosts,
-    hosts: &'a [SurveyedHost<'b>],
+/// Fails if a server is unreachable.
+pub fn reachable_servers<'a>(
+    hosts: &dyn HostSet,
+    surveyed: &[SurveyedHost<'a>],
     consequence: &str,
-) -> Result<Vec<&'a SurveyedHost<'b>>> {
-    let servers: Vec<_> = hosts.iter().filter(|h| h.role() == Role::Server).collect();
-    for server in &servers {
-        server.reached().map_err(|e| {
-            e.on_host(server.name()).hint(format!(
+) -> Result<Vec<&'a HostSpec>> {
+    let servers = surveyed.iter().filter(|host| host.role() == Role::Server);
+    let checked = servers.map(|server| match server.reached() {
+        Ok(_) => Ok(server.spec),
+        Err(e) if e.is(ErrorReason::HostUnreachable) => {
+            Err(e.on_host(server.name()).hint(format!(
                 "make the server reachable, because {consequence}. If the server is \
-                 permanently lost, run `smartup remove -f FILE HOST`"
-            ))
-        })?;
-    }
-    // The API can be unavailable because of the interrupted run that this run resumes.
-    let nodes = list_nodes(remote).await.unwrap_or_default();
-    let is_listed = |name: &String| servers.iter().any(|s| s.node().is_some_and(|n| n == name));
-    match nodes
-        .iter()
-        .find(|n| n.role == Role::Server && !is_listed(&n.name))
-    {
-        Some(node) => Err(Error::refused(format!(
-            "server {} is a member of the cluster, but is missing from cluster.yaml",
-            node.name
+             permanently lost, run `smartup remove -f FILE HOST`, put a new server in its \
+                 place in cluster.yaml, and run `smartup apply -f FILE`"
+            )))
+        }
+        Err(e) => Err(hosts.on_host(server.spec, e)),
+    });
+    checked.collect()
+}
+
+/// Returns the names of the cluster's servers that are not among `surveyed`.
+///
+/// # Errors
+/// Fails if the Nodes cannot be listed.
+pub async fn other_servers(
+    hosts: &dyn HostSet,
+    surveyed: &[SurveyedHost<'_>],
+) -> Result<Vec<String>> {
+    let nodes = list_nodes(hosts).await;
+    let nodes = nodes.map_err(|e| e.within("cannot determine the servers of the cluster"))?;
+
+    let is_surveyed = |name: &String| {
+        let mut servers = surveyed.iter().filter(|host| host.role() == Role::Server);
+        servers.any(|server| server.node().is_some_and(|node| node == name))
+    };
+    let others = nodes
+        .into_iter()
+        .filter(|node| node.role == Role::Server && !is_surveyed(&node.name));
+    Ok(others.map(|node| node.name).collect())
+}
+
+/// Checks that `surveyed` includes every server of the cluster. `consequence` describes what would
+/// happen to a missing server.
+///
+/// # Errors
+/// Fails if a server is unreachable, or if the Nodes cannot be listed. Refuses if cluster.yaml does
+/// not list a server.
+pub async fn require_all_servers(
+    hosts: &dyn HostSet,
+    surveyed: &[SurveyedHost<'_>],
+    consequence: &str,
+) -> Result<()> {
+    reachable_servers(hosts, surveyed, consequence)?;
+
+    let missing = other_servers(hosts, surveyed).await?;
+    match missing.first() {
+        Some(name) => Err(Error::refused(format!(
+            "server {name} is a member of the cluster, but is missing from cluster.yaml"
         ))
         .hint(format!(
             "add the server to cluster.yaml or remove the server from the cluster, because \
              {consequence}"
         ))),
-        None => Ok(servers),
+        None => Ok(()),
     }
 }
 

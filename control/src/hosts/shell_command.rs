@@ -1,10 +1,11 @@
 //! Runs a shell command on several hosts in parallel.
 
-use engine::Result;
+use engine::{Error, Result};
 use fleet::remote_command::run_command_line;
 use fleet::ssh::CommandExit;
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde::Serialize;
+use tokio::sync::Semaphore;
 
 use crate::hosts::remote::RemoteHosts;
 
@@ -16,7 +17,7 @@ pub struct HostOutput {
     /// The exit code of the command. `None` if the command did not start, a signal killed the
     /// command, or the connection was lost.
     pub exit_code: Option<u32>,
-    /// The complete output of the command.
+    /// The output of the command, truncated after 4 MiB.
     pub output: String,
     /// The reason why the command has no exit code. `None` if the command has an exit code.
     pub error: Option<String>,
@@ -48,10 +49,15 @@ pub async fn run_on_all(
     line: &str,
     on_result: impl Fn(&HostOutput),
 ) -> Result<Vec<HostOutput>> {
+    let ssh = remote.transport.ssh_options();
+    let ssh = ssh.ok_or_else(|| Error::invalid("a shell command requires an SSH connection"))?;
+    let permits = Semaphore::new(remote.parallel);
+
     let selected = remote.selected_hosts(only)?.into_iter();
     let run = selected.map(async |host| {
+        let _permit = permits.acquire().await;
         let target = remote.ssh_target(host);
-        let done = run_command_line(&remote.common, &target, line).await;
+        let done = run_command_line(ssh, &target, line).await;
         let (exit_code, output, error) = match done {
             Ok((CommandExit::Code(code), output)) => (Some(code), output, None),
             Ok((CommandExit::Signal(signal), output)) => {

@@ -1,9 +1,7 @@
 //! Gets the admin kubeconfig from this server, or from the servers of a cluster config.
 
-use std::path::Path;
-
 use cluster::{ApiHost, HostSpec, Role};
-use engine::{Error, ErrorReason, Result, read_optional};
+use engine::{Error, ErrorReason, Machine, Result};
 use fleet::protocol::KubeconfigResponse;
 use lifecycle::Membership;
 use lifecycle::job::cluster::GetKubeconfig;
@@ -15,12 +13,12 @@ use crate::kubeconfig::admin::{AdminAccess, EntryName};
 ///
 /// # Errors
 /// Returns `Refused` unless the process runs as root on a server that smartup manages.
-pub fn local_admin_access(name: Option<EntryName>) -> Result<AdminAccess> {
+pub fn local_admin_access(machine: &Machine, name: Option<EntryName>) -> Result<AdminAccess> {
     let hint = "run this command as root on a server that smartup manages, or pass `-f FILE`";
-    if !rustix::process::geteuid().is_root() {
+    if !machine.is_root() {
         return Err(Error::refused("reading the admin kubeconfig requires root").hint(hint));
     }
-    let membership = Membership::load()?.ok_or_else(|| {
+    let membership = Membership::load(machine)?.ok_or_else(|| {
         Error::refused("this host is not part of a cluster that smartup manages").hint(hint)
     })?;
     if membership.role != Role::Server {
@@ -29,10 +27,13 @@ pub fn local_admin_access(name: Option<EntryName>) -> Result<AdminAccess> {
         )
         .hint(hint));
     }
-    let file = read_optional(Path::new(k3s::paths::KUBECONFIG))?.ok_or_else(|| {
-        Error::failed(format!("{} does not exist", k3s::paths::KUBECONFIG))
-            .hint("run `smartup status --local` to check whether k3s has started")
-    })?;
+    let file = machine
+        .fs
+        .read_optional(k3s::paths::KUBECONFIG)?
+        .ok_or_else(|| {
+            Error::failed(format!("{} does not exist", k3s::paths::KUBECONFIG))
+                .hint("run `smartup status --local` to check whether k3s has started")
+        })?;
     let url = membership.kubeconfig_url();
     AdminAccess::parse(
         &String::from_utf8_lossy(&file.content),

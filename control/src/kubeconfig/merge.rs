@@ -777,4 +777,22 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn merges_after_the_deletion_of_the_conflicting_entries() {
+        let access = admin().expose().unwrap();
+        for (from, to, kind) in [
+            (":9443", ":6443", "cluster"),
+            ("user: smartup-10.0.0.10", "user: me", "context"),
+            ("client-key-data:", "token:", "user"),
+        ] {
+            let mut config = values(&access.replacen(from, to, 1));
+            let refusal = refused(&config.to_string());
+            let command = format!("`kubectl config delete-{kind} smartup-10.0.0.10`");
+            assert!(refusal.contains(&command), "{refusal}");
+            config[format!("{kind}s")] = json!([]);
+
+            assert_eq!(values(&merged(&config.to_string())), values(&access));
+        }
+    }
 }

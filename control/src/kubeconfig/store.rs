@@ -7,7 +7,7 @@ use std::os::unix::fs::{
 };
 use std::path::{Path, PathBuf};
 
-use engine::{Context as _, Error, FileState, Result, read_optional};
+use engine::{Context as _, Error, FileState, FileSystem, Result};
 
 use super::admin::AdminAccess;
 use super::merge::{MergeChange, MergeResult, merge_kubeconfig};
@@ -113,7 +113,7 @@ fn plan_merge(
         }
         _ => {}
     }
-    let file = read_optional(path)?;
+    let file = FileSystem::local().read_optional(path)?;
     let text = match &file {
         Some(f) => Some(
             std::str::from_utf8(&f.content)
@@ -232,16 +232,17 @@ fn owner_for_new(directory: &Path) -> Result<Option<(u32, u32)>> {
 /// Atomically writes and syncs a file with mode 0600. The caller must hold the kubeconfig lock,
 /// because the temporary file has a fixed name.
 fn replace_file(path: &Path, content: &[u8], owner: Option<(u32, u32)>) -> Result<()> {
-    engine::replace_file(path, 0o600, |file| {
-        let meta = file.metadata()?;
-        if let Some((uid, gid)) = owner
-            && (meta.uid(), meta.gid()) != (uid, gid)
-        {
-            fchown(&*file, Some(uid), Some(gid))?;
-        }
-        file.write_all(content)
-    })
-    .context(format!("cannot write {}", path.display()))
+    FileSystem::local()
+        .replace_file(path, 0o600, |file| {
+            let meta = file.metadata()?;
+            if let Some((uid, gid)) = owner
+                && (meta.uid(), meta.gid()) != (uid, gid)
+            {
+                fchown(&*file, Some(uid), Some(gid))?;
+            }
+            file.write_all(content)
+        })
+        .context(format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]
@@ -417,5 +418,26 @@ mod tests {
             .backup
             .unwrap();
         assert_eq!((owner(&path), owner(&backup)), ((77, 78), (77, 78)));
+    }
+
+    #[test]
+    fn a_broken_link_is_deleted_or_gets_an_empty_target() {
+        for (keeps_link, remedy) in [(false, "delete the link"), (true, "create an empty file")] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("config");
+            symlink("target", &path).unwrap();
+            let store = || store_kubeconfig(&path, &admin("AAA1"), false);
+            assert!(store().unwrap_err().hint.unwrap().contains(remedy));
+
+            if keeps_link {
+                fs::write(dir.path().join("target"), "").unwrap();
+            } else {
+                fs::remove_file(&path).unwrap();
+            }
+            store().unwrap();
+
+            assert_eq!(path.is_symlink(), keeps_link);
+            assert!(fs::read_to_string(&path).unwrap().contains("AAA1"));
+        }
     }
 }

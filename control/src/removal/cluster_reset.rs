@@ -7,10 +7,9 @@ use engine::{Error, Result, UndoneChange};
 use fleet::apply::HostActivity;
 use fleet::orchestrator::HostOutcome;
 use fleet::rolling::{RollingHost as _, Strategy};
-use lifecycle::job::DryRun;
-use lifecycle::job::cluster::ListNodes;
-use lifecycle::job::removal::ResetHost;
+use lifecycle::job::removal::{ListRunningServers, ResetHost};
 use lifecycle::removal::reset::ResetMode;
+use safety::removal::{ServerOrigin, check_server_origins};
 use serde::Serialize;
 
 use crate::console::ProgressOptions;
@@ -29,29 +28,43 @@ pub struct ResetReport {
 ///
 /// # Errors
 /// Returns `Refused` if a host belongs to another cluster, if the config omits a running server,
-/// or if an adopted cluster has servers that smartup added.
+/// or if smartup added servers to a cluster that may be adopted.
 pub async fn survey_for_reset(remote: &RemoteHosts) -> Result<Vec<SurveyedHost<'_>>> {
     let hosts = remote.survey(&remote.cluster.hosts).await?;
-    refuse_mixed_servers(&hosts)?;
     refuse_unlisted_servers(remote, &hosts).await?;
+
+    let servers = hosts.iter().filter(|host| host.role() == Role::Server);
+    let origins: Vec<_> = servers
+        .filter_map(|host| Some((host.name(), origin_of(host)?)))
+        .collect();
+    check_server_origins(&origins)?;
     Ok(hosts)
 }
 
 /// Resets `hosts`, agent nodes first, and continues after a failure. If `packages` is true, also
 /// uninstalls the packages that smartup installed.
+///
+/// # Errors
+/// Fails if a dry run fails on a host.
 pub async fn reset_hosts(
     remote: &RemoteHosts,
     hosts: &[SurveyedHost<'_>],
     packages: bool,
     progress: ProgressOptions,
-) -> Vec<HostResult<ResetReport>> {
-    let names = hosts.iter().map(|host| host.name().to_owned()).collect();
+) -> Result<Vec<HostResult<ResetReport>>> {
+    let shown = hosts.iter().filter(|_| !remote.is_dry_run());
+    let names = shown.map(|host| host.name().to_owned()).collect();
     let progress = RefCell::new(remote.console.host_progress(names, progress));
     let job = ResetHost {
         packages,
         mode: ResetMode::Force,
     };
     let reset = async |host: &SurveyedHost<'_>| {
+        if remote.is_dry_run() {
+            let reverted = remote.change(host.spec, &job).await?.unwrap_or_default();
+            return Ok(ResetReport { reverted });
+        }
+
         let show = |activity: &HostActivity<'_>| {
             progress
                 .borrow_mut()
@@ -69,78 +82,55 @@ pub async fn reset_hosts(
     };
     let outcomes = remote.rollout(Strategy::Teardown).run(hosts, reset).await;
     progress.borrow_mut().finish();
-    HostResult::from_outcomes(outcomes)
+    remote.results(outcomes)
 }
 
-/// Returns the changes that [`reset_hosts`] would make, each with the name of its host.
-///
-/// # Errors
-/// Fails like [`survey_for_reset`], or if the dry run fails on a host.
-pub async fn preview_cluster_reset(remote: &RemoteHosts, packages: bool) -> Result<Vec<String>> {
-    let hosts = survey_for_reset(remote).await?;
-    let order = remote.rollout(Strategy::Teardown).batches(&hosts).concat();
-    let job = DryRun(ResetHost {
-        packages,
-        mode: ResetMode::Force,
-    });
-    remote
-        .preview(order.iter().map(|host| host.spec), &job)
-        .await
-}
-
-/// Refuses to reset a cluster that has both adopted servers and servers that smartup added. The
-/// added servers would lose their data but stay in etcd, so the adopted servers could lose quorum.
-fn refuse_mixed_servers(hosts: &[SurveyedHost<'_>]) -> Result<()> {
-    let (mut has_adopted, mut added) = (false, Vec::new());
-    for host in hosts.iter().filter(|host| host.role() == Role::Server) {
-        match &host.info {
-            // A server that `smartup remove` has erased has no CA.
-            Ok(info) if info.adopted => has_adopted |= info.ca.is_some(),
-            Ok(info) if info.member.is_some() => added.push(host.name()),
-            _ => {}
-        }
+/// Returns how a server became a member, or `None` if the host is not a member.
+fn origin_of(server: &SurveyedHost<'_>) -> Option<ServerOrigin> {
+    match &server.info {
+        Err(_) => Some(ServerOrigin::Unknown),
+        // A server that `smartup remove` has erased has no CA.
+        Ok(info) if info.adopted => info.ca.is_some().then_some(ServerOrigin::Adopted),
+        Ok(info) if info.member.as_ref()?.first => Some(ServerOrigin::First),
+        Ok(_) => Some(ServerOrigin::Added),
     }
-    if !has_adopted || added.is_empty() {
-        return Ok(());
-    }
-    Err(Error::refused(format!(
-        "cannot reset an adopted cluster that has servers which smartup added ({}): etcd could \
-         lose quorum",
-        added.join(", ")
-    ))
-    .hint("first run `smartup remove -f FILE HOST` for each server that smartup added"))
 }
 
 /// Refuses to reset servers while the cluster has a running server that cluster.yaml does not list.
 /// The remaining servers could lose their quorum.
 async fn refuse_unlisted_servers(remote: &RemoteHosts, hosts: &[SurveyedHost<'_>]) -> Result<()> {
     let servers = hosts.iter().filter(|host| host.role() == Role::Server);
-    if servers.clone().any(|server| server.info.is_err()) {
-        // An unreachable server could be any node.
-        return Ok(());
-    }
+    let (reached, unreachable): (Vec<_>, Vec<_>) = servers.partition(|server| server.info.is_ok());
     let lists = remote
-        .call_all(servers.map(|server| server.spec), &ListNodes)
+        .call_all(
+            reached.iter().map(|server| server.spec),
+            &ListRunningServers,
+        )
         .await;
-    let nodes = lists.into_iter().find_map(|(_, nodes)| nodes.ok());
-    let is_listed = |name: &String, address: &String| {
-        hosts.iter().flat_map(|host| &host.info).any(|info| {
+
+    let mut running = Vec::new();
+    let mut failure = None;
+    for (server, list) in lists {
+        match list {
+            Ok(list) if list.len() > running.len() => running = list,
+            Ok(_) => {}
+            Err(e) => failure = Some(e.on_host(&server.host)),
+        }
+    }
+    if let Some(cause) = failure.filter(|_| running.is_empty()) {
+        return Err(
+            Error::refused("cannot verify that cluster.yaml lists every running server")
+                .because(cause)
+                .hint("to delete the cluster anyway, run `smartup reset --force` on each host"),
+        );
+    }
+
+    running.retain(|(name, address)| {
+        !hosts.iter().flat_map(|host| &host.info).any(|info| {
             info.node.as_ref().is_some_and(|node| node == name)
                 || info.addresses.iter().any(|own| own.to_string() == *address)
         })
-    };
-    let mut nodes = nodes.into_iter().flatten();
-    match nodes
-        .find(|n| n.role == Role::Server && n.is_running() && !is_listed(&n.name, &n.address))
-    {
-        Some(node) => Err(Error::refused(format!(
-            "{} is a running server of this cluster, but cluster.yaml does not list it",
-            node.name
-        ))
-        .hint(
-            "to delete the whole cluster, list every running server in cluster.yaml so that none \
-             is left running. To remove only one host, run `smartup remove -f FILE HOST`",
-        )),
-        None => Ok(()),
-    }
+    });
+    let unmatched: Vec<&str> = running.iter().map(|(name, _)| name.as_str()).collect();
+    safety::removal::check_all_servers_listed(&unmatched, unreachable.len())
 }

@@ -6,16 +6,16 @@
 //! always rejects the new member.
 
 use std::cell::RefCell;
-use std::time::Instant;
 
 use engine::{EventReporter, Result, RunEvent, StepOutcome};
 use fleet::orchestrator::Orchestrator;
 use lifecycle::job::removal::RemoveNode;
 use lifecycle::removal::node::{RemovalOptions, RemovalPart};
+use tokio::time::Instant;
 
 use crate::console::{HostProgress, relay_events};
 use crate::hosts::cluster_nodes::find_working_server;
-use crate::hosts::remote::RemoteHosts;
+use crate::hosts::deployment::Deployment;
 use crate::removal::prune;
 
 /// Removes the etcd members of the dead servers that this run prunes or replaces. Does nothing
@@ -24,7 +24,7 @@ use crate::removal::prune;
 /// The Node objects remain until the regular removal at the end of the run. A failure is only a
 /// warning, because etcd may still accept the new server.
 pub async fn remove_dead_members(
-    remote: &RemoteHosts,
+    remote: &Deployment,
     orchestrator: &Orchestrator,
     hosts: &RefCell<Box<dyn HostProgress>>,
 ) {
@@ -33,7 +33,7 @@ pub async fn remove_dead_members(
     };
     let pruned = orchestrator.servers_safe_to_prune().into_iter();
     let pruned = pruned.map(|node| (node.name.clone(), prune::REMOVAL_OPTIONS));
-    for (node, options) in pruned.chain(remote.replaces.clone()) {
+    for (node, options) in pruned.chain(remote.replaces()) {
         let removal = async |reporter: &EventReporter| {
             if let Err(e) = remove_dead_member(remote, &node, options, reporter).await {
                 reporter.warn(
@@ -53,7 +53,7 @@ pub async fn remove_dead_members(
 }
 
 async fn remove_dead_member(
-    remote: &RemoteHosts,
+    remote: &Deployment,
     node: &str,
     options: RemovalOptions,
     reporter: &EventReporter,
@@ -65,7 +65,7 @@ async fn remove_dead_member(
         options,
         part: RemovalPart::DeadMember,
     };
-    for change in remote.run(server, &job, reporter).await? {
+    for change in remote.run(server, &job, reporter).await?.changes {
         reporter.report(RunEvent::StepDone {
             step: format!("unreachable server: {change}"),
             outcome: StepOutcome::Changed,

@@ -1,16 +1,16 @@
-//! Removal of a host from the cluster over SSH, for `remove`, `apply --prune` and `replace`.
+//! Removal of a host from the cluster, for `remove`, `apply --prune` and `replace`.
 
 use cluster::{HostSpec, Role};
 use engine::{Error, ErrorReason, EventReporter, Result};
-use lifecycle::job::DryRun;
 use lifecycle::job::cluster::ListNodes;
 use lifecycle::job::host::HostInfo;
 use lifecycle::job::removal::{LeaveCluster, RemoveNode, ResetHost};
-use lifecycle::removal::node::{RemovalOptions, RemovalPart};
+use lifecycle::removal::node::{NodeRemoval, RemovalOptions, RemovalPart};
 use lifecycle::removal::reset::ResetMode;
 
 use crate::hosts::cluster_nodes::identify_host;
-use crate::hosts::remote::{RemoteHosts, UNREACHABLE_HINT};
+use crate::hosts::remote::UNREACHABLE_HINT;
+use crate::hosts::set::HostSet;
 
 /// A host that will be removed from the cluster.
 pub struct DepartingHost {
@@ -24,7 +24,7 @@ pub struct DepartingHost {
 }
 
 /// Removes a host from the cluster, and reverts smartup's changes on the host if the host is
-/// reachable. Returns a description of each change.
+/// reachable. Returns a description of each change, which a dry run skips.
 ///
 /// A healthy server leaves by itself and hands over the API traffic. Any other host is removed by
 /// another server. The Node is deleted after k3s has stopped, because k3s would register the Node
@@ -35,37 +35,63 @@ pub struct DepartingHost {
 /// Refuses if the host belongs to another cluster, or if the host is an agent node without a Node
 /// object.
 pub async fn remove_host(
-    remote: &RemoteHosts,
+    hosts: &dyn HostSet,
     host: &DepartingHost,
     options: RemovalOptions,
     reporter: &EventReporter,
 ) -> Result<Vec<String>> {
     let name = &host.name;
+    let remove_part = async |identifiers: &[String], part| {
+        let job = RemoveNode {
+            identifiers: identifiers.to_vec(),
+            options,
+            part,
+        };
+        let server = find_other_server(hosts, name).await?;
+        if hosts.is_dry_run() {
+            let changes = hosts.preview(server, &job).await?;
+            return Ok(NodeRemoval {
+                changes,
+                successor: None,
+            });
+        }
+        hosts.run(server, &job, reporter).await
+    };
+
     let spec = match &host.reached {
         Ok(spec) => spec,
         Err(error) => {
-            let all = RemovalPart::All;
-            let mut changes =
-                remove_via_server(remote, host, &host.identifiers, options, all, reporter).await?;
-            if !changes.is_empty() {
-                changes.push(format!(
-                    "did not reset {name}: {}. If the host still exists, run `smartup reset \
-                     --local --removed` on the host, so that the node does not register again \
-                     when k3s restarts",
-                    error.chain()
+            let NodeRemoval {
+                mut changes,
+                successor,
+            } = remove_part(&host.identifiers, RemovalPart::All).await?;
+            if !changes.is_empty() && !hosts.is_dry_run() {
+                changes.push(cleanup_advice(
+                    name,
+                    successor,
+                    (!hosts.is_local()).then_some(error),
                 ));
             }
             return Ok(changes);
         }
     };
-    let identity = identify_host(remote, spec).await?;
+
+    let identity = identify_host(hosts, spec).await?;
     let identifiers =
         node_identifiers(&host.identifiers, &identity).map_err(|e| e.on_host(name))?;
-    let remove_part =
-        async |part| remove_via_server(remote, host, &identifiers, options, part, reporter).await;
     let role = identity.member.as_ref().map(|member| member.role);
+
     if role == Some(Role::Server) {
-        match remote.run(spec, &LeaveCluster(options), reporter).await {
+        let job = LeaveCluster(options);
+        let departure = if hosts.is_dry_run() {
+            hosts.preview(spec, &job).await
+        } else {
+            hosts
+                .run(spec, &job, reporter)
+                .await
+                .map(|done| done.changes)
+        };
+        match departure {
             Err(e) if e.is(ErrorReason::EtcdUnavailable) => {
                 let message = format!(
                     "{name} cannot remove itself, so another server performs the removal: {}",
@@ -73,13 +99,16 @@ pub async fn remove_host(
                 );
                 reporter.warn(message, None);
             }
-            departure => return Ok(departure?.changes),
+            changes => return changes,
         }
     }
+
     // The drain is skipped for a former member on which k3s has stopped, because no kubelet would
     // terminate the evicted pods.
     let mut changes = if role.is_some() || identity.runs_k3s {
-        remove_part(RemovalPart::Detach).await?
+        remove_part(&identifiers, RemovalPart::Detach)
+            .await?
+            .changes
     } else {
         Vec::new()
     };
@@ -90,64 +119,44 @@ pub async fn remove_host(
         ))
         .hint("to skip the drain, run `smartup reset --local --removed` on the agent node"));
     }
+
     let reset = ResetHost {
         packages: options.packages,
         mode: ResetMode::Removed,
     };
-    remote.run(spec, &reset, reporter).await?;
-    changes.extend(remove_part(RemovalPart::Node).await?);
-    if changes.is_empty() {
-        changes.push(format!("{name} is not a member of the cluster"));
-    }
-    changes.push(format!("reverted smartup's changes on {name}"));
-    Ok(changes)
-}
+    let reverted = hosts.change_reporting(spec, &reset, reporter).await?;
 
-/// Runs the checks of [`remove_host`], and returns the changes that the removal would make.
-pub async fn preview_removal(
-    remote: &RemoteHosts,
-    host: &DepartingHost,
-    options: RemovalOptions,
-) -> Result<Vec<String>> {
-    let mut identifiers = host.identifiers.clone();
-    if let Ok(spec) = &host.reached {
-        let info = identify_host(remote, spec).await?;
-        identifiers =
-            node_identifiers(&host.identifiers, &info).map_err(|e| e.on_host(&host.name))?;
-        if info
-            .member
-            .is_some_and(|member| member.role == Role::Server)
-        {
-            match remote.call(spec, &DryRun(LeaveCluster(options))).await {
-                // Another server would remove this server.
-                Err(e) if e.is(ErrorReason::EtcdUnavailable) => {}
-                changes => return changes,
-            }
+    changes.extend(remove_part(&identifiers, RemovalPart::Node).await?.changes);
+    // In a dry run, both parts list the etcd member.
+    changes.dedup();
+    changes.extend(hosts.planned());
+
+    if reverted.is_some() {
+        if changes.is_empty() {
+            changes.push(format!("{name} is not a member of the cluster"));
         }
+        changes.push(format!("reverted smartup's changes on {name}"));
     }
-    let job = RemoveNode {
-        identifiers,
-        options,
-        part: RemovalPart::All,
-    };
-    let server = find_other_server(remote, &host.name).await?;
-    let mut changes = remote.call(server, &DryRun(job)).await?;
-    changes.extend(preview_reset(remote, host.reached.as_ref().ok(), options).await?);
     Ok(changes)
 }
 
-/// Returns the changes that the reset after a removal would make on the host. `host` is `None` if
-/// the host is unreachable.
-pub async fn preview_reset(
-    remote: &RemoteHosts,
-    host: Option<&HostSpec>,
-    options: RemovalOptions,
-) -> Result<Vec<String>> {
-    let reset = ResetHost {
-        packages: options.packages,
-        mode: ResetMode::Removed,
-    };
-    remote.preview(host, &DryRun(reset)).await
+/// Returns the next step after the removal of a node whose host was not reset. `cause` is the
+/// reason why the host was unreachable, or `None` in a local run.
+fn cleanup_advice(name: &str, successor: Option<String>, cause: Option<&Error>) -> String {
+    match (successor, cause) {
+        (Some(other), _) => format!(
+            "The host with the address of {name} stays in the cluster as node {other}. Do not \
+             reset that host."
+        ),
+        (None, None) => {
+            format!("If {name} is still running, run `smartup reset --removed` on that host.")
+        }
+        (None, Some(error)) => format!(
+            "did not reset {name}: {}. If the host still exists, run `smartup reset --local \
+             --removed` on the host, so that the node does not register again when k3s restarts",
+            error.chain()
+        ),
+    }
 }
 
 /// Returns the names and addresses that identify the node of a reachable host. A cluster member
@@ -162,7 +171,7 @@ fn node_identifiers(identifiers: &[String], host: &HostInfo) -> Result<Vec<Strin
         return Ok(identifiers.iter().cloned().chain(addresses).collect());
     };
     if let Some(current) = &host.node {
-        lifecycle::check_node_name(member.node.as_ref(), current)?;
+        safety::identity::check_node_name(member.node.as_ref(), current)?;
     }
     // etcd also identifies a member by its address.
     let address = (member.role == Role::Server).then(|| member.address.to_string());
@@ -174,30 +183,21 @@ fn node_identifiers(identifiers: &[String], host: &HostInfo) -> Result<Vec<Strin
         .collect())
 }
 
-/// Runs one part of the removal on another server from cluster.yaml.
-async fn remove_via_server(
-    remote: &RemoteHosts,
-    host: &DepartingHost,
-    identifiers: &[String],
-    options: RemovalOptions,
-    part: RemovalPart,
-    reporter: &EventReporter,
-) -> Result<Vec<String>> {
-    let job = RemoveNode {
-        identifiers: identifiers.to_vec(),
-        options,
-        part,
-    };
-    let server = find_other_server(remote, &host.name).await?;
-    remote.run(server, &job, reporter).await
-}
-
 /// Returns the first server in cluster.yaml, other than `name`, that has a working Kubernetes API.
 /// Falls back to the first reachable server, which can then report the problem.
-async fn find_other_server<'a>(remote: &'a RemoteHosts, name: &str) -> Result<&'a HostSpec> {
-    let (mut unreachable, mut reached) = (Vec::new(), None);
-    for server in remote.cluster.servers().filter(|s| s.host.as_str() != name) {
-        match remote.call(server, &ListNodes).await {
+async fn find_other_server<'a>(hosts: &'a dyn HostSet, name: &str) -> Result<&'a HostSpec> {
+    if let Some(local) = hosts.local() {
+        return Ok(local);
+    }
+
+    let mut unreachable = Vec::new();
+    let mut reached = None;
+    for server in hosts
+        .servers()
+        .into_iter()
+        .filter(|s| s.host.as_str() != name)
+    {
+        match hosts.call(server, &ListNodes).await {
             Ok(_) => return Ok(server),
             Err(e) if e.is(ErrorReason::OtherCluster) => return Err(e.on_host(&server.host)),
             Err(e) if e.is(ErrorReason::HostUnreachable) => {
@@ -234,6 +234,7 @@ mod tests {
                 node: "node4".parse().ok(),
                 address,
                 holds_vip: false,
+                first: false,
             }),
             adopted: false,
             ca: None,

@@ -1,7 +1,7 @@
 //! `apply --prune`: removes the nodes that cluster.yaml does not list, after all listed hosts have
 //! succeeded.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::{HostSpec, NodeName, Role, SshHost};
 use engine::{Error, EventReporter, Result, StateChange, StepOutcome};
@@ -11,6 +11,7 @@ use fleet::protocol::ClusterNode;
 use k3s::NodeInfo;
 use lifecycle::job::removal::ForecastRemovals;
 use lifecycle::removal::node::RemovalOptions;
+use tokio::time::Instant;
 
 use crate::console::{HostProgress, relay_events};
 use crate::hosts::cluster_nodes::{list_nodes, query_node_name, wait_until_ready};

@@ -1,18 +1,20 @@
 //! Lets a reinstalled host rejoin under its old name.
 //!
-//! k3s rejects such a host while the old Node, its password or its etcd member exists.
+//! k3s rejects such a host while the old node password or the old etcd member exists. The Node
+//! object is kept, so that no pod can be scheduled before its taints and its cordon are in effect.
 
 use std::cell::RefCell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::Role;
 use engine::{Error, EventReporter, Result, RunEvent, StateChange, StepOutcome};
 use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
-use lifecycle::job::removal::RemoveNode;
+use lifecycle::job::removal::{ListLocalVolumes, RemoveNode};
 use lifecycle::removal::node::RemovalPart;
+use tokio::time::Instant;
 
 use crate::console::{HostProgress, relay_events};
-use crate::hosts::cluster_nodes::{find_working_server, list_nodes};
+use crate::hosts::cluster_nodes::find_working_server;
 use crate::hosts::remote::RemoteHosts;
 use crate::removal::prune;
 
@@ -27,6 +29,10 @@ pub struct StaleNode {
     address: String,
     /// True if the joining host has the same IP address as the stale Node.
     has_same_address: bool,
+    /// True if the joining host has the role of the stale Node, and can take over the Node.
+    has_same_role: bool,
+    /// The volumes whose data existed only on the old host.
+    volumes: Vec<String>,
 }
 
 impl StaleNode {
@@ -50,39 +56,86 @@ impl StaleNode {
             Role::Server => "its node password Secret and etcd member",
             Role::Agent => "its node password Secret",
         };
-        let (name, address) = (&self.name, &self.address);
+        let Self { name, address, .. } = self;
+        let change = if self.has_same_role {
+            format!(
+                "reuse the stale node {name} ({address}) and remove {objects}, because the host \
+                 was reinstalled. The node keeps its labels, taints and cordon"
+            )
+        } else {
+            format!(
+                "remove the stale node {name} ({address}) with {objects}, because the host was \
+                 reinstalled with another role. The node loses its labels, taints and cordon"
+            )
+        };
+
+        if self.volumes.is_empty() {
+            return change;
+        }
         format!(
-            "remove the stale node {name} ({address}) with {objects}, because the host was \
-             reinstalled"
+            "{change}. These local volumes can start empty: {}",
+            self.volumes.join(", ")
         )
     }
 }
 
-/// Returns the existing Node objects that have the same name as a host that is about to join.
-pub async fn find_stale_nodes(remote: &RemoteHosts, orchestrator: &Orchestrator) -> Vec<StaleNode> {
-    let joining = orchestrator.joining_hosts();
-    let nodes: Vec<(String, Role, String)> = match orchestrator.cluster_nodes() {
-        _ if joining.is_empty() => Vec::new(),
-        Some(nodes) => (nodes.iter().cloned())
-            .map(|n| (n.name, n.role, n.address))
-            .collect(),
-        // No server was surveyed. If the API is unavailable, the join reports that error.
-        None => (list_nodes(remote).await.unwrap_or_default().into_iter())
-            .map(|n| (n.name, n.role, n.address))
-            .collect(),
-    };
-    let stale = |(name, role, address): (String, Role, String)| {
-        let &(host, _) = joining.iter().find(|(_, own)| **own == name)?;
-        let own_address = orchestrator.host_state(host)?.address;
-        Some(StaleNode {
-            has_same_address: own_address == address.parse().ok(),
-            host,
-            name,
-            role,
-            address,
-        })
-    };
-    nodes.into_iter().filter_map(stale).collect()
+/// Returns the existing Node objects that have the same name as a host that is about to join. Marks
+/// a host as failed if its Node cannot be inspected.
+pub async fn find_stale_nodes(
+    remote: &RemoteHosts,
+    orchestrator: &mut Orchestrator,
+) -> Vec<StaleNode> {
+    let has_list = orchestrator.cluster_nodes().is_some();
+    let candidates: Vec<(HostId, String)> = (orchestrator.joining_hosts().into_iter())
+        .filter(|(_, name)| !has_list || orchestrator.cluster_node(name).is_some())
+        .map(|(host, name)| (host, name.to_string()))
+        .collect();
+    if candidates.is_empty() {
+        return Vec::new();
+    }
+
+    let listed = find_working_server(remote).await;
+    if listed.is_err() && !has_list {
+        // This run may be the repair of the first server. Nothing is removed, and k3s rejects a
+        // host whose name is in use.
+        return Vec::new();
+    }
+
+    let mut stale = Vec::new();
+    for (host, name) in candidates {
+        let inspection = async {
+            let (server, nodes) = listed.as_ref().map_err(Error::clone)?;
+            let Some(node) = nodes.iter().find(|node| node.name == name) else {
+                return Ok(None);
+            };
+
+            let address = orchestrator
+                .host_state(host)
+                .and_then(|state| state.address);
+            Ok(Some(StaleNode {
+                host,
+                role: node.role,
+                address: node.address.clone(),
+                has_same_address: address.is_some_and(|own| node.address.parse() == Ok(own)),
+                has_same_role: orchestrator.host_outcomes().any(|(id, own, _)| {
+                    id == host && own.role == node.role && own.witness == node.witness
+                }),
+                volumes: remote.call(server, &ListLocalVolumes(name.clone())).await?,
+                name,
+            }))
+        };
+        match inspection.await {
+            Ok(node) => stale.extend(node),
+            Err(error) => orchestrator.set_outcome(
+                host,
+                HostOutcome::Failed {
+                    error,
+                    unknown: false,
+                },
+            ),
+        }
+    }
+    stale
 }
 
 /// Adds the removal of each stale Node to a plan. Marks the joining host as failed if the Node
@@ -120,7 +173,7 @@ pub async fn remove_stale_nodes(
     orchestrator: &mut Orchestrator,
     hosts: &RefCell<Box<dyn HostProgress>>,
 ) {
-    let restarts_servers = orchestrator.joining_server_without_restarts().is_none();
+    let restarts_servers = orchestrator.changes_existing_server();
     for node in nodes {
         let removal = async |reporter: &EventReporter| {
             node.check_owner()?;
@@ -153,11 +206,26 @@ async fn remove(remote: &RemoteHosts, node: &StaleNode, reporter: &EventReporter
     let started = Instant::now();
     let (server, _) = find_working_server(remote).await?;
     let job = RemoveNode {
-        identifiers: vec![node.name.clone()],
+        identifiers: vec![node.name.clone(), node.address.clone()],
         options: prune::REMOVAL_OPTIONS,
-        part: RemovalPart::Stale,
+        part: if node.has_same_role {
+            RemovalPart::Rejoin
+        } else {
+            RemovalPart::Stale
+        },
     };
-    let changes = remote.run(server, &job, reporter).await?;
+    let changes = remote.run(server, &job, reporter).await?.changes;
+    if !node.volumes.is_empty() {
+        reporter.warn(
+            format!(
+                "the local volumes of {} can start empty: {}",
+                node.name,
+                node.volumes.join(", ")
+            ),
+            Some("restore the data of these volumes from a backup".into()),
+        );
+    }
+
     reporter.report(RunEvent::StepDone {
         step: STEP.into(),
         outcome: StepOutcome::Changed,
@@ -179,6 +247,8 @@ mod tests {
             role: Role::Server,
             address: "10.0.0.1".into(),
             has_same_address,
+            has_same_role: true,
+            volumes: Vec::new(),
         };
         node(true).check_owner().unwrap();
         let error = node(false).check_owner().unwrap_err();

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use cluster::{HostSpec, Role, SshHost};
-use engine::{Error, Result};
+use engine::{Error, Result, RunMode};
 use k3s::NodeInfo;
 use lifecycle::job::host::HostInfo;
-use lifecycle::job::removal::ForecastRemovals;
+use lifecycle::job::removal::{ForecastRemovals, ResetHost};
 use lifecycle::removal::node::RemovalOptions;
+use lifecycle::removal::reset::ResetMode;
 
 use crate::apply::setup::{preview_setup, set_up_hosts};
 use crate::config::input::read_file;
@@ -15,8 +16,9 @@ use crate::console::ProgressOptions;
 use crate::hosts::cluster_nodes::{
     find_working_server, identify_host, list_nodes, query_node_name, wait_until_ready,
 };
+use crate::hosts::deployment::{Deployment, Goal};
 use crate::hosts::remote::RemoteHosts;
-use crate::removal::host_removal::{DepartingHost, preview_reset};
+use crate::removal::host_removal::{DepartingHost, remove_host};
 use crate::removal::replacement_config::{HostReplacement, write_file};
 
 /// A host replacement that has passed the initial checks and has changed nothing yet.
@@ -38,7 +40,7 @@ impl ReplacementPlan {
     /// Fails unless the config lists exactly one of the two hosts. Also fails if a host belongs to
     /// another cluster, or if the node of `old` cannot be identified.
     pub async fn new(
-        mut remote: RemoteHosts,
+        remote: RemoteHosts,
         old: &SshHost,
         new: &SshHost,
         options: RemovalOptions,
@@ -57,7 +59,6 @@ impl ReplacementPlan {
         let node = find_node(&remote, &replacement.old).await?;
         if let Some(node) = &node {
             replacement.old.role = node.role;
-            remote.replaces = Some((node.name.clone(), options));
         }
         let reconfigure_old = old_host_needs_new_peer(&remote, &replacement).await?;
         Ok(Self {
@@ -67,6 +68,13 @@ impl ReplacementPlan {
             reconfigure_old,
             options,
         })
+    }
+
+    fn goal(&self) -> Goal {
+        match &self.node {
+            Some(node) => Goal::Replacement(node.name.clone(), self.options),
+            None => Goal::Hosts,
+        }
     }
 
     /// Returns the role of the host that is being replaced: server or agent.
@@ -79,120 +87,74 @@ impl ReplacementPlan {
         self.replacement.is_written
     }
 
-    /// Runs the remaining checks, and returns the changes that the replacement would make.
+    /// Joins the new host, updates the cluster config, and removes the old host. Returns a
+    /// description of each change, which a dry run skips.
     ///
     /// # Errors
-    /// Fails if the new host cannot join, or if the old node cannot be removed safely.
-    pub async fn preview(self, progress: ProgressOptions) -> Result<Vec<String>> {
-        let Self {
-            mut remote,
-            replacement,
-            node,
-            reconfigure_old,
-            options,
-        } = self;
-        let (old, new) = (&replacement.old, &replacement.new);
-        let has_joined = query_node_name(&remote, new).await.is_ok();
-        let job = ForecastRemovals {
-            nodes: node.into_iter().map(|node| node.name).collect(),
-            joining: usize::from(new.role == Role::Server && !has_joined),
-            force: options.force,
-        };
-        let only = replacement.add_to(&mut remote.cluster, reconfigure_old);
-        let remote = remote.with_files()?;
-        let mut changes = preview_setup(&remote, &only, progress).await?;
-        if !replacement.is_written {
-            let file = remote.file.display();
-            changes.push(format!("replace {} with {} in {file}", old.host, new.host));
-        }
-        let (server, _) = find_working_server(&remote).await?;
-        for (name, forecast) in job.nodes.iter().zip(remote.call(server, &job).await?) {
-            if let Some(refusal) = forecast.refusal {
-                return Err(refusal.into());
-            }
-            changes.push(format!("remove node {name}: {}", forecast.description));
-        }
-        let reachable = remote.check_reachable(old).await.is_ok().then_some(old);
-        changes.extend(preview_reset(&remote, reachable, options).await?);
-        Ok(changes)
-    }
-
-    /// Checks that the cluster config is writable, and reads the files that the hosts receive.
-    ///
-    /// # Errors
-    /// Fails if the config cannot be written, or if a file is unreadable or invalid.
-    pub fn prepare(self) -> Result<PreparedReplacement> {
-        let Self {
-            mut remote,
-            replacement,
-            node,
-            reconfigure_old,
-            ..
-        } = self;
-        if !replacement.is_written {
-            // Rewrite the unchanged config to detect a write error before the new host joins.
-            write_file(&remote.file, &read_file(&remote.file)?)?;
-        }
-        let only = replacement.add_to(&mut remote.cluster, reconfigure_old);
-        Ok(PreparedReplacement {
-            remote: remote.with_files()?,
-            replacement,
-            node,
-            only,
-        })
-    }
-}
-
-/// A host replacement that is ready to run.
-pub struct PreparedReplacement {
-    /// The hosts of the cluster, including both the old and the new host.
-    remote: RemoteHosts,
-    replacement: HostReplacement,
-    node: Option<NodeInfo>,
-    /// The names of the hosts that the replacement sets up: the new host, and the servers that must
-    /// add it as a unicast VRRP peer.
-    only: Vec<String>,
-}
-
-impl PreparedReplacement {
-    /// Joins the new host, updates the cluster config, and calls `remove_host` for the old host. Returns
-    /// a description of each change.
-    ///
-    /// # Errors
-    /// Fails if the new node does not become ready, if the config cannot be written, or if `remove_host`
-    /// fails.
-    pub async fn run(
-        &self,
-        progress: ProgressOptions,
-        remove_host: impl AsyncFnOnce(&RemoteHosts, &DepartingHost) -> Result<Vec<String>>,
-    ) -> Result<Vec<String>> {
-        let remote = &self.remote;
+    /// Fails if the new node does not become ready, if the config cannot be written, or if the old
+    /// node cannot be removed safely.
+    pub async fn run(mut self, progress: ProgressOptions) -> Result<Vec<String>> {
+        let dry_run = self.remote.is_dry_run();
+        let goal = self.goal();
+        let only = self
+            .replacement
+            .add_to(&mut self.remote.cluster, self.reconfigure_old);
+        let remote = Deployment::new(self.remote.clone(), goal)?;
         let HostReplacement {
             old,
             new,
             is_written,
         } = &self.replacement;
-        set_up_hosts(remote, &self.only, progress).await?;
-        let new_node = query_node_name(remote, new).await?;
-        wait_until_ready(remote, std::slice::from_ref(&new_node)).await?;
-        let mut done = vec![format!("{} joined the cluster", new.host)];
+
+        let mut new_node = None;
+        let mut changes = if dry_run {
+            preview_setup(&remote, &only, progress).await?
+        } else {
+            if !is_written {
+                // Rewrite the unchanged config to detect a write error before the new host joins.
+                write_file(&remote.file, &read_file(&remote.file)?)?;
+            }
+            set_up_hosts(&remote, &only, progress).await?;
+            new_node = Some(query_node_name(&remote, new).await?);
+            wait_until_ready(&remote, new_node.as_slice()).await?;
+            vec![format!("{} joined the cluster", new.host)]
+        };
+
         if !is_written {
-            write_file(&remote.file, &self.replacement.edited_file(&remote.file)?)?;
-            done.push(format!(
-                "replaced {} with {} in {}",
+            if !dry_run {
+                write_file(&remote.file, &self.replacement.edited_file(&remote.file)?)?;
+            }
+            let verb = if dry_run { "replace" } else { "replaced" };
+            changes.push(format!(
+                "{verb} {} with {} in {}",
                 old.host,
                 new.host,
                 remote.file.display()
             ));
         }
-        if self.node.as_ref().is_some_and(|node| new_node == node.name) {
-            // The old Node was removed as stale, and the name now belongs to the new host.
-            done.push(format!(
-                "The old host {} was not cleaned up. Run `smartup reset --removed` on that host.",
+
+        if new_node
+            .zip(self.node.as_ref())
+            .is_some_and(|(name, node)| name == node.name)
+        {
+            // The Node now belongs to the new host.
+            changes.push(format!(
+                "The old host {} was not cleaned up. If the new host is a different machine, run \
+                 `smartup reset --removed` on the old host.",
                 old.host
             ));
-            return Ok(done);
+        } else {
+            changes.extend(self.remove_old_host(&remote, progress).await?);
         }
+        Ok(changes)
+    }
+
+    async fn remove_old_host(
+        &self,
+        remote: &RemoteHosts,
+        progress: ProgressOptions,
+    ) -> Result<Vec<String>> {
+        let old = &self.replacement.old;
         let mut identifiers = vec![old.host.to_string()];
         identifiers.extend(self.node.as_ref().map(|node| node.name.clone()));
         let departing = DepartingHost {
@@ -200,8 +162,48 @@ impl PreparedReplacement {
             identifiers,
             reached: remote.check_reachable(old).await.map(|()| old.clone()),
         };
-        done.extend(remove_host(remote, &departing).await?);
-        Ok(done)
+        if remote.is_dry_run() {
+            return self.forecast_removal(remote, &departing).await;
+        }
+
+        let (reporter, finished) = remote.console.step_progress(progress, RunMode::Apply);
+        let changes = remove_host(remote, &departing, self.options, &reporter).await;
+        drop(reporter);
+        finished.await;
+        changes
+    }
+
+    /// Predicts the removal of the old host. A dry run of the removal itself would count one etcd
+    /// member too few, because the new host has not joined.
+    async fn forecast_removal(
+        &self,
+        remote: &RemoteHosts,
+        old: &DepartingHost,
+    ) -> Result<Vec<String>> {
+        let new = &self.replacement.new;
+        let has_joined = identify_host(remote, new).await?.member.is_some();
+        let job = ForecastRemovals {
+            nodes: self.node.iter().map(|node| node.name.clone()).collect(),
+            joining: usize::from(new.role == Role::Server && !has_joined),
+            force: self.options.force,
+        };
+
+        let (server, _) = find_working_server(remote).await?;
+        for (name, forecast) in job.nodes.iter().zip(remote.call(server, &job).await?) {
+            if let Some(refusal) = forecast.refusal {
+                return Err(refusal.into());
+            }
+            remote.plan(format!("remove node {name}: {}", forecast.description));
+        }
+
+        if let Ok(host) = &old.reached {
+            let reset = ResetHost {
+                packages: self.options.packages,
+                mode: ResetMode::Removed,
+            };
+            remote.change(host, &reset).await?;
+        }
+        Ok(remote.planned())
     }
 }
 

@@ -4,7 +4,7 @@ use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
 use cluster::{ClusterSpec, HostSpec, SshHost};
-use engine::{Context as _, Error, Result};
+use engine::{Context as _, Error, FileSystem, Result};
 
 use crate::config::input::{invalid_file, read_file};
 
@@ -134,16 +134,17 @@ pub(super) fn write_file(path: &Path, text: &str) -> Result<()> {
     let message = format!("cannot write {}", path.display());
     let path = std::fs::canonicalize(path).context(&message)?;
     let meta = std::fs::metadata(&path).context(&message)?;
-    engine::replace_file(&path, meta.mode() & 0o7777, |file| {
-        use std::io::Write as _;
-        let new = file.metadata()?;
-        if (new.uid(), new.gid()) != (meta.uid(), meta.gid()) {
-            // A user with write access to the file may lack the permission to change the owner.
-            let _ = fchown(&*file, Some(meta.uid()), Some(meta.gid()));
-        }
-        file.write_all(text.as_bytes())
-    })
-    .context(&message)
+    FileSystem::local()
+        .replace_file(&path, meta.mode() & 0o7777, |file| {
+            use std::io::Write as _;
+            let new = file.metadata()?;
+            if (new.uid(), new.gid()) != (meta.uid(), meta.gid()) {
+                // A user with write access to the file may lack the permission to change the owner.
+                let _ = fchown(&*file, Some(meta.uid()), Some(meta.gid()));
+            }
+            file.write_all(text.as_bytes())
+        })
+        .context(&message)
 }
 
 #[cfg(test)]

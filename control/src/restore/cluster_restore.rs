@@ -1,4 +1,4 @@
-//! Restores all hosts of cluster.yaml from a snapshot.
+//! Restores the hosts of cluster.yaml, or only this server, from a snapshot.
 
 use std::time::Duration;
 
@@ -11,13 +11,13 @@ use lifecycle::job::snapshot::{
     ExamineRestore, FinishRestore, RejoinCluster, RestoreSnapshot, StopForRestore,
 };
 
-use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::{RESUME_HINT, SurveyedHost, common_ca};
-use crate::restore::restore_plan::{RestoreCandidate, RestorePlan, reported_state};
+use crate::hosts::set::HostSet;
+use crate::restore::restore_plan::{RestoreCandidate, RestorePlan};
 
 /// A restore of a whole cluster from an etcd snapshot, with the state that each host reported.
 pub struct ClusterRestore<'a> {
-    remote: &'a RemoteHosts,
+    remote: &'a dyn HostSet,
     snapshot: &'a str,
     hosts: Vec<SurveyedHost<'a>>,
     /// The restore state that each host reported, in the order of cluster.yaml.
@@ -32,11 +32,11 @@ impl<'a> ClusterRestore<'a> {
     /// # Errors
     /// Refuses if a host belongs to another cluster.
     pub async fn examine(
-        remote: &'a RemoteHosts,
+        remote: &'a dyn HostSet,
         snapshot: &'a str,
         replaces_ca: bool,
     ) -> Result<Self> {
-        let hosts = remote.survey_without_ca(&remote.cluster.hosts).await?;
+        let hosts = remote.survey_without_ca(remote.all()).await?;
         let candidates = hosts
             .iter()
             .map(|host| examine_host(remote, host, snapshot, None));
@@ -71,6 +71,28 @@ impl<'a> ClusterRestore<'a> {
         }
     }
 
+    /// Plans the restore. `without` lists the lost hosts by their names in cluster.yaml.
+    ///
+    /// # Errors
+    /// Refuses if a server that the restore cannot stop may still run the old cluster. Returns
+    /// `Invalid` if no server has a usable snapshot.
+    pub fn plan(&self, without: &[String]) -> Result<RestorePlan> {
+        if self.remote.is_local() {
+            self.candidates
+                .iter()
+                .try_for_each(|host| check_local(host, self.snapshot))?;
+        }
+        let plan = RestorePlan::of(&self.candidates, self.snapshot, without)?;
+
+        // In a local run, the user stops the other servers, and the restore job checks the result.
+        if !self.remote.is_local() {
+            for state in self.candidates.iter().flat_map(|host| &host.state) {
+                state.others.may_stop_all(plan.rejoin.len() + 1)?;
+            }
+        }
+        Ok(plan)
+    }
+
     /// Restores the cluster according to `plan`. `timeout` applies to each host. Returns a
     /// description of each change.
     ///
@@ -97,13 +119,12 @@ impl<'a> ClusterRestore<'a> {
             servers: servers.collect(),
             snapshot: self.snapshot.to_owned(),
             token: token.map(wire_token),
-            finish: false,
             timeout,
         };
         let restored = self
             .call(first, &job, "restoring etcd from the snapshot")
             .await;
-        let restored = restored.map_err(|e| e.on_host(first.name()))?;
+        let restored = restored.map_err(|e| self.remote.on_host(first.spec, e))?;
         changes.extend(restored.changes);
         let old = restored.old_data_dirs.iter().map(|path| path.display());
         changes.extend(
@@ -119,7 +140,13 @@ impl<'a> ClusterRestore<'a> {
             self.call(host, &job, "joining the restored cluster").await
         };
         let hosts = self.select(&plan.rejoin).chain(self.select(&plan.agents));
-        let rejoined = rollout.run(hosts, rejoin).await;
+        let mut rejoined = rollout.run(hosts, rejoin).await;
+        for &n in &plan.missed {
+            if let Err(error) = &self.candidates[n].state {
+                rejoined.push((&self.hosts[n], Outcome::Failed(error.clone())));
+            }
+        }
+
         let mut servers = rejoined
             .iter()
             .filter(|(host, _)| host.role() == Role::Server);
@@ -151,23 +178,27 @@ impl<'a> ClusterRestore<'a> {
     }
 
     /// Removes the restore markers from all servers, and deletes the Node objects of the hosts that
-    /// are not set up. The marker of the restored server is removed last.
+    /// are not set up.
+    ///
+    /// The marker of the restored server is removed first. While that marker exists, a resumed
+    /// restore stops every server without a marker, which would lose the new quorum.
     async fn finish(&self, plan: &RestorePlan, first: &SurveyedHost<'_>) -> Result<Vec<String>> {
         let mut job = FinishRestore {
-            stale_nodes: Vec::new(),
+            stale_nodes: plan.stale_nodes(&self.candidates),
         };
+        let changes = self.call(first, &job, "finishing the restore").await;
+        let changes = changes.map_err(|e| self.remote.on_host(first.spec, e))?;
+
+        job.stale_nodes.clear();
         let others = self.select(&plan.rejoin).map(|host| host.spec);
-        let finished = self.remote.require_all(others, &job).await;
-        finished.map_err(|e| e.hint(RESUME_HINT))?;
-        let not_set_up = plan
-            .not_set_up
-            .iter()
-            .filter_map(|n| reported_state(&self.candidates, *n));
-        job.stale_nodes
-            .extend(not_set_up.map(|state| state.node.clone()));
-        self.call(first, &job, "finishing the restore")
-            .await
-            .map_err(|e| e.on_host(first.name()))
+        self.remote.require_all(others, &job).await.map_err(|e| {
+            e.within("the snapshot is restored, but a server did not finish")
+                .hint(
+                    "do not restore again. Run `smartup snapshot rejoin` on each server on which \
+                 `smartup doctor` reports an unfinished restore",
+                )
+        })?;
+        Ok(changes)
     }
 
     fn select<'s>(
@@ -184,13 +215,28 @@ impl<'a> ClusterRestore<'a> {
         job: &J,
         action: &str,
     ) -> Result<J::Output> {
+        self.remote.announce(host.spec, action);
         self.remote
-            .console
-            .notice(&format!("{}: {action}", host.name()));
-        self.remote.call(host.spec, job).await.map_err(|mut error| {
-            error.hint.get_or_insert_with(|| RESUME_HINT.into());
-            error
-        })
+            .perform(host.spec, job)
+            .await
+            .map_err(|mut error| {
+                error.hint.get_or_insert_with(|| RESUME_HINT.into());
+                error
+            })
+    }
+}
+
+/// Checks that the only host of a local run is a server that has the snapshot.
+fn check_local(host: &RestoreCandidate, snapshot: &str) -> Result<()> {
+    let state = host.state.as_ref().map_err(Error::clone)?;
+    lifecycle::snapshot::require_server(state.role)?;
+
+    match state.found {
+        Some(_) => Ok(()),
+        None => Err(
+            Error::invalid(format!("snapshot {snapshot} not found on this host"))
+                .hint("list the available snapshots with `smartup snapshot list`"),
+        ),
     }
 }
 
@@ -201,12 +247,12 @@ fn failed_agents(error: Error) -> Error {
 }
 
 /// Wraps `token` in a `WireSecret`, so that a job can carry the token to a host.
-pub fn wire_token(token: &JoinToken) -> WireSecret {
+fn wire_token(token: &JoinToken) -> WireSecret {
     WireSecret(token.expose().to_owned())
 }
 
 async fn examine_host(
-    remote: &RemoteHosts,
+    remote: &dyn HostSet,
     host: &SurveyedHost<'_>,
     snapshot: &str,
     token: Option<&JoinToken>,
@@ -223,6 +269,6 @@ async fn examine_host(
         host: host.name().to_owned(),
         role: host.spec.role,
         witness: host.spec.witness,
-        state: state.map_err(|e| e.chain()),
+        state,
     }
 }

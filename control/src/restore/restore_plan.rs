@@ -3,8 +3,8 @@
 
 use std::fmt;
 
-use cluster::Role;
-use engine::{Error, Result};
+use cluster::{NodeName, Role};
+use engine::{Error, ErrorReason, Result};
 use jiff::Timestamp;
 use k3s::Quorum;
 use k3s::restore::RestoreStage;
@@ -21,8 +21,8 @@ pub struct RestoreCandidate {
     pub role: Role,
     /// True for a witness, which runs only etcd. A restore never starts on a witness.
     pub witness: bool,
-    /// The restore state that the host reported, or the error message if the query failed.
-    pub state: Result<RestoreState, String>,
+    /// The restore state that the host reported, or the error if the query failed.
+    pub state: Result<RestoreState>,
 }
 
 /// The actions of a restore on each host. Hosts are identified by their index in the candidate
@@ -41,6 +41,8 @@ pub struct RestorePlan {
     pub not_set_up: Vec<usize>,
     /// The unreachable hosts, which the restore skips.
     pub absent: Vec<usize>,
+    /// The unreachable agent nodes that the user has not excluded. These hosts count as failed.
+    pub missed: Vec<usize>,
     /// True if an earlier run has already restored the snapshot on the first server.
     pub resumes: bool,
     /// The etcd quorum if the cluster is healthy and needs no restore. `None` if etcd has no
@@ -87,14 +89,20 @@ impl RestorePlan {
             ..
         }) = unreachable
         {
+            if !reason.is(ErrorReason::HostUnreachable) && reason.hint.is_some() {
+                return Err(reason.clone().on_host(host));
+            }
             return Err(Error::refused(format!(
-                "server {host} is unreachable and might still run the old cluster: {reason}"
+                "server {host} is unreachable and might still run the old cluster: {}",
+                reason.chain()
             ))
             .hint(format!(
                 "make the server reachable. To restore without the server, pass `--without \
                  {host}`, and keep the server powered off until you reinstall it"
             )));
         }
+
+        refuse_unmanaged_nodes(all)?;
         let first = first_server(all, snapshot)?;
         let others: Vec<usize> = hosts_with_role(all, Some(Role::Server))
             .filter(|n| *n != first)
@@ -124,6 +132,9 @@ impl RestorePlan {
             absent: (0..all.len())
                 .filter(|n| reported_state(all, *n).is_none())
                 .collect(),
+            missed: (0..all.len())
+                .filter(|n| all[*n].state.is_err() && !without.contains(&all[*n].host))
+                .collect(),
             resumes,
             healthy: all
                 .iter()
@@ -131,6 +142,20 @@ impl RestorePlan {
                 .find(|q| q.is_met())
                 .filter(|_| !resumes),
         })
+    }
+
+    /// Returns the Nodes that the restore deletes, because their hosts are not set up. A name that
+    /// another host uses is never included.
+    pub fn stale_nodes(&self, all: &[RestoreCandidate]) -> Vec<NodeName> {
+        let states = || all.iter().flat_map(|host| &host.state);
+        let stale = self
+            .not_set_up
+            .iter()
+            .filter_map(|n| reported_state(all, *n));
+        stale
+            .map(|state| state.node.clone())
+            .filter(|name| !states().any(|other| other.role.is_some() && other.node == *name))
+            .collect()
     }
 
     /// Describes the planned actions for the user, with one line per action.
@@ -178,6 +203,22 @@ impl RestorePlan {
                 .map(|n| format!("{}: skip the unreachable host", name(n))),
         );
         lines
+    }
+}
+
+/// Refuses if k3s runs on a host that smartup has not set up. The restore cannot stop such a host,
+/// and would delete its Node.
+fn refuse_unmanaged_nodes(all: &[RestoreCandidate]) -> Result<()> {
+    let is_unmanaged = |state: &RestoreState| state.role.is_none() && state.running;
+    match all.iter().find(|host| host.state.iter().any(is_unmanaged)) {
+        Some(RestoreCandidate { host, .. }) => Err(Error::refused(format!(
+            "k3s is running on {host}, but smartup has not set up the host"
+        ))
+        .hint(
+            "stop k3s on that host before the restore. If the host is an agent node, \
+             you can remove the host from cluster.yaml instead",
+        )),
+        None => Ok(()),
     }
 }
 
@@ -327,9 +368,9 @@ mod tests {
         RestoreState {
             node: "n".parse().unwrap(),
             role,
-            running: true,
+            running: role.is_some(),
             quorum: None,
-            healthy: vec![],
+            others: safety::restore::OtherMembers::Stopped,
             marker: None,
             found: None,
             fixed_settings: Vec::new(),
@@ -397,8 +438,8 @@ mod tests {
     #[test]
     fn an_unreachable_server_must_be_excluded_explicitly() {
         let mut all = all();
-        all[2].state = Err("no route".into());
-        all[3].state = Err("no route".into());
+        all[2].state = Err(Error::failed("no route"));
+        all[3].state = Err(Error::failed("no route"));
         let e = RestorePlan::of(&all, "s", &[]).unwrap_err();
         assert_eq!(
             (e.kind, e.message.as_str()),
@@ -526,12 +567,21 @@ mod tests {
         }
         let (server, is_new) = (0, true);
         assert_eq!(target(&all), RestoreTarget { server, is_new });
-        all[0].state = Err("no route".into());
+        all[0].state = Err(Error::failed("no route"));
         assert_eq!(target(&all).server, 1);
         for host in &mut all {
-            host.state = Err("no route".into());
+            host.state = Err(Error::failed("no route"));
         }
         assert!(RestoreTarget::choose(&all).is_err());
+    }
+
+    #[test]
+    fn a_running_node_without_a_membership_record_is_not_deleted() {
+        let mut all = all();
+        state_mut(&mut all[0]).role = None;
+
+        let error = RestorePlan::of(&all, "s", &[]).unwrap_err();
+        assert_eq!(error.kind, engine::ErrorKind::Refused);
     }
 
     #[test]
@@ -554,6 +604,7 @@ mod tests {
                 healthy: 2
             })
         );
+        assert!(plan.stale_nodes(&all).is_empty(), "the name is in use");
         let now = "2026-01-02T03:18:30Z".parse().unwrap();
         assert_eq!(
             describe_loss(found().snapshot.created, now).to_string(),

@@ -6,23 +6,23 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use cluster::file::HostSpec;
-use cluster::{JoinToken, Role};
+use cluster::{JoinToken, NodeName};
 use engine::{Context as _, Error, Result};
 use fleet::protocol::WireSecret;
 use jiff::Timestamp;
 use lifecycle::age;
-use lifecycle::job::snapshot::{ExamineRestore, RestoreSnapshot};
+use lifecycle::snapshot::FoundSnapshot;
 use lifecycle::snapshot::store::StoredName;
-use lifecycle::snapshot::{self, FoundSnapshot, RestoreResult};
-use tokio_util::sync::CancellationToken;
+use safety::restore::OtherMembers;
 
 use crate::apply::setup::set_up_hosts;
 use crate::config::input::read_secret;
 use crate::console::{Console, ProgressOptions};
-use crate::hosts::local::{self, LocalRunner};
+use crate::hosts::deployment::{Deployment, Goal};
 use crate::hosts::prompt_target;
 use crate::hosts::remote::RemoteHosts;
-use crate::restore::cluster_restore::{ClusterRestore, wire_token};
+use crate::hosts::set::HostSet;
+use crate::restore::cluster_restore::ClusterRestore;
 use crate::restore::restore_plan::{
     RestoreCandidate, RestorePlan, RestoreTarget, check_origin, describe_loss, reported_state,
 };
@@ -35,14 +35,12 @@ pub struct SnapshotRestore {
     pub snapshot: String,
     /// The age identity file that decrypts the snapshot or its server token.
     pub identity: Option<PathBuf>,
-    /// The permanently lost servers that the restore leaves out, by their names in cluster.yaml.
+    /// The permanently lost hosts that the restore leaves out, by their names in cluster.yaml.
     pub without: Vec<String>,
     /// If true, the snapshot can come from another cluster.
     pub allow_other_cluster: bool,
     /// If true, the restore starts without a confirmation prompt.
     pub confirmed: bool,
-    /// If true, the restore only runs the checks and returns the planned changes.
-    pub dry_run: bool,
     /// The maximum time to wait for each host during the restore.
     pub timeout: Duration,
     /// The options for the progress display while the restore sets up new hosts.
@@ -50,118 +48,25 @@ pub struct SnapshotRestore {
 }
 
 impl SnapshotRestore {
-    /// Restores all hosts of a cluster config, and returns the changes. `token` is the server token
-    /// of the snapshot. The restore calls `stop_on_signal` before it downloads a snapshot from a
-    /// backup target, and stops when the returned token is canceled.
+    /// Restores the hosts, and returns the changes. `token` is the server token of the snapshot. A
+    /// local run also returns the steps that the user must run on the other nodes.
     ///
     /// # Errors
     /// Fails if a check or a host fails, or if the user declines.
-    pub async fn restore_cluster(
-        &self,
-        remote: RemoteHosts,
-        token: Option<JoinToken>,
-        stop_on_signal: fn() -> Result<CancellationToken>,
-    ) -> Result<Vec<String>> {
-        if let Ok(name) = self.snapshot.parse::<StoredName>() {
-            return self
-                .restore_stored(remote, &name, token.as_ref(), stop_on_signal)
-                .await;
+    pub async fn run(&self, hosts: &dyn HostSet, token: Option<JoinToken>) -> Result<Vec<String>> {
+        if let Some(config) = hosts.config()
+            && let Ok(name) = self.snapshot.parse::<StoredName>()
+        {
+            return Box::pin(self.restore_stored(config.clone(), &name, token.as_ref())).await;
         }
+
         let source = SnapshotSource {
             path: &self.snapshot,
             token,
             created: None,
             on_new_hosts: false,
         };
-        self.restore_all(&remote, source).await
-    }
-
-    /// Restores only this server. `token` is the server token of the snapshot. Returns the changes,
-    /// followed by the steps that the user must run on the other nodes.
-    ///
-    /// # Errors
-    /// Fails if a check or the restore fails, or if the user declines.
-    pub async fn restore_locally(
-        &self,
-        token: Option<JoinToken>,
-        runner: &impl LocalRunner,
-        console: &dyn Console,
-    ) -> Result<Vec<String>> {
-        snapshot::server_membership()?;
-        k3s::EtcdSnapshot::find(&self.snapshot)?;
-        let examine = |token: Option<&JoinToken>| {
-            local::query(ExamineRestore {
-                snapshot: self.snapshot.clone(),
-                token: token.map(wire_token),
-            })
-        };
-        let mut state = examine(token.as_ref()).await?;
-        let decrypted = self.decrypt_token(state.found.as_ref())?;
-        let token = token.or(decrypted);
-        if token.is_some() {
-            state = examine(token.as_ref()).await?;
-        }
-        let name = state.node.to_string();
-        let (role, others) = (state.role.unwrap_or(Role::Server), state.healthy.clone());
-        let all = [RestoreCandidate {
-            host: name.clone(),
-            role,
-            witness: false,
-            state: Ok(state),
-        }];
-        let plan = RestorePlan::of(&all, &self.snapshot, &[])?;
-        let found = self.checked_snapshot(&all, &plan, false)?;
-        let next_steps = format!(
-            "After the restore, run `smartup snapshot rejoin` on the other servers, one at a time, \
-             and then on each agent node.{}",
-            if token.is_some() {
-                "\nIf the server token has changed, run `smartup token create` on this server, and \
-                 pass the join token with `--join-token-file FILE`."
-            } else {
-                ""
-            }
-        );
-        if self.dry_run {
-            let mut lines = vec![if others.is_empty() {
-                "Before the restore, run `smartup snapshot stop` on all other running servers."
-                    .to_owned()
-            } else {
-                format!(
-                    "Before the restore, run `smartup snapshot stop` on the other servers ({}).",
-                    others.join(", ")
-                )
-            }];
-            lines.extend(plan.describe(&all, found));
-            lines.push(next_steps);
-            return Ok(lines);
-        }
-        let loss = describe_loss(found.snapshot.created, Timestamp::now());
-        confirm_restore(
-            console,
-            &prompt_target::hosts(None),
-            self.confirmed,
-            &plan,
-            &loss.to_string(),
-        )?;
-        let job = RestoreSnapshot {
-            servers: Vec::new(),
-            snapshot: self.snapshot.clone(),
-            token: token.as_ref().map(wire_token),
-            finish: true,
-            timeout: self.timeout,
-        };
-        let RestoreResult {
-            changes: mut done,
-            old_data_dirs,
-            ..
-        } = runner.run(job).await?;
-        done.extend(
-            old_data_dirs
-                .iter()
-                .map(|o| format!("{name}: the previous etcd data is in {}", o.display())),
-        );
-        done.push(next_steps);
-        Ok(done)
+        self.restore_all(hosts, source).await
     }
 
     /// Decrypts the server token that is stored with the snapshot. Returns `None` if `--identity`
@@ -218,7 +123,6 @@ impl SnapshotRestore {
         remote: RemoteHosts,
         name: &StoredName,
         expected_token: Option<&JoinToken>,
-        stop_on_signal: fn() -> Result<CancellationToken>,
     ) -> Result<Vec<String>> {
         let identity = self.identity.as_ref().ok_or_else(|| {
             Error::invalid("a private key is required to decrypt a snapshot from a backup target")
@@ -246,7 +150,7 @@ impl SnapshotRestore {
                 server.host
             )
         };
-        if self.dry_run {
+        if remote.is_dry_run() {
             return Ok(vec![plan]);
         }
         if target.is_new && !self.confirmed {
@@ -256,7 +160,7 @@ impl SnapshotRestore {
             )?;
         }
         // Handle signals so that an interrupted restore leaves no decrypted snapshot on disk.
-        let stop = stop_on_signal()?;
+        let stop = remote.console.stop_token()?;
         let restore = async {
             let fetched = FetchedSnapshot::fetch(&remote, name, &identities).await?;
             if expected_token.is_some_and(|token| token.password() != fetched.token().password()) {
@@ -313,7 +217,7 @@ impl SnapshotRestore {
         fetched: &FetchedSnapshot,
         name: &StoredName,
     ) -> Result<Vec<String>> {
-        let mut remote = remote.with_files()?;
+        let mut remote = Deployment::new(remote, Goal::Hosts)?;
         let all = std::mem::replace(&mut remote.cluster.hosts, vec![server.clone()]);
         remote.token = Some(WireSecret(fetched.token().password().to_owned()));
         set_up_hosts(&remote, &[], self.progress).await?;
@@ -326,10 +230,10 @@ impl SnapshotRestore {
         Ok(done)
     }
 
-    /// Restores all hosts of cluster.yaml from a snapshot file that is already on a server.
+    /// Restores the hosts from a snapshot file that is already on a server.
     async fn restore_all(
         &self,
-        remote: &RemoteHosts,
+        remote: &dyn HostSet,
         source: SnapshotSource<'_>,
     ) -> Result<Vec<String>> {
         let replaces_ca = self.allow_other_cluster || source.on_new_hosts;
@@ -342,24 +246,73 @@ impl SnapshotRestore {
         if let Some(token) = &token {
             restore.try_token(token).await;
         }
-        let plan = RestorePlan::of(&restore.candidates, source.path, &self.without)?;
-        let found = self.checked_snapshot(&restore.candidates, &plan, source.on_new_hosts)?;
-        if self.dry_run {
-            return Ok(plan.describe(&restore.candidates, found));
+
+        let mut plan = restore.plan(&self.without)?;
+        if source.on_new_hosts {
+            // The setup that follows the restore reports the unreachable agent nodes.
+            plan.missed.clear();
         }
-        let loss = describe_loss(
-            source.created.unwrap_or(found.snapshot.created),
-            Timestamp::now(),
+        let found = self.checked_snapshot(&restore.candidates, &plan, source.on_new_hosts)?;
+
+        let mut lines = Vec::new();
+        if remote.is_dry_run() {
+            let local =
+                reported_state(&restore.candidates, plan.first).filter(|_| remote.is_local());
+            lines.extend(local.map(|state| stop_instruction(&state.others)));
+            lines.extend(plan.describe(&restore.candidates, found));
+        } else {
+            let created = source.created.unwrap_or(found.snapshot.created);
+            let mut loss = describe_loss(created, Timestamp::now()).to_string();
+            let stale = plan.stale_nodes(&restore.candidates);
+            if !stale.is_empty() {
+                let names: Vec<&str> = stale.iter().map(NodeName::as_str).collect();
+                loss = format!(
+                    "{loss}, and the Nodes of the hosts that are not set up ({})",
+                    names.join(", ")
+                );
+            }
+
+            let confirmed = self.confirmed || source.on_new_hosts;
+            confirm_restore(
+                &*remote.console,
+                &prompt_target::hosts(remote),
+                confirmed,
+                &plan,
+                &loss,
+            )?;
+            lines = restore.run(&plan, token.as_ref(), self.timeout).await?;
+        }
+
+        lines.extend(
+            remote
+                .is_local()
+                .then(|| rejoin_instruction(token.is_some())),
         );
-        confirm_restore(
-            &*remote.console,
-            &prompt_target::config(&remote.file),
-            self.confirmed || source.on_new_hosts,
-            &plan,
-            &loss.to_string(),
-        )?;
-        restore.run(&plan, token.as_ref(), self.timeout).await
+        Ok(lines)
     }
+}
+
+/// Returns the step that precedes a local restore.
+fn stop_instruction(others: &OtherMembers) -> String {
+    let servers = match others {
+        OtherMembers::Running(names) => format!("the other servers ({})", names.join(", ")),
+        _ => "all other running servers".to_owned(),
+    };
+    format!("Before the restore, run `smartup snapshot stop` on {servers}.")
+}
+
+/// Returns the steps that follow a local restore.
+fn rejoin_instruction(has_token: bool) -> String {
+    format!(
+        "After the restore, run `smartup snapshot rejoin` on the other servers, one at a time, \
+         and then on each agent node.{}",
+        if has_token {
+            "\nIf the server token has changed, run `smartup token create` on this server, and \
+             pass the join token with `--join-token-file FILE`."
+        } else {
+            ""
+        }
+    )
 }
 
 /// The snapshot file on a server from which a cluster is restored.
@@ -375,8 +328,8 @@ struct SnapshotSource<'a> {
 }
 
 /// Prompts for confirmation of a restore that discards the data described by `loss`. Skips the
-/// prompt if `yes` is true or if the run resumes a restore. Fails if stdin is not a terminal, with
-/// `Refused` if the cluster is healthy.
+/// prompt if `yes` is true or if the run resumes a restore and deletes no Node. Fails if stdin is
+/// not a terminal, with `Refused` if the cluster is healthy.
 fn confirm_restore(
     console: &dyn Console,
     target: &str,
@@ -384,7 +337,7 @@ fn confirm_restore(
     plan: &RestorePlan,
     loss: &str,
 ) -> Result<()> {
-    if yes || plan.resumes {
+    if yes || (plan.resumes && plan.not_set_up.is_empty()) {
         return Ok(());
     }
     let healthy = plan.healthy;

@@ -6,15 +6,13 @@ use cluster::AgeRecipient;
 use cluster::file::HostSpec;
 use engine::{Error, Result};
 use k3s::EtcdSnapshot;
-use lifecycle::job::Job;
-use lifecycle::job::snapshot::{ListSnapshots, SaveSnapshot};
-use lifecycle::snapshot::{ListedSnapshot, TokenStorage};
+use lifecycle::job::snapshot::{BackUp, ListSnapshots, SaveSnapshot};
+use lifecycle::snapshot::{BackupReport, ListedSnapshot, TokenStorage};
 use serde::Serialize;
 
 use crate::config::input::read_secret;
-use crate::console::Console;
-use crate::hosts::local;
 use crate::hosts::remote::RemoteHosts;
+use crate::hosts::set::HostSet;
 use crate::restore::stored_snapshots::list_stores;
 
 /// A row of the snapshot list: a snapshot, and the host or backup target that stores the snapshot.
@@ -37,18 +35,6 @@ pub struct SnapshotList {
     /// False if the snapshot list is incomplete because a server or a backup target failed. The
     /// console has shown each error.
     pub complete: bool,
-}
-
-impl SnapshotList {
-    fn on_this_host(snapshots: Vec<ListedSnapshot>) -> Self {
-        let rows = snapshots
-            .into_iter()
-            .map(|listed| SnapshotRow { host: None, listed });
-        Self {
-            rows: rows.collect(),
-            complete: true,
-        }
-    }
 }
 
 /// Reads a file with one age public key per line. Ignores empty lines and comments.
@@ -74,71 +60,71 @@ pub fn read_recipients(path: &Path) -> Result<Vec<AgeRecipient>> {
     Ok(recipients)
 }
 
-/// Saves a snapshot on every server of `remote`, or on this server if `remote` is `None`. A job
-/// without recipients uses `snapshots.recipients` from the cluster config.
+/// Saves a snapshot on every server. A job without recipients uses `snapshots.recipients` from the
+/// cluster config. The list is empty in a dry run.
 ///
 /// # Errors
-/// Fails if a server belongs to another cluster, or if the snapshot on this server fails.
-pub async fn save_snapshots(
-    remote: Option<&RemoteHosts>,
-    mut job: SaveSnapshot,
-) -> Result<SnapshotList> {
-    let Some(remote) = remote else {
-        return Ok(SnapshotList::on_this_host(vec![local::query(job).await?]));
-    };
-    remote.survey(remote.cluster.servers()).await?;
-    if job.recipients.is_empty() {
+/// Fails if a server belongs to another cluster, or if a local run or a dry run fails.
+pub async fn save_snapshots(hosts: &dyn HostSet, mut job: SaveSnapshot) -> Result<SnapshotList> {
+    hosts.survey(hosts.servers()).await?;
+    if let Some(config) = hosts.config().filter(|_| job.recipients.is_empty()) {
         job.recipients
-            .clone_from(&remote.cluster.snapshot_recipients);
+            .clone_from(&config.cluster.snapshot_recipients);
     }
-    let results = remote.call_all(remote.cluster.servers(), &job).await;
-    Ok(collect_rows(&*remote.console, results, |saved| vec![saved]))
+
+    let saves = hosts
+        .servers()
+        .into_iter()
+        .map(async |server| (server, hosts.change(server, &job).await));
+    let results = futures::future::join_all(saves).await;
+    if hosts.is_dry_run()
+        && let Some((server, Err(error))) = results.iter().find(|(_, result)| result.is_err())
+    {
+        return Err(hosts.on_host(server, error.clone()));
+    }
+
+    collect_rows(hosts, results, Vec::from_iter)
 }
 
-/// Lists the snapshots on the servers and in the backup targets of `remote`, or on this server if
-/// `remote` is `None`. Includes the stored snapshots of other clusters if `all_clusters` is true.
+/// Lists the snapshots on the servers and in the backup targets of the cluster config. Includes the
+/// stored snapshots of other clusters if `all_clusters` is true.
 ///
 /// # Errors
-/// Fails if the key of a backup target is unreadable, or if the query on this server fails.
-pub async fn list_snapshots(
-    remote: Option<&RemoteHosts>,
-    all_clusters: bool,
-) -> Result<SnapshotList> {
-    let Some(remote) = remote else {
-        let server = local::query(ListSnapshots).await?;
-        return Ok(SnapshotList::on_this_host(server.snapshots));
-    };
-    let results = remote
-        .call_all(remote.cluster.servers(), &ListSnapshots)
-        .await;
+/// Fails if the key of a backup target is unreadable, or if a local run fails.
+pub async fn list_snapshots(hosts: &dyn HostSet, all_clusters: bool) -> Result<SnapshotList> {
+    let results = hosts.call_all(hosts.servers(), &ListSnapshots).await;
     let mut cluster = None;
-    let mut list = collect_rows(&*remote.console, results, |server| {
+    let mut list = collect_rows(hosts, results, |server| {
         cluster = cluster.take().or(server.cluster);
         server.snapshots
-    });
-    let stored = list_stored(remote, cluster.as_deref().filter(|_| !all_clusters)).await?;
-    list.rows.extend(stored.rows);
-    list.complete &= stored.complete;
+    })?;
+
+    if let Some(config) = hosts.config() {
+        let stored = list_stored(config, cluster.as_deref().filter(|_| !all_clusters)).await?;
+        list.rows.extend(stored.rows);
+        list.complete &= stored.complete;
+    }
     Ok(list)
 }
 
-/// Runs a backup job on this host if `remote` is `None`. Otherwise, tries the servers in order
-/// until the job returns anything other than a `Failed` error.
-pub async fn run_backup<J: Job>(remote: Option<&RemoteHosts>, job: J) -> Result<J::Output> {
-    let Some(remote) = remote else {
-        return local::query(job).await;
-    };
-    remote.survey(remote.cluster.servers()).await?;
+/// Tries the servers in order until the backup returns anything other than a `Failed` error.
+/// Returns `None` in a dry run, and if no backup is due.
+///
+/// # Errors
+/// Returns the error of the last server that was tried.
+pub async fn run_backup(hosts: &dyn HostSet, job: BackUp) -> Result<Option<BackupReport>> {
+    hosts.survey(hosts.servers()).await?;
+
     let mut failure: Option<Error> = None;
-    for server in remote.cluster.servers() {
+    for server in hosts.servers() {
         if let Some(earlier) = &failure {
-            remote.console.notice(&earlier.chain());
+            hosts.console.notice(&earlier.chain());
         }
-        match remote.call(server, &job).await {
+        match hosts.change(server, &job).await {
             Err(e) if e.kind == engine::ErrorKind::Failed => {
-                failure = Some(e.on_host(&server.host));
+                failure = Some(hosts.on_host(server, e));
             }
-            result => return result,
+            result => return result.map(Option::flatten),
         }
     }
     Err(failure.unwrap_or_else(|| Error::invalid("the cluster config lists no servers")))
@@ -146,24 +132,27 @@ pub async fn run_backup<J: Job>(remote: Option<&RemoteHosts>, job: J) -> Result<
 
 /// Returns the snapshots of all hosts, and reports the error of each host that failed.
 fn collect_rows<T>(
-    console: &dyn Console,
+    hosts: &dyn HostSet,
     results: Vec<(&HostSpec, Result<T>)>,
     mut snapshots: impl FnMut(T) -> Vec<ListedSnapshot>,
-) -> SnapshotList {
-    let (mut rows, mut complete) = (Vec::new(), true);
+) -> Result<SnapshotList> {
+    let mut rows = Vec::new();
+    let mut complete = true;
+
     for (HostSpec { host, .. }, result) in results {
         match result {
             Ok(value) => rows.extend(snapshots(value).into_iter().map(|listed| SnapshotRow {
-                host: Some(host.to_string()),
+                host: (!hosts.is_local()).then(|| host.to_string()),
                 listed,
             })),
+            Err(e) if hosts.is_local() => return Err(e),
             Err(e) => {
-                console.notice(&format!("{host}: {}", e.chain()));
+                hosts.console.notice(&format!("{host}: {}", e.chain()));
                 complete = false;
             }
         }
     }
-    SnapshotList { rows, complete }
+    Ok(SnapshotList { rows, complete })
 }
 
 /// Lists the snapshots of `cluster` in the backup locations, or all snapshots if `cluster` is `None`.

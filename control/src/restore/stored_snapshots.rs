@@ -4,8 +4,7 @@
 use cluster::JoinToken;
 use cluster::file::HostSpec;
 use engine::Result;
-use fleet::ssh;
-use fleet::upload::{FileKind, LocalFile, remove_upload, upload_file};
+use fleet::upload::{FileKind, LocalFile};
 use lifecycle::age::AgeIdentity;
 use lifecycle::snapshot::OpenedSnapshot;
 use lifecycle::snapshot::store::{OpenStore, StoredName, StoredSnapshot, fetch_snapshot};
@@ -19,7 +18,7 @@ pub async fn list_stores(
     let stores = remote.snapshot_stores()?;
     let listings = stores
         .into_iter()
-        .map(async |(url, store)| (url, store.list().await));
+        .map(|(url, store)| async move { (url, store.list().await) });
     Ok(futures::future::join_all(listings).await)
 }
 
@@ -61,10 +60,8 @@ impl FetchedSnapshot {
         remote
             .console
             .notice(&format!("{}: uploading the snapshot", server.host));
-        let connection = ssh::connect(&remote.ssh_target(server), &remote.common.ssh).await?;
-        let sent = upload_file(&connection, &self.file, |_| {}).await;
-        connection.close().await;
-        sent.map(|()| self.file.remote_path())
+        remote.upload(server, &self.file).await?;
+        Ok(self.file.remote_path())
     }
 
     /// Deletes the uploaded snapshot from a server.
@@ -72,9 +69,6 @@ impl FetchedSnapshot {
     /// # Errors
     /// Fails if the host is unreachable.
     pub async fn remove_from(&self, remote: &RemoteHosts, server: &HostSpec) -> Result<()> {
-        let connection = ssh::connect(&remote.ssh_target(server), &remote.common.ssh).await?;
-        let removed = remove_upload(&connection, &self.file).await;
-        connection.close().await;
-        removed
+        remote.remove_upload(server, &self.file).await
     }
 }

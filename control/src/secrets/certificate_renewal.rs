@@ -1,17 +1,19 @@
-//! Renews the certificates of k3s on all hosts of cluster.yaml.
+//! Renews the certificates of k3s.
+
+use std::collections::BTreeMap;
 
 use cluster::Role;
 use engine::{Error, Result};
 use fleet::rolling::{Outcome, RollingHost as _, Strategy};
+use futures::future::join_all;
 use jiff::Timestamp;
-use lifecycle::job::DryRun;
 use lifecycle::job::secrets::{RenewCertificates, SurveyCertificates};
 use lifecycle::restart::RestartK3s;
 use lifecycle::secrets::certificate_renewal::{CertificateState, CertificateSurvey};
 use serde::Serialize;
 
-use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::{HostResult, SurveyedHost};
+use crate::hosts::set::HostSet;
 
 /// The state of a host's k3s certificates after a certificate renewal.
 #[derive(Debug, Serialize)]
@@ -25,20 +27,6 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Converts the certificate survey of a host into a renewal outcome. A failed survey becomes a
-    /// failed outcome.
-    pub fn outcome(survey: Result<CertificateSurvey>, renewed: bool) -> Outcome<Self> {
-        survey.map_or_else(
-            Outcome::Failed,
-            |CertificateSurvey { expires_at, .. }| {
-                Outcome::Done(Self {
-                    renewed,
-                    expires_at,
-                })
-            },
-        )
-    }
-
     /// Describes for the user whether the certificates were renewed, and until when they are valid.
     pub fn describe(&self) -> String {
         let expires_at = self.expires_at.map(date);
@@ -55,9 +43,10 @@ impl Renewal {
 }
 
 /// Returns the restart that renews a host's certificates, or `None` if no renewal is due.
-pub fn restart_for(survey: &CertificateSurvey) -> Option<RestartK3s> {
+fn restart_for(survey: &CertificateSurvey) -> Option<RestartK3s> {
     match (survey.state, survey.role) {
         (CertificateState::Valid, _) => None,
+        (CertificateState::Unverified, _) => Some(RestartK3s::IfChanged),
         (CertificateState::Expired, Role::Server) => Some(RestartK3s::Outage),
         _ => Some(RestartK3s::Always),
     }
@@ -77,75 +66,108 @@ fn check_majority(reachable: usize, servers: usize) -> Result<()> {
     .hint("start the other servers, and run the same command again"))
 }
 
+/// The result of a certificate renewal on each host.
+#[derive(Debug, Serialize)]
+pub struct RenewalReport {
+    /// The outcome on each host.
+    pub hosts: Vec<HostResult<Renewal>>,
+}
+
+impl RenewalReport {
+    /// Returns true if no host needs a renewal anymore.
+    pub fn succeeded(&self) -> bool {
+        HostResult::all_succeeded(&self.hosts)
+    }
+}
+
 /// The hosts of a certificate renewal, grouped by the required action.
+#[derive(Default)]
 struct RenewalPlan<'a> {
-    /// The results of the hosts that are not restarted.
-    results: Vec<HostResult<Renewal>>,
+    /// The outcomes of the hosts that are not restarted.
+    outcomes: Vec<(&'a SurveyedHost<'a>, Outcome<Renewal>)>,
     /// The servers whose certificates have expired.
     expired: Vec<&'a SurveyedHost<'a>>,
     /// The hosts whose certificates need renewal, except the servers with expired certificates.
     due: Vec<&'a SurveyedHost<'a>>,
+    /// The restart mode of each host in `due`, by name.
+    restarts: BTreeMap<&'a str, RestartK3s>,
     /// One line for each host that is restarted, with the expiration date of its certificates.
     lines: Vec<String>,
 }
 
-async fn plan_renewal<'a>(
-    remote: &RemoteHosts,
-    hosts: &'a [SurveyedHost<'a>],
-) -> Result<RenewalPlan<'a>> {
-    let surveys = futures::future::join_all(hosts.iter().map(async |host| {
-        host.reached()?;
-        remote.call(host.spec, &SurveyCertificates).await
-    }));
-    let (mut results, mut expired, mut due) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut lines, mut reachable) = (Vec::new(), 0);
-    for (host, survey) in hosts.iter().zip(surveys.await) {
-        reachable += usize::from(host.role() == Role::Server && survey.is_ok());
-        match survey
-            .as_ref()
-            .ok()
-            .and_then(|s| Some((restart_for(s)?, s)))
-        {
-            Some((restart, survey)) => {
-                lines.push(describe_survey(survey));
-                let is_outage = restart == RestartK3s::Outage;
-                if is_outage { &mut expired } else { &mut due }.push(host);
-            }
-            None => results.push(HostResult::new(
-                host.name(),
-                Renewal::outcome(survey, false),
-            )),
-        }
-    }
-    if !expired.is_empty() {
-        check_majority(reachable, remote.cluster.servers().count())?;
-    }
-    Ok(RenewalPlan {
-        results,
-        expired,
-        due,
-        lines,
-    })
-}
+impl<'a> RenewalPlan<'a> {
+    async fn new(hosts: &dyn HostSet, surveyed: &'a [SurveyedHost<'a>]) -> Result<Self> {
+        let surveys = join_all(surveyed.iter().map(async |host| {
+            host.reached()?;
+            hosts.call(host.spec, &SurveyCertificates).await
+        }));
 
-/// Runs the checks of [`renew_all`], and returns the changes that the renewal would make.
-pub async fn preview_renewal(remote: &RemoteHosts) -> Result<Vec<String>> {
-    let hosts = remote.survey(&remote.cluster.hosts).await?;
-    let plan = plan_renewal(remote, &hosts).await?;
-    for result in &plan.results {
-        if let Some(error) = &result.error {
-            return Err(Error::failed(error).on_host(&result.host));
+        let mut plan = Self::default();
+        let mut reachable = 0;
+        for (host, survey) in surveyed.iter().zip(surveys.await) {
+            reachable += usize::from(host.role() == Role::Server && survey.is_ok());
+            match survey {
+                Ok(survey) => plan.add(host, &survey),
+                Err(error) => plan.outcomes.push((host, Outcome::Failed(error))),
+            }
         }
+
+        if !plan.expired.is_empty() {
+            check_majority(reachable, hosts.servers().len())?;
+        }
+        Ok(plan)
     }
-    // The quorum checks cannot pass until the servers with expired certificates have restarted.
-    let restart = if plan.expired.is_empty() {
-        RestartK3s::Always
-    } else {
-        RestartK3s::Outage
-    };
-    let rolling = remote.rollout(Strategy::Restart).batches(plan.due).concat();
-    let order = plan.expired.iter().chain(&rolling).map(|host| host.spec);
-    remote.preview(order, &DryRun(restart)).await
+
+    fn add(&mut self, host: &'a SurveyedHost<'a>, survey: &CertificateSurvey) {
+        match restart_for(survey) {
+            Some(RestartK3s::Outage) => self.expired.push(host),
+            Some(restart) => {
+                self.due.push(host);
+                self.restarts.insert(host.name(), restart);
+            }
+            None => {
+                let valid = Renewal {
+                    renewed: false,
+                    expires_at: survey.expires_at,
+                };
+                return self.outcomes.push((host, Outcome::Done(valid)));
+            }
+        }
+        self.lines.push(describe_survey(survey));
+    }
+
+    /// Describes the restarts for the confirmation prompt.
+    fn describe(&self, hosts: &dyn HostSet) -> String {
+        let mut lines = self.lines.clone();
+        if hosts.is_local() {
+            lines.push("This restarts k3s on this host.".into());
+            if !self.expired.is_empty() {
+                lines.push(
+                    "Run the same command on the other servers now. The API is unavailable until a \
+                     majority of the servers have restarted.".into(),
+                );
+            }
+        } else {
+            let rolling = hosts
+                .rollout(Strategy::Restart)
+                .batches(self.due.clone())
+                .concat();
+            for (group, order) in [
+                (&self.expired, "at the same time"),
+                (&rolling, "in this order"),
+            ] {
+                let names: Vec<&str> = group.iter().map(|host| host.name()).collect();
+                if !names.is_empty() {
+                    lines.push(format!(
+                        "k3s will be restarted on {}, {order}.",
+                        names.join(", ")
+                    ));
+                }
+            }
+            lines.push("Pods keep running.".into());
+        }
+        lines.join("\n") + "\n"
+    }
 }
 
 /// Restarts k3s on the hosts whose certificates have expired or expire soon. `confirm` receives a
@@ -154,69 +176,69 @@ pub async fn preview_renewal(remote: &RemoteHosts) -> Result<Vec<String>> {
 /// # Errors
 /// Refuses if the certificates of a server have expired and no majority of the servers is
 /// reachable.
-pub async fn renew_all(
-    remote: &RemoteHosts,
+pub async fn renew_certificates(
+    hosts: &dyn HostSet,
     confirm: impl FnOnce(&str) -> Result<()>,
-) -> Result<Vec<HostResult<Renewal>>> {
-    let hosts = remote.survey(&remote.cluster.hosts).await?;
-    let RenewalPlan {
-        mut results,
-        expired,
-        mut due,
-        mut lines,
-    } = plan_renewal(remote, &hosts).await?;
-    if lines.is_empty() {
-        return Ok(results);
+) -> Result<RenewalReport> {
+    let surveyed = hosts.survey(hosts.all()).await?;
+    let plan = RenewalPlan::new(hosts, &surveyed).await?;
+    if !plan.lines.is_empty() && !hosts.is_dry_run() {
+        confirm(&plan.describe(hosts))?;
     }
-    let rollout = remote.rollout(Strategy::Restart);
-    let rolling = rollout.batches(due.iter().copied()).concat();
-    for (hosts, order) in [(&expired, "at the same time"), (&rolling, "in this order")] {
-        let names: Vec<&str> = hosts.iter().map(|host| host.name()).collect();
-        if !names.is_empty() {
-            lines.push(format!(
-                "k3s will be restarted on {}, {order}.",
-                names.join(", ")
-            ));
-        }
-    }
-    confirm(&format!("{}\nPods keep running.\n", lines.join("\n")))?;
 
-    // No server with expired certificates can reach another server, so these restart together.
-    let job = RenewCertificates(RestartK3s::Outage);
-    let restarted = remote.call_all(expired.iter().map(|h| h.spec), &job).await;
-    if restarted.iter().any(|(_, survey)| survey.is_err()) {
-        let skipped = || Outcome::Skipped("a server failed".into());
-        results.extend(
-            due.drain(..)
-                .map(|host| HostResult::new(host.name(), skipped())),
-        );
-    }
-    results.extend(
-        restarted.into_iter().map(|(host, survey)| {
-            HostResult::new(host.host.as_str(), Renewal::outcome(survey, true))
-        }),
-    );
-    let renew = async |host: &SurveyedHost<'_>| {
-        remote
-            .console
-            .notice(&format!("{}: restarting k3s", host.name()));
-        let survey = remote
-            .call(host.spec, &RenewCertificates(RestartK3s::Always))
-            .await?;
-        let (renewed, expires_at) = (true, survey.expires_at);
+    let renew = async |host: &SurveyedHost<'_>, restart| {
+        hosts.announce(host.spec, "restarting k3s");
+        let survey = hosts.change(host.spec, &RenewCertificates(restart)).await?;
         Ok(Renewal {
-            renewed,
-            expires_at,
+            renewed: survey.is_some(),
+            expires_at: survey.and_then(|survey| survey.expires_at),
         })
     };
-    results.extend(HostResult::from_outcomes(rollout.run(due, renew).await));
-    Ok(results)
+
+    // No server with expired certificates can reach another server, so these restart together.
+    let restarted = join_all(
+        plan.expired
+            .iter()
+            .map(|host| renew(host, RestartK3s::Outage)),
+    )
+    .await;
+    let has_failed = restarted.iter().any(Result::is_err);
+    let mut outcomes = plan.outcomes;
+    for (host, result) in plan.expired.iter().zip(restarted) {
+        outcomes.push((host, result.map_or_else(Outcome::Failed, Outcome::Done)));
+    }
+
+    if has_failed {
+        let skipped = |host| (host, Outcome::Skipped("a server failed".into()));
+        outcomes.extend(plan.due.into_iter().map(skipped));
+    } else {
+        // A dry run has not ended the outage, so the quorum checks cannot pass.
+        let restart = |name| {
+            if hosts.is_dry_run() && !plan.expired.is_empty() {
+                RestartK3s::Outage
+            } else {
+                plan.restarts[name]
+            }
+        };
+        let rollout = hosts.rollout(Strategy::Restart);
+        outcomes.extend(
+            rollout
+                .run(plan.due, async |host| {
+                    renew(host, restart(host.name())).await
+                })
+                .await,
+        );
+    }
+    Ok(RenewalReport {
+        hosts: hosts.results(outcomes)?,
+    })
 }
 
 /// Describes when the certificates of a host expire.
-pub fn describe_survey(survey: &CertificateSurvey) -> String {
+fn describe_survey(survey: &CertificateSurvey) -> String {
     let verb = match survey.state {
         CertificateState::Expired => "expired",
+        CertificateState::Unverified => "are from an unfinished renewal, and expire",
         CertificateState::Expiring | CertificateState::Valid => "expire",
     };
     let day = survey.expires_at.map(date).unwrap_or_default();
@@ -233,11 +255,12 @@ mod tests {
 
     #[test]
     fn only_servers_with_expired_certificates_restart_together() {
-        use CertificateState::{Expired, Expiring, Valid};
+        use CertificateState::{Expired, Expiring, Unverified, Valid};
         for (role, state, expected) in [
             (Role::Server, Valid, None),
             (Role::Server, Expiring, Some(RestartK3s::Always)),
             (Role::Server, Expired, Some(RestartK3s::Outage)),
+            (Role::Server, Unverified, Some(RestartK3s::IfChanged)),
             (Role::Agent, Valid, None),
             (Role::Agent, Expired, Some(RestartK3s::Always)),
         ] {

@@ -2,7 +2,5 @@
 
 pub mod certificate_renewal;
 pub mod join_tokens;
-pub mod local_renewal;
-pub mod local_rotation;
 pub mod secrets_encryption;
 pub mod token_rotation;

@@ -1,8 +1,6 @@
 //! Applies `secretsEncryption: true` to a cluster that runs without Secrets encryption. All servers
 //! receive a key and restart one at a time. The servers then start to encrypt.
 
-use std::time::Instant;
-
 use engine::{Error, Result, StateChange, StepOutcome};
 use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
 use fleet::protocol::WireSecret;
@@ -11,6 +9,7 @@ use k3s::SecretsEncryption;
 use lifecycle::job::secrets::{ChangeEncryption, SurveyEncryption};
 use lifecycle::restart::RestartK3s;
 use lifecycle::secrets::encryption::EncryptionSurvey;
+use tokio::time::Instant;
 
 use crate::console::HostProgress;
 use crate::hosts::prompt_target;

@@ -1,19 +1,22 @@
-//! Rotates the tokens of all hosts of cluster.yaml.
+//! Rotates the server token and the agent token.
 
-use cluster::{AgeRecipient, HostSpec, Role};
-use engine::{Error, Result};
+use cluster::{AgeRecipient, HostSpec, JoinCredentials, Role};
+use engine::{Error, ErrorKind, Result};
 use fleet::protocol::WireSecret;
 use fleet::rolling::{Outcome, RollingHost as _, Strategy};
-use lifecycle::job::DryRun;
 use lifecycle::job::secrets::{
-    AdoptTokens, BeginRotation, FinishRotation, IssueAgentToken, SurveyTokens,
+    AdoptTokens, BeginRotation, CreateJoinToken, FinishRotation, RevokeJoinTokens, SurveyTokens,
 };
 use lifecycle::restart::RestartK3s;
 use serde::Serialize;
 use tokio::sync::OnceCell;
 
-use crate::hosts::remote::RemoteHosts;
-use crate::hosts::rollout::{HostResult, RESUME_HINT, SurveyedHost, require_all_servers};
+use crate::hosts::rollout::{
+    HostResult, RESUME_HINT, SurveyedHost, other_servers, reachable_servers, require_all_servers,
+};
+use crate::hosts::set::HostSet;
+
+const CONSEQUENCE: &str = "a server without the new tokens cannot restart";
 
 /// The result of a successful token rotation on one host.
 #[derive(Debug, Serialize)]
@@ -22,113 +25,181 @@ pub struct Rotated {
     pub role: Role,
 }
 
-/// Rotates the tokens and restarts k3s on every host. A rotation stays open until every server has
-/// succeeded, so that the next run resumes with the same tokens.
+/// The result of a token rotation on each host.
+#[derive(Debug, Serialize)]
+pub struct RotationReport {
+    /// The outcome on each host that took part in the rotation.
+    pub hosts: Vec<HostResult<Rotated>>,
+    /// The servers on which the user must still run the token rotation command.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub pending_servers: Vec<String>,
+}
+
+impl RotationReport {
+    /// Returns true if every host of the run uses the new tokens.
+    pub fn succeeded(&self) -> bool {
+        HostResult::all_succeeded(&self.hosts)
+    }
+}
+
+/// Rotates the tokens and restarts k3s on every host. With `join_token`, the hosts receive the
+/// tokens of a rotation that another server has started.
+///
+/// A rotation stays open until every server has succeeded, so that the next run resumes with the
+/// same tokens.
 ///
 /// # Errors
-/// Fails if a server is unreachable or does not accept the new tokens.
-pub async fn rotate_tokens(remote: &RemoteHosts) -> Result<Vec<HostResult<Rotated>>> {
-    let hosts = remote.survey(&remote.cluster.hosts).await?;
-    let (servers, leader) = choose_leader(remote, &hosts).await?;
-    let on_leader = |e: Error| e.on_host(&leader.host);
+/// Fails if a server is unreachable or does not accept the new tokens, or if the servers of the
+/// cluster are unknown. Refuses if cluster.yaml does not list a server.
+pub async fn rotate_tokens(
+    hosts: &dyn HostSet,
+    join_token: Option<JoinCredentials>,
+) -> Result<RotationReport> {
+    let surveyed = hosts.survey(hosts.all()).await?;
+    let servers = reachable_servers(hosts, &surveyed, CONSEQUENCE)?;
+    let interrupted = find_interrupted(hosts, &surveyed, &servers).await?;
 
-    remote
-        .console
-        .notice(&format!("{}: generating new tokens", leader.host));
-    let recipients = &remote.cluster.snapshot_recipients;
-    let begin = BeginRotation {
-        token: remote.token.clone(),
-        recipients: recipients.clone(),
+    let leader = if let Some(join_token) = join_token {
+        let job = adopt(WireSecret(join_token.expose()?), &[]);
+        hosts.change_all(hosts.all(), &job).await?;
+        None
+    } else {
+        Some(start_rotation(hosts, &surveyed, &servers, interrupted).await?)
     };
-    let join_token = remote.call(leader, &begin).await.map_err(on_leader)?;
-    // A server cannot start with the old token, so all servers get the new token before any restart.
-    let others = servers.iter().copied().filter(|s| s.host != leader.host);
-    let adopted = remote
-        .require_all(others, &adopt(&join_token, recipients))
-        .await;
-    adopted.map_err(|e| e.hint(RESUME_HINT))?;
 
-    let agent_join_token = OnceCell::new();
-    let restart = async |host: &SurveyedHost<'_>| {
-        host.reached()?;
-        if host.role() == Role::Agent {
-            let issue = async || {
-                remote
-                    .call(leader, &IssueAgentToken)
-                    .await
-                    .map_err(on_leader)
-            };
-            let join_token = agent_join_token.get_or_try_init(issue).await?;
-            remote.call(host.spec, &adopt(join_token, &[])).await?;
-        }
-        remote
-            .console
-            .notice(&format!("{}: restarting k3s", host.name()));
-        remote.call(host.spec, &RestartK3s::IfChanged).await?;
-        Ok(Rotated { role: host.role() })
-    };
-    let outcomes = remote.rollout(Strategy::Restart).run(&hosts, restart).await;
-    let mut server_outcomes = outcomes
+    let outcomes = restart_hosts(hosts, &surveyed, leader).await;
+    let servers_succeeded = outcomes
         .iter()
-        .filter(|(host, _)| host.role() == Role::Server);
-    if server_outcomes.all(|(_, outcome)| matches!(outcome, Outcome::Done(_))) {
-        remote
-            .call(leader, &FinishRotation)
-            .await
-            .map_err(on_leader)?;
-    }
-    Ok(HostResult::from_outcomes(outcomes))
-}
-
-/// Runs the checks of [`rotate_tokens`], and returns the changes that the rotation would make.
-pub async fn preview_rotation(remote: &RemoteHosts) -> Result<Vec<String>> {
-    let hosts = remote.survey(&remote.cluster.hosts).await?;
-    let (_, leader) = choose_leader(remote, &hosts).await?;
-    let begin = BeginRotation {
-        token: remote.token.clone(),
-        recipients: Vec::new(),
+        .all(|(host, outcome)| host.role() == Role::Agent || matches!(outcome, Outcome::Done(_)));
+    let mut report = RotationReport {
+        hosts: hosts.results(outcomes)?,
+        pending_servers: Vec::new(),
     };
-    let mut changes = remote.preview([leader], &DryRun(begin)).await?;
-    let order = remote.rollout(Strategy::Restart).batches(&hosts).concat();
-    let order = order.iter().map(|host| host.spec);
-    changes.extend(
-        remote
-            .preview(order, &DryRun(RestartK3s::IfChanged))
-            .await?,
-    );
-    Ok(changes)
+
+    if let Some(leader) = leader.filter(|_| servers_succeeded) {
+        // A server can have joined in the meantime, and a resumed run can start without the list.
+        report.pending_servers = pending_servers(hosts, &surveyed).await?;
+        hosts.change_all([leader], &FinishRotation).await?;
+    }
+    Ok(report)
 }
 
-/// Returns all servers, and the server that generates the new tokens.
-async fn choose_leader<'a>(
-    remote: &RemoteHosts,
-    hosts: &[SurveyedHost<'a>],
-) -> Result<(Vec<&'a HostSpec>, &'a HostSpec)> {
-    let consequence = "a server without the new tokens cannot restart";
-    let servers = require_all_servers(remote, hosts, consequence).await?;
-    let servers: Vec<_> = servers.into_iter().map(|server| server.spec).collect();
-    let surveys = remote.require_all(servers.clone(), &SurveyTokens).await?;
+/// Checks that smartup can change the tokens of the hosts. Returns the server that has an
+/// unfinished rotation, if any.
+async fn find_interrupted<'a>(
+    hosts: &dyn HostSet,
+    surveyed: &[SurveyedHost<'a>],
+    servers: &[&'a HostSpec],
+) -> Result<Option<&'a HostSpec>> {
     // The survey refuses if smartup cannot change the token of an adopted agent node.
-    let adopted_agents = hosts.iter().filter(|host| {
+    let adopted_agents = surveyed.iter().filter(|host| {
         let info = host.info.as_ref();
         host.role() == Role::Agent && info.is_ok_and(|info| info.adopted && info.member.is_some())
     });
-    remote
-        .require_all(adopted_agents.map(|host| host.spec), &SurveyTokens)
-        .await?;
-    let interrupted = servers
+    let checked = servers
         .iter()
-        .zip(&surveys)
-        .find(|(_, survey)| survey.in_progress);
-    let leader = *(interrupted.map(|(server, _)| server))
-        .or(servers.iter().find(|server| !server.witness))
-        .ok_or_else(|| Error::invalid("cluster.yaml lists no server"))?;
-    Ok((servers, leader))
+        .copied()
+        .chain(adopted_agents.map(|host| host.spec));
+    let surveys = hosts.require_all(checked, &SurveyTokens).await?;
+
+    let mut surveys = servers.iter().zip(surveys);
+    Ok(surveys.find_map(|(server, survey)| survey.in_progress.then_some(*server)))
 }
 
-fn adopt(token: &WireSecret, recipients: &[AgeRecipient]) -> AdoptTokens {
+/// Returns the servers to which the user must pass the new tokens after a local run. Refuses if
+/// cluster.yaml does not list a server.
+async fn pending_servers(
+    hosts: &dyn HostSet,
+    surveyed: &[SurveyedHost<'_>],
+) -> Result<Vec<String>> {
+    if hosts.is_local() {
+        return other_servers(hosts, surveyed).await;
+    }
+    require_all_servers(hosts, surveyed, CONSEQUENCE).await?;
+    Ok(Vec::new())
+}
+
+/// Gives the cluster and all `servers` the new tokens. Returns the server that generated the tokens.
+async fn start_rotation<'a>(
+    hosts: &'a dyn HostSet,
+    surveyed: &[SurveyedHost<'_>],
+    servers: &[&HostSpec],
+    interrupted: Option<&'a HostSpec>,
+) -> Result<&'a HostSpec> {
+    let leader = interrupted.or(hosts.api_servers().first().copied());
+    let leader = leader.ok_or_else(|| Error::invalid("cluster.yaml lists no server"))?;
+    let config = hosts.config();
+    let begin = BeginRotation {
+        token: config.and_then(|config| config.token.clone()),
+        recipients: config.map_or_else(Vec::new, |config| {
+            config.cluster.snapshot_recipients.clone()
+        }),
+    };
+
+    hosts
+        .preview(leader, &begin)
+        .await
+        .map_err(|e| hosts.on_host(leader, e))?;
+    match pending_servers(hosts, surveyed).await {
+        // The API can be unavailable until the servers have the tokens of the interrupted run.
+        Err(error) if interrupted.is_some() && error.kind == ErrorKind::Failed => {}
+        Err(error) => return Err(error),
+        // If the restart were refused later, the other servers would be left with the old tokens.
+        Ok(pending) if interrupted.is_none() && !pending.is_empty() => {
+            hosts.preview(leader, &RestartK3s::IfChanged).await?;
+        }
+        Ok(_) => {}
+    }
+
+    hosts.announce(leader, "generating new tokens");
+    let join_token = hosts.change(leader, &begin).await;
+    if let Some(join_token) = join_token.map_err(|e| hosts.on_host(leader, e))? {
+        // A server cannot start with the old token, so this step comes first and needs no API.
+        let others = servers.iter().copied().filter(|s| s.host != leader.host);
+        let adopted = hosts
+            .change_all(others, &adopt(join_token, &begin.recipients))
+            .await;
+        adopted.map_err(|e| e.hint(RESUME_HINT))?;
+    }
+    hosts.change_all([leader], &RevokeJoinTokens).await?;
+    Ok(leader)
+}
+
+/// Restarts k3s on the hosts. Each agent node first receives a join token from `leader`.
+async fn restart_hosts<'a, 'b>(
+    hosts: &dyn HostSet,
+    surveyed: &'a [SurveyedHost<'b>],
+    leader: Option<&HostSpec>,
+) -> Vec<(&'a SurveyedHost<'b>, Outcome<Rotated>)> {
+    let agent_token = OnceCell::new();
+    let restart = async |host: &SurveyedHost<'_>| {
+        host.reached()?;
+        if let Some(leader) = leader.filter(|_| host.role() == Role::Agent) {
+            let job = CreateJoinToken {
+                role: Role::Agent,
+                addresses: Vec::new(),
+            };
+            let token = agent_token
+                .get_or_try_init(|| hosts.change(leader, &job))
+                .await;
+            if let Some(token) = token.map_err(|e| hosts.on_host(leader, e))? {
+                hosts.change(host.spec, &adopt(token.clone(), &[])).await?;
+            }
+        }
+
+        hosts.announce(host.spec, "restarting k3s");
+        hosts.change(host.spec, &RestartK3s::IfChanged).await?;
+        Ok(Rotated { role: host.role() })
+    };
+    hosts
+        .rollout(Strategy::Restart)
+        .run(surveyed, restart)
+        .await
+}
+
+fn adopt(join_token: WireSecret, recipients: &[AgeRecipient]) -> AdoptTokens {
     AdoptTokens {
-        join_token: token.clone(),
+        join_token,
         recipients: recipients.to_vec(),
     }
 }

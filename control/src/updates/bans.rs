@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::json::{lenient_list, metadata_of, spec_of, status_of};
+use cluster::json::{spec_of, status_of};
 use engine::{Error, Result};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -10,7 +10,7 @@ use lifecycle::format_table;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use updates::edit::ManagerEdit;
-use updates::names::BANS_ANNOTATION;
+use updates::planner::{BanLists, ban_notes};
 use updates::{BannedPackages, UpdateItem, suggest_item, time_format};
 
 use super::client::UpdateObjects;
@@ -57,23 +57,6 @@ async fn banned_items(objects: &UpdateObjects) -> Result<Vec<UpdateItem>> {
         .collect())
 }
 
-/// The lists of bans in the spec of an `UpdateManager`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct BanLists {
-    #[serde(rename = "bannedPackages", deserialize_with = "lenient_list")]
-    packages: Vec<String>,
-    #[serde(rename = "bannedPatches", deserialize_with = "lenient_list")]
-    patches: Vec<String>,
-}
-
-/// The annotations of an `UpdateManager`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ManagerMetadata {
-    annotations: BTreeMap<String, Value>,
-}
-
 /// Returns the kind and the text of each ban in the `UpdateManager`, including entries that smartup
 /// cannot parse.
 fn ban_entries(manager: &Value) -> impl Iterator<Item = (&'static str, String)> {
@@ -93,12 +76,8 @@ struct BanNote {
 /// Returns the notes on automatic bans, keyed by the banned item. Skips notes that cannot be
 /// parsed.
 fn read_notes(manager: &Value) -> BTreeMap<String, BanNote> {
-    let ManagerMetadata { annotations } = metadata_of(manager);
-    let text = annotations.get(BANS_ANNOTATION).and_then(Value::as_str);
-    let all: BTreeMap<String, Value> = text
-        .and_then(|text| serde_json::from_str(text).ok())
-        .unwrap_or_default();
-    all.into_iter()
+    ban_notes(manager)
+        .into_iter()
         .filter_map(|(item, note)| Some((item, BanNote::deserialize(note).ok()?)))
         .collect()
 }
@@ -196,6 +175,8 @@ fn ban_covers(ban: &UpdateItem, known: &UpdateItem) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use updates::names::BANS_ANNOTATION;
+
     use super::*;
     use serde_json::json;
 

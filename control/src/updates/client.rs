@@ -118,7 +118,9 @@ async fn config_of_a_server(
     let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
         .await
         .context(context)?;
-    let ssh = &remote.common.ssh;
+    let Some(ssh) = remote.transport.ssh_options() else {
+        return Ok((config, None));
+    };
     if !always_tunnel && ssh::is_direct(&remote.ssh_target(server), ssh).await? {
         return Ok((config, None));
     }
@@ -154,9 +156,20 @@ impl ApiRoute {
         Self::from_a_server(remote, false).await
     }
 
-    /// Like [`Self::from_hosts`], for a workstation that can reach only the SSH port of the hosts.
-    pub(crate) async fn through_ssh(remote: &RemoteHosts) -> Result<Self> {
-        Self::from_a_server(remote, true).await
+    /// Returns a client for single requests to the cluster of `remote`. Set `always_tunnel` for a
+    /// workstation that can reach only the SSH port of the hosts.
+    pub(crate) async fn client(remote: &RemoteHosts, always_tunnel: bool) -> Result<Client> {
+        if remote.transport.ssh_options().is_some() {
+            let route = Self::from_a_server(remote, always_tunnel).await?;
+            return route.with_timeout(REQUEST_TIMEOUT).into_client();
+        }
+
+        let kubeconfig = fetch_admin_access(remote).await?.0.expose()?;
+        let client = remote
+            .connector
+            .kubernetes(&kubeconfig, None, k3s::ApiUsage::Requests)
+            .await;
+        client.map_err(|e| Error::failed(format!("cannot use the server's kubeconfig: {e}")))
     }
 
     async fn from_a_server(remote: &RemoteHosts, always_tunnel: bool) -> Result<Self> {
@@ -202,7 +215,11 @@ impl ApiRoute {
     /// Fails if the membership record of this host is unreadable.
     pub fn external_url(&self, targets_this_host: bool) -> Result<String> {
         let is_local = targets_this_host || is_loopback(&self.config.cluster_url);
-        let membership = if is_local { Membership::load()? } else { None };
+        let membership = if is_local {
+            Membership::load(&engine::Machine::local())?
+        } else {
+            None
+        };
         Ok(match membership {
             Some(membership) => membership.api_url(),
             None => self.config.cluster_url.to_string(),

@@ -2,73 +2,50 @@
 
 use engine::{EventReporter, Result};
 use fleet::rolling::{self, RollingHost as _, Strategy};
-use lifecycle::job::DryRun;
 use lifecycle::job::operator::{DisableUpdates, ReleaseHost};
 use lifecycle::operator_install::DisableResult;
 
-use crate::hosts::local::{self, LocalRunner};
-use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::SurveyedHost;
+use crate::hosts::set::HostSet;
 
-/// Returns the changes that uninstalling the operator would make, for `--dry-run`. Without
-/// `remote`, the preview runs on this host.
-///
-/// # Errors
-/// Fails if a host is unreachable, or if a preview fails.
-pub async fn planned_changes(
-    remote: Option<&RemoteHosts>,
-    disable: DisableUpdates,
-) -> Result<Vec<String>> {
-    let job = DryRun(disable);
-    let Some(remote) = remote else {
-        let mut changes = local::query(job).await?;
-        changes.extend(local::query(DryRun(ReleaseHost)).await?);
-        return Ok(changes);
-    };
-    let (hosts, quiet) = (&remote.cluster.hosts, EventReporter::default());
-    remote.survey(hosts).await?;
-    let mut changes = remote.run_on_a_server(|_| job.clone(), &quiet).await?;
-    changes.extend(remote.preview(hosts, &DryRun(ReleaseHost)).await?);
-    Ok(changes)
-}
-
-/// Uninstalls the operator, and reverts the changes of the operator on this host.
-///
-/// # Errors
-/// Fails if a job fails.
-pub async fn disable_locally(
-    disable: DisableUpdates,
-    runner: &impl LocalRunner,
-) -> Result<DisableResult> {
-    let mut done = runner.run(disable).await?;
-    done.deleted.extend(runner.run(ReleaseHost).await?);
-    Ok(done)
-}
-
-/// Uninstalls the operator, and reverts the changes of the operator on all hosts of `remote`.
+/// Uninstalls the operator, and reverts the changes of the operator on all hosts. The result of a
+/// dry run is empty.
 ///
 /// # Errors
 /// Fails if a host is unreachable, or if a job fails.
-pub async fn disable_all(
-    remote: &RemoteHosts,
-    disable: &DisableUpdates,
+pub async fn disable(
+    hosts: &dyn HostSet,
+    job: &DisableUpdates,
     reporter: &EventReporter,
 ) -> Result<DisableResult> {
-    let hosts = remote.survey(&remote.cluster.hosts).await?;
-    let mut done = remote
-        .run_on_a_server(|_| disable.clone(), reporter)
-        .await?;
+    let surveyed = hosts.survey(hosts.all()).await?;
+    let mut done = hosts
+        .change_on_a_server(|_| job.clone(), reporter)
+        .await?
+        .unwrap_or_default();
+
     let release = async |host: &SurveyedHost<'_>| {
-        let changes = remote.call(host.spec, &ReleaseHost).await?.into_iter();
-        Ok(changes
-            .map(|change| format!("{}: {change}", host.name()))
-            .collect::<Vec<_>>())
+        let changes = hosts
+            .change_reporting(host.spec, &ReleaseHost, reporter)
+            .await?;
+        let named = |change| {
+            if hosts.is_local() {
+                change
+            } else {
+                format!("{}: {change}", host.name())
+            }
+        };
+        Ok(changes.into_iter().flatten().map(named).collect::<Vec<_>>())
     };
-    let outcomes = remote
+    let outcomes = hosts
         .rollout(Strategy::Teardown)
-        .run(&hosts, release)
+        .run(&surveyed, release)
         .await;
+
     let released = rolling::require_all(outcomes).map_err(|e| {
+        if hosts.is_dry_run() {
+            return e;
+        }
         e.within(
             "the operator is uninstalled, but the operator's changes were not reverted on \
             some hosts",

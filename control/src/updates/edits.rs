@@ -146,9 +146,9 @@ fn unsupported_fields_error(dropped: &[String]) -> Error {
     ));
     if dropped.iter().any(|l| l.contains(".timeZone")) {
         error.hint(
-            "convert the schedule to the operator's time zone (usually UTC). Then remove the \
-             window with `smartup updates window remove`, and add the converted window without \
-             --time-zone",
+            "convert the schedule to the operator's time zone (usually UTC). Then add the \
+             converted window without --time-zone, and remove the original window with \
+             `smartup updates window remove`",
         )
     } else {
         error.hint("run `smartup updates status -o yaml` to see the saved settings")
@@ -179,7 +179,7 @@ mod tests {
         let e = unsupported_fields_error(&dropped_fields(&sent, &stored, "spec"));
         insta::assert_snapshot!(format!("{}\nhint: {}", e.chain(), e.hint.unwrap()), @r#"
         the UpdateManager CRD of this cluster does not support these fields: spec.maintenanceWindows[0].timeZone: "Europe/Berlin", spec.suspend: true
-        hint: convert the schedule to the operator's time zone (usually UTC). Then remove the window with `smartup updates window remove`, and add the converted window without --time-zone
+        hint: convert the schedule to the operator's time zone (usually UTC). Then add the converted window without --time-zone, and remove the original window with `smartup updates window remove`
         "#);
     }
 
@@ -197,5 +197,31 @@ mod tests {
         let many: Vec<_> = (100..120).map(|n| format!("n{n}")).collect();
         let many: Vec<_> = many.iter().map(String::as_str).collect();
         insta::assert_snapshot!(hint("x", &many), @"specify one of these nodes: n100, n101, n102, n103, n104, n105, n106, n107, n108, n109 and 10 more");
+    }
+
+    #[test]
+    fn the_only_window_is_converted_in_the_order_of_the_hint() {
+        let window = |schedule: &str| json!({ "schedule": schedule, "duration": "1h30m" });
+        let manager = json!({ "spec": { "maintenanceWindows": [window("0 1 * * *")] } });
+        let error = unsupported_fields_error(&["spec.maintenanceWindows[0].timeZone".into()]);
+        let hint = error.hint.unwrap();
+
+        let add = ManagerEdit::AddWindow(serde_json::from_value(window("0 0 * * *")).unwrap());
+        let remove = ManagerEdit::RemoveWindow {
+            selector: updates::edit::WindowSelector {
+                schedule: "0 1 * * *".parse().unwrap(),
+                duration: None,
+                time_zone: None,
+            },
+            any_time: false,
+        };
+        let mut steps = [("add the", add), ("remove the", remove)];
+        steps.sort_by_key(|(words, _)| hint.find(*words).unwrap());
+        let edited = apply_edits(&manager, &steps.map(|(_, edit)| edit)).unwrap();
+
+        assert_eq!(
+            edited.patch.unwrap()["spec"]["maintenanceWindows"],
+            json!([window("0 0 * * *")])
+        );
     }
 }

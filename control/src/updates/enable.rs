@@ -1,67 +1,55 @@
-//! Previews the installation of the operator, and describes the result.
+//! Prepares the installation of the operator, and describes the result.
 
-use cluster::json::read_or_default;
 use engine::{EventReporter, Result};
-use lifecycle::job::DryRun;
-use lifecycle::job::operator::{InstallImage, PreviewTakeover, PreviewUpdates};
+use lifecycle::job::operator::PreviewUpdates;
 use lifecycle::operator_install::{EnablePreview, EnableRequest, EnableResult};
 
-use crate::apply::operator_setup::{describe_takeovers, preview_takeovers};
-use crate::hosts::local;
-use crate::hosts::remote::RemoteHosts;
+use crate::apply::operator_setup::preview_takeovers;
+use crate::config::updates_config::schedule_warnings;
 use crate::hosts::rollout::SurveyedHost;
+use crate::hosts::set::HostSet;
 
 /// Checks the identity of the hosts, and predicts the changes that installing the operator would
-/// make to the cluster. Without `remote`, the preview runs on this host.
+/// make to the cluster. Reports the automatic updaters that the operator would replace.
 ///
 /// # Errors
 /// Fails if a host is unreachable or belongs to another cluster, or if the request is invalid.
-pub async fn preview<'a>(
-    remote: Option<&'a RemoteHosts>,
+pub async fn prepare<'a>(
+    hosts: &'a dyn HostSet,
     request: &EnableRequest,
 ) -> Result<(Vec<SurveyedHost<'a>>, EnablePreview)> {
+    let surveyed = hosts.survey(hosts.all()).await?;
     let job = PreviewUpdates(request.clone());
-    let Some(remote) = remote else {
-        return Ok((Vec::new(), local::query(job).await?));
+    // A local `run` would handle SIGINT, which must still cancel the prompt that follows.
+    let preview = match hosts.local() {
+        Some(host) => hosts.call(host, &job).await?,
+        None => {
+            hosts
+                .run_on_a_server(|_| job.clone(), &EventReporter::default())
+                .await?
+        }
     };
-    let hosts = remote.survey(&remote.cluster.hosts).await?;
-    let quiet = EventReporter::default();
-    let preview = remote.run_on_a_server(|_| job.clone(), &quiet).await?;
-    Ok((hosts, preview))
-}
 
-/// Describes the automatic updaters that the operator would replace. Without `remote`, only this
-/// host is queried.
-pub async fn takeovers(remote: Option<&RemoteHosts>, preview: &EnablePreview) -> Vec<String> {
-    if let Some(remote) = remote {
-        return preview_takeovers(remote, &remote.cluster.hosts, &preview.spec).await;
-    }
-    let job: PreviewTakeover = read_or_default(&preview.spec);
-    describe_takeovers([("this host", local::query(job).await)])
-}
-
-/// Returns the changes that installing the operator would make, for `--dry-run`.
-///
-/// # Errors
-/// Fails if [`preview`] fails, or if a host cannot preview the installation of the image.
-pub async fn planned_changes(
-    remote: Option<&RemoteHosts>,
-    request: &EnableRequest,
-) -> Result<Vec<String>> {
-    let (hosts, preview) = preview(remote, request).await?;
-    let mut changes = Vec::new();
-    if let Some(remote) = remote.filter(|_| request.manifest.is_none()) {
-        let images = hosts.iter().map(async |host| {
-            let job = DryRun(InstallImage::new(host.spec.runtime));
-            remote.preview([host.spec], &job).await
-        });
-        changes = futures::future::try_join_all(images).await?.concat();
+    for warning in schedule_warnings(&preview.spec) {
+        hosts.console.warn(&warning);
     }
     if request.manifest.is_none() {
-        changes.extend(takeovers(remote, &preview).await);
+        if preview.has_custom_operator {
+            hosts
+                .console
+                .warn("this replaces an operator from a custom manifest, Helm or kubectl");
+        }
+        for takeover in preview_takeovers(hosts, hosts.all(), &preview.spec).await {
+            if hosts.is_dry_run() {
+                hosts.plan(takeover);
+            } else {
+                hosts
+                    .console
+                    .notice(&format!("Automatic updates: {takeover}"));
+            }
+        }
     }
-    changes.extend(preview.changes.into_iter().map(|change| change.description));
-    Ok(changes)
+    Ok((surveyed, preview))
 }
 
 /// Describes the result of installing the operator. The applied objects are listed only if

@@ -1,5 +1,5 @@
-//! Upgrades k3s on the hosts of a cluster config, through intermediate releases if necessary. Both
-//! `smartup upgrade` and `smartup apply` use this module.
+//! Upgrades k3s on the hosts of a cluster config or on this host, through intermediate releases if
+//! necessary. Both `smartup upgrade` and `smartup apply` use this module.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -12,11 +12,14 @@ use fleet::rolling::RollingHost as _;
 use fleet::upload::{FileKind, LocalFile};
 use k3s::{NodeInfo, RunningNode, UpgradeLeg};
 use lifecycle::job::cluster::ListNodes;
-use lifecycle::job::upgrade::{UpgradeK3s, UpgradePhase};
+use lifecycle::job::upgrade::{UpgradeK3s, UpgradePhase, UpgradeResult};
 
 use crate::console::{HostProgress, ProgressOptions};
-use crate::hosts::remote::{RemoteHosts, listed_host, sent_k3s};
-use crate::hosts::rollout::SurveyedHost;
+use crate::hosts::deployment::Deployment;
+use crate::hosts::remote::{listed_host, sent_k3s};
+use crate::hosts::rollout::{RESUME_HINT, SurveyedHost};
+use crate::hosts::runner::JobRunner;
+use crate::hosts::set::HostSet;
 use crate::upgrade::rolling_upgrade::RollingUpgrade;
 use crate::upgrade::upgrade_releases::OfferedReleases;
 
@@ -41,8 +44,10 @@ pub struct ClusterUpgrade {
 pub struct UpgradeReport {
     hosts: Vec<(ListedHost, HostOutcome)>,
     unlisted_nodes: Option<Vec<ClusterNode>>,
-    /// The progress display of the upgrade, which has recorded the changes of each host.
-    pub progress: Box<dyn HostProgress>,
+    /// The progress display of the upgrade, which has recorded the changes of each host. `None` in
+    /// a local run, which shows each step instead.
+    pub progress: Option<Box<dyn HostProgress>>,
+    last_result: Option<UpgradeResult>,
     /// A line for the user that lists the hosts in the order of the upgrade.
     pub order: String,
     /// True if the cluster config specifies a different k3s binary than the one that the upgrade
@@ -51,6 +56,23 @@ pub struct UpgradeReport {
 }
 
 impl UpgradeReport {
+    /// Returns the result of the last job, which is the result of this host in a local run.
+    ///
+    /// # Errors
+    /// Fails unless every host succeeded.
+    pub fn into_result(self) -> Result<UpgradeResult> {
+        for (_, outcome) in &self.hosts {
+            if let HostOutcome::Failed { error, .. } = outcome {
+                return Err(error.clone());
+            }
+        }
+
+        let succeeded = self.results().all_succeeded();
+        self.last_result
+            .filter(|_| succeeded)
+            .ok_or_else(|| Error::failed("the upgrade was interrupted").hint(RESUME_HINT))
+    }
+
     /// Returns the outcome of each host, and the nodes that the cluster config does not list.
     pub fn results(&self) -> RunResults<'_> {
         let hosts = self.hosts.iter().enumerate();
@@ -59,6 +81,7 @@ impl UpgradeReport {
                 .map(|(id, (host, outcome))| (id, host, Some(outcome)))
                 .collect(),
             unlisted_nodes: (self.unlisted_nodes.as_ref()).map(|nodes| nodes.iter().collect()),
+            has_started: false,
         }
     }
 }
@@ -72,15 +95,31 @@ impl ClusterUpgrade {
     /// contains the failures of single hosts.
     pub async fn run(
         &self,
-        remote: &mut RemoteHosts,
+        remote: &dyn HostSet,
         mut releases: OfferedReleases,
-        confirm: impl Fn(&RemoteHosts, &[String]) -> bool,
+        confirm: impl Fn(&[String]) -> bool,
     ) -> Result<UpgradeReport> {
-        remote.stop = remote.console.stop_token()?;
+        let mut runner = remote.runner().clone();
+        runner.stop = remote.console.stop_token()?;
+
+        // The upgrade may be the repair of the API. Each host checks the version skew itself.
         let quiet = EventReporter::default();
         let nodes = remote.run_on_a_server(|_| ListNodes, &quiet).await.ok();
         let nodes = nodes.as_deref();
         let path = releases.plan(running_nodes(nodes).as_deref()).await?;
+        if remote.is_local() && path.len() > 1 {
+            return Err(Error::refused(format!(
+                "cannot upgrade this host directly to k3s {}: the cluster must be upgraded in \
+                 steps: {}",
+                releases.target,
+                describe_path(&path)
+            ))
+            .hint(
+                "run `smartup upgrade -f cluster.yaml`, or upgrade all servers to each of these \
+                 versions in order",
+            ));
+        }
+
         let announces = path.len() > 1 && !self.progress.events;
         if announces {
             remote
@@ -98,15 +137,15 @@ impl ClusterUpgrade {
                 Some(K3sSource::File(binary)) => {
                     let file = LocalFile::read(&binary, FileKind::K3s)?;
                     let source = sent_k3s(&file);
-                    remote.offer(file);
+                    runner.offer(file);
                     Some(source)
                 }
                 source => source,
             };
-            let remote = &*remote;
-            let confirm = |changes: &[String]| index > 0 || confirm(remote, changes);
+
+            let confirm = |changes: &[String]| index > 0 || confirm(changes);
             let report = self
-                .run_leg(remote, leg, source.as_ref(), nodes, confirm)
+                .run_leg(remote, &runner, leg, source.as_ref(), nodes, confirm)
                 .await?;
             if self.dry_run || index + 1 == path.len() || !report.results().all_succeeded() {
                 return Ok(report);
@@ -119,32 +158,40 @@ impl ClusterUpgrade {
     /// its `k3s` key in cluster.yaml.
     async fn run_leg(
         &self,
-        remote: &RemoteHosts,
+        remote: &dyn HostSet,
+        runner: &JobRunner,
         leg: &UpgradeLeg,
         source: Option<&K3sSource>,
         nodes: Option<&[NodeInfo]>,
         confirm: impl FnOnce(&[String]) -> bool,
     ) -> Result<UpgradeReport> {
-        let mut hosts = remote.survey(&remote.cluster.hosts).await?;
+        let mut hosts = runner.survey(remote.all()).await?;
         let unlisted_nodes = nodes.map(|nodes| unlisted_nodes(nodes, &hosts));
         hosts.retain(|host| leg.agents || host.role() == Role::Server);
         let names = hosts.iter().map(|host| host.name().to_owned()).collect();
-        let progress = RefCell::new(remote.console.host_progress(names, self.progress));
+        let progress =
+            (!remote.is_local()).then(|| remote.console.host_progress(names, self.progress));
+
+        let files = remote.deployment();
         let upgrade = RollingUpgrade {
-            remote,
+            runner,
             hosts: &hosts,
-            progress: &progress,
+            progress: RefCell::new(progress),
+            last_result: RefCell::default(),
             job: |host: &SurveyedHost<'_>, phase| UpgradeK3s {
                 phase,
-                role: Some(host.spec.role),
-                source: (source.cloned()).unwrap_or_else(|| remote.k3s_source(host.spec)),
+                role: remote.config().map(|_| host.spec.role),
+                source: match (source, files) {
+                    (None, Some(files)) => files.k3s_source(host.spec),
+                    _ => source.unwrap_or(&host.spec.k3s).clone(),
+                },
                 version: leg.version.clone(),
                 drain: self.drain,
-                images: remote.image_archives(host.spec),
+                images: files.map_or_else(Vec::new, |files| files.image_archives(host.spec)),
                 timeout: self.timeout.unwrap_or_else(|| host.spec.timeout.get()),
             },
             parallel_drains: self.parallel_drains,
-            health_checks: self.health_checks,
+            gated: remote.config().filter(|_| self.health_checks),
         };
         let plan = upgrade.check(first_phase(self.dry_run)).await;
         let order = plan.describe_order();
@@ -153,15 +200,21 @@ impl ClusterUpgrade {
         } else {
             upgrade.apply(plan, confirm).await
         };
-        let mut progress = progress.into_inner();
-        progress.finish();
+
+        let mut progress = upgrade.progress.into_inner();
+        if let Some(progress) = &mut progress {
+            progress.finish();
+        }
         let listed = hosts.iter().map(|host| listed_host(host.spec, true));
         Ok(UpgradeReport {
             hosts: listed.zip(outcomes).collect(),
             unlisted_nodes,
             progress,
             order,
-            config_differs: source.is_some_and(|source| remote.specifies_other_k3s(source)),
+            last_result: upgrade.last_result.into_inner(),
+            config_differs: files
+                .zip(source)
+                .is_some_and(|(files, source)| files.specifies_other_k3s(source)),
         })
     }
 
@@ -170,7 +223,7 @@ impl ClusterUpgrade {
     /// `orchestrator`.
     pub async fn run_before_setup(
         &self,
-        remote: &RemoteHosts,
+        remote: &Deployment,
         releases: OfferedReleases,
         orchestrator: &mut Orchestrator,
     ) -> bool {
@@ -193,17 +246,17 @@ impl ClusterUpgrade {
         let mut remote = remote.clone();
         let hosts = &mut remote.cluster.hosts;
         hosts.retain(|host| id_of(host.host.as_str()).is_some());
-        let results: Vec<(HostId, HostOutcome)> =
-            match self.run(&mut remote, releases, |_, _| true).await {
-                Ok(report) if report.results().all_succeeded() => return true,
-                Ok(report) => (report.hosts.into_iter())
-                    .filter(|(_, outcome)| !matches!(outcome, HostOutcome::Unchanged))
-                    .filter_map(|(listed, outcome)| Some((id_of(&listed.name)?, outcome)))
-                    .collect(),
-                Err(error) => (orchestrator.hosts_to_upgrade().into_iter())
-                    .map(|host| (host, HostOutcome::from_error(&error)))
-                    .collect(),
-            };
+        let results: Vec<(HostId, HostOutcome)> = match self.run(&remote, releases, |_| true).await
+        {
+            Ok(report) if report.results().all_succeeded() => return true,
+            Ok(report) => (report.hosts.into_iter())
+                .filter(|(_, outcome)| !matches!(outcome, HostOutcome::Unchanged))
+                .filter_map(|(listed, outcome)| Some((id_of(&listed.name)?, outcome)))
+                .collect(),
+            Err(error) => (orchestrator.hosts_to_upgrade().into_iter())
+                .map(|host| (host, HostOutcome::from_error(&error)))
+                .collect(),
+        };
         skip_pending(orchestrator, "the k3s upgrade must succeed first");
         for (host, outcome) in results {
             orchestrator.set_outcome(host, outcome);
@@ -231,7 +284,7 @@ fn skip_pending(orchestrator: &mut Orchestrator, reason: &str) {
 
 /// Returns the upgrade phase that checks a host before any host is changed: `DryRun` for a dry run,
 /// and `Check` otherwise.
-pub fn first_phase(dry_run: bool) -> UpgradePhase {
+fn first_phase(dry_run: bool) -> UpgradePhase {
     if dry_run {
         UpgradePhase::DryRun
     } else {
@@ -241,7 +294,7 @@ pub fn first_phase(dry_run: bool) -> UpgradePhase {
 
 /// Returns the k3s version of each node, or `None` if the node list or the version of any node is
 /// unknown.
-pub fn running_nodes(nodes: Option<&[NodeInfo]>) -> Option<Vec<RunningNode>> {
+fn running_nodes(nodes: Option<&[NodeInfo]>) -> Option<Vec<RunningNode>> {
     nodes?
         .iter()
         .map(|node| RunningNode::try_from(node).ok())
@@ -269,7 +322,7 @@ fn unlisted_nodes(nodes: &[NodeInfo], hosts: &[SurveyedHost<'_>]) -> Vec<Cluster
 }
 
 /// Describes the releases of an upgrade path.
-pub fn describe_path(path: &[UpgradeLeg]) -> String {
+fn describe_path(path: &[UpgradeLeg]) -> String {
     let describe = |leg: &UpgradeLeg| {
         let scope = if leg.agents { "" } else { " (servers only)" };
         format!("{}{scope}", leg.version)

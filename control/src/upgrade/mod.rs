@@ -1,7 +1,6 @@
 //! Upgrades k3s on all hosts of a cluster.
 
 pub mod cluster_upgrade;
-pub mod local_upgrade;
 mod rolling_upgrade;
 mod upgrade_gate;
 pub mod upgrade_releases;

@@ -13,19 +13,23 @@ use lifecycle::job::upgrade::{UpgradeK3s, UpgradePhase, UpgradeResult};
 use crate::console::HostProgress;
 use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::SurveyedHost;
+use crate::hosts::runner::JobRunner;
 use crate::upgrade::upgrade_gate::{GatedNode, UpgradeGate};
 
 /// A rolling upgrade of `hosts` to one k3s version. `job` returns the upgrade job for a host and a
 /// phase.
 pub struct RollingUpgrade<'a, F> {
-    pub remote: &'a RemoteHosts,
+    pub runner: &'a JobRunner,
     pub hosts: &'a [SurveyedHost<'a>],
-    pub progress: &'a RefCell<Box<dyn HostProgress>>,
+    pub progress: RefCell<Option<Box<dyn HostProgress>>>,
+    /// The result of the job that succeeded last.
+    pub last_result: RefCell<Option<UpgradeResult>>,
     pub job: F,
     /// The maximum number of agent nodes in a batch if the upgrade drains nodes.
     pub parallel_drains: usize,
-    /// If true, each node and its workloads must work as before, or the upgrade stops.
-    pub health_checks: bool,
+    /// The cluster in which each node and its workloads must work as before. `None` disables the
+    /// health checks.
+    pub gated: Option<&'a RemoteHosts>,
 }
 
 /// The host that stops an upgrade before the rollout starts, and the cause.
@@ -90,9 +94,12 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
                 Ok(result)
             });
         let results = futures::future::join_all(checks).await;
-        self.progress.borrow_mut().print_warnings();
+        if let Some(progress) = &mut *self.progress.borrow_mut() {
+            progress.print_warnings();
+        }
+
         let checked = || self.hosts.iter().zip(&results);
-        let mut rollout = self.remote.rollout(Strategy::Canary);
+        let mut rollout = self.runner.rollout(Strategy::Canary);
         if checked().any(|(host, r)| host.role() == Role::Agent && r.iter().any(|r| r.drains)) {
             rollout.parallel = self.parallel_drains;
         }
@@ -186,12 +193,12 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
         &self,
         plan: &mut UpgradePlan<'a>,
     ) -> Result<Option<UpgradeGate>, HostFailure<'a>> {
-        let Some(first) = self.hosts.first().filter(|_| self.health_checks) else {
+        let Some((first, remote)) = self.hosts.first().zip(self.gated) else {
             return Ok(None);
         };
 
         loop {
-            let error = match UpgradeGate::connect(self.remote).await {
+            let error = match UpgradeGate::connect(remote, &self.runner.stop).await {
                 Ok(gate) => return Ok(Some(gate)),
                 Err(error) => error,
             };
@@ -200,12 +207,8 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
             };
 
             let quiet = EventReporter::default();
-            let is_api_up = self
-                .remote
-                .run_on_a_server(|_| ListNodes, &quiet)
-                .await
-                .is_ok();
-            if is_api_up || host.role() != Role::Server || self.remote.stop.is_cancelled() {
+            let is_api_up = remote.run_on_a_server(|_| ListNodes, &quiet).await.is_ok();
+            if is_api_up || host.role() != Role::Server || self.runner.stop.is_cancelled() {
                 return Err((host, error));
             }
 
@@ -269,14 +272,21 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
     async fn run(&self, host: &SurveyedHost<'_>, phase: UpgradePhase) -> Result<UpgradeResult> {
         host.reached()?;
         let job = (self.job)(host, phase);
-        self.remote
-            .run_watched(host.spec, &job, |activity| self.show(host, activity))
-            .await
+        let result = if self.runner.is_local() {
+            self.runner.perform(host.spec, &job).await?
+        } else {
+            self.runner
+                .run_watched(host.spec, &job, |activity| self.show(host, activity))
+                .await?
+        };
+
+        self.last_result.replace(Some(result.clone()));
+        Ok(result)
     }
 
     fn show(&self, host: &SurveyedHost<'_>, activity: &HostActivity<'_>) {
-        self.progress
-            .borrow_mut()
-            .handle_activity_by_name(host.name(), activity);
+        if let Some(progress) = &mut *self.progress.borrow_mut() {
+            progress.handle_activity_by_name(host.name(), activity);
+        }
     }
 }

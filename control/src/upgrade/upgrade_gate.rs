@@ -24,7 +24,7 @@ use updates::names::{INSTANCE, NAMESPACE};
 
 use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::RESUME_HINT;
-use crate::updates::client::{ApiRoute, REQUEST_TIMEOUT};
+use crate::updates::client::ApiRoute;
 
 const BASELINE_NAMESPACE: &str = "kube-system";
 const BASELINE_LABEL: &str = "smartup/upgrade-baseline";
@@ -63,19 +63,17 @@ impl UpgradeGate {
     ///
     /// # Errors
     /// Fails if the API is unavailable, or if the `UpdateManager` is invalid.
-    pub async fn connect(remote: &RemoteHosts) -> Result<Self> {
-        let image = lifecycle::operator_image::operator_image().ok();
+    pub async fn connect(remote: &RemoteHosts, stop: &CancellationToken) -> Result<Self> {
+        let image = lifecycle::operator_image::operator_image(&remote.workstation).ok();
         let image = image.map(|image| image.reference().to_string());
-        let open = async |route: ApiRoute| {
-            let client = route.with_timeout(REQUEST_TIMEOUT).into_client()?;
-            Self::load(client, image.clone(), remote.stop.clone()).await
+        let open = async |always_tunnel| {
+            let client = ApiRoute::client(remote, always_tunnel).await?;
+            Self::load(client, image.clone(), stop.clone()).await
         };
 
-        match open(ApiRoute::from_hosts(remote).await?).await {
+        match open(false).await {
             Ok(gate) => Ok(gate),
-            Err(error) => open(ApiRoute::through_ssh(remote).await?)
-                .await
-                .or(Err(error)),
+            Err(error) => open(true).await.or(Err(error)),
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use cluster::{K3sSource, K3sVersion, ReleaseReference};
-use engine::{Context as _, Error, Result};
+use engine::{Context as _, Error, Machine, Result};
 use k3s::{ReleaseChannels, RunningNode, UpgradeLeg, plan_upgrade_path};
 
 use crate::hosts::remote::RemoteHosts;
@@ -30,6 +30,19 @@ enum Intermediates {
     Known,
     /// The release channels of k3s are queried if the upgrade needs intermediate releases.
     FromChannels,
+    /// The target is pinned to a checksum. The mirror is not trusted to select intermediate
+    /// releases or to supply their checksums.
+    Forbidden,
+}
+
+impl Intermediates {
+    fn of_release(is_pinned: bool) -> Self {
+        if is_pinned {
+            Self::Forbidden
+        } else {
+            Self::FromChannels
+        }
+    }
 }
 
 impl OfferedReleases {
@@ -67,7 +80,8 @@ impl OfferedReleases {
         } else {
             let version = text.parse::<ReleaseReference>();
             let version = version.map_err(|_| invalid("not a k3s version or channel"))?;
-            (version, Vec::new(), Intermediates::FromChannels)
+            let intermediates = Intermediates::of_release(version.sha256().is_some());
+            (version, Vec::new(), intermediates)
         };
         let target = version.version().clone();
         let source = K3sSource::Release {
@@ -84,12 +98,12 @@ impl OfferedReleases {
     ///
     /// # Errors
     /// Fails if `path` contains no k3s binary that runs on this machine.
-    pub async fn of_path(path: &Path) -> Result<Self> {
+    pub async fn of_path(machine: &Machine, path: &Path) -> Result<Self> {
         let name = path.display();
         // A name without a slash would be searched in $PATH.
         let path = std::path::absolute(path).context(format!("cannot resolve {name}"))?;
         if !path.is_dir() {
-            let target = binary_version(&path).await?;
+            let target = binary_version(machine, &path).await?;
             let source = Some(K3sSource::File(path));
             return Ok(Self::single(target, source, None, Intermediates::None));
         }
@@ -97,7 +111,7 @@ impl OfferedReleases {
         let unreadable = format!("cannot read {name}");
         for entry in std::fs::read_dir(&path).context(&unreadable)? {
             let file = entry.context(&unreadable)?.path();
-            if let Ok(version) = binary_version(&file).await {
+            if let Ok(version) = binary_version(machine, &file).await {
                 sources.insert(version, Some(K3sSource::File(file)));
             }
         }
@@ -122,10 +136,12 @@ impl OfferedReleases {
     pub async fn of_config(remote: &RemoteHosts) -> Result<Self> {
         let (mut versions, mut binaries) = (BTreeSet::new(), BTreeSet::new());
         let mut first_mirror = None;
+        let mut is_pinned = false;
         for host in &remote.cluster.hosts {
             match &host.k3s {
                 K3sSource::Release { version, mirror } => {
                     versions.insert(version.version().clone());
+                    is_pinned |= version.sha256().is_some();
                     first_mirror = first_mirror.or_else(|| mirror.clone());
                 }
                 K3sSource::File(path) => {
@@ -141,10 +157,10 @@ impl OfferedReleases {
             }
         }
         for binary in &binaries {
-            versions.insert(binary_version(binary).await?);
+            versions.insert(binary_version(&remote.workstation, binary).await?);
         }
         let intermediates = if binaries.is_empty() {
-            Intermediates::FromChannels
+            Intermediates::of_release(is_pinned)
         } else {
             Intermediates::None
         };
@@ -176,6 +192,14 @@ impl OfferedReleases {
         };
         let refused = match self.plan_with_known(nodes) {
             Err(e) if self.intermediates == Intermediates::FromChannels => e,
+            Err(e) if self.intermediates == Intermediates::Forbidden => {
+                return Err(e.hint(format!(
+                    "k3s {} is pinned to a checksum, so smartup downloads no unpinned release. \
+                     First upgrade to the missing release with `smartup upgrade --to \
+                     VERSION@sha256:CHECKSUM`",
+                    self.target
+                )));
+            }
             path => return path,
         };
         match ReleaseChannels::of_mirror(self.mirror.as_deref()).await {
@@ -216,13 +240,13 @@ fn common_version(mut versions: BTreeSet<K3sVersion>) -> Result<K3sVersion> {
 
 /// Runs a k3s binary on the workstation to get its version. Fails if the binary cannot run, or if the
 /// binary prints no valid k3s version.
-async fn binary_version(path: &Path) -> Result<K3sVersion> {
+async fn binary_version(machine: &Machine, path: &Path) -> Result<K3sVersion> {
     let name = path.display();
     if !path.is_file() {
         return Err(Error::invalid(format!("no such file: {name}")));
     }
     let absolute = std::path::absolute(path).context(format!("cannot resolve {name}"))?;
-    k3s::version_of(&absolute).await.ok_or_else(|| {
+    k3s::version_of(machine, &absolute).await.ok_or_else(|| {
         Error::invalid(format!("cannot run {name} to get its k3s version")).hint(
             "make the file executable. If this machine and the hosts have different CPU \
              architectures, use `--to VERSION` or `k3s.version` instead",
@@ -277,7 +301,9 @@ mod tests {
             version: "v1.35.6+k3s1".parse().unwrap(),
         }];
         let upgrade_path = async |location: &Path| {
-            let mut offered = OfferedReleases::of_path(location).await.unwrap();
+            let mut offered = OfferedReleases::of_path(&Machine::local(), location)
+                .await
+                .unwrap();
             let path = offered.plan(Some(&nodes)).await.unwrap();
             let versions = path.iter().map(|leg| leg.version.to_string());
             versions.collect::<Vec<_>>().join(" ")
@@ -292,8 +318,30 @@ mod tests {
         );
 
         let empty = tempfile::tempdir().unwrap();
-        let refused = OfferedReleases::of_path(empty.path()).await;
+        let refused = OfferedReleases::of_path(&Machine::local(), empty.path()).await;
         assert_eq!(refused.err().unwrap().kind, ErrorKind::Invalid);
+    }
+
+    #[tokio::test]
+    async fn a_pinned_target_uses_no_unpinned_intermediate_release() {
+        let pinned = format!("v1.36.3+k3s1@sha256:{}", "a".repeat(64));
+        let plan_from = async |version: &str| {
+            let nodes = [RunningNode {
+                name: "h1".into(),
+                role: Role::Server,
+                version: version.parse().unwrap(),
+            }];
+            let mirror = Some("http://mirror.example".into());
+            let mut offered = OfferedReleases::of_version(&pinned, mirror).await.unwrap();
+            offered.plan(Some(&nodes)).await
+        };
+
+        assert_eq!(plan_from("v1.35.6+k3s1").await.unwrap().len(), 1);
+
+        let refused = plan_from("v1.34.6+k3s1").await.unwrap_err();
+        assert_eq!(refused.kind, ErrorKind::Refused);
+        assert!(!refused.chain().contains("channels"), "{refused}");
+        assert!(refused.hint.unwrap().contains("no unpinned release"));
     }
 
     #[test]

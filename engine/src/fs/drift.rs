@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::fs::checksum::sha256_hex;
-use crate::{Journal, Result, UndoRecord, fs::install, read_optional};
+use crate::{Context as _, Journal, Machine, Result, UndoRecord, if_found};
 
 /// The state of a file compared with the content that smartup last wrote.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FileDrift {
     /// The file has the content that smartup wrote.
@@ -21,7 +20,7 @@ pub enum FileDrift {
 }
 
 /// A file that smartup wrote, and whether the file has changed since.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WrittenFile {
     /// The path of the file that smartup wrote.
     pub path: PathBuf,
@@ -34,25 +33,22 @@ pub struct WrittenFile {
 /// content that smartup last wrote.
 ///
 /// # Errors
-/// Fails if an existing file cannot be read. An unreadable file that was recorded as
-/// [`UndoRecord::Installed`] is reported as missing instead.
-pub fn written_files(journal: &Journal) -> Result<Vec<WrittenFile>> {
+/// Fails if an existing file cannot be read.
+pub fn written_files(machine: &Machine, journal: &Journal) -> Result<Vec<WrittenFile>> {
     let mut last = BTreeMap::new();
     for entry in journal.entries() {
         match entry.undo {
             UndoRecord::File { path, after, .. } if after.is_empty() => last.remove(&path),
-            UndoRecord::File { path, after, .. } => last.insert(path, (after, false)),
-            UndoRecord::Installed { path, after, .. } => last.insert(path, (after, true)),
+            UndoRecord::File { path, after, .. } | UndoRecord::Installed { path, after, .. } => {
+                last.insert(path, after)
+            }
             _ => None,
         };
     }
     last.into_iter()
-        .map(|(path, (after, large))| {
-            let current = if large {
-                install::hash(&path).ok()
-            } else {
-                read_optional(&path)?.map(|f| sha256_hex(&f.content))
-            };
+        .map(|(path, after)| {
+            let current = if_found(machine.fs.hash(&path))
+                .context(format!("cannot read {}", path.display()))?;
             let state = match current {
                 None => FileDrift::Missing,
                 Some(current) if current == after => FileDrift::Unchanged,
@@ -66,11 +62,12 @@ pub fn written_files(journal: &Journal) -> Result<Vec<WrittenFile>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fs::checksum::sha256_hex;
 
     #[test]
     fn compares_files_with_the_last_written_content() {
         let dir = tempfile::tempdir().unwrap();
-        let journal = Journal::open(dir.path().join("j/journal.jsonl")).unwrap();
+        let journal = Journal::open(&Machine::local(), dir.path().join("j/journal.jsonl")).unwrap();
         let path = |name: &str| dir.path().join(name);
         for (name, after) in [
             ("a", "one"),
@@ -96,7 +93,7 @@ mod tests {
             .unwrap();
         std::fs::write(path("a"), "two").unwrap();
         std::fs::write(path("b"), "edited").unwrap();
-        let state: Vec<_> = written_files(&journal)
+        let state: Vec<_> = written_files(&Machine::local(), &journal)
             .unwrap()
             .into_iter()
             .map(|f| f.state)

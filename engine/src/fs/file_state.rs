@@ -1,9 +1,12 @@
 //! A snapshot of a file, in the form that the journal stores.
 
+use std::path::PathBuf;
+
 use serde::{Deserialize, Serialize};
 
 /// A snapshot of the content, mode and owner of a file.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct FileState {
     /// The content of the file. The journal stores the content as base64.
     #[serde(with = "base64_bytes")]
@@ -14,6 +17,9 @@ pub struct FileState {
     pub uid: u32,
     /// The group ID of the file.
     pub gid: u32,
+    /// The target, if the path is a symbolic link. The other fields then describe the linked file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) link: Option<PathBuf>,
 }
 
 mod base64_bytes {

@@ -7,11 +7,7 @@ use similar::TextDiff;
 
 use crate::fs::checksum::sha256_hex;
 use crate::fs::directories::make_directories;
-use crate::fs::files::write_with_owner;
-use crate::{
-    Error, FileState, Host, Result, StateChange, Step, StepState, UndoRecord, mark_changed,
-    os::selinux, read_optional,
-};
+use crate::{Error, FileState, Host, Result, StateChange, Step, StepState, os::selinux};
 
 /// A function that computes the desired content of a file from the current content. The argument is
 /// `None` if the file does not exist.
@@ -169,27 +165,31 @@ impl Step for FileStep {
         format!("file {}", self.path.display())
     }
 
-    async fn check(&self, _host: &Host) -> Result<StepState> {
-        let current = read_optional(&self.path)?;
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        let current = host.fs.read_optional(&self.path)?;
         let desired = self.desired_content(current.as_ref())?;
         let drift = self.find_drift(current.as_ref(), &desired);
         Ok(StepState::from_changes(drift.into_iter().collect()))
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let current = read_optional(&self.path)?;
+        let current = host.fs.read_with_link(&self.path)?;
         let desired = self.desired_content(current.as_ref())?;
-        make_directories(self.path.parent().unwrap_or(Path::new("/")), &host.journal)?;
-        host.journal.record(UndoRecord::File {
-            path: self.path.clone(),
-            before: current,
-            after: sha256_hex(&desired),
-        })?;
-        if let Some(unit) = &self.read_by {
-            mark_changed(unit)?;
-        }
-        write_with_owner(&self.path, &desired, self.mode, self.owner)?;
-        selinux::restore_context(host.selinux(), &self.path).await
+        make_directories(
+            &host.fs,
+            self.path.parent().unwrap_or(Path::new("/")),
+            &host.journal,
+        )?;
+        host.record_file_change(
+            &self.path,
+            current.as_ref(),
+            &sha256_hex(&desired),
+            self.read_by.as_deref(),
+        )?;
+
+        host.fs
+            .write_with_owner(&self.path, &desired, self.mode, self.owner)?;
+        selinux::restore_context(host, &self.path).await
     }
 }
 
@@ -207,6 +207,7 @@ mod tests {
                 mode,
                 uid,
                 gid: 7,
+                link: None,
             };
             Some(step.find_drift(Some(&current), b"x")?.description)
         };
@@ -229,6 +230,7 @@ mod tests {
                 mode: 0o644,
                 uid,
                 gid,
+                link: None,
             };
             step.find_drift(Some(&current), b"x").is_some()
         };

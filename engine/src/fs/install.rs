@@ -1,14 +1,15 @@
 //! Installs large files, and backs up the original files for `smartup reset`.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest as _, Sha256};
 
-use crate::fs::files::replace_file;
-use crate::{Context as _, Host, JournalEntry, Result, UndoRecord, mark_changed, os::selinux};
+use crate::{
+    Context as _, FileSystem, Host, JournalEntry, Result, UndoRecord, mark_changed, os::selinux,
+};
 
 /// Installs a large file atomically, and marks the systemd unit `read_by` for a restart or reload.
 ///
@@ -33,8 +34,8 @@ pub async fn install_file(
             target.display()
         )
     };
-    let after = hash(source).context(context())?;
-    let before = match hash(target) {
+    let after = host.fs.hash(source).context(context())?;
+    let before = match host.fs.hash(target) {
         Ok(sum) => Some(sum),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => None,
         Err(e) => return Err(e).context(context()),
@@ -48,11 +49,13 @@ pub async fn install_file(
     if let Some(backup) = backup
         && !is_managed
     {
-        back_up_file(target, &backup)?;
+        host.fs.back_up_file(target, &backup)?;
     }
-    mark_changed(read_by)?;
-    copy_atomically(source, target, mode).context(context())?;
-    selinux::restore_context(host.selinux(), target).await
+    mark_changed(host, read_by)?;
+    host.fs
+        .copy_atomically(source, target, mode)
+        .context(context())?;
+    selinux::restore_context(host, target).await
 }
 
 /// Returns the path of a backup file in smartup's rollback directory. A reset removes the
@@ -86,64 +89,101 @@ fn original_backup(
     }
 }
 
-/// Copies `file` to `backup`, unless the backup already exists.
-///
-/// # Errors
-/// Fails if the file cannot be read or the backup cannot be written.
-pub fn back_up_file(file: &Path, backup: &Path) -> Result<()> {
-    if backup.exists() {
-        return Ok(());
-    }
-    let context = || format!("cannot back up {} to {}", file.display(), backup.display());
-    fs::create_dir_all(backup.parent().unwrap_or(Path::new(Host::STATE))).context(context())?;
-    copy_atomically(
-        file,
-        backup,
-        fs::metadata(file).context(context())?.permissions().mode() & 0o7777,
-    )
-    .context(context())
-}
-
-/// Returns true if two files have identical content. Returns false if either file does not exist.
-///
-/// # Errors
-/// Fails if an existing file cannot be read.
-pub fn same_content(a: &Path, b: &Path) -> Result<bool> {
-    let context = || format!("cannot compare {} with {}", a.display(), b.display());
-    match (
-        file_size(a).context(context())?,
-        file_size(b).context(context())?,
-    ) {
-        (Some(m), Some(n)) if m == n => same_bytes(
-            File::open(a).context(context())?,
-            File::open(b).context(context())?,
+impl FileSystem {
+    /// Copies `file` to `backup`, unless the backup already exists.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read or the backup cannot be written.
+    pub fn back_up_file(&self, file: impl AsRef<Path>, backup: impl AsRef<Path>) -> Result<()> {
+        let file = file.as_ref();
+        let backup = backup.as_ref();
+        if self.exists(backup)? {
+            return Ok(());
+        }
+        let context = || format!("cannot back up {} to {}", file.display(), backup.display());
+        self.create_dir_all(backup.parent().unwrap_or(Path::new(Host::STATE)))
+            .context(context())?;
+        self.copy_atomically(
+            file,
+            backup,
+            self.metadata(file).context(context())?.permissions().mode() & 0o7777,
         )
-        .context(context()),
-        _ => Ok(false),
+        .context(context())
     }
-}
 
-/// Returns the size of a file in bytes, or `None` if the file does not exist.
-fn file_size(path: &Path) -> std::io::Result<Option<u64>> {
-    match fs::metadata(path) {
-        Ok(m) => Ok(Some(m.len())),
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(e),
+    /// Returns true if two files have identical content. Returns false if either file does not exist.
+    ///
+    /// # Errors
+    /// Fails if an existing file cannot be read.
+    pub fn same_content(&self, a: impl AsRef<Path>, b: impl AsRef<Path>) -> Result<bool> {
+        let a = a.as_ref();
+        let b = b.as_ref();
+        let context = || format!("cannot compare {} with {}", a.display(), b.display());
+        match (
+            self.file_size(a).context(context())?,
+            self.file_size(b).context(context())?,
+        ) {
+            (Some(m), Some(n)) if m == n => same_bytes(
+                self.open(a).context(context())?,
+                self.open(b).context(context())?,
+            )
+            .context(context()),
+            _ => Ok(false),
+        }
     }
-}
 
-/// Returns true if a file has the given size in bytes and the given hexadecimal SHA-256. Compares
-/// the size first to avoid reading the file.
-///
-/// # Errors
-/// Fails if the file exists but cannot be read.
-pub fn has_content(path: &Path, sha256: &str, size: u64) -> Result<bool> {
-    let context = || format!("cannot read {}", path.display());
-    match fs::metadata(path) {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(false),
-        Err(e) => Err(e).context(context()),
-        Ok(meta) if meta.len() != size => Ok(false),
-        Ok(_) => Ok(hash(path).context(context())? == sha256),
+    /// Returns the size of a file in bytes, or `None` if the file does not exist.
+    fn file_size(&self, path: &Path) -> std::io::Result<Option<u64>> {
+        match self.metadata(path) {
+            Ok(m) => Ok(Some(m.len())),
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            Err(e) => Err(e),
+        }
+    }
+
+    /// Returns true if a file has the given size in bytes and the given hexadecimal SHA-256. Compares
+    /// the size first to avoid reading the file.
+    ///
+    /// # Errors
+    /// Fails if the file exists but cannot be read.
+    pub fn has_content(&self, path: impl AsRef<Path>, sha256: &str, size: u64) -> Result<bool> {
+        let path = path.as_ref();
+        let context = || format!("cannot read {}", path.display());
+        match self.metadata(path) {
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(false),
+            Err(e) => Err(e).context(context()),
+            Ok(meta) if meta.len() != size => Ok(false),
+            Ok(_) => Ok(self.hash(path).context(context())? == sha256),
+        }
+    }
+
+    /// Returns the hexadecimal SHA-256 of a file, without loading the entire file into memory.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read.
+    pub fn hash(&self, path: impl AsRef<Path>) -> std::io::Result<String> {
+        let path = path.as_ref();
+        let mut file = self.open(path)?;
+        let mut sum = Sha256::new();
+        let mut buffer = vec![0; 1 << 18];
+        loop {
+            match file.read(&mut buffer)? {
+                0 => return Ok(crate::encode_hex(&sum.finalize())),
+                n => sum.update(&buffer[..n]),
+            }
+        }
+    }
+
+    /// Copies a file atomically.
+    pub(crate) fn copy_atomically(
+        &self,
+        source: &Path,
+        target: &Path,
+        mode: u32,
+    ) -> std::io::Result<()> {
+        self.replace_file(target, mode, |file| {
+            std::io::copy(&mut self.open(source)?, file).map(drop)
+        })
     }
 }
 
@@ -169,29 +209,6 @@ fn fill_buffer(file: &mut File, buffer: &mut [u8]) -> std::io::Result<usize> {
         }
     }
     Ok(n)
-}
-
-/// Returns the hexadecimal SHA-256 of a file, without loading the entire file into memory.
-///
-/// # Errors
-/// Fails if the file cannot be read.
-pub fn hash(path: &Path) -> std::io::Result<String> {
-    let mut file = File::open(path)?;
-    let mut sum = Sha256::new();
-    let mut buffer = vec![0; 1 << 18];
-    loop {
-        match file.read(&mut buffer)? {
-            0 => return Ok(crate::encode_hex(&sum.finalize())),
-            n => sum.update(&buffer[..n]),
-        }
-    }
-}
-
-/// Copies a file atomically.
-pub(crate) fn copy_atomically(source: &Path, target: &Path, mode: u32) -> std::io::Result<()> {
-    replace_file(target, mode, |file| {
-        std::io::copy(&mut File::open(source)?, file).map(drop)
-    })
 }
 
 #[cfg(test)]
@@ -236,22 +253,23 @@ mod tests {
 
     #[test]
     fn compares_bytes() {
+        let fs = FileSystem::local();
         let dir = tempfile::tempdir().unwrap();
         let (a, b) = (dir.path().join("a"), dir.path().join("b"));
-        fs::write(&a, vec![7; 600_000]).unwrap();
-        assert!(!same_content(&a, &b).unwrap());
-        copy_atomically(&a, &b, 0o755).unwrap();
-        assert!(same_content(&a, &b).unwrap());
-        let sum = hash(&a).unwrap();
-        assert!(has_content(&b, &sum, 600_000).unwrap());
+        fs.write(&a, vec![7; 600_000]).unwrap();
+        assert!(!fs.same_content(&a, &b).unwrap());
+        fs.copy_atomically(&a, &b, 0o755).unwrap();
+        assert!(fs.same_content(&a, &b).unwrap());
+        let sum = fs.hash(&a).unwrap();
+        assert!(fs.has_content(&b, &sum, 600_000).unwrap());
         assert!(
-            !has_content(&b, &sum, 600_001).unwrap()
-                && !has_content(&dir.path().join("c"), &sum, 600_000).unwrap()
+            !fs.has_content(&b, &sum, 600_001).unwrap()
+                && !fs.has_content(dir.path().join("c"), &sum, 600_000).unwrap()
         );
         let mut other = vec![7; 600_000];
         other[599_999] = 8;
-        fs::write(&b, other).unwrap();
-        assert!(!same_content(&a, &b).unwrap());
-        assert!(!has_content(&b, &sum, 600_000).unwrap());
+        fs.write(&b, other).unwrap();
+        assert!(!fs.same_content(&a, &b).unwrap());
+        assert!(!fs.has_content(&b, &sum, 600_000).unwrap());
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod directories;
 pub(crate) mod drift;
 pub(crate) mod file_state;
 pub(crate) mod file_step;
+pub(crate) mod file_system;
 pub(crate) mod files;
 pub(crate) mod install;
 pub(crate) mod remove_tree;

@@ -12,42 +12,46 @@ use std::path::Path;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, RenameFlags, openat, renameat_with, unlinkat};
 use rustix::io::Errno;
 
-use crate::{Context as _, Error, Result};
+use crate::{Access, Context as _, Error, FileSystem, Result};
 
 /// The maximum number of nested directories that a recursive removal keeps open. Deeper directories
 /// are first moved to the top of the tree, because the creator of the tree controls its depth.
 const MAX_DEPTH: usize = 64;
 
-/// Removes a file, a symbolic link, or a directory with all its content. Returns true if the path
-/// existed.
-///
-/// # Errors
-/// Fails with `Refused` if the tree contains a mount point. The mounted file system is not changed,
-/// but other entries may already be removed. Fails with `Failed` if an entry cannot be removed.
-pub fn remove_tree(path: &Path) -> Result<bool> {
-    let context = || format!("cannot remove {}", path.display());
-    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
-        return Err(Error::invalid(context()));
-    };
-    let parent = match fs::canonicalize(parent).and_then(fs::File::open) {
-        Ok(parent) => parent,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
-        Err(e) => return Err(e).context(context()),
-    };
-    let name = std::ffi::CString::new(name.as_encoded_bytes()).context(context())?;
-    let removal = TreeRemoval {
-        mount: mount_id(parent.as_fd()).context(context())?,
-        moved: Cell::new(0),
-    };
-    match removal.remove_entry(parent.as_fd(), &name, &[]) {
-        Ok(()) => Ok(true),
-        Err(RemovalError::Io(Errno::NOENT)) => Ok(false),
-        Err(RemovalError::Io(e)) => Err(io::Error::from(e)).context(context()),
-        Err(RemovalError::Mounted(at)) => Err(Error::refused(format!(
-            "cannot remove {}: {at} is a mount point",
-            path.display()
-        ))
-        .hint(format!("run `umount {at}`, then run the command again"))),
+impl FileSystem {
+    /// Removes a file, a symbolic link, or a directory with all its content. Returns true if the path
+    /// existed.
+    ///
+    /// # Errors
+    /// Fails with `Refused` if the tree contains a mount point. The mounted file system is not changed,
+    /// but other entries may already be removed. Fails with `Failed` if an entry cannot be removed.
+    pub fn remove_tree(&self, path: impl AsRef<Path>) -> Result<bool> {
+        let path = path.as_ref();
+        let context = || format!("cannot remove {}", path.display());
+        let real = self.entry_for(Access::Change, path).context(context())?;
+        let (Some(parent), Some(name)) = (real.parent(), path.file_name()) else {
+            return Err(Error::invalid(context()));
+        };
+        let parent = match fs::File::open(parent) {
+            Ok(parent) => parent,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(false),
+            Err(e) => return Err(e).context(context()),
+        };
+        let name = std::ffi::CString::new(name.as_encoded_bytes()).context(context())?;
+        let removal = TreeRemoval {
+            mount: mount_id(parent.as_fd()).context(context())?,
+            moved: Cell::new(0),
+        };
+        match removal.remove_entry(parent.as_fd(), &name, &[]) {
+            Ok(()) => Ok(true),
+            Err(RemovalError::Io(Errno::NOENT)) => Ok(false),
+            Err(RemovalError::Io(e)) => Err(io::Error::from(e)).context(context()),
+            Err(RemovalError::Mounted(at)) => Err(Error::refused(format!(
+                "cannot remove {}: {at} is a mount point",
+                path.display()
+            ))
+            .hint(format!("run `umount {at}`, then run the command again"))),
+        }
     }
 }
 
@@ -189,6 +193,10 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+
+    fn remove_tree(path: &Path) -> Result<bool> {
+        FileSystem::local().remove_tree(path)
+    }
 
     #[test]
     fn links_are_removed_and_not_followed() {

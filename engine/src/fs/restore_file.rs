@@ -1,14 +1,12 @@
-//! The step that restores a file to its state before smartup wrote the file.
+//! Restores earlier states of the files that smartup wrote.
 
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 
-use crate::fs::checksum::sha256_hex;
+use crate::history::checkpoint::checksum;
 use crate::history::undo::restore_file_state;
-use crate::{
-    FileState, Host, JournalEntry, Result, Step, StepState, UndoRecord, mark_changed, read_optional,
-};
+use crate::{FileState, Host, JournalEntry, Result, Step, StepState, UndoRecord};
 
 /// A step that restores the original state of a file that smartup no longer manages. The step does
 /// not change a file that was edited after smartup wrote it.
@@ -30,7 +28,7 @@ impl Step for RestoreFileStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let current = read_optional(&self.path)?;
+        let current = host.fs.read_with_link(&self.path)?;
         let path = self.path.display();
         Ok(
             match original_state(&host.journal.entries(), &self.path, current.clone()) {
@@ -42,19 +40,67 @@ impl Step for RestoreFileStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let current = read_optional(&self.path)?;
+        let current = host.fs.read_with_link(&self.path)?;
         let before = original_state(&host.journal.entries(), &self.path, current.clone());
-        let after = before
-            .as_ref()
-            .map_or_else(String::new, |f| sha256_hex(&f.content));
-        host.journal.record(UndoRecord::File {
-            path: self.path.clone(),
-            before: current,
-            after,
-        })?;
-        mark_changed(&self.read_by)?;
-        restore_file_state(host, &self.path, before.as_ref()).await
+        restore(
+            host,
+            &self.path,
+            current.as_ref(),
+            before.as_ref(),
+            Some(&self.read_by),
+        )
+        .await
     }
+}
+
+/// Restores the files in [`Host::checkpoint`], and marks their units for a restart or reload. Keeps
+/// the checkpoint. Returns the process that ran with those files, or `None` without a checkpoint.
+///
+/// # Errors
+/// Fails if the checkpoint is corrupt, or if a file cannot be read or written.
+pub async fn restore_checkpoint(host: &Host) -> Result<Option<u32>> {
+    host.checkpoint.stop_recording();
+    let Some(saved) = host.checkpoint.load()? else {
+        return Ok(None);
+    };
+
+    crate::audit_changes(host);
+    host.report_waiting("rollback", "restoring the previous files");
+    for (path, file) in &saved.files {
+        let current = host.fs.read_with_link(path)?;
+        if current == file.before {
+            continue;
+        }
+
+        if file.has_written(current.as_ref()) {
+            restore(
+                host,
+                path,
+                current.as_ref(),
+                file.before.as_ref(),
+                file.read_by.as_deref(),
+            )
+            .await?;
+        } else {
+            let path = path.display();
+            host.reporter.warn(
+                format!("{path} was not restored, because the file has a newer change"),
+                None,
+            );
+        }
+    }
+    Ok(Some(saved.pid))
+}
+
+async fn restore(
+    host: &Host,
+    path: &Path,
+    current: Option<&FileState>,
+    earlier: Option<&FileState>,
+    read_by: Option<&str>,
+) -> Result<()> {
+    host.record_file_change(path, current, &checksum(earlier), read_by)?;
+    restore_file_state(host, path, earlier).await
 }
 
 /// Returns the state of a file before smartup first wrote the file. Walks the journal backwards
@@ -73,14 +119,7 @@ fn original_state(
                 path: p,
                 before,
                 after,
-            } if p == path
-                && current
-                    .as_ref()
-                    .map_or_else(String::new, |f| sha256_hex(&f.content))
-                    == *after =>
-            {
-                before.clone()
-            }
+            } if p == path && checksum(current.as_ref()) == *after => before.clone(),
             _ => current,
         })
 }
@@ -88,6 +127,7 @@ fn original_state(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fs::checksum::sha256_hex;
 
     #[test]
     fn reverts_only_content_that_smartup_wrote() {
@@ -98,6 +138,7 @@ mod tests {
                 mode: 0o600,
                 uid: 0,
                 gid: 0,
+                link: None,
             })
         };
         let wrote = |before: Option<FileState>, after: &str| JournalEntry {

@@ -1,14 +1,13 @@
 //! The step that creates a symbolic link.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 
 use crate::fs::directories::make_directories;
-use crate::fs::files::sync_dir;
 use crate::{
-    Context as _, Host, Journal, Result, Step, StepState, UndoRecord, UndoneChange, remove_file,
+    Context as _, FileSystem, Host, Journal, Result, Step, StepState, UndoRecord, UndoneChange,
+    if_found,
 };
 
 /// A step that creates a symbolic link. The step never replaces an existing file or link.
@@ -20,18 +19,18 @@ pub struct SymlinkStep {
 }
 
 impl SymlinkStep {
-    fn create(&self, journal: &Journal) -> Result<()> {
-        if is_occupied(&self.path) {
+    fn create(&self, fs: &FileSystem, journal: &Journal) -> Result<()> {
+        if is_occupied(fs, &self.path)? {
             return Ok(());
         }
         let directory = self.path.parent().unwrap_or(Path::new("/"));
-        make_directories(directory, journal)?;
+        make_directories(fs, directory, journal)?;
         journal.record(UndoRecord::Symlink {
             path: self.path.clone(),
             target: self.target.clone(),
         })?;
-        std::os::unix::fs::symlink(&self.target, &self.path)
-            .and_then(|()| sync_dir(directory))
+        fs.symlink(&self.target, &self.path)
+            .and_then(|()| fs.sync_parent(&self.path))
             .context(format!(
                 "cannot create the symbolic link {}",
                 self.path.display()
@@ -45,8 +44,8 @@ impl Step for SymlinkStep {
         format!("symbolic link {}", self.path.display())
     }
 
-    async fn check(&self, _host: &Host) -> Result<StepState> {
-        Ok(if is_occupied(&self.path) {
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        Ok(if is_occupied(&host.fs, &self.path)? {
             StepState::InSync
         } else {
             StepState::drifted(format!(
@@ -58,23 +57,26 @@ impl Step for SymlinkStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        self.create(&host.journal)
+        self.create(&host.fs, &host.journal)
     }
 }
 
 /// Returns true if anything exists at `path`, including a dangling link.
-fn is_occupied(path: &Path) -> bool {
-    path.symlink_metadata().is_ok()
+fn is_occupied(fs: &FileSystem, path: &Path) -> Result<bool> {
+    let metadata =
+        if_found(fs.symlink_metadata(path)).context(format!("cannot access {}", path.display()))?;
+    Ok(metadata.is_some())
 }
 
 /// Removes the link at `path` if the link still points to `target`.
-pub(crate) fn undo_symlink(path: &Path, target: &Path) -> Result<UndoneChange> {
+pub(crate) fn undo_symlink(fs: &FileSystem, path: &Path, target: &Path) -> Result<UndoneChange> {
     let link = format!("symbolic link {}", path.display());
-    if !is_occupied(path) {
+    if !is_occupied(fs, path)? {
         return Ok(UndoneChange::already_gone(link));
     }
-    if fs::read_link(path).is_ok_and(|current| current == target) {
-        remove_file(path)?;
+
+    if fs.link_target(path)?.as_deref() == Some(target) {
+        fs.remove_file(path)?;
         return Ok(UndoneChange::reverted(format!("{link} removed")));
     }
     Ok(UndoneChange::left_in_place(format!(
@@ -89,27 +91,29 @@ mod tests {
 
     #[test]
     fn only_a_missing_link_is_created_and_only_an_unchanged_link_is_removed() {
+        let fs = FileSystem::local();
         let directory = tempfile::tempdir().unwrap();
-        let journal = Journal::open(directory.path().join("journal")).unwrap();
+        let journal =
+            Journal::open(&crate::Machine::local(), directory.path().join("journal")).unwrap();
         let path = directory.path().join("bin/kubectl");
         let create = |target: &str| {
             let step = SymlinkStep {
                 path: path.clone(),
                 target: target.into(),
             };
-            step.create(&journal).unwrap();
+            step.create(&fs, &journal).unwrap();
         };
-        let undo = |target: &str| undo_symlink(&path, Path::new(target)).unwrap().outcome;
+        let undo = |target: &str| undo_symlink(&fs, &path, Path::new(target)).unwrap().outcome;
 
         create("k3s");
         create("other");
-        assert_eq!(fs::read_link(&path).unwrap(), Path::new("k3s"));
+        assert_eq!(fs.read_link(&path).unwrap(), Path::new("k3s"));
         assert_eq!(journal.entries().len(), 2, "the directory and one link");
 
         assert_eq!(undo("other"), UndoOutcome::Kept);
         assert_eq!(undo("k3s"), UndoOutcome::Reverted);
         assert_eq!(undo("k3s"), UndoOutcome::Unchanged);
-        fs::write(&path, "a binary").unwrap();
+        fs.write(&path, "a binary").unwrap();
         assert_eq!(undo("k3s"), UndoOutcome::Kept);
     }
 }

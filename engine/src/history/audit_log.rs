@@ -1,44 +1,43 @@
 //! The audit log, which has one entry in the systemd journal for each run that may have changed
 //! this host.
 
-use std::os::unix::net::UnixDatagram;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::{Error, Systemd};
-
-/// The path of the socket for the native protocol of the systemd journal
-/// (systemd.journal-fields(7)).
-const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
+use crate::{Error, Machine};
 
 /// The timeout for querying logind for the remote address of the login session.
 const LOGIND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// True from the first change of this smartup run until the run is written to the audit log.
-static HAS_UNLOGGED_CHANGES: AtomicBool = AtomicBool::new(false);
-
 /// Marks the current run for the audit log. Call this function before changing this host or the
 /// cluster.
-pub fn audit_changes() {
-    HAS_UNLOGGED_CHANGES.store(true, Ordering::Relaxed);
+pub fn audit_changes(machine: &Machine) {
+    machine.has_unlogged_changes.store(true, Ordering::Relaxed);
 }
 
 /// Logs a finished run to the systemd journal if [`audit_changes`] was called during the run. Does
 /// nothing on a host without a journal.
 ///
 /// `requester` is the self-reported user and machine that requested the run.
-pub async fn log_run(operation: &str, requester: Option<&str>, error: Option<&Error>) {
-    if !HAS_UNLOGGED_CHANGES.swap(false, Ordering::Relaxed) {
+pub async fn log_run(
+    machine: &Machine,
+    operation: &str,
+    requester: Option<&str>,
+    error: Option<&Error>,
+) {
+    if !machine.has_unlogged_changes.swap(false, Ordering::Relaxed) {
         return;
     }
     // sudo removes `SSH_CONNECTION` from the environment, so logind is the fallback.
-    let address = match non_empty_variable("SSH_CONNECTION") {
+    let address = match machine.env_var("SSH_CONNECTION") {
         Some(connection) => connection.split(' ').next().map(str::to_owned),
-        None => tokio::time::timeout(LOGIND_TIMEOUT, login_address())
+        None => tokio::time::timeout(LOGIND_TIMEOUT, machine.systemd.login_address())
             .await
             .unwrap_or_default(),
     };
-    let user = non_empty_variable("SUDO_USER").unwrap_or_else(|| "root".into());
+    let user = machine
+        .env_var("SUDO_USER")
+        .unwrap_or_else(|| "root".into());
     let entry = journal_entry(&describe_run(
         operation,
         &user,
@@ -46,17 +45,7 @@ pub async fn log_run(operation: &str, requester: Option<&str>, error: Option<&Er
         requester,
         error,
     ));
-    let _ =
-        UnixDatagram::unbound().and_then(|socket| socket.send_to(entry.as_bytes(), JOURNAL_SOCKET));
-}
-
-/// Returns the value of an environment variable, or `None` if the variable is unset or empty.
-fn non_empty_variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
-}
-
-async fn login_address() -> Option<String> {
-    Systemd::connect().await.ok()?.login_address().await
+    let _ = machine.os.log(&entry);
 }
 
 fn describe_run(

@@ -1,6 +1,6 @@
 //! The journal of the changes that smartup made to this host.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -8,19 +8,22 @@ use std::sync::{Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-use crate::fs::files::sync_dir;
-use crate::{Context as _, Error, FileState, Result};
+use crate::{Context as _, Error, FileState, Machine, Result};
 
 /// The data that is needed to revert one change. The record is written first, so reverting must
 /// tolerate a change that never happened.
+///
+/// Optional fields are required in JSON. Otherwise, a lost field would mean that there was no
+/// original file, and a reset would delete the file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "kind", rename_all = "snake_case")]
+#[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
 pub enum UndoRecord {
     /// The undo record for a file that smartup wrote or removed.
     File {
         /// The path of the file that smartup wrote or removed.
         path: PathBuf,
         /// The previous state of the file, or `None` if the file did not exist.
+        #[serde(deserialize_with = "Option::deserialize")]
         before: Option<FileState>,
         /// The SHA-256 of the written content. A different checksum indicates a later external
         /// edit. The empty string means that smartup removed the file.
@@ -31,6 +34,7 @@ pub enum UndoRecord {
         /// The path at which smartup installed the file.
         path: PathBuf,
         /// The path of the backup of the original file, or `None` if there was no original file.
+        #[serde(deserialize_with = "Option::deserialize")]
         original: Option<PathBuf>,
         /// The SHA-256 of the installed file.
         after: String,
@@ -119,6 +123,7 @@ pub struct JournalEntry {
 /// secrets.
 #[derive(Debug)]
 pub struct Journal {
+    machine: Machine,
     path: PathBuf,
     entries: Mutex<Vec<JournalEntry>>,
 }
@@ -129,8 +134,8 @@ impl Journal {
     ///
     /// # Errors
     /// Fails if the file cannot be read, or if a complete line is corrupt.
-    pub fn open(path: PathBuf) -> Result<Self> {
-        let text = match fs::read(&path) {
+    pub fn open(machine: &Machine, path: PathBuf) -> Result<Self> {
+        let text = match machine.fs.read(&path) {
             Ok(bytes) => bytes,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Vec::new(),
             Err(e) => {
@@ -141,6 +146,7 @@ impl Journal {
             }
         };
         Ok(Self {
+            machine: machine.clone(),
             entries: Mutex::new(parse_journal(&text, &path)?),
             path,
         })
@@ -191,7 +197,7 @@ impl Journal {
             return Ok(());
         }
         let entry = JournalEntry {
-            time: jiff::Timestamp::now(),
+            time: self.machine.now(),
             undo,
         };
         self.append_entry(&entry).context(format!(
@@ -204,17 +210,19 @@ impl Journal {
 
     fn append_entry(&self, entry: &JournalEntry) -> std::io::Result<()> {
         let dir = self.path.parent().unwrap_or(Path::new("/"));
-        if !dir.exists() {
-            fs::create_dir_all(dir)?;
-            fs::set_permissions(dir, std::os::unix::fs::PermissionsExt::from_mode(0o700))?;
-            sync_dir(dir.parent().unwrap_or(dir))?;
-        }
-        let mut file = File::options()
-            .create(true)
-            .read(true)
-            .append(true)
-            .mode(0o600)
-            .open(&self.path)?;
+        let files = &self.machine.fs;
+        let mut options = File::options();
+        options.create(true).read(true).append(true).mode(0o600);
+
+        let mut file = match files.open_with(&self.path, &options) {
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+                files.create_private_dir_all(dir)?;
+                files.sync_parent(dir)?;
+                files.open_with(&self.path, &options)?
+            }
+            opened => opened?,
+        };
+
         // Truncate a partially written last line, so that the new entry starts on its own line.
         // Reading the file again preserves entries that another run has appended.
         let mut text = Vec::new();
@@ -225,8 +233,8 @@ impl Journal {
             .map_or(0, |end| end + 1);
         file.set_len(u64::try_from(complete_len).map_err(std::io::Error::other)?)?;
         file.write_all(&entry_line(entry)?)?;
-        file.sync_all()?;
-        sync_dir(dir)
+        files.sync(&file)?;
+        files.sync_parent(&self.path)
     }
 
     /// Deletes the journal after all changes have been reverted. Also removes the journal's
@@ -236,17 +244,13 @@ impl Journal {
     /// Fails if the file or the directory cannot be removed.
     pub fn clear(&self) -> Result<()> {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.path.exists() {
-            fs::remove_file(&self.path).context(format!(
-                "cannot remove smartup's change record {}",
-                self.path.display()
-            ))?;
-        }
+        self.machine.fs.remove_file(&self.path)?;
         if let Some(dir) = self.path.parent()
-            && dir.read_dir().is_ok_and(|mut d| d.next().is_none())
+            && self.machine.fs.entries(dir)?.is_empty()
         {
-            fs::remove_dir(dir).context(format!("cannot remove {}", dir.display()))?;
+            self.machine.fs.remove_empty_directory(dir)?;
         }
+
         entries.clear();
         Ok(())
     }
@@ -283,6 +287,8 @@ fn parse_journal(text: &[u8], path: &Path) -> Result<Vec<JournalEntry>> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::fs::checksum::sha256_hex;
 
@@ -303,14 +309,15 @@ mod tests {
                 mode: 0o644,
                 uid: 0,
                 gid: 0,
+                link: None,
             }),
             after: sha256_hex(b"x"),
         };
-        let j = Journal::open(path.clone()).unwrap();
+        let j = Journal::open(&Machine::local(), path.clone()).unwrap();
         for u in [module("a"), file.clone(), module("a")] {
             j.record(u).unwrap();
         }
-        let j = Journal::open(path.clone()).unwrap();
+        let j = Journal::open(&Machine::local(), path.clone()).unwrap();
         assert_eq!(
             j.entries().into_iter().map(|e| e.undo).collect::<Vec<_>>(),
             [module("a"), file]
@@ -323,7 +330,7 @@ mod tests {
     #[test]
     fn records_a_return_to_earlier_content() {
         let dir = tempfile::tempdir().unwrap();
-        let j = Journal::open(dir.path().join("journal.jsonl")).unwrap();
+        let j = Journal::open(&Machine::local(), dir.path().join("journal.jsonl")).unwrap();
         let installed = |after: &str| UndoRecord::Installed {
             path: "/usr/local/bin/k3s".into(),
             original: None,
@@ -342,17 +349,19 @@ mod tests {
     fn ignores_a_truncated_last_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal.jsonl");
-        let j = Journal::open(path.clone()).unwrap();
+        let j = Journal::open(&Machine::local(), path.clone()).unwrap();
         j.record(module("a")).unwrap();
         j.record(module("b")).unwrap();
         let content = fs::read(&path).unwrap();
         let first = content.iter().position(|b| *b == b'\n').unwrap() + 1;
         for cut in first..content.len() {
             fs::write(&path, &content[..cut]).unwrap();
-            let j = Journal::open(path.clone()).unwrap();
+            let j = Journal::open(&Machine::local(), path.clone()).unwrap();
             assert_eq!(j.entries().len(), 1, "cut at {cut}");
             j.record(module("c")).unwrap();
-            let reloaded = Journal::open(path.clone()).unwrap().entries();
+            let reloaded = Journal::open(&Machine::local(), path.clone())
+                .unwrap()
+                .entries();
             assert_eq!(reloaded[1].undo, module("c"), "cut at {cut}");
         }
     }
@@ -362,12 +371,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal.jsonl");
         let (one, other) = (
-            Journal::open(path.clone()).unwrap(),
-            Journal::open(path.clone()).unwrap(),
+            Journal::open(&Machine::local(), path.clone()).unwrap(),
+            Journal::open(&Machine::local(), path.clone()).unwrap(),
         );
         one.record(module("a")).unwrap();
         other.record(module("b")).unwrap();
-        let all: Vec<_> = Journal::open(path)
+        let all: Vec<_> = Journal::open(&Machine::local(), path)
             .unwrap()
             .entries()
             .into_iter()
@@ -379,7 +388,7 @@ mod tests {
     #[test]
     fn lists_the_checksums_installed_at_a_path() {
         let dir = tempfile::tempdir().unwrap();
-        let journal = Journal::open(dir.path().join("journal.jsonl")).unwrap();
+        let journal = Journal::open(&Machine::local(), dir.path().join("journal.jsonl")).unwrap();
         for (path, after) in [("/k3s", "one"), ("/other", "two"), ("/k3s", "three")] {
             let (path, after, backup) = (path.into(), after.into(), None);
             let undo = UndoRecord::Installed {
@@ -394,10 +403,33 @@ mod tests {
     }
 
     #[test]
+    fn a_missing_or_unknown_field_is_corrupt() {
+        for (fields, is_valid) in [
+            (r#""kind":"file","before":null"#, true),
+            (r#""kind":"file""#, false),
+            (r#""kind":"file","before":null,"keep":true"#, false),
+            (r#""kind":"installed","original":null"#, true),
+            (r#""kind":"installed""#, false),
+        ] {
+            let common = r#""time":"2026-01-01T00:00:00Z","path":"/f","after":"0""#;
+            let line = format!("{{{common},{fields}}}\n");
+
+            let parsed = parse_journal(line.as_bytes(), Path::new("journal"));
+
+            assert_eq!(parsed.is_ok(), is_valid, "{line}");
+        }
+    }
+
+    #[test]
     fn reports_a_corrupt_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal.jsonl");
         fs::write(&path, "nonsense\n{}\n").unwrap();
-        assert!(Journal::open(path).unwrap_err().message.contains("line 1"));
+        assert!(
+            Journal::open(&Machine::local(), path)
+                .unwrap_err()
+                .message
+                .contains("line 1")
+        );
     }
 }

@@ -1,25 +1,24 @@
 //! Reverts the changes that the journal records, for `smartup reset`.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::fs::checksum::sha256_hex;
 use crate::fs::files::temporary_path;
-use crate::fs::install::{backup_path, copy_atomically, hash};
+use crate::fs::install::backup_path;
 use crate::fs::symlink::undo_symlink;
 use crate::os::kernel::sysctl_path;
 use crate::{
     Context as _, FileState, Host, JournalEntry, Result, UndoOutcome, UndoRecord, UndoneChange,
-    audit_changes, os::selinux, read_optional, remove_file, run_command, write_atomically,
+    audit_changes, os::selinux,
 };
 
 /// The options of [`undo_all`], which select the host changes that a reset leaves in place.
 #[derive(Debug, Clone)]
 pub struct UndoOptions {
-    /// The installed files ([`UndoRecord::Installed`]) that a reset leaves in place. The backups of
+    /// The files that smartup wrote or installed, and that a reset leaves in place. The backups of
     /// these files are deleted.
     pub keep: Vec<PathBuf>,
     /// If true, a reset removes the packages that smartup installed.
@@ -33,7 +32,9 @@ impl UndoOptions {
     /// Returns true if [`Self::keep`] or [`Self::keep_unit`] exempts this record from the undo.
     pub fn keeps(&self, record: &UndoRecord) -> bool {
         match record {
-            UndoRecord::Installed { path, .. } => self.keep.contains(path),
+            UndoRecord::File { path, .. } | UndoRecord::Installed { path, .. } => {
+                self.keep.contains(path)
+            }
             UndoRecord::Unit { unit, .. } => self.keep_unit.as_ref() == Some(unit),
             _ => false,
         }
@@ -55,12 +56,22 @@ pub async fn undo_all<F>(
 where
     F: AsyncFnMut(&Host, &str, &serde_json::Value) -> Result<UndoneChange>,
 {
-    audit_changes();
+    audit_changes(host);
     let mut edited = BTreeSet::new();
     let mut changes = Vec::new();
     let entries = host.journal.entries();
     for (n, entry) in entries.iter().enumerate().rev() {
         let change = match &entry.undo {
+            UndoRecord::File { path, .. } | UndoRecord::Installed { path, .. }
+                if options.keeps(&entry.undo) =>
+            {
+                // Each upgrade adds a record, but the file is reported only once.
+                if !edited.insert(path.clone()) {
+                    continue;
+                }
+                host.fs.remove_file(temporary_path(path))?;
+                UndoneChange::left_in_place(format!("file {} (still in use)", path.display()))
+            }
             UndoRecord::File {
                 path,
                 before,
@@ -74,7 +85,7 @@ where
                 if before
                     .as_ref()
                     .is_some_and(|file| has_written(&entries[..n], path, file))
-                    && read_optional(path)?.is_none()
+                    && host.fs.read_optional(path)?.is_none()
                 {
                     continue;
                 }
@@ -84,33 +95,25 @@ where
                 }
                 change
             }
-            UndoRecord::Installed { path, .. } if options.keeps(&entry.undo) => {
-                // Each upgrade adds a record, but the file is reported only once.
-                if !edited.insert(path.clone()) {
-                    continue;
-                }
-                remove_file(&temporary_path(path))?;
-                UndoneChange::left_in_place(format!("file {} (still in use)", path.display()))
-            }
             UndoRecord::Installed { path, original, .. } => {
                 undo_installed(host, path, original.as_deref(), |sum| {
                     has_installed(&entries, path, sum)
                 })
                 .await?
             }
-            UndoRecord::Symlink { path, target } => undo_symlink(path, target)?,
-            UndoRecord::Directory { path } => undo_directory(path)?,
+            UndoRecord::Symlink { path, target } => undo_symlink(&host.fs, path, target)?,
+            UndoRecord::Directory { path } => undo_directory(host, path)?,
             UndoRecord::Unit { .. } if options.keeps(&entry.undo) => continue,
             UndoRecord::Unit {
                 unit,
                 enabled,
                 active,
             } => undo_unit(host, unit, *enabled, *active).await?,
-            UndoRecord::Sysctl { key, before } => undo_sysctl(key, before)?,
-            UndoRecord::Module { module } => undo_module(module).await?,
+            UndoRecord::Sysctl { key, before } => undo_sysctl(host, key, before)?,
+            UndoRecord::Module { module } => undo_module(host, module).await?,
             UndoRecord::Package { package } if options.packages => match host.facts.manager {
                 Some(manager) => {
-                    manager.remove_package(package).await?;
+                    manager.remove_package(host, package).await?;
                     UndoneChange::reverted(format!("package {package} removed"))
                 }
                 None => UndoneChange::left_in_place(format!(
@@ -125,13 +128,16 @@ where
         changes.push(change);
     }
     host.systemd.daemon_reload().await?;
-    remove_file(&Path::new(Host::STATE).join(Host::DOWNLOAD))?;
+    host.fs
+        .remove_file(Path::new(Host::STATE).join(Host::DOWNLOAD))?;
     for directory in [backup_path(""), Path::new(Host::STATE).join(Host::UPDATES)] {
-        if directory.exists() {
-            fs::remove_dir_all(&directory)
+        if host.fs.exists(&directory)? {
+            host.fs
+                .remove_dir_all(&directory)
                 .context(format!("cannot remove {}", directory.display()))?;
         }
     }
+    host.checkpoint.discard()?;
     host.journal.clear()?;
     Ok(changes)
 }
@@ -160,8 +166,8 @@ async fn undo_file(
     after: &str,
 ) -> Result<UndoneChange> {
     let display_path = path.display();
-    remove_file(&temporary_path(path))?;
-    let current = read_optional(path)?;
+    host.fs.remove_file(temporary_path(path))?;
+    let current = host.fs.read_with_link(path)?;
     if current.as_ref() == before {
         return Ok(UndoneChange::already_gone(format!("file {display_path}")));
     }
@@ -192,12 +198,16 @@ pub(crate) async fn restore_file_state(
     before: Option<&FileState>,
 ) -> Result<()> {
     let Some(f) = before else {
-        return remove_file(path);
+        return host.fs.remove_file(path);
     };
-    write_atomically(path, &f.content, f.mode)?;
-    chown(path, Some(f.uid), Some(f.gid))
-        .context(format!("cannot restore the owner of {}", path.display()))?;
-    selinux::restore_context(host.selinux(), path).await
+
+    match &f.link {
+        Some(target) => host.fs.replace_with_link(path, target)?,
+        None => host
+            .fs
+            .write_with_owner(path, &f.content, f.mode, Some((f.uid, f.gid)))?,
+    }
+    selinux::restore_context(host, path).await
 }
 
 /// Removes an installed file, or restores the original file from `backup`. `is_ours` returns true
@@ -209,41 +219,65 @@ async fn undo_installed(
     is_ours: impl Fn(&str) -> bool,
 ) -> Result<UndoneChange> {
     let display_path = path.display();
-    remove_file(&temporary_path(path))?;
-    match hash(path) {
+    host.fs.remove_file(temporary_path(path))?;
+
+    let original = match backup {
+        Some(backup) if host.fs.exists(backup)? => Some(backup),
+        _ => None,
+    };
+    match host.fs.hash(path) {
         Ok(current) if is_ours(&current) => {}
-        Ok(_) if backup.is_none_or(|k| !k.exists()) => {
-            return Ok(UndoneChange::left_in_place(format!(
-                "file {display_path} (replaced after smartup installed it)"
-            )));
-        }
-        Ok(_) => return Ok(UndoneChange::already_gone(format!("file {display_path}"))),
+        Ok(_) => return keep_replaced_file(host, path, original),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-            return Ok(UndoneChange::already_gone(format!("file {display_path}")));
+            if original.is_none() {
+                return Ok(UndoneChange::already_gone(format!("file {display_path}")));
+            }
         }
         Err(e) => return Err(e).context(format!("cannot read {display_path}")),
     }
     let Some(backup) = backup else {
-        remove_file(path)?;
+        host.fs.remove_file(path)?;
         return Ok(UndoneChange::reverted(format!(
             "file {display_path} removed"
         )));
     };
-    let mode = fs::metadata(backup)
+    let mode = host
+        .fs
+        .metadata(backup)
         .context(format!("cannot read {}", backup.display()))?
         .permissions()
         .mode();
-    copy_atomically(backup, path, mode & 0o7777)
+    host.fs
+        .copy_atomically(backup, path, mode & 0o7777)
         .context(format!("cannot restore {display_path}"))?;
-    selinux::restore_context(host.selinux(), path).await?;
+    selinux::restore_context(host, path).await?;
     Ok(UndoneChange::reverted(format!(
         "file {display_path} restored"
     )))
 }
 
-fn undo_directory(path: &PathBuf) -> Result<UndoneChange> {
+/// Keeps a file that smartup did not install. If the backup of the `original` file differs, saves
+/// the backup next to the file, because a reset deletes the backup directory.
+fn keep_replaced_file(host: &Host, path: &Path, original: Option<&Path>) -> Result<UndoneChange> {
+    let file = format!("file {}", path.display());
+    let kept = format!("{file} (replaced after smartup installed it)");
+
+    Ok(match original {
+        None => UndoneChange::left_in_place(kept),
+        Some(original) if host.fs.same_content(original, path)? => UndoneChange::already_gone(file),
+        Some(original) => {
+            let saved = format!("{}.before-smartup", path.display());
+            host.fs
+                .copy(original, &saved)
+                .context(format!("cannot write {saved}"))?;
+            UndoneChange::left_in_place(format!("{kept}, and the original file as {saved}"))
+        }
+    })
+}
+
+fn undo_directory(host: &Host, path: &Path) -> Result<UndoneChange> {
     let display_path = path.display();
-    match fs::remove_dir(path) {
+    match host.fs.remove_dir(path) {
         Ok(()) => Ok(UndoneChange::reverted(format!(
             "directory {display_path} removed"
         ))),
@@ -279,22 +313,26 @@ async fn undo_unit(host: &Host, unit: &str, enabled: bool, active: bool) -> Resu
     })
 }
 
-fn undo_sysctl(key: &str, before: &str) -> Result<UndoneChange> {
+fn undo_sysctl(host: &Host, key: &str, before: &str) -> Result<UndoneChange> {
     let path = sysctl_path(key);
     // The key disappears with its kernel module. An empty value means that the key did not exist
     // before the module was loaded.
-    if before.is_empty() || !path.exists() {
+    if before.is_empty() || !host.fs.exists(&path)? {
         return Ok(UndoneChange::already_gone(format!("sysctl {key}")));
     }
-    fs::write(&path, before).context(format!("cannot restore sysctl {key} to {before}"))?;
+    host.fs
+        .write(&path, before)
+        .context(format!("cannot restore sysctl {key} to {before}"))?;
     Ok(UndoneChange::reverted(format!(
         "sysctl {key} restored to {before}"
     )))
 }
 
 /// Unloads a kernel module. A module that is still in use remains loaded.
-async fn undo_module(module: &str) -> Result<UndoneChange> {
-    let out = run_command("modprobe", &["-r", module], Duration::from_secs(30)).await?;
+async fn undo_module(host: &Host, module: &str) -> Result<UndoneChange> {
+    let out = host
+        .run("modprobe", &["-r", module], Duration::from_secs(30))
+        .await?;
     Ok(if out.success() {
         UndoneChange::reverted(format!("kernel module {module} unloaded"))
     } else {
@@ -316,6 +354,7 @@ mod tests {
             mode: 0o600,
             uid: 0,
             gid: 0,
+            link: None,
         };
         let path = Path::new("/etc/x");
         let written = |before: &str, after: &str| JournalEntry {

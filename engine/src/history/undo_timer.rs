@@ -1,11 +1,12 @@
 //! Reverts a temporary change even if the process that made the change exits. A transient systemd
 //! unit runs the undo commands when the unit stops.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use zbus::Variant;
 
-use crate::{Context as _, Error, Result, Systemd};
+use crate::{Context as _, Error, Machine, Result};
 
 /// The maximum time for systemd to start the process of an undo timer's transient unit.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -20,15 +21,15 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// the delayed undo.
 #[derive(Debug)]
 pub struct UndoTimer<'a> {
-    systemd: &'a Systemd,
+    machine: &'a Machine,
     unit: &'static str,
 }
 
 impl<'a> UndoTimer<'a> {
     /// Returns a handle for the undo timer with this systemd unit name. The unit does not have to
     /// exist.
-    pub fn named(systemd: &'a Systemd, unit: &'static str) -> Self {
-        Self { systemd, unit }
+    pub fn named(machine: &'a Machine, unit: &'static str) -> Self {
+        Self { machine, unit }
     }
 
     /// Returns true if the timer is waiting or is running its undo commands.
@@ -37,7 +38,7 @@ impl<'a> UndoTimer<'a> {
     /// Fails if systemd does not respond.
     pub async fn is_active(&self) -> Result<bool> {
         Ok(!matches!(
-            self.systemd.active_state(self.unit).await?.as_str(),
+            self.machine.systemd.active_state(self.unit).await?.as_str(),
             "inactive" | "failed"
         ))
     }
@@ -57,10 +58,10 @@ impl<'a> UndoTimer<'a> {
     ) -> Result<()> {
         let context_message = || format!("cannot create {}", self.unit);
         let wait = vec!["sleep".to_owned(), delay.as_secs().max(1).to_string()];
-        let start = vec![exec_command(&wait, false)?];
+        let start = vec![exec_command(self.machine, &wait, false)?];
         let stop = undo_commands
             .iter()
-            .map(|command| exec_command(command, true))
+            .map(|command| exec_command(self.machine, command, true))
             .collect::<Result<Vec<_>>>()?;
         let properties = [
             ("Description", Variant::from(description)),
@@ -69,14 +70,14 @@ impl<'a> UndoTimer<'a> {
             // By default, systemd keeps a failed unit loaded. `CollectMode` requires systemd 236.
             ("CollectMode", "inactive-or-failed".into()),
         ];
-        let manager = self.systemd.manager().await?;
+        let manager = self.machine.systemd.manager().await?;
         manager
             .start_transient_unit(self.unit, "fail", &properties, &[])
             .await
             .context(context_message())?;
         let started_at = Instant::now();
         while started_at.elapsed() < START_TIMEOUT {
-            let state = self.systemd.unit_state(self.unit).await?;
+            let state = self.machine.systemd.unit_state(self.unit).await?;
             match state.active.as_str() {
                 "active" if state.pid != 0 => return Ok(()),
                 "failed" => break,
@@ -99,7 +100,7 @@ impl<'a> UndoTimer<'a> {
         if !self.is_active().await? {
             return Ok(());
         }
-        match self.systemd.stop_unit(self.unit).await {
+        match self.machine.systemd.stop_unit(self.unit).await {
             // The timer expired between the check and the stop request.
             Err(_) if !self.is_active().await? => Ok(()),
             other => other,
@@ -109,9 +110,15 @@ impl<'a> UndoTimer<'a> {
 
 /// Converts a command to systemd's D-Bus format: the path of the binary, the argument vector, and
 /// whether a failure is ignored.
-fn exec_command(command: &[String], may_fail: bool) -> Result<(String, Vec<String>, bool)> {
+fn exec_command(
+    machine: &Machine,
+    command: &[String],
+    may_fail: bool,
+) -> Result<(String, Vec<String>, bool)> {
     let binary = command.first().map(String::as_str).unwrap_or_default();
-    let path = which::which(binary).context(format!("{binary} not found on this host"))?;
+    let path = machine
+        .which(binary)
+        .ok_or_else(|| Error::failed(format!("{binary} not found on this host")))?;
     Ok((
         path.to_string_lossy().into_owned(),
         command.to_vec(),
@@ -125,9 +132,13 @@ mod tests {
 
     #[test]
     fn resolves_the_path_of_the_binary() {
-        let (path, args, may_fail) =
-            exec_command(&["sleep".to_owned(), "1".to_owned()], true).unwrap();
+        let (path, args, may_fail) = exec_command(
+            &Machine::local(),
+            &["sleep".to_owned(), "1".to_owned()],
+            true,
+        )
+        .unwrap();
         assert!(path.ends_with("/sleep") && args == ["sleep", "1"] && may_fail);
-        assert!(exec_command(&["no-such-binary".to_owned()], true).is_err());
+        assert!(exec_command(&Machine::local(), &["no-such-binary".to_owned()], true).is_err());
     }
 }

@@ -5,6 +5,8 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
+use crate::Machine;
+
 /// Returns true if the address is currently assigned to an interface of this host.
 ///
 /// Binding a socket is not a reliable test, because some hosts set `ip_nonlocal_bind` for
@@ -12,8 +14,8 @@ use std::path::Path;
 ///
 /// # Errors
 /// Fails if the kernel's table in `/proc/net` cannot be read.
-pub fn has_address(address: IpAddr) -> io::Result<bool> {
-    has_address_at(Path::new("/proc/net"), address)
+pub fn has_address(machine: &Machine, address: IpAddr) -> io::Result<bool> {
+    has_address_at(machine, Path::new("/proc/net"), address)
 }
 
 /// Returns true if the address is assigned in the network namespace of a process. `net` is the
@@ -21,13 +23,13 @@ pub fn has_address(address: IpAddr) -> io::Result<bool> {
 ///
 /// # Errors
 /// Fails if the kernel's table in `net` cannot be read.
-pub fn has_address_at(net: &Path, address: IpAddr) -> io::Result<bool> {
+pub fn has_address_at(machine: &Machine, net: &Path, address: IpAddr) -> io::Result<bool> {
     match address {
         IpAddr::V4(a) => Ok(in_fib_trie(
-            &std::fs::read_to_string(net.join("fib_trie"))?,
+            &machine.fs.read_to_string(net.join("fib_trie"))?,
             a,
         )),
-        IpAddr::V6(a) => match std::fs::read_to_string(net.join("if_inet6")) {
+        IpAddr::V6(a) => match machine.fs.read_to_string(net.join("if_inet6")) {
             Ok(text) => Ok(in_if_inet6(&text, a)),
             // The kernel has no IPv6 support.
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -86,7 +88,7 @@ mod tests {
 
     #[test]
     fn checks_the_addresses_of_this_host() {
-        assert!(has_address(Ipv4Addr::LOCALHOST.into()).unwrap());
-        assert!(!has_address("203.0.113.7".parse().unwrap()).unwrap());
+        assert!(has_address(&Machine::local(), Ipv4Addr::LOCALHOST.into()).unwrap());
+        assert!(!has_address(&Machine::local(), "203.0.113.7".parse().unwrap()).unwrap());
     }
 }

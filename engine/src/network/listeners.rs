@@ -1,12 +1,11 @@
 //! The listening sockets of this host, from the tables in `/proc/net` (proc(5)).
 
-use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
 use cluster::PortProtocol;
 
-use crate::directory_entries;
+use crate::{FileSystem, Machine, Result};
 
 /// The code of the socket state `TCP_LISTEN` in the tables in `/proc/net`.
 const LISTENING: &str = "0A";
@@ -32,30 +31,35 @@ impl Listener {
     /// process` for a socket of the kernel, or if the owner is not visible.
     ///
     /// This function scans the open files of all processes, so filter the listeners first.
-    pub fn process_name(&self) -> String {
-        socket_owner(self.inode).unwrap_or_else(|| "an unknown process".to_owned())
+    pub fn process_name(&self, machine: &Machine) -> String {
+        socket_owner(&machine.fs, self.inode).unwrap_or_else(|| "an unknown process".to_owned())
     }
 }
 
 /// Returns the listening TCP and UDP sockets of this host, sorted by port, protocol and address.
-/// Sockets that share all three are listed once. Skips a `/proc/net` table that cannot be read, for
+/// Sockets that share all three are listed once. Skips a `/proc/net` table that does not exist, for
 /// example if IPv6 is disabled.
-pub fn listeners() -> Vec<Listener> {
+///
+/// # Errors
+/// Fails if an existing table cannot be read.
+pub fn listeners(machine: &Machine) -> Result<Vec<Listener>> {
     let tables = [
         ("/proc/net/tcp", PortProtocol::Tcp),
         ("/proc/net/tcp6", PortProtocol::Tcp),
         ("/proc/net/udp", PortProtocol::Udp),
         ("/proc/net/udp6", PortProtocol::Udp),
     ];
-    let mut found: Vec<Listener> = tables
-        .into_iter()
-        .flat_map(|(path, protocol)| {
-            parse_listeners(&fs::read_to_string(path).unwrap_or_default(), protocol)
-        })
-        .collect();
+
+    let mut found = Vec::new();
+    for (path, protocol) in tables {
+        if let Some(table) = machine.fs.read_text(path)? {
+            found.extend(parse_listeners(&table, protocol));
+        }
+    }
+
     found.sort_by_key(|socket| (socket.port, socket.protocol, socket.address));
     found.dedup_by_key(|socket| (socket.port, socket.protocol, socket.address));
-    found
+    Ok(found)
 }
 
 pub(crate) fn parse_listeners(table: &str, protocol: PortProtocol) -> Vec<Listener> {
@@ -96,15 +100,16 @@ fn parse_address(digits: &str) -> Option<IpAddr> {
     Some(IpAddr::from(ipv6).to_canonical())
 }
 
-fn socket_owner(inode: u64) -> Option<String> {
+fn socket_owner(fs: &FileSystem, inode: u64) -> Option<String> {
     let socket = format!("socket:[{inode}]");
-    directory_entries(Path::new("/proc")).find_map(|process| {
-        let pid: u32 = process.file_name().to_str()?.parse().ok()?;
-        let path = process.path();
-        let owns = directory_entries(&path.join("fd"))
-            .any(|fd| fs::read_link(fd.path()).is_ok_and(|target| target == Path::new(&socket)));
+    fs.entries("/proc").ok()?.into_iter().find_map(|path| {
+        let pid: u32 = path.file_name()?.to_str()?.parse().ok()?;
+        let owns = fs.entries(path.join("fd")).ok()?.iter().any(|fd| {
+            fs.read_link(fd)
+                .is_ok_and(|target| target == Path::new(&socket))
+        });
         owns.then(|| {
-            let name = fs::read_to_string(path.join("comm")).unwrap_or_default();
+            let name = fs.read_to_string(path.join("comm")).unwrap_or_default();
             format!("{} (pid {pid})", name.trim())
         })
     })
@@ -152,11 +157,12 @@ mod tests {
             (udp.local_addr().unwrap(), PortProtocol::Udp),
         ] {
             let expected = (local.ip(), local.port(), protocol);
-            let process = listeners()
+            let process = listeners(&Machine::local())
+                .unwrap()
                 .into_iter()
                 .find(|socket| (socket.address, socket.port, socket.protocol) == expected)
                 .unwrap()
-                .process_name();
+                .process_name(&Machine::local());
             let pid = format!("pid {}", std::process::id());
             assert!(process.contains(&pid), "{process}");
         }

@@ -2,7 +2,7 @@
 
 use cluster::{InterfaceName, PreflightCheck, Subnet};
 
-use crate::{Error, HostFacts, HostOption, PreflightFinding};
+use crate::{Error, HostFacts, HostOption, OptionSyntax, PreflightFinding};
 
 /// The name prefixes of the interfaces that flannel, kube-proxy, Cilium, Calico and the node-local
 /// DNS cache create. These interfaces have addresses in the pod or service network by design.
@@ -32,6 +32,7 @@ const LXC_BRIDGE: &str = "lxcbr";
 /// networks can no longer change. Such a host is compared only by its addresses, because flannel's
 /// host-gw backend and Calico add routes to the pods of other nodes.
 pub fn check_network_overlap(
+    syntax: OptionSyntax,
     facts: &HostFacts,
     networks: &[Subnet],
     has_joined: bool,
@@ -66,7 +67,7 @@ pub fn check_network_overlap(
         "for a new cluster, set the k3s settings `cluster-cidr` (pods) and `service-cidr` \
          (Services) to unused ranges for all hosts, for example with {}. To join an existing \
          cluster, change the address or the route on this host",
-        HostOption::K3sArg.with_value("--cluster-cidr=CIDR")
+        HostOption::K3sArg.with_value(syntax, "--cluster-cidr=CIDR")
     );
     PreflightFinding::fail(check, &Error::refused(message).hint(hint))
 }
@@ -115,7 +116,7 @@ mod tests {
     fn check(host: &HostFacts, has_joined: bool) -> PreflightFinding {
         let networks: [Subnet; 3] =
             ["10.42.0.0/16", "10.43.0.0/16", "fd42::/56"].map(|cidr| cidr.parse().unwrap());
-        check_network_overlap(host, &networks, has_joined)
+        check_network_overlap(OptionSyntax::Flag, host, &networks, has_joined)
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use cluster::{HostOptions, InterfaceName, Subnet, Vip};
 
-use crate::{Error, HostFacts, HostOption, NetworkLink, Result, Route};
+use crate::{Error, HostFacts, HostOption, NetworkLink, OptionSyntax, Result, Route};
 
 /// The link types of tunnels, as `ip -d link` prints them.
 const TUNNELS: [&str; 12] = [
@@ -72,20 +72,21 @@ impl HostFacts {
     /// is suitable, or if several interfaces are in the VIP's subnet.
     pub fn place_node(
         &self,
+        syntax: OptionSyntax,
         options: &HostOptions,
         node_ip: Option<IpAddr>,
     ) -> Result<(InterfaceName, Subnet)> {
         let vip = options.api.vip();
         if let Some(address) = node_ip {
-            self.check_node_ip(address, vip)?;
+            self.check_node_ip(syntax, address, vip)?;
         }
         let named = options.interface.as_ref();
         let named = named.map(|name| self.require_link(name)).transpose()?;
         if let Some(vip) = vip.filter(|_| options.runs_keepalived()) {
-            return self.place_vip(vip, named, node_ip);
+            return self.place_vip(syntax, vip, named, node_ip);
         }
         if let Some(address) = node_ip {
-            return self.place_address(address, named);
+            return self.place_address(syntax, address, named);
         }
         if let Some(link) = named {
             let own = link.preferred_address(vip).ok_or_else(|| {
@@ -99,13 +100,13 @@ impl HostFacts {
                 .host_links()
                 .any(|link| link.address_in_vip_subnet(vip, None).is_some())
         {
-            return self.place_vip(vip, None, None);
+            return self.place_vip(syntax, vip, None, None);
         }
-        self.place_by_route(options.api.host().ip(), vip)
+        self.place_by_route(syntax, options.api.host().ip(), vip)
     }
 
-    fn check_node_ip(&self, address: IpAddr, vip: Option<Vip>) -> Result<()> {
-        let option = HostOption::NodeIp.with_value(&address.to_string());
+    fn check_node_ip(&self, syntax: OptionSyntax, address: IpAddr, vip: Option<Vip>) -> Result<()> {
+        let option = HostOption::NodeIp.with_value(syntax, &address.to_string());
         if vip.is_some_and(|vip| vip.addr() == address) {
             return Err(Error::invalid(format!(
                 "{option} is the VIP, but a node needs its own IP address"
@@ -135,6 +136,7 @@ impl HostFacts {
     /// qualifies.
     fn place_address(
         &self,
+        syntax: OptionSyntax,
         address: IpAddr,
         named: Option<&NetworkLink>,
     ) -> Result<(InterfaceName, Subnet)> {
@@ -145,11 +147,11 @@ impl HostFacts {
             .ok_or_else(|| {
                 Error::invalid(format!(
                     "the node's address {address} is not assigned to the interface that {} selects",
-                    HostOption::Interface
+                    HostOption::Interface.name(syntax)
                 ))
                 .hint(format!(
                     "set {} to an address of that interface, or select another interface",
-                    HostOption::NodeIp
+                    HostOption::NodeIp.name(syntax)
                 ))
             })
     }
@@ -158,6 +160,7 @@ impl HostFacts {
     /// the default routes. Skips an interface that has no usable address.
     fn place_by_route(
         &self,
+        syntax: OptionSyntax,
         api: Option<IpAddr>,
         vip: Option<Vip>,
     ) -> Result<(InterfaceName, Subnet)> {
@@ -179,7 +182,7 @@ impl HostFacts {
                 )
                 .hint(format!(
                     "add a default route, or select an interface with {}",
-                    HostOption::Interface
+                    HostOption::Interface.name(syntax)
                 ))
             })
     }
@@ -188,6 +191,7 @@ impl HostFacts {
     /// or a tunnel qualifies only if it is `named`.
     fn place_vip(
         &self,
+        syntax: OptionSyntax,
         vip: Vip,
         named: Option<&NetworkLink>,
         node_ip: Option<IpAddr>,
@@ -224,7 +228,7 @@ impl HostFacts {
                     "{}. If the servers are in different subnets or in a cloud, use a load \
                      balancer with {} instead of a VIP",
                     self.overview(),
-                    HostOption::Endpoint
+                    HostOption::Endpoint.name(syntax)
                 )))
             }
             several => {
@@ -236,7 +240,7 @@ impl HostFacts {
                 ))
                 .hint(format!(
                     "select an interface with {}",
-                    HostOption::Interface
+                    HostOption::Interface.name(syntax)
                 )))
             }
         }
@@ -293,7 +297,11 @@ mod tests {
     }
 
     fn placed(host: &HostFacts, options: &HostOptions, node_ip: Option<&str>) -> Result<String> {
-        let (interface, own) = host.place_node(options, node_ip.map(|ip| ip.parse().unwrap()))?;
+        let (interface, own) = host.place_node(
+            OptionSyntax::Flag,
+            options,
+            node_ip.map(|ip| ip.parse().unwrap()),
+        )?;
         Ok(format!("{interface} {own}"))
     }
 
@@ -369,7 +377,11 @@ mod tests {
         let mut f = facts();
         f.links[1].addrs = vec!["10.0.0.11/24".parse().unwrap()];
         let e = f
-            .place_node(&with_vip(Role::Server, "10.0.0.11"), None)
+            .place_node(
+                OptionSyntax::Flag,
+                &with_vip(Role::Server, "10.0.0.11"),
+                None,
+            )
             .unwrap_err()
             .message;
         assert!(e.contains("own address"), "{e}");

@@ -1,13 +1,11 @@
 //! The general preflight checks of a host, such as the checks of memory, disk space and the clock.
 
-use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
 use cluster::PreflightCheck;
-use rustix::fs::statvfs;
 
-use crate::{Error, Host, PreflightFinding, os::selinux};
+use crate::{Error, FileSystem, Host, PreflightFinding, Result, os::selinux};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -16,7 +14,7 @@ const MIB: u64 = 1024 * 1024;
 pub fn host_checks(
     host: &Host,
     family: IpAddr,
-    node_name: crate::Result<cluster::NodeName>,
+    node_name: Result<cluster::NodeName>,
 ) -> Vec<PreflightFinding> {
     let facts = &host.facts;
     let mut found = vec![
@@ -53,20 +51,23 @@ pub fn host_checks(
             )
         },
         check_memory(facts.memory),
-        check_memory_cgroup(has_memory_cgroup(Path::new("/sys/fs/cgroup"))),
+        match has_memory_cgroup(&host.fs, Path::new("/sys/fs/cgroup")) {
+            Ok(is_enabled) => check_memory_cgroup(is_enabled),
+            Err(e) => PreflightFinding::fail(PreflightCheck::MemoryCgroup, &e),
+        },
     ];
-    found.push(check_disk(Path::new("/var/lib")));
-    found.push(check_clock());
-    found.extend(selinux::check_policy(facts.selinux));
+    found.push(check_disk(host, Path::new("/var/lib")));
+    found.push(check_clock(&host.fs));
+    found.extend(selinux::check_policy(host));
     found
 }
 
 /// Returns true if the memory controller is available in the cgroup file system at `root`. cgroup
 /// v2 lists its controllers in a file, and cgroup v1 mounts each controller on a directory.
-fn has_memory_cgroup(root: &Path) -> bool {
-    match fs::read_to_string(root.join("cgroup.controllers")) {
-        Ok(controllers) => controllers.split_whitespace().any(|name| name == "memory"),
-        Err(_) => root.join("memory").exists(),
+fn has_memory_cgroup(fs: &FileSystem, root: &Path) -> Result<bool> {
+    match fs.read_text(root.join("cgroup.controllers"))? {
+        Some(controllers) => Ok(controllers.split_whitespace().any(|name| name == "memory")),
+        None => fs.exists(root.join("memory")),
     }
 }
 
@@ -105,8 +106,8 @@ fn check_memory(bytes: u64) -> PreflightFinding {
     }
 }
 
-fn check_disk(path: &Path) -> PreflightFinding {
-    match statvfs(path) {
+fn check_disk(host: &Host, path: &Path) -> PreflightFinding {
+    match host.free_space(path) {
         Err(e) => PreflightFinding::warn(
             PreflightCheck::Disk,
             format!(
@@ -115,8 +116,8 @@ fn check_disk(path: &Path) -> PreflightFinding {
             ),
             "check the free disk space with `df -h`",
         ),
-        Ok(fs) => {
-            let free = fs.f_bavail.saturating_mul(fs.f_frsize) / MIB;
+        Ok(bytes) => {
+            let free = bytes / MIB;
             if free < 1024 {
                 PreflightFinding::fail(
                     PreflightCheck::Disk,
@@ -144,9 +145,9 @@ fn check_disk(path: &Path) -> PreflightFinding {
 
 /// Warns if the host has no time synchronization. Looks for the flag file of systemd-timesyncd, or
 /// for a running daemon such as chronyd or ntpd.
-fn check_clock() -> PreflightFinding {
-    let synced = Path::new("/run/systemd/timesync/synchronized").exists();
-    if synced || is_time_daemon_running() {
+fn check_clock(fs: &FileSystem) -> PreflightFinding {
+    let synced = matches!(fs.exists("/run/systemd/timesync/synchronized"), Ok(true));
+    if synced || is_time_daemon_running(fs) {
         PreflightFinding::ok(PreflightCheck::Clock, "time synchronization is active")
     } else {
         PreflightFinding::warn(
@@ -158,23 +159,26 @@ fn check_clock() -> PreflightFinding {
 }
 
 /// Returns true if a time synchronization daemon is running.
-fn is_time_daemon_running() -> bool {
+fn is_time_daemon_running(fs: &FileSystem) -> bool {
     let names = ["chronyd", "ntpd", "ptp4l", "systemd-timesyn"];
-    fs::read_dir("/proc")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .any(|p| fs::read_to_string(p.path().join("comm")).is_ok_and(|c| names.contains(&c.trim())))
+    fs.entries("/proc").into_iter().flatten().any(|p| {
+        fs.read_to_string(p.join("comm"))
+            .is_ok_and(|c| names.contains(&c.trim()))
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::CheckVerdict;
 
     #[test]
     fn the_memory_cgroup_is_found_in_both_cgroup_versions() {
-        let verdict = |root: &Path| check_memory_cgroup(has_memory_cgroup(root)).verdict;
+        let verdict = |root: &Path| {
+            check_memory_cgroup(has_memory_cgroup(&FileSystem::local(), root).unwrap()).verdict
+        };
         let v1 = tempfile::tempdir().unwrap();
         assert_eq!(verdict(v1.path()), CheckVerdict::Fail);
         fs::create_dir(v1.path().join("memory")).unwrap();

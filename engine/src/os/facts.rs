@@ -1,6 +1,5 @@
 //! Facts about a host, gathered before any change is made.
 
-use std::fs;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -8,8 +7,7 @@ use cluster::{InterfaceName, NodeName, Subnet};
 use serde::Deserialize;
 
 use crate::network::routes::{Family, Route, default_interface, parse_routes};
-use crate::platform::total_memory;
-use crate::{Context as _, Error, PackageInstaller, Result, run_command};
+use crate::{Context as _, Error, Machine, PackageInstaller, Result};
 
 /// The SELinux mode of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,31 +63,39 @@ impl HostFacts {
     ///
     /// # Errors
     /// Fails if the `ip` command is missing or fails, or if its output cannot be parsed.
-    pub async fn gather() -> Result<Self> {
-        let links = parse_links(&run_ip(&["-j", "-d", "addr", "show"]).await?)?;
-        let ipv4 = parse_routes(&run_ip(&["-j", "-4", "route", "show"]).await?, Family::V4)?;
-        let ipv6 = parse_routes(&run_ip(&["-j", "-6", "route", "show"]).await?, Family::V6)?;
-        let selinux = match fs::read_to_string("/sys/fs/selinux/enforce")
+    pub async fn gather(machine: &Machine) -> Result<Self> {
+        let links = parse_links(&run_ip(machine, &["-j", "-d", "addr", "show"]).await?)?;
+        let ipv4 = parse_routes(
+            &run_ip(machine, &["-j", "-4", "route", "show"]).await?,
+            Family::V4,
+        )?;
+        let ipv6 = parse_routes(
+            &run_ip(machine, &["-j", "-6", "route", "show"]).await?,
+            Family::V6,
+        )?;
+        let selinux = match machine
+            .fs
+            .read_text("/sys/fs/selinux/enforce")?
             .as_deref()
             .map(str::trim)
         {
-            Ok("1") => SeLinux::Enforcing,
-            Ok(_) => SeLinux::Permissive,
-            Err(_) => SeLinux::Disabled,
+            Some("1") => SeLinux::Enforcing,
+            Some(_) => SeLinux::Permissive,
+            None => SeLinux::Disabled,
         };
         Ok(Self {
-            hostname: rustix::system::uname()
-                .nodename()
-                .to_string_lossy()
-                .into_owned(),
+            hostname: machine.hostname(),
             links,
             default_routes: [default_interface(&ipv4), default_interface(&ipv6)],
             routes: [ipv4, ipv6].concat(),
-            memory: total_memory().context("cannot determine the memory size")?,
+            memory: machine
+                .os
+                .total_memory()
+                .context("cannot determine the memory size")?,
             selinux,
-            manager: PackageInstaller::detect(),
-            root: rustix::process::geteuid().is_root(),
-            systemd: fs::metadata("/run/systemd/system").is_ok(),
+            manager: PackageInstaller::detect(machine),
+            root: machine.is_root(),
+            systemd: machine.fs.exists("/run/systemd/system")?,
         })
     }
 
@@ -129,8 +135,9 @@ impl HostFacts {
     }
 }
 
-async fn run_ip(args: &[&str]) -> Result<String> {
-    let out = run_command("ip", args, Duration::from_secs(10))
+async fn run_ip(machine: &Machine, args: &[&str]) -> Result<String> {
+    let out = machine
+        .run("ip", args, Duration::from_secs(10))
         .await
         .map_err(|e| e.hint("install the iproute2 package (iproute on RHEL)"))?;
     if out.success() {

@@ -1,10 +1,8 @@
 //! Detects hosts with an immutable OS image, which cannot install packages into the running system.
 
-use std::path::Path;
-
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
-use crate::Error;
+use crate::{Context as _, Error, Machine, Result};
 
 /// The tool that builds the next OS image of an image-based host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,16 +16,26 @@ pub enum ImageTool {
 }
 
 impl ImageTool {
-    /// Detects the image tool of the host whose root directory is `root`. Returns `None` if the
-    /// host installs packages in place.
-    pub fn detect(root: &Path) -> Option<Self> {
-        if root.join("run/ostree-booted").exists() {
-            return Some(Self::Ostree);
+    /// Detects the image tool of a host. Returns `None` if the host installs packages in place.
+    ///
+    /// # Errors
+    /// Fails if the files that identify the tools cannot be checked.
+    pub fn detect(machine: &Machine) -> Result<Option<Self>> {
+        if machine.fs.exists("/run/ostree-booted")? {
+            return Ok(Some(Self::Ostree));
         }
+        if !machine.fs.exists("/usr/sbin/transactional-update")? {
+            return Ok(None);
+        }
+
         // A regular SUSE host can also have transactional-update installed.
-        let usr = root.join("usr");
-        let has_tool = usr.join("sbin/transactional-update").exists();
-        (has_tool && is_mounted_read_only(&usr)).then_some(Self::TransactionalUpdate)
+        let mount = machine
+            .fs
+            .path_for_read("/usr")
+            .and_then(|usr| Ok(statvfs(&usr)?))
+            .context("cannot read the mount options of /usr")?;
+        let is_read_only = mount.f_flag.contains(StatVfsMountFlags::RDONLY);
+        Ok(is_read_only.then_some(Self::TransactionalUpdate))
     }
 
     /// Returns the command that installs a package into the next OS image of an immutable host.
@@ -54,11 +62,6 @@ impl ImageTool {
     }
 }
 
-/// Returns true if the path is on a file system that is mounted read-only.
-fn is_mounted_read_only(path: &Path) -> bool {
-    statvfs(path).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -68,10 +71,13 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(root.path().join("usr/sbin")).unwrap();
         std::fs::write(root.path().join("usr/sbin/transactional-update"), "").unwrap();
-        assert_eq!(ImageTool::detect(root.path()), None);
+        assert_eq!(ImageTool::detect(&Machine::at(root.path())).unwrap(), None);
         std::fs::create_dir(root.path().join("run")).unwrap();
         std::fs::write(root.path().join("run/ostree-booted"), "").unwrap();
-        assert_eq!(ImageTool::detect(root.path()), Some(ImageTool::Ostree));
+        assert_eq!(
+            ImageTool::detect(&Machine::at(root.path())).unwrap(),
+            Some(ImageTool::Ostree)
+        );
         let refused = ImageTool::TransactionalUpdate.missing_package_error("keepalived");
         assert!(refused.hint.unwrap().contains("pkg install keepalived`"));
     }

@@ -1,14 +1,11 @@
 //! Steps for kernel modules and kernel settings.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::{
-    Context as _, Error, Host, Result, StateChange, Step, StepState, UndoRecord, run_command,
-};
+use crate::{Context as _, Error, Host, Machine, Result, StateChange, Step, StepState, UndoRecord};
 
 /// A step that loads kernel modules into the running kernel. A separate file in
 /// `/etc/modules-load.d` loads the modules at boot.
@@ -24,22 +21,28 @@ impl Step for ModulesStep {
         "kernel modules".into()
     }
 
-    async fn check(&self, _host: &Host) -> Result<StepState> {
-        Ok(StepState::from_changes(
-            self.modules
-                .iter()
-                .filter(|m| !is_loaded(m))
-                .map(|m| StateChange::new(format!("load {m}")))
-                .collect(),
-        ))
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        let mut changes = Vec::new();
+        for module in &self.modules {
+            if !is_loaded(host, module)? {
+                changes.push(StateChange::new(format!("load {module}")));
+            }
+        }
+        Ok(StepState::from_changes(changes))
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        for module in self.modules.iter().filter(|m| !is_loaded(m)) {
+        for module in &self.modules {
+            if is_loaded(host, module)? {
+                continue;
+            }
+
             host.journal.record(UndoRecord::Module {
                 module: module.clone(),
             })?;
-            let out = run_command("modprobe", &[module], Duration::from_secs(30)).await?;
+            let out = host
+                .run("modprobe", &[module], Duration::from_secs(30))
+                .await?;
             if !out.success() {
                 return Err(Error::failed(format!(
                     "cannot load kernel module {module}: {}",
@@ -57,32 +60,39 @@ impl Step for ModulesStep {
 
 /// Returns true if the module is loaded or built in. A built-in module without parameters has no
 /// directory in `/sys/module`.
-pub(crate) fn is_loaded(module: &str) -> bool {
+fn is_loaded(machine: &Machine, module: &str) -> Result<bool> {
     let name = module.replace('-', "_");
-    Path::new("/sys/module").join(&name).exists() || feature_present(&name) || is_built_in(&name)
+    Ok(machine.fs.exists(Path::new("/sys/module").join(&name))?
+        || feature_present(machine, &name)?
+        || is_built_in(machine, &name)?)
 }
 
 /// Returns true if a module is built into the running kernel. Write `name` with underscores.
-pub fn is_built_in(name: &str) -> bool {
-    let release = rustix::system::uname()
-        .release()
-        .to_string_lossy()
-        .into_owned();
-    let list =
-        fs::read_to_string(format!("/lib/modules/{release}/modules.builtin")).unwrap_or_default();
-    list.lines()
+///
+/// # Errors
+/// Fails if `modules.builtin` exists but cannot be read.
+pub fn is_built_in(machine: &Machine, name: &str) -> Result<bool> {
+    let path = format!("/lib/modules/{}/modules.builtin", machine.kernel_release());
+    let list = machine.fs.read_text(path)?.unwrap_or_default();
+
+    Ok(list
+        .lines()
         .filter_map(|l| Path::new(l).file_stem()?.to_str())
-        .any(|l| l.replace('-', "_") == name)
+        .any(|l| l.replace('-', "_") == name))
 }
 
 /// Returns true if the kernel provides the module's feature. This check covers kernels that have
 /// the module built in but do not ship `modules.builtin`.
-fn feature_present(module: &str) -> bool {
+fn feature_present(machine: &Machine, module: &str) -> Result<bool> {
     match module {
-        "overlay" => fs::read_to_string("/proc/filesystems")
-            .is_ok_and(|f| f.lines().any(|l| l.ends_with("\toverlay"))),
-        "br_netfilter" => Path::new("/proc/sys/net/bridge/bridge-nf-call-iptables").exists(),
-        _ => false,
+        "overlay" => Ok(machine
+            .fs
+            .read_text("/proc/filesystems")?
+            .is_some_and(|f| f.lines().any(|l| l.ends_with("\toverlay")))),
+        "br_netfilter" => machine
+            .fs
+            .exists("/proc/sys/net/bridge/bridge-nf-call-iptables"),
+        _ => Ok(false),
     }
 }
 
@@ -95,18 +105,13 @@ pub struct SysctlStep {
 }
 
 impl SysctlStep {
-    fn drifted_settings(&self) -> Result<Vec<(&String, &String, String)>> {
+    fn drifted_settings(&self, host: &Host) -> Result<Vec<(&String, &String, String)>> {
         let mut drifted = Vec::new();
         for (key, desired) in &self.settings {
-            let path = sysctl_path(key);
-            match fs::read_to_string(&path) {
-                Ok(current) if current.trim() == desired => {}
-                Ok(current) => drifted.push((key, desired, current.trim().to_owned())),
-                // A sysctl exists only after its module is loaded, which a dry run does not do.
-                Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-                    drifted.push((key, desired, String::new()));
-                }
-                Err(e) => return Err(e).context(format!("cannot read {}", path.display())),
+            // A sysctl exists only after its module is loaded, which a dry run does not do.
+            let current = read_sysctl(host, key)?;
+            if current.as_ref() != Some(desired) {
+                drifted.push((key, desired, current.unwrap_or_default()));
             }
         }
         Ok(drifted)
@@ -119,9 +124,9 @@ impl Step for SysctlStep {
         "kernel settings".into()
     }
 
-    async fn check(&self, _host: &Host) -> Result<StepState> {
+    async fn check(&self, host: &Host) -> Result<StepState> {
         Ok(StepState::from_changes(
-            self.drifted_settings()?
+            self.drifted_settings(host)?
                 .into_iter()
                 .map(|(k, v, current)| {
                     StateChange::new(format!("change {k} from '{current}' to '{v}'"))
@@ -131,21 +136,26 @@ impl Step for SysctlStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        for (key, desired, before) in self.drifted_settings()? {
+        for (key, desired, before) in self.drifted_settings(host)? {
             host.journal.record(UndoRecord::Sysctl {
                 key: key.clone(),
                 before,
             })?;
-            fs::write(sysctl_path(key), desired).context(format!("cannot set {key}"))?;
+            host.fs
+                .write(sysctl_path(key), desired)
+                .context(format!("cannot set {key}"))?;
         }
         Ok(())
     }
 }
 
-/// Returns the value of a sysctl in the running kernel, or `None` if the sysctl cannot be read.
-pub fn read_sysctl(key: &str) -> Option<String> {
-    let value = fs::read_to_string(sysctl_path(key)).ok()?;
-    Some(value.trim().to_owned())
+/// Returns the value of a sysctl in the running kernel, or `None` if the sysctl does not exist.
+///
+/// # Errors
+/// Fails if the sysctl exists but cannot be read.
+pub fn read_sysctl(machine: &Machine, key: &str) -> Result<Option<String>> {
+    let value = machine.fs.read_text(sysctl_path(key))?;
+    Ok(value.map(|value| value.trim().to_owned()))
 }
 
 /// Exchanges dots and slashes, which converts between a sysctl key and its path below `/proc/sys`.

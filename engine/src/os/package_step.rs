@@ -4,10 +4,8 @@ use std::path::Path;
 
 use async_trait::async_trait;
 
-use crate::os::packages::{COMMAND_TIMEOUT, is_in_path};
-use crate::{
-    Error, Host, ImageTool, PackageInstaller, Result, Step, StepState, UndoRecord, run_command,
-};
+use crate::os::packages::COMMAND_TIMEOUT;
+use crate::{Error, Host, ImageTool, PackageInstaller, Result, Step, StepState, UndoRecord};
 
 /// A step that installs a package. The step detects the package by one of its binaries, so a manual
 /// installation also satisfies the step.
@@ -31,14 +29,14 @@ impl Step for PackageStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        if is_installed(self.binary) {
+        if is_installed(host, self.binary)? {
             return Ok(StepState::InSync);
         }
-        if let Some(tool) = ImageTool::detect(Path::new("/")) {
+        if let Some(tool) = ImageTool::detect(host)? {
             return Err(tool.missing_package_error(self.package));
         }
         if let Some(manager) = host.facts.manager {
-            manager.check_for_removals(self.package).await?;
+            manager.check_for_removals(host, self.package).await?;
         }
         Ok(StepState::drifted(format!("install {}", self.package)))
     }
@@ -54,9 +52,9 @@ impl Step for PackageStep {
             .ok_or_else(|| PackageInstaller::not_found_error().hint(hint.clone()))?;
         // A refusal must precede the journal entries. Otherwise, `reset` would undo a later manual
         // installation.
-        if !manager.check_for_removals(self.package).await? {
-            update_apt_lists(&hint).await?;
-            manager.check_for_removals(self.package).await?;
+        if !manager.check_for_removals(host, self.package).await? {
+            update_apt_lists(host, &hint).await?;
+            manager.check_for_removals(host, self.package).await?;
         }
         host.journal.record(UndoRecord::Package {
             package: self.package.into(),
@@ -68,21 +66,22 @@ impl Step for PackageStep {
                 active: false,
             })?;
         }
-        let mut out = manager.install_package(self.package).await?;
+        let mut out = manager.install_package(host, self.package).await?;
         if out.stderr.contains("dpkg was interrupted") {
             // A run that was killed during an installation leaves packages half-configured.
-            run_command("dpkg", &["--configure", "-a"], COMMAND_TIMEOUT).await?;
-            out = manager.install_package(self.package).await?;
+            host.run("dpkg", &["--configure", "-a"], COMMAND_TIMEOUT)
+                .await?;
+            out = manager.install_package(host, self.package).await?;
         }
         if !out.success() && manager == PackageInstaller::Apt {
             // The package lists may be outdated.
-            update_apt_lists(&hint).await?;
-            out = manager.install_package(self.package).await?;
+            update_apt_lists(host, &hint).await?;
+            out = manager.install_package(host, self.package).await?;
         }
         if !out.success() {
             return Err(Error::failed(format!(
                 "{} failed to install {}: {}",
-                manager.binary_in_path(),
+                manager.binary_in_path(host),
                 self.package,
                 out.last_lines(5)
             ))
@@ -94,9 +93,9 @@ impl Step for PackageStep {
 
 /// Downloads apt's package lists, which apt does not do automatically. Attaches `hint` to the error
 /// if `apt-get update` exits with a non-zero code.
-async fn update_apt_lists(hint: &str) -> Result<()> {
+async fn update_apt_lists(host: &Host, hint: &str) -> Result<()> {
     let args = ["-q", "-o", "DPkg::Lock::Timeout=120", "update"];
-    let output = run_command("apt-get", &args, COMMAND_TIMEOUT).await?;
+    let output = host.run("apt-get", &args, COMMAND_TIMEOUT).await?;
     if output.success() {
         return Ok(());
     }
@@ -105,9 +104,15 @@ async fn update_apt_lists(hint: &str) -> Result<()> {
 
 /// Returns true if the binary is in `PATH` or in an `sbin` directory. A user's `PATH` may lack the
 /// directories of daemons.
-fn is_installed(binary: &str) -> bool {
-    is_in_path(binary)
-        || ["/usr/sbin", "/sbin", "/usr/local/sbin"]
-            .iter()
-            .any(|d| Path::new(d).join(binary).exists())
+fn is_installed(host: &Host, binary: &str) -> Result<bool> {
+    if host.which(binary).is_some() {
+        return Ok(true);
+    }
+
+    for directory in ["/usr/sbin", "/sbin", "/usr/local/sbin"] {
+        if host.fs.exists(Path::new(directory).join(binary))? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

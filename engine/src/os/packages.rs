@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::{CommandOutput, Error, Result, run_command};
+use crate::{CommandOutput, Error, Machine, Result};
 
 /// The native package manager of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,8 +26,11 @@ impl PackageInstaller {
     const ALL: [Self; 5] = [Self::Apt, Self::Dnf, Self::Yum, Self::Zypper, Self::Pacman];
 
     /// Detects the native package manager of this host among the package managers in `PATH`.
-    pub fn detect() -> Option<Self> {
-        Self::detect_at(Path::new("/"), |m| m.find_binary(is_in_path).is_some())
+    pub fn detect(machine: &Machine) -> Option<Self> {
+        Self::detect_at(machine.fs.root(), |m| {
+            m.find_binary(|name| machine.which(name).is_some())
+                .is_some()
+        })
     }
 
     /// Detects the native package manager of the host whose root directory is `root`. Considers
@@ -95,8 +98,9 @@ impl PackageInstaller {
     }
 
     /// Returns the name of the package manager's binary in `PATH`, or the default name.
-    pub(super) fn binary_in_path(self) -> &'static str {
-        self.find_binary(is_in_path).unwrap_or(self.binary())
+    pub(super) fn binary_in_path(self, machine: &Machine) -> &'static str {
+        self.find_binary(|name| machine.which(name).is_some())
+            .unwrap_or(self.binary())
     }
 
     /// Returns the arguments that install a package non-interactively.
@@ -135,13 +139,14 @@ impl PackageInstaller {
     ///
     /// # Errors
     /// Fails with the package manager's output if the removal fails.
-    pub(crate) async fn remove_package(self, package: &str) -> Result<()> {
-        let out = run_command(
-            self.binary_in_path(),
-            &self.remove_command(package),
-            COMMAND_TIMEOUT,
-        )
-        .await?;
+    pub(crate) async fn remove_package(self, machine: &Machine, package: &str) -> Result<()> {
+        let out = machine
+            .run(
+                self.binary_in_path(machine),
+                &self.remove_command(package),
+                COMMAND_TIMEOUT,
+            )
+            .await?;
         if out.success() {
             Ok(())
         } else {
@@ -156,12 +161,12 @@ impl PackageInstaller {
     /// with cloud-init on Debian 13. Only apt resolves such a conflict by default.
     ///
     /// Returns false if apt cannot simulate the installation, for example without package lists.
-    pub(super) async fn check_for_removals(self, package: &str) -> Result<bool> {
+    pub(super) async fn check_for_removals(self, machine: &Machine, package: &str) -> Result<bool> {
         if self != Self::Apt {
             return Ok(true);
         }
         let args = ["--simulate", "--no-install-recommends", "install", package];
-        let simulation = run_command(self.binary(), &args, COMMAND_TIMEOUT).await?;
+        let simulation = machine.run(self.binary(), &args, COMMAND_TIMEOUT).await?;
         let removed = simulation
             .stdout
             .lines()
@@ -179,13 +184,18 @@ impl PackageInstaller {
     }
 
     /// Makes one attempt to install a package. The caller must check the exit code.
-    pub(super) async fn install_package(self, package: &str) -> Result<CommandOutput> {
-        run_command(
-            self.binary_in_path(),
-            &self.install_command(package),
-            COMMAND_TIMEOUT,
-        )
-        .await
+    pub(super) async fn install_package(
+        self,
+        machine: &Machine,
+        package: &str,
+    ) -> Result<CommandOutput> {
+        machine
+            .run(
+                self.binary_in_path(machine),
+                &self.install_command(package),
+                COMMAND_TIMEOUT,
+            )
+            .await
     }
 }
 
@@ -200,11 +210,6 @@ fn distribution_ids(os_release: &str) -> impl Iterator<Item = &str> {
 /// The timeout for package manager commands. The value allows for a slow mirror and a slow
 /// connection. A command that takes longer is considered hung.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(900);
-
-/// Returns true if the binary is in `PATH`.
-pub(super) fn is_in_path(binary: &str) -> bool {
-    which::which(binary).is_ok()
-}
 
 #[cfg(test)]
 mod tests {

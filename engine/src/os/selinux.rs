@@ -1,21 +1,28 @@
 //! SELinux: the k3s policy, and the security contexts of written files.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use cluster::PreflightCheck;
 
-use crate::{Error, PreflightFinding, Result, SeLinux, run_command};
+use crate::{Error, Host, PreflightFinding, Result, SeLinux};
 
 /// The path of the SELinux policy module that the package k3s-selinux installs.
 const K3S_POLICY: &str = "/usr/share/selinux/packages/k3s.pp";
 const CONFIG: &str = "/etc/selinux/config";
 
 /// Checks that the k3s SELinux policy is installed. Returns `None` if SELinux is disabled.
-pub(crate) fn check_policy(state: SeLinux) -> Option<PreflightFinding> {
-    let config = fs::read_to_string(CONFIG).unwrap_or_default();
-    policy_finding(state, &config, Path::new(K3S_POLICY).exists())
+pub(crate) fn check_policy(host: &Host) -> Option<PreflightFinding> {
+    if host.selinux() == SeLinux::Disabled {
+        return None;
+    }
+
+    match (host.fs.read_text(CONFIG), host.fs.exists(K3S_POLICY)) {
+        (Ok(config), Ok(has_policy)) => {
+            policy_finding(host.selinux(), &config.unwrap_or_default(), has_policy)
+        }
+        (Err(e), _) | (_, Err(e)) => Some(PreflightFinding::fail(PreflightCheck::Selinux, &e)),
+    }
 }
 
 /// Returns the preflight finding for the k3s SELinux policy, or `None` if SELinux is disabled. A
@@ -48,11 +55,13 @@ fn enforces_at_boot(config: &str) -> bool {
 
 /// Sets the SELinux context that the policy specifies for `path`, unless SELinux is disabled. A
 /// renamed temporary file would otherwise keep the context with which it was created.
-pub(crate) async fn restore_context(selinux: SeLinux, path: &Path) -> Result<()> {
-    if selinux == SeLinux::Disabled {
+pub(crate) async fn restore_context(host: &Host, path: &Path) -> Result<()> {
+    if host.selinux() == SeLinux::Disabled {
         return Ok(());
     }
-    let out = run_command("restorecon", &[path], Duration::from_secs(30)).await?;
+    let out = host
+        .run("restorecon", &[path], Duration::from_secs(30))
+        .await?;
     if out.success() {
         Ok(())
     } else {

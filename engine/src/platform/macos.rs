@@ -5,6 +5,7 @@ use std::io;
 
 use rustix::process::{Resource, Rlimit, setrlimit};
 
+use super::packet::{PacketFilter, PacketSocket};
 use super::unsupported;
 
 /// Disables core dumps of this process and its child processes.
@@ -34,4 +35,12 @@ pub fn detach_mount(_path: &str) -> io::Result<()> {
 /// Always fails, because netlink requires Linux.
 pub fn open_netfilter_socket() -> io::Result<File> {
     Err(unsupported("opening a netlink socket"))
+}
+
+/// Always fails, because only Linux has packet sockets.
+pub(crate) fn open_packet_socket(
+    _interface: &str,
+    _filter: &PacketFilter,
+) -> io::Result<Box<dyn PacketSocket>> {
+    Err(unsupported("opening a packet socket"))
 }

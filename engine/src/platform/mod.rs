@@ -4,12 +4,20 @@
 //! host. This module wraps the system calls that only Linux has, so that the code for hosts
 //! compiles on both systems. On macOS, those wrappers fail with [`io::ErrorKind::Unsupported`].
 
+mod packet;
+#[cfg(target_os = "linux")]
+mod packet_linux;
 #[cfg_attr(target_os = "linux", path = "linux.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "macos.rs")]
 mod system;
 
 use std::io;
 
+pub use packet::{BpfInstruction, PacketFilter, PacketSocket, PacketWork, ReceivedPacket};
+#[cfg(target_os = "linux")]
+pub(crate) use packet_linux::open_packet_socket;
+#[cfg(not(target_os = "linux"))]
+pub(crate) use system::open_packet_socket;
 pub use system::{detach_mount, open_netfilter_socket, protect_memory, total_memory, uptime};
 
 use crate::{Error, Result};

@@ -1,9 +1,8 @@
 //! The marker files of the units that need a restart or a reload.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::{Context as _, Result};
+use crate::{Context as _, Machine, Result};
 
 /// Marks `unit` as needing a restart or reload, because one of its files is about to change.
 ///
@@ -12,11 +11,13 @@ use crate::{Context as _, Result};
 ///
 /// # Errors
 /// Fails if the marker cannot be written.
-pub fn mark_changed(unit: &str) -> Result<()> {
+pub fn mark_changed(machine: &Machine, unit: &str) -> Result<()> {
     let marker = restart_marker(unit);
     let dir = marker.parent().unwrap_or(Path::new("/run"));
-    fs::create_dir_all(dir)
-        .and_then(|()| fs::write(&marker, ""))
+    machine
+        .fs
+        .create_dir_all(dir)
+        .and_then(|()| machine.fs.write(&marker, ""))
         .context(format!("cannot write {}", marker.display()))
 }
 

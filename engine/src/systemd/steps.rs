@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use crate::systemd::marker::restart_marker;
 use crate::{
     Error, Host, ProbeResult, Result, StateChange, Step, StepState, UndoRecord, UnitState,
-    last_lines, remove_file,
+    last_lines,
 };
 
 /// The action that a running unit needs after one of its configuration files changes.
@@ -51,7 +51,7 @@ impl Step for UnitStep {
 
     async fn check(&self, host: &Host) -> Result<StepState> {
         // This fast path avoids the cost of querying the full unit state in the common case.
-        if !restart_marker(&self.unit).exists()
+        if !host.fs.exists(restart_marker(&self.unit))?
             && host.systemd.is_active_and_enabled(&self.unit).await?
         {
             return Ok(StepState::InSync);
@@ -69,7 +69,7 @@ impl Step for UnitStep {
             changes.push(StateChange::new(format!("start {}", self.unit)));
         } else if !self.is_settled(&state) {
             changes.push(StateChange::new(format!("wait for {}", self.unit)));
-        } else if restart_marker(&self.unit).exists() {
+        } else if host.fs.exists(restart_marker(&self.unit))? {
             let verb = if self.on_change == OnChange::Restart {
                 "restart"
             } else {
@@ -111,7 +111,7 @@ impl Step for UnitStep {
         }
         match (
             state.is_running(),
-            restart_marker(unit).exists(),
+            host.fs.exists(restart_marker(unit))?,
             self.on_change,
         ) {
             (false, _, _) => systemd.start_unit(unit).await?,
@@ -119,14 +119,19 @@ impl Step for UnitStep {
             (true, true, OnChange::Reload) => systemd.reload_unit(unit).await?,
             (true, false, _) => {}
         }
-        remove_file(&restart_marker(unit))?;
+        host.fs.remove_file(restart_marker(unit))?;
         host.wait_for(&self.name(), unit, async || {
+            // While a restart is queued, the old process is active and would pass all checks.
+            if systemd.active_states(&[unit]).await? == ["deactivating"] {
+                return Ok(ProbeResult::still_missing("the unit is deactivating"));
+            }
+
             let state = systemd.unit_state(unit).await?;
             match state.active.as_str() {
                 _ if self.is_settled(&state) => Ok(ProbeResult::Done(())),
                 "failed" => Err(Error::failed(format!(
                     "{unit} failed:\n{}",
-                    last_lines(unit, 10, None).await.join("\n")
+                    last_lines(host, unit, 10, None).await.join("\n")
                 ))
                 .hint(format!("run `journalctl -u {unit}` for the full log"))),
                 other => Ok(ProbeResult::still_missing(format!(
@@ -154,7 +159,7 @@ impl Step for ReloadUnitStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let running = restart_marker(&self.unit).exists()
+        let running = host.fs.exists(restart_marker(&self.unit))?
             && host.systemd.active_state(&self.unit).await? == "active";
         Ok(if running {
             StepState::drifted(format!("reload {} (configuration changed)", self.unit))
@@ -165,6 +170,6 @@ impl Step for ReloadUnitStep {
 
     async fn apply(&self, host: &Host) -> Result<()> {
         host.systemd.reload_unit(&self.unit).await?;
-        remove_file(&restart_marker(&self.unit))
+        host.fs.remove_file(restart_marker(&self.unit))
     }
 }

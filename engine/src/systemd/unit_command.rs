@@ -3,11 +3,6 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use zbus::proxy::CacheProperties;
-
-use crate::systemd::transient::ServiceProxy;
-use crate::{Context as _, Error, Result, Systemd};
-
 /// The command that a service runs, with all drop-ins applied.
 ///
 /// `Debug` omits the arguments and the environment, which can contain secrets.
@@ -29,43 +24,6 @@ impl fmt::Debug for UnitCommand {
             .field("binary", &self.binary)
             .field("environment_files", &self.environment_files)
             .finish_non_exhaustive()
-    }
-}
-
-impl Systemd {
-    /// Returns the command of a service. Returns `None` if the service has no `ExecStart`, as is
-    /// the case for a missing or masked unit.
-    ///
-    /// # Errors
-    /// Fails if systemd does not respond, if the unit is not a service, or if the service has more
-    /// than one `ExecStart` command.
-    pub async fn unit_command(&self, unit: &str) -> Result<Option<UnitCommand>> {
-        let message = || format!("cannot read the command line of {unit}");
-        let manager = self.manager().await?;
-        let path = manager.load_unit(unit).await.context(message())?;
-        let service = ServiceProxy::builder(self.bus())
-            .path(path)
-            .cache_properties(CacheProperties::No)
-            .build()
-            .await
-            .context(message())?;
-        let mut commands = service.exec_start().await.context(message())?;
-        if commands.len() > 1 {
-            return Err(Error::failed(format!(
-                "{unit} has {} ExecStart commands, but exactly one is required",
-                commands.len()
-            )));
-        }
-        let Some((binary, words, ..)) = commands.pop() else {
-            return Ok(None);
-        };
-        let files = service.environment_files().await.context(message())?;
-        Ok(Some(UnitCommand {
-            binary: binary.into(),
-            argv: words.into_iter().skip(1).collect(),
-            environment: service.environment().await.context(message())?,
-            environment_files: files.into_iter().map(|(file, _)| file.into()).collect(),
-        }))
     }
 }
 

@@ -9,13 +9,14 @@ use std::future::Future;
 use std::time::Duration;
 
 use cluster::FirewallMode;
-use engine::{Error, Host, Result};
+use engine::{Error, Host, Machine, Result};
 use ipnet::IpNet;
 use zbus::proxy::CacheProperties;
 use zbus::{Connection, OwnedObjectPath, proxy};
 
 use crate::binaries::{has_nft, list_table};
 use crate::hints::mode_option;
+use crate::restrictions::{Restriction, of_rich_rule, rich_rule_service};
 use crate::settings::{ActiveZones, ServiceSettings, Services, ZoneSettings};
 use crate::{FirewallRule, PortProtocol, PortRange, RuleState};
 
@@ -151,7 +152,7 @@ impl ZoneState {
 
 impl<'a> Firewalld<'a> {
     pub async fn connect(host: &'a Host) -> Result<Self> {
-        let bus = host.systemd.bus();
+        let bus = host.systemd.bus().await?;
         let message = "cannot connect to firewalld over D-Bus";
         Ok(Self {
             // A property cache would fetch all properties and subscribe to property changes.
@@ -248,12 +249,8 @@ impl<'a> Firewalld<'a> {
     ) -> Result<Vec<RuleState>> {
         let active = self.active_zones().await?;
         let mut zones = active.claiming_subnets(subnets);
-        if let Some(zone) = active.zone_of_interface(interface) {
-            zones.insert(zone.to_owned());
-        } else {
-            let message = "cannot read the default firewalld zone";
-            zones.insert(call_firewalld(message, self.main.get_default_zone()).await?);
-        }
+        zones.insert(self.zone_of_interface(&active, interface).await?);
+
         let mut zone_states: BTreeMap<&str, ZoneState> = BTreeMap::new();
         for zone in &zones {
             zone_states.insert(zone, self.read_zone(zone, None).await?);
@@ -292,16 +289,67 @@ impl<'a> Firewalld<'a> {
         Ok(pairs().map(state).collect())
     }
 
-    /// Reads the definitions of the firewalld services that the zones allow.
+    async fn zone_of_interface(&self, active: &ActiveZones, interface: &str) -> Result<String> {
+        if let Some(zone) = active.zone_of_interface(interface) {
+            return Ok(zone.to_owned());
+        }
+
+        let message = "cannot read the default firewalld zone";
+        call_firewalld(message, self.main.get_default_zone()).await
+    }
+
+    /// Returns the rules that allow a port on `interface` only for some clients: rich rules, and
+    /// the ports of zones with source addresses. `is_own` identifies the ports that smartup has
+    /// opened in a zone.
+    pub async fn restrictions(
+        &self,
+        interface: &str,
+        is_own: impl Fn(&str, &Restriction) -> bool,
+    ) -> Result<Vec<Restriction>> {
+        let active = self.active_zones().await?;
+        let interface_zone = self.zone_of_interface(&active, interface).await?;
+        let source_zones = active.0.keys().filter(|zone| active.has_sources(zone));
+
+        let mut zones = BTreeMap::new();
+        for zone in source_zones.chain([&interface_zone]) {
+            zones.insert(zone.as_str(), self.read_zone(zone, None).await?);
+        }
+        let services = self.read_services(&zones).await?;
+
+        let mut found = Vec::new();
+        for (zone, state) in zones {
+            for settings in [state.runtime, state.permanent] {
+                found.extend(
+                    settings
+                        .rich_rules()
+                        .flat_map(|r| of_rich_rule(r, &services)),
+                );
+
+                let open = settings
+                    .port_specs(&services)
+                    .into_iter()
+                    .map(|ports| Restriction {
+                        ports,
+                        origin: format!("the firewalld zone {zone}"),
+                    });
+                found.extend(open.filter(|open| zone != interface_zone && !is_own(zone, open)));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Reads the definitions of the firewalld services that the zones refer to.
     async fn read_services(&self, zones: &BTreeMap<&str, ZoneState>) -> Result<Services> {
-        let names: BTreeSet<&String> = zones
-            .values()
-            .flat_map(|z| z.runtime.services().iter().chain(z.permanent.services()))
-            .collect();
+        let mut names = BTreeSet::new();
+        for settings in zones.values().flat_map(|z| [&z.runtime, &z.permanent]) {
+            names.extend(settings.services().iter().map(String::as_str));
+            names.extend(settings.rich_rules().filter_map(rich_rule_service));
+        }
+
         let mut services = Services::new();
         for name in names {
             match with_timeout(self.main.get_service_settings2(name)).await? {
-                Ok(service) => _ = services.insert(name.clone(), service),
+                Ok(service) => _ = services.insert(name.to_owned(), service),
                 // A zone can refer to an undefined service, which allows no traffic.
                 Err(e) if error_code(&e) == Some("INVALID_SERVICE") => {}
                 Err(e) => {
@@ -370,7 +418,11 @@ impl<'a> Firewalld<'a> {
                 let proxy = match self.permanent_zone(zone).await {
                     Ok(proxy) => proxy,
                     // A deleted zone has no rule to remove.
-                    Err(_) if action == RuleAction::Remove => return Ok(false),
+                    Err(e)
+                        if action == RuleAction::Remove && e.chain().contains("INVALID_ZONE") =>
+                    {
+                        return Ok(false);
+                    }
                     Err(e) => return Err(e),
                 };
                 let call = async {
@@ -424,21 +476,21 @@ impl<'a> Firewalld<'a> {
 /// `nft flush ruleset`, and keeps reporting its rules.
 ///
 /// Call this function after a D-Bus call, which returns only after firewalld has loaded its rules.
-pub(crate) async fn was_flushed() -> bool {
-    can_list_table() && matches!(list_table(TABLE).await, Ok(None))
+pub(crate) async fn was_flushed(machine: &Machine) -> bool {
+    can_list_table(machine) && matches!(list_table(machine, TABLE).await, Ok(None))
 }
 
 /// Returns the listing of firewalld's nftables table, or `None` if there is no readable table.
-pub(crate) async fn kernel_rules() -> Option<String> {
-    if !can_list_table() {
+pub(crate) async fn kernel_rules(machine: &Machine) -> Option<String> {
+    if !can_list_table(machine) {
         return None;
     }
-    list_table(TABLE).await.ok().flatten()
+    list_table(machine, TABLE).await.ok().flatten()
 }
 
-fn can_list_table() -> bool {
-    let config = std::fs::read_to_string(CONFIG).unwrap_or_default();
-    uses_nftables(&config) && has_nft()
+fn can_list_table(machine: &Machine) -> bool {
+    let config = machine.fs.read_to_string(CONFIG).unwrap_or_default();
+    uses_nftables(&config) && matches!(has_nft(machine), Ok(true))
 }
 
 /// Returns true unless firewalld.conf(5) selects the iptables backend.

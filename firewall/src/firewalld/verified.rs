@@ -4,12 +4,11 @@
 //! unchanged `apply`. The runtime configuration is visible in the kernel, and the permanent
 //! configuration is stored in files. If neither has changed, the calls have the same result.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use engine::{directory_entries, encode_hex};
+use engine::{Machine, encode_hex};
 use ipnet::IpNet;
 use sha2::{Digest as _, Sha256};
 
@@ -55,9 +54,14 @@ impl Fingerprint {
     /// Returns the fingerprint of this host's firewalld state. `subnets` are the subnets of the
     /// node's interface, and `kernel_rules` is the listing of firewalld's nftables table. Call this
     /// function before querying firewalld over D-Bus.
-    pub(crate) fn of_host(rules: &FirewallRules, subnets: &[IpNet], kernel_rules: &str) -> Self {
-        let files = file_stamps(&CONFIG_DIRECTORIES.map(Path::new));
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    pub(crate) fn of_host(
+        machine: &Machine,
+        rules: &FirewallRules,
+        subnets: &[IpNet],
+        kernel_rules: &str,
+    ) -> Self {
+        let files = file_stamps(machine, &CONFIG_DIRECTORIES.map(Path::new));
+        let now = machine.now().as_duration().unsigned_abs();
         Self::new(rules, subnets, kernel_rules, &files, now)
     }
 
@@ -68,7 +72,10 @@ impl Fingerprint {
         files: &[FileStamp],
         now: Duration,
     ) -> Self {
-        let (required, interface) = (rules.required_rules(), rules.interface.as_str());
+        let (required, interface) = (
+            [rules.required_rules(), rules.implicit_public_rules()],
+            rules.interface.as_str(),
+        );
         // If the debug format changes, the only effect is one more round of queries.
         let inputs = format!("{required:?} {interface} {subnets:?} {files:?}\n{kernel_rules}");
         Self {
@@ -81,33 +88,28 @@ impl Fingerprint {
 
     /// Returns true if an earlier check recorded this fingerprint, which means that firewalld had
     /// all required rules in the same state.
-    pub(crate) fn is_verified(&self) -> bool {
-        self.is_in(Path::new(VERIFIED_RECORD))
+    pub(crate) fn is_verified(&self, machine: &Machine) -> bool {
+        machine
+            .fs
+            .read_to_string(VERIFIED_RECORD)
+            .is_ok_and(|digest| digest == self.digest)
     }
 
     /// Records that firewalld has all required rules in this state. Records nothing within 10 s
     /// after a change of a file. Ignores errors, because the record only saves time.
-    pub(crate) fn mark_verified(&self) {
-        self.write_to(Path::new(VERIFIED_RECORD));
-    }
-
-    fn is_in(&self, record: &Path) -> bool {
-        fs::read_to_string(record).is_ok_and(|digest| digest == self.digest)
-    }
-
-    fn write_to(&self, record: &Path) {
+    pub(crate) fn mark_verified(&self, machine: &Machine) {
         if self.is_settled {
-            _ = fs::write(record, &self.digest);
+            _ = machine.fs.write(VERIFIED_RECORD, &self.digest);
         }
     }
 }
 
 /// Returns the path, size and ctime of each file and subdirectory below `directories`, sorted by
 /// path. Follows symbolic links, like firewalld.
-fn file_stamps(directories: &[&Path]) -> Vec<FileStamp> {
+fn file_stamps(machine: &Machine, directories: &[&Path]) -> Vec<FileStamp> {
     let mut stamps = Vec::new();
     for directory in directories {
-        collect_stamps(directory, MAX_DEPTH, &mut stamps);
+        collect_stamps(machine, directory, MAX_DEPTH, &mut stamps);
     }
     stamps.sort();
     stamps
@@ -115,13 +117,13 @@ fn file_stamps(directories: &[&Path]) -> Vec<FileStamp> {
 
 /// Appends the stamps of the entries in `directory`, down to `depth` levels. Subdirectories are
 /// included, because the ctime of a directory shows when a file was deleted.
-fn collect_stamps(directory: &Path, depth: usize, stamps: &mut Vec<FileStamp>) {
-    for path in directory_entries(directory).map(|entry| entry.path()) {
-        let Ok(metadata) = fs::metadata(&path) else {
+fn collect_stamps(machine: &Machine, directory: &Path, depth: usize, stamps: &mut Vec<FileStamp>) {
+    for path in machine.fs.entries(directory).unwrap_or_default() {
+        let Ok(metadata) = machine.fs.metadata(&path) else {
             continue;
         };
         if metadata.is_dir() && depth > 1 {
-            collect_stamps(&path, depth - 1, stamps);
+            collect_stamps(machine, &path, depth - 1, stamps);
         }
         let seconds = u64::try_from(metadata.ctime()).unwrap_or_default();
         let nanoseconds = u32::try_from(metadata.ctime_nsec()).unwrap_or_default();
@@ -135,6 +137,8 @@ fn collect_stamps(directory: &Path, depth: usize, stamps: &mut Vec<FileStamp>) {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use cluster::Role;
 
     use super::*;
@@ -171,10 +175,11 @@ mod tests {
     #[test]
     fn a_change_of_any_input_invalidates_the_record() {
         let directory = tempfile::tempdir().unwrap();
-        let record = directory.path().join("record");
-        assert!(!Inputs::example().at(200).is_in(&record));
-        Inputs::example().at(200).write_to(&record);
-        assert!(Inputs::example().at(300).is_in(&record));
+        let machine = Machine::at(directory.path());
+        machine.fs.create_dir_all("/run").unwrap();
+        assert!(!Inputs::example().at(200).is_verified(&machine));
+        Inputs::example().at(200).mark_verified(&machine);
+        assert!(Inputs::example().at(300).is_verified(&machine));
 
         let changes: [fn(&mut Inputs); 8] = [
             |inputs| inputs.rules = allowing(Role::Agent, &["9100/tcp"], &[]),
@@ -189,18 +194,19 @@ mod tests {
         for (index, change) in changes.iter().enumerate() {
             let mut inputs = Inputs::example();
             change(&mut inputs);
-            assert!(!inputs.at(300).is_in(&record), "change {index}");
+            assert!(!inputs.at(300).is_verified(&machine), "change {index}");
         }
     }
 
     #[test]
     fn nothing_is_recorded_until_firewalld_has_read_a_changed_file() {
         let directory = tempfile::tempdir().unwrap();
-        let record = directory.path().join("record");
-        Inputs::example().at(109).write_to(&record);
-        assert!(!record.exists());
-        Inputs::example().at(110).write_to(&record);
-        assert!(record.exists());
+        let machine = Machine::at(directory.path());
+        machine.fs.create_dir_all("/run").unwrap();
+        Inputs::example().at(109).mark_verified(&machine);
+        assert!(!machine.fs.exists(VERIFIED_RECORD).unwrap());
+        Inputs::example().at(110).mark_verified(&machine);
+        assert!(machine.fs.exists(VERIFIED_RECORD).unwrap());
     }
 
     #[test]
@@ -213,7 +219,7 @@ mod tests {
         fs::write(target.join("public/ports.xml"), "<zone/>").unwrap();
         std::os::unix::fs::symlink(&target, config.join("zones")).unwrap();
 
-        let stamps = file_stamps(&[config.as_path(), missing.as_path()]);
+        let stamps = file_stamps(&Machine::local(), &[config.as_path(), missing.as_path()]);
         let paths: Vec<_> = stamps.iter().map(|stamp| stamp.path.clone()).collect();
         let expected = ["zones", "zones/public", "zones/public/ports.xml"];
         assert_eq!(paths, expected.map(|name| config.join(name)));

@@ -4,12 +4,11 @@
 //! These files remain after the change is reverted, and would override the zone definition that a
 //! later firewalld version ships.
 
-use crate::change::ZoneFiles;
 use std::path::{Path, PathBuf};
 
-use engine::{FileState, Host, Result, UndoneChange, read_optional, remove_file, write_atomically};
+use engine::{FileState, Host, Machine, Result, UndoneChange};
 
-use crate::change::FirewallChange;
+use crate::change::{ChangeHistory, FirewallChange, ZoneFiles};
 
 fn custom_path(zone: &str) -> PathBuf {
     Path::new("/etc/firewalld/zones").join(format!("{zone}.xml"))
@@ -26,19 +25,17 @@ fn shipped_path(zone: &str) -> PathBuf {
 /// Records the files of a zone in the journal, unless an earlier change has already recorded the
 /// zone.
 pub(crate) fn record_zone_files(host: &Host, zone: &str) -> Result<()> {
-    let is_recorded = host
-        .journal
-        .entries()
+    let is_recorded = ChangeHistory::of(host)?
+        .0
         .iter()
-        .filter_map(|e| FirewallChange::from_record(&e.undo))
         .any(|d| matches!(d, FirewallChange::Zone(z) if z.zone == zone));
     if is_recorded {
         return Ok(());
     }
     let files = ZoneFiles {
         zone: zone.to_owned(),
-        current: read_optional(&custom_path(zone))?,
-        backup: read_optional(&backup_path(zone))?,
+        current: host.fs.read_optional(custom_path(zone))?,
+        backup: host.fs.read_optional(backup_path(zone))?,
     };
     host.journal
         .record(FirewallChange::Zone(files).to_record()?)
@@ -46,11 +43,11 @@ pub(crate) fn record_zone_files(host: &Host, zone: &str) -> Result<()> {
 
 /// Restores the recorded files of a zone, unless the zone contains changes that smartup did not
 /// make. firewalld detects the restored files without a reload.
-pub(crate) fn restore_zone_files(files: &ZoneFiles) -> Result<UndoneChange> {
+pub(crate) fn restore_zone_files(machine: &Machine, files: &ZoneFiles) -> Result<UndoneChange> {
     let zone = &files.zone;
     let (path, backup) = (custom_path(zone), backup_path(zone));
-    let current = read_optional(&path)?;
-    if current == files.current && read_optional(&backup)? == files.backup {
+    let current = machine.fs.read_optional(&path)?;
+    if current == files.current && machine.fs.read_optional(&backup)? == files.backup {
         return Ok(UndoneChange::already_gone(format!(
             "file {}",
             path.display()
@@ -58,7 +55,7 @@ pub(crate) fn restore_zone_files(files: &ZoneFiles) -> Result<UndoneChange> {
     }
     let original = match &files.current {
         Some(f) => Some(f.clone()),
-        None => read_optional(&shipped_path(zone))?,
+        None => machine.fs.read_optional(shipped_path(zone))?,
     };
     if let (Some(current), Some(original)) = (&current, &original)
         && xml_tags(&current.content) != xml_tags(&original.content)
@@ -68,18 +65,18 @@ pub(crate) fn restore_zone_files(files: &ZoneFiles) -> Result<UndoneChange> {
             path.display()
         )));
     }
-    restore_file(&path, files.current.as_ref())?;
-    restore_file(&backup, files.backup.as_ref())?;
+    restore_file(machine, &path, files.current.as_ref())?;
+    restore_file(machine, &backup, files.backup.as_ref())?;
     Ok(UndoneChange::reverted(format!(
         "file {} restored",
         path.display()
     )))
 }
 
-fn restore_file(path: &Path, state: Option<&FileState>) -> Result<()> {
+fn restore_file(machine: &Machine, path: &Path, state: Option<&FileState>) -> Result<()> {
     match state {
-        Some(f) => write_atomically(path, &f.content, f.mode),
-        None => remove_file(path),
+        Some(f) => machine.fs.write_atomically(path, &f.content, f.mode),
+        None => machine.fs.remove_file(path),
     }
 }
 

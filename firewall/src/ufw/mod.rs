@@ -6,20 +6,22 @@
 pub(crate) mod command;
 pub(crate) mod step;
 
-use std::fs;
 use std::time::Duration;
 
 use cluster::FirewallMode;
-use engine::{CommandOutput, Error, Host, Result, UnitState, run_command};
+use engine::{CommandOutput, Error, Host, Machine, Result, UnitState};
 
 use crate::binaries::{command_error, find_binary};
 use crate::hints::mode_option;
+use crate::restrictions::{OmittedRules, of_ufw_rules};
 use crate::ufw::command::{AddedRules, UfwCommand, chain_prefix, delete_line};
 use crate::{FirewallRule, FirewallRules, RuleState};
 
 const UNIT: &str = "ufw.service";
 const CONFIG: &str = "/etc/ufw/ufw.conf";
 const DEFAULTS: &str = "/etc/default/ufw";
+/// The files in which ufw stores the added rules for IPv4 and IPv6.
+const RULE_FILES: [&str; 2] = ["/etc/ufw/user.rules", "/etc/ufw/user6.rules"];
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns true if ufw is installed and enabled, even if its rules were flushed from the kernel.
@@ -30,12 +32,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// # Errors
 /// Fails if systemd does not respond.
 pub(crate) async fn is_active(host: &Host) -> Result<bool> {
-    if !is_enabled_in_file(CONFIG, "ENABLED") || find_binary("ufw").is_none() {
+    if !is_enabled_in_file(host, CONFIG, "ENABLED")? || find_binary(host, "ufw")?.is_none() {
         return Ok(false);
     }
     let unit = host.systemd.unit_state(UNIT).await?;
     // `ufw enable` loads the rules without starting the unit.
-    Ok(!is_turned_off(&unit) || matches!(is_loaded(false).await, Ok(true)))
+    Ok(!is_turned_off(&unit) || matches!(is_loaded(host, false).await, Ok(true)))
 }
 
 /// Returns true if the ufw unit exists, is stopped, and does not start at the next boot.
@@ -43,8 +45,11 @@ fn is_turned_off(unit: &UnitState) -> bool {
     unit.exists() && !unit.is_enabled() && !unit.is_running()
 }
 
-fn is_enabled_in_file(path: &str, key: &str) -> bool {
-    fs::read_to_string(path).is_ok_and(|text| is_yes(&text, key))
+fn is_enabled_in_file(machine: &Machine, path: &str, key: &str) -> Result<bool> {
+    Ok(machine
+        .fs
+        .read_text(path)?
+        .is_some_and(|text| is_yes(&text, key)))
 }
 
 /// Returns true if the last assignment of `key` in a shell-style file of ufw is `yes`.
@@ -56,9 +61,9 @@ pub(crate) fn is_yes(text: &str, key: &str) -> bool {
 }
 
 /// Refuses a cluster with IPv6 if ufw has `IPV6=no`, because ufw then drops all IPv6 traffic.
-pub(crate) fn check_ipv6(rules: &FirewallRules) -> Result<()> {
+pub(crate) fn check_ipv6(machine: &Machine, rules: &FirewallRules) -> Result<()> {
     let uses_ipv6 = rules.ipv6 || rules.trusted.iter().any(|net| net.addr().is_ipv6());
-    if !uses_ipv6 || is_enabled_in_file(DEFAULTS, "IPV6") {
+    if !uses_ipv6 || is_enabled_in_file(machine, DEFAULTS, "IPV6")? {
         return Ok(());
     }
     Err(
@@ -69,34 +74,34 @@ pub(crate) fn check_ipv6(rules: &FirewallRules) -> Result<()> {
 }
 
 /// Runs ufw with the arguments in `line`, and returns its output.
-async fn run_ufw(line: &str) -> Result<String> {
-    let binary = find_binary("ufw").unwrap_or_else(|| "ufw".to_owned());
+async fn run_ufw(machine: &Machine, line: &str) -> Result<String> {
+    let binary = find_binary(machine, "ufw")?.unwrap_or_else(|| "ufw".to_owned());
     let args: Vec<&str> = line.split(' ').collect();
-    let output = run_command(&binary, &args, TIMEOUT).await?;
+    let output = machine.run(&binary, &args, TIMEOUT).await?;
     if output.success() {
         return Ok(output.stdout);
     }
     Err(command_error("ufw", &args, &output).hint("check `ufw status verbose`"))
 }
 
-async fn added_rules() -> Result<AddedRules> {
-    Ok(AddedRules::parse(&run_ufw("show added").await?))
+async fn added_rules(machine: &Machine) -> Result<AddedRules> {
+    Ok(AddedRules::parse(&run_ufw(machine, "show added").await?))
 }
 
 fn iptables_name(ipv6: bool) -> &'static str {
     if ipv6 { "ip6tables" } else { "iptables" }
 }
 
-async fn run_iptables(ipv6: bool, args: &[&str]) -> Result<CommandOutput> {
+async fn run_iptables(machine: &Machine, ipv6: bool, args: &[&str]) -> Result<CommandOutput> {
     let name = iptables_name(ipv6);
-    let binary = find_binary(name).unwrap_or_else(|| name.to_owned());
-    run_command(&binary, args, TIMEOUT).await
+    let binary = find_binary(machine, name)?.unwrap_or_else(|| name.to_owned());
+    machine.run(&binary, args, TIMEOUT).await
 }
 
 /// Returns true if the kernel has the iptables rule `rule`, which starts with the name of a chain.
-async fn is_in_kernel(ipv6: bool, rule: &str) -> Result<bool> {
+async fn is_in_kernel(machine: &Machine, ipv6: bool, rule: &str) -> Result<bool> {
     let args: Vec<&str> = ["-w", "-C"].into_iter().chain(rule.split(' ')).collect();
-    let output = run_iptables(ipv6, &args).await?;
+    let output = run_iptables(machine, ipv6, &args).await?;
     match output.code {
         Some(0) => Ok(true),
         // The exit code is 2 if the target of the rule is a missing chain.
@@ -106,25 +111,25 @@ async fn is_in_kernel(ipv6: bool, rule: &str) -> Result<bool> {
 }
 
 /// Returns true if the chain INPUT jumps to ufw's chains.
-async fn is_attached(ipv6: bool) -> Result<bool> {
+async fn is_attached(machine: &Machine, ipv6: bool) -> Result<bool> {
     let jump = format!("INPUT -j {}-before-input", chain_prefix(ipv6));
-    is_in_kernel(ipv6, &jump).await
+    is_in_kernel(machine, ipv6, &jump).await
 }
 
 /// Returns true if incoming packets reach the rules that were added to ufw.
-async fn is_loaded(ipv6: bool) -> Result<bool> {
+async fn is_loaded(machine: &Machine, ipv6: bool) -> Result<bool> {
     let prefix = chain_prefix(ipv6);
     let jump = format!("{prefix}-before-input -j {prefix}-user-input");
-    Ok(is_attached(ipv6).await? && is_in_kernel(ipv6, &jump).await?)
+    Ok(is_attached(machine, ipv6).await? && is_in_kernel(machine, ipv6, &jump).await?)
 }
 
 /// Refuses a reload after `iptables -F`. While its empty chains exist, ufw restores the policy
 /// DROP but not the jumps to the chains, which would also block SSH.
-async fn check_reload_is_safe() -> Result<()> {
+async fn check_reload_is_safe(machine: &Machine) -> Result<()> {
     for ipv6 in [false, true] {
         let chain = format!("{}-before-input", chain_prefix(ipv6));
-        let listing = run_iptables(ipv6, &["-w", "-S", &chain]).await;
-        if listing.is_ok_and(|output| output.success()) && !is_attached(ipv6).await? {
+        let listing = run_iptables(machine, ipv6, &["-w", "-S", &chain]).await?;
+        if listing.success() && !is_attached(machine, ipv6).await? {
             let message = format!(
                 "cannot reload ufw: the {} chain INPUT was flushed, so a reload would block all \
                  incoming traffic",
@@ -153,26 +158,44 @@ struct UfwState {
     loaded: bool,
     added: AddedRules,
     commands: Vec<CommandState>,
+    omitted: OmittedRules,
 }
 
 impl UfwState {
-    async fn read(rules: &FirewallRules) -> Result<Self> {
-        let (added, loaded) = (added_rules().await?, is_loaded(rules.ipv6).await?);
+    async fn read(machine: &Machine, rules: &FirewallRules) -> Result<Self> {
+        let (added, loaded) = (
+            added_rules(machine).await?,
+            is_loaded(machine, rules.ipv6).await?,
+        );
         let mut commands = Vec::new();
         for rule in rules.required_rules() {
             for command in UfwCommand::for_rule(&rule, rules.ipv6) {
                 commands.push(CommandState {
                     rule: rule.clone(),
-                    runtime: loaded && is_in_kernel(command.ipv6, &command.iptables_rule()).await?,
+                    runtime: loaded
+                        && is_in_kernel(machine, command.ipv6, &command.iptables_rule()).await?,
                     permanent: added.contains(&command.line),
                     command,
                 });
             }
         }
+
+        let mut restrictions = Vec::new();
+        for path in RULE_FILES {
+            restrictions.extend(of_ufw_rules(
+                &machine.fs.read_text(path)?.unwrap_or_default(),
+            ));
+        }
+        let mut missing = rules.implicit_public_rules();
+        missing.retain(|rule| commands.iter().any(|c| c.rule == *rule && !c.permanent));
+        let omitted = OmittedRules::select(missing, &restrictions);
+        commands.retain(|c| !omitted.contains(&c.rule));
+
         Ok(Self {
             loaded,
             added,
             commands,
+            omitted,
         })
     }
 
@@ -206,9 +229,17 @@ impl UfwState {
 
 /// Returns the state of each required firewall rule in ufw. A rule is present if all its ufw
 /// commands are present.
-pub(crate) async fn rule_states(rules: &FirewallRules) -> Result<Vec<RuleState>> {
-    let commands = UfwState::read(rules).await?.commands;
-    let states = rules.required_rules().into_iter().map(|rule| {
+pub(crate) async fn rule_states(
+    machine: &Machine,
+    rules: &FirewallRules,
+) -> Result<Vec<RuleState>> {
+    let UfwState {
+        commands, omitted, ..
+    } = UfwState::read(machine, rules).await?;
+    let mut required = rules.required_rules();
+    required.retain(|rule| !omitted.contains(rule));
+
+    let states = required.into_iter().map(|rule| {
         let own: Vec<_> = commands.iter().filter(|c| c.rule == rule).collect();
         RuleState {
             zone: None,
@@ -221,16 +252,16 @@ pub(crate) async fn rule_states(rules: &FirewallRules) -> Result<Vec<RuleState>>
 }
 
 /// Deletes the rule that the command `line` added. Returns false if ufw has no such rule.
-pub(crate) async fn delete_rule(line: &str) -> Result<bool> {
-    if find_binary("ufw").is_none() || !added_rules().await?.contains(line) {
+pub(crate) async fn delete_rule(machine: &Machine, line: &str) -> Result<bool> {
+    if find_binary(machine, "ufw")?.is_none() || !added_rules(machine).await?.contains(line) {
         return Ok(false);
     }
     // After a flush, ufw saves the deletion for one address family, fails to update the kernel,
     // and exits. The second attempt deletes the rule for the other family.
     let mut deletion = Ok(());
     for _ in 0..2 {
-        deletion = run_ufw(&delete_line(line)).await.map(drop);
-        if !added_rules().await?.contains(line) {
+        deletion = run_ufw(machine, &delete_line(line)).await.map(drop);
+        if !added_rules(machine).await?.contains(line) {
             return Ok(true);
         }
     }
@@ -259,6 +290,7 @@ mod tests {
                 permanent: added.contains(&command.line),
                 command,
             }],
+            omitted: OmittedRules::default(),
             added,
         }
     }

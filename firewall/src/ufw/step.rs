@@ -20,31 +20,35 @@ impl Step for UfwRulesStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let state = UfwState::read(&self.rules).await?;
+        let state = UfwState::read(host, &self.rules).await?;
         let mut changes = Vec::new();
         if state.needs_reload() {
-            check_reload_is_safe().await?;
+            check_reload_is_safe(host).await?;
             changes.push(StateChange::new(
                 "reload ufw (rules are missing from the kernel)",
             ));
         }
-        changes.extend(stale::describe(host, Backend::Ufw, &self.rules));
+        changes.extend(stale::describe(host, Backend::Ufw, &self.rules)?);
         for missing in state.missing()? {
             let line = &missing.command.line;
             changes.push(StateChange::new(format!("run `ufw {line}`")));
+        }
+
+        if !changes.is_empty() {
+            state.omitted.warn(&host.reporter);
         }
         Ok(StepState::from_changes(changes))
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let state = UfwState::read(&self.rules).await?;
+        let state = UfwState::read(host, &self.rules).await?;
         let missing = state.missing()?;
         // ufw cannot add a rule while its chains are missing.
         if state.needs_reload() {
-            run_ufw("reload").await?;
+            run_ufw(host, "reload").await?;
         }
         stale::remove(host, Backend::Ufw, &self.rules).await?;
-        let generation = ChangeHistory::of(host).generation();
+        let generation = ChangeHistory::of(host)?.generation();
         for CommandState { rule, command, .. } in missing {
             let change = FirewallChange::Ufw {
                 command: command.line.clone(),
@@ -53,7 +57,7 @@ impl Step for UfwRulesStep {
                 generation,
             };
             host.journal.record(change.to_record()?)?;
-            run_ufw(&command.line).await?;
+            run_ufw(host, &command.line).await?;
         }
         Ok(())
     }

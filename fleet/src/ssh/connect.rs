@@ -19,7 +19,6 @@ use super::process::RemoteProcess;
 use super::route::{RouteContext, RouteHop, find_route};
 use super::session::{OpenJump, forwarding_error, open_session};
 use super::shell::RemoteShell;
-use super::trust::host_key::warn_once;
 use super::tunnel_stream::{ForwardedStream, TunnelStream};
 use super::{SshOptions, SshTarget, jump, openssh};
 
@@ -172,7 +171,7 @@ fn route_hops(target: &SshTarget, options: &SshOptions) -> Result<Vec<RouteHop>>
     let query = |request: &ConfigRequest<'_>, option: Option<&str>| -> Result<String> {
         let output = Handle::current().block_on(openssh::query_config(options, request, option))?;
         if output.is_none() && config_file.exists() {
-            warn_once(&format!(
+            options.host_keys.warn_once(&format!(
                 "ignoring {}, because the OpenSSH client (ssh) is not installed",
                 config_file.display()
             ));

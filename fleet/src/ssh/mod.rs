@@ -33,6 +33,7 @@ pub use connect::{SshConnection, connect, is_direct};
 pub use jump::JumpCache;
 pub use openssh::ConfigCache;
 pub use process::{CommandExit, RemoteProcess, RemoteStdin, Stdout};
+pub use trust::host_key::HostKeyState;
 pub use tunnel::SshTunnel;
 pub use tunnel_stream::ForwardedStream;
 
@@ -88,6 +89,8 @@ pub struct SshOptions {
     pub known_hosts: Vec<PathBuf>,
     /// True if the key of an unknown host is trusted on first use and added to `known_hosts`.
     pub accept_new: bool,
+    /// The state that the host key checks of all connections share.
+    pub host_keys: HostKeyState,
     /// The timeout for connecting and logging in to each host on the route. Time spent waiting for
     /// user input is not counted. Default: 10 seconds.
     pub connect_timeout: Duration,
@@ -111,6 +114,7 @@ impl Default for SshOptions {
             config: None,
             known_hosts: Vec::new(),
             accept_new: false,
+            host_keys: HostKeyState::default(),
             connect_timeout: Duration::from_secs(10),
             passphrases: PassphraseStore::default(),
             sudo_passwords: SudoPasswords::default(),

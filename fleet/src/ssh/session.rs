@@ -119,7 +119,7 @@ async fn log_in(
     options: &SshOptions,
 ) -> Result<SshSession, AttemptFailure> {
     let login_timeout = PausableTimeout::new(options.connect_timeout);
-    let verifier = HostKeyVerifier::new(hop, options.accept_new)?;
+    let verifier = HostKeyVerifier::new(hop, options.accept_new, &options.host_keys)?;
     let closed = verifier.closed_token();
     let config = Arc::new(client::Config {
         preferred: verifier.preferred_algorithms(),

@@ -172,7 +172,7 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
     let encryption = encryption::arguments(layout, flags)?;
     if let Some(etcd) = &etcd {
         start_etcd(etcd, &datastore).await?;
-        etcd.wait_until_voter().await;
+        etcd.wait_until_voter().await?;
         kine::migrate(layout, etcd.client()).await?;
         if let Err(e) = keys::save(layout, etcd.client(), &passwords.server).await {
             warning!("Failed to save bootstrap data: {e:#}");

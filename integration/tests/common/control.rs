@@ -76,7 +76,7 @@ impl<'a> Control<'a> {
     }
 
     /// Runs `smartup apply --yes`, and returns stdout. Fails unless the exit code is `code`, the
-    /// report starts with `prefix`, and the last line explains how to resume.
+    /// report starts with `prefix`, and a run that changed a host explains how to resume.
     pub fn apply_expecting_failure(&self, code: i32, prefix: &str) -> Result<String> {
         let Outcome {
             code: actual,
@@ -88,7 +88,10 @@ impl<'a> Control<'a> {
             "expected exit code {code} and the prefix '{prefix}', got {actual}:\n{stdout}\n{stderr}"
         );
         let last_line = stdout.lines().last().unwrap_or_default();
-        ensure!(last_line.contains("resume"), "{stdout}");
+        ensure!(
+            last_line.contains("resume") || !last_line.contains(" changed"),
+            "{stdout}"
+        );
         Ok(stdout)
     }
 

@@ -194,7 +194,10 @@ pub fn workstation<'a>(lab: &'a Lab, name: &str) -> Result<Control<'a>> {
 
 /// Runs the dry run of `adopt` that generates the cluster config from the cluster of h1.
 pub fn generate_config(control: &Control<'_>) -> Result<Outcome> {
-    control.run("adopt", &["--dry-run", "--vip", VIP, "h1"])
+    control.run(
+        "adopt",
+        &["--dry-run", "--write-config", "--vip", VIP, "h1"],
+    )
 }
 
 /// Runs `smartup adopt` for the hosts in cluster.yaml. Returns the outcome of each host, sorted by

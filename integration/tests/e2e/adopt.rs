@@ -475,7 +475,10 @@ fn resumes_after_a_kill_in_each_step() -> Result<()> {
     installed_cluster(&lab)?;
     let _control = Control::on(&lab, "h5", "")?;
     let file = "/root/adopted.yaml";
-    smartup_ok(h5, &["adopt", "--dry-run", "-f", file, "--vip", VIP, "h1"])?;
+    let dry_run = ["adopt", "--dry-run", "-f", file, "--vip", VIP, "h1"];
+    smartup_ok(h5, &dry_run)?;
+    h5.run(["test", "!", "-e", file])?;
+    smartup_ok(h5, &[&dry_run[..], &["--write-config"]].concat())?;
     let mut killed = BTreeSet::new();
     while let Some(step) = kill_in_next_step([h1, h2, h4], h5, file, &killed)? {
         killed.insert(step);

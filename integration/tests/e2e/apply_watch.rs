@@ -1,5 +1,5 @@
-//! Tests `smartup apply --watch` on a machine outside the cluster. Commits that are pushed to a Git
-//! repository are applied one at a time.
+//! Tests `smartup apply --watch` on a machine outside the cluster. The newest commit that is pushed
+//! to a Git repository is applied.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -164,13 +164,13 @@ fn applies_pushed_commits() -> Result<()> {
     wait_for_commit(h1, &first, "applied")?;
     wait_for_healthy_cluster(&[h1], &[h2])?;
 
-    // Push two commits together. The second commit is invalid and must change nothing.
+    // Push two commits together. Only the second commit is applied, which is invalid.
     machine.commit("a label", ", labels: {disk: ssd}")?;
     let invalid = machine.commit("no file", ", lables: {disk: hdd}")?;
     machine.push()?;
     let error = wait_for_commit(h1, &invalid, "failed")?;
     ensure!(error.contains("'lables'"), "{error}");
-    ensure!(attributes()? == "\"ssd\" null", "{}", attributes()?);
+    ensure!(attributes()? == "null null", "{}", attributes()?);
 
     let taint = ", labels: {disk: ssd}, taints: ['gpu:NoSchedule']";
     let fixed = machine.commit("a taint", taint)?;
@@ -193,7 +193,7 @@ fn applies_pushed_commits() -> Result<()> {
     ensure!(attributes()? == "\"hdd\" null", "{}", attributes()?);
     let reflog = machine.git("followed", &["log", "-g", "--format=%s"])?;
     let all = "no taint\na taint\nno file\na label\ntwo hosts";
-    ensure!(reflog == all, "hosts must change one at a time:\n{reflog}");
+    ensure!(reflog == all, "Git must verify each commit:\n{reflog}");
 
     // A commit is retried if another process holds the lock of a host.
     let mut other = h2.spawn(["flock", LOCK, "sleep", "infinity"])?;

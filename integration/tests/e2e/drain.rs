@@ -74,7 +74,9 @@ fn with_client<T: Send>(
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()?;
-            runtime.block_on(async { work(k3s::api_client(&config, None).await?).await })
+            runtime.block_on(async {
+                work(k3s::api_client(&k3s::K3sHost::at("/"), &config, None).await?).await
+            })
         });
         thread
             .join()

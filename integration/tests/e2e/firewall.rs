@@ -356,6 +356,48 @@ fn ssh_survives_a_power_cut_during_setup() -> Result<()> {
 }
 
 #[test]
+fn a_restricted_api_port_stays_restricted() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(1).and(1, Variant::Plain))?;
+    let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
+    let expect_restricted = |host: &Host| -> Result<()> {
+        let run = dry_run(host, "auto")?;
+        let changes = step(&run, "firewall rules")
+            .context("no rules")?
+            .to_string();
+        ensure!(
+            changes.contains("10250") && !changes.contains("9443"),
+            "{changes}"
+        );
+        ensure!(
+            format!("{run:?}").contains("does not open 9443/tcp"),
+            "{run:#?}"
+        );
+        Ok(())
+    };
+
+    h1.sh("firewall-cmd --zone=work --add-source=10.79.0.0/28
+           firewall-cmd --zone=work --add-port=9443/tcp")?;
+    expect_restricted(h1)?;
+
+    h1.sh("firewall-cmd --reload
+           firewall-cmd --add-rich-rule='rule family=ipv4 source address=10.79.0.0/28 port port=9443 protocol=tcp accept'")?;
+    install(h2, &["keepalived"])?;
+    enable_ufw(h2)?;
+    h2.sh("ufw allow from 10.79.0.0/28 to any port 9443")?;
+
+    for (host, listing) in [(h1, "firewall-cmd --list-ports"), (h2, "ufw show added")] {
+        expect_restricted(host)?;
+        init_until(host, AUTO, "firewall rules")?;
+        let open = host.sh(listing)?;
+        ensure!(
+            open.contains("10250/tcp") && !open.contains("9443/tcp"),
+            "{open}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
 fn keeps_existing_rules_and_reverts_its_own() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1))?;
     let h1 = lab.host("h1")?;

@@ -166,7 +166,7 @@ fn members_keep_their_identity_and_reinstalled_hosts_rejoin() -> Result<()> {
     ensure!(plan.code == 0, "node-c is a listed host: {plan:?}");
 
     refuses_a_changed_cidr(&control, &[h1, h2, h3, h4])?;
-    refuses_a_changed_hostname(&control, h4)?;
+    keeps_the_node_name(&control, h4)?;
     reinstalled_hosts_rejoin(&lab, h2, [h1, h4])?;
 
     // h1 cannot leave by itself while its etcd is down.
@@ -225,8 +225,13 @@ fn refuses_a_changed_cidr(control: &Control<'_>, hosts: &[&Host]) -> Result<()> 
     control.write_config(&yaml("", &CLUSTER))
 }
 
-fn refuses_a_changed_hostname(control: &Control<'_>, host: &Host) -> Result<()> {
+fn keeps_the_node_name(control: &Control<'_>, host: &Host) -> Result<()> {
     host.run(["hostname", "renamed"])?;
+    control.ensure_converged()?;
+
+    // Without the pinned name, k3s would register a second Node.
+    let pin = "/etc/rancher/k3s/config.yaml.d/zz-smartup-name.yaml";
+    host.run(["mv", pin, "/root/pin"])?;
     for (outcome, code) in [
         (control.apply(&[])?, 4),
         (control.run("remove", &["--yes", host.name()])?, 4),
@@ -238,11 +243,17 @@ fn refuses_a_changed_hostname(control: &Control<'_>, host: &Host) -> Result<()> 
             "{outcome:?}"
         );
     }
+    host.run(["mv", "/root/pin", pin])?;
     host.run(["hostname", host.name()])?;
     control.ensure_converged()
 }
 
 fn reinstalled_hosts_rejoin(lab: &Lab, survivor: &Host, hosts: [&Host; 2]) -> Result<()> {
+    let names = hosts.map(Host::name).join(" ");
+    survivor.sh(&format!(
+        "k3s kubectl label node {names} rack=a && k3s kubectl cordon {names}"
+    ))?;
+
     for host in hosts {
         host.power_cut()?;
         host.wipe()?;
@@ -265,6 +276,10 @@ fn reinstalled_hosts_rejoin(lab: &Lab, survivor: &Host, hosts: [&Host; 2]) -> Re
         .collect();
     ensure!(plan.code == 3 && stale == hosts.map(Host::name), "{plan:?}");
     control.apply_ok(&[])?;
+
+    let kept = survivor.sh("k3s kubectl get nodes -l rack=a")?;
+    ensure!(kept.matches("SchedulingDisabled").count() == 2, "{kept}");
+    survivor.sh(&format!("k3s kubectl uncordon {names}"))?;
     wait_for_cluster(survivor, &["h1", "h2", "node-c", "h4"], 3)
 }
 

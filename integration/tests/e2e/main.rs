@@ -24,6 +24,7 @@ mod doctor;
 mod documented;
 mod drain;
 mod drill;
+mod etcd_quota;
 mod etcd_timing;
 mod firewall;
 mod fix_lookup;

@@ -417,6 +417,7 @@ esac
     let job = json!({
         "type": "job",
         "job": "install-operator-image",
+        "dry_run": false,
         "cluster": {"api": "10.79.0.200"},
         "input": {"runtime": "docker", "build": build},
     });

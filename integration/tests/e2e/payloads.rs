@@ -8,7 +8,7 @@ use crate::common::{Control, SMALL_CLUSTER, VIP, WAIT_TIMEOUT, outcomes, small_c
 const ENV_FILE: &str = "/etc/k3s/smartup.env";
 const POLICY: &str = "/etc/example/policy.yaml";
 const ORIGINAL: &str = "/etc/example.conf";
-const MANIFEST: &str = "/var/lib/rancher/k3s/server/manifests/smartup-my-app-v1.yaml";
+const MANIFESTS: &str = "/var/lib/rancher/k3s/server/manifests";
 const SECRET: &str = "hunter2";
 
 const ENV_AND_FILES: &str = "env:
@@ -18,13 +18,13 @@ const ENV_AND_FILES: &str = "env:
   INNOCENT_NAME: {file: secret}
 files:
   - {source: policy.yaml, path: /etc/example/policy.yaml, owner: 'daemon:54321', mode: '0640'}
-  - {source: secret, path: /etc/example.conf, mode: '0600', secret: true}
+  - {source: secret, path: /etc/example.conf, secret: true}
 ";
 
 fn config_map(name: &str) -> String {
     format!(
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}, namespace: default}}\n\
-         data: {{key: value-of-{name}}}\n"
+         data: {{color: value-of-{name}}}\n"
     )
 }
 
@@ -74,21 +74,22 @@ fn payloads_are_planned_delivered_pruned_and_reset() -> Result<()> {
     for line in [
         "+K3S_EXAMPLE=delivered",
         "+level: Metadata",
-        "+data: {key: value-of-app}",
+        r#"+data.color: \"value-of-app\""#,
     ] {
         ensure!(plan.stdout.contains(line), "no {line} in {plan:?}");
     }
     ensure!(!format!("{plan:?}").contains(SECRET), "{plan:?}");
 
-    // `apply` returns only after k3s has applied the manifests.
+    // No server has a copy of a manifest that k3s could apply later.
     let output = control.apply_ok(&["-v"])?;
     ensure!(!output.contains(SECRET), "{output}");
     ensure!(has_object(h1, "configmap/app")? && has_object(h1, "secret/login")?);
-    ensure!(has_file(h1, MANIFEST)? && !has_file(h2, MANIFEST)?);
+    ensure!(!h1.exec(["grep", "-r", "value-of-app", MANIFESTS])?.ok());
     for host in [h1, h2] {
         let attributes = host.run(["stat", "-c", "%U:%g %a", POLICY])?;
         ensure!(attributes.trim() == "daemon:54321 640", "{attributes}");
         ensure!(host.run(["stat", "-c", "%a", ENV_FILE])?.trim() == "600");
+        ensure!(host.run(["stat", "-c", "%a", ORIGINAL])?.trim() == "600");
         let no_proxy = host.sh(&format!("sed -n 's/^NO_PROXY=//p' {ENV_FILE}"))?;
         let entries: Vec<&str> = no_proxy.trim().split(',').collect();
         let address = host.ipv4().to_string();
@@ -105,39 +106,41 @@ fn payloads_are_planned_delivered_pruned_and_reset() -> Result<()> {
     }
     control.ensure_converged()?;
 
-    // A failing manifest is reported with the message of k3s. Manifests restart nothing.
+    // A failing manifest deletes nothing. Manifests restart nothing.
     let pid = || h1.sh("systemctl show -p MainPID k3s-server");
     let pid_before = pid()?;
     let unknown_kind = "apiVersion: example.org/v1\nkind: NoSuchKind\nmetadata: {name: a}\n";
     write("My_App.v1.yaml", unknown_kind)?;
-    let failed = control.apply(&["-o", "json"])?;
+    let failed = control.apply(&["--prune", "-o", "json"])?;
     ensure!(
         failed.code == 1 && outcomes(&failed.stdout)?["h1"] == "failed",
         "{failed:?}"
     );
-    // Only the Event of k3s contains the path. The Event does not name the unknown kind.
-    ensure!(failed.stdout.contains(MANIFEST), "{failed:?}");
+    ensure!(failed.stdout.contains("NoSuchKind a"), "{failed:?}");
+    ensure!(has_object(h1, "configmap/app")?);
 
-    // During the failed attempt, a real k3s deletes the ConfigMap. The earlier content recreates it.
-    h1.sh("k3s kubectl delete configmap app --ignore-not-found")?;
+    // A missing object is created again.
+    h1.sh("k3s kubectl delete configmap app")?;
     write("My_App.v1.yaml", &config_map("app"))?;
     control.apply_ok(&[])?;
     ensure!(has_object(h1, "configmap/app")?);
 
-    // Without --prune, only the file is removed.
+    // Without --prune, the object remains.
     control.write_config(&config("credentials.yaml"))?;
     let output = control.apply_ok(&[])?;
-    ensure!(output.contains("smartup-my-app-v1"), "{output}");
-    ensure!(!has_file(h1, MANIFEST)? && has_object(h1, "configmap/app")?);
+    ensure!(output.contains("ConfigMap default/app"), "{output}");
+    ensure!(has_object(h1, "configmap/app")?);
     control.ensure_converged()?;
 
     let plan = control.plan(&["--prune"])?;
+    ensure!(
+        plan.stdout.contains("delete ConfigMap default/app"),
+        "{plan:?}"
+    );
     ensure!(plan.code == 3, "{plan:?}");
     ensure!(has_object(h1, "configmap/app")?);
     control.apply_ok(&["--prune"])?;
     ensure!(!has_object(h1, "configmap/app")? && has_object(h1, "secret/login")?);
-    ensure!(!has_object(h1, "-n kube-system addon/smartup-my-app-v1")?);
-    ensure!(!has_file(h1, MANIFEST)?);
     ensure!(pid()? == pid_before, "a manifest restarted k3s");
     let plan = control.plan(&["--prune"])?;
     ensure!(plan.code == 0, "{plan:?}");
@@ -146,12 +149,7 @@ fn payloads_are_planned_delivered_pruned_and_reset() -> Result<()> {
     ensure!(h2.read(ORIGINAL)? == "original\n" && !has_file(h1, ORIGINAL)?);
     for (host, unit) in [(h1, "k3s-server"), (h2, "k3s-agent")] {
         let drop_in = format!("/etc/systemd/system/{unit}.service.d/20-smartup-env.conf");
-        for path in [
-            ENV_FILE,
-            "/etc/example",
-            drop_in.as_str(),
-            "/var/lib/rancher/k3s/server/manifests/smartup-credentials.yaml",
-        ] {
+        for path in [ENV_FILE, "/etc/example", drop_in.as_str()] {
             ensure!(!has_file(host, path)?, "{path} remains on {}", host.name());
         }
     }

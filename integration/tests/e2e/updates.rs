@@ -150,11 +150,15 @@ fn check_node_admission_policy(agent: &Host) -> Result<()> {
     let run =
         r#"{"annotations":{"maintenance.virtuozzo.io/run-requested-at":"2026-01-01T00:00:00Z"}}"#;
     let label = r#"{"labels":{"example.com/disk":"ssd"}}"#;
+    let annotation = r#"{"annotations":{"example.com/note":"1"}}"#;
+    let flannel = r#"{"annotations":{"flannel.alpha.coreos.com/note":"1"}}"#;
     let unrelated = r#"{"labels":{"mine":"1"}}"#;
     for (credential, node, metadata, refused) in [
         ("k3s-controller", "h1", suspend, true),
         ("k3s-controller", "h1", run, true),
         ("k3s-controller", own, label, true),
+        ("k3s-controller", "h1", annotation, true),
+        ("k3s-controller", own, flannel, false),
         ("kubelet", own, run, true),
         ("k3s-controller", own, unrelated, false),
         ("kubelet", own, unrelated, false),

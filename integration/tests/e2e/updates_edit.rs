@@ -508,7 +508,7 @@ fn check_third_party_operator(host: &Host) -> Result<()> {
     [0] maintenance window '0 1 * * 1-5' 1h30m UTC added
     [1] maintenance window '0 2 * * *' 1h00m Europe/Berlin added
     error: the UpdateManager CRD of this cluster does not support these fields: spec.maintenanceWindows[1].timeZone: "Europe/Berlin"
-    hint: convert the schedule to the operator's time zone (usually UTC). Then remove the window with `smartup updates window remove`, and add the converted window without --time-zone
+    hint: convert the schedule to the operator's time zone (usually UTC). Then add the converted window without --time-zone, and remove the original window with `smartup updates window remove`
     [1] error: cannot request a check for updates: this cluster runs a third-party update operator instead of smartup's
     "#);
     Ok(())

@@ -34,8 +34,22 @@ pub struct ApiRequest {
     pub body: Value,
 }
 
+impl ApiRequest {
+    /// Reads an HTTP request of a Kubernetes client.
+    pub async fn read(request: Request<Body>) -> Self {
+        let (head, body) = request.into_parts();
+        let body = body.collect_bytes().await.unwrap();
+        Self {
+            method: head.method.to_string(),
+            path: head.uri.path().trim_end_matches('/').to_owned(),
+            query: head.uri.query().unwrap_or_default().to_owned(),
+            body: serde_json::from_slice(&body).unwrap_or(Value::Null),
+        }
+    }
+}
+
 /// The object store of the fake API server, keyed by URL path.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Objects {
     by_path: BTreeMap<String, Value>,
     version: u64,
@@ -96,6 +110,12 @@ impl Objects {
     pub fn remove(&mut self, path: &str) -> Option<Value> {
         self.version += 1;
         self.by_path.remove(path)
+    }
+
+    /// Returns the objects whose URL paths start with `prefix`, sorted by path.
+    pub fn under(&self, prefix: &str) -> impl Iterator<Item = (&String, &Value)> {
+        let rest = self.by_path.range(prefix.to_owned()..);
+        rest.take_while(move |(path, _)| path.starts_with(prefix))
     }
 
     /// Returns the next watch event for the object at `path` after the resource version `since`.
@@ -159,7 +179,8 @@ impl Objects {
             .collect()
     }
 
-    fn handle(&mut self, request: &ApiRequest) -> (u16, Value) {
+    /// Executes a request, and returns the HTTP status code and the body of the response.
+    pub fn handle(&mut self, request: &ApiRequest) -> (u16, Value) {
         let ApiRequest {
             method,
             path,
@@ -225,7 +246,7 @@ fn is_mismatch(requested: &Value, stored: &Value) -> bool {
 fn is_collection(path: &str) -> bool {
     match path.split_once("/namespaces/") {
         Some((_, rest)) => rest.split('/').count() == 2,
-        None => !path.contains("/nodes/"),
+        None => path.split('/').count() <= if path.starts_with("/apis/") { 5 } else { 4 },
     }
 }
 
@@ -310,14 +331,7 @@ impl FakeApi {
     }
 
     async fn respond(&self, request: Request<Body>) -> Response<Body> {
-        let (head, body) = request.into_parts();
-        let body = body.collect_bytes().await.unwrap();
-        let api_request = ApiRequest {
-            method: head.method.to_string(),
-            path: head.uri.path().trim_end_matches('/').to_owned(),
-            query: head.uri.query().unwrap_or_default().to_owned(),
-            body: serde_json::from_slice(&body).unwrap_or(Value::Null),
-        };
+        let api_request = ApiRequest::read(request).await;
         let (code, response_body) = {
             let Inner {
                 objects,

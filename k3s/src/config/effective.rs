@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use cluster::{K3sConfig, K3sValue, k3s_keys};
-use engine::{Context as _, Error, Result};
+use engine::{Context as _, Error, Machine, Result};
 
 use super::arguments;
 use crate::K3sFlags;
@@ -203,8 +203,8 @@ impl EffectiveSettings {
     ///
     /// # Errors
     /// Fails if the token file is unreadable.
-    pub fn token(&self) -> Result<Option<String>> {
-        self.secret("token", "token-file")
+    pub fn token(&self, machine: &Machine) -> Result<Option<String>> {
+        self.secret(machine, "token", "token-file")
     }
 
     /// Returns the agent token that k3s is configured with, or `None` if no agent token is set. The
@@ -212,8 +212,8 @@ impl EffectiveSettings {
     ///
     /// # Errors
     /// Fails if the token file is unreadable.
-    pub fn agent_token(&self) -> Result<Option<String>> {
-        self.secret("agent-token", "agent-token-file")
+    pub fn agent_token(&self, machine: &Machine) -> Result<Option<String>> {
+        self.secret(machine, "agent-token", "agent-token-file")
     }
 
     /// Returns the settings without secret keys and empty values. The items of an address list are
@@ -295,7 +295,8 @@ impl EffectiveSettings {
                     return Err(Error::refused(format!(
                         "unsupported k3s setting `{key}` in {}: {reason}",
                         flag.source
-                    )));
+                    ))
+                    .hint(format!("remove `{key}` from {}", flag.source)));
                 }
             }
         }
@@ -325,11 +326,13 @@ impl EffectiveSettings {
             .unwrap_or_default()
     }
 
-    fn secret(&self, key: &str, file_key: &str) -> Result<Option<String>> {
+    fn secret(&self, machine: &Machine, key: &str, file_key: &str) -> Result<Option<String>> {
         let Some(path) = self.value(file_key) else {
             return Ok(self.value(key).map(str::to_owned));
         };
-        let text = std::fs::read_to_string(Path::new("/").join(path))
+        let text = machine
+            .fs
+            .read_to_string(Path::new("/").join(path))
             .context(format!("cannot read {path}, the {file_key} of k3s"))?;
         let secret = text.trim();
         Ok((!secret.is_empty()).then(|| secret.to_owned()))

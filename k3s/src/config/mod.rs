@@ -12,12 +12,10 @@ mod tests;
 mod yaml;
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use cluster::{K3sConfig, K3sValue};
-use engine::{Context as _, Result, UnitCommand, read_optional, resolve_in};
+use engine::{Machine, Result, UnitCommand};
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 
@@ -32,8 +30,8 @@ use crate::{EnvFile, api_failure};
 ///
 /// # Errors
 /// Fails if the file is unreadable or is not a YAML map.
-pub fn read_drop_in(path: &Path) -> Result<K3sConfig> {
-    let text = read_text(path)?.unwrap_or_default();
+pub fn read_drop_in(machine: &Machine, path: &Path) -> Result<K3sConfig> {
+    let text = read_text(machine, path)?.unwrap_or_default();
     let mut config = K3sConfig::default();
     for entry in yaml::parse(path, &text)? {
         let value = match entry.value {
@@ -81,8 +79,8 @@ pub(crate) fn drop_in_directory(config_file: &Path) -> PathBuf {
 }
 
 /// Reads the command line and the environment of a unit, but no config file. A missing environment
-/// file is empty. `root` is the root directory of the host.
-pub(crate) fn read_unit(root: &Path, command: &UnitCommand) -> Result<SettingSources> {
+/// file is empty.
+fn read_unit(machine: &Machine, command: &UnitCommand) -> Result<SettingSources> {
     let inline: BTreeMap<String, String> = command
         .environment
         .iter()
@@ -91,7 +89,7 @@ pub(crate) fn read_unit(root: &Path, command: &UnitCommand) -> Result<SettingSou
         .collect();
     let mut env = vec![(None, inline)];
     for path in &command.environment_files {
-        let text = read_text(&resolve_in(root, path))?.unwrap_or_default();
+        let text = read_text(machine, path)?.unwrap_or_default();
         env.push((Some(path.clone()), EnvFile::parse(&text).variables()));
     }
     Ok(SettingSources {
@@ -103,39 +101,27 @@ pub(crate) fn read_unit(root: &Path, command: &UnitCommand) -> Result<SettingSou
 
 /// Reads all sources of the settings of a k3s unit: the command line, the environment and the
 /// config files.
-pub(crate) fn read_sources(root: &Path, command: &UnitCommand) -> Result<SettingSources> {
-    let mut sources = read_unit(root, command)?;
+pub(crate) fn read_sources(machine: &Machine, command: &UnitCommand) -> Result<SettingSources> {
+    let mut sources = read_unit(machine, command)?;
     if let Some(config_file) = sources.config_file() {
-        sources.files = read_config_files(root, &config_file)?;
+        sources.files = read_config_files(machine, &config_file)?;
     }
     Ok(sources)
 }
 
 /// Reads a config file, and then its drop-ins in the byte order of their names.
-fn read_config_files(root: &Path, config_file: &Path) -> Result<Vec<(PathBuf, String)>> {
-    let directory = drop_in_directory(config_file);
-    let context = || format!("cannot list {}", directory.display());
+fn read_config_files(machine: &Machine, config_file: &Path) -> Result<Vec<(PathBuf, String)>> {
     let mut paths = Vec::new();
-    match fs::read_dir(resolve_in(root, &directory)) {
-        Ok(entries) => {
-            for entry in entries {
-                let entry = entry.context(context())?;
-                let name = entry.file_name();
-                if is_yaml(&name.to_string_lossy())
-                    && !entry.file_type().context(context())?.is_dir()
-                {
-                    paths.push(directory.join(name));
-                }
-            }
+    for path in machine.fs.entries(drop_in_directory(config_file))? {
+        if is_yaml(&path.to_string_lossy()) && !machine.fs.is_dir(&path)? {
+            paths.push(path);
         }
-        Err(e) if e.kind() == ErrorKind::NotFound => {}
-        Err(e) => return Err(e).context(context()),
     }
     paths.sort();
     paths.insert(0, config_file.to_owned());
     let mut files = Vec::new();
     for path in paths {
-        if let Some(text) = read_text(&resolve_in(root, &path))? {
+        if let Some(text) = read_text(machine, &path)? {
             files.push((path, text));
         }
     }
@@ -149,6 +135,9 @@ fn is_yaml(name: &str) -> bool {
     })
 }
 
-fn read_text(path: &Path) -> Result<Option<String>> {
-    Ok(read_optional(path)?.map(|file| String::from_utf8_lossy(&file.content).into_owned()))
+fn read_text(machine: &Machine, path: &Path) -> Result<Option<String>> {
+    Ok(machine
+        .fs
+        .read_optional(path)?
+        .map(|file| String::from_utf8_lossy(&file.content).into_owned()))
 }

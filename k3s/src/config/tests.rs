@@ -3,7 +3,7 @@ use std::fs;
 use std::path::Path;
 
 use cluster::{K3sConfig, K3sValue};
-use engine::ErrorKind;
+use engine::{ErrorKind, Machine};
 
 use super::{EffectiveSettings, SettingSource, SettingSources, read_config_files, read_drop_in};
 
@@ -37,7 +37,7 @@ fn node_args_equal_those_of_k3s() {
         let found = SettingSources {
             argv: read("args").lines().map(str::to_owned).collect(),
             env: Vec::new(),
-            files: read_config_files(Path::new("/"), &case.join("config.yaml")).unwrap(),
+            files: read_config_files(&Machine::local(), &case.join("config.yaml")).unwrap(),
         };
         let settings = found.evaluate().unwrap();
         let annotation = read("expected.json");
@@ -168,10 +168,16 @@ fn a_token_file_overrides_the_token() {
         &[("K3S_TOKEN_FILE", path.to_str().unwrap())],
         "",
     );
-    assert!(settings.token().is_err());
+    assert!(settings.token(&Machine::local()).is_err());
     fs::write(&path, "file\n").unwrap();
-    assert_eq!(settings.token().unwrap().as_deref(), Some("file"));
-    assert_eq!(settings.agent_token().unwrap().as_deref(), Some("agent"));
+    assert_eq!(
+        settings.token(&Machine::local()).unwrap().as_deref(),
+        Some("file")
+    );
+    assert_eq!(
+        settings.agent_token(&Machine::local()).unwrap().as_deref(),
+        Some("agent")
+    );
 }
 
 #[test]
@@ -247,11 +253,11 @@ fn annotations_ignore_only_the_unpack_directory() {
 fn a_drop_in_is_read_as_it_was_written() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("drop-in.yaml");
-    assert!(read_drop_in(&path).unwrap().is_empty());
+    assert!(read_drop_in(&Machine::local(), &path).unwrap().is_empty());
     let mut config = K3sConfig::default();
     config.set("write-kubeconfig-mode", K3sValue::One("0644".to_owned()));
     config.set("token-file", K3sValue::One(String::new()));
     config.append("kubelet-arg", &["yes".to_owned(), "a: \"b\"".to_owned()]);
     fs::write(&path, config.to_yaml()).unwrap();
-    assert_eq!(read_drop_in(&path).unwrap(), config);
+    assert_eq!(read_drop_in(&Machine::local(), &path).unwrap(), config);
 }

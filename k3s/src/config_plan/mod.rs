@@ -16,8 +16,8 @@ use engine::{Error, HostOption, Result};
 use crate::settings::desired::{ENCRYPTION, NETWORK_POLICY, items_of};
 use crate::settings::own_flags::{OwnFlags, render_environment};
 use crate::{
-    DropIn, ENV_FILE, EffectiveSettings, EnvFile, Installation, K3sFlags, K3sSettings, Origin,
-    SettingSource, SettingSources, paths, read_drop_in,
+    DropIn, ENV_FILE, EffectiveSettings, EnvFile, Installation, K3sFlags, K3sHost, K3sSettings,
+    Origin, SettingSource, SettingSources, paths, read_drop_in,
 };
 
 /// The boolean settings that k3s enables by default (`pkg/cli/cmds/server.go`).
@@ -26,7 +26,8 @@ const ENABLED_BY_DEFAULT: [&str; 1] = ["tls-san-security"];
 /// The k3s configuration that a host has before the setup.
 pub(crate) struct HostConfig {
     pub(crate) installation: Installation,
-    /// All current sources of the host's k3s settings, except smartup's drop-in [`DropIn::Config`].
+    /// All current sources of the host's k3s settings, except [`DropIn::Config`] and
+    /// [`DropIn::Name`].
     sources: SettingSources,
     /// The current content of [`DropIn::Config`], the drop-in in which smartup stores the user's
     /// k3s settings.
@@ -56,14 +57,17 @@ pub(crate) struct ConfigPlan {
 
 impl HostConfig {
     /// Reads the current k3s configuration of this host for `role`.
-    pub(crate) fn read(role: Role) -> Result<Self> {
-        let installation = Installation::clone(&Installation::of_role(role));
+    pub(crate) fn read(k3s: &K3sHost, role: Role) -> Result<Self> {
+        let installation = Installation::clone(&k3s.of_role(role));
         let path = installation.drop_in(DropIn::Config);
         Ok(Self {
-            sources: installation.sources()?.without(&path),
-            drop_in: read_drop_in(&path)?,
-            node_drop_in: read_drop_in(&installation.drop_in(DropIn::Node))?,
-            env_file: EnvFile::of_unit(role),
+            sources: installation
+                .sources(k3s)?
+                .without(&path)
+                .without(&installation.drop_in(DropIn::Name)),
+            drop_in: read_drop_in(k3s, &path)?,
+            node_drop_in: read_drop_in(k3s, &installation.drop_in(DropIn::Node))?,
+            env_file: EnvFile::of_unit(k3s, role)?,
             installation,
         })
     }
@@ -187,12 +191,13 @@ impl HostConfig {
 /// # Errors
 /// Fails if the host's configuration is unreadable or invalid, or if the node name is invalid.
 pub fn planned_installation(
+    k3s: &K3sHost,
     role: Role,
     config: &K3sConfig,
     env: &BTreeMap<String, String>,
     declarative: bool,
 ) -> Result<Installation> {
-    let host = HostConfig::read(role)?;
+    let host = HostConfig::read(k3s, role)?;
     let sources = host.sources_with(env, declarative);
     let drop_in = difference(&host.desired(config, declarative), &sources.evaluate()?);
     let env = sources
@@ -201,7 +206,7 @@ pub fn planned_installation(
         .rfind(|(path, _)| path.as_deref() == Some(Path::new(ENV_FILE)))
         .map(|(_, variables)| variables)
         .unwrap_or_default();
-    host.installation.planned(&drop_in, &env)
+    host.installation.planned(k3s, &drop_in, &env)
 }
 
 /// Returns the addresses in the setting `node-ip`. On a managed host, the `--node-ip` flag does not
@@ -210,11 +215,12 @@ pub fn planned_installation(
 /// # Errors
 /// Fails if the host's configuration is unreadable, or if an item is not an IP address.
 pub fn configured_node_ips(
+    k3s: &K3sHost,
     role: Role,
     config: &K3sConfig,
     declarative: bool,
 ) -> Result<Vec<IpAddr>> {
-    let host = HostConfig::read(role)?;
+    let host = HostConfig::read(k3s, role)?;
     let mut items = items_of(&host.desired(config, declarative), "node-ip");
     if items.is_empty() {
         let own = match host.installation.origin {
@@ -292,7 +298,7 @@ fn check_primary_family(effective: &EffectiveSettings, settings: &K3sSettings) -
             let (subject, remedy) = if settings.api.vip().is_some() && !settings.witness {
                 ("VIP", format!("use an {other} VIP"))
             } else {
-                let option = HostOption::NodeIp;
+                let option = HostOption::NodeIp.in_both_syntaxes(None);
                 (
                     "node IP",
                     format!("select an {other} address with {option}"),

@@ -5,7 +5,7 @@ use engine::{Host, Result};
 
 use super::HostConfig;
 use crate::settings::desired::{ENCRYPTION, NETWORK_POLICY};
-use crate::{EffectiveSettings, K3sSettings, effective_settings};
+use crate::{EffectiveSettings, K3sHost, K3sSettings, effective_settings};
 
 impl K3sSettings {
     /// Returns the settings that k3s will use after this setup. The result lacks the etcd timing
@@ -14,8 +14,8 @@ impl K3sSettings {
     /// # Errors
     /// Returns `Refused` if the host's own configuration overrides a setting in `config`. Fails if
     /// the configuration is unreadable or invalid, or if a dual-stack node lacks an address.
-    pub fn predict(&self) -> Result<EffectiveSettings> {
-        Ok(HostConfig::read(self.role)?.plan(self)?.effective)
+    pub fn predict(&self, k3s: &K3sHost) -> Result<EffectiveSettings> {
+        Ok(HostConfig::read(k3s, self.role)?.plan(self)?.effective)
     }
 
     /// Reports a warning for each k3s setting of this setup that will have no effect or that can
@@ -23,8 +23,8 @@ impl K3sSettings {
     ///
     /// # Errors
     /// Fails if [`Self::predict`] fails.
-    pub fn report_warnings(&self, host: &Host) -> Result<()> {
-        let (present, predicted) = (effective_settings(self.role)?, self.predict()?);
+    pub fn report_warnings(&self, k3s: &K3sHost, host: &Host) -> Result<()> {
+        let (present, predicted) = (effective_settings(k3s, self.role)?, self.predict(k3s)?);
         let warn = |message: &str, hint: &str| {
             host.reporter
                 .warn(message.to_owned(), Some(hint.to_owned()));

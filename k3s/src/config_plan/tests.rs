@@ -2,7 +2,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use cluster::{ApiAddress, JoinToken, NodeService};
-use engine::{ErrorKind, directory_entries};
+use engine::ErrorKind;
 
 use super::*;
 use crate::ClusterNetwork;
@@ -54,7 +54,11 @@ fn the_settings_of_an_adopted_host_need_no_drop_in() {
         let case = cases.join(name);
         let mut host = adopted("", &fs::read_to_string(case.join("config.yaml")).unwrap());
         let directory = PathBuf::from(format!("{}.d", paths::DEFAULT_CONFIG));
-        for entry in directory_entries(&case.join("config.yaml.d")) {
+        for entry in fs::read_dir(case.join("config.yaml.d"))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
             let text = fs::read_to_string(entry.path()).unwrap();
             let path = directory.join(entry.file_name());
             host.sources = host.sources.with_file(&path, &text);

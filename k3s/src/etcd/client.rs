@@ -1,20 +1,20 @@
 //! A client for the gRPC API of etcd. The client runs on a server and uses the client certificate
 //! of k3s.
 
-use std::fmt;
-use std::fs;
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use engine::RetryPolicy;
-use serde::Serialize;
-use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
-use tonic::{Code, Request, Status};
-use tonic_prost::ProstCodec;
+use engine::{Machine, RetryPolicy};
+use safety::member::host_of;
+pub use safety::member::{Member, MemberHealth, MemberId, MemberState};
 
-use crate::paths;
+use crate::connector::Connector;
+pub use crate::etcd::endpoint::EtcdError;
+use crate::etcd::endpoint::{EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdStatus};
+pub(crate) use crate::etcd::proto;
+use crate::{K3sHost, paths};
 
 /// The default timeout for an etcd request. A healthy member responds within milliseconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,150 +35,9 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 /// The delay between the attempts within [`RECONNECT_TIMEOUT`].
 const RECONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The maximum size of an etcd response in bytes. A response can contain a page of Secrets of up to
-/// 1 MiB each.
-const MAX_MESSAGE_SIZE: usize = 64 << 20;
 /// The client port of etcd. Every k3s server listens on this port on the loopback address and on
 /// the node's address.
 const CLIENT_PORT: u16 = 2379;
-
-/// The ID of an etcd member, which is unique in the cluster. Displayed in hexadecimal, as in etcd.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct MemberId(pub u64);
-
-impl fmt::Display for MemberId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}", self.0)
-    }
-}
-
-impl Serialize for MemberId {
-    fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        s.collect_str(self)
-    }
-}
-
-/// An entry in the member list of etcd.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    /// The ID of the etcd member.
-    pub id: MemberId,
-    /// The member name, which k3s forms from the hostname and eight hexadecimal digits. Empty until
-    /// the member has started for the first time.
-    pub name: String,
-    /// The URLs at which the other etcd members reach this member.
-    pub peer_urls: Vec<String>,
-    /// The URLs at which clients reach this member. Empty until the member has started for the
-    /// first time.
-    pub client_urls: Vec<String>,
-    /// True if the member is a learner. A learner does not vote and does not count toward the
-    /// quorum.
-    pub learner: bool,
-}
-
-/// The status that an etcd member reports about itself.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct MemberHealth {
-    /// The ID of the etcd member.
-    pub id: MemberId,
-    /// The etcd version that the member runs.
-    pub version: String,
-    /// The size of the database on disk, in bytes.
-    pub db_size: u64,
-    /// The number of bytes of the database that are in use. A defragmentation frees the rest.
-    pub db_size_in_use: u64,
-    /// The ID of the etcd leader according to the reporting member. `None` if the member has no
-    /// leader.
-    pub leader: Option<MemberId>,
-    /// The current Raft index that the etcd member reports.
-    pub raft_index: u64,
-    /// True if the member is a learner (non-voting member).
-    pub learner: bool,
-    /// The alarms and other errors that the member reports, for example `NOSPACE`.
-    pub errors: Vec<String>,
-}
-
-/// The version information of the etcd member on this server.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LocalStatus {
-    /// The etcd version that the member runs.
-    pub(crate) version: String,
-    /// The storage version of the member's data, for example `3.6.0`. Empty before etcd 3.6.
-    pub(crate) storage_version: String,
-    /// True while a downgrade is enabled, which keeps the cluster version low enough for older
-    /// members.
-    pub(crate) downgrade_enabled: bool,
-}
-
-/// An etcd member and the result of its health check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct MemberState {
-    /// The ID of the etcd member.
-    pub id: MemberId,
-    /// The name of the etcd member. Empty until the member has started for the first time.
-    pub name: String,
-    /// The host part of the etcd member's first peer URL. An IPv6 address keeps its brackets.
-    pub address: String,
-    /// True if the member is a learner (non-voting member).
-    pub learner: bool,
-    /// True if the etcd member reports itself as the leader.
-    pub leader: bool,
-    /// The status that the etcd member reported about itself. `None` if the member did not respond.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub status: Option<MemberHealth>,
-    /// The reason why the etcd member is unhealthy. `None` if the member is healthy.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub error: Option<String>,
-}
-
-impl MemberState {
-    /// Returns true if the etcd member responded, has a leader and reports no errors.
-    pub fn is_healthy(&self) -> bool {
-        self.error.is_none()
-    }
-
-    /// Returns the role of the member: `leader`, `voter` or `learner`.
-    pub fn kind(&self) -> &'static str {
-        match (self.learner, self.leader) {
-            (true, _) => "learner",
-            (false, true) => "leader",
-            (false, false) => "voter",
-        }
-    }
-
-    /// Returns the health of the etcd member as text: `healthy`, or `unhealthy` followed by the
-    /// reason.
-    pub fn health(&self) -> String {
-        self.error.as_ref().map_or_else(
-            || "healthy".to_owned(),
-            |reason| format!("unhealthy: {reason}"),
-        )
-    }
-
-    pub(crate) fn new(member: Member, result: Result<MemberHealth, EtcdError>) -> Self {
-        let address = member
-            .peer_urls
-            .first()
-            .map(|url| host_of(url).to_owned())
-            .unwrap_or_default();
-        let (status, error) = match result {
-            Ok(h) if !h.errors.is_empty() => (Some(h.clone()), Some(h.errors.join("; "))),
-            Ok(h) if h.leader.is_none() => (Some(h), Some("the member has no leader".to_owned())),
-            Ok(h) => (Some(h), None),
-            Err(e) => (None, Some(e.to_string())),
-        };
-        let leader = status.as_ref().is_some_and(|h| h.leader == Some(h.id));
-        Self {
-            id: member.id,
-            name: member.name,
-            address,
-            learner: member.learner,
-            leader,
-            status,
-            error,
-        }
-    }
-}
 
 /// The result of removing a member from etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -189,158 +48,11 @@ pub enum MemberRemoval {
     AlreadyRemoved,
 }
 
-/// An error of an etcd request, classified by the cases that callers handle differently.
-#[derive(Debug, thiserror::Error)]
-pub enum EtcdError {
-    /// k3s has not fetched the etcd certificates yet, because k3s has never started or has not
-    /// reached the cluster.
-    #[error("this server has no etcd client certificate yet: {path} does not exist")]
-    NoCertificate {
-        /// The path of the missing etcd certificate or key file.
-        path: PathBuf,
-    },
-    /// A certificate, key or config file of etcd is unreadable or invalid.
-    #[error("cannot use {path}: {reason}")]
-    Unusable {
-        /// The path of the etcd certificate, key or config file that is unreadable or invalid.
-        path: PathBuf,
-        /// The reason why the etcd certificate, key or config file is unusable.
-        reason: String,
-    },
-    /// The connection to the etcd member failed, or the request timed out.
-    #[error("etcd at {url} is unreachable: {reason}")]
-    Unreachable {
-        /// The client URL of the unreachable etcd member, or its peer URLs if the member has not
-        /// started yet.
-        url: String,
-        /// The reason why the etcd member is unreachable, for example a connection error or a
-        /// timeout.
-        reason: String,
-    },
-    /// The learner cannot be promoted until it has caught up with the leader.
-    #[error("the etcd learner is not in sync with the leader yet")]
-    NotInSync,
-    /// The member to promote is not a learner, for example because another client has already
-    /// promoted the member.
-    #[error("the etcd member is not a learner")]
-    NotALearner,
-    /// The request went to a learner. A learner serves only requests about itself.
-    #[error("etcd at {url} is a learner and does not support this request")]
-    UnsupportedByLearner {
-        /// The client URL of the etcd learner that does not support the request.
-        url: String,
-    },
-    /// The requested member does not exist or has been removed.
-    #[error("etcd at {url} has no member with the requested ID")]
-    NoSuchMember {
-        /// The client URL of the etcd member that reported that the requested member does not
-        /// exist.
-        url: String,
-    },
-    /// A membership change could lose the quorum, because too few members have been connected to
-    /// each other for the last 5 s (`HealthInterval` in etcd's server/etcdserver/server.go).
-    #[error(
-        "etcd at {url} rejected the request: unhealthy cluster (too few members have been \
-         connected for the last 5s)"
-    )]
-    Unhealthy {
-        /// The client URL of the etcd member that rejected the membership change because the
-        /// cluster is unhealthy.
-        url: String,
-    },
-    /// Too few started members would remain to form a quorum after the membership change.
-    #[error("etcd at {url} rejected the request: too few started members would remain")]
-    TooFewWouldRemain {
-        /// The client URL of the etcd member that rejected the membership change because too few
-        /// started members would remain.
-        url: String,
-    },
-    /// etcd rejected the request for a reason that no other variant covers.
-    #[error("etcd at {url} rejected the request: {reason}")]
-    Refused {
-        /// The client URL of the etcd member that rejected the request.
-        url: String,
-        /// The error message from etcd.
-        reason: String,
-    },
-}
-
-impl EtcdError {
-    /// Classifies a gRPC error by its message (api/v3rpc/rpctypes/error.go in etcd), because
-    /// several etcd errors share the same status code.
-    fn from_status(url: &str, status: &Status) -> Self {
-        let url = url.to_owned();
-        match status.message() {
-            m if m.contains("can only promote a learner member which is in sync with leader") => {
-                Self::NotInSync
-            }
-            m if m.contains("can only promote a learner member") => Self::NotALearner,
-            m if m.contains("rpc not supported for learner") => Self::UnsupportedByLearner { url },
-            m if m.contains("member not found") => Self::NoSuchMember { url },
-            m if m.contains("unhealthy cluster") => Self::Unhealthy { url },
-            m if m.contains("not enough started members") => Self::TooFewWouldRemain { url },
-            m if m.starts_with("etcdserver:") => Self::Refused {
-                url,
-                reason: m.to_owned(),
-            },
-            m => match status.code() {
-                Code::DeadlineExceeded | Code::Cancelled => Self::Unreachable {
-                    url,
-                    reason: "the request timed out".into(),
-                },
-                Code::Unavailable | Code::Unknown => Self::Unreachable {
-                    url,
-                    reason: root_cause(status),
-                },
-                code => Self::Refused {
-                    url,
-                    reason: format!("{m} ({code})"),
-                },
-            },
-        }
-    }
-}
-
-impl From<EtcdError> for engine::Error {
-    fn from(e: EtcdError) -> Self {
-        let hint = match &e {
-            EtcdError::NoCertificate { .. } => {
-                Some("run the command on a server that has joined the cluster")
-            }
-            EtcdError::Unhealthy { .. } => Some(
-                "try again in a few seconds. If the error persists, find the unreachable members \
-                 with `smartup status` and repair them",
-            ),
-            EtcdError::Unreachable { .. } => Some(
-                "check that k3s is running on that server and that the firewall allows 2379/tcp",
-            ),
-            _ => None,
-        };
-        let error = Self::failed(e.to_string());
-        match hint {
-            Some(hint) => error.hint(hint),
-            None => error,
-        }
-    }
-}
-
-/// Returns the message of the innermost cause of a transport error. The message of the outer error
-/// is too generic.
-fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut deepest = error;
-    while let Some(source) = deepest.source() {
-        deepest = source;
-    }
-    match deepest.downcast_ref::<Status>() {
-        Some(status) => status.message().to_owned(),
-        None => deepest.to_string(),
-    }
-}
-
 /// A client for the etcd cluster of which this server is a member.
 #[derive(Debug, Clone)]
 pub struct EtcdClient {
-    tls: ClientTlsConfig,
+    connector: Arc<dyn Connector>,
+    credentials: EtcdCredentials,
     /// The client URL of the etcd member on this server, with the loopback address.
     local: String,
     /// The name of the etcd member on this server. `None` until etcd has started on this server for
@@ -357,18 +69,20 @@ impl EtcdClient {
     ///
     /// # Errors
     /// Returns [`EtcdError::NoCertificate`] until k3s has written the certificate.
-    pub fn connect_local() -> Result<Self, EtcdError> {
-        let tls = paths::data().join("server/tls/etcd");
-        let (ca, certificate, key) = (
-            read_certificate(&tls.join("server-ca.crt"))?,
-            read_certificate(&tls.join("client.crt"))?,
-            read_certificate(&tls.join("client.key"))?,
-        );
-        let local = format!("https://127.0.0.1:{CLIENT_PORT}");
-        let InitialCluster { name, others } = InitialCluster::read(&paths::etcd().join("config"))?;
+    pub fn connect_local(k3s: &K3sHost) -> Result<Self, EtcdError> {
+        let tls = paths::data(k3s).join("server/tls/etcd");
+        let credentials = EtcdCredentials {
+            ca: read_certificate(k3s, &tls.join("server-ca.crt"))?,
+            certificate: read_certificate(k3s, &tls.join("client.crt"))?,
+            key: read_certificate(k3s, &tls.join("client.key"))?,
+        };
+
+        let config = paths::etcd(k3s).join("config");
+        let InitialCluster { name, others } = InitialCluster::read(k3s, &config)?;
         Ok(Self {
-            tls: client_tls(&ca, &certificate, &key),
-            local,
+            connector: Arc::clone(k3s.connector()),
+            credentials,
+            local: format!("https://127.0.0.1:{CLIENT_PORT}"),
             name,
             others,
         })
@@ -399,15 +113,7 @@ impl EtcdClient {
     }
 
     async fn members_at(&self, url: &str) -> Result<Vec<Member>, EtcdError> {
-        let list: proto::MemberList = self
-            .call_method(
-                url,
-                "/etcdserverpb.Cluster/MemberList",
-                proto::Empty {},
-                REQUEST_TIMEOUT,
-            )
-            .await?;
-        Ok(list.members.into_iter().map(Member::from).collect())
+        self.endpoint(url, REQUEST_TIMEOUT).list_members().await
     }
 
     /// Returns the health of each etcd member. All members are queried concurrently, with a timeout
@@ -427,7 +133,7 @@ impl EtcdClient {
         let members = self.list_members().await?;
         let states = members.into_iter().map(async |member| {
             let result = match member.client_urls.first() {
-                Some(url) => self.member_status(url, timeout).await,
+                Some(url) => self.status_of(member.id, url, timeout).await,
                 None => Err(EtcdError::Unreachable {
                     url: member.peer_urls.join(","),
                     reason: "the member has not started yet".into(),
@@ -438,17 +144,28 @@ impl EtcdClient {
         Ok(futures::future::join_all(states).await)
     }
 
+    /// Returns the status of the member `id`. A response from another member is an error. That
+    /// happens if a server has lost its data, and runs a new etcd at the same address.
+    async fn status_of(
+        &self,
+        id: MemberId,
+        url: &str,
+        timeout: Duration,
+    ) -> Result<MemberHealth, EtcdError> {
+        let health = self.member_status(url, timeout).await?;
+        if health.id == id {
+            return Ok(health);
+        }
+
+        Err(EtcdError::Unreachable {
+            url: url.to_owned(),
+            reason: format!("member {} responded instead of member {id}", health.id),
+        })
+    }
+
     /// Returns the status of the member at `url`. Learners also support this request.
     async fn member_status(&self, url: &str, timeout: Duration) -> Result<MemberHealth, EtcdError> {
-        let status: proto::Status = self
-            .call_method(
-                url,
-                "/etcdserverpb.Maintenance/Status",
-                proto::Empty {},
-                timeout,
-            )
-            .await?;
-        Ok(status.into())
+        Ok(self.endpoint(url, timeout).status().await?.health)
     }
 
     /// Returns true if the etcd member on this server responds within 4 s. Unlike
@@ -461,62 +178,33 @@ impl EtcdClient {
 
     /// Returns the etcd version, the storage version and the downgrade state of the etcd member on
     /// this server.
-    pub(crate) async fn local_status(&self) -> Result<LocalStatus, EtcdError> {
-        let status: proto::Status = self
-            .call_method(
-                &self.local,
-                "/etcdserverpb.Maintenance/Status",
-                proto::Empty {},
-                REQUEST_TIMEOUT,
-            )
-            .await?;
-        Ok(LocalStatus {
-            version: status.version,
-            storage_version: status.storage_version,
-            downgrade_enabled: status.downgrade.is_some_and(|d| d.enabled),
-        })
+    pub(crate) async fn local_status(&self) -> Result<EtcdStatus, EtcdError> {
+        self.endpoint(&self.local, HEALTH_TIMEOUT).status().await
     }
 
     /// Enables an etcd downgrade, which lowers the etcd cluster version to `minor`, for example
     /// `3.6`, so that members with that version can start.
     pub(crate) async fn enable_downgrade(&self, minor: &str) -> Result<(), EtcdError> {
-        self.downgrade(proto::Downgrade::ENABLE, minor).await
+        let change = EtcdChange::EnableDowngrade(minor.to_owned());
+        self.endpoint(&self.local, CHANGE_TIMEOUT)
+            .change(change)
+            .await
     }
 
     /// Cancels a downgrade, so that etcd can raise the cluster version when all members run a newer
     /// version.
     pub(crate) async fn cancel_downgrade(&self) -> Result<(), EtcdError> {
-        self.downgrade(proto::Downgrade::CANCEL, "").await
-    }
-
-    async fn downgrade(&self, action: i32, version: &str) -> Result<(), EtcdError> {
-        let message = proto::Downgrade {
-            action,
-            version: version.to_owned(),
-        };
-        let _: proto::Empty = self
-            .call_method(
-                &self.local,
-                "/etcdserverpb.Maintenance/Downgrade",
-                message,
-                CHANGE_TIMEOUT,
-            )
-            .await?;
-        Ok(())
+        self.endpoint(&self.local, CHANGE_TIMEOUT)
+            .change(EtcdChange::CancelDowngrade)
+            .await
     }
 
     /// Promotes a learner to a voting member. etcd rejects a promotion that would endanger the
     /// quorum.
     async fn promote_at(&self, url: &str, id: MemberId) -> Result<(), EtcdError> {
-        let _: proto::MemberList = self
-            .call_method(
-                url,
-                "/etcdserverpb.Cluster/MemberPromote",
-                proto::Promote { id: id.0 },
-                REQUEST_TIMEOUT,
-            )
-            .await?;
-        Ok(())
+        self.endpoint(url, REQUEST_TIMEOUT)
+            .change(EtcdChange::Promote(id))
+            .await
     }
 
     /// Permanently removes a member from etcd. A running member exits, and its data must be deleted
@@ -564,16 +252,9 @@ impl EtcdClient {
     }
 
     async fn remove_at(&self, url: &str, id: MemberId) -> Result<MemberRemoval, EtcdError> {
-        let result: Result<proto::MemberList, _> = self
-            .call_method(
-                url,
-                "/etcdserverpb.Cluster/MemberRemove",
-                proto::Remove { id: id.0 },
-                CHANGE_TIMEOUT,
-            )
-            .await;
-        match result {
-            Ok(_) => Ok(MemberRemoval::Done),
+        let endpoint = self.endpoint(url, CHANGE_TIMEOUT);
+        match endpoint.change(EtcdChange::Remove(id)).await {
+            Ok(()) => Ok(MemberRemoval::Done),
             Err(EtcdError::NoSuchMember { .. }) => Ok(MemberRemoval::AlreadyRemoved),
             Err(e) => Err(e),
         }
@@ -644,77 +325,13 @@ impl EtcdClient {
 
     /// Reads a range of keys and their values from the etcd member on this server, sorted by key.
     pub(crate) async fn read_range(&self, range: proto::Range) -> Result<proto::Values, EtcdError> {
-        self.call_method(&self.local, "/etcdserverpb.KV/Range", range, CHANGE_TIMEOUT)
+        self.endpoint(&self.local, CHANGE_TIMEOUT)
+            .read_range(range)
             .await
     }
 
-    async fn call_method<Q, A>(
-        &self,
-        url: &str,
-        path: &'static str,
-        message: Q,
-        timeout: Duration,
-    ) -> Result<A, EtcdError>
-    where
-        Q: prost::Message + Send + Sync + 'static,
-        A: prost::Message + Default + Send + Sync + 'static,
-    {
-        let unreachable = |reason: String| EtcdError::Unreachable {
-            url: url.to_owned(),
-            reason,
-        };
-        let endpoint = Endpoint::from_shared(url.to_owned()).and_then(|e| {
-            e.connect_timeout(timeout)
-                .timeout(timeout)
-                .tls_config(self.tls.clone())
-        });
-        let endpoint = endpoint.map_err(|e| unreachable(root_cause(&e)))?;
-        let call = async {
-            let channel: Channel = endpoint
-                .connect()
-                .await
-                .map_err(|e| unreachable(root_cause(&e)))?;
-            let mut grpc =
-                tonic::client::Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_SIZE);
-            grpc.ready()
-                .await
-                .map_err(|e| unreachable(root_cause(&e)))?;
-            let codec = ProstCodec::<Q, A>::default();
-            let result = grpc
-                .unary(
-                    Request::new(message),
-                    PathAndQuery::from_static(path),
-                    codec,
-                )
-                .await;
-            result
-                .map(tonic::Response::into_inner)
-                .map_err(|status| EtcdError::from_status(url, &status))
-        };
-        // The outer timeout covers the whole request, because the connect timeout excludes the TLS
-        // handshake.
-        let started = std::time::Instant::now();
-        let result = tokio::time::timeout(timeout, call)
-            .await
-            .unwrap_or_else(|_| {
-                Err(unreachable(format!(
-                    "no response within {}s",
-                    timeout.as_secs()
-                )))
-            });
-        let method = path.rsplit('/').next().unwrap_or_default();
-        if !matches!(method, "MemberList" | "Range" | "Status") {
-            let error = result.as_ref().err().map(ToString::to_string);
-            let duration = started.elapsed();
-            tracing::debug!(
-                method,
-                url,
-                error,
-                ?duration,
-                "sent a write request to etcd"
-            );
-        }
-        result
+    fn endpoint(&self, url: &str, timeout: Duration) -> Box<dyn EtcdEndpoint> {
+        self.connector.etcd(url, &self.credentials, timeout)
     }
 }
 
@@ -723,8 +340,8 @@ impl EtcdClient {
 ///
 /// # Errors
 /// Fails if this host has not joined a cluster as a server, or if the member list is unavailable.
-pub async fn etcd_members() -> engine::Result<Vec<MemberState>> {
-    Ok(EtcdClient::connect_local()?.members_health().await?)
+pub async fn etcd_members(k3s: &K3sHost) -> engine::Result<Vec<MemberState>> {
+    Ok(EtcdClient::connect_local(k3s)?.members_health().await?)
 }
 
 /// Returns the health of each etcd member, with a timeout of 1 s instead of the 4 s of
@@ -733,19 +350,13 @@ pub async fn etcd_members() -> engine::Result<Vec<MemberState>> {
 ///
 /// # Errors
 /// Fails if this host has not joined a cluster as a server, or if the member list is unavailable.
-pub async fn etcd_members_for_display() -> engine::Result<Vec<MemberState>> {
-    let client = EtcdClient::connect_local()?;
+pub async fn etcd_members_for_display(k3s: &K3sHost) -> engine::Result<Vec<MemberState>> {
+    let client = EtcdClient::connect_local(k3s)?;
     Ok(client.members_health_within(DISPLAY_TIMEOUT).await?)
 }
 
-fn client_tls(ca: &str, certificate: &str, key: &str) -> ClientTlsConfig {
-    ClientTlsConfig::new()
-        .ca_certificate(Certificate::from_pem(ca))
-        .identity(Identity::from_pem(certificate, key))
-}
-
-fn read_certificate(path: &Path) -> Result<String, EtcdError> {
-    fs::read_to_string(path).map_err(|e| match e.kind() {
+fn read_certificate(machine: &Machine, path: &Path) -> Result<String, EtcdError> {
+    machine.fs.read_to_string(path).map_err(|e| match e.kind() {
         std::io::ErrorKind::NotFound => EtcdError::NoCertificate {
             path: path.to_owned(),
         },
@@ -768,8 +379,8 @@ pub(crate) struct InitialCluster {
 
 impl InitialCluster {
     /// Reads the etcd config file. Returns no name and no members if the file does not exist yet.
-    fn read(config: &Path) -> Result<Self, EtcdError> {
-        match fs::read_to_string(config) {
+    fn read(machine: &Machine, config: &Path) -> Result<Self, EtcdError> {
+        match machine.fs.read_to_string(config) {
             Ok(text) => Self::parse(&text).map_err(|reason| EtcdError::Unusable {
                 path: config.to_owned(),
                 reason,
@@ -799,158 +410,6 @@ impl InitialCluster {
             .map(|(_, url)| format!("https://{}:{CLIENT_PORT}", host_of(url)))
             .collect();
         Ok(Self { name, others })
-    }
-}
-
-/// Returns the host part of a URL. An IPv6 address keeps its brackets.
-fn host_of(url: &str) -> &str {
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    let end = if rest.starts_with('[') {
-        rest.find(']').map_or(rest.len(), |i| i + 1)
-    } else {
-        rest.find([':', '/']).unwrap_or(rest.len())
-    };
-    &rest[..end]
-}
-
-impl From<proto::Member> for Member {
-    fn from(m: proto::Member) -> Self {
-        Self {
-            id: MemberId(m.id),
-            name: m.name,
-            peer_urls: m.peer_urls,
-            client_urls: m.client_urls,
-            learner: m.learner,
-        }
-    }
-}
-
-impl From<proto::Status> for MemberHealth {
-    fn from(s: proto::Status) -> Self {
-        Self {
-            id: MemberId(s.header.map_or(0, |h| h.member_id)),
-            version: s.version,
-            db_size: u64::try_from(s.db_size).unwrap_or(0),
-            db_size_in_use: u64::try_from(s.db_size_in_use).unwrap_or(0),
-            leader: (s.leader != 0).then_some(MemberId(s.leader)),
-            raft_index: s.raft_index,
-            learner: s.learner,
-            errors: s.errors,
-        }
-    }
-}
-
-/// The subset of etcd's protobuf messages (rpc.proto, kv.proto) that this crate uses. The tags must
-/// match the definitions in etcd.
-pub(crate) mod proto {
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct Range {
-        #[prost(bytes = "vec", tag = "1")]
-        pub key: Vec<u8>,
-        #[prost(bytes = "vec", tag = "2")]
-        pub end: Vec<u8>,
-        #[prost(int64, tag = "3")]
-        pub limit: i64,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct Values {
-        #[prost(message, repeated, tag = "2")]
-        pub values: Vec<KeyValue>,
-        #[prost(bool, tag = "3")]
-        pub more: bool,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct KeyValue {
-        #[prost(bytes = "vec", tag = "1")]
-        pub key: Vec<u8>,
-        #[prost(bytes = "vec", tag = "5")]
-        pub value: Vec<u8>,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct Empty {}
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct Header {
-        #[prost(uint64, tag = "2")]
-        pub member_id: u64,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct Member {
-        #[prost(uint64, tag = "1")]
-        pub id: u64,
-        #[prost(string, tag = "2")]
-        pub name: String,
-        #[prost(string, repeated, tag = "3")]
-        pub peer_urls: Vec<String>,
-        #[prost(string, repeated, tag = "4")]
-        pub client_urls: Vec<String>,
-        #[prost(bool, tag = "5")]
-        pub learner: bool,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct MemberList {
-        #[prost(message, repeated, tag = "2")]
-        pub members: Vec<Member>,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct Promote {
-        #[prost(uint64, tag = "1")]
-        pub id: u64,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct Remove {
-        #[prost(uint64, tag = "1")]
-        pub id: u64,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct Status {
-        #[prost(message, optional, tag = "1")]
-        pub header: Option<Header>,
-        #[prost(string, tag = "2")]
-        pub version: String,
-        #[prost(int64, tag = "3")]
-        pub db_size: i64,
-        #[prost(uint64, tag = "4")]
-        pub leader: u64,
-        #[prost(uint64, tag = "5")]
-        pub raft_index: u64,
-        #[prost(string, repeated, tag = "8")]
-        pub errors: Vec<String>,
-        #[prost(int64, tag = "9")]
-        pub db_size_in_use: i64,
-        #[prost(bool, tag = "10")]
-        pub learner: bool,
-        #[prost(string, tag = "11")]
-        pub storage_version: String,
-        #[prost(message, optional, tag = "13")]
-        pub downgrade: Option<DowngradeInfo>,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct DowngradeInfo {
-        #[prost(bool, tag = "1")]
-        pub enabled: bool,
-    }
-
-    #[derive(Clone, PartialEq, prost::Message)]
-    pub struct Downgrade {
-        #[prost(int32, tag = "1")]
-        pub action: i32,
-        #[prost(string, tag = "2")]
-        pub version: String,
-    }
-
-    impl Downgrade {
-        pub const ENABLE: i32 = 1;
-        pub const CANCEL: i32 = 2;
     }
 }
 
@@ -984,55 +443,11 @@ mod tests {
         );
         assert!(InitialCluster::parse("name: [").is_err());
     }
-
-    #[test]
-    fn classifies_etcd_errors_by_message() {
-        let classify = |code, text: &str| EtcdError::from_status("u", &Status::new(code, text));
-        let sync = "etcdserver: can only promote a learner member which is in sync with leader";
-        assert!(matches!(
-            classify(Code::FailedPrecondition, sync),
-            EtcdError::NotInSync
-        ));
-        assert!(matches!(
-            classify(
-                Code::FailedPrecondition,
-                "etcdserver: can only promote a learner member"
-            ),
-            EtcdError::NotALearner
-        ));
-        assert!(matches!(
-            classify(
-                Code::Unavailable,
-                "etcdserver: rpc not supported for learner"
-            ),
-            EtcdError::UnsupportedByLearner { .. }
-        ));
-        assert!(matches!(
-            classify(Code::Unavailable, "etcdserver: no leader"),
-            EtcdError::Refused { .. }
-        ));
-        assert!(matches!(
-            classify(Code::NotFound, "etcdserver: member not found"),
-            EtcdError::NoSuchMember { .. }
-        ));
-        assert!(matches!(
-            classify(Code::Unavailable, "etcdserver: unhealthy cluster"),
-            EtcdError::Unhealthy { .. }
-        ));
-        let few = "etcdserver: re-configuration failed due to not enough started members";
-        assert!(matches!(
-            classify(Code::FailedPrecondition, few),
-            EtcdError::TooFewWouldRemain { .. }
-        ));
-        assert!(matches!(
-            classify(Code::DeadlineExceeded, "timeout"),
-            EtcdError::Unreachable { .. }
-        ));
-    }
 }
 
 #[cfg(test)]
 mod external {
+    use std::fs;
     use std::net::TcpListener;
     use std::process::{Child, Command, Stdio};
     use std::time::Instant;
@@ -1043,6 +458,8 @@ mod external {
     use tokio::net::TcpSocket;
 
     use super::*;
+    use crate::connector::NetworkConnector;
+    use crate::etcd::grpc::GrpcEndpoint;
 
     /// A test CA, and one certificate that all members and clients share.
     struct TestPki {
@@ -1085,9 +502,13 @@ mod external {
 
         fn client(&self, local: &Process, others: &[&Process]) -> EtcdClient {
             let others = others.iter().map(|m| m.client.clone()).collect();
-            let tls = client_tls(&self.ca, &self.certificate, &self.key);
             EtcdClient {
-                tls,
+                connector: Arc::new(NetworkConnector),
+                credentials: EtcdCredentials {
+                    ca: self.ca.clone(),
+                    certificate: self.certificate.clone(),
+                    key: self.key.clone(),
+                },
                 local: local.client.clone(),
                 name: Some(local.name.to_owned()),
                 others,
@@ -1238,13 +659,8 @@ mod external {
             peer_urls: vec![process.peer.clone()],
             learner: true,
         };
-        let added: MemberAdded = etcd
-            .call_method(
-                &etcd.local,
-                "/etcdserverpb.Cluster/MemberAdd",
-                add,
-                REQUEST_TIMEOUT,
-            )
+        let added: MemberAdded = GrpcEndpoint::new(&etcd.local, &etcd.credentials, REQUEST_TIMEOUT)
+            .call("/etcdserverpb.Cluster/MemberAdd", add)
             .await
             .unwrap();
         MemberId(added.member.unwrap().id)

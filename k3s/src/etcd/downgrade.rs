@@ -5,14 +5,17 @@
 //! member can no longer start. `etcdctl downgrade` lowers the cluster version by at most one minor
 //! version (etcd.io/docs/v3.6/downgrades). This module sends the same request.
 
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use engine::{Context as _, Error, Host, Result, Step, StepState, backup_path};
+use cluster::Role;
+use engine::{Context as _, Error, Host, Machine, Result, Step, StepState, backup_path};
 
 use crate::etcd::client::{EtcdClient, EtcdError, MemberState};
+use crate::etcd::endpoint::EtcdStatus;
+use crate::etcd::local_member::has_etcd_data;
+use crate::{K3sHost, paths};
 
 /// The timeout for an etcd downgrade. The leader checks the versions of the members every 4 s, and
 /// each member then migrates its own data.
@@ -33,26 +36,41 @@ fn previous_version_path() -> PathBuf {
 }
 
 /// Saves the version of the local etcd member before k3s is upgraded. Keeps a version that was
-/// saved earlier. Saves nothing if etcd does not respond, because the upgrade may be a repair.
-pub(crate) async fn save_etcd_version() -> Result<()> {
+/// saved earlier. Saves nothing if k3s is down, because the upgrade may be a repair.
+pub(crate) async fn save_etcd_version(k3s: &K3sHost) -> Result<()> {
     let path = previous_version_path();
-    if path.exists() {
+    if k3s.fs.exists(&path)? {
         return Ok(());
     }
-    let Ok(etcd) = EtcdClient::connect_local() else {
-        return Ok(());
-    };
-    if let Ok(status) = etcd.local_status().await {
-        fs::create_dir_all(path.parent().unwrap_or(&path))
-            .and_then(|()| fs::write(&path, status.version))
+
+    if let Some(status) = local_status(k3s).await? {
+        k3s.fs
+            .create_dir_all(path.parent().unwrap_or(&path))
+            .and_then(|()| k3s.fs.write(&path, status.health.version))
             .context(format!("cannot write {}", path.display()))?;
     }
     Ok(())
 }
 
+/// Returns the status of the local etcd member. Returns `None` if this host has no member, or if
+/// the member does not respond and the k3s unit is not active.
+async fn local_status(k3s: &K3sHost) -> Result<Option<EtcdStatus>> {
+    if !has_etcd_data(k3s)? {
+        return Ok(None);
+    }
+
+    let unit = paths::unit(k3s, Role::Server);
+    let status = async { EtcdClient::connect_local(k3s)?.local_status().await };
+    match status.await {
+        Ok(status) => Ok(Some(status)),
+        Err(_) if k3s.systemd.active_state(&unit).await? != "active" => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
 /// Deletes the saved etcd version after the upgrade has finished.
-pub(crate) fn remove_saved_etcd_version() -> Result<()> {
-    engine::remove_file(&previous_version_path())
+pub(crate) fn remove_saved_etcd_version(machine: &Machine) -> Result<()> {
+    machine.fs.remove_file(previous_version_path())
 }
 
 /// Returns true if the etcd cluster version is, or is about to become, higher than `before`,
@@ -70,12 +88,12 @@ fn has_risen(before: EtcdMinor, members: &[MemberState]) -> bool {
 /// # Errors
 /// Fails if etcd is unreachable, or if the downgrade does not finish within 60 s. The previous etcd
 /// version cannot start in that case.
-pub(crate) async fn lower_cluster_version(host: &Host) -> Result<()> {
-    let text = fs::read_to_string(previous_version_path()).unwrap_or_default();
-    let Some(before) = parse_minor(&text) else {
+pub(crate) async fn lower_cluster_version(k3s: &K3sHost, host: &Host) -> Result<()> {
+    let text = host.fs.read_text(previous_version_path())?;
+    let Some(before) = text.as_deref().and_then(parse_minor) else {
         return Ok(());
     };
-    let etcd = EtcdClient::connect_local()?;
+    let etcd = EtcdClient::connect_local(k3s)?;
     if !has_risen(before, &etcd.members_health().await?) {
         return Ok(());
     }
@@ -128,7 +146,9 @@ fn timeout_error(target: &str, last_error: Option<&EtcdError>) -> Error {
 
 /// The step that cancels an enabled etcd downgrade, so that the cluster version can follow the
 /// versions of the members again.
-pub(crate) struct CancelDowngradeStep;
+pub(crate) struct CancelDowngradeStep {
+    pub(crate) k3s: K3sHost,
+}
 
 #[async_trait(?Send)]
 impl Step for CancelDowngradeStep {
@@ -137,15 +157,8 @@ impl Step for CancelDowngradeStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let Ok(etcd) = EtcdClient::connect_local() else {
-            return Ok(StepState::InSync);
-        };
-        // An unresponsive member must not block the upgrade, which may be a repair.
-        let downgrade_enabled = etcd
-            .local_status()
-            .await
-            .is_ok_and(|status| status.downgrade_enabled);
-        Ok(if downgrade_enabled {
+        let status = local_status(&self.k3s).await?;
+        Ok(if status.is_some_and(|status| status.downgrade_enabled) {
             StepState::drifted("cancel the etcd downgrade")
         } else {
             StepState::InSync
@@ -153,7 +166,9 @@ impl Step for CancelDowngradeStep {
     }
 
     async fn apply(&self, _host: &Host) -> Result<()> {
-        Ok(EtcdClient::connect_local()?.cancel_downgrade().await?)
+        Ok(EtcdClient::connect_local(&self.k3s)?
+            .cancel_downgrade()
+            .await?)
     }
 }
 

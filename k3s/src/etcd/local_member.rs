@@ -1,75 +1,139 @@
 //! Checks whether etcd keeps quorum if the member on this host stops or leaves the cluster.
+//!
+//! This module collects the evidence, and [`safety::quorum::may_stop`] decides.
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::Role;
-use engine::{Error, Host, Result};
+use engine::{Error, Host, Result, RetryPolicy};
+use safety::quorum::{EtcdView, StopPurpose, StopRefusal, may_stop};
 
 use crate::etcd::client::{MemberState, etcd_members};
-use crate::etcd::quorum::{Quorum, no_space_error};
-use crate::paths;
+use crate::etcd::quota::quota_error;
+use crate::{K3sHost, paths};
+
+/// The time for which an unknown state of etcd is queried again. With the default timing of k3s, an
+/// election takes up to 10 s.
+const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(10);
+const EVIDENCE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Checks that etcd keeps quorum while the local server, which has the address `node_ip`, is
-/// temporarily stopped.
+/// temporarily stopped. Returns the members on which the decision is based. The list is empty if
+/// the decision needed no members, for example because k3s is already stopped.
 ///
 /// # Errors
-/// Returns `Refused`, with the member counts, if stopping the server would lose quorum.
-pub async fn may_stop_here(host: &Host, node_ip: IpAddr) -> Result<()> {
-    // If the local etcd is unreachable, this server does not contribute to a quorum.
-    match etcd_members().await {
-        Ok(members) => check_quorum(host, node_ip, &members),
-        Err(_) => Ok(()),
+/// Returns `Refused` if stopping the server would lose quorum. If the k3s unit is active, also
+/// returns `Refused` if etcd is full, or if its state remains unknown for 10 s.
+pub async fn may_stop_here(
+    k3s: &K3sHost,
+    host: &Host,
+    node_ip: IpAddr,
+) -> Result<Vec<MemberState>> {
+    may_stop_unit(k3s, host, &paths::unit(k3s, Role::Server), Some(node_ip)).await
+}
+
+/// Like [`may_stop_here`], for the rollback of a k3s process that failed its upgrade. The rollback is
+/// a repair even if the process has reported readiness to systemd.
+pub(crate) async fn may_stop_failed(k3s: &K3sHost, host: &Host, node_ip: IpAddr) -> Result<()> {
+    let unit = paths::unit(k3s, Role::Server);
+    check_stop(k3s, host, &unit, Some(node_ip), StopPurpose::Repair)
+        .await
+        .map(drop)
+}
+
+/// Like [`may_stop_here`], for a k3s server that runs in `unit`.
+pub(crate) async fn may_stop_unit(
+    k3s: &K3sHost,
+    host: &Host,
+    unit: &str,
+    node_ip: Option<IpAddr>,
+) -> Result<Vec<MemberState>> {
+    let state = host.systemd.unit_state(unit).await?;
+    if !state.is_running() || !has_etcd_data(k3s)? {
+        return Ok(Vec::new());
     }
-}
 
-pub(crate) fn check_quorum(host: &Host, node_ip: IpAddr, members: &[MemberState]) -> Result<()> {
-    // The etcd of an adopted or dual-stack server can use another address of the host.
-    let is_local = |member: &MemberState| {
-        let address = member.address.trim_matches(['[', ']']).parse::<IpAddr>();
-        address.is_ok_and(|address| address == node_ip || host.facts.has_address(address))
+    let purpose = if state.active == "activating" {
+        StopPurpose::Repair
+    } else {
+        StopPurpose::Routine
     };
-    let healthy = members
-        .iter()
-        .any(|m| is_local(m) && !m.learner && m.is_healthy());
-    Quorum::of(members).may_stop(crate::node_name(&host.facts)?.as_str(), healthy)
+    check_stop(k3s, host, unit, node_ip, purpose).await
 }
-
-/// The maximum time to wait for a response from the local etcd member before the removal of this
-/// server is refused.
-const ETCD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Checks that etcd keeps quorum if the local server, which has the address `node_ip`, is
-/// permanently removed.
-///
-/// The check for a restart passes if etcd is unreachable, because the restart may be the repair.
-/// This check requires a response, because a slow etcd member is still a voting member.
+/// permanently removed. Unlike a restart, a removal is never a repair.
 ///
 /// # Errors
-/// Returns `Refused`, with the member counts, if the removal would lose quorum. Also returns
-/// `Refused` if k3s is running but the local etcd does not respond within 10 seconds. Fails if etcd
-/// has a `NOSPACE` alarm.
-pub async fn may_depart(host: &Host, node_ip: IpAddr) -> Result<()> {
-    let started_at = Instant::now();
-    loop {
-        let error = match etcd_members().await {
-            Ok(members) => {
-                // During the alarm no member counts as healthy, although the cluster is intact.
-                no_space_error(&members).map_or(Ok(()), Err)?;
-                return check_quorum(host, node_ip, &members);
-            }
-            Err(error) => error,
+/// If k3s is running, returns `Refused` if the removal would lose quorum, if etcd is full, or if
+/// the state of etcd remains unknown for 10 s.
+pub async fn may_depart(k3s: &K3sHost, host: &Host, node_ip: Option<IpAddr>) -> Result<()> {
+    let unit = paths::unit(k3s, Role::Server);
+    let state = host.systemd.unit_state(&unit).await?;
+    // k3s writes the tombstone when etcd removes the member, and never starts that member again.
+    let is_removed =
+        state.active != "active" && k3s.fs.exists(paths::etcd(k3s).join("tombstone"))?;
+
+    if state.is_running() && !is_removed && has_etcd_data(k3s)? {
+        check_stop(k3s, host, &unit, node_ip, StopPurpose::Routine).await?;
+    }
+    Ok(())
+}
+
+/// Returns false on an agent node, on a server with SQLite, and before the first start of etcd.
+pub(crate) fn has_etcd_data(k3s: &K3sHost) -> Result<bool> {
+    k3s.fs.exists(paths::etcd(k3s).join("member"))
+}
+
+async fn check_stop(
+    k3s: &K3sHost,
+    host: &Host,
+    unit: &str,
+    node_ip: Option<IpAddr>,
+    purpose: StopPurpose,
+) -> Result<Vec<MemberState>> {
+    // The etcd of an adopted or dual-stack server can use another address of the host.
+    let is_own = |address| Some(address) == node_ip || host.facts.has_address(address);
+    let decide = || async {
+        let listed = etcd_members(k3s).await.map_err(|error| error.chain());
+        let view = match &listed {
+            Ok(members) => EtcdView::Listed {
+                members,
+                local: members
+                    .iter()
+                    .find(|m| m.ip().is_some_and(is_own))
+                    .map(|m| m.id),
+            },
+            Err(reason) => EtcdView::Unknown(reason),
         };
-        let unit = host.systemd.unit_state(&paths::unit(Role::Server)).await?;
-        if !unit.is_running() || !paths::etcd().exists() {
-            return Ok(());
-        }
-        if started_at.elapsed() > ETCD_RESPONSE_TIMEOUT {
-            return Err(Error::refused(format!(
-                "cannot verify that etcd keeps quorum without this server: {}",
-                error.chain()
-            )));
-        }
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        may_stop(view, purpose).map(|()| listed.unwrap_or_default())
+    };
+
+    let decision = RetryPolicy::every(EVIDENCE_RETRY_DELAY)
+        .with_timeout(EVIDENCE_TIMEOUT)
+        .run(decide, |refusal| matches!(refusal, StopRefusal::Unknown(_)))
+        .await;
+
+    match decision {
+        Ok(members) => Ok(members),
+        Err(StopRefusal::NoSpace) => Err(quota_error(k3s)),
+        Err(StopRefusal::LosesQuorum(quorum)) => Err(Error::refused(format!(
+            "cannot stop {}: etcd would lose quorum ({quorum})",
+            k3s.node_name()?
+        ))
+        .hint(
+            "find the unhealthy server with `smartup status` and repair it. If that server is \
+             permanently lost, run `smartup remove -f FILE HOST` (or \
+             `smartup remove --local HOST` on a healthy server)",
+        )),
+        Err(StopRefusal::Unknown(reason)) => Err(Error::refused(format!(
+            "cannot verify that etcd keeps quorum without this server: {reason}"
+        ))
+        .hint(format!(
+            "check the servers with `smartup status`, and try again. If k3s on this server is \
+             stuck, and either all other servers are healthy or the cluster is already down, first \
+             run `systemctl stop {unit}` on this server"
+        ))),
     }
 }

@@ -2,8 +2,11 @@
 
 pub(crate) mod client;
 pub(crate) mod downgrade;
+pub(crate) mod endpoint;
+pub(crate) mod grpc;
 pub(crate) mod local_member;
-pub(crate) mod quorum;
+pub mod proto;
+pub(crate) mod quota;
 pub(crate) mod snapshot;
 pub(crate) mod snapshot_file;
 pub(crate) mod timing_probe;

@@ -1,16 +1,15 @@
 //! Saves and lists the etcd snapshots of k3s on this server.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
 use cluster::{Role, TcpPort};
-use engine::{Context as _, Error, Result, run_command};
+use engine::{Context as _, Error, Machine, Result};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::{effective_settings, host_binary, paths};
+use crate::{K3sHost, effective_settings, host_binary, paths};
 
 /// The validated prefix of an etcd snapshot name. k3s appends the node name and the time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,9 +76,9 @@ impl EtcdSnapshot {
     ///
     /// # Errors
     /// Fails if the metadata of the file cannot be read.
-    pub fn at_path(path: &Path) -> Result<Option<Self>> {
+    pub fn at_path(machine: &Machine, path: &Path) -> Result<Option<Self>> {
         let context = format!("cannot read the metadata of {}", path.display());
-        let meta = match fs::metadata(path) {
+        let meta = match machine.fs.metadata(path) {
             Ok(meta) if meta.is_file() => meta,
             Ok(_) => return Ok(None),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -107,13 +106,13 @@ impl EtcdSnapshot {
     ///
     /// # Errors
     /// Returns `Invalid` if the snapshot does not exist.
-    pub fn find(name_or_path: &str) -> Result<Self> {
+    pub fn find(k3s: &K3sHost, name_or_path: &str) -> Result<Self> {
         let path = if name_or_path.contains('/') {
             PathBuf::from(name_or_path)
         } else {
-            snapshot_directory()?.join(name_or_path)
+            snapshot_directory(k3s)?.join(name_or_path)
         };
-        Self::at_path(&path)?.ok_or_else(|| {
+        Self::at_path(k3s, &path)?.ok_or_else(|| {
             Error::invalid(format!(
                 "snapshot {} not found on this host",
                 path.display()
@@ -138,31 +137,25 @@ fn time_in_name(name: &str) -> Option<Timestamp> {
 ///
 /// # Errors
 /// Fails if the k3s settings cannot be read.
-pub fn snapshot_directory() -> Result<PathBuf> {
-    Ok(effective_settings(Role::Server)?
+pub fn snapshot_directory(k3s: &K3sHost) -> Result<PathBuf> {
+    Ok(effective_settings(k3s, Role::Server)?
         .value("etcd-snapshot-dir")
-        .map_or_else(|| paths::data().join("server/db/snapshots"), PathBuf::from))
+        .map_or_else(
+            || paths::data(k3s).join("server/db/snapshots"),
+            PathBuf::from,
+        ))
 }
 
 /// Returns the snapshots on this server, oldest first. k3s does not need to be running.
 ///
 /// # Errors
 /// Fails if the snapshot directory cannot be read.
-pub fn list_snapshots() -> Result<Vec<EtcdSnapshot>> {
-    let directory = snapshot_directory()?;
-    let entries = match fs::read_dir(&directory) {
-        Ok(entries) => entries,
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(e) => return Err(e).context(format!("cannot read {}", directory.display())),
-    };
+pub fn list_snapshots(k3s: &K3sHost) -> Result<Vec<EtcdSnapshot>> {
     let mut found = Vec::new();
-    for entry in entries {
-        let path = entry
-            .context(format!("cannot read {}", directory.display()))?
-            .path();
+    for path in k3s.fs.entries(snapshot_directory(k3s)?)? {
         // A `.part` file is a snapshot that is still being written.
         if path.extension().is_none_or(|e| e != "part") {
-            found.extend(EtcdSnapshot::at_path(&path)?);
+            found.extend(EtcdSnapshot::at_path(k3s, &path)?);
         }
     }
     found.sort_by(|a, b| (a.created, &a.name).cmp(&(b.created, &b.name)));
@@ -176,20 +169,28 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(600);
 ///
 /// # Errors
 /// Fails if k3s is not running on this host or cannot save the snapshot.
-pub async fn save_snapshot(name: &SnapshotName, port: TcpPort) -> Result<EtcdSnapshot> {
-    let binary = host_binary()?;
+pub async fn save_snapshot(
+    k3s: &K3sHost,
+    name: &SnapshotName,
+    port: TcpPort,
+) -> Result<EtcdSnapshot> {
+    let binary = host_binary(k3s)?;
     let binary = binary.to_string_lossy();
-    let help = run_command(
-        &binary,
-        &["etcd-snapshot", "save", "--help"],
-        Duration::from_secs(20),
-    )
-    .await?;
+    let help = k3s
+        .run(
+            &binary,
+            &["etcd-snapshot", "save", "--help"],
+            Duration::from_secs(20),
+        )
+        .await?;
     let mut args = save_arguments(&format!("{}{}", help.stdout, help.stderr), name, port);
-    args.extend(location_arguments(&paths::data(), &paths::config_file()));
-    let directory = snapshot_directory()?;
-    let before = list_snapshots()?;
-    let out = run_command(&binary, &args, SAVE_TIMEOUT).await?;
+    args.extend(location_arguments(
+        &paths::data(k3s),
+        &paths::config_file(k3s),
+    ));
+    let directory = snapshot_directory(k3s)?;
+    let before = list_snapshots(k3s)?;
+    let out = k3s.run(&binary, &args, SAVE_TIMEOUT).await?;
     if !out.success() {
         return Err(Error::failed(format!(
             "cannot save an etcd snapshot: {}",
@@ -197,7 +198,7 @@ pub async fn save_snapshot(name: &SnapshotName, port: TcpPort) -> Result<EtcdSna
         ))
         .hint("check that k3s is running with `smartup status --local` on this server"));
     }
-    let new = list_snapshots()?
+    let new = list_snapshots(k3s)?
         .into_iter()
         .rev()
         .find(|s| !before.contains(s) && s.name.starts_with(name.0.as_str()));
@@ -208,7 +209,7 @@ pub async fn save_snapshot(name: &SnapshotName, port: TcpPort) -> Result<EtcdSna
         ))
         .hint(format!(
             "look for the snapshot path in `journalctl -u {}`",
-            paths::unit(Role::Server)
+            paths::unit(k3s, Role::Server)
         ))
     })
 }
@@ -244,6 +245,8 @@ fn save_arguments(help: &str, name: &SnapshotName, port: TcpPort) -> Vec<String>
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -266,7 +269,10 @@ mod tests {
             let modified = std::time::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
             let file = fs::File::create(&path).unwrap();
             file.set_modified(modified).unwrap();
-            let snapshot = EtcdSnapshot::at_path(&path).unwrap().unwrap();
+            let snapshot =
+                EtcdSnapshot::at_path(&Machine::at(directory.path()), &Path::new("/").join(name))
+                    .unwrap()
+                    .unwrap();
             snapshot.created.as_second()
         };
         assert_eq!(created("smartup-node-1-1790000000"), 1_790_000_000);

@@ -1,17 +1,16 @@
 //! Validates and inspects an etcd snapshot before a restore.
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
 use cluster::JoinToken;
-use engine::{Context as _, Error, Result, encode_hex, read_optional};
+use engine::{Context as _, Error, Machine, Result, encode_hex};
 use prost::encoding::decode_varint;
 use sha2::{Digest as _, Sha256};
 
-use crate::paths;
 use crate::secrets::shared_files::{SharedFiles, parse_secrets};
+use crate::{K3sHost, paths};
 
 /// The magic number and the format version of bbolt, which follow the 16-byte header of the first
 /// page (`page.go` and `db.go` in bbolt).
@@ -53,10 +52,10 @@ impl SnapshotFile {
     /// # Errors
     /// Returns `Invalid` if the file is not an etcd snapshot, or is compressed, truncated or
     /// corrupt.
-    pub fn read(path: &Path) -> Result<Self> {
+    pub fn read(machine: &Machine, path: &Path) -> Result<Self> {
         let shown = path.display();
         let context = format!("cannot read {shown}");
-        let mut file = File::open(path).context(&context)?;
+        let mut file = machine.fs.open(path).context(&context)?;
         let size = file.metadata().context(&context)?.len();
         let mut head = [0; MAGIC_OFFSET + MAGIC.len()];
         let n = file.read(&mut head).context(&context)?;
@@ -118,8 +117,13 @@ impl SnapshotFile {
     ///
     /// # Errors
     /// Fails if the file cannot be read.
-    pub fn stored_agent_token(&self, path: &Path, token: &JoinToken) -> Result<Option<JoinToken>> {
-        let files = self.shared_files(path, token)?;
+    pub fn stored_agent_token(
+        &self,
+        machine: &Machine,
+        path: &Path,
+        token: &JoinToken,
+    ) -> Result<Option<JoinToken>> {
+        let files = self.shared_files(machine, path, token)?;
         let secrets = files.as_ref().and_then(parse_secrets);
         secrets
             .map(|secrets| JoinToken::parse(&secrets.node))
@@ -133,23 +137,42 @@ impl SnapshotFile {
     ///
     /// # Errors
     /// Fails if the snapshot or the key cannot be read.
-    pub fn belongs_to_this_cluster(&self, path: &Path, token: &JoinToken) -> Result<bool> {
-        match read_optional(&paths::server_ca().with_extension("key"))? {
-            Some(key) => self.has_server_ca_key(path, token, &key.content),
+    pub fn belongs_to_this_cluster(
+        &self,
+        k3s: &K3sHost,
+        path: &Path,
+        token: &JoinToken,
+    ) -> Result<bool> {
+        match k3s
+            .fs
+            .read_optional(paths::server_ca(k3s).with_extension("key"))?
+        {
+            Some(key) => self.has_server_ca_key(k3s, path, token, &key.content),
             None => Ok(false),
         }
     }
 
-    fn has_server_ca_key(&self, path: &Path, token: &JoinToken, key: &[u8]) -> Result<bool> {
-        let files = self.shared_files(path, token)?;
+    fn has_server_ca_key(
+        &self,
+        machine: &Machine,
+        path: &Path,
+        token: &JoinToken,
+        key: &[u8],
+    ) -> Result<bool> {
+        let files = self.shared_files(machine, path, token)?;
         Ok(files.is_some_and(|files| files.has_server_ca_key(key)))
     }
 
     /// Returns the newest revision of the k3s bootstrap data in the snapshot that `token` decrypts,
     /// or `None` if `token` decrypts no revision.
-    fn shared_files(&self, path: &Path, token: &JoinToken) -> Result<Option<SharedFiles>> {
+    fn shared_files(
+        &self,
+        machine: &Machine,
+        path: &Path,
+        token: &JoinToken,
+    ) -> Result<Option<SharedFiles>> {
         let context = format!("cannot read {}", path.display());
-        let mut file = File::open(path).context(&context)?;
+        let mut file = machine.fs.open(path).context(&context)?;
         let mut newest = None;
         for at in &self.key_offsets {
             let mut entry = Vec::new();
@@ -305,7 +328,7 @@ mod tests {
     fn read(content: &[u8]) -> Result<SnapshotFile> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), content).unwrap();
-        SnapshotFile::read(file.path()).map_err(|mut e| {
+        SnapshotFile::read(&Machine::at("/"), file.path()).map_err(|mut e| {
             e.message = e
                 .message
                 .replace(&file.path().display().to_string(), "FILE");
@@ -362,8 +385,9 @@ mod tests {
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(file.path(), snapshot(&entries.concat())).unwrap();
             let token = JoinToken::parse("s3cret").unwrap();
-            let read = SnapshotFile::read(file.path()).unwrap();
-            read.has_server_ca_key(file.path(), &token, b"own").unwrap()
+            let read = SnapshotFile::read(&Machine::at("/"), file.path()).unwrap();
+            read.has_server_ca_key(&Machine::at("/"), file.path(), &token, b"own")
+                .unwrap()
         };
         let own = || bootstrap_entry(3, "s3cret", "ServerCAKey", "own");
         let other = || bootstrap_entry(9, "s3cret", "ServerCAKey", "other");
@@ -396,10 +420,12 @@ mod tests {
         ];
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), snapshot(&content.concat())).unwrap();
-        let read = SnapshotFile::read(file.path()).unwrap();
+        let read = SnapshotFile::read(&Machine::at("/"), file.path()).unwrap();
         let secret = |token: &str| {
             let token = JoinToken::parse(token).unwrap();
-            let secret = read.stored_agent_token(file.path(), &token).unwrap();
+            let secret = read
+                .stored_agent_token(&Machine::at("/"), file.path(), &token)
+                .unwrap();
             secret.map(|secret| secret.password().to_owned())
         };
         assert_eq!(secret("s3cret").as_deref(), Some("newest"));

@@ -2,18 +2,22 @@
 //! the administrator's files stay unchanged.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use cluster::{EtcdTiming, K3sConfig, K3sValue, PreflightCheck, Role};
-use engine::{Error, FileStep, Host, PreflightFinding, Result, Step, StepPlan, StepState};
+use engine::{
+    Context as _, Error, FileStep, Host, Machine, PreflightFinding, Result, Step, StepPlan,
+    StepState, if_found,
+};
 
 use crate::config_plan::drop_in_text;
 use crate::install::certificate_step::ApiCertificateStep;
 use crate::install::installation::record_path;
 use crate::service::start::StartStep;
 use crate::{
-    DropIn, Installation, K3sFlags, K3sSettings, api_client, paths, read_drop_in, reported_settings,
+    DropIn, Installation, K3sFlags, K3sHost, K3sSettings, api_client, paths, read_drop_in,
+    reported_settings,
 };
 
 /// Returns the error that refuses a setup because another tool installed k3s on the host and
@@ -27,27 +31,33 @@ pub fn adoption_required(installation: &Installation) -> Error {
 }
 
 /// Runs the preflight check that smartup can manage a k3s installation that another tool created.
-pub(crate) async fn check_installation(host: &Host, settings: &K3sSettings) -> PreflightFinding {
+pub(crate) async fn check_installation(
+    k3s: &K3sHost,
+    settings: &K3sSettings,
+) -> Result<PreflightFinding> {
     let check = PreflightCheck::ExistingK3s;
-    let installation = Installation::of_role(settings.role);
+    let installation = k3s.of_role(settings.role);
     let unit = &installation.unit;
-    if !settings.adopts && !record_path().exists() {
-        return PreflightFinding::fail(check, &adoption_required(&installation));
+    if !settings.adopts && !k3s.fs.exists(record_path())? {
+        return Ok(PreflightFinding::fail(
+            check,
+            &adoption_required(&installation),
+        ));
     }
     let ok = PreflightFinding::ok(check, format!("smartup keeps {unit} and its configuration"));
     if !settings.adopts {
-        return ok;
+        return Ok(ok);
     }
-    if !paths::ca(settings.role).exists() {
+    if !k3s.fs.exists(paths::ca(k3s, settings.role))? {
         let error = Error::refused(format!("cannot adopt {unit}: k3s has not joined a cluster"))
             .hint(format!("find the cause with `journalctl -u {unit}`"));
-        return PreflightFinding::fail(check, &error);
+        return Ok(PreflightFinding::fail(check, &error));
     }
     let hint = format!(
         "review the changes, and run `systemctl daemon-reload && systemctl restart {unit}` before \
          you run `smartup adopt`"
     );
-    match changed_keys(host, &installation).await {
+    Ok(match changed_keys(k3s, &installation).await {
         Ok(keys) if keys.is_empty() => ok,
         Ok(keys) => {
             let description = format!(
@@ -61,70 +71,87 @@ pub(crate) async fn check_installation(host: &Host, settings: &K3sSettings) -> P
                 PreflightFinding::warn(check, description, hint)
             }
         }
-        Err(e) if settings.adds_vip_san => PreflightFinding::warn(
-            check,
-            format!(
+        Err(e) if settings.adds_vip_san => {
+            let description = format!(
                 "cannot compare the configuration with the running k3s: {}",
                 e.chain()
-            ),
-            "check that the Kubernetes API on this server is available",
-        ),
+            );
+            let hint = "check that the Kubernetes API on this server is available";
+            // An interrupted adoption can have left k3s in the middle of its restart.
+            if k3s.systemd.active_state(unit).await? == "active" {
+                PreflightFinding::fail(check, &Error::refused(description).hint(hint))
+            } else {
+                PreflightFinding::warn(check, description, hint)
+            }
+        }
         Err(e) => {
             tracing::debug!("cannot read the settings of the running k3s: {}", e.chain());
             ok
         }
-    }
+    })
 }
 
 /// Returns the keys of the k3s settings that would change if k3s restarted now, except for
 /// `tls-san`, followed by the paths from [`changed_files`].
-async fn changed_keys(host: &Host, installation: &Installation) -> Result<Vec<String>> {
-    let client = api_client(&paths::kubeconfig(installation.role), None).await?;
-    let node = crate::node_name(&host.facts)?;
+async fn changed_keys(k3s: &K3sHost, installation: &Installation) -> Result<Vec<String>> {
+    let client = api_client(k3s, &paths::kubeconfig(k3s, installation.role), None).await?;
+    let node = k3s.node_name()?;
     let Some(running) = reported_settings(&client, node.as_str()).await? else {
-        return changed_files(host, installation).await;
+        return changed_files(k3s, installation).await;
     };
-    let mut keys = installation.settings()?.differing_keys(&running);
-    keys.retain(|key| key != "tls-san");
-    keys.extend(changed_files(host, installation).await?);
+    let mut keys = installation.settings(k3s)?.differing_keys(&running);
+    // k3s has just been found under the configured name, so `node-name` changes nothing.
+    keys.retain(|key| key != "tls-san" && key != "node-name");
+    keys.extend(changed_files(k3s, installation).await?);
     Ok(keys)
 }
 
 /// Returns the paths of the k3s binary and of the unit files that were modified after k3s started.
 /// A unit file counts only if systemd has not loaded the change, because the settings reflect the
 /// loaded unit.
-async fn changed_files(host: &Host, installation: &Installation) -> Result<Vec<String>> {
-    let Some(uptime) = host.systemd.uptime(&installation.unit).await? else {
+async fn changed_files(k3s: &K3sHost, installation: &Installation) -> Result<Vec<String>> {
+    let Some(uptime) = k3s.systemd.uptime(&installation.unit).await? else {
         return Ok(Vec::new());
     };
-    let unit = host.systemd.unit_state(&installation.unit).await?;
+    let unit = k3s.systemd.unit_state(&installation.unit).await?;
     let mut files = vec![installation.binary.clone()];
     if unit.stale {
         files.extend(unit.fragment.into_iter().chain(unit.drop_ins));
     }
-    files.retain(|path| {
+
+    let mut changed = Vec::new();
+    for path in files {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        !name.contains("smartup") && is_modified_within(path, uptime.since_start)
-    });
-    Ok(files.iter().map(|f| f.display().to_string()).collect())
+        if !name.contains("smartup") && is_modified_within(k3s, &path, uptime.since_start)? {
+            changed.push(path.display().to_string());
+        }
+    }
+    Ok(changed)
 }
 
-fn is_modified_within(path: &Path, period: Duration) -> bool {
-    let modified = path.metadata().and_then(|metadata| metadata.modified());
-    modified.is_ok_and(|time| time.elapsed().is_ok_and(|age| age < period))
+fn is_modified_within(machine: &Machine, path: &Path, period: Duration) -> Result<bool> {
+    let modified = machine.fs.metadata(path).and_then(|file| file.modified());
+    let modified = if_found(modified).context(format!("cannot read {}", path.display()))?;
+
+    let now = SystemTime::from(machine.now());
+    Ok(modified.is_some_and(|time| now.duration_since(time).is_ok_and(|age| age < period)))
 }
 
 /// Returns the steps that edit smartup's k3s config drop-in ([`DropIn::Node`]) on an adopted
 /// server.
-pub(crate) fn node_drop_in_plan(settings: &K3sSettings, timing: Option<EtcdTiming>) -> StepPlan {
-    let installation = Installation::of_role(Role::Server);
+pub(crate) fn node_drop_in_plan(
+    k3s: &K3sHost,
+    settings: &K3sSettings,
+    timing: Option<EtcdTiming>,
+) -> Result<StepPlan> {
+    let installation = k3s.of_role(Role::Server);
     let mut edits = Vec::new();
     if !settings.witness {
         edits.push(NodeEdit::San(settings.api.host().to_string()));
     }
     if !settings.adopts {
         edits.push(NodeEdit::Timing(timing));
-        if installation.uses_sqlite() {
+        if k3s.uses_sqlite()? {
             edits.push(NodeEdit::Migration);
         }
     }
@@ -136,14 +163,15 @@ pub(crate) fn node_drop_in_plan(settings: &K3sSettings, timing: Option<EtcdTimin
             unit: installation.unit.clone(),
         });
     }
-    plan
+    Ok(plan)
 }
 
 /// Returns the steps that restart k3s on an adopted host once if necessary. On a server other than
 /// a witness, the steps also wait until the API certificate includes the API address.
-pub(crate) fn start_plan(settings: &K3sSettings) -> StepPlan {
-    let start = || StartStep::new(settings.role, settings.node_ip, false);
+pub(crate) fn start_plan(k3s: &K3sHost, settings: &K3sSettings) -> StepPlan {
+    let start = || StartStep::new(k3s, settings.role, settings.node_ip, false);
     let certificate = |restart| ApiCertificateStep {
+        k3s: k3s.clone(),
         api: settings.api.clone(),
         port: settings.port,
         restart,
@@ -222,7 +250,7 @@ impl Step for NodeDropInStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let present = read_drop_in(&self.path)?;
+        let present = read_drop_in(host, &self.path)?;
         let edited = self.edit.apply_to(present.clone());
         Ok(match &self.edit {
             NodeEdit::San(_) => self.file_step(&edited).check(host).await?,
@@ -240,7 +268,7 @@ impl Step for NodeDropInStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let edited = self.edit.apply_to(read_drop_in(&self.path)?);
+        let edited = self.edit.apply_to(read_drop_in(host, &self.path)?);
         self.file_step(&edited).apply(host).await
     }
 }
@@ -253,10 +281,10 @@ mod tests {
     fn only_a_recent_modification_counts() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let minute = Duration::from_secs(60);
-        let modified = std::time::SystemTime::now() - 2 * minute;
+        let modified = SystemTime::now() - 2 * minute;
         file.as_file().set_modified(modified).unwrap();
-        assert!(is_modified_within(file.path(), 3 * minute));
-        assert!(!is_modified_within(file.path(), minute));
+        assert!(is_modified_within(&Machine::local(), file.path(), 3 * minute).unwrap());
+        assert!(!is_modified_within(&Machine::local(), file.path(), minute).unwrap());
     }
 
     #[test]

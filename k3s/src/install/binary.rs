@@ -2,21 +2,21 @@
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster::{K3sSource, K3sVersion, ReleaseReference};
 use engine::{
-    Context as _, Error, Host, HostOption, Result, Step, StepState, has_content, install_file,
-    run_command, same_content,
+    Context as _, Error, ErrorKind, Host, HostOption, Machine, OptionSyntax, Result, Step,
+    StepState, install_file,
 };
 use reqwest::{Certificate, Response, Url};
 use sha2::{Digest as _, Sha256};
 
-use crate::install::installation::host_binary;
-use crate::{http_client, paths};
+use crate::http_client::{Destination, HttpError, HttpRequest};
+use crate::{K3sHost, host_binary, paths};
 
 /// The base URL of the official k3s releases.
 const OFFICIAL_RELEASES: &str = "https://github.com/k3s-io/k3s/releases/download";
@@ -25,11 +25,11 @@ const OFFICIAL_RELEASES: &str = "https://github.com/k3s-io/k3s/releases/download
 ///
 /// # Errors
 /// Fails if the source is [`K3sSource::Host`] and k3s is not installed.
-pub(crate) fn binary_path(source: &K3sSource) -> Result<PathBuf> {
+pub(crate) fn binary_path(k3s: &K3sHost, source: &K3sSource) -> Result<PathBuf> {
     match source {
-        K3sSource::Host => host_binary(),
+        K3sSource::Host => host_binary(k3s),
         K3sSource::File(_) | K3sSource::Sent { .. } | K3sSource::Release { .. } => {
-            Ok(paths::binary())
+            Ok(paths::binary(k3s))
         }
     }
 }
@@ -39,32 +39,34 @@ pub(crate) fn binary_path(source: &K3sSource) -> Result<PathBuf> {
 ///
 /// # Errors
 /// Fails if the release cannot be downloaded or verified.
-pub async fn download_source(host: &Host, source: &K3sSource) -> Result<K3sSource> {
+pub async fn download_source(k3s: &K3sHost, host: &Host, source: &K3sSource) -> Result<K3sSource> {
     let K3sSource::Release { version, mirror } = source else {
         return Ok(source.clone());
     };
-    if is_installed(host, version).await {
+    if is_installed(k3s, host, version).await {
         return Ok(source.clone());
     }
     let path = Path::new(Host::STATE).join(Host::DOWNLOAD);
-    if let Err(error) = download_release(host, version, mirror.as_deref(), &path).await {
-        remove_download()?;
+    if let Err(error) = download_release(k3s, host, version, mirror.as_deref(), &path).await {
+        remove_download(k3s)?;
         return Err(error);
     }
     let context = format!("cannot read {}", path.display());
-    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).context(context)?;
-    fetched_source(path)
+    k3s.fs
+        .set_permissions(&path, fs::Permissions::from_mode(0o755))
+        .context(context)?;
+    fetched_source(k3s, path)
 }
 
 /// Returns a source for a downloaded k3s binary. The file is deleted after the installation.
 ///
 /// # Errors
 /// Fails if the file is unreadable.
-pub fn fetched_source(path: PathBuf) -> Result<K3sSource> {
+pub fn fetched_source(machine: &Machine, path: PathBuf) -> Result<K3sSource> {
     let context = format!("cannot read {}", path.display());
     let (sha256, size) = (
-        engine::hash(&path).context(&context)?,
-        fs::metadata(&path).context(&context)?.len(),
+        machine.fs.hash(&path).context(&context)?,
+        machine.fs.metadata(&path).context(&context)?.len(),
     );
     Ok(K3sSource::Sent { path, sha256, size })
 }
@@ -73,62 +75,74 @@ pub fn fetched_source(path: PathBuf) -> Result<K3sSource> {
 ///
 /// # Errors
 /// Fails if the file cannot be deleted.
-pub fn remove_download() -> Result<()> {
+pub fn remove_download(machine: &Machine) -> Result<()> {
     let directory = Path::new(Host::STATE);
-    engine::remove_file(&directory.join(Host::DOWNLOAD))?;
-    engine::remove_empty_directory(directory)
+    machine.fs.remove_file(directory.join(Host::DOWNLOAD))?;
+    machine.fs.remove_empty_directory(directory)
 }
 
 /// Returns the k3s version that `source` provides, or `None` if the version cannot be determined
 /// yet.
-pub async fn source_version(source: &K3sSource) -> Option<K3sVersion> {
+pub async fn source_version(k3s: &K3sHost, source: &K3sSource) -> Option<K3sVersion> {
     match source {
         K3sSource::Release { version, .. } => Some(version.version().clone()),
-        _ => version_of(&source_binary(source).await?).await,
+        _ => version_of(k3s, &source_binary(k3s, source).await.ok()??).await,
     }
 }
 
 /// Returns the current path of the k3s binary that `source` provides, or `None` if the binary is
 /// not on this host yet.
-pub async fn source_binary(source: &K3sSource) -> Option<PathBuf> {
-    let installed = paths::binary();
-    match source {
-        K3sSource::Host => host_binary().ok(),
+///
+/// # Errors
+/// Fails if a file is unreadable.
+pub async fn source_binary(k3s: &K3sHost, source: &K3sSource) -> Result<Option<PathBuf>> {
+    let installed = paths::binary(k3s);
+    Ok(match source {
+        K3sSource::Host => match host_binary(k3s) {
+            Err(e) if e.kind == ErrorKind::Invalid => None,
+            found => Some(found?),
+        },
         K3sSource::File(path) => Some(path.clone()),
-        K3sSource::Sent { path, .. } if path.exists() => Some(path.clone()),
-        K3sSource::Sent { sha256, size, .. } => has_content(&installed, sha256, *size)
-            .unwrap_or(false)
+        K3sSource::Sent { path, .. } if k3s.fs.exists(path)? => Some(path.clone()),
+        K3sSource::Sent { sha256, size, .. } => k3s
+            .fs
+            .has_content(&installed, sha256, *size)?
             .then_some(installed),
-        K3sSource::Release { version, .. } => reports_version(&installed, version.version())
+        K3sSource::Release { version, .. } => reports_version(k3s, &installed, version.version())
             .await
             .then_some(installed),
-    }
+    })
 }
 
 /// Returns true if the installed k3s binary is the given release.
 ///
 /// The binary must report the version and have the pinned checksum. Without a pinned checksum, the
 /// binary must match a checksum in the journal, if smartup has installed k3s on this host before.
-async fn is_installed(host: &Host, release: &ReleaseReference) -> bool {
-    let binary = &paths::binary();
-    if !reports_version(binary, release.version()).await {
+async fn is_installed(k3s: &K3sHost, host: &Host, release: &ReleaseReference) -> bool {
+    let binary = &paths::binary(k3s);
+    if !reports_version(k3s, binary, release.version()).await {
         return false;
     }
     let checksums = match release.sha256() {
         Some(pinned) => vec![pinned.to_owned()],
         None => host.journal.installed_as(binary),
     };
-    checksums.is_empty() || engine::hash(binary).is_ok_and(|sum| checksums.contains(&sum))
+    checksums.is_empty()
+        || k3s
+            .fs
+            .hash(binary)
+            .is_ok_and(|sum| checksums.contains(&sum))
 }
 
-async fn reports_version(binary: &Path, version: &K3sVersion) -> bool {
-    version_of(binary).await.as_ref() == Some(version)
+async fn reports_version(machine: &Machine, binary: &Path, version: &K3sVersion) -> bool {
+    version_of(machine, binary).await.as_ref() == Some(version)
 }
 
 /// Returns the version in the first line of `k3s --version`, for example `v1.31.2+k3s1`. Returns
 /// `None` if the binary cannot be run or prints no valid version.
-pub async fn version_of(binary: &Path) -> Option<K3sVersion> {
-    let out = run_command(binary.to_str()?, &["--version"], Duration::from_secs(20))
+pub async fn version_of(machine: &Machine, binary: &Path) -> Option<K3sVersion> {
+    let out = machine
+        .run(binary.to_str()?, &["--version"], Duration::from_secs(20))
         .await
         .ok()?;
     out.stdout
@@ -142,6 +156,8 @@ pub async fn version_of(binary: &Path) -> Option<K3sVersion> {
 
 /// The step that installs the k3s binary.
 pub struct BinaryStep {
+    /// The host on which the binary is installed.
+    pub k3s: K3sHost,
     /// The source of the k3s binary.
     pub source: K3sSource,
     /// The systemd unit that runs the k3s binary.
@@ -159,26 +175,29 @@ impl Step for BinaryStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let target = &paths::binary();
+        let k3s = &self.k3s;
+        let target = &paths::binary(k3s);
         Ok(match &self.source {
             K3sSource::Host => {
-                host_binary()?;
+                host_binary(k3s)?;
                 StepState::InSync
             }
-            K3sSource::File(file) if same_content(file, target)? => StepState::InSync,
+            K3sSource::File(file) if k3s.fs.same_content(file, target)? => StepState::InSync,
             K3sSource::File(file) => StepState::drifted(format!(
                 "install {} as {}",
                 file.display(),
                 target.display()
             )),
-            K3sSource::Sent { sha256, size, .. } if has_content(target, sha256, *size)? => {
+            K3sSource::Sent { sha256, size, .. }
+                if k3s.fs.has_content(target, sha256, *size)? =>
+            {
                 StepState::InSync
             }
             K3sSource::Sent { sha256, .. } => StepState::drifted(format!(
                 "install k3s with SHA-256 {sha256} as {}",
                 target.display()
             )),
-            K3sSource::Release { version, .. } if is_installed(host, version).await => {
+            K3sSource::Release { version, .. } if is_installed(k3s, host, version).await => {
                 StepState::InSync
             }
             K3sSource::Release { version, mirror } => StepState::drifted(format!(
@@ -190,23 +209,25 @@ impl Step for BinaryStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let target = &paths::binary();
+        let k3s = &self.k3s;
+        let target = &paths::binary(k3s);
         match &self.source {
             K3sSource::Host => Ok(()),
             K3sSource::File(file) => install_file(host, file, target, 0o755, &self.unit).await,
             K3sSource::Sent { path, .. } => {
                 install_file(host, path, target, 0o755, &self.unit).await?;
-                engine::remove_file(path)
+                k3s.fs.remove_file(path)
             }
             K3sSource::Release { version, mirror } => {
                 let file = Path::new(Host::STATE).join(Host::DOWNLOAD);
-                if let Err(error) = download_release(host, version, mirror.as_deref(), &file).await
+                if let Err(error) =
+                    download_release(k3s, host, version, mirror.as_deref(), &file).await
                 {
-                    remove_download()?;
+                    remove_download(k3s)?;
                     return Err(error);
                 }
                 install_file(host, &file, target, 0o755, &self.unit).await?;
-                engine::remove_file(&file)
+                k3s.fs.remove_file(&file)
             }
         }
     }
@@ -234,8 +255,8 @@ pub fn checksum_of(list: &str, name: &str) -> Option<String> {
 }
 
 /// Returns the CA certificates of this host's cluster.
-fn cluster_cas() -> Vec<Certificate> {
-    let found = [paths::server_ca(), paths::agent_ca()].map(fs::read);
+fn cluster_cas(k3s: &K3sHost) -> Vec<Certificate> {
+    let found = [paths::server_ca(k3s), paths::agent_ca(k3s)].map(|path| k3s.fs.read(path));
     let bundles = found.iter().flatten();
     let certificates = bundles.filter_map(|pem| Certificate::from_pem_bundle(pem).ok());
     certificates.flatten().collect()
@@ -245,6 +266,7 @@ fn cluster_cas() -> Vec<Certificate> {
 /// Verifies the binary against the pinned checksum, or else against the checksum file of the
 /// release.
 async fn download_release(
+    k3s: &K3sHost,
     host: &Host,
     pinned: &ReleaseReference,
     mirror: Option<&str>,
@@ -266,7 +288,10 @@ async fn download_release(
             "k3s has no release for the CPU architecture {}",
             std::env::consts::ARCH
         ))
-        .hint(format!("provide a binary with {}", HostOption::K3sPath))
+        .hint(format!(
+            "provide a binary with {}",
+            HostOption::K3sPath.name(k3s.syntax)
+        ))
     })?;
     let base = format!(
         "{}/{}",
@@ -274,8 +299,9 @@ async fn download_release(
         version.replace('+', "%2B")
     );
     let client = ReleaseClient {
+        k3s: k3s.clone(),
         base: &base,
-        cluster_cas: cluster_cas(),
+        cluster_cas: cluster_cas(k3s),
         default_base: OFFICIAL_RELEASES,
         https_only: pinned.sha256().is_none(),
     };
@@ -292,7 +318,7 @@ async fn download_release(
             Error::failed(format!(
                 "the checksum file {list_name} of k3s {version} has no entry for {name}"
             ))
-            .hint(download_hint())
+            .hint(download_hint(k3s.syntax))
         })?;
         (sum, "the published checksum is")
     };
@@ -300,13 +326,17 @@ async fn download_release(
     let total = body.content_length();
     let description = format!("cannot write {}", target.display());
     if let Some(directory) = target.parent() {
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(directory)
+        k3s.fs
+            .create_private_dir_all(directory)
             .context(&description)?;
     }
-    let mut file = File::create(target).context(&description)?;
+    let mut file = k3s
+        .fs
+        .open_with(
+            target,
+            File::options().write(true).create(true).truncate(true),
+        )
+        .context(&description)?;
     let (mut sum, mut received) = (Sha256::new(), 0_u64);
     while let Some(chunk) = body
         .chunk()
@@ -337,22 +367,22 @@ async fn download_release(
         .hint("run the command again. If the mismatch persists, do not trust the mirror"));
     }
     let mut magic = [0_u8; 4];
-    File::open(target)
+    k3s.fs
+        .open(target)
         .and_then(|mut f| f.read_exact(&mut magic))
         .context("cannot read the downloaded k3s binary")?;
     if magic != *b"\x7fELF" {
-        return Err(
-            Error::failed(format!("{base}/{name} is not an ELF binary")).hint(download_hint())
-        );
+        return Err(Error::failed(format!("{base}/{name} is not an ELF binary"))
+            .hint(download_hint(k3s.syntax)));
     }
     Ok(())
 }
 
-fn download_hint() -> String {
+fn download_hint(syntax: OptionSyntax) -> String {
     format!(
         "check the k3s version and the mirror ({}), or provide a binary with {}",
-        HostOption::K3sMirror,
-        HostOption::K3sPath
+        HostOption::K3sMirror.name(syntax),
+        HostOption::K3sPath.name(syntax)
     )
 }
 
@@ -362,6 +392,7 @@ fn download_hint() -> String {
 /// also signs certificates for agent nodes, so it is trusted only for a configured mirror: never
 /// for the default release host, and never after a redirect away from the mirror.
 struct ReleaseClient<'a> {
+    k3s: K3sHost,
     /// The URL of the directory that contains the files of the k3s release.
     base: &'a str,
     cluster_cas: Vec<Certificate>,
@@ -377,22 +408,35 @@ impl ReleaseClient<'_> {
     async fn request(&self, file: &str) -> Result<Response> {
         let url = format!("{}/{file}", self.base);
         let response = self.send(&url).await;
-        response.and_then(Response::error_for_status).map_err(|e| {
-            Error::failed(format!("cannot download {url}"))
-                .because(e)
-                .hint(download_hint())
-        })
+        response
+            .and_then(|response| Ok(response.error_for_status()?))
+            .map_err(|e| {
+                Error::failed(format!("cannot download {url}"))
+                    .because(e)
+                    .hint(download_hint(self.k3s.syntax))
+            })
     }
 
-    async fn send(&self, url: &str) -> reqwest::Result<Response> {
-        let public_client = || http_client::for_releases(self.https_only);
+    async fn send(&self, url: &str) -> Result<Response, HttpError> {
+        let https_only = self.https_only;
+        let get =
+            |url: &str, destination| HttpRequest::get(url).send(self.k3s.connector(), destination);
+        let public = Destination::Releases { https_only };
         if url.starts_with(self.default_base) {
-            return public_client()?.get(url).send().await;
+            return get(url, public).await;
         }
-        let mirror_client = http_client::for_mirror(self.https_only, self.cluster_cas.clone())?;
-        let response = mirror_client.get(url).send().await?;
+
+        let cluster_cas = self.cluster_cas.clone();
+        let response = get(
+            url,
+            Destination::Mirror {
+                https_only,
+                cluster_cas,
+            },
+        )
+        .await?;
         match redirect_target(&response) {
-            Some(target) => public_client()?.get(target).send().await,
+            Some(target) => get(target.as_str(), public).await,
             None => Ok(response),
         }
     }
@@ -477,6 +521,7 @@ mod tests {
 
     fn client_for<'a>(base: &'a str, ca: &Certificate) -> ReleaseClient<'a> {
         ReleaseClient {
+            k3s: K3sHost::at("/"),
             base,
             cluster_cas: vec![ca.clone()],
             default_base: OFFICIAL_RELEASES,

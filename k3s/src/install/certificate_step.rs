@@ -5,13 +5,14 @@ use cluster::{ApiAddress, Role, TcpPort};
 use engine::{Host, ProbeResult, Result, Step, StepState, mark_changed};
 
 use crate::kubernetes::api_certificate::serves_address;
-use crate::paths;
 use crate::service::start::StartStep;
 use crate::service::startup_watch::StartupWatch;
+use crate::{K3sHost, paths};
 
 /// The step that waits until an adopted server presents a certificate for the API address. The
 /// servers share their certificate, so only one server has to restart with the new `tls-san`.
 pub(crate) struct ApiCertificateStep {
+    pub(crate) k3s: K3sHost,
     pub(crate) api: ApiAddress,
     pub(crate) port: TcpPort,
     /// The step that restarts k3s to add the API address to the certificate. `None` on a server
@@ -31,7 +32,10 @@ impl Step for ApiCertificateStep {
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
         let address = self.api.host();
-        if serves_address(self.port, &address).await.unwrap_or(false) {
+        if serves_address(&self.k3s, self.port, &address)
+            .await
+            .unwrap_or(false)
+        {
             return Ok(StepState::InSync);
         }
         Ok(StepState::drifted(match self.affected_unit() {
@@ -42,13 +46,13 @@ impl Step for ApiCertificateStep {
 
     async fn apply(&self, host: &Host) -> Result<()> {
         if let Some(restart) = &self.restart {
-            mark_changed(&paths::unit(Role::Server))?;
+            mark_changed(host, &paths::unit(&self.k3s, Role::Server))?;
             restart.apply(host).await?;
         }
         let address = self.api.host();
         let awaited = format!("the certificate to include the {}", self.api.kind());
         let probe = async || {
-            Ok(match serves_address(self.port, &address).await {
+            Ok(match serves_address(&self.k3s, self.port, &address).await {
                 Ok(true) => ProbeResult::Done(()),
                 Ok(false) => ProbeResult::still_missing(format!(
                     "the certificate does not include {address} yet"
@@ -56,7 +60,7 @@ impl Step for ApiCertificateStep {
                 Err(_) => ProbeResult::still_missing("k3s is not serving the API yet"),
             })
         };
-        StartupWatch::new(host, Role::Server)
+        StartupWatch::new(&self.k3s, host, Role::Server)
             .wait_for(&self.name(), &awaited, probe)
             .await
     }

@@ -1,16 +1,14 @@
 //! Finds the unit that runs k3s on a host, and derives the [`Installation`] from that unit.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::Path;
-use std::sync::Arc;
 
 use cluster::Role;
-use engine::{Error, Result, Systemd, UnitCommand, directory_entries, resolve_in};
+use engine::{Context as _, Error, Machine, Result, UnitCommand};
 
-use crate::config::{read_sources, read_unit};
-use crate::install::installation::{record_path, set_current};
-use crate::{Installation, Origin, SettingSources, paths};
+use crate::config::read_sources;
+use crate::install::installation::record_path;
+use crate::{Installation, Origin, fixed_paths};
 
 /// The names of the k3s units that smartup, the k3s installer and k3s-ansible create, in order of
 /// preference.
@@ -25,23 +23,19 @@ impl Installation {
     /// Finds k3s on a host. Returns `None` if k3s is not set up.
     ///
     /// The unit of a running k3s process takes precedence, then the recorded unit, then a unit with
-    /// a well-known name. `root` is `/`, or the root of the host in a pod that shares the PID
-    /// namespace of the host. If the settings are unreadable, the data directory and the node name
-    /// come from the record or the defaults, so that `doctor` and `reset` still work.
+    /// a well-known name. If the settings are invalid, the data directory and the node name come
+    /// from the record or the defaults, so that `doctor` and `reset` still work.
     ///
     /// # Errors
     /// Returns `Refused` if k3s runs in two units and neither is the recorded unit, or if the
     /// running unit starts k3s through a wrapper. Fails if systemd does not respond.
-    pub async fn discover(systemd: &Systemd, root: &Path) -> Result<Option<Self>> {
-        let record = read_record(root);
+    pub async fn discover(machine: &Machine) -> Result<Option<Self>> {
+        let record = Self::recorded(machine)?;
         let recorded_unit = record.as_ref().map(|record| record.unit.as_str());
-        let examine = |unit: &str, command: Option<UnitCommand>| {
-            describe(root, unit, command?, record.as_ref())
-        };
 
-        let running = running_units(systemd).await?;
+        let running = running_units(machine).await?;
         if let Some(unit) = choose_running(&running, recorded_unit)? {
-            let found = examine(unit, systemd.unit_command(unit).await?).ok_or_else(|| {
+            let found = examine(machine, unit, record.as_ref()).await?.ok_or_else(|| {
                 Error::refused(format!(
                     "cannot read the k3s settings: the ExecStart of {unit} does not run k3s directly"
                 ))
@@ -50,12 +44,12 @@ impl Installation {
             return Ok(Some(found));
         }
         if let Some(unit) = recorded_unit
-            && let Some(found) = examine(unit, systemd.unit_command(unit).await?)
+            && let Some(found) = examine(machine, unit, record.as_ref()).await?
         {
             return Ok(Some(found));
         }
-        for unit in configured_units(systemd, root).await? {
-            if let Some(found) = examine(&unit, systemd.unit_command(&unit).await?) {
+        for unit in configured_units(machine).await? {
+            if let Some(found) = examine(machine, &unit, record.as_ref()).await? {
                 return Ok(Some(found));
             }
         }
@@ -68,69 +62,51 @@ impl Installation {
             }))
     }
 
-    /// Discovers k3s on this host, and replaces the current installation with the result. Does
-    /// nothing unless the process runs as root on a host with systemd.
+    /// Returns the managed installation that the unit of `role` describes, if any.
+    /// [`Self::discover`] skips a unit from a package that is not in use yet, but the flags of that
+    /// unit apply as soon as the setup starts k3s.
     ///
     /// # Errors
-    /// Fails if the system bus is unreachable, or if [`Self::discover`] fails.
-    pub async fn load() -> Result<()> {
-        if !rustix::process::geteuid().is_root() || !Path::new("/run/systemd/system").is_dir() {
-            return Ok(());
-        }
-        let systemd = Systemd::connect().await?;
-        let found = Self::discover(&systemd, Path::new("/")).await?;
-        set_current(found.map(Arc::new));
-        Ok(())
-    }
-
-    /// Makes a unit that a package ships for `role` the current installation, unless k3s has joined
-    /// a cluster or runs in another way. [`Self::discover`] skips a unit that is not in use yet, but
-    /// the flags of that unit apply as soon as the setup starts k3s.
-    ///
-    /// # Errors
-    /// Fails if systemd does not respond.
-    pub async fn load_unused_unit(systemd: &Systemd, role: Role) -> Result<()> {
-        let is_new = Self::current().is_none_or(|current| {
-            current.origin == Origin::Managed && current.role == role && !paths::ca(role).exists()
-        });
-        if is_new && let Some(found) = of_unused_unit(systemd, role).await? {
-            found.make_current();
-        }
-        Ok(())
+    /// Fails if systemd does not respond, or if a file is unreadable.
+    pub async fn of_unused_unit(machine: &Machine, role: Role) -> Result<Option<Self>> {
+        let found = examine(machine, &Self::managed(role).unit, None).await?;
+        Ok(found.filter(|found| found.origin == Origin::Managed && found.role == role))
     }
 
     /// Returns the k3s installation that the last setup recorded on this host, without the command
-    /// of the unit. Returns `None` if the record is missing or damaged.
-    pub fn recorded() -> Option<Self> {
-        read_record(Path::new("/"))
+    /// of the unit. Returns `None` if the record is missing.
+    ///
+    /// # Errors
+    /// Fails if the record is unreadable or damaged.
+    pub fn recorded(machine: &Machine) -> Result<Option<Self>> {
+        let path = record_path();
+        let Some(text) = machine.fs.read_text(&path)? else {
+            return Ok(None);
+        };
+
+        serde_json::from_str(&text)
+            .map(Some)
+            .context(format!("cannot parse {}", path.display()))
+            .map_err(|e| e.hint("move the file to another directory. The next setup recreates it"))
     }
 }
 
-/// Returns the managed k3s installation that the unit of `role` describes, even if the unit is
-/// unused. Returns `None` if the unit does not exist or does not describe a managed installation
-/// with that role.
-async fn of_unused_unit(systemd: &Systemd, role: Role) -> Result<Option<Installation>> {
-    let unit = Installation::managed(role).unit;
-    let command = systemd.unit_command(&unit).await?;
-    Ok(command
-        .and_then(|command| describe(Path::new("/"), &unit, command, None))
-        .filter(|found| found.origin == Origin::Managed && found.role == role))
-}
-
-/// Reads the installation record (`k3s.json`). A damaged record is ignored, and the next setup
-/// rewrites the file.
-fn read_record(root: &Path) -> Option<Installation> {
-    let content = fs::read(resolve_in(root, &record_path())).ok()?;
-    serde_json::from_slice(&content)
-        .inspect_err(|e| tracing::debug!("ignoring {}: {e}", record_path().display()))
-        .ok()
+async fn examine(
+    machine: &Machine,
+    unit: &str,
+    record: Option<&Installation>,
+) -> Result<Option<Installation>> {
+    match machine.systemd.unit_command(unit).await? {
+        Some(command) => describe(machine, unit, command, record),
+        None => Ok(None),
+    }
 }
 
 /// Returns the names of the systemd services in which a k3s server or agent runs.
-async fn running_units(systemd: &Systemd) -> Result<BTreeSet<String>> {
+async fn running_units(machine: &Machine) -> Result<BTreeSet<String>> {
     let mut units = BTreeSet::new();
-    for process in node_processes(Path::new("/proc")) {
-        let unit = systemd.unit_of_process(process).await?;
+    for process in node_processes(machine)? {
+        let unit = machine.systemd.unit_of_process(process).await?;
         units.extend(unit.filter(|unit| is_candidate(unit)));
     }
     Ok(units)
@@ -138,17 +114,19 @@ async fn running_units(systemd: &Systemd) -> Result<BTreeSet<String>> {
 
 /// Returns the IDs of the k3s processes in the PID namespace of the host. A k3s in a container is
 /// excluded.
-fn node_processes(proc_dir: &Path) -> Vec<u32> {
-    let namespace = |process: &Path| fs::read_link(process.join("ns/pid")).ok();
-    let host = namespace(&proc_dir.join("1"));
-    directory_entries(proc_dir)
-        .filter_map(|entry| {
-            let id: u32 = entry.file_name().to_str()?.parse().ok()?;
-            let title = fs::read(entry.path().join("cmdline")).ok()?;
-            (is_node_title(&String::from_utf8_lossy(&title)) && namespace(&entry.path()) == host)
-                .then_some(id)
-        })
-        .collect()
+fn node_processes(machine: &Machine) -> Result<Vec<u32>> {
+    // A process can exit at any time, so an unreadable process is skipped.
+    let namespace = |process: &Path| machine.fs.read_link(process.join("ns/pid")).ok();
+    let host = namespace(Path::new("/proc/1"));
+
+    let processes = machine.fs.entries("/proc")?;
+    let ids = processes.iter().filter_map(|process| {
+        let id: u32 = process.file_name()?.to_str()?.parse().ok()?;
+        let title = machine.fs.read(process.join("cmdline")).ok()?;
+        (is_node_title(&String::from_utf8_lossy(&title)) && namespace(process) == host)
+            .then_some(id)
+    });
+    Ok(ids.collect())
 }
 
 /// True if this content of `/proc/PID/cmdline` belongs to a k3s server or agent.
@@ -197,15 +175,15 @@ fn choose_running<'a>(
 
 /// Returns the k3s units with well-known names that are in use: running units first, then enabled
 /// units, then units that have an environment file in `/etc/k3s`. A package can ship unused units.
-async fn configured_units(systemd: &Systemd, root: &Path) -> Result<Vec<String>> {
+async fn configured_units(machine: &Machine) -> Result<Vec<String>> {
     let mut ranked = Vec::new();
-    for unit in systemd.existing_units(&WELL_KNOWN_UNITS).await? {
-        let state = systemd.unit_state(&unit).await?;
+    for unit in machine.systemd.existing_units(&WELL_KNOWN_UNITS).await? {
+        let state = machine.systemd.unit_state(&unit).await?;
         let env_file = Path::new("/etc/k3s").join(&unit).with_extension("env");
         let signs = [
             state.is_running(),
             state.file.starts_with("enabled"),
-            resolve_in(root, &env_file).exists(),
+            machine.fs.exists(&env_file)?,
         ];
         if let Some(rank) = signs.iter().position(|sign| *sign) {
             ranked.push((rank, unit));
@@ -218,24 +196,23 @@ async fn configured_units(systemd: &Systemd, root: &Path) -> Result<Vec<String>>
 /// Returns the k3s installation that a systemd unit runs, or `None` if the unit does not run a k3s
 /// server or agent directly.
 fn describe(
-    root: &Path,
+    machine: &Machine,
     unit: &str,
     command: UnitCommand,
     record: Option<&Installation>,
-) -> Option<Installation> {
+) -> Result<Option<Installation>> {
     if !is_k3s(&command.binary) {
-        return None;
+        return Ok(None);
     }
-    let sources = read_unit(root, &command).unwrap_or_else(|_| SettingSources {
-        argv: command.argv.clone(),
-        ..SettingSources::default()
-    });
-    let role = sources.role()?;
-    let settings = read_sources(root, &command).and_then(|all| all.evaluate());
+    let sources = read_sources(machine, &command)?;
+    let Some(role) = sources.role() else {
+        return Ok(None);
+    };
+    let settings = sources.evaluate();
 
     let mut found = Installation::managed(role);
     // The name alone is not sufficient, because k3s's installer also creates k3s-agent.service.
-    if unit != found.unit || !command.environment_files.contains(&paths::env(role)) {
+    if unit != found.unit || !command.environment_files.contains(&fixed_paths::env(role)) {
         found.origin = Origin::Adopted;
     }
     unit.clone_into(&mut found.unit);
@@ -251,11 +228,12 @@ fn describe(
             found.node_name.clone_from(&record.node_name);
         }
     }
-    Some(found)
+    Ok(Some(found))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::symlink;
     use std::path::PathBuf;
 
@@ -275,6 +253,21 @@ mod tests {
             fs::write(path, text).unwrap();
         }
         root
+    }
+
+    fn describe(
+        root: &Path,
+        unit: &str,
+        command: UnitCommand,
+        record: Option<&Installation>,
+    ) -> Option<Installation> {
+        super::describe(&Machine::at(root), unit, command, record).unwrap()
+    }
+
+    #[test]
+    fn a_damaged_record_is_an_error() {
+        let root = host(&[("/var/lib/smartup/k3s.json", "{}")]);
+        assert!(Installation::recorded(&Machine::at(root.path())).is_err());
     }
 
     fn command(exec_start: &str, environment_file: &str) -> UnitCommand {
@@ -312,7 +305,7 @@ mod tests {
         assert_eq!(managed.data_dir, Path::new("/srv/k3s"));
         let other = examine("k3s-server.service", INSTALLER_ENV);
         assert_eq!(other.origin, Origin::Adopted);
-        assert_eq!(other.data_dir, Path::new(paths::DEFAULT_DATA));
+        assert_eq!(other.data_dir, Path::new(fixed_paths::DEFAULT_DATA));
         assert_eq!(examine("k3s.service", env).origin, Origin::Adopted);
     }
 
@@ -359,7 +352,10 @@ mod tests {
                 .data_dir
         };
         assert_eq!(data_dir("k3s-server.service"), Path::new("/srv/k3s"));
-        assert_eq!(data_dir("k3s.service"), Path::new(paths::DEFAULT_DATA));
+        assert_eq!(
+            data_dir("k3s.service"),
+            Path::new(fixed_paths::DEFAULT_DATA)
+        );
     }
 
     #[test]
@@ -386,12 +382,12 @@ mod tests {
         ];
         let root = host(&[]);
         for (id, title, namespace) in processes {
-            let process = root.path().join(id.to_string());
+            let process = root.path().join(format!("proc/{id}"));
             fs::create_dir_all(process.join("ns")).unwrap();
             fs::write(process.join("cmdline"), title).unwrap();
             symlink(namespace, process.join("ns/pid")).unwrap();
         }
-        let mut found = node_processes(root.path());
+        let mut found = node_processes(&Machine::at(root.path())).unwrap();
         found.sort_unstable();
         assert_eq!(found, [2, 3, 4]);
     }

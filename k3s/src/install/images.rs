@@ -1,17 +1,16 @@
 //! Installs container image archives on air-gapped hosts.
 
-use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use cluster::RegistriesConfig;
 use engine::{
-    Context as _, Host, Result, StateChange, Step, StepState, UndoRecord, UndoneChange,
-    mark_changed, replace_file,
+    Context as _, Host, Machine, Result, StateChange, Step, StepState, UndoRecord, UndoneChange,
+    mark_changed,
 };
 
-use crate::paths;
+use crate::{K3sHost, paths};
 
 /// The sources of container images for this host, as specified in cluster.yaml.
 #[derive(Debug, Clone, Default)]
@@ -41,8 +40,8 @@ const PREFIX: &str = "smartup-images-";
 impl ImageArchive {
     /// Returns the path of the archive in the images directory of k3s. The file name contains the
     /// checksum, so an installed archive does not have to be read again.
-    pub fn path(&self) -> PathBuf {
-        paths::images().join(format!("{PREFIX}{}{}", self.sha256, self.suffix))
+    pub fn path(&self, k3s: &K3sHost) -> PathBuf {
+        paths::images(k3s).join(format!("{PREFIX}{}{}", self.sha256, self.suffix))
     }
 }
 
@@ -52,28 +51,36 @@ impl ImageArchive {
 /// The step deletes smartup's archives that cluster.yaml no longer lists. The imported images
 /// remain until the kubelet needs the disk space.
 pub struct ImagesStep {
+    /// The host whose data directory receives the archives.
+    pub k3s: K3sHost,
     /// All image archives that cluster.yaml specifies for this host.
     pub archives: Vec<ImageArchive>,
     /// The name of the k3s systemd unit. The step marks the unit as changed after adding an image
     /// archive, because k3s imports the archives at startup.
     pub unit: String,
+    /// If false, the archives that cluster.yaml no longer lists are kept.
+    pub prune: bool,
 }
 
 impl ImagesStep {
     /// The component name of the journal entries that [`ImagesStep::remove_archives`] reverts.
     pub const COMPONENT: &str = "images";
 
-    fn missing_archives(&self) -> impl Iterator<Item = &ImageArchive> {
-        self.archives
-            .iter()
-            .filter(|archive| !archive.path().exists())
+    fn missing_archives(&self) -> Result<Vec<&ImageArchive>> {
+        let installed = smartup_archives(&self.k3s, &paths::images(&self.k3s))?;
+        let is_missing = |archive: &&ImageArchive| !installed.contains(&archive.path(&self.k3s));
+        Ok(self.archives.iter().filter(is_missing).collect())
     }
 
     fn obsolete_archives(&self) -> Result<Vec<PathBuf>> {
-        let desired: Vec<PathBuf> = self.archives.iter().map(ImageArchive::path).collect();
-        Ok(smartup_archives(&paths::images())?
+        let desired: Vec<PathBuf> = self
+            .archives
+            .iter()
+            .map(|archive| archive.path(&self.k3s))
+            .collect();
+        Ok(smartup_archives(&self.k3s, &paths::images(&self.k3s))?
             .into_iter()
-            .filter(|path| !desired.contains(path))
+            .filter(|path| self.prune && !desired.contains(path))
             .collect())
     }
 
@@ -81,11 +88,11 @@ impl ImagesStep {
     ///
     /// # Errors
     /// Fails if an archive cannot be deleted.
-    pub fn remove_archives() -> Result<UndoneChange> {
-        let archives = smartup_archives(&paths::images())?;
+    pub fn remove_archives(k3s: &K3sHost) -> Result<UndoneChange> {
+        let archives = smartup_archives(k3s, &paths::images(k3s))?;
         archives
             .iter()
-            .try_for_each(|path| engine::remove_file(path))?;
+            .try_for_each(|path| k3s.fs.remove_file(path))?;
         let description = "image archives";
         Ok(if archives.is_empty() {
             UndoneChange::already_gone(description)
@@ -97,17 +104,10 @@ impl ImagesStep {
 
 /// Returns the image archives that smartup installed in `directory`. The list is empty if the
 /// directory does not exist.
-fn smartup_archives(directory: &Path) -> Result<Vec<PathBuf>> {
-    let context = format!("cannot list {}", directory.display());
-    let entries = match fs::read_dir(directory) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.context(&context)?,
-    };
-    let paths: Vec<PathBuf> = entries
-        .map(|entry| Ok(entry?.path()))
-        .collect::<io::Result<_>>()
-        .context(&context)?;
-    Ok(paths
+fn smartup_archives(machine: &Machine, directory: &Path) -> Result<Vec<PathBuf>> {
+    Ok(machine
+        .fs
+        .entries(directory)?
         .into_iter()
         .filter(|path| {
             path.file_name()
@@ -127,7 +127,7 @@ impl Step for ImagesStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let import = self.missing_archives().map(|archive| {
+        let import = self.missing_archives()?.into_iter().map(|archive| {
             StateChange::new(format!(
                 "import the image archive with SHA-256 {}",
                 archive.sha256
@@ -141,32 +141,33 @@ impl Step for ImagesStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let directory = paths::images();
-        fs::create_dir_all(&directory).context(format!(
+        let directory = paths::images(&self.k3s);
+        host.fs.create_dir_all(&directory).context(format!(
             "cannot create the directory {}",
             directory.display()
         ))?;
-        for archive in self.missing_archives() {
+        for archive in self.missing_archives()? {
             host.journal.record(UndoRecord::Other {
                 component: Self::COMPONENT.into(),
                 data: serde_json::Value::Null,
             })?;
-            mark_changed(&self.unit)?;
-            let copied = File::open(&archive.upload_path).and_then(|mut source| {
-                replace_file(&archive.path(), 0o600, |file| {
-                    io::copy(&mut source, file).map(drop)
-                })
+            mark_changed(host, &self.unit)?;
+            let copied = host.fs.open(&archive.upload_path).and_then(|mut source| {
+                host.fs
+                    .replace_file(archive.path(&self.k3s), 0o600, |file| {
+                        io::copy(&mut source, file).map(drop)
+                    })
             });
             copied.context(format!(
                 "cannot copy {} to {}",
                 archive.upload_path.display(),
-                archive.path().display()
+                archive.path(&self.k3s).display()
             ))?;
-            engine::remove_file(&archive.upload_path)?;
+            host.fs.remove_file(&archive.upload_path)?;
         }
         self.obsolete_archives()?
             .iter()
-            .try_for_each(|path| engine::remove_file(path))
+            .try_for_each(|path| host.fs.remove_file(path))
     }
 }
 
@@ -177,12 +178,13 @@ mod tests {
     #[test]
     fn ignores_archives_that_smartup_did_not_install() {
         let directory = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at("/");
         let archive = ImageArchive {
             upload_path: "/tmp/a".into(),
             sha256: "ab12".into(),
             suffix: ".tar.zst".into(),
         };
-        let name = archive.path().file_name().unwrap().to_owned();
+        let name = archive.path(&k3s).file_name().unwrap().to_owned();
         assert_eq!(name, "smartup-images-ab12.tar.zst");
         for name in [
             name.to_str().unwrap(),
@@ -190,14 +192,14 @@ mod tests {
             "smartup-operator-1.tar",
             ".cache.json",
         ] {
-            fs::write(directory.path().join(name), "").unwrap();
+            std::fs::write(directory.path().join(name), "").unwrap();
         }
         assert_eq!(
-            smartup_archives(directory.path()).unwrap(),
+            smartup_archives(&k3s, directory.path()).unwrap(),
             [directory.path().join(name)]
         );
         assert!(
-            smartup_archives(&directory.path().join("none"))
+            smartup_archives(&k3s, &directory.path().join("none"))
                 .unwrap()
                 .is_empty()
         );

@@ -2,17 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
 
 use cluster::{K3sConfig, NodeName, Role};
-use engine::{Context as _, Error, FileStep, Host, HostFacts, HostOption, Result, UnitCommand};
+use engine::{Context as _, Error, FileStep, Host, Machine, Result, UnitCommand};
 use serde::{Deserialize, Serialize};
 
-use crate::config::{drop_in_directory, read_sources};
+use crate::config::{drop_in_directory, read_drop_in, read_sources};
 use crate::fixed_paths::{self, ENV_FILE};
 use crate::{EffectiveSettings, SettingSources};
-
-static CURRENT: RwLock<Option<Arc<Installation>>> = RwLock::new(None);
 
 /// The origin of a k3s installation, which determines whether smartup controls the systemd unit of
 /// k3s.
@@ -38,6 +35,9 @@ pub enum DropIn {
     /// The k3s config drop-in with the tokens and the encryption setting of an adopted host. The
     /// data of the cluster depends on this file, so `smartup reset` keeps the file.
     Kept,
+    /// The k3s config drop-in with the name under which the node joined. Without this file, k3s
+    /// would register a second Node after a change of the hostname.
+    Name,
 }
 
 /// The k3s installation on one host: its systemd unit, its binary and its directories. All paths
@@ -65,73 +65,54 @@ pub struct Installation {
 }
 
 impl Installation {
-    /// Returns the k3s installation that this process works with, or `None` if no installation was
-    /// loaded or planned.
-    pub fn current() -> Option<Arc<Self>> {
-        CURRENT
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
-    }
-
-    /// Makes `self` the k3s installation that this process works with. The paths in
-    /// [`crate::paths`] follow the change.
-    pub fn make_current(self) -> Arc<Self> {
-        let installation = Arc::new(self);
-        set_current(Some(Arc::clone(&installation)));
-        installation
-    }
-
-    /// Returns the current installation if it has this role. Otherwise, returns the installation
-    /// that smartup would create with the default settings.
-    pub fn of_role(role: Role) -> Arc<Self> {
-        Self::current()
-            .filter(|current| current.role == role)
-            .unwrap_or_else(|| Arc::new(Self::managed(role)))
-    }
-
-    /// True if the current installation is [`Origin::Adopted`].
-    pub fn is_adopted() -> bool {
-        Self::current().is_some_and(|current| current.origin == Origin::Adopted)
-    }
-
     /// Returns this installation as it will be after `config` has replaced [`DropIn::Config`] and
     /// `env` has replaced [`ENV_FILE`]. To keep the present content of either file, include that
-    /// content in the argument.
+    /// content in the argument. The name in [`DropIn::Name`] applies only if no other source sets a
+    /// name, so that the caller can detect a requested change.
     ///
     /// # Errors
     /// Fails if the settings are unreadable or invalid, or if the node name is invalid.
-    pub fn planned(&self, config: &K3sConfig, env: &BTreeMap<String, String>) -> Result<Self> {
+    pub fn planned(
+        &self,
+        machine: &Machine,
+        config: &K3sConfig,
+        env: &BTreeMap<String, String>,
+    ) -> Result<Self> {
         let env_file = PathBuf::from(ENV_FILE);
         let settings = self
-            .sources()?
+            .sources(machine)?
             .without(&env_file)
+            .without(&self.drop_in(DropIn::Name))
             .with_env(env)
             .with_file(&self.drop_in(DropIn::Config), &config.to_yaml())
             .evaluate()?;
         let mut planned = self.clone();
         planned.follow(&settings)?;
+        if planned.node_name.is_none() {
+            let pinned = read_drop_in(machine, &self.drop_in(DropIn::Name))?;
+            planned.node_name = pinned.value("node-name").map(str::parse).transpose()?;
+        }
         if !env.is_empty() && !planned.command.environment_files.contains(&env_file) {
             planned.command.environment_files.push(env_file);
         }
         Ok(planned)
     }
 
-    /// Reads the environment files and the config files of this k3s installation from the root file
-    /// system. Nothing is cached.
+    /// Reads the environment files and the config files of this k3s installation from `machine`.
+    /// Nothing is cached.
     ///
     /// # Errors
     /// Fails if an existing file is unreadable.
-    pub fn sources(&self) -> Result<SettingSources> {
-        read_sources(Path::new("/"), &self.command)
+    pub fn sources(&self, machine: &Machine) -> Result<SettingSources> {
+        read_sources(machine, &self.command)
     }
 
     /// Returns the settings that k3s would use if it started now.
     ///
     /// # Errors
     /// Fails if [`Self::sources`] or [`SettingSources::evaluate`] fails.
-    pub fn settings(&self) -> Result<EffectiveSettings> {
-        self.sources()?.evaluate()
+    pub fn settings(&self, machine: &Machine) -> Result<EffectiveSettings> {
+        self.sources(machine)?.evaluate()
     }
 
     /// Returns the path of one of smartup's k3s config drop-ins. The file name prefix `zz-` sorts
@@ -141,13 +122,21 @@ impl Installation {
             DropIn::Config => "zz-smartup-config.yaml",
             DropIn::Node => "zz-smartup-node.yaml",
             DropIn::Kept => "zz-smartup-kept.yaml",
+            DropIn::Name => "zz-smartup-name.yaml",
         })
     }
 
     /// True if this server has a SQLite database and is not an etcd member.
-    pub fn uses_sqlite(&self) -> bool {
-        let database = self.data_dir.join("server/db");
-        database.join("state.db").exists() && !database.join("etcd/member").exists()
+    ///
+    /// # Errors
+    /// Fails if the data directory is unreadable.
+    pub fn uses_sqlite(&self, machine: &Machine) -> Result<bool> {
+        let has = |name| {
+            machine
+                .fs
+                .exists(self.data_dir.join("server/db").join(name))
+        };
+        Ok(has("state.db")? && !has("etcd/member")?)
     }
 
     /// Returns the step that records this installation in `/var/lib/smartup/k3s.json`. The record
@@ -202,56 +191,8 @@ impl Installation {
     }
 }
 
-/// Returns the name of this host's Node: the configured `node-name`, or else the hostname.
-///
-/// # Errors
-/// Returns `Invalid` if the hostname is needed and is not a valid node name.
-pub fn node_name(facts: &HostFacts) -> Result<NodeName> {
-    Installation::current()
-        .and_then(|current| current.node_name.clone())
-        .map_or_else(|| facts.host_name(), Ok)
-}
-
-/// Returns the settings that k3s would use if it started now in this role.
-///
-/// # Errors
-/// Fails if a file is unreadable or invalid.
-pub fn effective_settings(role: Role) -> Result<EffectiveSettings> {
-    Installation::of_role(role).settings()
-}
-
 pub(crate) fn record_path() -> PathBuf {
     Path::new(Host::STATE).join("k3s.json")
-}
-
-/// Replaces the installation that [`Installation::current`] returns.
-pub(super) fn set_current(installation: Option<Arc<Installation>>) {
-    *CURRENT.write().unwrap_or_else(PoisonError::into_inner) = installation;
-}
-
-/// Returns the k3s binary on this host. The binary of the k3s unit takes precedence over `PATH`.
-///
-/// # Errors
-/// Fails if k3s is not installed on this host.
-pub fn host_binary() -> Result<PathBuf> {
-    let default_paths = [fixed_paths::DEFAULT_BINARY, "/usr/bin/k3s"];
-    Installation::current()
-        .map(|k3s| k3s.binary.clone())
-        .filter(|binary| binary.exists())
-        .or_else(|| which::which("k3s").ok())
-        .or_else(|| {
-            default_paths
-                .into_iter()
-                .map(PathBuf::from)
-                .find(|p| p.exists())
-        })
-        .ok_or_else(|| {
-            Error::invalid("k3s is not installed on this host").hint(format!(
-                "provide a binary with {}, select a release with {}, or install the k3s package",
-                HostOption::K3sPath,
-                HostOption::K3sVersion
-            ))
-        })
 }
 
 #[cfg(test)]
@@ -283,6 +224,7 @@ mod tests {
 
     #[test]
     fn a_plan_replaces_the_drop_in_and_respects_other_files() {
+        let machine = &Machine::local();
         let directory = tempfile::tempdir().unwrap();
         let present = installation(directory.path());
         let drop_in = present.drop_in(DropIn::Config);
@@ -291,34 +233,35 @@ mod tests {
         fs::write(&present.config_file, "data-dir: /srv/k3s/").unwrap();
 
         let mut config = K3sConfig::default();
-        let planned = present.planned(&config, &BTreeMap::new()).unwrap();
+        let planned = present.planned(machine, &config, &BTreeMap::new()).unwrap();
         assert_eq!(planned.node_name, None);
         assert_eq!(planned.data_dir.to_str(), Some("/srv/k3s"));
 
         let env = BTreeMap::from([("K3S_NODE_NAME".to_owned(), "variable".to_owned())]);
-        let planned = present.planned(&config, &env).unwrap();
+        let planned = present.planned(machine, &config, &env).unwrap();
         assert_eq!(planned.node_name.unwrap().as_str(), "variable");
         assert_eq!(planned.command.environment_files, [Path::new(ENV_FILE)]);
 
         config.set("node-name", K3sValue::One("CP1".to_owned()));
-        let planned = present.planned(&config, &env).unwrap();
+        let planned = present.planned(machine, &config, &env).unwrap();
         assert_eq!(planned.node_name.unwrap().as_str(), "cp1");
 
         config.set("node-name", K3sValue::One("a b".to_owned()));
-        assert!(present.planned(&config, &env).is_err());
+        assert!(present.planned(machine, &config, &env).is_err());
     }
 
     #[test]
     fn sqlite_is_in_use_until_etcd_has_a_member() {
+        let machine = &Machine::local();
         let directory = tempfile::tempdir().unwrap();
         let server = installation(directory.path());
         let database = server.data_dir.join("server/db");
         fs::create_dir_all(database.join("etcd")).unwrap();
-        assert!(!server.uses_sqlite());
+        assert!(!server.uses_sqlite(machine).unwrap());
         fs::write(database.join("state.db"), "").unwrap();
-        assert!(server.uses_sqlite());
+        assert!(server.uses_sqlite(machine).unwrap());
         fs::create_dir(database.join("etcd/member")).unwrap();
-        assert!(!server.uses_sqlite());
+        assert!(!server.uses_sqlite(machine).unwrap());
     }
 
     #[test]

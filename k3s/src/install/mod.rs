@@ -4,6 +4,7 @@ pub(crate) mod adopted;
 pub(crate) mod binary;
 pub(crate) mod certificate_step;
 pub(crate) mod cgroups;
+pub(crate) mod datastore;
 pub(crate) mod discovery;
 pub(crate) mod images;
 pub(crate) mod installation;

@@ -1,6 +1,5 @@
 //! The preflight checks for k3s, which run before smartup changes a host.
 
-use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -8,17 +7,19 @@ use std::time::Duration;
 use cluster::{
     ContainerRuntime, HEALTH_PORT, JoinToken, PortProtocol, PreflightCheck, Role, k3s_keys,
 };
-use engine::{Error, Host, HostOption, PreflightFinding, Result, RetryPolicy};
+use engine::{
+    Error, Host, HostOption, Machine, OptionSyntax, PreflightFinding, Result, RetryPolicy,
+};
 use futures::future::select_ok;
-use tokio::net::TcpStream;
 
 use crate::config_plan::{ConfigPlan, HostConfig};
 use crate::etcd::timing_probe::fsync_times;
+use crate::install::datastore::owns_data;
 use crate::install::unit::{self, find_vendor_unit};
 use crate::kubernetes::api::has_k3s_server;
 use crate::settings::desired::K3sSettings;
 use crate::{
-    ClusterNetwork, EffectiveSettings, EnvFile, Installation, JoinResponse, K3sFlags, Origin,
+    ClusterNetwork, EffectiveSettings, EnvFile, JoinResponse, K3sFlags, K3sHost, Origin,
     install::adopted, paths,
 };
 
@@ -38,20 +39,24 @@ const FSYNC_LATENCY_THRESHOLD: Duration = Duration::from_millis(10);
 ///
 /// # Errors
 /// Fails if systemd does not respond.
-pub async fn preflight(host: &Host, settings: &K3sSettings) -> Result<Vec<PreflightFinding>> {
-    let config = check_config(settings);
-    let is_adopted = Installation::is_adopted();
+pub async fn preflight(
+    k3s: &K3sHost,
+    host: &Host,
+    settings: &K3sSettings,
+) -> Result<Vec<PreflightFinding>> {
+    let config = check_config(k3s, settings);
+    let is_adopted = k3s.is_adopted();
     let mut found = vec![match &config {
         Err(e) => PreflightFinding::fail(PreflightCheck::ExistingK3s, e),
-        Ok(_) if is_adopted => adopted::check_installation(host, settings).await,
-        Ok(_) => check_foreign_k3s(host, settings.role).await,
+        Ok(_) if is_adopted => adopted::check_installation(k3s, settings).await?,
+        Ok(_) => check_foreign_k3s(k3s, host, settings.role).await?,
     }];
     if is_adopted {
         return Ok(found);
     }
-    found.push(check_role(settings));
-    if let (Some(vendor), Ok(config)) = (find_vendor_unit(host, settings.role).await?, &config) {
-        found.push(vendor_flags(&vendor, config));
+    found.push(check_role(k3s, settings)?);
+    if let (Some(vendor), Ok(config)) = (find_vendor_unit(k3s, settings.role).await?, &config) {
+        found.push(vendor_flags(k3s.syntax, &vendor, config));
     }
     if settings.runtime == ContainerRuntime::Docker {
         found.push(
@@ -62,21 +67,21 @@ pub async fn preflight(host: &Host, settings: &K3sSettings) -> Result<Vec<Prefli
                     PreflightCheck::Docker,
                     &Error::invalid("Docker is not installed on this host").hint(format!(
                         "install Docker, or use {}",
-                        HostOption::Runtime.with_value("containerd")
+                        HostOption::Runtime.with_value(k3s.syntax, "containerd")
                     )),
                 )
             },
         );
     }
-    if is_running_member(host, settings).await? {
+    if is_running_member(k3s, settings).await? {
         return Ok(found);
     }
-    found.push(check_ports(settings));
+    found.push(check_ports(k3s, settings)?);
     if settings.role == Role::Server {
-        found.push(check_fsync(Path::new("/var/lib")));
+        found.push(check_fsync(k3s, Path::new("/var/lib")));
     }
     if settings.first {
-        found.push(check_leftovers(host, None));
+        found.push(check_leftovers(k3s, host, None)?);
     }
     Ok(found)
 }
@@ -101,24 +106,28 @@ pub struct ClusterPreflight {
 ///
 /// # Errors
 /// Fails if systemd does not respond.
-pub async fn cluster_preflight(host: &Host, settings: &K3sSettings) -> Result<ClusterPreflight> {
+pub async fn cluster_preflight(
+    k3s: &K3sHost,
+    host: &Host,
+    settings: &K3sSettings,
+) -> Result<ClusterPreflight> {
     // The check `vip` covers a cluster with a VIP.
     if settings.first && !settings.registered && settings.api.vip().is_none() {
         return Ok(ClusterPreflight {
-            findings: vec![check_endpoint_is_unused(&settings.join_url()).await],
+            findings: vec![check_endpoint_is_unused(k3s, &settings.join_url()).await],
             ..ClusterPreflight::default()
         });
     }
-    if settings.first || Installation::is_adopted() || is_running_member(host, settings).await? {
+    if settings.first || k3s.is_adopted() || is_running_member(k3s, settings).await? {
         return Ok(ClusterPreflight::default());
     }
-    Ok(check_join(host, settings).await)
+    check_join(k3s, host, settings).await
 }
 
 /// Refuses to create a cluster behind the endpoint of another cluster. The load balancer would
 /// distribute the clients and the joining nodes between both clusters.
-async fn check_endpoint_is_unused(url: &str) -> PreflightFinding {
-    if !has_k3s_server(url).await {
+async fn check_endpoint_is_unused(k3s: &K3sHost, url: &str) -> PreflightFinding {
+    if !has_k3s_server(k3s, url).await {
         let message = format!("no other cluster responds at {url}");
         return PreflightFinding::ok(PreflightCheck::Cluster, message);
     }
@@ -135,10 +144,11 @@ async fn check_endpoint_is_unused(url: &str) -> PreflightFinding {
 /// Returns true if k3s runs on this host as a member of a cluster. A unit that is stopping also
 /// counts, because k3s still holds its ports, and an interrupted run may have left k3s in the
 /// middle of a restart.
-async fn is_running_member(host: &Host, settings: &K3sSettings) -> Result<bool> {
-    let unit = paths::unit(settings.role);
-    let state = host.systemd.active_state(&unit).await?;
-    Ok(!matches!(state.as_str(), "inactive" | "failed") && paths::ca(settings.role).exists())
+async fn is_running_member(k3s: &K3sHost, settings: &K3sSettings) -> Result<bool> {
+    let unit = paths::unit(k3s, settings.role);
+    let state = k3s.systemd.active_state(&unit).await?;
+    Ok(!matches!(state.as_str(), "inactive" | "failed")
+        && k3s.fs.exists(paths::ca(k3s, settings.role))?)
 }
 
 /// The maximum number of attempts to query the cluster in the preflight check of a joining host. A
@@ -149,19 +159,23 @@ const MAX_QUERY_ATTEMPTS: u32 = 3;
 const QUERY_RETRY_TIMEOUT: Duration = Duration::from_secs(8);
 const QUERY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-async fn query_with_retries(settings: &K3sSettings) -> Result<JoinResponse> {
+async fn query_with_retries(k3s: &K3sHost, settings: &K3sSettings) -> Result<JoinResponse> {
     let target = settings.join_target();
     RetryPolicy::attempts(MAX_QUERY_ATTEMPTS, QUERY_RETRY_DELAY)
         .with_timeout(QUERY_RETRY_TIMEOUT)
         .run(
-            || target.query_cluster(settings.role),
+            || target.query_cluster(k3s, settings.role),
             |e: &Error| e.kind == engine::ErrorKind::Failed,
         )
         .await
 }
 
-async fn check_join(host: &Host, settings: &K3sSettings) -> ClusterPreflight {
-    match query_with_retries(settings).await {
+async fn check_join(
+    k3s: &K3sHost,
+    host: &Host,
+    settings: &K3sSettings,
+) -> Result<ClusterPreflight> {
+    Ok(match query_with_retries(k3s, settings).await {
         Err(e) => ClusterPreflight {
             findings: vec![PreflightFinding::fail(PreflightCheck::Cluster, &e)],
             ..ClusterPreflight::default()
@@ -174,8 +188,11 @@ async fn check_join(host: &Host, settings: &K3sSettings) -> ClusterPreflight {
             network,
             secrets_encryption,
         }) => {
-            let mut findings = vec![check_leftovers(host, Some(&ca)), clock_offset(clock_ahead)];
-            findings.push(if let Err(e) = check_etcd_access(settings).await {
+            let mut findings = vec![
+                check_leftovers(k3s, host, Some(&ca))?,
+                clock_offset(clock_ahead),
+            ];
+            findings.push(if let Err(e) = check_etcd_access(k3s, settings).await {
                 PreflightFinding::fail(PreflightCheck::Cluster, &e)
             } else if pinned {
                 PreflightFinding::ok(
@@ -201,7 +218,7 @@ async fn check_join(host: &Host, settings: &K3sSettings) -> ClusterPreflight {
                 secrets_encryption,
             }
         }
-    }
+    })
 }
 
 /// Checks that a joining server can connect to an etcd member. Otherwise, k3s would keep trying
@@ -209,13 +226,13 @@ async fn check_join(host: &Host, settings: &K3sSettings) -> ClusterPreflight {
 ///
 /// # Errors
 /// Refuses if the cluster lists etcd members, and no member accepts a connection within 4 s.
-pub async fn check_etcd_access(settings: &K3sSettings) -> Result<()> {
+pub async fn check_etcd_access(k3s: &K3sHost, settings: &K3sSettings) -> Result<()> {
     if settings.role == Role::Agent {
         return Ok(());
     }
-    let members = settings.join_target().etcd_addresses().await;
+    let members = settings.join_target().etcd_addresses(k3s).await;
     let members = members.unwrap_or_default();
-    if members.is_empty() || any_accepts(&members).await {
+    if members.is_empty() || any_accepts(k3s, &members).await {
         return Ok(());
     }
     let members: Vec<String> = members.iter().map(ToString::to_string).collect();
@@ -232,12 +249,11 @@ pub async fn check_etcd_access(settings: &K3sSettings) -> Result<()> {
 }
 
 /// Returns true if any address accepts a TCP connection. `addresses` must not be empty.
-async fn any_accepts(addresses: &[SocketAddr]) -> bool {
+async fn any_accepts(machine: &Machine, addresses: &[SocketAddr]) -> bool {
     let attempts = addresses
         .iter()
-        .map(|address| Box::pin(TcpStream::connect(*address)));
-    let connected = tokio::time::timeout(ETCD_CONNECT_TIMEOUT, select_ok(attempts)).await;
-    connected.is_ok_and(|result| result.is_ok())
+        .map(|address| Box::pin(machine.connect_tcp(*address, ETCD_CONNECT_TIMEOUT)));
+    select_ok(attempts).await.is_ok()
 }
 
 /// The largest offset between the clocks of a joining host and a server that causes no preflight
@@ -291,8 +307,8 @@ async fn other_kubernetes(host: &Host) -> Result<Option<String>> {
 }
 
 /// Plans the configuration of k3s, and checks that smartup can work with the result.
-fn check_config(settings: &K3sSettings) -> Result<ConfigPlan> {
-    let present = HostConfig::read(settings.role)?;
+fn check_config(k3s: &K3sHost, settings: &K3sSettings) -> Result<ConfigPlan> {
+    let present = HostConfig::read(k3s, settings.role)?;
     if present.installation.origin == Origin::Managed {
         check_owned_keys(&present.file_settings()?, settings)?;
     }
@@ -339,70 +355,74 @@ fn foreign_k3s_hint(is_configured: bool, cleanup: &str) -> String {
 }
 
 /// Checks the host for another Kubernetes distribution, and for a k3s that smartup did not set up.
-async fn check_foreign_k3s(host: &Host, role: Role) -> PreflightFinding {
-    let is_configured = paths::env(Role::Server).exists() || paths::env(Role::Agent).exists();
+async fn check_foreign_k3s(k3s: &K3sHost, host: &Host, role: Role) -> Result<PreflightFinding> {
+    let is_configured =
+        k3s.fs.exists(paths::env(Role::Server))? || k3s.fs.exists(paths::env(Role::Agent))?;
     let hint = |cleanup: String| foreign_k3s_hint(is_configured, &cleanup);
     match other_kubernetes(host).await {
         Ok(None) => {}
         Ok(Some(unit)) => {
-            return PreflightFinding::fail(
+            return Ok(PreflightFinding::fail(
                 PreflightCheck::ExistingK3s,
                 &Error::refused(format!(
                     "another Kubernetes installation exists on this host: {unit}"
                 ))
                 .hint(hint(format!("run `systemctl disable --now {unit}`"))),
-            );
+            ));
         }
-        Err(e) => return PreflightFinding::fail(PreflightCheck::ExistingK3s, &e),
+        Err(e) => return Err(e),
     }
     // The k3s install script gives the agent unit the same name as Virtuozzo's manual does.
-    let own = Path::new("/etc/systemd/system").join(paths::unit(role));
-    if unit::is_foreign(host, &own) && !paths::env(role).exists() {
-        return PreflightFinding::fail(
+    let own = Path::new("/etc/systemd/system").join(paths::unit(k3s, role));
+    if unit::is_foreign(host, &own)? && !k3s.fs.exists(paths::env(role))? {
+        return Ok(PreflightFinding::fail(
             PreflightCheck::ExistingK3s,
             &Error::refused(format!("{} was not written by smartup", own.display()))
                 .hint(hint(format!("disable and delete {}", own.display()))),
-        );
+        ));
     }
-    PreflightFinding::ok(
+    Ok(PreflightFinding::ok(
         PreflightCheck::ExistingK3s,
         "no other Kubernetes installation exists on this host",
-    )
+    ))
 }
 
 /// Checks that the host is not already set up for another role, and that `init` or `join` matches
 /// the existing setup.
-fn check_role(settings: &K3sSettings) -> PreflightFinding {
+fn check_role(k3s: &K3sHost, settings: &K3sSettings) -> Result<PreflightFinding> {
     let other = if settings.role == Role::Server {
         Role::Agent
     } else {
         Role::Server
     };
-    if paths::env(other).exists() {
+    if k3s.fs.exists(paths::env(other))? {
         let evidence = paths::env(other).display().to_string();
-        return PreflightFinding::fail(PreflightCheck::Role, &other_role_error(other, &evidence));
+        return Ok(PreflightFinding::fail(
+            PreflightCheck::Role,
+            &other_role_error(other, &evidence),
+        ));
     }
-    let env = EnvFile::of_unit(settings.role);
+    let env = EnvFile::of_unit(k3s, settings.role)?;
     let joined = env.get("K3S_URL").is_some_and(|u| !u.is_empty());
     let first = env.flags().has("--cluster-init");
     if settings.first && joined {
-        return role_refusal(
+        return Ok(role_refusal(
             "cannot initialize a cluster: this host has already joined a cluster".into(),
             "run `smartup join` instead. To create a new cluster, first run `smartup leave`, \
              which deletes the k3s data on this host",
-        );
+        ));
     }
     if !settings.first && first && settings.role == Role::Server {
-        return role_refusal(
+        return Ok(role_refusal(
             "cannot join a cluster: this host is already the first server of a cluster".into(),
             "run `smartup init` instead. To join another cluster, first run `smartup reset \
              --local`, which deletes the k3s data on this host",
-        );
+        ));
     }
-    PreflightFinding::ok(
+    Ok(PreflightFinding::ok(
         PreflightCheck::Role,
         format!("this host can take the {} role", settings.role),
-    )
+    ))
 }
 
 /// Returns the error that refuses a role change on a host that already has `role`. `evidence` names
@@ -425,7 +445,11 @@ fn role_refusal(message: String, hint: &str) -> PreflightFinding {
     )
 }
 
-fn vendor_flags(vendor: &unit::VendorUnit, config: &ConfigPlan) -> PreflightFinding {
+fn vendor_flags(
+    syntax: OptionSyntax,
+    vendor: &unit::VendorUnit,
+    config: &ConfigPlan,
+) -> PreflightFinding {
     let configured = config.drop_in.to_flags();
     // A unit passes a boolean flag without a value.
     let configured = configured.iter().map(|flag| flag.trim_end_matches("=true"));
@@ -448,7 +472,7 @@ fn vendor_flags(vendor: &unit::VendorUnit, config: &ConfigPlan) -> PreflightFind
             .hint(format!(
                 "give smartup the same value that the systemd unit sets (for example, with {}), \
                  or override the value in the unit",
-                HostOption::Port
+                HostOption::Port.name(syntax)
             )),
         ),
     }
@@ -456,46 +480,56 @@ fn vendor_flags(vendor: &unit::VendorUnit, config: &ConfigPlan) -> PreflightFind
 
 /// Checks that the host has no data of another cluster. `ca` is the CA certificate of the cluster
 /// to join, or `None` for a new cluster.
-fn check_leftovers(host: &Host, ca: Option<&[u8]>) -> PreflightFinding {
-    let is_journaled = host.journal.entries().iter().any(
-        |e| matches!(&e.undo, engine::UndoRecord::Other { component, .. } if component == "k3s"),
-    );
-    for path in [paths::server_ca(), paths::agent_ca()] {
-        let Ok(found) = fs::read(path) else { continue };
-        let is_same_cluster = ca.map_or(is_journaled || paths::env(Role::Server).exists(), |ca| {
-            ca.trim_ascii() == found.trim_ascii()
-        });
+fn check_leftovers(k3s: &K3sHost, host: &Host, ca: Option<&[u8]>) -> Result<PreflightFinding> {
+    for path in [paths::server_ca(k3s), paths::agent_ca(k3s)] {
+        let Some(found) = k3s.fs.read_optional(&path)? else {
+            continue;
+        };
+        let is_same_cluster = ca.map_or(
+            owns_data(host) || k3s.fs.exists(paths::env(Role::Server))?,
+            |ca| ca.trim_ascii() == found.content.trim_ascii(),
+        );
         if !is_same_cluster {
             let message = format!(
                 "{} contains the data of another cluster",
-                paths::data().display()
+                paths::data(k3s).display()
             );
-            let hint = "to keep the data, move the directory elsewhere. To delete the data, run \
-            `smartup reset --local` on this host. Then run the command again";
-            return PreflightFinding::fail(
+            // A reset keeps the data that smartup did not create.
+            let hint = if owns_data(host) {
+                "if you no longer need the data, run `smartup reset --local` on this host, which \
+                 deletes the data. Then run the command again"
+                    .to_owned()
+            } else {
+                format!(
+                    "make sure that k3s is stopped, and move the data aside with `mv {0} {0}.old`. \
+                     Then run the command again",
+                    paths::data(k3s).display()
+                )
+            };
+            return Ok(PreflightFinding::fail(
                 PreflightCheck::DataDir,
                 &Error::refused(message).hint(hint),
-            );
+            ));
         }
     }
-    if paths::data().join("server/db/state.db").exists() {
+    if k3s.fs.exists(paths::data(k3s).join("server/db/state.db"))? {
         let message = format!(
             "{}/server/db/state.db contains the data of a single-server k3s cluster that uses \
              SQLite instead of etcd",
-            paths::data().display()
+            paths::data(k3s).display()
         );
-        return PreflightFinding::fail(
+        return Ok(PreflightFinding::fail(
             PreflightCheck::DataDir,
             &Error::refused(message).hint(format!(
                 "if you no longer need the data, move {} to another location",
-                paths::data().display()
+                paths::data(k3s).display()
             )),
-        );
+        ));
     }
-    PreflightFinding::ok(
+    Ok(PreflightFinding::ok(
         PreflightCheck::DataDir,
         "this host has no data of another cluster",
-    )
+    ))
 }
 
 /// Returns the TCP ports that this host needs, each with the name prefix of the process that may
@@ -512,36 +546,36 @@ fn required_ports(settings: &K3sSettings) -> Vec<(u16, &'static str)> {
     ports
 }
 
-fn check_ports(settings: &K3sSettings) -> PreflightFinding {
-    let listeners = engine::listeners();
+fn check_ports(machine: &Machine, settings: &K3sSettings) -> Result<PreflightFinding> {
+    let listeners = engine::listeners(machine)?;
     let busy: Vec<String> = required_ports(settings)
         .into_iter()
         .filter_map(|(port, owner)| {
             let process = listeners
                 .iter()
                 .find(|l| l.protocol == PortProtocol::Tcp && l.port == port)?
-                .process_name();
+                .process_name(machine);
             (!process.starts_with(owner)).then(|| format!("port {port} is in use by {process}"))
         })
         .collect();
-    if busy.is_empty() {
+    Ok(if busy.is_empty() {
         PreflightFinding::ok(PreflightCheck::Ports, "the ports that k3s needs are free")
     } else {
         PreflightFinding::fail(
             PreflightCheck::Ports,
             &Error::refused(busy.join(", ")).hint(format!(
                 "stop the process that uses the port, or select another API port with {}",
-                HostOption::Port
+                HostOption::Port.name(machine.syntax)
             )),
         )
-    }
+    })
 }
 
 /// Runs the check `fsync`, which measures the disk latency in `dir` for at most one second. Like
 /// etcd, the check makes small appends and syncs each append (etcd's hardware page measures 2300
 /// bytes with fdatasync). The temporary file is unnamed and is deleted afterwards.
-pub fn check_fsync(dir: &Path) -> PreflightFinding {
-    match fsync_times(dir) {
+pub fn check_fsync(machine: &Machine, dir: &Path) -> PreflightFinding {
+    match fsync_times(machine, dir) {
         Err(e) => PreflightFinding::warn(
             PreflightCheck::Fsync,
             format!("cannot measure the disk latency: {}", e.chain()),
@@ -631,8 +665,8 @@ mod tests {
         let open = listener.local_addr().unwrap();
         // No socket can listen on port 0.
         let closed = SocketAddr::new(open.ip(), 0);
-        assert!(any_accepts(&[closed, open]).await);
-        assert!(!any_accepts(&[closed]).await);
+        assert!(any_accepts(&Machine::local(), &[closed, open]).await);
+        assert!(!any_accepts(&Machine::local(), &[closed]).await);
     }
 
     #[test]

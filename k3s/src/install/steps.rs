@@ -1,18 +1,21 @@
 //! The steps that set up a host as a server or an agent node.
 
 use std::path::Path;
-use std::time::Instant;
 
 use async_trait::async_trait;
-use cluster::{ContainerRuntime, K3sSource, NodeService, Role};
+use cluster::{ContainerRuntime, K3sConfig, K3sSource, K3sValue, NodeService, Role};
 
 use engine::{
     FileStep, Host, OnChange, ReloadUnitStep, RestoreFileStep, Result, Step, StepPlan, StepState,
-    SymlinkStep, UndoRecord, UnitStep,
+    SymlinkStep, UnitStep,
 };
+use tokio::time::Instant;
 
 use crate::config_plan::{ConfigPlan, HostConfig, drop_in_text};
 use crate::install::binary::{BinaryStep, binary_path};
+use crate::install::datastore::{
+    DataGuardStep, IncompleteDatastoreStep, examine_datastore, owns_data,
+};
 use crate::install::images::ImagesStep;
 use crate::install::unit::{VendorUnit, find_vendor_unit};
 use crate::service::etcd_join::EtcdVoteStep;
@@ -20,7 +23,7 @@ use crate::service::ready::{ApiStep, NodeStep};
 use crate::service::start::StartStep;
 use crate::settings::desired::K3sSettings;
 use crate::settings::own_flags::render_environment;
-use crate::{DropIn, EnvFile, Installation, K3sFlags, Origin, install::adopted, paths};
+use crate::{DropIn, EnvFile, Installation, K3sFlags, K3sHost, Origin, install::adopted, paths};
 
 /// The k3s setup steps, grouped into phases so that the caller can run other steps between the
 /// phases.
@@ -37,10 +40,13 @@ pub struct K3sSteps {
     pub vote: StepPlan,
     /// Steps that wait until the API server on this host responds. Empty on an agent node.
     pub own_api: StepPlan,
+    /// Steps that make a server require its datastore at every later start. The API on this host
+    /// must be ready first.
+    pub data_guard: StepPlan,
     /// Steps that wait until the API responds through the VIP or the endpoint. Empty on an agent
     /// node.
     pub cluster_api: StepPlan,
-    /// Steps that wait until the node is Ready.
+    /// Steps that wait until the node is Ready, and then pin its name.
     pub node: StepPlan,
 }
 
@@ -49,15 +55,22 @@ pub struct K3sSteps {
 /// # Errors
 /// Fails if k3s is neither installed nor provided, if systemd does not respond, or if
 /// [`K3sSettings::predict`] fails.
-pub async fn plan(host: &Host, settings: &K3sSettings, source: &K3sSource) -> Result<K3sSteps> {
-    let present = HostConfig::read(settings.role)?;
+pub async fn plan(
+    k3s: &K3sHost,
+    host: &Host,
+    settings: &K3sSettings,
+    source: &K3sSource,
+) -> Result<K3sSteps> {
+    let present = HostConfig::read(k3s, settings.role)?;
     let config = present.plan(settings)?;
     let installation = present.installation;
     let unit = installation.unit.clone();
     let drop_in = installation.drop_in(DropIn::Config);
     let mut steps = match installation.origin {
-        Origin::Managed => managed_steps(host, settings, source, installation, &config).await?,
-        Origin::Adopted => adopted_steps(settings, &installation, &config)?,
+        Origin::Managed => {
+            managed_steps(k3s, host, settings, source, installation, &config).await?
+        }
+        Origin::Adopted => adopted_steps(k3s, settings, &installation, &config)?,
     };
 
     let files = &mut steps.files;
@@ -89,42 +102,57 @@ pub async fn plan(host: &Host, settings: &K3sSettings, source: &K3sSource) -> Re
     }
     if settings.declarative {
         steps.data.push(ImagesStep {
+            k3s: k3s.clone(),
             archives: settings.images.archives.clone(),
             unit,
+            prune: true,
         });
     }
     if settings.role == Role::Server {
-        let [own, shared] = ApiStep::own_then_cluster(&settings.cluster_api(), false);
+        let [own, shared] = ApiStep::own_then_cluster(k3s, &settings.cluster_api(), false);
         steps.own_api.push(own);
+        steps.data_guard.push(DataGuardStep::new(k3s)?);
         steps.cluster_api.push(shared);
     }
     let network = settings.cluster_network(&config.effective);
     // An adoption restarts k3s with settings that have already worked, so a fresh Lease suffices.
-    let keeps_settings = settings.adopts && Installation::is_adopted();
+    let keeps_settings = settings.adopts && k3s.is_adopted();
     steps.node.push(NodeStep {
+        k3s: k3s.clone(),
         role: settings.role,
         version: None,
         after_outage: false,
         planned_at: (settings.registered && !keeps_settings).then(Instant::now),
         external_cni: network.services.contains(&NodeService::ExternalCni),
     });
+    steps.node.push(name_step(k3s, settings.role)?);
     Ok(steps)
+}
+
+/// Returns the step that pins the node name. k3s already runs with that name, and is not restarted.
+fn name_step(k3s: &K3sHost, role: Role) -> Result<FileStep> {
+    let mut config = K3sConfig::default();
+    config.set("node-name", K3sValue::One(k3s.node_name()?.to_string()));
+
+    let path = k3s.of_role(role).drop_in(DropIn::Name);
+    Ok(FileStep::new(path, drop_in_text(&config)).with_mode(0o600))
 }
 
 /// Returns the k3s setup steps that are specific to an adopted host, on which another tool
 /// installed k3s.
 fn adopted_steps(
+    k3s: &K3sHost,
     settings: &K3sSettings,
     installation: &Installation,
     config: &ConfigPlan,
 ) -> Result<K3sSteps> {
     let mut steps = K3sSteps {
-        start: adopted::start_plan(settings),
+        start: adopted::start_plan(k3s, settings),
         ..K3sSteps::default()
     };
     steps.files.push(installation.record_step()?);
     if settings.role == Role::Server {
-        let edits = adopted::node_drop_in_plan(settings, config.node_timing);
+        let edits = adopted::node_drop_in_plan(k3s, settings, config.node_timing)?;
         steps.files.append(edits);
     }
     Ok(steps)
@@ -133,6 +161,7 @@ fn adopted_steps(
 /// Returns the k3s setup steps that are specific to a managed host, on which smartup controls the
 /// k3s unit.
 async fn managed_steps(
+    k3s: &K3sHost,
     host: &Host,
     settings: &K3sSettings,
     source: &K3sSource,
@@ -140,8 +169,8 @@ async fn managed_steps(
     config: &ConfigPlan,
 ) -> Result<K3sSteps> {
     let unit = installation.unit.clone();
-    let vendor = find_vendor_unit(host, settings.role).await?;
-    let binary = binary_path(source)?;
+    let vendor = find_vendor_unit(k3s, settings.role).await?;
+    let binary = binary_path(k3s, source)?;
     // The record must equal the result of the next discovery.
     let vendor_command = match vendor {
         Some(_) => host.systemd.unit_command(&unit).await?,
@@ -152,12 +181,13 @@ async fn managed_steps(
     let mut steps = K3sSteps::default();
     let files = &mut steps.files;
     files.push(BinaryStep {
+        k3s: k3s.clone(),
         source: source.clone(),
         unit: unit.clone(),
     });
     for tool in BUNDLED_TOOLS {
         let path = Path::new(paths::DEFAULT_BINARY).with_file_name(tool);
-        if which::which(tool).ok().is_none_or(|found| found == path) {
+        if k3s.which(tool).is_none_or(|found| found == path) {
             files.push(SymlinkStep {
                 path,
                 target: binary.clone(),
@@ -195,14 +225,19 @@ async fn managed_steps(
             wait: true,
         });
     }
-    steps.data.push(DataStep);
+    steps.data.push(DataStep { k3s: k3s.clone() });
 
-    let env = env_step(settings, config.flags.clone(), vendor.as_ref());
+    let env = env_step(k3s, settings, config.flags.clone(), vendor.as_ref());
     steps.start.push(env);
-    let mut start_unit = StartStep::new(settings.role, settings.node_ip, false);
+    if settings.first && settings.registered && !examine_datastore(k3s, host)?.was_ready {
+        steps
+            .start
+            .push(IncompleteDatastoreStep { k3s: k3s.clone() });
+    }
+    let mut start_unit = StartStep::new(k3s, settings.role, settings.node_ip, false);
     if settings.role == Role::Server && !settings.first {
         start_unit.joins = Some(settings.join_target());
-        steps.vote.push(EtcdVoteStep);
+        steps.vote.push(EtcdVoteStep { k3s: k3s.clone() });
     }
     steps.start.push(start_unit);
     Ok(steps)
@@ -215,7 +250,12 @@ const NETWORK_MANAGER: &str = "NetworkManager.service";
 
 /// Returns the step for the environment file of a managed unit. Flags that the vendor's unit
 /// already passes are omitted.
-fn env_step(settings: &K3sSettings, mut flags: K3sFlags, vendor: Option<&VendorUnit>) -> FileStep {
+fn env_step(
+    k3s: &K3sHost,
+    settings: &K3sSettings,
+    mut flags: K3sFlags,
+    vendor: Option<&VendorUnit>,
+) -> FileStep {
     if let Some(vendor) = vendor {
         flags.remove_all(&vendor.flags);
     }
@@ -228,12 +268,14 @@ fn env_step(settings: &K3sSettings, mut flags: K3sFlags, vendor: Option<&VendorU
         )
         .text()
     })
-    .read_by(paths::unit(role))
+    .read_by(paths::unit(k3s, role))
 }
 
 /// The step that records in the journal which paths k3s will create on this host. The step runs
 /// before the first start of k3s.
-struct DataStep;
+struct DataStep {
+    k3s: K3sHost,
+}
 
 /// Paths that k3s and its containers leave behind, from the innermost to the outermost.
 const CREATED_BY_K3S: [&str; 15] = [
@@ -261,47 +303,22 @@ impl Step for DataStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let is_recorded =
-            host.journal.entries().iter().any(
-                |e| matches!(&e.undo, UndoRecord::Other { component, .. } if component == "k3s"),
-            );
         // smartup must not remove data that existed before the setup.
-        let has_existing_data =
-            paths::data().join("server/tls").exists() || paths::agent_ca().exists();
-        Ok(if is_recorded || has_existing_data {
+        let has_existing_data = host.fs.exists(paths::server_certificates(&self.k3s))?
+            || host.fs.exists(paths::agent_ca(&self.k3s))?;
+        Ok(if owns_data(host) || has_existing_data {
             StepState::InSync
         } else {
-            StepState::drifted(format!("let k3s create {}", paths::data().display()))
+            StepState::drifted(format!(
+                "let k3s create {}",
+                paths::data(&self.k3s).display()
+            ))
         })
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let data_dir = paths::data().display().to_string();
-        let custom = Some(data_dir.as_str()).filter(|dir| *dir != paths::DEFAULT_DATA);
-        let absent: Vec<&str> = custom
-            .into_iter()
-            .chain(CREATED_BY_K3S)
-            .filter(|p| !Path::new(p).exists())
-            .collect();
-        // An existing entry in the kubelet directory, such as a mount point, is kept on removal.
-        // Only the content that k3s adds is removed.
-        let kubelet: Vec<String> = std::fs::read_dir(paths::KUBELET)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter_map(|e| e.file_name().into_string().ok())
-            .collect();
-        let present = crate::removal::remove::directory_leaves(&paths::data())?;
-        let data = serde_json::json!({
-            "absent": absent,
-            "data_dir": data_dir,
-            "kubelet": kubelet,
-            "present": present,
-        });
-        host.journal.record(UndoRecord::Other {
-            component: "k3s".into(),
-            data,
-        })
+        let record = crate::removal::remove::SetupRecord::observe(&self.k3s, &CREATED_BY_K3S)?;
+        host.journal.record(record.to_undo()?)
     }
 }
 
@@ -319,7 +336,12 @@ mod tests {
             flags: K3sFlags::parse("--https-listen-port 9443 --docker"),
         };
         let flags = K3sFlags::parse("--tls-san=10.0.0.10 --https-listen-port=9443 --docker");
-        let step = env_step(&settings(Role::Server, false), flags, Some(&vendor));
+        let step = env_step(
+            &K3sHost::at("/"),
+            &settings(Role::Server, false),
+            flags,
+            Some(&vendor),
+        );
         let FileContent::Edited(edit) = step.content else {
             panic!("the step must keep the existing lines");
         };

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use cluster::Role;
 use engine::{Context as _, Host, Result};
 
-use crate::K3sFlags;
 use crate::paths;
+use crate::{K3sFlags, K3sHost};
 
 /// A k3s systemd unit from a package. smartup uses the unit without modification.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,10 +19,12 @@ pub struct VendorUnit {
 
 /// Returns the packaged k3s unit for `role`, or `None` if no package provides the unit. Units in
 /// `/etc/systemd/system` are ignored, because smartup installs its own unit there.
-pub async fn find_vendor_unit(host: &Host, role: Role) -> Result<Option<VendorUnit>> {
-    match host.systemd.unit_file(&paths::unit(role)).await? {
+pub async fn find_vendor_unit(k3s: &K3sHost, role: Role) -> Result<Option<VendorUnit>> {
+    match k3s.systemd.unit_file(&paths::unit(k3s, role)).await? {
         Some(path) if !path.starts_with("/etc/systemd/system") => {
-            let text = std::fs::read_to_string(&path)
+            let text = k3s
+                .fs
+                .read_to_string(&path)
                 .context(format!("cannot read {}", path.display()))?;
             Ok(Some(VendorUnit {
                 flags: exec_flags(&text),
@@ -34,8 +36,8 @@ pub async fn find_vendor_unit(host: &Host, role: Role) -> Result<Option<VendorUn
 }
 
 /// Returns true if the unit file at `path` exists and was not written by smartup.
-pub fn is_foreign(host: &Host, path: &Path) -> bool {
-    path.exists() && !host.journal.has_written(path)
+pub fn is_foreign(host: &Host, path: &Path) -> Result<bool> {
+    Ok(host.fs.exists(path)? && !host.journal.has_written(path))
 }
 
 /// Returns the flags in the last `ExecStart` of a unit file. Continuation lines are joined, and

@@ -3,12 +3,13 @@
 use std::net::SocketAddr;
 
 use cluster::{ApiAddress, JoinToken, Role, TcpPort};
-use engine::{Error, Result};
-use reqwest::{Certificate, Client, StatusCode};
+use engine::{Context as _, Error, Result};
+use reqwest::{Certificate, StatusCode};
 use serde::Deserialize;
 
 use crate::ClusterNetwork;
-use crate::http_client::{self, ServerTrust};
+use crate::K3sHost;
+use crate::http_client::{Destination, HttpError, HttpRequest, ServerTrust};
 use crate::secrets::shared_files::{SharedFiles, parse_secrets};
 
 /// The API address, the port and the token of the cluster that a host is about to join.
@@ -44,10 +45,9 @@ pub struct JoinResponse {
     pub secrets_encryption: Option<bool>,
 }
 
-/// An HTTPS client that trusts only the cluster CA, with the information from the download of the
-/// CA.
-struct TrustedClient {
-    client: Client,
+/// A server that is verified with the cluster CA, and the information from the download of the CA.
+struct TrustedServer {
+    server: Destination,
     base: String,
     ca: Vec<u8>,
     pinned: bool,
@@ -55,10 +55,10 @@ struct TrustedClient {
 }
 
 impl JoinTarget {
-    fn unreachable_error(&self, e: reqwest::Error) -> Error {
+    fn unreachable_error(&self, e: impl Into<HttpError>) -> Error {
         let base = self.api.url(self.port);
         Error::failed(format!("cannot reach a server at {base}"))
-            .because(e)
+            .because(e.into())
             .hint(format!(
                 "check that (1) `smartup status` shows the first server as running, (2) the {} \
                  is correct, (3) the firewall allows this host to reach the API port",
@@ -67,15 +67,16 @@ impl JoinTarget {
     }
 
     /// Downloads the cluster CA, verifies the CA against the hash in the token, and returns a
-    /// client that trusts only this CA.
-    async fn trusted_client(&self) -> Result<TrustedClient> {
+    /// destination that trusts only this CA.
+    async fn trusted_server(&self, k3s: &K3sHost) -> Result<TrustedServer> {
         let base = self.api.url(self.port);
         // The CA is not known yet. Like k3s, skip TLS verification and rely on the CA hash in the
         // token.
-        let insecure_client = http_client::for_server(ServerTrust::Unverified)?;
-        let response = insecure_client
-            .get(format!("{base}/cacerts"))
-            .send()
+        let response = HttpRequest::get(format!("{base}/cacerts"))
+            .send(
+                k3s.connector(),
+                Destination::Server(ServerTrust::Unverified),
+            )
             .await
             .map_err(|e| self.unreachable_error(e))?;
         if response.status() != StatusCode::OK {
@@ -90,7 +91,7 @@ impl JoinTarget {
             .get("date")
             .and_then(|d| d.to_str().ok())
             .and_then(|d| jiff::fmt::rfc2822::parse(d).ok())
-            .map(|d| d.timestamp().as_second() - jiff::Timestamp::now().as_second());
+            .map(|d| d.timestamp().as_second() - k3s.now().as_second());
         let ca = response
             .bytes()
             .await
@@ -115,9 +116,9 @@ impl JoinTarget {
             ))
             .because(e)
         })?;
-        let client = http_client::for_server(ServerTrust::Only(roots))?;
-        Ok(TrustedClient {
-            client,
+        let server = Destination::Server(ServerTrust::Only(roots));
+        Ok(TrustedServer {
+            server,
             base,
             ca,
             pinned,
@@ -131,22 +132,24 @@ impl JoinTarget {
     /// # Errors
     /// Returns `Failed` if no server responds. Returns `Invalid` if the cluster CA does not match
     /// the hash in the token.
-    pub async fn find_learner(&self) -> Result<Option<String>> {
-        Ok(first_learner(self.etcd_members().await?))
+    pub async fn find_learner(&self, k3s: &K3sHost) -> Result<Option<String>> {
+        Ok(first_learner(self.etcd_members(k3s).await?))
     }
 
     /// Returns the client addresses of the voting etcd members. The list is empty if the cluster
     /// does not report its members.
-    pub(crate) async fn etcd_addresses(&self) -> Result<Vec<SocketAddr>> {
-        Ok(client_addresses(&self.etcd_members().await?))
+    ///
+    /// # Errors
+    /// Fails if no server responds.
+    pub async fn etcd_addresses(&self, k3s: &K3sHost) -> Result<Vec<SocketAddr>> {
+        Ok(client_addresses(&self.etcd_members(k3s).await?))
     }
 
-    async fn etcd_members(&self) -> Result<Vec<ListedMember>> {
-        let TrustedClient { client, base, .. } = self.trusted_client().await?;
-        let response = client
-            .get(format!("{base}/db/info"))
-            .basic_auth("server", Some(self.token.password()))
-            .send()
+    async fn etcd_members(&self, k3s: &K3sHost) -> Result<Vec<ListedMember>> {
+        let TrustedServer { server, base, .. } = self.trusted_server(k3s).await?;
+        let response = HttpRequest::get(format!("{base}/db/info"))
+            .basic_auth("server", self.token.password())
+            .send(k3s.connector(), server)
             .await
             .map_err(|e| self.unreachable_error(e))?;
         if response.status() != StatusCode::OK {
@@ -166,37 +169,40 @@ impl JoinTarget {
     /// Returns `Failed` if no server responds. Returns `Invalid` if the CA does not match the
     /// token, or if the cluster rejects the token. Returns `Refused` for a joining server while
     /// encryption of Secrets is being enabled.
-    pub async fn query_cluster(&self, role: Role) -> Result<JoinResponse> {
-        let TrustedClient {
-            client,
+    pub async fn query_cluster(&self, k3s: &K3sHost, role: Role) -> Result<JoinResponse> {
+        let TrustedServer {
+            server,
             base,
             ca,
             pinned,
             clock_ahead,
-        } = self.trusted_client().await?;
+        } = self.trusted_server(k3s).await?;
         let (user, path) = match role {
             Role::Server => ("server", "/v1-k3s/server-bootstrap"),
             Role::Agent => ("node", "/v1-k3s/config"),
         };
-        let request = client.get(format!("{base}{path}"));
+        let request = HttpRequest::get(format!("{base}{path}"));
         let request = match self.token.bootstrap_id() {
             Some(_) => request.bearer_auth(self.token.password()),
-            None => request.basic_auth(user, Some(self.token.password())),
+            None => request.basic_auth(user, self.token.password()),
         };
-        let response = request.send().await.map_err(|e| {
-            if !is_certificate_error(&e) {
-                return self.unreachable_error(e);
-            }
-            Error::failed(format!(
-                "cannot verify the TLS certificate of {base} with the cluster CA"
-            ))
-            .because(e)
-            .hint(format!(
-                "if {host} is missing from the certificate, add {host} to the k3s setting \
+        let response = request
+            .send(k3s.connector(), server.clone())
+            .await
+            .map_err(|e| {
+                if !is_certificate_error(&e) {
+                    return self.unreachable_error(e);
+                }
+                Error::failed(format!(
+                    "cannot verify the TLS certificate of {base} with the cluster CA"
+                ))
+                .because(e)
+                .hint(format!(
+                    "if {host} is missing from the certificate, add {host} to the k3s setting \
                  `tls-san` on one existing server, and restart k3s on that server",
-                host = self.api.host()
-            ))
-        })?;
+                    host = self.api.host()
+                ))
+            })?;
         match response.status() {
             StatusCode::OK => {
                 let mut join_response = JoinResponse {
@@ -216,7 +222,7 @@ impl JoinTarget {
                     join_response.agent_token = self.agent_token(&shared);
                     let agent_token = join_response.agent_token.as_ref().unwrap_or(&self.token);
                     join_response.secrets_encryption =
-                        secrets_encryption(&client, &base, agent_token).await;
+                        secrets_encryption(k3s, server, &base, agent_token).await?;
                     if shared.lack_secrets_key(join_response.secrets_encryption) {
                         return Err(Error::refused(
                             "cannot join while encryption of Secrets is being enabled: this host \
@@ -271,12 +277,14 @@ impl JoinTarget {
 /// Returns true if a k3s server responds at the URL `base`. The request contains no credentials.
 /// A successful connection is not sufficient, because a load balancer accepts connections without
 /// any backend.
-pub(crate) async fn has_k3s_server(base: &str) -> bool {
-    let Ok(client) = http_client::for_server(ServerTrust::Unverified) else {
+pub(crate) async fn has_k3s_server(k3s: &K3sHost, base: &str) -> bool {
+    let server = Destination::Server(ServerTrust::Unverified);
+    let request = HttpRequest::get(format!("{base}/cacerts"));
+    let Ok(response) = request.send(k3s.connector(), server).await else {
         return false;
     };
-    let request = client.get(format!("{base}/cacerts"));
-    let body = async { request.send().await?.error_for_status()?.bytes().await };
+
+    let body = async { response.error_for_status()?.bytes().await };
     body.await.is_ok_and(|body| {
         body.trim_ascii_start()
             .starts_with(b"-----BEGIN CERTIFICATE-----")
@@ -330,35 +338,45 @@ fn first_learner(members: Vec<ListedMember>) -> Option<String> {
     }
 }
 
-/// Returns true if the servers run with `--secrets-encryption`, or `None` if the setting is
-/// unavailable. Reads the node configuration (`/v1-k3s/config`) with the agent token. k3s compares
-/// the same value when a server joins.
-async fn secrets_encryption(client: &Client, base: &str, agent_token: &JoinToken) -> Option<bool> {
+/// Returns true if the servers run with `--secrets-encryption`, or `None` if the servers do not
+/// report the setting to this token. Reads the node configuration (`/v1-k3s/config`) with the agent
+/// token. k3s compares the same value when a server joins.
+///
+/// # Errors
+/// Fails if the server is unreachable or not ready, or if the response is malformed.
+async fn secrets_encryption(
+    k3s: &K3sHost,
+    server: Destination,
+    base: &str,
+    agent_token: &JoinToken,
+) -> Result<Option<bool>> {
     #[derive(Deserialize)]
     struct Config {
         #[serde(rename = "EncryptSecrets")]
         encrypt_secrets: Option<bool>,
     }
-    let request = client
-        .get(format!("{base}/v1-k3s/config"))
-        .basic_auth("node", Some(agent_token.password()));
-    let body = async { request.send().await?.error_for_status()?.bytes().await };
-    let config = body
+
+    let context = "cannot determine whether the cluster encrypts Secrets";
+    let response = HttpRequest::get(format!("{base}/v1-k3s/config"))
+        .basic_auth("node", agent_token.password())
+        .send(k3s.connector(), server)
         .await
-        .map_err(|e| e.to_string())
-        .and_then(|text| serde_json::from_slice::<Config>(&text).map_err(|e| e.to_string()));
-    match config {
-        Ok(config) => config.encrypt_secrets,
-        Err(e) => {
-            tracing::warn!("cannot determine whether the cluster encrypts Secrets: {e}");
-            None
-        }
+        .context(context)?;
+    if matches!(
+        response.status(),
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+    ) {
+        tracing::warn!("{context}: {}", response.status());
+        return Ok(None);
     }
+
+    let config = async { response.error_for_status()?.json::<Config>().await };
+    Ok(config.await.context(context)?.encrypt_secrets)
 }
 
 /// Returns true if a connection failed because of the server's certificate, and not because of the
 /// network or a server that is still starting.
-fn is_certificate_error(error: &reqwest::Error) -> bool {
+fn is_certificate_error(error: &HttpError) -> bool {
     let mut next: Option<&(dyn std::error::Error + 'static)> = Some(error);
     while let Some(e) = next {
         if e.to_string().contains("certificate") {
@@ -394,7 +412,11 @@ mod tests {
                 while !lines.next_line().await.unwrap().unwrap().is_empty() {}
                 writer.write_all(response.as_bytes()).await.unwrap();
             });
-            assert_eq!(has_k3s_server(&base).await, expected, "{response}");
+            assert_eq!(
+                has_k3s_server(&K3sHost::at("/"), &base).await,
+                expected,
+                "{response}"
+            );
         }
     }
 

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use cluster::{ApiHost, TcpPort};
 use engine::{Context as _, Error, Result};
-use reqwest::tls::TlsInfo;
 use x509_parser::extensions::GeneralName;
 
-use crate::http_client::{self, ServerTrust};
+use crate::http_client::{Destination, HttpRequest, ServerTrust};
+use crate::{K3sHost, PeerCertificate};
 
 /// True if the server on this host presents a certificate that is valid for `host`.
 ///
@@ -16,18 +16,16 @@ use crate::http_client::{self, ServerTrust};
 ///
 /// # Errors
 /// Fails if the server does not respond within 5 s, or if the certificate is malformed.
-pub async fn serves_address(port: TcpPort, host: &ApiHost) -> Result<bool> {
+pub async fn serves_address(k3s: &K3sHost, port: TcpPort, host: &ApiHost) -> Result<bool> {
     let context = format!("cannot read the TLS certificate of k3s at 127.0.0.1:{port}");
-    let response = http_client::for_server(ServerTrust::Inspect)?
-        .get(format!("https://127.0.0.1:{port}/ping"))
-        .send()
+    let response = HttpRequest::get(format!("https://127.0.0.1:{port}/ping"))
+        .send(k3s.connector(), Destination::Server(ServerTrust::Inspect))
         .await
         .context(&context)?;
     response
         .extensions()
-        .get::<TlsInfo>()
-        .and_then(TlsInfo::peer_certificate)
-        .and_then(|der| includes_host(der, host))
+        .get::<PeerCertificate>()
+        .and_then(|PeerCertificate(der)| includes_host(der, host))
         .ok_or_else(|| Error::failed(context))
 }
 

@@ -2,16 +2,13 @@
 //! the version of an API server.
 
 use std::path::Path;
-use std::time::Duration;
 
 use cluster::{ApiAddress, K3sVersion, Role, TcpPort};
 use engine::{Context as _, Error, Result};
-use kube::config::{KubeConfigOptions, Kubeconfig};
-use kube::{Client, Config};
+use kube::Client;
 
 use crate::kubernetes::api_error::describe_api_error;
-use crate::kubernetes::connector::node_client_builder;
-use crate::paths;
+use crate::{ApiUsage, K3sHost, paths};
 
 /// The address at which all nodes reach the Kubernetes API.
 #[derive(Debug, Clone)]
@@ -35,23 +32,25 @@ impl ClusterApi {
 ///
 /// # Errors
 /// Fails if the kubeconfig is missing or invalid.
-pub async fn api_client(kubeconfig: &Path, url: Option<&str>) -> Result<Client> {
-    let context = format!("cannot use {}", kubeconfig.display());
-    let mut config = client_config(kubeconfig).await?;
-    if let Some(url) = url {
-        config.cluster_url = url.parse().context(&context)?;
-    }
-    config.read_timeout = Some(Duration::from_secs(5));
-    config.default_retry = false;
-    config.proxy_url = None;
-    Ok(node_client_builder(config).context(&context)?.build())
+pub async fn api_client(k3s: &K3sHost, kubeconfig: &Path, url: Option<&str>) -> Result<Client> {
+    connect(k3s, kubeconfig, url, ApiUsage::Requests).await
 }
 
-/// Loads a client configuration from a kubeconfig on this host.
-pub(crate) async fn client_config(kubeconfig: &Path) -> Result<Config> {
+/// Returns a client without the short read timeout of [`api_client`], which would end a watch.
+pub(crate) async fn watch_client(k3s: &K3sHost, kubeconfig: &Path) -> Result<Client> {
+    connect(k3s, kubeconfig, None, ApiUsage::Watches).await
+}
+
+async fn connect(
+    k3s: &K3sHost,
+    kubeconfig: &Path,
+    url: Option<&str>,
+    usage: ApiUsage,
+) -> Result<Client> {
     let context = format!("cannot use {}", kubeconfig.display());
-    let file = Kubeconfig::read_from(kubeconfig).context(&context)?;
-    Config::from_custom_kubeconfig(file, &KubeConfigOptions::default())
+    let text = k3s.fs.read_to_string(kubeconfig).context(&context)?;
+    k3s.connector()
+        .kubernetes(&text, url, usage)
         .await
         .context(&context)
 }
@@ -60,8 +59,8 @@ pub(crate) async fn client_config(kubeconfig: &Path) -> Result<Config> {
 ///
 /// # Errors
 /// Fails if the API server does not respond or returns an invalid version.
-pub async fn server_version(role: Role, url: &str) -> Result<K3sVersion> {
-    let client = api_client(&paths::kubeconfig(role), Some(url)).await?;
+pub async fn server_version(k3s: &K3sHost, role: Role, url: &str) -> Result<K3sVersion> {
+    let client = api_client(k3s, &paths::kubeconfig(k3s, role), Some(url)).await?;
     let info = client.apiserver_version().await.map_err(|e| {
         Error::failed(format!(
             "cannot read the version of the API server at {url}: {}",
@@ -75,8 +74,8 @@ pub async fn server_version(role: Role, url: &str) -> Result<K3sVersion> {
 ///
 /// # Errors
 /// Fails if the kubeconfig is invalid, or if the API is unreachable, untrusted or not ready.
-pub async fn check_api(kubeconfig: &Path, url: &str) -> Result<()> {
-    let client = api_client(kubeconfig, Some(url)).await?;
+pub async fn check_api(k3s: &K3sHost, kubeconfig: &Path, url: &str) -> Result<()> {
+    let client = api_client(k3s, kubeconfig, Some(url)).await?;
     get_ok(&client, "/readyz").await
 }
 

@@ -13,6 +13,7 @@ use hyper_util::client::legacy::connect::{Connection, HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use kube::Config;
 use kube::client::{Body, ClientBuilder, ConfigExt as _, DynBody};
+use kube::config::{KubeConfigOptions, Kubeconfig};
 use tower::util::BoxService;
 use tower::{BoxError, Service, ServiceBuilder, ServiceExt as _};
 
@@ -46,6 +47,12 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The HTTP service of a [`ClientBuilder`]. kube's default service has the same type.
 pub type ApiService = BoxService<Request<Body>, Response<Box<DynBody>>, BoxError>;
+
+/// Parses the text of a kubeconfig, and loads the certificate files that the kubeconfig names.
+pub(crate) async fn parse_kubeconfig(text: &str) -> Result<Config, BoxError> {
+    let file = Kubeconfig::from_yaml(text)?;
+    Ok(Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await?)
+}
 
 /// Returns the builder for a client that connects directly to the API server in `config`.
 ///

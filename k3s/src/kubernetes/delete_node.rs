@@ -2,17 +2,27 @@
 
 use engine::{Error, Host, ProbeResult, Result};
 use k8s_openapi::api::core::v1::{Node, Secret};
-use kube::Client;
 use kube::api::{Api, DeleteParams};
+use kube::{Client, ResourceExt as _};
+use serde_json::json;
 
 use crate::kubernetes::api_error::describe_api_error;
+use crate::kubernetes::node_patch::patch_node;
+
+/// The annotation that names the etcd member which k3s removes when the Node is deleted (`onRemove`
+/// in k3s's `pkg/etcd/member_controller.go`).
+const MEMBER_NAME: &str = "etcd.k3s.cattle.io/node-name";
+/// The annotation with which k3s skips the removal of the etcd member.
+const REMOVED_MEMBER: &str = "etcd.k3s.cattle.io/removed-node-name";
 
 /// Deletes a Node and its k3s node password, and waits until the Node no longer exists. Returns
 /// true if the Node or the password existed. Missing objects are not an error.
 ///
 /// The password is deleted because k3s would reject a new host that has the same name and a
-/// different password. k3s keeps a finalizer on the Node until the leading server has removed the
-/// node's etcd member. If the stopped server was the leader, another server takes over after 45 s.
+/// different password. k3s keeps a finalizer on the Node until the leading server has seen the
+/// deletion. If the stopped server was the leader, another server takes over after 45 s.
+///
+/// The deletion never removes an etcd member, because a stale Node can refer to a live member.
 ///
 /// Stop the kubelet on the host first. Otherwise, the kubelet registers the Node again.
 ///
@@ -55,6 +65,14 @@ pub struct NodeDeletion {
 /// # Errors
 /// Fails if the API is unreachable or rejects a request.
 pub async fn delete_node(client: &Client, node: &str) -> Result<NodeDeletion> {
+    // Either annotation keeps the member. A running k3s restores the name on its own Node.
+    patch_node(client, node, None, "delete", |node| {
+        let name = node.annotations().get(MEMBER_NAME)?;
+        let annotations = json!({ MEMBER_NAME: "removed", REMOVED_MEMBER: name });
+        (name != "removed").then(|| json!({ "metadata": { "annotations": annotations } }))
+    })
+    .await?;
+
     let (node_found, finalizers) = match Api::<Node>::all(client.clone())
         .delete(node, &DeleteParams::default())
         .await
@@ -69,20 +87,29 @@ pub async fn delete_node(client: &Client, node: &str) -> Result<NodeDeletion> {
         Err(kube::Error::Api(status)) if status.code == 404 => (false, Vec::new()),
         Err(e) => return Err(deletion_error(&format!("node {node}"), &e)),
     };
+
     // Only some k3s versions delete the node password after the Node is deleted.
-    let secret = format!("{node}.node-password.k3s");
-    let password_found = match Api::<Secret>::namespaced(client.clone(), "kube-system")
-        .delete(&secret, &DeleteParams::default())
-        .await
-    {
-        Ok(_) => true,
-        Err(kube::Error::Api(status)) if status.code == 404 => false,
-        Err(e) => return Err(deletion_error(&format!("Secret kube-system/{secret}"), &e)),
-    };
+    let password_found = delete_node_password(client, node).await?;
     Ok(NodeDeletion {
         found: node_found || password_found,
         finalizers,
     })
+}
+
+/// Deletes the k3s node password of `node`, so that another host can use the name. Returns true if
+/// the password existed.
+///
+/// # Errors
+/// Fails if the API is unreachable or rejects the request.
+pub async fn delete_node_password(client: &Client, node: &str) -> Result<bool> {
+    let secret = format!("{node}.node-password.k3s");
+    let secrets = Api::<Secret>::namespaced(client.clone(), "kube-system");
+
+    match secrets.delete(&secret, &DeleteParams::default()).await {
+        Ok(_) => Ok(true),
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(false),
+        Err(e) => Err(deletion_error(&format!("Secret kube-system/{secret}"), &e)),
+    }
 }
 
 /// Returns the error for a failed deletion of the object that `description` describes.
@@ -96,7 +123,6 @@ fn deletion_error(description: &str, e: &kube::Error) -> Error {
 #[cfg(test)]
 mod tests {
     use fake_api::FakeApi;
-    use serde_json::json;
 
     use super::*;
 

@@ -9,7 +9,7 @@ use engine::{Error, Result};
 
 use crate::kubernetes::api_error::describe_api_error;
 use crate::kubernetes::client::api_client;
-use crate::paths;
+use crate::{K3sHost, paths};
 
 /// The metric in which the API server records requests to deprecated APIs
 /// (kubernetes.io/docs/reference/using-api/deprecation-guide).
@@ -20,8 +20,11 @@ const METRIC: &str = "apiserver_requested_deprecated_apis{";
 ///
 /// # Errors
 /// Fails if the local API server is unreachable or does not return its metrics.
-pub(crate) async fn removed_apis_in_use(version: &K3sVersion) -> Result<BTreeSet<String>> {
-    let client = api_client(Path::new(paths::KUBECONFIG), None).await?;
+pub(crate) async fn removed_apis_in_use(
+    k3s: &K3sHost,
+    version: &K3sVersion,
+) -> Result<BTreeSet<String>> {
+    let client = api_client(k3s, Path::new(paths::KUBECONFIG), None).await?;
     let fail =
         |reason: String| Error::failed(format!("cannot read the API server metrics: {reason}"));
     let request = http::Request::get("/metrics")

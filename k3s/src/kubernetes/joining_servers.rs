@@ -19,8 +19,10 @@ use kube::runtime::{WatchStreamExt as _, reflector};
 use kube::{Api, Client};
 use serde_json::Value;
 
+use crate::K3sHost;
 use crate::kubernetes::api_error::{api_failure, is_transient};
-use crate::kubernetes::node_addresses::{WATCH_TIMEOUT_SECONDS, node_addresses, watch_client};
+use crate::kubernetes::client::watch_client;
+use crate::kubernetes::node_addresses::{WATCH_TIMEOUT_SECONDS, node_addresses};
 
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "smartup-joining-servers";
@@ -112,9 +114,10 @@ fn to_json(admissions: &Admissions) -> String {
 /// # Errors
 /// Fails if the kubeconfig is missing or invalid.
 pub async fn watch_joining_servers(
+    k3s: &K3sHost,
     kubeconfig: &Path,
-) -> Result<impl Stream<Item = BTreeMap<IpAddr, Timestamp>>> {
-    Ok(watch_admissions(watch_client(kubeconfig).await?))
+) -> Result<impl Stream<Item = BTreeMap<IpAddr, Timestamp>> + use<>> {
+    Ok(watch_admissions(watch_client(k3s, kubeconfig).await?))
 }
 
 fn watch_admissions(client: Client) -> impl Stream<Item = Admissions> {

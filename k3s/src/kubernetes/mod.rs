@@ -1,6 +1,5 @@
 //! Clients for the Kubernetes API, and operations on Nodes, Leases and other objects.
 
-pub(crate) mod addons;
 pub(crate) mod api;
 pub(crate) mod api_certificate;
 pub(crate) mod api_error;

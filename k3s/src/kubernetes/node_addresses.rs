@@ -7,13 +7,13 @@ use std::path::Path;
 use engine::{Context as _, Result};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::core::v1::Node;
+use kube::Api;
 use kube::api::ListParams;
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt as _, reflector};
-use kube::{Api, Client};
 
-use crate::kubernetes::client::client_config;
-use crate::kubernetes::connector::client_builder;
+use crate::K3sHost;
+use crate::kubernetes::client::watch_client;
 
 /// The number of seconds after which a Kubernetes watch restarts. A watch on a dead API server
 /// receives neither events nor an error.
@@ -32,9 +32,10 @@ const FLANNEL_ANNOTATIONS: [&str; 2] = [
 /// # Errors
 /// Fails if the kubeconfig is missing or invalid.
 pub async fn watch_node_addresses(
+    k3s: &K3sHost,
     kubeconfig: &Path,
-) -> Result<impl Stream<Item = BTreeSet<IpAddr>>> {
-    let client = watch_client(kubeconfig).await?;
+) -> Result<impl Stream<Item = BTreeSet<IpAddr>> + use<>> {
+    let client = watch_client(k3s, kubeconfig).await?;
     let (nodes, writer) = reflector::store::<Node>();
     let config = watcher::Config::default().timeout(WATCH_TIMEOUT_SECONDS);
     let watch = watcher::watcher(Api::<Node>::all(client), config)
@@ -58,20 +59,11 @@ pub async fn watch_node_addresses(
 ///
 /// # Errors
 /// Fails if the kubeconfig cannot be used, or if the API is unavailable.
-pub async fn list_node_addresses(kubeconfig: &Path) -> Result<Vec<Vec<IpAddr>>> {
-    let api = Api::<Node>::all(crate::api_client(kubeconfig, None).await?);
+pub async fn list_node_addresses(k3s: &K3sHost, kubeconfig: &Path) -> Result<Vec<Vec<IpAddr>>> {
+    let api = Api::<Node>::all(crate::api_client(k3s, kubeconfig, None).await?);
     let nodes = api.list(&ListParams::default()).await;
     let nodes = nodes.context("cannot list the nodes")?;
     Ok(nodes.items.iter().map(node_addresses).collect())
-}
-
-/// Returns a client without the short read timeout of [`crate::api_client`], which would end a
-/// watch.
-pub(crate) async fn watch_client(kubeconfig: &Path) -> Result<Client> {
-    let mut config = client_config(kubeconfig).await?;
-    config.proxy_url = None;
-    let builder = client_builder(config).context(format!("cannot use {}", kubeconfig.display()))?;
-    Ok(builder.build())
 }
 
 /// Removes the labels, the spec, the managed fields and all status fields except the addresses from

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use engine::{Context as _, Result};
+use engine::{Context as _, Machine, Result};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use kube::Config;
@@ -12,7 +12,7 @@ use reqwest::{Client, StatusCode};
 use serde_json::json;
 
 use crate::http_client;
-use crate::kubernetes::client::client_config;
+use crate::kubernetes::connector::parse_kubeconfig;
 
 /// The maximum number of idle connections that a persistent API probe keeps open: one for each
 /// concurrent health check.
@@ -32,9 +32,13 @@ impl ApiProbe {
     ///
     /// # Errors
     /// Fails if the kubeconfig is missing or invalid.
-    pub async fn new(kubeconfig: &Path, base: String, timeout: Duration) -> Result<Self> {
-        Self::from_config(&client_config(kubeconfig).await?, base, timeout, 0)
-            .context(format!("cannot use {}", kubeconfig.display()))
+    pub async fn new(
+        machine: &Machine,
+        kubeconfig: &Path,
+        base: String,
+        timeout: Duration,
+    ) -> Result<Self> {
+        Self::load(machine, kubeconfig, base, timeout, 0).await
     }
 
     /// Returns a probe like [`Self::new`] that keeps up to two connections open. Such a probe needs
@@ -42,10 +46,27 @@ impl ApiProbe {
     ///
     /// # Errors
     /// Fails if the kubeconfig is missing or invalid.
-    pub async fn persistent(kubeconfig: &Path, base: String, timeout: Duration) -> Result<Self> {
-        let config = client_config(kubeconfig).await?;
-        Self::from_config(&config, base, timeout, PERSISTENT_CONNECTIONS)
-            .context(format!("cannot use {}", kubeconfig.display()))
+    pub async fn persistent(
+        machine: &Machine,
+        kubeconfig: &Path,
+        base: String,
+        timeout: Duration,
+    ) -> Result<Self> {
+        Self::load(machine, kubeconfig, base, timeout, PERSISTENT_CONNECTIONS).await
+    }
+
+    async fn load(
+        machine: &Machine,
+        kubeconfig: &Path,
+        base: String,
+        timeout: Duration,
+        idle_connections: usize,
+    ) -> Result<Self> {
+        let context = format!("cannot use {}", kubeconfig.display());
+        let text = machine.fs.read_to_string(kubeconfig).context(&context)?;
+        let config = parse_kubeconfig(&text).await.context(&context)?;
+
+        Self::from_config(&config, base, timeout, idle_connections).context(&context)
     }
 
     fn from_config(

@@ -24,6 +24,10 @@ pub(crate) struct NameResolver(Arc<OnceCell<TokioResolver>>);
 impl NameResolver {
     /// Returns all addresses of `name`. The port is 0, which an HTTP connector replaces.
     pub(crate) async fn lookup(&self, name: &str) -> Result<std::vec::IntoIter<SocketAddr>> {
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the resolver is part of the real network"
+        )]
         let hosts = std::fs::read_to_string(HOSTS).unwrap_or_default();
         let mut addresses = addresses_in_hosts(&hosts, name);
         if addresses.is_empty() {

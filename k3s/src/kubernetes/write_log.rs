@@ -1,12 +1,12 @@
 //! Logs the write requests of a Kubernetes client.
 
 use std::task::{Context, Poll};
-use std::time::Instant;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use kube::client::{Body, ClientBuilder, DynBody};
+use tokio::time::Instant;
 use tower::layer::layer_fn;
 use tower::util::BoxService;
 use tower::{BoxError, Service};

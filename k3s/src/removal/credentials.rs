@@ -7,13 +7,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use cluster::{JoinToken, Role};
-use engine::{
-    Context as _, Host, Result, UndoneChange, remove_file, remove_tree, write_atomically,
-};
+use engine::{Context as _, FileSystem, Host, Result, UndoneChange};
 
 use crate::config::drop_in_directory;
 use crate::removal::remove::stop_workloads;
-use crate::{AGENT_TOKEN, DropIn, EnvFile, Installation, effective_settings, paths};
+use crate::{AGENT_TOKEN, DropIn, EnvFile, Installation, K3sHost, effective_settings, paths};
 
 /// The locations of config files that can contain a k3s token, as pairs of a directory and a name
 /// prefix of its entries.
@@ -34,29 +32,46 @@ const KEPT: [&str; 3] = ["images", "manifests", "static"];
 /// `token`.
 const MIN_UNIQUE_LENGTH: usize = 8;
 
-/// Returns the passwords of the tokens that this host uses or stores. Unreadable sources are
-/// skipped, so that a host with a broken configuration can still be removed.
-pub fn known_tokens(role: Role) -> BTreeSet<String> {
-    let read = |path: PathBuf| std::fs::read_to_string(path).ok();
-    let mut found = Vec::from([paths::node_token(), paths::agent_token()].map(read));
+/// Returns the passwords of the tokens that this host uses or stores. Invalid settings are skipped,
+/// so that a host with a broken configuration can still be removed.
+///
+/// # Errors
+/// Fails if a token file of k3s or the environment file exists but is unreadable.
+pub fn known_tokens(k3s: &K3sHost, role: Role) -> Result<BTreeSet<String>> {
+    let mut found = vec![
+        k3s.fs.read_text(paths::node_token(k3s))?,
+        k3s.fs.read_text(paths::agent_token(k3s))?,
+    ];
+
     // The environment file can contain a token that a config file overrides.
-    let env = EnvFile::parse(&read(paths::env(role)).unwrap_or_default());
+    let env = EnvFile::parse(&k3s.fs.read_text(paths::env(role))?.unwrap_or_default());
     found.extend(["K3S_TOKEN", AGENT_TOKEN].map(|name| env.get(name)));
-    if let Ok(settings) = effective_settings(role) {
-        found.push(settings.token().ok().flatten());
-        found.push(settings.agent_token().ok().flatten());
+
+    let configured = effective_settings(k3s, role).map_or_else(
+        |e| vec![Err(e)],
+        |all| vec![all.token(k3s), all.agent_token(k3s)],
+    );
+    for token in configured {
+        match token {
+            Ok(token) => found.push(token),
+            Err(e) => tracing::warn!(
+                "the k3s configuration may contain another token: {}",
+                e.chain()
+            ),
+        }
     }
+
     let tokens = found.into_iter().flatten();
     let tokens = tokens.filter_map(|text| JoinToken::parse(&text).ok());
-    tokens.map(|token| token.password().to_owned()).collect()
+    Ok(tokens.map(|token| token.password().to_owned()).collect())
 }
 
 /// Stops and disables every k3s unit on this host.
 ///
 /// # Errors
 /// Fails if systemd cannot stop or disable a unit.
-pub async fn stop_all_units(host: &Host) -> Result<()> {
-    for unit in &paths::known_units() {
+pub async fn stop_all_units(k3s: &K3sHost, host: &Host) -> Result<()> {
+    for unit in &paths::known_units(k3s) {
         let state = host.systemd.unit_state(unit).await?;
         if state.is_enabled() && state.file != "static" {
             host.systemd.disable_unit(unit).await?;
@@ -73,24 +88,31 @@ pub async fn stop_all_units(host: &Host) -> Result<()> {
 ///
 /// # Errors
 /// Fails if a pod cannot be stopped or a file cannot be changed.
-pub async fn erase_credentials(host: &Host, tokens: &BTreeSet<String>) -> Result<UndoneChange> {
-    stop_workloads().await?;
-    if let Some(k3s) = Installation::current() {
-        erase_from_installation(host, &k3s, tokens).await?;
+pub async fn erase_credentials(
+    k3s: &K3sHost,
+    host: &Host,
+    tokens: &BTreeSet<String>,
+) -> Result<UndoneChange> {
+    stop_workloads(k3s).await?;
+    if let Some(installation) = k3s.installation() {
+        erase_from_installation(host, &installation, tokens).await?;
     }
     let mut obsolete = vec![PathBuf::from(paths::KUBECONFIG), "/etc/rancher/node".into()];
     for directory in ["server", "agent"] {
-        let entries = entries_of(&paths::data().join(directory))?.into_iter();
+        let entries = host
+            .fs
+            .entries(paths::data(k3s).join(directory))?
+            .into_iter();
         obsolete.extend(entries.filter(|path| !KEPT.iter().any(|name| path.ends_with(name))));
     }
     for path in obsolete {
-        remove_tree(&path)?;
+        host.fs.remove_tree(&path)?;
     }
     for (directory, prefix) in CONFIG_LOCATIONS {
-        for path in entries_of(Path::new(directory))? {
+        for path in host.fs.entries(Path::new(directory))? {
             let name = path.file_name().unwrap_or_default();
             if name.to_string_lossy().starts_with(prefix) {
-                redact_tree(&path, tokens)?;
+                redact_tree(&host.fs, &path, tokens)?;
             }
         }
     }
@@ -107,11 +129,13 @@ async fn erase_from_installation(
     tokens: &BTreeSet<String>,
 ) -> Result<()> {
     // The drop-in can hide a token file of the administrator.
-    remove_file(&k3s.drop_in(DropIn::Kept))?;
-    let settings = k3s.settings().unwrap_or_default();
+    host.fs.remove_file(k3s.drop_in(DropIn::Kept))?;
+    let settings = k3s.settings(host).unwrap_or_default();
     let path_of = |key: &str| settings.value(key).map(|path| Path::new("/").join(path));
-    if let Some(kubeconfig) = path_of("write-kubeconfig").filter(|path| path.is_file()) {
-        remove_file(&kubeconfig)?;
+    if let Some(kubeconfig) = path_of("write-kubeconfig")
+        && host.fs.is_file(&kubeconfig)?
+    {
+        host.fs.remove_file(&kubeconfig)?;
     }
     let unit = host.systemd.unit_state(&k3s.unit).await?;
     let mut files = vec![k3s.config_file.clone(), drop_in_directory(&k3s.config_file)];
@@ -119,36 +143,31 @@ async fn erase_from_installation(
     files.extend(unit.fragment.into_iter().chain(unit.drop_ins));
     files.extend(path_of("token-file"));
     files.extend(path_of("agent-token-file"));
-    let mut existing = files.iter().filter(|path| path.exists());
-    existing.try_for_each(|path| redact_tree(path, tokens))
-}
 
-/// Returns the entries of `directory`, or nothing if the directory does not exist.
-fn entries_of(directory: &Path) -> Result<Vec<PathBuf>> {
-    if !directory.is_dir() {
-        return Ok(Vec::new());
+    for path in files {
+        if host.fs.exists(&path)? {
+            redact_tree(&host.fs, &path, tokens)?;
+        }
     }
-    let entries = std::fs::read_dir(directory)
-        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-    entries.context(format!("cannot read {}", directory.display()))
+    Ok(())
 }
 
-fn redact_tree(path: &Path, tokens: &BTreeSet<String>) -> Result<()> {
+fn redact_tree(fs: &FileSystem, path: &Path, tokens: &BTreeSet<String>) -> Result<()> {
     let context = || format!("cannot read {}", path.display());
-    let metadata = path.symlink_metadata().context(context())?;
+    let metadata = fs.symlink_metadata(path).context(context())?;
     if metadata.is_dir() {
-        let entries = entries_of(path)?;
+        let entries = fs.entries(path)?;
         return entries
             .iter()
-            .try_for_each(|entry| redact_tree(entry, tokens));
+            .try_for_each(|entry| redact_tree(fs, entry, tokens));
     }
     if metadata.is_file()
-        && let Ok(text) = String::from_utf8(std::fs::read(path).context(context())?)
+        && let Ok(text) = String::from_utf8(fs.read(path).context(context())?)
         && let redacted = redact(&text, tokens)
         && redacted != text
     {
         let mode = metadata.permissions().mode() & 0o7777;
-        write_atomically(path, redacted.as_bytes(), mode)?;
+        fs.write_atomically(path, redacted.as_bytes(), mode)?;
     }
     Ok(())
 }

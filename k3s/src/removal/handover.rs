@@ -4,24 +4,24 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use cluster::{JoinToken, Role};
-use engine::{
-    Host, ProbeResult, Result, Step as _, StepState, UndoneChange, read_optional, write_atomically,
-};
+use cluster::{JoinToken, NodeName, Role};
+use engine::{Host, Machine, ProbeResult, Result, Step as _, StepState, UndoneChange};
 
+use crate::etcd::local_member::may_stop_unit;
 use crate::service::ready::ApiStep;
 use crate::service::startup_watch::StartupWatch;
 use crate::settings::kept_settings::is_same_token;
-use crate::{AGENT_TOKEN, DropIn, EnvFile, Installation, Origin, SettingSources, paths};
+use crate::{AGENT_TOKEN, DropIn, EnvFile, Installation, K3sHost, Origin, SettingSources, paths};
 
 /// The k3s settings whose removal requires no restart. A name from `tls-san` stays in the
-/// certificate, and k3s uses etcd whenever etcd data exists.
-const KEYS_WITHOUT_RESTART: [&str; 2] = ["tls-san", "cluster-init"];
+/// certificate, k3s uses etcd whenever etcd data exists, and the node must keep its name.
+const KEYS_WITHOUT_RESTART: [&str; 3] = ["tls-san", "cluster-init", "node-name"];
 
 /// The state of an existing k3s before `smartup reset` reverts smartup's changes. The state is used
 /// to keep k3s working afterwards.
 pub struct Handover {
-    k3s: Arc<Installation>,
+    k3s: K3sHost,
+    installation: Arc<Installation>,
     /// The sources of the k3s settings before the reset. `None` if the settings are unreadable.
     sources: Option<SettingSources>,
     /// The environment file of the managed k3s unit before the reset. `None` on an adopted host, or
@@ -34,27 +34,48 @@ impl Handover {
     ///
     /// # Errors
     /// Fails if the environment file of a managed unit is unreadable.
-    pub fn prepare() -> Result<Option<Self>> {
-        let Some(k3s) = Installation::current().filter(|k3s| paths::ca(k3s.role).exists()) else {
+    pub fn prepare(k3s: &K3sHost) -> Result<Option<Self>> {
+        let Some(installation) = k3s.installation() else {
             return Ok(None);
         };
+        if !k3s.fs.exists(paths::ca(k3s, installation.role))? {
+            return Ok(None);
+        }
+
         Ok(Some(Self {
-            sources: k3s.sources().ok(),
-            env: managed_env(&k3s)?,
-            k3s,
+            k3s: k3s.clone(),
+            sources: installation.sources(k3s).ok(),
+            env: managed_env(k3s, &installation)?,
+            installation,
         }))
     }
 
-    /// Returns the paths of the k3s binaries that a reset must keep, because an older k3s must not
-    /// run on newer data.
+    /// Returns the files that a reset must keep: the k3s binaries, because an older k3s must not
+    /// run on newer data, and the pinned node name if k3s could otherwise register a second Node.
     pub fn kept_files(&self) -> Vec<PathBuf> {
-        vec![paths::binary(), self.k3s.binary.clone()]
+        let mut files = vec![paths::binary(&self.k3s), self.installation.binary.clone()];
+        if self.name_without_drop_ins() != self.k3s.node_name().ok() {
+            files.push(self.installation.drop_in(DropIn::Name));
+        }
+        files
+    }
+
+    /// Returns the node name that k3s would use without smartup's drop-ins, if that name is known.
+    fn name_without_drop_ins(&self) -> Option<NodeName> {
+        let sources = (self.sources.clone()?)
+            .without(&self.installation.drop_in(DropIn::Name))
+            .without(&self.installation.drop_in(DropIn::Config));
+
+        match sources.evaluate().ok()?.value("node-name") {
+            Some(name) => name.parse().ok(),
+            None => self.k3s.hostname().parse().ok(),
+        }
     }
 
     /// Returns the k3s unit of an adopted host, which a reset must not stop or disable. Returns
     /// `None` on a managed host.
     pub fn kept_unit(&self) -> Option<String> {
-        (self.k3s.origin == Origin::Adopted).then(|| self.k3s.unit.clone())
+        (self.installation.origin == Origin::Adopted).then(|| self.installation.unit.clone())
     }
 
     /// Keeps the current tokens and the encryption setting in effect. Call this method after the
@@ -63,16 +84,20 @@ impl Handover {
     /// # Errors
     /// Fails if the environment file cannot be read or written.
     pub fn keep_settings(&self) -> Result<Option<UndoneChange>> {
-        let mut path = self.k3s.drop_in(DropIn::Kept);
-        if let (Some(current), Some(restored)) = (&self.env, managed_env(&self.k3s)?) {
+        let mut path = self.installation.drop_in(DropIn::Kept);
+        if let (Some(current), Some(restored)) =
+            (&self.env, managed_env(&self.k3s, &self.installation)?)
+        {
             let text = with_current_settings(restored.clone(), current);
             if text == restored.text() {
                 return Ok(None);
             }
-            path = paths::env(self.k3s.role);
-            write_atomically(&path, text.as_bytes(), 0o600)?;
+            path = paths::env(self.installation.role);
+            self.k3s
+                .fs
+                .write_atomically(&path, text.as_bytes(), 0o600)?;
         }
-        Ok(path.exists().then(|| {
+        Ok(self.k3s.fs.exists(&path)?.then(|| {
             UndoneChange::left_in_place(format!(
                 "the current tokens and encryption setting in {} (required by k3s)",
                 path.display()
@@ -81,14 +106,14 @@ impl Handover {
     }
 
     /// Restarts a running adopted k3s if its settings have changed, and waits until k3s is healthy.
-    /// Skips and reports a restart that would cost etcd its quorum. Call this method after systemd
+    /// Skips and reports a restart that could cost etcd its quorum. Call this method after systemd
     /// has loaded the restored unit.
     ///
     /// # Errors
     /// Fails if the restored settings are invalid, or if k3s does not become healthy.
     pub async fn restart_if_changed(&self, host: &Host) -> Result<Option<UndoneChange>> {
-        let unit = &self.k3s.unit;
-        if self.k3s.origin == Origin::Managed || !host.systemd.is_running(unit).await? {
+        let unit = &self.installation.unit;
+        if self.installation.origin == Origin::Managed || !host.systemd.is_running(unit).await? {
             return Ok(None);
         }
         let Some(command) = host.systemd.unit_command(unit).await? else {
@@ -96,15 +121,13 @@ impl Handover {
         };
         let restored = Installation {
             command,
-            ..Installation::clone(&self.k3s)
+            ..Installation::clone(&self.installation)
         };
-        if !needs_restart(self.sources.as_ref(), &restored.sources()?)? {
+        if !needs_restart(self.sources.as_ref(), &restored.sources(host)?)? {
             return Ok(None);
         }
         // The reset of a cluster continues after a server has failed.
-        if let Ok(members) = crate::etcd::client::etcd_members().await
-            && let Err(refusal) = crate::Quorum::of(&members).may_stop(unit, true)
-        {
+        if let Err(refusal) = self.check_quorum(host).await {
             return Ok(Some(UndoneChange::left_in_place(format!(
                 "the settings of the running k3s, until you restart {unit} ({})",
                 refusal.chain()
@@ -114,6 +137,13 @@ impl Handover {
         Ok(Some(UndoneChange::reverted(format!(
             "unit {unit} restarted with its original settings"
         ))))
+    }
+
+    async fn check_quorum(&self, host: &Host) -> Result<()> {
+        if self.installation.role == Role::Server {
+            may_stop_unit(&self.k3s, host, &self.installation.unit, None).await?;
+        }
+        Ok(())
     }
 
     /// Restarts k3s unless k3s is healthy, and waits until k3s is healthy.
@@ -128,7 +158,7 @@ impl Handover {
     }
 
     async fn restart(&self, host: &Host) -> Result<()> {
-        let (systemd, unit) = (&host.systemd, self.k3s.unit.as_str());
+        let (systemd, unit) = (&host.systemd, self.installation.unit.as_str());
         let step = format!("unit {unit}");
         systemd.reset_failed(unit).await?;
         systemd.restart_unit(unit).await?;
@@ -144,7 +174,7 @@ impl Handover {
             })
         })
         .await?;
-        StartupWatch::new(host, self.k3s.role)
+        StartupWatch::new(&self.k3s, host, self.installation.role)
             .wait_for(&step, "k3s to become ready", async || {
                 self.health(host).await
             })
@@ -153,14 +183,17 @@ impl Handover {
 
     /// Checks that the k3s unit is active and, on a server, that the local API is ready.
     async fn health(&self, host: &Host) -> Result<ProbeResult<()>> {
-        let state = host.systemd.active_state(&self.k3s.unit).await?;
+        let state = host.systemd.active_state(&self.installation.unit).await?;
         let own_api = ApiStep {
+            k3s: self.k3s.clone(),
             through: None,
             after_outage: false,
         };
         Ok(if state != "active" {
             ProbeResult::still_missing(format!("the unit is {state}"))
-        } else if self.k3s.role == Role::Server && own_api.check(host).await? != StepState::InSync {
+        } else if self.installation.role == Role::Server
+            && own_api.check(host).await? != StepState::InSync
+        {
             ProbeResult::still_missing("the API on this host is not ready")
         } else {
             ProbeResult::Done(())
@@ -170,11 +203,11 @@ impl Handover {
 
 /// Reads the environment file of a managed k3s unit. Returns `None` on an adopted host, or if the
 /// file does not exist.
-fn managed_env(k3s: &Installation) -> Result<Option<EnvFile>> {
+fn managed_env(machine: &Machine, k3s: &Installation) -> Result<Option<EnvFile>> {
     if k3s.origin == Origin::Adopted {
         return Ok(None);
     }
-    let file = read_optional(&paths::env(k3s.role))?;
+    let file = machine.fs.read_optional(paths::env(k3s.role))?;
     Ok(file.map(|file| EnvFile::parse(&String::from_utf8_lossy(&file.content))))
 }
 

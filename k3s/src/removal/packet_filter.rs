@@ -1,9 +1,8 @@
 //! Removes the iptables rules of k3s.
 
-use std::io::Write as _;
 use std::time::Duration;
 
-use engine::{CommandOutput, Context as _, Error, Result, run_command};
+use engine::{CommandOutput, Error, Machine, Result};
 
 /// The name prefixes of the chains that kube-proxy, the CNI plugins and flannel create.
 const CHAIN_PREFIXES: [&str; 3] = ["KUBE-", "CNI-", "FLANNEL-"];
@@ -18,26 +17,40 @@ const IPTABLES_TIMEOUT: Duration = Duration::from_secs(30);
 /// the same rules concurrently.
 const MAX_ATTEMPTS: usize = 3;
 
+/// The input file for `iptables-restore`.
+const REMOVAL_FILE: &str = "/run/smartup-iptables-removal";
+
+/// The errors of `iptables-save` on a kernel without IPv6 or without the backend of the command.
+/// k3s cannot have created rules in that case.
+const UNSUPPORTED: [&str; 3] = [
+    "not supported",
+    "need to insmod",
+    "generation id: Invalid argument",
+];
+
 /// Removes the iptables chains of k3s and all rules that jump to these chains. Keeps all other
 /// rules, including rules that another process adds concurrently.
 ///
 /// # Errors
 /// Fails if the rules cannot be removed.
-pub(crate) async fn remove_rules() -> Result<()> {
+pub(crate) async fn remove_rules(machine: &Machine) -> Result<()> {
     for (save, restore) in [
         ("iptables-save", "iptables-restore"),
         ("ip6tables-save", "ip6tables-restore"),
     ] {
-        if which::which(save).is_err() {
+        if machine.which(save).is_none() {
             continue;
         }
         let mut failures = 0;
-        while let Some(out) = try_to_remove(save, restore).await? {
+        while let Some(out) = try_to_remove(machine, save, restore).await? {
             failures += 1;
             if failures == MAX_ATTEMPTS {
                 return Err(Error::failed(format!(
                     "cannot remove the iptables rules of k3s: {}",
                     out.last_lines(2)
+                ))
+                .hint(format!(
+                    "check that `{save}` works, and run the same command again"
                 )));
             }
         }
@@ -45,19 +58,31 @@ pub(crate) async fn remove_rules() -> Result<()> {
     Ok(())
 }
 
-/// Makes one attempt to remove the rules of k3s. Returns the output of the `restore` command if
-/// that command failed, and otherwise `None`.
-async fn try_to_remove(save: &str, restore: &str) -> Result<Option<CommandOutput>> {
-    let all = run_command(save, &[] as &[&str], IPTABLES_TIMEOUT).await?;
+/// Makes one attempt to remove the rules of k3s. Returns the output of the failed command, if any.
+async fn try_to_remove(
+    machine: &Machine,
+    save: &str,
+    restore: &str,
+) -> Result<Option<CommandOutput>> {
+    let all = machine.run(save, &[] as &[&str], IPTABLES_TIMEOUT).await?;
+    if !all.success() {
+        let is_unsupported = UNSUPPORTED.iter().any(|text| all.stderr.contains(text));
+        return Ok((!is_unsupported).then_some(all));
+    }
+
     let removal = removal_of_k3s(&all.stdout);
-    if !all.success() || removal.is_empty() {
+    if removal.is_empty() {
         return Ok(None);
     }
-    let mut file = tempfile::NamedTempFile::new().context("cannot create a temporary file")?;
-    file.write_all(removal.as_bytes())
-        .context("cannot write a temporary file")?;
-    let path = file.path().to_string_lossy();
-    let out = run_command(restore, &["--noflush", &path], IPTABLES_TIMEOUT).await?;
+
+    machine
+        .fs
+        .write_atomically(REMOVAL_FILE, removal.as_bytes(), 0o600)?;
+    let out = machine
+        .run(restore, &["--noflush", REMOVAL_FILE], IPTABLES_TIMEOUT)
+        .await?;
+    machine.fs.remove_file(REMOVAL_FILE)?;
+
     Ok((!out.success()).then_some(out))
 }
 

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use cluster::NodeService;
 use cluster::json::lenient;
-use engine::{UndoneChange, run_command};
+use engine::{Machine, Result, UndoneChange};
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::{ClusterNetwork, paths};
+use crate::{ClusterNetwork, K3sHost, paths};
 
 /// The path of the config file that k3s generates for flannel, relative to the data directory.
 const FLANNEL_CONFIG: &str = "agent/etc/flannel/net-conf.json";
@@ -74,9 +74,17 @@ struct FlannelBackend {
 impl PodRoutes {
     /// Determines the networks in which the CNI plugin creates routes, which requires that the k3s
     /// data still exists. If `network` is `None`, only the routes of flannel are recognized.
-    pub fn of(network: Option<ClusterNetwork>) -> Self {
-        let config = std::fs::read(paths::data().join(FLANNEL_CONFIG)).unwrap_or_default();
-        Self::new(&config, network)
+    ///
+    /// # Errors
+    /// Fails if the flannel config exists but is unreadable.
+    pub fn of(k3s: &K3sHost, network: Option<ClusterNetwork>) -> Result<Self> {
+        let config = k3s
+            .fs
+            .read_optional(paths::data(k3s).join(FLANNEL_CONFIG))?;
+        Ok(Self::new(
+            &config.map_or_else(Vec::new, |file| file.content),
+            network,
+        ))
     }
 
     fn new(flannel_config: &[u8], network: Option<ClusterNetwork>) -> Self {
@@ -103,17 +111,17 @@ impl PodRoutes {
     /// Deletes the routes that the CNI plugin created on this host. k3s and its pods must be
     /// stopped. Logs a warning for a route that cannot be deleted. Returns `None` if no route was
     /// deleted.
-    pub async fn remove(&self) -> Option<UndoneChange> {
+    pub async fn remove(&self, machine: &Machine) -> Option<UndoneChange> {
         if self.host_gateway.is_empty() && self.external.is_empty() {
             return None;
         }
         let mut removed = false;
         for family in ["-4", "-6"] {
-            let listing = run_ip(&["-j", "-N", family, "route", "show"]).await;
+            let listing = run_ip(machine, &["-j", "-N", family, "route", "show"]).await;
             for (destination, protocol) in self.select(&listing.unwrap_or_default()) {
                 let destination = destination.to_string();
                 let args = ["route", "del", &destination, "proto", &protocol];
-                removed |= run_ip(&args).await.is_some();
+                removed |= run_ip(machine, &args).await.is_some();
             }
         }
         removed.then(|| UndoneChange::reverted("removed the routes to the pod network"))
@@ -143,8 +151,8 @@ impl PodRoutes {
 }
 
 /// Returns the output of `ip`. Logs a warning and returns `None` after a failure.
-async fn run_ip(args: &[&str]) -> Option<String> {
-    let cause = match run_command("ip", args, IP_TIMEOUT).await {
+async fn run_ip(machine: &Machine, args: &[&str]) -> Option<String> {
+    let cause = match machine.run("ip", args, IP_TIMEOUT).await {
         Ok(output) if output.success() => return Some(output.stdout),
         Ok(output) => output.last_lines(1),
         Err(error) => error.chain(),

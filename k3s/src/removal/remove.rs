@@ -1,19 +1,21 @@
 //! Removes the pods, network configuration and data that k3s created on a host.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster::json::{lenient, lenient_list, read_or_default};
-use engine::platform::detach_mount;
-use engine::{Context as _, Host, Result, UndoneChange, remove_tree, run_command};
-use rustix::process::{Pid, Signal, kill_process};
-use serde::Deserialize;
+use engine::{Context as _, Error, FileSystem, Host, Machine, Result, UndoRecord, UndoneChange};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
+use crate::K3sHost;
 use crate::paths::{self, KUBELET};
 use crate::removal::packet_filter::remove_rules;
+
+/// The time that the processes of the pods have to exit after SIGKILL.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Directories below which k3s and its pods create mounts, in addition to the data directory.
 const MOUNTS: [&str; 3] = ["/run/k3s", KUBELET, "/run/flannel"];
@@ -34,20 +36,88 @@ const LINKS: [&str; 6] = [
     "kube-ipvs0",
 ];
 
-/// The journal data that describes the k3s directories before the setup. `kubelet` and `present`
-/// list the contents of the kubelet directory and the data directory. `absent` lists the paths that
-/// did not exist.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct SetupRecord {
-    #[serde(deserialize_with = "lenient_list")]
-    kubelet: Vec<String>,
-    #[serde(deserialize_with = "lenient_list")]
-    absent: Vec<String>,
-    #[serde(deserialize_with = "lenient")]
-    data_dir: Option<String>,
-    #[serde(deserialize_with = "lenient")]
-    present: Option<Vec<serde_json::Value>>,
+/// The journal data that describes the k3s directories before the setup. Every field is required,
+/// because a reset deletes the entries that the record does not list.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SetupRecord {
+    /// The names of the entries in the kubelet directory.
+    kubelet: Vec<PathBuf>,
+    /// The paths that did not exist.
+    absent: Vec<PathBuf>,
+    /// The data directory. A later change to the k3s settings does not affect a reset.
+    data_dir: PathBuf,
+    /// The [`directory_leaves`] of the data directory.
+    present: BTreeSet<PathBuf>,
+}
+
+impl SetupRecord {
+    /// Inspects the host before the first start of k3s, which creates the paths in `created`.
+    pub(crate) fn observe(k3s: &K3sHost, created: &[&str]) -> Result<Self> {
+        let data_dir = paths::data(k3s);
+        let custom = Some(data_dir.as_path()).filter(|dir| *dir != Path::new(paths::DEFAULT_DATA));
+
+        let mut absent = Vec::new();
+        for path in custom.into_iter().chain(created.iter().map(Path::new)) {
+            if !k3s.fs.exists(path)? {
+                absent.push(path.to_owned());
+            }
+        }
+
+        let kubelet = k3s.fs.entries(KUBELET)?;
+        let names = kubelet.iter().filter_map(|path| path.file_name());
+        Ok(Self {
+            kubelet: names.map(PathBuf::from).collect(),
+            absent,
+            present: directory_leaves(&k3s.fs, &data_dir)?.into_iter().collect(),
+            data_dir,
+        })
+    }
+
+    /// Returns the journal record that [`undo_k3s`] reverts.
+    pub(crate) fn to_undo(&self) -> Result<UndoRecord> {
+        Ok(UndoRecord::Other {
+            component: "k3s".into(),
+            data: serde_json::to_value(self).context("cannot record the k3s directories")?,
+        })
+    }
+
+    fn parse(data: &serde_json::Value) -> Result<Self> {
+        Self::deserialize(data).map_err(|e| {
+            Error::failed(format!(
+                "cannot determine which k3s files to keep: the journal in {} has an invalid k3s \
+                 record",
+                Host::STATE
+            ))
+            .because(e)
+            .hint("run the command with the smartup version that set up this host")
+        })
+    }
+
+    /// Returns the paths that were added since the setup, in the order of their deletion.
+    fn added_paths(self, fs: &FileSystem) -> Result<Vec<PathBuf>> {
+        let mut paths = fs.entries(KUBELET)?;
+        paths.retain(|path| !self.kubelet.iter().any(|name| path.ends_with(name)));
+
+        if self.absent.contains(&self.data_dir) {
+            // If a user has replaced the directory with a symlink to another disk, the cluster's
+            // keys must be deleted from the target.
+            paths.extend(DIRECTORIES.map(|directory| self.data_dir.join(directory)));
+        } else {
+            // The directory can contain images for an air-gapped host, for example.
+            paths.extend(added_since(fs, &self.data_dir, &self.present)?);
+        }
+
+        paths.extend(self.absent);
+        Ok(paths)
+    }
+}
+
+/// Checks that [`undo_k3s`] accepts the journal record `data`.
+///
+/// # Errors
+/// Fails if a field is missing or invalid.
+pub fn check_k3s_record(data: &serde_json::Value) -> Result<()> {
+    SetupRecord::parse(data).map(drop)
 }
 
 /// Removes the pods, mounts, network interfaces and iptables rules of k3s from this host. Then
@@ -56,41 +126,22 @@ struct SetupRecord {
 ///
 /// # Errors
 /// Fails if any of these resources cannot be removed.
-pub async fn undo_k3s(host: &Host, data: &serde_json::Value) -> Result<UndoneChange> {
+pub async fn undo_k3s(
+    k3s: &K3sHost,
+    host: &Host,
+    data: &serde_json::Value,
+) -> Result<UndoneChange> {
+    let record = SetupRecord::parse(data)?;
+
     host.report_waiting("undo", "stopping the pods and deleting the k3s data");
-    stop_workloads().await?;
-    let record: SetupRecord = read_or_default(data);
-    let mut paths: Vec<PathBuf> = fs::read_dir(KUBELET)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter(|e| !record.kubelet.iter().any(|k| e.file_name() == k.as_str()))
-        .map(|e| e.path())
-        .collect();
-    let absent = record.absent;
-    // The lists describe the recorded directory, even if the k3s settings have changed since.
-    let data_dir = record.data_dir.as_deref().unwrap_or(paths::DEFAULT_DATA);
-    // A data directory that existed before the setup, for example with images for an air-gapped
-    // host, is restored to its earlier contents. If a user has since replaced the directory with a
-    // symlink to another disk, the cluster's keys must be deleted from the target.
-    let existed = !absent.iter().any(|path| path == data_dir);
-    if let Some(present) = record.present.filter(|_| existed) {
-        let present: BTreeSet<PathBuf> = present
-            .iter()
-            .filter_map(serde_json::Value::as_str)
-            .map(PathBuf::from)
-            .collect();
-        paths.extend(added_since(Path::new(data_dir), &present)?);
-    } else if Path::new(data_dir).is_symlink() {
-        paths.extend(DIRECTORIES.map(|directory| Path::new(data_dir).join(directory)));
-    }
-    // Delete these directories after their contents, because a directory may be a symlink by now.
-    paths.extend(absent.into_iter().map(PathBuf::from));
+    stop_workloads(k3s).await?;
+
     let mut removed = 0;
-    for path in paths {
-        removed += usize::from(remove_tree(&path)?);
+    for path in record.added_paths(&host.fs)? {
+        removed += usize::from(host.fs.remove_tree(&path)?);
     }
-    clear_imported_images()?;
+    clear_imported_images(k3s)?;
+
     Ok(if removed == 0 {
         UndoneChange::already_gone("k3s pods and data")
     } else {
@@ -102,19 +153,26 @@ pub async fn undo_k3s(host: &Host, data: &serde_json::Value) -> Result<UndoneCha
 
 /// Kills all k3s pods on this host, and removes their mounts, network interfaces and iptables
 /// rules.
-pub(crate) async fn stop_workloads() -> Result<()> {
-    kill_pods().await?;
-    unmount_all()?;
-    remove_links().await?;
-    remove_rules().await
+pub(crate) async fn stop_workloads(k3s: &K3sHost) -> Result<()> {
+    kill_pods(k3s).await?;
+    remove_docker_pods(k3s).await?;
+    unmount_all(k3s)?;
+    remove_links(k3s).await?;
+    remove_rules(k3s).await
 }
 
 /// Truncates the list of imported image archives, because the images have been deleted. The user
 /// creates the file, and k3s maintains the content.
-fn clear_imported_images() -> Result<()> {
-    let list = &paths::imported();
-    if fs::metadata(list).is_ok_and(|meta| meta.len() > 0) {
-        fs::write(list, "").context(format!("cannot truncate {}", list.display()))?;
+fn clear_imported_images(k3s: &K3sHost) -> Result<()> {
+    let list = &paths::imported(k3s);
+    if k3s
+        .fs
+        .read_optional(list)?
+        .is_some_and(|file| !file.content.is_empty())
+    {
+        k3s.fs
+            .write(list, "")
+            .context(format!("cannot truncate {}", list.display()))?;
     }
     Ok(())
 }
@@ -124,16 +182,16 @@ fn clear_imported_images() -> Result<()> {
 ///
 /// # Errors
 /// Fails if a directory cannot be read.
-pub(crate) fn directory_leaves(directory: &Path) -> Result<Vec<PathBuf>> {
-    // Follow symlinks here, because the directory itself may be a symlink to another disk.
-    let Ok(device) = fs::metadata(directory).map(|meta| meta.dev()) else {
-        return Ok(Vec::new());
-    };
+fn directory_leaves(fs: &FileSystem, directory: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for path in directory_entries(directory)? {
-        let below = if path.is_dir() && !path.is_symlink() && self::device_of(&path) == Some(device)
-        {
-            directory_leaves(&path)?
+    for path in fs.entries(directory)? {
+        let context = format!("cannot inspect {}", path.display());
+        // The directory itself may be a symlink to another disk.
+        let device = fs.metadata(directory).context(&context)?.dev();
+        let entry = fs.symlink_metadata(&path).context(&context)?;
+
+        let below = if entry.is_dir() && entry.dev() == device {
+            directory_leaves(fs, &path)?
         } else {
             Vec::new()
         };
@@ -148,14 +206,19 @@ pub(crate) fn directory_leaves(directory: &Path) -> Result<Vec<PathBuf>> {
 
 /// Returns the topmost paths that were added below `directory` since [`directory_leaves`] returned
 /// `present`.
-fn added_since(directory: &Path, present: &BTreeSet<PathBuf>) -> Result<Vec<PathBuf>> {
+fn added_since(
+    fs: &FileSystem,
+    directory: &Path,
+    present: &BTreeSet<PathBuf>,
+) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for path in directory_entries(directory)?
+    for path in fs
+        .entries(directory)?
         .into_iter()
         .filter(|path| !present.contains(path))
     {
         if present.iter().any(|leaf| leaf.starts_with(&path)) {
-            found.extend(added_since(&path, present)?);
+            found.extend(added_since(fs, &path, present)?);
         } else {
             found.push(path);
         }
@@ -163,56 +226,81 @@ fn added_since(directory: &Path, present: &BTreeSet<PathBuf>) -> Result<Vec<Path
     Ok(found)
 }
 
-fn device_of(path: &Path) -> Option<u64> {
-    fs::symlink_metadata(path).ok().map(|meta| meta.dev())
-}
-
-fn directory_entries(directory: &Path) -> Result<Vec<PathBuf>> {
-    let listed = fs::read_dir(directory)
-        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-    listed.context(format!("cannot list {}", directory.display()))
-}
-
-/// Kills the shims of the containerd of k3s and their descendants. Also removes the Docker
-/// containers that the kubelet created.
-async fn kill_pods() -> Result<()> {
-    for _ in 0..50 {
-        let pods = pod_processes(&list_processes());
-        if pods.is_empty() {
-            break;
+/// Kills the shims of the containerd of k3s and their descendants, and waits until the processes
+/// have exited.
+async fn kill_pods(machine: &Machine) -> Result<()> {
+    let started = Instant::now();
+    let mut killed = BTreeSet::new();
+    loop {
+        let processes = list_processes(&machine.fs)?;
+        for pid in pod_processes(&processes) {
+            machine
+                .kill_process(pid)
+                .context("cannot kill the pod processes")?;
+            killed.insert(pid);
         }
-        for pid in pods.into_iter().filter_map(Pid::from_raw) {
-            match kill_process(pid, Signal::KILL) {
-                Ok(()) | Err(rustix::io::Errno::SRCH) => {}
-                Err(e) => return Err(e).context("cannot kill the pod processes"),
-            }
+
+        // A process can outlive its shim. A zombie has no command line.
+        killed.retain(|pid| {
+            processes
+                .iter()
+                .any(|p| p.pid == *pid && !p.command.is_empty())
+        });
+        let Some(pid) = killed.first() else {
+            return Ok(());
+        };
+        if started.elapsed() > KILL_TIMEOUT {
+            return Err(Error::failed(format!(
+                "cannot stop the pods: process {pid} is still running {}s after SIGKILL",
+                KILL_TIMEOUT.as_secs()
+            ))
+            .hint(
+                "the process may be waiting for unreachable storage. Restore access to the \
+                 storage, and run the same command again",
+            ));
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    if which::which("docker").is_ok() && Path::new("/run/docker.sock").exists() {
-        let list = run_command(
-            "docker",
-            &["ps", "--all", "--quiet", "--filter", "name=^k8s_"],
-            Duration::from_secs(30),
-        )
+}
+
+/// Removes the Docker containers that the kubelet created.
+async fn remove_docker_pods(machine: &Machine) -> Result<()> {
+    if machine.which("docker").is_none() || !machine.fs.exists("/run/docker.sock")? {
+        return Ok(());
+    }
+
+    let args = ["ps", "--all", "--quiet", "--filter", "name=^k8s_"];
+    let mut output = machine
+        .run("docker", &args, Duration::from_secs(30))
         .await?;
-        let ids: Vec<&str> = list.stdout.split_whitespace().collect();
-        if !ids.is_empty() {
-            run_command(
-                "docker",
-                &[&["rm", "--force"], ids.as_slice()].concat(),
-                Duration::from_secs(120),
-            )
-            .await?;
-        }
+    // The socket outlives a stopped daemon.
+    if !output.success() && !machine.systemd.is_running("docker.service").await? {
+        return Ok(());
     }
-    Ok(())
+
+    let ids: Vec<&str> = output.stdout.split_whitespace().collect();
+    if !ids.is_empty() {
+        let args = [&["rm", "--force"], ids.as_slice()].concat();
+        output = machine
+            .run("docker", &args, Duration::from_secs(120))
+            .await?;
+    }
+
+    if output.success() {
+        return Ok(());
+    }
+    Err(Error::failed(format!(
+        "cannot remove the Docker containers of the pods: {}",
+        output.last_lines(2)
+    ))
+    .hint("check Docker with `docker ps`, and run the same command again"))
 }
 
 #[derive(Debug, Clone)]
 struct ProcessInfo {
-    pid: i32,
-    parent: i32,
+    pid: u32,
+    parent: u32,
     command: String,
 }
 
@@ -223,39 +311,48 @@ impl ProcessInfo {
     }
 }
 
-fn list_processes() -> Vec<ProcessInfo> {
-    fs::read_dir("/proc")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|d| read_process(&d.path()))
-        .collect()
+fn list_processes(fs: &FileSystem) -> Result<Vec<ProcessInfo>> {
+    let mut processes = Vec::new();
+    for directory in fs.entries("/proc")? {
+        match read_process(fs, &directory) {
+            Ok(process) => processes.extend(process),
+            // The process has exited.
+            Err(e)
+                if e.kind() == ErrorKind::NotFound
+                    || e.raw_os_error() == Some(rustix::io::Errno::SRCH.raw_os_error()) => {}
+            Err(e) => return Err(e).context(format!("cannot read {}", directory.display())),
+        }
+    }
+    Ok(processes)
 }
 
-/// Reads a process from its directory in `/proc`. Returns `None` if the process has exited or the
-/// directory does not describe a process.
-fn read_process(dir: &Path) -> Option<ProcessInfo> {
-    let stat = fs::read_to_string(dir.join("stat")).ok()?;
+/// Reads a process from its directory in `/proc`. Returns `None` for any other entry.
+fn read_process(fs: &FileSystem, directory: &Path) -> std::io::Result<Option<ProcessInfo>> {
+    let Some(pid) = directory
+        .file_name()
+        .and_then(|name| name.to_str()?.parse().ok())
+    else {
+        return Ok(None);
+    };
+
+    let stat = fs.read(directory.join("stat"))?;
     // The command name in parentheses can contain any character, including parentheses.
-    let parent = stat
-        .rsplit_once(')')?
-        .1
-        .split_whitespace()
-        .nth(1)?
-        .parse()
-        .ok()?;
-    let command = String::from_utf8_lossy(&fs::read(dir.join("cmdline")).ok()?).replace('\0', " ");
-    Some(ProcessInfo {
-        pid: dir.file_name()?.to_str()?.parse().ok()?,
+    let parent = String::from_utf8_lossy(&stat)
+        .rsplit_once(')')
+        .and_then(|(_, fields)| fields.split_whitespace().nth(1)?.parse().ok());
+    let command = String::from_utf8_lossy(&fs.read(directory.join("cmdline"))?).replace('\0', " ");
+
+    Ok(parent.map(|parent| ProcessInfo {
+        pid,
         parent,
         command,
-    })
+    }))
 }
 
 /// Returns the PIDs of the containerd shims of k3s and of their descendants. The socket path
 /// identifies a shim as belonging to k3s.
-fn pod_processes(all: &[ProcessInfo]) -> Vec<i32> {
-    let mut found: Vec<i32> = all
+fn pod_processes(all: &[ProcessInfo]) -> Vec<u32> {
+    let mut found: Vec<u32> = all
         .iter()
         .filter(|p| p.is_pod_shim())
         .map(|p| p.pid)
@@ -269,26 +366,37 @@ fn pod_processes(all: &[ProcessInfo]) -> Vec<i32> {
     found
 }
 
-fn unmount_all() -> Result<()> {
-    let table =
-        fs::read_to_string("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?;
+fn unmount_all(k3s: &K3sHost) -> Result<()> {
+    let table = k3s
+        .fs
+        .read_to_string("/proc/self/mountinfo")
+        .context("cannot read /proc/self/mountinfo")?;
     let mut mounts: Vec<String> = table
         .lines()
         .filter_map(|l| l.split_whitespace().nth(4))
         .map(unescape_mount)
         .collect();
     // The mount table lists canonical paths, so resolve symlinks before comparing.
-    let directories = MOUNTS.into_iter().map(PathBuf::from).chain([paths::data()]);
-    let directories: Vec<PathBuf> = directories
-        .map(|directory| fs::canonicalize(&directory).unwrap_or(directory))
-        .collect();
+    let mut directories = Vec::new();
+    for directory in MOUNTS
+        .into_iter()
+        .map(PathBuf::from)
+        .chain([paths::data(k3s)])
+    {
+        if k3s.fs.exists(&directory)? {
+            let context = format!("cannot resolve {}", directory.display());
+            directories.push(k3s.fs.canonicalize(&directory).context(context)?);
+        }
+    }
+
     mounts.retain(|mount| is_below(mount, &directories) || mount.starts_with(CNI_NETNS_PREFIX));
     // Unmount the innermost mounts first. The host's own mounts, such as a disk at
     // /var/lib/rancher/k3s, stay mounted.
     for mount in mounts.iter().rev() {
-        detach_mount(mount).context(format!("cannot unmount {mount}"))?;
+        k3s.detach_mount(mount)
+            .context(format!("cannot unmount {mount}"))?;
         if mount.starts_with(CNI_NETNS_PREFIX) {
-            let _ = fs::remove_file(mount);
+            let _ = k3s.fs.remove_file(mount);
         }
     }
     Ok(())
@@ -310,12 +418,15 @@ pub(crate) fn unescape_mount(path: &str) -> String {
         .replace("\\134", "\\")
 }
 
-async fn remove_links() -> Result<()> {
-    for link in LINKS
-        .iter()
-        .filter(|l| Path::new("/sys/class/net").join(l).exists())
-    {
-        let out = run_command("ip", &["link", "delete", link], Duration::from_secs(10)).await?;
+async fn remove_links(machine: &Machine) -> Result<()> {
+    for link in LINKS {
+        if !machine.fs.exists(Path::new("/sys/class/net").join(link))? {
+            continue;
+        }
+
+        let out = machine
+            .run("ip", &["link", "delete", link], Duration::from_secs(10))
+            .await?;
         if !out.success() {
             tracing::warn!(
                 link,
@@ -332,16 +443,35 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_record_with_a_missing_or_invalid_field_is_rejected() {
+        let directory = tempfile::tempdir().unwrap();
+        let record = SetupRecord::observe(&K3sHost::at(directory.path()), &[KUBELET]).unwrap();
+        let complete = serde_json::to_value(record).unwrap();
+        check_k3s_record(&complete).unwrap();
+
+        for field in complete.as_object().unwrap().keys() {
+            let mut damaged = complete.clone();
+            damaged[field] = serde_json::json!([1]);
+            assert!(check_k3s_record(&damaged).is_err(), "{field}");
+
+            damaged.as_object_mut().unwrap().remove(field);
+            assert!(check_k3s_record(&damaged).is_err(), "{field}");
+        }
+    }
+
+    #[test]
     fn finds_the_paths_added_to_an_existing_data_directory() {
         let directory = tempfile::tempdir().unwrap();
-        let data = directory.path();
+        let fs = &Machine::at(directory.path()).fs;
+        let data = Path::new("/data");
         let write = |path: &str| {
-            fs::create_dir_all(data.join(path).parent().unwrap()).unwrap();
-            fs::write(data.join(path), path).unwrap();
+            fs.create_dir_all(data.join(path).parent().unwrap())
+                .unwrap();
+            fs.write(data.join(path), path).unwrap();
         };
         write("agent/images/airgap.tar");
-        fs::create_dir(data.join("empty")).unwrap();
-        let present: BTreeSet<PathBuf> = directory_leaves(data).unwrap().into_iter().collect();
+        fs.create_dir_all(data.join("empty")).unwrap();
+        let present: BTreeSet<PathBuf> = directory_leaves(fs, data).unwrap().into_iter().collect();
         assert_eq!(
             present,
             [data.join("agent/images/airgap.tar"), data.join("empty")].into()
@@ -355,7 +485,7 @@ mod tests {
         ] {
             write(path);
         }
-        let mut added = added_since(data, &present).unwrap();
+        let mut added = added_since(fs, data, &present).unwrap();
         added.sort();
         assert_eq!(
             added,
@@ -366,7 +496,7 @@ mod tests {
             ]
             .map(|path| data.join(path))
         );
-        assert!(directory_leaves(&data.join("none")).unwrap().is_empty());
+        assert!(directory_leaves(fs, &data.join("none")).unwrap().is_empty());
     }
 
     #[test]

@@ -1,15 +1,13 @@
 //! The step that moves a server's old etcd data to an archive directory.
 
-use std::fs;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use engine::{Context as _, Error, Host, Result, Step, StepState};
+use engine::{Context as _, Error, Host, Machine, Result, Step, StepState};
 
-use crate::paths;
 use crate::restore::{RestoreMarker, RestoreStage};
 use crate::secrets::encryption::SECRETS_KEY;
+use crate::{K3sHost, paths};
 
 /// The files and directories in the k3s `server` directory that hold a cluster's identity:
 /// certificates, credentials and tokens.
@@ -19,6 +17,8 @@ const IDENTITY: [&str; 5] = ["tls", "cred", "token", "node-token", "agent-token"
 /// cluster. The data is moved, not deleted. With the old data in place, etcd would rejoin the old
 /// cluster.
 pub struct ArchiveDataStep {
+    /// The k3s installation of the host.
+    pub k3s: K3sHost,
     /// If true, the server's certificates, credentials and tokens are also archived, because the
     /// restored cluster has a different identity.
     pub identity: bool,
@@ -27,12 +27,12 @@ pub struct ArchiveDataStep {
 impl ArchiveDataStep {
     /// Returns the archive directory for the restore that started at `started_at`, in seconds since
     /// the Unix epoch.
-    pub fn archive_directory(started_at: i64) -> PathBuf {
-        paths::data().join(format!("server/before-restore-{started_at}"))
+    pub fn archive_directory(k3s: &K3sHost, started_at: i64) -> PathBuf {
+        paths::data(k3s).join(format!("server/before-restore-{started_at}"))
     }
 
-    fn load_marker() -> Result<RestoreMarker> {
-        RestoreMarker::load()?.ok_or_else(|| {
+    fn load_marker(machine: &Machine) -> Result<RestoreMarker> {
+        RestoreMarker::load(machine)?.ok_or_else(|| {
             Error::failed("no snapshot restore is in progress on this host").hint(
                 "if you restored a snapshot on another server, first run `smartup snapshot stop` \
                  on this host",
@@ -48,41 +48,40 @@ impl Step for ArchiveDataStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let marker = Self::load_marker()?;
+        let marker = Self::load_marker(&self.k3s)?;
         Ok(match marker.stage {
             RestoreStage::Archived | RestoreStage::Rejoined => StepState::InSync,
             _ => StepState::drifted(format!(
                 "move {} to {}",
-                paths::etcd().display(),
-                Self::archive_directory(marker.started_at).display()
+                paths::etcd(&self.k3s).display(),
+                Self::archive_directory(&self.k3s, marker.started_at).display()
             )),
         })
     }
 
     async fn apply(&self, _host: &Host) -> Result<()> {
-        let marker = Self::load_marker()?;
-        let directory = Self::archive_directory(marker.started_at);
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&directory)
+        let marker = Self::load_marker(&self.k3s)?;
+        let directory = Self::archive_directory(&self.k3s, marker.started_at);
+        self.k3s
+            .fs
+            .create_private_dir_all(&directory)
             .context(format!(
                 "cannot create the directory {}",
                 directory.display()
             ))?;
-        let server = paths::data().join("server");
+        let server = paths::data(&self.k3s).join("server");
         let identity = IDENTITY
             .iter()
             .filter(|_| self.identity)
             .map(|name| server.join(name));
         // k3s exits if its Secrets encryption key is newer than the key in the cluster.
         let secrets_key = SECRETS_KEY.iter().map(|name| server.join(name));
-        let etcd = std::iter::once(paths::etcd());
+        let etcd = std::iter::once(paths::etcd(&self.k3s));
         for path in etcd.chain(identity).chain(secrets_key) {
             let Some(name) = path.file_name() else {
                 continue;
             };
-            match fs::rename(&path, directory.join(name)) {
+            match self.k3s.fs.rename(&path, directory.join(name)) {
                 Ok(()) => {}
                 // An interrupted run has already moved the path, or the path never existed.
                 Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
@@ -95,6 +94,6 @@ impl Step for ArchiveDataStep {
                 }
             }
         }
-        marker.advance(RestoreStage::Archived)
+        marker.advance(&self.k3s, RestoreStage::Archived)
     }
 }

@@ -1,16 +1,15 @@
 //! The step that resets a server to a single-member cluster with the data of a snapshot.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use cluster::Role;
-use engine::{Error, Host, ProbeResult, Result, Step, StepState, last_lines, remove_file};
+use engine::{Error, Host, ProbeResult, Result, Step, StepState, last_lines};
 use jiff::Timestamp;
 
-use crate::paths;
 use crate::restore::{RestoreMarker, RestoreStage};
 use crate::secrets::encryption::SECRETS_KEY;
+use crate::{K3sHost, paths};
 
 /// The transient unit that runs the k3s restore. The unit keeps running if smartup is killed, and
 /// the next run finds the unit by this name.
@@ -38,8 +37,8 @@ pub(super) fn cluster_reset_flags(snapshot: &Path) -> [String; 4] {
 ///
 /// # Errors
 /// Returns `Refused` if the settings use the short spelling. Fails if the settings are unreadable.
-pub fn check_server_flag() -> Result<()> {
-    let words = crate::effective_settings(Role::Server)?.node_args();
+pub fn check_server_flag(k3s: &K3sHost) -> Result<()> {
+    let words = crate::effective_settings(k3s, Role::Server)?.node_args();
     if words.iter().any(|word| word == "-s" || word == "--s") {
         return Err(Error::refused(
             "cannot override the k3s setting `server`, because the setting is written as `s`",
@@ -56,6 +55,8 @@ pub fn check_server_flag() -> Result<()> {
 /// this server a single-member cluster with the data of a snapshot. k3s itself moves the old etcd
 /// data to another directory.
 pub struct ClusterResetStep {
+    /// The k3s installation of the host.
+    pub k3s: K3sHost,
     /// The path of the snapshot file to restore.
     pub snapshot: PathBuf,
     /// True if the snapshot has encrypted Secrets. Such a snapshot also contains the encryption
@@ -81,7 +82,7 @@ impl ClusterResetStep {
         match (state.active.as_str(), state.sub.as_str()) {
             ("active", "exited") => Ok(ProbeResult::Done(())),
             ("failed", _) => {
-                let log_tail = last_lines(UNIT, 8, Some(since)).await.join("\n");
+                let log_tail = last_lines(&self.k3s, UNIT, 8, Some(since)).await.join("\n");
                 Err(Error::failed(format!(
                     "k3s cannot restore {}:\n{log_tail}",
                     self.snapshot.display()
@@ -89,7 +90,7 @@ impl ClusterResetStep {
                 .hint(format!(
                     "read the full log with `journalctl -u {UNIT}`. The old etcd data is in \
                      {}/server/db",
-                    paths::data().display()
+                    paths::data(&self.k3s).display()
                 )))
             }
             // The unit is briefly inactive before starting, so an inactive unit is not an error.
@@ -107,7 +108,7 @@ impl Step for ClusterResetStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let is_restored = RestoreMarker::load()?.is_some_and(|marker| {
+        let is_restored = RestoreMarker::load(&self.k3s)?.is_some_and(|marker| {
             marker.stage
                 == RestoreStage::Restored {
                     snapshot: self.snapshot.clone(),
@@ -121,20 +122,24 @@ impl Step for ClusterResetStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let since = Timestamp::now();
+        let since = self.k3s.now();
         let state = host.systemd.unit_state(UNIT).await?;
         if !matches!(state.active.as_str(), "active" | "activating") {
-            remove_file(&paths::data().join(RESET_FLAG))?;
+            self.k3s
+                .fs
+                .remove_file(paths::data(&self.k3s).join(RESET_FLAG))?;
             if !self.encrypted_secrets {
                 // The existing key belongs to another cluster or is newer than the snapshot. The
                 // old etcd data still contains a copy of the key.
                 for path in SECRETS_KEY {
-                    remove_file(&paths::data().join("server").join(path))?;
+                    self.k3s
+                        .fs
+                        .remove_file(paths::data(&self.k3s).join("server").join(path))?;
                 }
             }
             host.systemd
                 .run_transient_copy(
-                    &paths::unit(Role::Server),
+                    &paths::unit(&self.k3s, Role::Server),
                     UNIT,
                     &cluster_reset_flags(&self.snapshot),
                     &["K3S_URL", "NOTIFY_SOCKET"],
@@ -145,29 +150,33 @@ impl Step for ClusterResetStep {
             self.probe_restore(host, since).await
         })
         .await?;
-        let marker = RestoreMarker::load()?.ok_or_else(|| {
+        let marker = RestoreMarker::load(&self.k3s)?.ok_or_else(|| {
             Error::failed("the restore progress file is missing").hint("run the command again")
         })?;
-        marker.advance(RestoreStage::Restored {
-            snapshot: self.snapshot.clone(),
-        })?;
+        marker.advance(
+            &self.k3s,
+            RestoreStage::Restored {
+                snapshot: self.snapshot.clone(),
+            },
+        )?;
         host.systemd.stop_unit(UNIT).await
     }
 }
 
 /// Returns the `etcd-old-TIME` directories that k3s has created next to the etcd directory, oldest
 /// first. Directories older than `since` (seconds since the Unix epoch) are omitted.
-pub fn old_data(since: i64) -> Vec<PathBuf> {
-    let directory = paths::etcd().with_file_name("");
-    let mut found: Vec<(i64, PathBuf)> = fs::read_dir(directory)
+///
+/// # Errors
+/// Fails if the parent directory cannot be read.
+pub fn old_data(k3s: &K3sHost, since: i64) -> Result<Vec<PathBuf>> {
+    let entries = k3s.fs.entries(paths::data(k3s).join("server/db"))?;
+    let mut found: Vec<(i64, PathBuf)> = entries
         .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|e| Some((old_data_time(&e.path())?, e.path())))
+        .filter_map(|path| Some((old_data_time(&path)?, path)))
         .filter(|(time, _)| *time >= since)
         .collect();
     found.sort();
-    found.into_iter().map(|(_, path)| path).collect()
+    Ok(found.into_iter().map(|(_, path)| path).collect())
 }
 
 /// Returns the timestamp in a directory name of the form `etcd-old-TIME`, or `None` for any other

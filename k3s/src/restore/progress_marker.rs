@@ -3,11 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use engine::{
-    Context as _, Error, Host, Result, Step, StepState, read_optional, remove_file,
-    write_atomically,
-};
-use jiff::Timestamp;
+use engine::{Context as _, Error, Host, Machine, Result, Step, StepState};
 use serde::{Deserialize, Serialize};
 
 /// The progress of a snapshot restore on this host.
@@ -56,22 +52,25 @@ impl RestoreMarker {
     ///
     /// # Errors
     /// Fails if the marker file cannot be read or parsed.
-    pub fn load() -> Result<Option<Self>> {
+    pub fn load(machine: &Machine) -> Result<Option<Self>> {
         let path = Self::path();
-        let Some(file) = read_optional(&path)? else {
+        let Some(file) = machine.fs.read_optional(&path)? else {
             return Ok(None);
         };
         let marker = serde_json::from_slice(&file.content)
             .context(format!("cannot parse {}", path.display()));
-        marker
-            .map(Some)
-            .map_err(|e| e.hint("delete the file, then start the restore again"))
+        marker.map(Some).map_err(|e| {
+            e.hint(format!(
+                "run `rm {}`, then start the restore again",
+                path.display()
+            ))
+        })
     }
 
     /// Creates a marker for a restore that starts at the current time.
-    pub fn begin_now(stage: RestoreStage) -> Self {
+    pub fn begin_now(machine: &Machine, stage: RestoreStage) -> Self {
         Self {
-            started_at: Timestamp::now().as_second(),
+            started_at: machine.now().as_second(),
             stage,
         }
     }
@@ -80,26 +79,26 @@ impl RestoreMarker {
     ///
     /// # Errors
     /// Fails if the marker file cannot be written.
-    pub fn save(&self) -> Result<()> {
+    pub fn save(&self, machine: &Machine) -> Result<()> {
         let text = serde_json::to_vec(self)
             .map_err(|e| Error::failed("cannot serialize the restore progress").because(e))?;
-        write_atomically(&Self::path(), &text, 0o600)
+        machine.fs.write_atomically(Self::path(), &text, 0o600)
     }
 
     /// Saves the restore marker with a new stage and the original start time.
     ///
     /// # Errors
     /// Fails if the marker file cannot be written.
-    pub fn advance(self, stage: RestoreStage) -> Result<()> {
-        Self { stage, ..self }.save()
+    pub fn advance(self, machine: &Machine, stage: RestoreStage) -> Result<()> {
+        Self { stage, ..self }.save(machine)
     }
 
     /// Deletes the marker file after the restore has finished on this host.
     ///
     /// # Errors
     /// Fails if the marker file cannot be removed.
-    pub fn clear() -> Result<()> {
-        remove_file(&Self::path())
+    pub fn clear(machine: &Machine) -> Result<()> {
+        machine.fs.remove_file(Self::path())
     }
 }
 
@@ -112,8 +111,8 @@ impl Step for WriteMarkerStep {
         "restore progress file".into()
     }
 
-    async fn check(&self, _host: &Host) -> Result<StepState> {
-        let is_saved = RestoreMarker::load()?.is_some_and(|marker| marker == self.0);
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        let is_saved = RestoreMarker::load(host)?.is_some_and(|marker| marker == self.0);
         Ok(if is_saved {
             StepState::InSync
         } else {
@@ -121,7 +120,7 @@ impl Step for WriteMarkerStep {
         })
     }
 
-    async fn apply(&self, _host: &Host) -> Result<()> {
-        self.0.save()
+    async fn apply(&self, host: &Host) -> Result<()> {
+        self.0.save(host)
     }
 }

@@ -3,15 +3,12 @@
 //! The settings of an adopted server can contain `cluster-init`, or the URL of a server that is
 //! lost. Only the command line overrides every source of those settings.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use cluster::Role;
-use engine::{
-    Context as _, Host, Result, UnitCommand, remove_empty_directory, remove_file, write_atomically,
-};
+use engine::{Context as _, Result, UnitCommand};
 
-use crate::{Installation, Origin};
+use crate::{K3sHost, Origin};
 
 const NO_INIT: &str = "--cluster-init=false";
 
@@ -27,33 +24,41 @@ fn drop_in_path(unit: &str) -> PathBuf {
 ///
 /// # Errors
 /// Fails if the drop-in cannot be written, or if systemd does not respond.
-pub async fn write_rejoin_drop_in(host: &Host, url: &str) -> Result<()> {
-    let k3s = Installation::of_role(Role::Server);
-    if k3s.origin == Origin::Managed {
+pub async fn write_rejoin_drop_in(k3s: &K3sHost, url: &str) -> Result<()> {
+    let installation = k3s.of_role(Role::Server);
+    if installation.origin == Origin::Managed {
         return Ok(());
     }
-    let path = drop_in_path(&k3s.unit);
+    let path = drop_in_path(&installation.unit);
     if let Some(directory) = path.parent() {
-        fs::create_dir_all(directory)
+        k3s.fs
+            .create_dir_all(directory)
             .context(format!("cannot create directory {}", directory.display()))?;
     }
     // The command line can contain secrets.
-    write_atomically(&path, drop_in_text(&k3s.command, url).as_bytes(), 0o600)?;
-    host.systemd.daemon_reload().await
+    k3s.fs.write_atomically(
+        &path,
+        drop_in_text(&installation.command, url).as_bytes(),
+        0o600,
+    )?;
+    k3s.systemd.daemon_reload().await
 }
 
 /// Removes the drop-in of [`write_rejoin_drop_in`], if the file exists. k3s is not restarted.
 ///
 /// # Errors
 /// Fails if the drop-in cannot be removed, or if systemd does not respond.
-pub async fn remove_rejoin_drop_in(host: &Host) -> Result<()> {
-    let path = drop_in_path(&Installation::of_role(Role::Server).unit);
-    if !path.exists() {
+pub async fn remove_rejoin_drop_in(k3s: &K3sHost) -> Result<()> {
+    let path = drop_in_path(&k3s.of_role(Role::Server).unit);
+    // After an interruption, systemd can still have the command line of a deleted drop-in.
+    if !k3s.is_adopted() {
         return Ok(());
     }
-    remove_file(&path)?;
-    path.parent().map_or(Ok(()), remove_empty_directory)?;
-    host.systemd.daemon_reload().await
+
+    k3s.fs.remove_file(&path)?;
+    path.parent()
+        .map_or(Ok(()), |parent| k3s.fs.remove_empty_directory(parent))?;
+    k3s.systemd.daemon_reload().await
 }
 
 fn drop_in_text(command: &UnitCommand, url: &str) -> String {

@@ -5,7 +5,7 @@ use engine::StepPlan;
 
 use crate::settings::env_file::AGENT_TOKEN;
 use crate::settings::kept_settings::KeptValues;
-use crate::{EnvFile, K3sFlags};
+use crate::{EnvFile, K3sFlags, K3sHost};
 
 /// Returns the plan that configures a server to start the restored cluster (if `first` is true) or
 /// to join the restored cluster. The first server loses `K3S_URL`, because k3s refuses to restore a
@@ -18,6 +18,7 @@ use crate::{EnvFile, K3sFlags};
 /// On an adopted host, the plan changes only the tokens and the encryption setting. The command
 /// line of the restore or of the rejoin determines whether the server joins.
 pub fn restore_env_step(
+    k3s: &K3sHost,
     first: bool,
     token: Option<JoinToken>,
     agent_token: Option<JoinToken>,
@@ -37,7 +38,7 @@ pub fn restore_env_step(
             secrets_encryption,
         )
     });
-    values.plan(Role::Server, managed)
+    values.plan(k3s, Role::Server, managed)
 }
 
 fn restored_env(

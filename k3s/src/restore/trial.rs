@@ -1,22 +1,22 @@
 //! Verifies a snapshot with a trial restore into a temporary, isolated etcd.
 
-use std::fs;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 use std::time::Duration;
 
 use cluster::{JoinToken, Role};
-use engine::{Context as _, Error, Host, Result, remove_tree, run_command, write_atomically};
+use engine::{Context as _, Error, Host, Machine, Result};
 
 use super::cluster_reset::cluster_reset_flags;
 use crate::settings::role_flags::unknown_flags;
-use crate::{EnvFile, K3sFlags, SnapshotFile, effective_settings, host_binary};
+use crate::{EnvFile, K3sFlags, K3sHost, SnapshotFile, effective_settings, host_binary};
 
 /// Timeout for a trial restore. The value allows for a large database on a slow disk.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(900);
 /// The name of the transient systemd unit that runs a trial restore. The fixed name prevents two
 /// concurrent trial restores.
 const UNIT: &str = "smartup-snapshot-verify.service";
+/// The number of journal lines that are searched for the error of k3s.
+const LOG_LINES: usize = 50;
 /// Disk space for etcd's write-ahead log in addition to the database, in bytes: two files of 64 MB
 /// (`wal.go` in etcd).
 const WAL_BYTES: u64 = 128 << 20;
@@ -65,35 +65,31 @@ const OMITTED_FLAGS: &[&str] = &[
 /// # Errors
 /// Returns `Invalid` if the file is not an intact snapshot. Returns `Refused` if the disk has too
 /// little free space. Fails with the error message of k3s if the restore fails.
-pub async fn try_snapshot(snapshot: &Path, token: &JoinToken) -> Result<()> {
-    let file = SnapshotFile::read(snapshot)?;
+pub async fn try_snapshot(k3s: &K3sHost, snapshot: &Path, token: &JoinToken) -> Result<()> {
+    let file = SnapshotFile::read(k3s, snapshot)?;
     let directory = Path::new(Host::STATE).join("snapshot-verify");
     // An interrupted trial may have left the directory behind.
-    remove_tree(&directory)?;
+    k3s.fs.remove_tree(&directory)?;
     let context = format!("cannot read {}", snapshot.display());
-    let size = fs::metadata(snapshot).context(context)?.len();
-    check_disk_space(size)?;
-    let mut flags = server_flags().await?;
+    let size = k3s.fs.metadata(snapshot).context(context)?.len();
+    check_disk_space(k3s, size)?;
+    let mut flags = server_flags(k3s).await?;
     flags.set_secrets_encryption(file.encrypted_secrets);
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(&directory)
-        .context(format!(
-            "cannot create the directory {}",
-            directory.display()
-        ))?;
-    let result = restore_into(&directory, snapshot, size, token, &flags).await;
-    remove_tree(&directory)?;
+    k3s.fs.create_private_dir_all(&directory).context(format!(
+        "cannot create the directory {}",
+        directory.display()
+    ))?;
+    let result = restore_into(k3s, &directory, snapshot, size, token, &flags).await;
+    k3s.fs.remove_tree(&directory)?;
     result
 }
 
 /// Returns the k3s settings of this server that a real restore inherits, as flags. Omits the flags
 /// that the k3s binary does not support, because k3s skips an unknown key in a config file but
 /// exits on an unknown flag.
-async fn server_flags() -> Result<K3sFlags> {
-    let mut flags = effective_settings(Role::Server)?.flags();
-    let unknown = unknown_flags(&host_binary()?, Role::Server, &flags).await?;
+async fn server_flags(k3s: &K3sHost) -> Result<K3sFlags> {
+    let mut flags = effective_settings(k3s, Role::Server)?.flags();
+    let unknown = unknown_flags(k3s, &host_binary(k3s)?, Role::Server, &flags).await?;
     flags.remove_all(&unknown);
     Ok(flags)
 }
@@ -112,6 +108,7 @@ fn works_in_trial(flag: &str) -> bool {
 }
 
 async fn restore_into(
+    k3s: &K3sHost,
     directory: &Path,
     snapshot: &Path,
     size: u64,
@@ -124,28 +121,34 @@ async fn restore_into(
     environment.set("K3S_TOKEN", token.password());
     // Old k3s releases exit if the config file that a variable names does not exist.
     let config_file = directory.join("none.yaml");
-    write_atomically(&config_file, b"", 0o600)?;
+    k3s.fs.write_atomically(&config_file, b"", 0o600)?;
     environment.set("K3S_CONFIG_FILE", &config_file.to_string_lossy());
-    write_atomically(&directory.join("env"), environment.text().as_bytes(), 0o600)?;
-    let binary = host_binary()?;
+    k3s.fs
+        .write_atomically(directory.join("env"), environment.text().as_bytes(), 0o600)?;
+    let binary = host_binary(k3s)?;
     let arguments = trial_arguments(directory, &binary, snapshot, size, flags);
-    let out = run_command("systemd-run", &arguments, TRIAL_TIMEOUT).await?;
+
+    let since = k3s.now();
+    let out = k3s.run("systemd-run", &arguments, TRIAL_TIMEOUT).await?;
     if out.success() {
         return Ok(());
     }
+
+    let log = engine::last_lines(k3s, UNIT, LOG_LINES, Some(since)).await;
     Err(Error::failed(format!(
         "the test restore of {} failed: {}",
         snapshot.display(),
-        fatal_message(&out.stdout, &out.stderr)
+        fatal_message(&log.join("\n"), &out.stderr)
     ))
-    .hint(
-        "check the disk of this server with `dmesg`, then run `smartup snapshot save --local \
-         --upload` there. The test restore did not change the cluster or the backup targets",
-    ))
+    .hint(format!(
+        "read `journalctl -u {UNIT}` on this server, fix the cause, and run `smartup snapshot save \
+         --local --upload`"
+    )))
 }
 
 /// Returns the `systemd-run` arguments for a trial restore. The command adds a default route, which
-/// k3s requires.
+/// k3s requires. The output goes to the journal, because `SELinux` can forbid a service to pass
+/// its pipes to systemd (`--pipe`).
 fn trial_arguments(
     directory: &Path,
     binary: &Path,
@@ -158,7 +161,6 @@ fn trial_arguments(
     let mut arguments: Vec<String> = [
         "--quiet",
         "--wait",
-        "--pipe",
         "--collect",
         &format!("--unit={UNIT}"),
         "--property=PrivateNetwork=yes",
@@ -194,8 +196,8 @@ fn trial_arguments(
 }
 
 /// Returns the last fatal log line of k3s, or else the last non-empty line of output.
-fn fatal_message(stdout: &str, stderr: &str) -> String {
-    let lines = || stdout.lines().chain(stderr.lines());
+fn fatal_message(log: &str, stderr: &str) -> String {
+    let lines = || log.lines().chain(stderr.lines());
     let fatal = lines().rfind(|line| line.contains("level=fatal"));
     fatal
         .or_else(|| lines().rfind(|line| !line.trim().is_empty()))
@@ -203,10 +205,11 @@ fn fatal_message(stdout: &str, stderr: &str) -> String {
         .into()
 }
 
-fn check_disk_space(size: u64) -> Result<()> {
+fn check_disk_space(machine: &Machine, size: u64) -> Result<()> {
     let context = format!("cannot determine the free disk space in {}", Host::STATE);
-    let disk = rustix::fs::statvfs(Host::STATE).context(&context)?;
-    let free = disk.f_bavail.saturating_mul(disk.f_frsize);
+    let free = machine
+        .free_space(Path::new(Host::STATE))
+        .context(&context)?;
     // Reserve extra space, because the live etcd keeps writing during the trial.
     let needed = size.saturating_mul(3).saturating_add(2 * WAL_BYTES);
     if free >= needed {

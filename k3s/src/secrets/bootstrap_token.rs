@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use cluster::JoinToken;
-use engine::{Error, Result, run_command};
+use engine::{Error, Result};
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, ListParams};
 
-use crate::{describe_api_error, host_binary};
+use crate::{K3sHost, describe_api_error, host_binary};
 
 /// Description that identifies the bootstrap tokens that smartup creates.
 const DESCRIPTION: &str = "smartup token create";
@@ -27,8 +27,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// Fails if k3s cannot be run, or if the API server does not accept the token.
-pub async fn create_bootstrap_token() -> Result<Option<JoinToken>> {
-    let k3s = host_binary()?;
+pub async fn create_bootstrap_token(k3s: &K3sHost) -> Result<Option<JoinToken>> {
+    let binary = host_binary(k3s)?;
     let args = [
         "token",
         "create",
@@ -37,7 +37,9 @@ pub async fn create_bootstrap_token() -> Result<Option<JoinToken>> {
         "--description",
         DESCRIPTION,
     ];
-    let out = run_command(&k3s.to_string_lossy(), &args, COMMAND_TIMEOUT).await?;
+    let out = k3s
+        .run(&binary.to_string_lossy(), &args, COMMAND_TIMEOUT)
+        .await?;
     if out.success() {
         return Ok(Some(JoinToken::parse(&out.stdout)?));
     }

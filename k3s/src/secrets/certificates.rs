@@ -1,15 +1,14 @@
 //! Reads the k3s certificates on a host, and determines whether k3s must restart to renew a
 //! certificate.
 
-use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use engine::{Context as _, Host, Result, replace_file, resolve_in};
+use engine::{Context as _, Error, Host, Result};
 use jiff::{SignedDuration, Timestamp};
 use x509_parser::pem::Pem;
 
-use crate::paths;
+use crate::{K3sHost, paths};
 
 /// The remaining validity below which a certificate is due for renewal.
 ///
@@ -43,44 +42,50 @@ impl StoredCertificate {
 
 /// Reads all certificates in the given k3s directories. Returns the certificates sorted by expiry,
 /// and an error message for each unreadable file or directory.
-pub fn read_certificates(directories: &[PathBuf]) -> (Vec<StoredCertificate>, Vec<String>) {
-    let (mut found, mut errors) = (Vec::new(), Vec::new());
-    let mut pending: Vec<PathBuf> = directories.to_vec();
+pub fn read_certificates(
+    k3s: &K3sHost,
+    directories: &[PathBuf],
+) -> (Vec<StoredCertificate>, Vec<String>) {
+    let mut found = Vec::new();
+    let mut errors = Vec::new();
+    let mut pending = directories.to_vec();
+
     while let Some(directory) = pending.pop() {
-        let entries = match fs::read_dir(&directory) {
-            Ok(entries) => entries,
-            Err(e) => {
-                errors.push(format!("{}: {e}", directory.display()));
-                continue;
-            }
-        };
-        for entry in entries.flatten() {
-            let path = entry.path();
-            match entry.file_type() {
+        let exists = k3s
+            .fs
+            .metadata(&directory)
+            .context(directory.display().to_string());
+        let entries = exists.and_then(|_| k3s.fs.entries(&directory));
+        for path in entries
+            .inspect_err(|e| errors.push(e.chain()))
+            .into_iter()
+            .flatten()
+        {
+            if path.extension().is_some_and(|extension| extension == "crt") {
+                match parse_certificates(k3s, &path) {
+                    Ok(certificates) => found.extend(certificates),
+                    Err(e) => errors.push(e.chain()),
+                }
+            } else if path.starts_with(paths::server_certificates(k3s)) {
                 // Only the server's directory is searched recursively, because the agent's
                 // directory also contains the images of containerd.
-                Ok(kind) if kind.is_dir() && path.starts_with(paths::server_certificates()) => {
-                    pending.push(path);
+                match k3s.fs.symlink_metadata(&path) {
+                    Ok(metadata) => pending.extend(metadata.is_dir().then_some(path)),
+                    Err(e) => errors.push(format!("{}: {e}", path.display())),
                 }
-                Ok(kind) if kind.is_file() && path.extension().is_some_and(|e| e == "crt") => {
-                    match parse_certificates(&path) {
-                        Ok(certificates) => found.extend(certificates),
-                        Err(e) => errors.push(e.chain()),
-                    }
-                }
-                _ => {}
             }
         }
     }
+
     found.sort_by(|a, b| (a.not_after, &a.file).cmp(&(b.not_after, &b.file)));
     (found, errors)
 }
 
-fn parse_certificates(path: &Path) -> Result<Vec<StoredCertificate>> {
+fn parse_certificates(k3s: &K3sHost, path: &Path) -> Result<Vec<StoredCertificate>> {
     let context = format!("cannot read the certificate {}", path.display());
-    let text = fs::read(path).context(&context)?;
-    let written = fs::metadata(path).and_then(|m| m.modified());
-    let issued = written.ok().and_then(|at| Timestamp::try_from(at).ok());
+    let text = k3s.fs.read(path).context(&context)?;
+    let written = k3s.fs.metadata(path).and_then(|m| m.modified());
+    let issued = Timestamp::try_from(written.context(&context)?).context(&context)?;
     let time = |seconds| Timestamp::from_second(seconds).context(&context);
     let mut found = Vec::new();
     for pem in Pem::iter_from_buffer(&text) {
@@ -91,7 +96,7 @@ fn parse_certificates(path: &Path) -> Result<Vec<StoredCertificate>> {
             file: path.to_owned(),
             not_before,
             not_after: time(certificate.validity().not_after.timestamp())?,
-            issued: issued.map_or(not_before, |at| at.max(not_before)),
+            issued: issued.max(not_before),
             is_ca: certificate.is_ca(),
         });
     }
@@ -108,13 +113,12 @@ const VITAL: [&str; 3] = [
 ];
 
 /// Returns the earliest expiry among the certificates, including their CAs, that a host needs to
-/// communicate with other nodes. `root` is the path of the host's root directory. Returns `None` if
-/// no such certificate is readable.
-pub fn vital_certificates_expiry(root: &Path) -> Option<Timestamp> {
-    let data = resolve_in(root, &paths::data());
+/// communicate with other nodes. Returns `None` if no such certificate is readable.
+pub fn vital_certificates_expiry(k3s: &K3sHost) -> Option<Timestamp> {
+    let data = paths::data(k3s);
     let read = VITAL
         .iter()
-        .flat_map(|file| parse_certificates(&data.join(file)));
+        .flat_map(|file| parse_certificates(k3s, &data.join(file)));
     read.flatten()
         .map(|certificate| certificate.not_after)
         .min()
@@ -123,39 +127,68 @@ pub fn vital_certificates_expiry(root: &Path) -> Option<Timestamp> {
 /// The certificates on this host that k3s renews at startup, sorted by expiry. Excludes CA
 /// certificates, and certificates that an earlier restart of k3s failed to renew.
 #[derive(Debug)]
-pub struct RenewableCertificates(Vec<StoredCertificate>);
+pub struct RenewableCertificates {
+    certificates: Vec<StoredCertificate>,
+    now: Timestamp,
+}
 
 impl RenewableCertificates {
-    /// Reads the renewable certificates from the k3s data directory. Unreadable files are skipped.
-    pub fn read() -> Self {
-        let directories = [paths::server_certificates(), paths::node_certificates()];
-        let unrenewed = fs::read_to_string(unrenewed_record_path()).unwrap_or_default();
-        let (mut found, _) = read_certificates(&directories);
-        found.retain(|c| {
+    /// Reads the renewable certificates from the k3s data directory.
+    ///
+    /// # Errors
+    /// Fails if a certificate is unreadable, because that certificate might have expired.
+    pub fn read(k3s: &K3sHost) -> Result<Self> {
+        let mut directories = Vec::new();
+        for directory in [
+            paths::server_certificates(k3s),
+            paths::node_certificates(k3s),
+        ] {
+            if k3s.fs.exists(&directory)? {
+                directories.push(directory);
+            }
+        }
+
+        let (mut certificates, errors) = read_certificates(k3s, &directories);
+        if !errors.is_empty() {
+            return Err(Error::failed(format!(
+                "cannot determine when the k3s certificates expire: {}",
+                errors.join(", ")
+            ))
+            .hint("check the listed files, and run the command again"));
+        }
+
+        let unrenewed = k3s
+            .fs
+            .read_text(unrenewed_record_path())?
+            .unwrap_or_default();
+        certificates.retain(|c| {
             !c.is_ca
                 && !unrenewed
                     .lines()
                     .any(|line| line == unrenewed_record_line(c))
         });
-        Self(found)
+        Ok(Self {
+            certificates,
+            now: k3s.now(),
+        })
     }
 
     /// Returns the earliest expiry time, or `None` if the host has no renewable certificates.
     pub fn earliest_expiry(&self) -> Option<Timestamp> {
-        self.0.first().map(|c| c.not_after)
+        self.certificates.first().map(|c| c.not_after)
     }
 
     /// Returns true if a certificate has expired that this host needs to communicate with other
     /// nodes.
     pub fn have_expired(&self) -> bool {
-        let now = Timestamp::now();
-        self.0.iter().any(|c| c.is_vital() && c.not_after <= now)
+        self.certificates
+            .iter()
+            .any(|c| c.is_vital() && c.not_after <= self.now)
     }
 
     /// Returns the certificates that are due for renewal by a restart of k3s, sorted by expiry.
     pub fn due(&self) -> impl Iterator<Item = &StoredCertificate> {
-        let now = Timestamp::now();
-        self.0.iter().filter(move |c| is_due(c, now))
+        self.certificates.iter().filter(|c| is_due(c, self.now))
     }
 }
 
@@ -164,18 +197,22 @@ impl RenewableCertificates {
 ///
 /// # Errors
 /// Fails if the record cannot be written.
-pub fn record_unrenewed_certificates() -> Result<()> {
-    let renewable = RenewableCertificates::read();
+pub fn record_unrenewed_certificates(k3s: &K3sHost) -> Result<()> {
+    let renewable = RenewableCertificates::read(k3s)?;
     let mut lines = renewable.due().map(unrenewed_record_line).peekable();
     if lines.peek().is_none() {
         return Ok(());
     }
-    let before = fs::read_to_string(unrenewed_record_path()).unwrap_or_default();
+    let before = k3s
+        .fs
+        .read_text(unrenewed_record_path())?
+        .unwrap_or_default();
     let all = before.lines().map(str::to_owned).chain(lines);
     let text = all.fold(String::new(), |text, line| text + &line + "\n");
     tracing::warn!("k3s did not renew these certificates when it restarted:\n{text}");
     let file = unrenewed_record_path();
-    replace_file(&file, 0o600, |f| f.write_all(text.as_bytes()))
+    k3s.fs
+        .replace_file(&file, 0o600, |f| f.write_all(text.as_bytes()))
         .context(format!("cannot write {}", file.display()))
 }
 

@@ -6,24 +6,20 @@
 //! distributes the key and restarts each server once, while all servers keep writing unencrypted
 //! Secrets. k3s then starts to use the key, which requires no restart.
 
-use std::fs;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cluster::json::{lenient, lenient_list, read_or_default};
 use cluster::{K3sSource, K3sVersion, Role, TcpPort};
-use engine::{
-    Context as _, Error, ErrorKind, Host, ProbeResult, Result, StepPlan, encode_hex, read_optional,
-    remove_file, write_atomically,
-};
+use engine::{Context as _, Error, ErrorKind, Host, ProbeResult, Result, StepPlan, encode_hex};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, DeleteParams, ObjectMeta, PostParams};
 use kube::{Client, ResourceExt as _};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
 use crate::etcd::client::proto;
@@ -32,7 +28,8 @@ use crate::secrets::server_api::ServerApi;
 use crate::secrets::shared_files::{STAGE_DISTRIBUTING, is_distributing_key};
 use crate::settings::kept_settings::{KeptSetting, KeptValues};
 use crate::{
-    EnvFile, EtcdClient, api_client, describe_api_error, effective_settings, source_version,
+    EnvFile, EtcdClient, K3sHost, api_client, describe_api_error, effective_settings,
+    source_version,
 };
 
 /// The path of the encryption configuration of kube-apiserver, relative to `server` in the k3s data
@@ -70,12 +67,12 @@ pub enum SecretsEncryption {
     On,
 }
 
-fn server_path(name: &str) -> PathBuf {
-    paths::data().join("server").join(name)
+fn server_path(k3s: &K3sHost, name: &str) -> PathBuf {
+    paths::data(k3s).join("server").join(name)
 }
 
-fn read_config() -> Result<Option<String>> {
-    let file = read_optional(&server_path(CONFIG))?;
+fn read_config(k3s: &K3sHost) -> Result<Option<String>> {
+    let file = k3s.fs.read_optional(server_path(k3s, CONFIG))?;
     Ok(file.map(|file| String::from_utf8_lossy(&file.content).into_owned()))
 }
 
@@ -84,27 +81,12 @@ impl SecretsEncryption {
     ///
     /// # Errors
     /// Fails if the configuration cannot be read or parsed.
-    pub fn of_this_server() -> Result<Self> {
-        read_config()?.map_or(Ok(Self::Off), |config| Self::parse(&config))
+    pub fn of_this_server(k3s: &K3sHost) -> Result<Self> {
+        read_config(k3s)?.map_or(Ok(Self::Off), |config| Self::parse(&config))
     }
 
     fn parse(config: &str) -> Result<Self> {
-        #[derive(Deserialize)]
-        struct Config {
-            resources: Vec<Resource>,
-        }
-        #[derive(Deserialize)]
-        struct Resource {
-            providers: Vec<Map<String, Value>>,
-        }
-        // Discard the serde error, because the message may quote the encryption key.
-        let config: Config = serde_json::from_str(config).map_err(|_| {
-            Error::failed(format!("cannot parse {}", server_path(CONFIG).display())).hint(
-                "replace the file with a copy from another server. Do not delete the file, \
-                 because it contains the encryption keys for all Secrets (etcd snapshots also \
-                 contain the keys)",
-            )
-        })?;
+        let config = EncryptionFile::parse(config)?;
         let providers = config.resources.iter().flat_map(|r| &r.providers);
         let has_key: Vec<bool> = providers.map(|p| !p.contains_key("identity")).collect();
         // kube-apiserver writes with the first provider, and reads with all providers.
@@ -159,19 +141,23 @@ fn state_text(stage: &str, provider: &str, key: &str) -> String {
 /// # Errors
 /// Refuses if k3s is too old, if the encryption was started manually, or if smartup cannot change
 /// the setting `secrets-encryption`.
-pub async fn check_secrets_encryption() -> Result<SecretsEncryption> {
-    let version = source_version(&K3sSource::Host).await;
+pub async fn check_secrets_encryption(k3s: &K3sHost) -> Result<SecretsEncryption> {
+    let version = source_version(k3s, &K3sSource::Host).await;
+    let version = version.ok_or_else(|| {
+        Error::failed("cannot determine the k3s version of this server")
+            .hint("check that `k3s --version` works, and run the command again")
+    })?;
     let minimum: K3sVersion = MIN_VERSION.parse()?;
-    if version.is_some_and(|version| version < minimum) {
+    if version < minimum {
         return Err(Error::refused(
             "this k3s version cannot enable encryption of Secrets in a running cluster",
         )
         .hint(format!("upgrade k3s to {MIN_VERSION} or later first")));
     }
-    if !effective_settings(Role::Server)?.is_true("secrets-encryption") {
-        KeptSetting::SecretsEncryption.require_changeable(Role::Server)?;
+    if !effective_settings(k3s, Role::Server)?.is_true("secrets-encryption") {
+        KeptSetting::SecretsEncryption.require_changeable(k3s, Role::Server)?;
     }
-    match SecretsEncryption::of_this_server()? {
+    match SecretsEncryption::of_this_server(k3s)? {
         SecretsEncryption::StartedManually => Err(Error::refused(
             "encryption of Secrets was started manually with `k3s secrets-encrypt enable` and is \
              incomplete",
@@ -186,36 +172,44 @@ pub async fn check_secrets_encryption() -> Result<SecretsEncryption> {
 }
 
 /// The parsed `EncryptionConfiguration` file of kube-apiserver.
-#[derive(Default, Deserialize)]
-#[serde(default)]
+#[derive(Deserialize)]
 struct EncryptionFile {
-    #[serde(deserialize_with = "lenient_list")]
     resources: Vec<ResourceProviders>,
 }
 
 /// The encryption providers of a group of resources. Each provider is a map with a single entry,
 /// from the name of the provider to its settings.
-#[derive(Default, Deserialize)]
-#[serde(default)]
+#[derive(Deserialize)]
 struct ResourceProviders {
-    #[serde(deserialize_with = "lenient_list")]
-    providers: Vec<Map<String, Value>>,
+    providers: Vec<BTreeMap<String, ProviderSettings>>,
 }
 
-/// The settings of a provider in an `EncryptionConfiguration`. Only the list of keys is read.
-#[derive(Default, Deserialize)]
-#[serde(default)]
+/// The settings of an encryption provider. The providers `identity` and `kms` have no keys.
+#[derive(Deserialize)]
 struct ProviderSettings {
-    #[serde(deserialize_with = "lenient_list")]
-    keys: Vec<ProviderKey>,
+    keys: Option<Vec<ProviderKey>>,
 }
 
 /// An entry in the key list of an encryption provider, with the key in base64.
-#[derive(Default, Deserialize)]
-#[serde(default)]
+#[derive(Deserialize)]
 struct ProviderKey {
-    #[serde(deserialize_with = "lenient")]
-    secret: Option<String>,
+    secret: String,
+}
+
+impl EncryptionFile {
+    fn parse(config: &str) -> Result<Self> {
+        // Discard the serde error, because the message may quote the encryption key.
+        serde_json::from_str(config).map_err(|_| {
+            Error::failed(format!(
+                "cannot parse server/{CONFIG} in the k3s data directory"
+            ))
+            .hint(
+                "replace the file with a copy from another server. Do not delete the file, \
+                 because it contains the encryption keys for all Secrets (etcd snapshots also \
+                 contain the keys)",
+            )
+        })
+    }
 }
 
 /// Returns the encryption key that smartup has distributed to this server. Returns `None` if the
@@ -223,19 +217,20 @@ struct ProviderKey {
 ///
 /// # Errors
 /// Fails if the encryption files cannot be read.
-pub fn prepared_key() -> Result<Option<String>> {
-    let state = read_optional(&server_path(STATE))?;
+pub fn prepared_key(k3s: &K3sHost) -> Result<Option<String>> {
+    let state = k3s.fs.read_optional(server_path(k3s, STATE))?;
     if !state.is_some_and(|state| is_distributing_key(&state.content)) {
         return Ok(None);
     }
-    let config: EncryptionFile = read_config()?
-        .and_then(|text| serde_json::from_str(&text).ok())
-        .unwrap_or_default();
-    let first_resource = config.resources.into_iter().next().unwrap_or_default();
-    Ok(first_resource.providers.iter().find_map(|provider| {
-        let settings: ProviderSettings = read_or_default(provider.values().next()?);
-        settings.keys.into_iter().next()?.secret
-    }))
+    let Some(config) = read_config(k3s)? else {
+        return Ok(None);
+    };
+
+    let resources = EncryptionFile::parse(&config)?.resources.into_iter();
+    let mut providers = resources
+        .flat_map(|resource| resource.providers)
+        .flat_map(BTreeMap::into_values);
+    Ok(providers.find_map(|provider| Some(provider.keys?.into_iter().next()?.secret)))
 }
 
 /// Writes the encryption key for Secrets, which this server loads at the next start of k3s. Pass
@@ -244,23 +239,25 @@ pub fn prepared_key() -> Result<Option<String>> {
 ///
 /// # Errors
 /// Fails if a file cannot be written or deleted.
-pub fn prepare_secrets_encryption(key: Option<&str>) -> Result<()> {
-    let (config, state) = (server_path(CONFIG), server_path(STATE));
+pub fn prepare_secrets_encryption(k3s: &K3sHost, key: Option<&str>) -> Result<()> {
+    let (config, state) = (server_path(k3s, CONFIG), server_path(k3s, STATE));
     let Some(key) = key else {
-        remove_file(&config)?;
-        return remove_file(&state);
+        k3s.fs.remove_file(&config)?;
+        return k3s.fs.remove_file(&state);
     };
-    let settings = effective_settings(Role::Server)?;
+    let settings = effective_settings(k3s, Role::Server)?;
     let provider = settings.value("secrets-encryption-provider");
     let provider = provider.unwrap_or("aescbc");
     let state_content = state_text(STAGE_DISTRIBUTING, provider, key);
-    write_atomically(&state, state_content.as_bytes(), 0o600)?;
-    write_atomically(&config, config_text(provider, key, false).as_bytes(), 0o600)
+    k3s.fs
+        .write_atomically(&state, state_content.as_bytes(), 0o600)?;
+    k3s.fs
+        .write_atomically(&config, config_text(provider, key, false).as_bytes(), 0o600)
 }
 
 /// Returns the plan that enables the k3s setting `secrets-encryption` on this server. k3s uses the
 /// setting after its next restart.
-pub fn secrets_encryption_step() -> StepPlan {
+pub fn secrets_encryption_step(k3s: &K3sHost) -> StepPlan {
     let values = KeptValues {
         secrets_encryption: Some(true),
         ..KeptValues::default()
@@ -272,7 +269,11 @@ pub fn secrets_encryption_step() -> StepPlan {
         env.set_flags(&flags);
         env.text()
     });
-    values.plan(Role::Server, managed.read_by(paths::unit(Role::Server)))
+    values.plan(
+        k3s,
+        Role::Server,
+        managed.read_by(paths::unit(k3s, Role::Server)),
+    )
 }
 
 /// Makes k3s on this server encrypt all Secrets that are written from now on. All servers must
@@ -280,18 +281,27 @@ pub fn secrets_encryption_step() -> StepPlan {
 ///
 /// # Errors
 /// Fails if k3s does not enable encryption.
-pub async fn enable_secrets_encryption(node_ip: IpAddr, port: TcpPort) -> Result<()> {
-    if SecretsEncryption::of_this_server()? == SecretsEncryption::On {
+pub async fn enable_secrets_encryption(
+    k3s: &K3sHost,
+    node_ip: IpAddr,
+    port: TcpPort,
+) -> Result<()> {
+    if SecretsEncryption::of_this_server(k3s)? == SecretsEncryption::On {
         return Ok(());
     }
-    let path = server_path(STATE);
-    let state = fs::read_to_string(&path).context(format!("cannot read {}", path.display()))?;
+    let path = server_path(k3s, STATE);
+    let state = k3s
+        .fs
+        .read_to_string(&path)
+        .context(format!("cannot read {}", path.display()))?;
     if let Some(hash) = state.strip_prefix(STAGE_DISTRIBUTING) {
         // k3s saves this file to etcd for all servers, together with the other bootstrap data.
-        write_atomically(&path, format!("{STAGE_START}{hash}").as_bytes(), 0o600)?;
+        k3s.fs
+            .write_atomically(&path, format!("{STAGE_START}{hash}").as_bytes(), 0o600)?;
     }
-    let result = ServerApi::of_this_server(node_ip, port)?
+    let result = ServerApi::of_this_server(k3s, node_ip, port)?
         .put(
+            k3s,
             "/v1-k3s/encrypt/config",
             &json!({ "enable": true }),
             ENABLE_TIMEOUT,
@@ -300,7 +310,7 @@ pub async fn enable_secrets_encryption(node_ip: IpAddr, port: TcpPort) -> Result
         .await;
     match result {
         // k3s can fail after enabling encryption, if a Secret is deleted during the rewrite.
-        Err(e) if e.kind == ErrorKind::Failed => match SecretsEncryption::of_this_server()? {
+        Err(e) if e.kind == ErrorKind::Failed => match SecretsEncryption::of_this_server(k3s)? {
             SecretsEncryption::On => Ok(()),
             _ => Err(e),
         },
@@ -336,8 +346,8 @@ impl StoredSecrets {
     ///
     /// # Errors
     /// Fails if etcd does not respond.
-    pub async fn read() -> Result<Self> {
-        let etcd = EtcdClient::connect_local()?;
+    pub async fn read(k3s: &K3sHost) -> Result<Self> {
+        let etcd = EtcdClient::connect_local(k3s)?;
         let mut found = Self::default();
         let mut key = PREFIX.as_bytes().to_vec();
         loop {
@@ -378,13 +388,10 @@ impl StoredSecrets {
 /// Waits until the kube-apiserver on this server encrypts new writes. Each kube-apiserver reloads
 /// the keys once a minute, regardless of the status that k3s reports. The check creates and deletes
 /// an empty Secret.
-async fn wait_until_encrypting(host: &Host, client: &Client) -> Result<()> {
+async fn wait_until_encrypting(k3s: &K3sHost, host: &Host, client: &Client) -> Result<()> {
     let probe = SecretName {
         namespace: "kube-system".into(),
-        name: format!(
-            "smartup-encryption-probe-{}",
-            crate::node_name(&host.facts)?
-        ),
+        name: format!("smartup-encryption-probe-{}", k3s.node_name()?),
     };
     let api: Api<Secret> = Api::namespaced(client.clone(), &probe.namespace);
     let secret = Secret {
@@ -399,7 +406,7 @@ async fn wait_until_encrypting(host: &Host, client: &Client) -> Result<()> {
         "kube-apiserver to load the encryption key",
         async || {
             let created = api.create(&PostParams::default(), &secret).await;
-            let plain = StoredSecrets::read().await;
+            let plain = StoredSecrets::read(k3s).await;
             match api.delete(&probe.name, &DeleteParams::default()).await {
                 Err(kube::Error::Api(status)) if status.code == 404 => {}
                 deleted => drop(deleted.map_err(|e| probe_error(&e))?),
@@ -438,19 +445,19 @@ fn probe_error(e: &kube::Error) -> Error {
 ///
 /// # Errors
 /// Fails if the API or etcd is unavailable, or if some Secrets remain unencrypted.
-pub async fn encrypt_stored_secrets(host: &Host) -> Result<()> {
-    let client = api_client(Path::new(paths::KUBECONFIG), None).await?;
-    wait_until_encrypting(host, &client).await?;
+pub async fn encrypt_stored_secrets(k3s: &K3sHost, host: &Host) -> Result<()> {
+    let client = api_client(k3s, Path::new(paths::KUBECONFIG), None).await?;
+    wait_until_encrypting(k3s, host, &client).await?;
     host.wait_for(
         "Secret encryption",
         "all Secrets to be encrypted",
         async || {
-            let plain = StoredSecrets::read().await?.plain;
+            let plain = StoredSecrets::read(k3s).await?.plain;
             let Some((first, others)) = plain.split_first() else {
                 return Ok(ProbeResult::Done(()));
             };
             rewrite_secret(&client, first).await?;
-            if StoredSecrets::read().await?.plain.contains(first) {
+            if StoredSecrets::read(k3s).await?.plain.contains(first) {
                 tokio::time::sleep(Duration::from_secs(2)).await;
                 return Ok(ProbeResult::still_missing(
                     "kube-apiserver still writes Secrets unencrypted",
@@ -509,6 +516,8 @@ mod tests {
         assert_eq!(state(manual), SecretsEncryption::StartedManually);
         let e = SecretsEncryption::parse(r#"{"resources":"c2VjcmV0"}"#).unwrap_err();
         assert!(!e.chain().contains(key), "{}", e.chain());
+        let lost_key = config_text("aescbc", key, false).replace(r#""secret":"#, r#""other":"#);
+        assert!(SecretsEncryption::parse(&lost_key).is_err());
     }
 
     /// The expected text is the JSON that Go produces for the structs of k3s.

@@ -1,6 +1,5 @@
 //! A client for the k3s endpoints on this server that reconfigure a running cluster.
 
-use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -9,7 +8,8 @@ use engine::{Context as _, Error, Result};
 use reqwest::{Certificate, StatusCode};
 use serde_json::Value;
 
-use crate::{http_client, paths};
+use crate::http_client::{Destination, HttpRequest};
+use crate::{K3sHost, paths};
 
 /// A client for k3s on this server. k3s accepts the server token as an administrator credential.
 pub(crate) struct ServerApi {
@@ -22,18 +22,22 @@ impl ServerApi {
     ///
     /// # Errors
     /// Fails if k3s has not written the server token yet.
-    pub(crate) fn of_this_server(node_ip: IpAddr, port: TcpPort) -> Result<Self> {
-        let path = paths::node_token();
-        let token = fs::read(&path).context(format!("cannot read {}", path.display()))?;
-        Ok(Self {
-            address: SocketAddr::new(node_ip, port.get()),
-            token: JoinToken::parse(&String::from_utf8_lossy(&token))?,
-        })
+    pub(crate) fn of_this_server(k3s: &K3sHost, node_ip: IpAddr, port: TcpPort) -> Result<Self> {
+        let path = paths::node_token(k3s);
+        let token = k3s
+            .fs
+            .read(&path)
+            .context(format!("cannot read {}", path.display()))?;
+        let token = JoinToken::parse(&String::from_utf8_lossy(&token))?;
+        Ok(Self::with_token(node_ip, port, &token))
     }
 
-    /// Returns the server token with which this client authenticates to k3s.
-    pub(crate) fn token(&self) -> &JoinToken {
-        &self.token
+    /// Returns a client for the k3s server at this host's node IP that authenticates with `token`.
+    pub(crate) fn with_token(node_ip: IpAddr, port: TcpPort, token: &JoinToken) -> Self {
+        Self {
+            address: SocketAddr::new(node_ip, port.get()),
+            token: token.clone(),
+        }
     }
 
     /// Sends `change` to `path` in a PUT request. `action` describes the request in error messages.
@@ -43,26 +47,30 @@ impl ServerApi {
     /// within `timeout` or returns an error.
     pub(crate) async fn put(
         &self,
+        k3s: &K3sHost,
         path: &str,
         change: &Value,
         timeout: Duration,
         action: &str,
     ) -> Result<()> {
-        let ca_file = paths::server_ca();
-        let ca = fs::read(&ca_file).context(format!("cannot read {}", ca_file.display()))?;
+        let ca_file = paths::server_ca(k3s);
+        let ca = k3s
+            .fs
+            .read(&ca_file)
+            .context(format!("cannot read {}", ca_file.display()))?;
         let roots = Certificate::from_pem_bundle(&ca).context(format!(
             "{} is not a valid CA certificate",
             ca_file.display()
         ))?;
-        let client = http_client::for_local_server(roots, timeout)
-            .context("cannot create an HTTPS client")?;
-        let response = client
-            .put(format!("https://{}{path}", self.address))
-            .basic_auth("server", Some(self.token.password()))
-            .body(change.to_string())
-            .send()
-            .await
-            .context(format!("cannot reach k3s at {}", self.address))?;
+
+        let response = HttpRequest::put(
+            format!("https://{}{path}", self.address),
+            change.to_string(),
+        )
+        .basic_auth("server", self.token.password())
+        .send(k3s.connector(), Destination::LocalServer { roots, timeout })
+        .await
+        .context(format!("cannot reach k3s at {}", self.address))?;
         let code = response.status().as_u16();
         tracing::debug!(path, status = code, "sent a write request to k3s");
         match response.status() {

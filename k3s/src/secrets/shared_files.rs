@@ -115,10 +115,10 @@ fn password_of<'a>(text: &'a str, user: &str) -> Option<&'a str> {
     })
 }
 
-/// Returns the text of the `passwd` file of k3s with the agent password replaced.
-pub(crate) fn with_agent_password(text: &str, password: &str) -> String {
+/// Returns the text of the `passwd` file of k3s with the password of `user` replaced.
+pub(crate) fn with_password(text: &str, user: &str, password: &str) -> String {
     let lines = text.lines().map(|line| match line.split_once(',') {
-        Some((_, rest)) if rest.starts_with("node,") => format!("{password},{rest}\n"),
+        Some((_, rest)) if rest.split(',').next() == Some(user) => format!("{password},{rest}\n"),
         _ => format!("{line}\n"),
     });
     lines.collect()
@@ -192,7 +192,7 @@ pub(crate) mod tests {
     #[test]
     fn replaces_only_the_agent_password() {
         let before = "a1,node,node,k3s:agent\ns2,server,server,k3s:server\n";
-        let after = with_agent_password(before, "b3");
+        let after = with_password(before, "node", "b3");
         assert_eq!(
             after,
             "b3,node,node,k3s:agent\ns2,server,server,k3s:server\n"

@@ -1,52 +1,64 @@
 //! Rotates the server token and the agent token of a running cluster.
 
-use std::fs;
 use std::io::Write as _;
 use std::net::IpAddr;
-use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use cluster::{JoinToken, Role, TcpPort};
-use engine::{Context as _, ErrorKind, Result, StepPlan, replace_file};
+use engine::{Context as _, ErrorKind, Host, ProbeResult, Result, StepPlan, run_plans};
 use serde_json::json;
 
-use crate::EnvFile;
 use crate::paths;
 use crate::secrets::server_api::ServerApi;
-use crate::secrets::shared_files::with_agent_password;
+use crate::secrets::shared_files::with_password;
 use crate::settings::env_file::AGENT_TOKEN;
-use crate::settings::kept_settings::{KeptValues, token_text};
+use crate::settings::kept_settings::{KeptValues, is_same_token, token_text};
+use crate::{EnvFile, K3sHost, effective_settings};
 
 /// The timeout for the request that rotates the server token. During the request, k3s re-encrypts
 /// the cluster's keys and writes the keys to etcd.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The error with which k3s exits if the datastore uses another token (`pkg/cluster/storage.go`).
+const WRONG_TOKEN: &str = "encrypted with different token";
+/// The number of log lines that are searched for [`WRONG_TOKEN`].
+const LOG_LINES: usize = 200;
 
-/// Rotates the server token to `new` and the agent token to `agent_token` through the local k3s
-/// server at `node_ip`. Does nothing if the server token is already `new`. After the rotation, no
-/// server can start with the old token.
+/// Rotates the server token from `old` to `new`, and the agent token to `agent_token`, through the
+/// local k3s server at `node_ip`. After the rotation, no server can start with the old token.
+///
+/// k3s writes its token file before it updates the datastore (`pkg/server/handlers/token.go`), so
+/// only a successful response proves the rotation. Repeat the call after a failure.
 ///
 /// # Errors
 /// Fails if k3s is unreachable, rejects the request, or is too old to support token rotation.
 pub async fn rotate_token(
+    k3s: &K3sHost,
     node_ip: IpAddr,
     port: TcpPort,
+    old: &JoinToken,
     new: &JoinToken,
     agent_token: &JoinToken,
 ) -> Result<()> {
-    let k3s = ServerApi::of_this_server(node_ip, port)?;
-    if k3s.token().password() == new.password() {
-        return Ok(());
-    }
-    write_agents_password(&paths::passwd(), agent_token)?;
     let change = json!({ "newToken": new.password() });
-    k3s.put(
-        "/v1-k3s/token",
-        &change,
-        ROTATION_TIMEOUT,
-        "rotate the server token",
-    )
-    .await
-    .map_err(|e| {
+    let request = async |credential| {
+        write_passwords(k3s, old, agent_token)?;
+        ServerApi::with_token(node_ip, port, credential)
+            .put(
+                k3s,
+                "/v1-k3s/token",
+                &change,
+                ROTATION_TIMEOUT,
+                "rotate the server token",
+            )
+            .await
+    };
+
+    // k3s accepts the token with which it started, and can have restarted after an earlier attempt.
+    let result = match request(old).await {
+        Err(error) => request(new).await.map_err(|_| error),
+        done => done,
+    };
+    result.map_err(|e| {
         if e.kind == ErrorKind::Refused {
             e.hint("upgrade k3s to a release from December 2023 or later")
         } else {
@@ -55,29 +67,86 @@ pub async fn rotate_token(
     })
 }
 
+/// Starts a k3s server that stopped during a token rotation, to determine whether the datastore
+/// still uses `token`. Returns true if k3s becomes ready, and false if k3s rejects the token.
+///
+/// # Errors
+/// Fails if k3s does neither before the deadline of `host`.
+pub async fn starts_with_token(k3s: &K3sHost, host: &Host, token: &JoinToken) -> Result<bool> {
+    let unit = paths::unit(k3s, Role::Server);
+
+    // k3s exits if this file is newer than the datastore, and restores the file if it is older.
+    let path = &paths::passwd(k3s);
+    if let Some(passwd) = k3s.fs.read_optional(path)? {
+        k3s.fs
+            .replace_file(path, 0o600, |file| {
+                file.write_all(&passwd.content)?;
+                file.set_modified(UNIX_EPOCH)
+            })
+            .context(format!("cannot update {}", path.display()))?;
+    }
+
+    // Without a configured token, k3s reads the token file that the rotation has changed.
+    let configured = effective_settings(k3s, Role::Server)?.token(k3s)?;
+    if !configured.is_some_and(|text| is_same_token(&text, token)) {
+        host.systemd.stop_unit(&unit).await?;
+        let plan = token_step(k3s, Role::Server, token.clone(), None);
+        run_plans(host, &[&plan]).await?;
+    }
+
+    // The log is filtered by whole seconds, and the error of an earlier start must not count.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let since = k3s.now();
+    host.systemd.start_unit(&unit).await?;
+
+    let awaited = "k3s to accept or reject the old server token";
+    host.wait_for("server token", awaited, async || {
+        if host.systemd.active_state(&unit).await? == "active" {
+            return Ok(ProbeResult::Done(true));
+        }
+
+        let log = engine::last_lines(k3s, &unit, LOG_LINES, Some(since)).await;
+        Ok(if log.iter().any(|line| line.contains(WRONG_TOKEN)) {
+            ProbeResult::Done(false)
+        } else {
+            ProbeResult::still_missing(format!("k3s is not ready (see `journalctl -u {unit}`)"))
+        })
+    })
+    .await
+}
+
 /// Writes the agent token to the k3s password file, which k3s saves to etcd together with the
-/// server token.
+/// server token. Also restores the `old` server token, with which k3s finds the data to re-encrypt.
 ///
 /// k3s does not save an agent token that is only passed as a flag. k3s then exits at the second
 /// restart, because the file is "newer than datastore" (`pkg/cluster/bootstrap.go` in k3s). The
 /// file keeps its modification time, so k3s restores the version from etcd if k3s restarts before
 /// saving the change.
-fn write_agents_password(file: &Path, agent_token: &JoinToken) -> Result<()> {
+fn write_passwords(k3s: &K3sHost, old: &JoinToken, agent_token: &JoinToken) -> Result<()> {
+    let file = &paths::passwd(k3s);
     let context = format!("cannot update {}", file.display());
-    let before = fs::read_to_string(file).context(&context)?;
-    let modified = fs::metadata(file).and_then(|m| m.modified());
+    let before = k3s.fs.read_to_string(file).context(&context)?;
+    let modified = k3s.fs.metadata(file).and_then(|m| m.modified());
     let modified = modified.context(&context)?;
-    let text = with_agent_password(&before, agent_token.password());
-    replace_file(file, 0o600, |file| {
-        file.write_all(text.as_bytes())?;
-        file.set_modified(modified)
-    })
-    .context(&context)
+
+    let text = with_password(&before, "server", old.password());
+    let text = with_password(&text, "node", agent_token.password());
+    k3s.fs
+        .replace_file(file, 0o600, |file| {
+            file.write_all(text.as_bytes())?;
+            file.set_modified(modified)
+        })
+        .context(&context)
 }
 
 /// Returns the plan that sets the token of this host and, on a server, the agent token. k3s uses
 /// the tokens after its next restart.
-pub fn token_step(role: Role, token: JoinToken, agent_token: Option<JoinToken>) -> StepPlan {
+pub fn token_step(
+    k3s: &K3sHost,
+    role: Role,
+    token: JoinToken,
+    agent_token: Option<JoinToken>,
+) -> StepPlan {
     let values = KeptValues {
         token: Some(token.clone()),
         agent_token: agent_token.clone(),
@@ -86,7 +155,7 @@ pub fn token_step(role: Role, token: JoinToken, agent_token: Option<JoinToken>) 
     let managed = EnvFile::edit_step(role, move |current| {
         with_tokens(current.unwrap_or_default(), &token, agent_token.as_ref())
     });
-    values.plan(role, managed.read_by(paths::unit(role)))
+    values.plan(k3s, role, managed.read_by(paths::unit(k3s, role)))
 }
 
 fn with_tokens(current: &str, token: &JoinToken, agent_token: Option<&JoinToken>) -> String {

@@ -1,6 +1,8 @@
 //! Detects a crash loop, in which systemd keeps restarting k3s and k3s exits with the same error
 //! each time.
 
+use engine::OptionSyntax;
+
 use crate::diagnose_log;
 
 /// The number of consecutive exits of k3s with the same error that count as a crash loop. A single
@@ -8,20 +10,15 @@ use crate::diagnose_log;
 pub(crate) const MAX_EXITS: u32 = 3;
 /// The number of log lines to read, which is enough to cover [`MAX_EXITS`] starts of k3s.
 pub(crate) const LOG_LINES: usize = 20_000;
+/// The error with which k3s exits if its first start ended after etcd had created the database, and
+/// before k3s had stored the keys of the cluster (`pkg/cluster/bootstrap.go`).
+pub(crate) const NO_BOOTSTRAP_DATA: &str = "no bootstrap data found in datastore";
 
 /// Returns the error message with which k3s exited in each of the last [`MAX_EXITS`] runs in the log of
 /// its unit. Returns `None` if k3s exited less often, if the messages differ, or if the cause is
 /// transient.
 pub(crate) fn repeated_exit_message(log: &[String]) -> Option<&str> {
-    let mut exits: Vec<Option<&str>> = Vec::new();
-    let mut cause_line = None;
-    for line in log {
-        if line.contains("Scheduled restart job") {
-            exits.push(cause_line.take());
-        } else if line_weight(line) > 0 && line_weight(line) >= cause_line.map_or(0, line_weight) {
-            cause_line = Some(line.as_str());
-        }
-    }
+    let mut exits = exit_lines(log);
     let last = exits.pop()??;
     let earlier = exits
         .iter()
@@ -30,8 +27,32 @@ pub(crate) fn repeated_exit_message(log: &[String]) -> Option<&str> {
         .filter(|exit| {
             exit.is_some_and(|exit| normalized_message(exit) == normalized_message(last))
         });
-    let is_transient = diagnose_log(&[last.to_owned()]).is_some_and(|cause| cause.is_transient);
+    let is_transient = diagnose_log(OptionSyntax::default(), &[last.to_owned()])
+        .is_some_and(|cause| cause.is_transient);
     (earlier.count() + 1 == MAX_EXITS as usize && !is_transient).then(|| bare_message(last))
+}
+
+/// Returns the error of the first exit in the log, unless that error is the `repeated` message. The
+/// repeated error can be a consequence of the first error.
+pub(crate) fn other_first_exit<'a>(log: &'a [String], repeated: &str) -> Option<&'a str> {
+    // A process that was killed has logged no error.
+    let status = log.iter().find(|line| line.contains("Main process exited"));
+    let first = exit_lines(log).first()?.or(status.map(String::as_str))?;
+    (normalized_message(first) != normalized_message(repeated)).then(|| bare_message(first))
+}
+
+/// Returns the line that names the cause of each exit, if k3s logged such a line.
+fn exit_lines(log: &[String]) -> Vec<Option<&str>> {
+    let mut exits = Vec::new();
+    let mut cause_line = None;
+    for line in log {
+        if line.contains("Scheduled restart job") {
+            exits.push(cause_line.take());
+        } else if line_weight(line) > 0 && line_weight(line) >= cause_line.map_or(0, line_weight) {
+            cause_line = Some(line.as_str());
+        }
+    }
+    exits
 }
 
 /// Ranks a log line from 0 to 3 by how likely the line names the cause of an exit. Ordinary errors

@@ -5,7 +5,7 @@
 //! permanently rejected node password at the info level. A fatal cause therefore specifies the
 //! kinds of lines in which it counts. The tables were checked against the source of k3s 1.36.3.
 
-use engine::HostOption;
+use engine::{HostOption, OptionSyntax};
 
 use crate::settings::cgroup_v1::cgroup_v1_hint;
 
@@ -51,14 +51,19 @@ const TOKEN_REJECTED: &str = "the server rejected the token";
 const NO_RESPONSE: &str = "a server is not responding yet";
 const NEW_TOKEN_HINT: &str = "run `smartup token create` on a server of the cluster that you want \
     to join, and use the new join token";
-const NAME_IN_USE_HINT: &str = "if this host was reinstalled, run `smartup apply` to replace the \
-    old node (without cluster.yaml, run `smartup remove --local NODE` on a server before \
-    joining). If another host has the same name, rename this host with `hostnamectl set-hostname`";
+/// The failed join has stored the cluster CA, so the host counts as a member until it is reset.
+const NAME_IN_USE_HINT: &str = "if this host is new or was reinstalled, undo the failed join with \
+    `smartup reset --local` on this host, which deletes its k3s data. To replace the old node, \
+    then run `smartup apply` (without cluster.yaml, run `smartup remove --local NODE` on a server \
+    before joining). If another host has the same name, instead rename this host with \
+    `hostnamectl set-hostname NAME` before joining";
 
 /// Returns the causes of a k3s start failure that persist until the user acts. Each entry consists
 /// of the markers of the log lines in which the cause counts, the text in the log, the description
 /// and the hint.
-fn fatal_causes() -> Vec<(&'static [&'static str], &'static str, &'static str, String)> {
+fn fatal_causes(
+    syntax: OptionSyntax,
+) -> Vec<(&'static [&'static str], &'static str, &'static str, String)> {
     vec![
         (
             CA_VALIDATION,
@@ -85,7 +90,7 @@ fn fatal_causes() -> Vec<(&'static [&'static str], &'static str, &'static str, S
             "the cluster data is encrypted with a different token",
             format!(
                 "provide the server token of the cluster with {}",
-                HostOption::TokenFile
+                HostOption::TokenFile.name(syntax)
             ),
         ),
         (
@@ -122,7 +127,7 @@ fn fatal_causes() -> Vec<(&'static [&'static str], &'static str, &'static str, S
             "this host and the server at the API address use different CAs",
             "check that the VIP or the endpoint belongs to the intended cluster. If the address is \
              correct, this host may have data from an old cluster. Run `smartup reset --local` \
-             only if you no longer need that data"
+             only if you no longer need that data. On an adopted host, also uninstall k3s"
                 .into(),
         ),
         (
@@ -139,9 +144,8 @@ fn fatal_causes() -> Vec<(&'static [&'static str], &'static str, &'static str, S
             "the k3s flags of this server differ from the flags of the cluster",
             format!(
                 "use the same k3s flags as on the other servers ({}). The output of `journalctl \
-                 -u {}` lists the flags that differ",
-                HostOption::K3sArg,
-                crate::paths::unit(cluster::Role::Server)
+                 -u 'k3s*'` lists the flags that differ",
+                HostOption::K3sArg.name(syntax)
             ),
         ),
         (
@@ -162,14 +166,14 @@ fn fatal_causes() -> Vec<(&'static [&'static str], &'static str, &'static str, S
             "k3s does not support one of the configured flags",
             format!(
                 "check K3S_EXTRA_FLAGS in /etc/k3s, and {}",
-                HostOption::K3sArg
+                HostOption::K3sArg.name(syntax)
             ),
         ),
         (
             EXIT,
             "not run on a host using cgroup v1",
             "the kubelet refuses to start because this host uses cgroup v1",
-            cgroup_v1_hint(),
+            cgroup_v1_hint(syntax, ),
         ),
         (
             EXIT,
@@ -219,8 +223,8 @@ const TRANSIENT_CAUSES: &[(&str, &str)] = &[
 ///
 /// The last known exit decides if its cause is fatal, because many components log connection errors
 /// while k3s shuts down. Otherwise, exits and retries take precedence over other lines.
-pub fn diagnose_log(lines: &[String]) -> Option<StartFailure> {
-    let fatal_causes = fatal_causes();
+pub fn diagnose_log(syntax: OptionSyntax, lines: &[String]) -> Option<StartFailure> {
+    let fatal_causes = fatal_causes(syntax);
     let fatal_cause = |line: &str| {
         let &(_, _, message, ref fix) = fatal_causes
             .iter()
@@ -300,7 +304,7 @@ mod tests {
             .iter()
             .map(|(prefix, error)| format!("{prefix}: {error}"))
             .collect();
-        diagnose_log(&lines)
+        diagnose_log(OptionSyntax::Flag, &lines)
     }
 
     #[test]

@@ -1,16 +1,18 @@
 //! Joins a server to etcd: waits for other joining servers, then promotes the server to a voting
 //! member.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster::Role;
 use engine::{Error, ErrorKind, Host, ProbeResult, Result, Step, StepState, last_lines};
+use tokio::time::Instant;
 
 use crate::JoinTarget;
 use crate::etcd::client::{EtcdClient, EtcdError};
-use crate::paths;
+use crate::etcd::local_member::has_etcd_data;
 use crate::service::startup_watch::StartupWatch;
+use crate::{K3sHost, paths};
 
 /// The maximum time for which etcd may reject a joining server with "unhealthy cluster". etcd
 /// returns this error for 5 s after the promotion of another member, and indefinitely while a
@@ -31,17 +33,18 @@ const REFUSAL_AGE: Duration = Duration::from_secs(15);
 /// # Errors
 /// Fails if [`Host::wait_for`] fails, or if the token belongs to another cluster.
 pub(crate) async fn wait_for_other_learners(
+    k3s: &K3sHost,
     host: &Host,
     step: &str,
     cluster: &JoinTarget,
 ) -> Result<()> {
-    if paths::etcd().join("member").exists() {
+    if has_etcd_data(k3s)? {
         return Ok(());
     }
     host.wait_for(
         step,
         "other servers to finish joining etcd",
-        async || match cluster.find_learner().await {
+        async || match cluster.find_learner(k3s).await {
             Ok(None) => Ok(ProbeResult::Done(())),
             Ok(Some(learner)) => Ok(ProbeResult::still_missing(format!(
                 "{learner} is joining, and etcd admits one learner at a time"
@@ -55,7 +58,9 @@ pub(crate) async fn wait_for_other_learners(
 
 /// The step that promotes the etcd member of a joining server to a voting member. The request goes
 /// to the existing members ([`EtcdClient::promote_local`]).
-pub struct EtcdVoteStep;
+pub struct EtcdVoteStep {
+    pub(crate) k3s: K3sHost,
+}
 
 #[async_trait(?Send)]
 impl Step for EtcdVoteStep {
@@ -64,7 +69,7 @@ impl Step for EtcdVoteStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let votes = async { EtcdClient::connect_local()?.is_local_voter().await };
+        let votes = async { EtcdClient::connect_local(&self.k3s)?.is_local_voter().await };
         Ok(match votes.await {
             Ok(true) => StepState::InSync,
             Ok(false) => StepState::drifted("promote this server to a voting member of etcd"),
@@ -73,8 +78,8 @@ impl Step for EtcdVoteStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let watch = StartupWatch::new(host, Role::Server);
-        let promote = async || EtcdClient::connect_local()?.promote_local().await;
+        let watch = StartupWatch::new(&self.k3s, host, Role::Server);
+        let promote = async || EtcdClient::connect_local(&self.k3s)?.promote_local().await;
         let mut refusal = JoinRefusal::default();
         watch
             .wait_for(
@@ -89,7 +94,7 @@ impl Step for EtcdVoteStep {
                         "k3s has not received the etcd certificates from the cluster yet",
                     )),
                     Err(EtcdError::Unreachable { .. }) => refusal
-                        .explain_unresponsive(&recent_log().await, Instant::now())
+                        .explain_unresponsive(&recent_log(&self.k3s).await, Instant::now())
                         .map(ProbeResult::still_missing),
                     Err(e) => Ok(ProbeResult::still_missing(e.to_string())),
                 },
@@ -99,9 +104,9 @@ impl Step for EtcdVoteStep {
 }
 
 /// Returns up to 200 lines that the k3s server has logged within the last [`REFUSAL_AGE`].
-async fn recent_log() -> Vec<String> {
-    let since = jiff::Timestamp::now().checked_sub(REFUSAL_AGE).ok();
-    last_lines(&paths::unit(Role::Server), 200, since).await
+async fn recent_log(k3s: &K3sHost) -> Vec<String> {
+    let since = k3s.now().checked_sub(REFUSAL_AGE).ok();
+    last_lines(k3s, &paths::unit(k3s, Role::Server), 200, since).await
 }
 
 /// A tracker of how long etcd has been rejecting this server with "unhealthy cluster".

@@ -3,16 +3,17 @@
 //! A Node stays Ready for 50 s after its kubelet has stopped, so the Ready condition alone does not
 //! show that a restart succeeded.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::Role;
-use engine::{Host, Result, UnitUptime};
-use jiff::{SignedDuration, Timestamp};
+use engine::{Result, UnitUptime};
+use jiff::SignedDuration;
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::{Api, Client};
+use tokio::time::Instant;
 
 use crate::kubernetes::api_error::api_failure;
-use crate::paths;
+use crate::{K3sHost, paths};
 
 /// The time for which a restarted k3s must stay active. k3s reports readiness before it has started
 /// the kubelet and flannel, and exits within a few seconds if either rejects the configuration.
@@ -25,19 +26,19 @@ pub const MIN_UPTIME: Duration = Duration::from_secs(10);
 /// k3s must also have been active for [`MIN_UPTIME`]. `client` must be allowed to read the
 /// Lease.
 pub(crate) async fn missing_evidence(
-    host: &Host,
+    k3s: &K3sHost,
     role: Role,
     client: Client,
     planned_at: Option<Instant>,
 ) -> Result<Option<String>> {
-    let Some(uptime) = host.systemd.uptime(&paths::unit(role)).await? else {
+    let Some(uptime) = k3s.systemd.uptime(&paths::unit(k3s, role)).await? else {
         return Ok(Some("k3s is not active".into()));
     };
     if is_unproven(uptime, planned_at.map(|at| at.elapsed())) {
         let seconds = MIN_UPTIME.as_secs();
         return Ok(Some(format!("k3s must stay active for {seconds}s")));
     }
-    Ok(match lease_age(host, client).await {
+    Ok(match lease_age(k3s, client).await {
         Ok(age) if is_fresh(age, uptime) => None,
         Ok(_) => Some("the kubelet has not renewed its Lease since k3s started".into()),
         Err(error) => Some(error.chain()),
@@ -55,13 +56,13 @@ fn is_fresh(lease_age: Option<SignedDuration>, uptime: UnitUptime) -> bool {
 /// Returns the time since the kubelet renewed its Lease, or `None` if the Lease or its renewal time
 /// is missing. The kubelet sets the renewal time from this host's clock, so the clocks of other
 /// hosts do not matter.
-async fn lease_age(host: &Host, client: Client) -> Result<Option<SignedDuration>> {
+async fn lease_age(k3s: &K3sHost, client: Client) -> Result<Option<SignedDuration>> {
     let lease = Api::<Lease>::namespaced(client, "kube-node-lease")
-        .get_opt(crate::node_name(&host.facts)?.as_str())
+        .get_opt(k3s.node_name()?.as_str())
         .await
         .map_err(|e| api_failure("cannot read the Lease of the node", &e))?;
     let renewed = lease.and_then(|lease| lease.spec?.renew_time);
-    Ok(renewed.map(|time| Timestamp::now().duration_since(time.0)))
+    Ok(renewed.map(|time| k3s.now().duration_since(time.0)))
 }
 
 #[cfg(test)]

@@ -2,21 +2,22 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster::{HEALTH_PORT, K3sVersion, Role};
 use engine::{Host, ProbeResult, Result, RetryPolicy, Step, StepState};
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
+use tokio::time::Instant;
 
 use crate::kubernetes::api_error::describe_api_error;
 use crate::kubernetes::client::{ClusterApi, api_client, get_ok};
 use crate::kubernetes::node_info::NodeInfo;
-use crate::paths;
 use crate::service::node_health::missing_evidence;
 use crate::service::startup_watch::StartupWatch;
 use crate::settings::cni::has_run_flannel;
+use crate::{K3sHost, paths};
 
 /// The maximum number of attempts of a readiness step. The readiness of a newly started server
 /// flaps while etcd elects a leader, which can take a while on a busy host.
@@ -54,6 +55,7 @@ fn is_connection_lost(error: &kube::Error) -> bool {
 /// The step that waits until the Kubernetes API is ready, either on this server or through the VIP
 /// or the endpoint.
 pub(crate) struct ApiStep {
+    pub(crate) k3s: K3sHost,
     /// The cluster address (the VIP or the endpoint) through which the step checks the API. `None`
     /// selects the API on this server.
     pub(crate) through: Option<ClusterApi>,
@@ -65,6 +67,7 @@ pub(crate) struct ApiStep {
 /// queries the API with the administrator's kubeconfig on a server, and with the k3s agent's
 /// kubeconfig on an agent node.
 pub(crate) struct NodeStep {
+    pub(crate) k3s: K3sHost,
     /// The k3s role of this host.
     pub(crate) role: Role,
     /// The k3s version that the node must report. `None` accepts any version.
@@ -96,11 +99,12 @@ enum NodeLookup {
 
 /// Reads a Node with the cached client. Drops the cached client if the request fails.
 async fn read_node(
+    k3s: &K3sHost,
     cache: &mut Option<Client>,
     kubeconfig: &Path,
     name: &str,
 ) -> kube::Result<NodeLookup> {
-    let Ok(client) = cached_client(cache, kubeconfig, None).await.cloned() else {
+    let Ok(client) = cached_client(k3s, cache, kubeconfig, None).await.cloned() else {
         let reason = format!("the kubeconfig {} is incomplete", kubeconfig.display());
         return Ok(NodeLookup::Missing(reason));
     };
@@ -114,36 +118,42 @@ async fn read_node(
 /// Returns the client in `cache`, and creates the client first if `cache` is empty. A TLS handshake
 /// for each poll would cost more than the startup of k3s itself.
 async fn cached_client<'a>(
+    k3s: &K3sHost,
     cache: &'a mut Option<Client>,
     kubeconfig: &Path,
     url: Option<&str>,
 ) -> Result<&'a Client> {
     match cache {
         Some(client) => Ok(client),
-        None => Ok(cache.insert(api_client(kubeconfig, url).await?)),
+        None => Ok(cache.insert(api_client(k3s, kubeconfig, url).await?)),
     }
 }
 
 /// Returns the path of a kubeconfig that can read this host's Node and Lease, or a message for the
 /// user if the file does not exist yet.
-fn role_kubeconfig(role: Role) -> Result<PathBuf, String> {
+fn role_kubeconfig(k3s: &K3sHost, role: Role) -> Result<PathBuf, String> {
     let path = match role {
-        Role::Server => paths::kubeconfig(role),
+        Role::Server => paths::kubeconfig(k3s, role),
         // On an agent node, only the kubelet can read the Lease.
-        Role::Agent => paths::kubelet_kubeconfig(),
+        Role::Agent => paths::kubelet_kubeconfig(k3s),
     };
-    if path.exists() {
-        Ok(path)
-    } else {
-        Err(format!("k3s has not written {} yet", path.display()))
+    match k3s.fs.exists(&path) {
+        Ok(true) => Ok(path),
+        Ok(false) => Err(format!("k3s has not written {} yet", path.display())),
+        Err(error) => Err(error.chain()),
     }
 }
 
 impl ApiStep {
     /// Returns the two API readiness steps of a server. The first step checks the local API, and
     /// the second step checks the cluster address `api`.
-    pub(crate) fn own_then_cluster(api: &ClusterApi, after_outage: bool) -> [Self; 2] {
+    pub(crate) fn own_then_cluster(
+        k3s: &K3sHost,
+        api: &ClusterApi,
+        after_outage: bool,
+    ) -> [Self; 2] {
         [None, Some(api.clone())].map(|through| Self {
+            k3s: k3s.clone(),
             through,
             after_outage,
         })
@@ -164,12 +174,12 @@ impl ApiStep {
 
     /// Returns a message that explains why the API is not ready, or `None` if the API is ready.
     async fn not_ready_reason(&self, cache: &mut Option<Client>) -> Option<String> {
-        let path = match role_kubeconfig(Role::Server) {
+        let path = match role_kubeconfig(&self.k3s, Role::Server) {
             Ok(path) => path,
             Err(missing) => return Some(missing),
         };
         let url = self.through.as_ref().map(ClusterApi::url);
-        let Ok(client) = cached_client(cache, &path, url.as_deref()).await else {
+        let Ok(client) = cached_client(&self.k3s, cache, &path, url.as_deref()).await else {
             return Some(format!("the kubeconfig {} is incomplete", path.display()));
         };
         let error = get_ok(client, "/readyz").await.err()?;
@@ -187,22 +197,18 @@ impl ApiStep {
 
 impl NodeStep {
     /// Returns a message that explains why the node is not ready, or `None` if the node is ready.
-    async fn not_ready_reason(
-        &self,
-        host: &Host,
-        cache: &mut Option<Client>,
-    ) -> Result<Option<String>> {
-        let path = match role_kubeconfig(self.role) {
+    async fn not_ready_reason(&self, cache: &mut Option<Client>) -> Result<Option<String>> {
+        let path = match role_kubeconfig(&self.k3s, self.role) {
             Ok(path) => path,
             Err(missing) => return Ok(Some(missing)),
         };
-        let name = crate::node_name(&host.facts)?;
+        let name = self.k3s.node_name()?;
         let (kubeconfig, node_name) = (path.as_path(), name.as_str());
         let found = RetryPolicy::after_delays(RETRY_DELAYS)
             .run_with_state(
                 cache,
                 |cache| async move {
-                    let result = read_node(&mut *cache, kubeconfig, node_name).await;
+                    let result = read_node(&self.k3s, &mut *cache, kubeconfig, node_name).await;
                     (cache, result)
                 },
                 is_connection_lost,
@@ -228,7 +234,7 @@ impl NodeStep {
             let reason = node.reason.as_deref().unwrap_or("no reason reported");
             return Ok(Some(format!("node {name} is not Ready: {reason}")));
         }
-        missing_evidence(host, self.role, client, self.planned_at).await
+        missing_evidence(&self.k3s, self.role, client, self.planned_at).await
     }
 }
 
@@ -252,7 +258,7 @@ impl Step for ApiStep {
 
     async fn apply(&self, host: &Host) -> Result<()> {
         let mut cache = None;
-        StartupWatch::new(host, Role::Server)
+        StartupWatch::new(&self.k3s, host, Role::Server)
             .after_outage(self.after_outage)
             .wait_for(&self.name(), "the API to become ready", async || {
                 Ok(self
@@ -278,9 +284,9 @@ impl Step for NodeStep {
         "node readiness".into()
     }
 
-    async fn check(&self, host: &Host) -> Result<StepState> {
+    async fn check(&self, _host: &Host) -> Result<StepState> {
         Ok(self
-            .not_ready_reason(host, &mut None)
+            .not_ready_reason(&mut None)
             .await?
             .map_or(StepState::InSync, |m| {
                 StepState::drifted(format!("wait until ready: {m}"))
@@ -289,11 +295,11 @@ impl Step for NodeStep {
 
     async fn apply(&self, host: &Host) -> Result<()> {
         let mut cache = None;
-        StartupWatch::new(host, self.role)
+        StartupWatch::new(&self.k3s, host, self.role)
             .after_outage(self.after_outage)
             .wait_for(&self.name(), "the node to become Ready", async || {
                 Ok(self
-                    .not_ready_reason(host, &mut cache)
+                    .not_ready_reason(&mut cache)
                     .await?
                     .map_or(ProbeResult::Done(()), ProbeResult::Missing))
             })
@@ -318,7 +324,7 @@ mod tests {
                 address,
                 server_port: TcpPort::API,
             };
-            ApiStep::own_then_cluster(&api, false)
+            ApiStep::own_then_cluster(&K3sHost::at("/"), &api, false)
         };
         let [_, vip] = steps(ApiAddress::Vip("10.0.0.10".parse().unwrap()));
         assert_eq!(vip.name(), "API through the VIP");

@@ -6,34 +6,39 @@ use async_trait::async_trait;
 use cluster::Role;
 use engine::{Host, OnChange, Result, Step, StepState, UnitStep};
 
-use crate::etcd::local_member::may_stop_here;
+use crate::etcd::local_member::{may_stop_failed, may_stop_here};
 use crate::service::etcd_join::wait_for_other_learners;
-use crate::{JoinTarget, paths};
+use crate::{JoinTarget, K3sHost, paths};
 
 /// The step that starts or restarts the k3s unit. A running server is restarted only if etcd keeps
 /// quorum.
 pub(crate) struct StartStep {
+    k3s: K3sHost,
     unit: UnitStep,
     role: Role,
     node_ip: IpAddr,
     /// The cluster that this server joins, or `None` if the step does not join a server. Before
     /// starting k3s, the step waits until etcd in that cluster can accept another member.
     pub(crate) joins: Option<JoinTarget>,
+    /// True if the step replaces a k3s process that failed its upgrade.
+    pub(crate) is_repair: bool,
 }
 
 impl StartStep {
     /// Creates the step that starts or restarts k3s. If `wait` is true, the step waits until k3s
     /// reports readiness to systemd, which may never happen on a joining node.
-    pub(crate) fn new(role: Role, node_ip: IpAddr, wait: bool) -> Self {
+    pub(crate) fn new(k3s: &K3sHost, role: Role, node_ip: IpAddr, wait: bool) -> Self {
         Self {
+            k3s: k3s.clone(),
             unit: UnitStep {
-                unit: paths::unit(role),
+                unit: paths::unit(k3s, role),
                 on_change: OnChange::Restart,
                 wait,
             },
             role,
             node_ip,
             joins: None,
+            is_repair: false,
         }
     }
 }
@@ -55,9 +60,13 @@ impl Step for StartStep {
     async fn apply(&self, host: &Host) -> Result<()> {
         let is_running = host.systemd.active_state(&self.unit.unit).await? == "active";
         if self.role == Role::Server && is_running {
-            may_stop_here(host, self.node_ip).await?;
+            if self.is_repair {
+                may_stop_failed(&self.k3s, host, self.node_ip).await?;
+            } else {
+                may_stop_here(&self.k3s, host, self.node_ip).await?;
+            }
         } else if let Some(cluster) = &self.joins {
-            wait_for_other_learners(host, &self.name(), cluster).await?;
+            wait_for_other_learners(&self.k3s, host, &self.name(), cluster).await?;
         }
         self.unit.apply(host).await
     }

@@ -1,17 +1,19 @@
 //! Waits for k3s to start, and reports startup problems from the k3s log.
 
-use crate::diagnose_log;
 use std::cell::Cell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 use cluster::Role;
 use engine::{Error, Host, ProbeResult, Result, last_lines};
 
-use crate::paths;
+use crate::etcd::quota::quota_error;
 use crate::service::crash_loop;
+use crate::{K3sHost, diagnose_log, paths};
 
 /// A watcher that observes the k3s unit during startup and diagnoses failures from the unit's log.
 pub(crate) struct StartupWatch<'a> {
+    k3s: &'a K3sHost,
     host: &'a Host,
     unit: String,
     since: jiff::Timestamp,
@@ -29,11 +31,12 @@ pub(crate) struct StartupWatch<'a> {
 const DIAGNOSIS_DELAY: Duration = Duration::from_secs(10);
 
 impl<'a> StartupWatch<'a> {
-    pub(crate) fn new(host: &'a Host, role: Role) -> Self {
+    pub(crate) fn new(k3s: &'a K3sHost, host: &'a Host, role: Role) -> Self {
         Self {
+            k3s,
             host,
-            unit: paths::unit(role),
-            since: jiff::Timestamp::now(),
+            unit: paths::unit(k3s, role),
+            since: host.now(),
             started_at: Instant::now(),
             restarts: Cell::new(u32::MAX),
             after_outage: false,
@@ -57,18 +60,37 @@ impl<'a> StartupWatch<'a> {
         let state = self.host.systemd.unit_state(&self.unit).await?;
         self.restarts.set(self.restarts.get().min(state.restarts));
         if state.restarts - self.restarts.get() >= crash_loop::MAX_EXITS {
-            let log = last_lines(&self.unit, crash_loop::LOG_LINES, Some(self.since)).await;
+            let log = last_lines(
+                self.host,
+                &self.unit,
+                crash_loop::LOG_LINES,
+                Some(self.since),
+            )
+            .await;
             if let Some(message) = crash_loop::repeated_exit_message(&log) {
-                let hint = match diagnose_log(&log) {
+                if message.contains("database space exceeded") {
+                    return Err(quota_error(self.k3s));
+                }
+
+                let hint = match diagnose_log(self.host.syntax, &log) {
                     Some(cause) if !cause.is_transient => cause.fix,
+                    _ if message.contains(crash_loop::NO_BOOTSTRAP_DATA) => format!(
+                        "find the first error with `journalctl -u {}`. If this server was creating \
+                         a new cluster, run the command again to start with an empty datastore. \
+                         Otherwise, replace the server or restore a snapshot",
+                        self.unit
+                    ),
                     _ => format!(
                         "find the cause with `journalctl -u {}`. After fixing the cause, run the \
                          command again",
                         self.unit
                     ),
                 };
+                let first = crash_loop::other_first_exit(&log, message)
+                    .map(|first| format!("\n  first error: {first}"))
+                    .unwrap_or_default();
                 return Err(Error::failed(format!(
-                    "{} exited {} times with the same error: {message}",
+                    "{} exited {} times with the same error: {message}{first}",
                     self.unit,
                     crash_loop::MAX_EXITS
                 ))
@@ -81,7 +103,10 @@ impl<'a> StartupWatch<'a> {
         let exited = state.sub == "auto-restart" || state.active == "failed";
         let overdue = self.started_at.elapsed() > DIAGNOSIS_DELAY;
         let cause = if (exited || overdue) && !self.after_outage {
-            diagnose_log(&last_lines(&self.unit, 40, Some(self.since)).await)
+            diagnose_log(
+                self.host.syntax,
+                &last_lines(self.host, &self.unit, 40, Some(self.since)).await,
+            )
         } else {
             None
         };
@@ -93,7 +118,9 @@ impl<'a> StartupWatch<'a> {
             .hint(cause.fix)),
             Some(cause) => Ok(format!(" ({}, retrying)", cause.message)),
             None if state.active == "failed" || state.active == "inactive" => {
-                let lines = last_lines(&self.unit, 15, None).await.join("\n  ");
+                let lines = last_lines(self.host, &self.unit, 15, None)
+                    .await
+                    .join("\n  ");
                 Err(Error::failed(format!(
                     "{} exited with these log lines:\n  {lines}",
                     self.unit
@@ -141,7 +168,9 @@ impl<'a> StartupWatch<'a> {
 
     /// Appends the last 10 log lines of k3s to a timeout error.
     async fn explain_error(&self, error: Error) -> Error {
-        let lines = last_lines(&self.unit, 10, None).await.join("\n  ");
+        let lines = last_lines(self.host, &self.unit, 10, None)
+            .await
+            .join("\n  ");
         let (kind, hint) = (error.kind, error.hint.clone());
         let mut e = Error::failed(format!(
             "{}\n  last log lines of {}:\n  {lines}",

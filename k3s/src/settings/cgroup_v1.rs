@@ -1,6 +1,6 @@
 //! The kubelet argument that allows cgroup v1.
 
-use engine::HostOption;
+use engine::{HostOption, OptionSyntax};
 
 use crate::K3sFlags;
 
@@ -13,10 +13,10 @@ pub(crate) fn allows_v1(flags: &K3sFlags) -> bool {
 }
 
 /// Returns the hint for a kubelet that refuses cgroup v1.
-pub(crate) fn cgroup_v1_hint() -> String {
+pub(crate) fn cgroup_v1_hint(syntax: OptionSyntax) -> String {
     format!(
         "boot the host with systemd.unified_cgroup_hierarchy=1, or run {} with {}",
-        engine::setup_command(),
-        HostOption::K3sArg.with_value(&format!("--kubelet-arg={ALLOW_V1_ARG}"))
+        syntax.setup_command(),
+        HostOption::K3sArg.with_value(syntax, &format!("--kubelet-arg={ALLOW_V1_ARG}"))
     )
 }

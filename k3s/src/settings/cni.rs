@@ -4,9 +4,10 @@
 use std::path::{Path, PathBuf};
 
 use cluster::{Cni, Role};
+use engine::Machine;
 use k8s_openapi::api::core::v1::Node;
 
-use crate::effective_settings;
+use crate::{K3sHost, effective_settings};
 
 /// The directory in which a CNI plugin other than k3s's flannel stores its configuration.
 const CONFIG_DIRECTORY: &str = "/etc/cni/net.d";
@@ -25,20 +26,23 @@ pub fn reports_missing_cni(status: &str, message: Option<&str>) -> bool {
 ///
 /// An agent node receives `flannel-backend` from the servers, so its own settings show nothing. The
 /// caller must also check [`has_run_flannel`]. Unreadable settings count as flannel.
-pub(crate) fn may_use_external_cni(role: Role) -> bool {
+pub(crate) fn may_use_external_cni(k3s: &K3sHost, role: Role) -> bool {
     role == Role::Agent
-        || effective_settings(role).is_ok_and(|s| s.value("flannel-backend") == Some("none"))
+        || effective_settings(k3s, role).is_ok_and(|s| s.value("flannel-backend") == Some("none"))
 }
 
 /// Returns the known CNI plugin that is configured in `/etc/cni/net.d`, if any. As in the container
 /// runtime, the first file by name takes precedence. Unreadable files are skipped.
-pub fn installed_cni() -> Option<Cni> {
-    configured_in(Path::new(CONFIG_DIRECTORY))
+pub fn installed_cni(machine: &Machine) -> Option<Cni> {
+    configured_in(machine, Path::new(CONFIG_DIRECTORY))
 }
 
-fn configured_in(directory: &Path) -> Option<Cni> {
-    let mut files: Vec<PathBuf> = engine::directory_entries(directory)
-        .map(|entry| entry.path())
+fn configured_in(machine: &Machine, directory: &Path) -> Option<Cni> {
+    let mut files: Vec<PathBuf> = machine
+        .fs
+        .entries(directory)
+        .ok()?
+        .into_iter()
         .filter(|path| {
             path.extension()
                 .is_some_and(|kind| kind == "conf" || kind == "conflist")
@@ -47,7 +51,7 @@ fn configured_in(directory: &Path) -> Option<Cni> {
     files.sort();
     files
         .iter()
-        .find_map(|path| Cni::named_in(&std::fs::read_to_string(path).ok()?))
+        .find_map(|path| Cni::named_in(&machine.fs.read_to_string(path).ok()?))
 }
 
 /// True if flannel has annotated the Node.
@@ -68,11 +72,17 @@ mod tests {
             std::fs::write(directory.path().join(name), text).unwrap();
         };
         write("00-old.conflist.bak", "cilium-cni");
-        assert_eq!(configured_in(directory.path()), None);
+        assert_eq!(configured_in(&Machine::local(), directory.path()), None);
         write("10-calico.conflist", "calico");
-        assert_eq!(configured_in(directory.path()), Some(Cni::Calico));
+        assert_eq!(
+            configured_in(&Machine::local(), directory.path()),
+            Some(Cni::Calico)
+        );
         write("05-cilium.conf", "cilium-cni");
-        assert_eq!(configured_in(directory.path()), Some(Cni::Cilium));
+        assert_eq!(
+            configured_in(&Machine::local(), directory.path()),
+            Some(Cni::Cilium)
+        );
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cluster::Role;
-use engine::{FileContent, FileStep};
+use engine::{FileContent, FileStep, Machine, Result};
 
 use crate::{K3sFlags, fixed_paths};
 
@@ -52,8 +52,12 @@ impl EnvFile {
     }
 
     /// Reads the environment file of a managed unit. The result is empty if the file is missing.
-    pub fn of_unit(role: Role) -> Self {
-        Self::parse(&std::fs::read_to_string(fixed_paths::env(role)).unwrap_or_default())
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable.
+    pub fn of_unit(machine: &Machine, role: Role) -> Result<Self> {
+        let text = machine.fs.read_text(fixed_paths::env(role))?;
+        Ok(Self::parse(&text.unwrap_or_default()))
     }
 
     /// Returns the step that edits the environment file of the k3s unit for `role`. `edit` receives

@@ -4,20 +4,20 @@
 //! [`DropIn::Kept`], which overrides the environment and the administrator's config files.
 
 use std::fmt;
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use cluster::{JoinToken, K3sConfig, K3sValue, Role};
 use engine::{
-    Context as _, Error, FileStep, Host, Result, StateChange, Step, StepPlan, StepState,
-    mark_changed, write_atomically,
+    Context as _, Error, FileStep, Host, Machine, Result, StateChange, Step, StepPlan, StepState,
+    mark_changed,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    DropIn, EffectiveSettings, Installation, Origin, SettingSource, SettingSources, read_drop_in,
+    DropIn, EffectiveSettings, Installation, K3sHost, Origin, SettingSource, SettingSources,
+    read_drop_in,
 };
 
 const HEADER: &str = "\
@@ -47,13 +47,13 @@ impl KeptSetting {
     /// # Errors
     /// Returns `Refused` if a drop-in cannot override the setting. Fails if the settings of k3s are
     /// unreadable.
-    pub fn require_changeable(self, role: Role) -> Result<()> {
-        let k3s = Installation::of_role(role);
-        if k3s.origin == Origin::Managed {
+    pub fn require_changeable(self, k3s: &K3sHost, role: Role) -> Result<()> {
+        let installation = k3s.of_role(role);
+        if installation.origin == Origin::Managed {
             return Ok(());
         }
-        let (path, mut config) = (k3s.drop_in(DropIn::Kept), K3sConfig::default());
-        self.set(&mut config, "true", &k3s.sources()?, &path)
+        let (path, mut config) = (installation.drop_in(DropIn::Kept), K3sConfig::default());
+        self.set(&mut config, "true", &installation.sources(k3s)?, &path)
     }
 
     /// Returns the hint for a setting that smartup cannot change.
@@ -135,26 +135,33 @@ pub(crate) struct KeptValues {
 impl KeptValues {
     /// Returns the plan that writes the values on an adopted host, or that runs `managed` on any
     /// other host. The plan does not restart k3s.
-    pub(crate) fn plan(self, role: Role, managed: FileStep) -> StepPlan {
-        let k3s = Installation::of_role(role);
+    pub(crate) fn plan(self, k3s: &K3sHost, role: Role, managed: FileStep) -> StepPlan {
+        let installation = k3s.of_role(role);
         let mut plan = StepPlan::default();
-        match k3s.origin {
+        match installation.origin {
             Origin::Managed => plan.push(managed),
-            Origin::Adopted => plan.push(KeptSettingsStep { k3s, values: self }),
+            Origin::Adopted => plan.push(KeptSettingsStep {
+                installation,
+                values: self,
+            }),
         }
         plan
     }
 
     /// Returns the settings that differ from `current`, each with the text of its new value.
-    fn changes(&self, current: &EffectiveSettings) -> Result<Vec<(KeptSetting, String)>> {
+    fn changes(
+        &self,
+        machine: &Machine,
+        current: &EffectiveSettings,
+    ) -> Result<Vec<(KeptSetting, String)>> {
         let joins = current.value("server").is_some();
         let mut changes = Vec::new();
         for (setting, desired, present) in [
-            (KeptSetting::Token, &self.token, current.token()?),
+            (KeptSetting::Token, &self.token, current.token(machine)?),
             (
                 KeptSetting::AgentToken,
                 &self.agent_token,
-                current.agent_token()?,
+                current.agent_token(machine)?,
             ),
         ] {
             if let Some(desired) = desired
@@ -192,18 +199,18 @@ pub(crate) fn is_same_token(text: &str, token: &JoinToken) -> bool {
 /// The step that writes new tokens or the encryption setting to [`DropIn::Kept`] on an adopted
 /// host. The file is not journaled, because `smartup reset` must not revert the file.
 struct KeptSettingsStep {
-    k3s: Arc<Installation>,
+    installation: Arc<Installation>,
     values: KeptValues,
 }
 
 impl KeptSettingsStep {
     /// Returns the settings that change, and the new content of the drop-in.
-    fn edit(&self) -> Result<(Vec<KeptSetting>, K3sConfig)> {
-        let path = self.k3s.drop_in(DropIn::Kept);
-        let sources = self.k3s.sources()?;
-        let mut config = read_drop_in(&path)?;
+    fn edit(&self, machine: &Machine) -> Result<(Vec<KeptSetting>, K3sConfig)> {
+        let path = self.installation.drop_in(DropIn::Kept);
+        let sources = self.installation.sources(machine)?;
+        let mut config = read_drop_in(machine, &path)?;
         let mut changed = Vec::new();
-        for (setting, value) in self.values.changes(&sources.evaluate()?)? {
+        for (setting, value) in self.values.changes(machine, &sources.evaluate()?)? {
             setting.set(&mut config, &value, &sources, &path)?;
             changed.push(setting);
         }
@@ -214,30 +221,31 @@ impl KeptSettingsStep {
 #[async_trait(?Send)]
 impl Step for KeptSettingsStep {
     fn name(&self) -> String {
-        format!("file {}", self.k3s.drop_in(DropIn::Kept).display())
+        format!("file {}", self.installation.drop_in(DropIn::Kept).display())
     }
 
     fn affected_unit(&self) -> Option<&str> {
-        Some(&self.k3s.unit)
+        Some(&self.installation.unit)
     }
 
-    async fn check(&self, _host: &Host) -> Result<StepState> {
-        let (changed, _) = self.edit()?;
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        let (changed, _) = self.edit(host)?;
         let describe = |setting: KeptSetting| StateChange::new(format!("set `{setting}`"));
         let diff = changed.into_iter().map(describe).collect();
         Ok(StepState::from_changes(diff))
     }
 
-    async fn apply(&self, _host: &Host) -> Result<()> {
-        let (_, config) = self.edit()?;
-        let path = self.k3s.drop_in(DropIn::Kept);
+    async fn apply(&self, host: &Host) -> Result<()> {
+        let (_, config) = self.edit(host)?;
+        let path = self.installation.drop_in(DropIn::Kept);
         if let Some(directory) = path.parent() {
-            fs::create_dir_all(directory)
+            host.fs
+                .create_dir_all(directory)
                 .context(format!("cannot create directory {}", directory.display()))?;
         }
-        mark_changed(&self.k3s.unit)?;
+        mark_changed(host, &self.installation.unit)?;
         let text = format!("{HEADER}{}", config.to_yaml());
-        write_atomically(&path, text.as_bytes(), 0o600)
+        host.fs.write_atomically(&path, text.as_bytes(), 0o600)
     }
 }
 
@@ -305,7 +313,7 @@ mod tests {
                 secrets_encryption: Some(false),
             };
             let current = sources("server", config).evaluate().unwrap();
-            values.changes(&current).unwrap()
+            values.changes(&Machine::local(), &current).unwrap()
         };
         assert!(changes("", &pinned("ab", "old")).is_empty());
         assert_eq!(

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster::{Role, nearest_word};
-use engine::{Error, Result, run_command};
+use engine::{Error, Machine, Result};
 
-use crate::K3sFlags;
 use crate::config_plan::HostConfig;
+use crate::{K3sFlags, K3sHost};
 
 /// The timeout for `k3s --help`, which includes the time that k3s needs to unpack itself on the
 /// first run.
@@ -17,26 +17,36 @@ const HELP_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// Returns `Invalid` if a flag is unknown in both roles or has an invalid value.
-pub async fn flags_of_the_other_role(k3s: &Path, role: Role, flags: &K3sFlags) -> Result<K3sFlags> {
+pub async fn flags_of_the_other_role(
+    machine: &Machine,
+    binary: &Path,
+    role: Role,
+    flags: &K3sFlags,
+) -> Result<K3sFlags> {
     let other = if role == Role::Server {
         Role::Agent
     } else {
         Role::Server
     };
-    let unknown = unknown_flags(k3s, role, flags).await?;
-    match unknown_flags(k3s, other, &unknown).await?.iter().next() {
+    let unknown = unknown_flags(machine, binary, role, flags).await?;
+    match unknown_flags(machine, binary, other, &unknown)
+        .await?
+        .iter()
+        .next()
+    {
         None => Ok(unknown),
         Some(flag) => {
             let name = flag.split('=').next().unwrap_or(flag);
             let mut help = String::new();
             for role in [role, other] {
-                help += &run_command(
-                    &k3s.to_string_lossy(),
-                    &[role.as_str(), "--help"],
-                    HELP_TIMEOUT,
-                )
-                .await?
-                .stdout;
+                help += &machine
+                    .run(
+                        &binary.to_string_lossy(),
+                        &[role.as_str(), "--help"],
+                        HELP_TIMEOUT,
+                    )
+                    .await?
+                    .stdout;
             }
             let e = Error::invalid(format!("unknown k3s flag {name}"));
             Err(
@@ -58,7 +68,12 @@ pub async fn flags_of_the_other_role(k3s: &Path, role: Role, flags: &K3sFlags) -
 ///
 /// # Errors
 /// Returns `Invalid` if k3s rejects the value of a flag.
-pub async fn unknown_flags(k3s: &Path, role: Role, flags: &K3sFlags) -> Result<K3sFlags> {
+pub async fn unknown_flags(
+    machine: &Machine,
+    binary: &Path,
+    role: Role,
+    flags: &K3sFlags,
+) -> Result<K3sFlags> {
     let (mut unknown, mut known) = (Vec::new(), flags.iter().collect::<Vec<_>>());
     while !known.is_empty() {
         let words: Vec<&str> = [role.as_str()]
@@ -66,7 +81,9 @@ pub async fn unknown_flags(k3s: &Path, role: Role, flags: &K3sFlags) -> Result<K
             .chain(known.iter().copied())
             .chain(["--help"])
             .collect();
-        let output = run_command(&k3s.to_string_lossy(), &words, HELP_TIMEOUT).await?;
+        let output = machine
+            .run(&binary.to_string_lossy(), &words, HELP_TIMEOUT)
+            .await?;
         if output.code == Some(0) {
             break;
         }
@@ -87,21 +104,21 @@ pub async fn unknown_flags(k3s: &Path, role: Role, flags: &K3sFlags) -> Result<K
     Ok(unknown.into_iter().collect())
 }
 
-/// Checks that the binary `k3s` knows every key in the config files of an agent node. A server
+/// Checks that the k3s `binary` knows every key in the config files of an agent node. A server
 /// skips an unknown key, but an agent exits.
 ///
 /// # Errors
 /// Returns `Refused` for an unknown key. The error names the file.
-pub async fn check_agent_files(k3s: &Path) -> Result<()> {
-    let files = HostConfig::read(Role::Agent)?.file_settings()?;
+pub async fn check_agent_files(k3s: &K3sHost, binary: &Path) -> Result<()> {
+    let files = HostConfig::read(k3s, Role::Agent)?.file_settings()?;
     // The values can be secrets, and a command line is public. 0 is valid for every type of flag.
     let placeholder = |key: &str| match key {
         // k3s unpacks itself into this directory, even for `--help`.
-        "data-dir" => format!("--{key}={}", crate::paths::data().display()),
+        "data-dir" => format!("--{key}={}", crate::paths::data(k3s).display()),
         _ => format!("--{key}=0"),
     };
     let flags: K3sFlags = files.keys().map(placeholder).collect();
-    let unknown = unknown_flags(k3s, Role::Agent, &flags).await?;
+    let unknown = unknown_flags(k3s, binary, Role::Agent, &flags).await?;
     let Some(key) = unknown.iter().next().map(name_of) else {
         return Ok(());
     };
@@ -156,20 +173,27 @@ echo '   --disable value   (components)'
 
     #[tokio::test]
     async fn queries_k3s_for_the_role_of_a_flag() {
+        let machine = &Machine::local();
         let directory = tempfile::tempdir().unwrap();
-        let (text, k3s) = (directory.path().join("text"), directory.path().join("k3s"));
+        let (text, binary) = (directory.path().join("text"), directory.path().join("k3s"));
         fs::write(&text, K3S).unwrap();
         // Let another process write the executable. A file cannot be executed while this process,
         // or a child of a concurrent test, has the file open for writing.
-        run_command(
-            "install",
-            &["-m", "755", &text.to_string_lossy(), &k3s.to_string_lossy()],
-            HELP_TIMEOUT,
-        )
-        .await
-        .unwrap();
+        machine
+            .run(
+                "install",
+                &[
+                    "-m",
+                    "755",
+                    &text.to_string_lossy(),
+                    &binary.to_string_lossy(),
+                ],
+                HELP_TIMEOUT,
+            )
+            .await
+            .unwrap();
         let other_role_flags = async |role, words: &str| {
-            flags_of_the_other_role(&k3s, role, &K3sFlags::parse(words)).await
+            flags_of_the_other_role(machine, &binary, role, &K3sFlags::parse(words)).await
         };
         let words = "--disable=traefik --node-label=a=b --disable=servicelb";
         assert_eq!(

@@ -4,7 +4,6 @@
 //! works. The upgrade is in progress while that file exists. After an interruption at any point,
 //! running the upgrade again either completes the upgrade or rolls back.
 
-use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,17 +11,17 @@ use std::time::Duration;
 use async_trait::async_trait;
 use cluster::{K3sSource, K3sVersion, PreflightCheck, Role, shorten_list};
 use engine::{
-    Error, Host, HostOption, PreflightFinding, Result, RetryPolicy, Step, StepPlan, StepState,
-    back_up_file, backup_path, install_file, last_lines, same_content,
+    Context as _, Error, Host, HostOption, Machine, OptionSyntax, PreflightFinding, Result,
+    RetryPolicy, Step, StepPlan, StepState, backup_path, install_file, last_lines,
 };
 
 use crate::etcd::client as etcd;
 use crate::etcd::downgrade::{
     CancelDowngradeStep, lower_cluster_version, remove_saved_etcd_version, save_etcd_version,
 };
-use crate::etcd::local_member::check_quorum;
+use crate::etcd::local_member::may_stop_here;
 use crate::install::binary::{
-    BinaryStep, download_source, remove_download, source_version, version_of,
+    BinaryStep, download_source, remove_download, source_binary, version_of,
 };
 use crate::install::cgroups::check_kubelet_cgroups;
 use crate::kubernetes::client::{ClusterApi, api_client, server_version};
@@ -35,11 +34,13 @@ use crate::upgrade::removed_arguments::removed_arguments;
 use crate::upgrade::skew::{
     RunningNode, may_change_agent, may_change_etcd, may_change_server, may_join,
 };
-use crate::{Installation, K3sFlags, effective_settings, paths};
+use crate::{K3sFlags, K3sHost, effective_settings, paths};
 
 /// The target version of a k3s upgrade, and the host settings that the upgrade requires.
 #[derive(Debug, Clone)]
 pub struct K3sUpgrade {
+    /// The k3s installation of the host.
+    pub k3s: K3sHost,
     /// The role of the node: server or agent.
     pub role: Role,
     /// The IP address of the node.
@@ -76,15 +77,47 @@ fn previous_binary() -> PathBuf {
 }
 
 /// Returns true if both paths exist and resolve to the same file.
-fn is_same_file(a: &Path, b: &Path) -> bool {
-    fs::canonicalize(a).is_ok_and(|a| fs::canonicalize(b).is_ok_and(|b| a == b))
+fn is_same_file(machine: &Machine, a: &Path, b: &Path) -> Result<bool> {
+    let resolve = |path: &Path| {
+        machine
+            .fs
+            .canonicalize(path)
+            .context(format!("cannot resolve {}", path.display()))
+    };
+    Ok(machine.fs.exists(a)? && machine.fs.exists(b)? && resolve(a)? == resolve(b)?)
+}
+
+/// Returns the version of the k3s binary at `path`. Fails if the binary reports no version.
+async fn require_version(machine: &Machine, path: &Path) -> Result<K3sVersion> {
+    version_of(machine, path).await.ok_or_else(|| {
+        Error::failed(format!(
+            "cannot determine the version of {}",
+            path.display()
+        ))
+        .hint(
+            "run the command again. If the binary is damaged, replace the binary with a copy of \
+             the same k3s version",
+        )
+    })
+}
+
+/// Returns the installed k3s version, or `None` if the host is not a cluster member or has no k3s
+/// binary.
+async fn member_version(k3s: &K3sHost, role: Role) -> Result<Option<K3sVersion>> {
+    let binary = paths::binary(k3s);
+    if !k3s.fs.exists(paths::ca(k3s, role))? || !k3s.fs.exists(&binary)? {
+        return Ok(None);
+    }
+
+    require_version(k3s, &binary).await.map(Some)
 }
 
 impl K3sUpgrade {
     fn binary_step(&self) -> BinaryStep {
         BinaryStep {
+            k3s: self.k3s.clone(),
             source: self.source.clone(),
-            unit: paths::unit(self.role),
+            unit: paths::unit(&self.k3s, self.role),
         }
     }
 
@@ -96,11 +129,11 @@ impl K3sUpgrade {
         Ok(self.binary_step().check(host).await? != StepState::InSync)
     }
 
-    /// Returns true if the target has a different minor version than the installed k3s. Returns
-    /// false if the installed binary cannot be run.
+    /// Returns true if the target has a different minor version than the installed k3s. Also
+    /// returns true if the installed version is unknown, so that a required drain is not skipped.
     pub async fn changes_minor(&self) -> bool {
-        let installed = version_of(&paths::binary()).await;
-        installed.is_some_and(|installed| installed.minor() != self.version.minor())
+        let installed = version_of(&self.k3s, &paths::binary(&self.k3s)).await;
+        installed.is_none_or(|installed| installed.minor() != self.version.minor())
     }
 
     /// Returns true if k3s must be restarted on this host.
@@ -113,8 +146,11 @@ impl K3sUpgrade {
     }
 
     /// Returns true if an upgrade was started on this host and has not finished.
-    pub fn is_in_progress(&self) -> bool {
-        previous_binary().exists()
+    ///
+    /// # Errors
+    /// Fails if the backup directory cannot be read.
+    pub fn is_in_progress(&self) -> Result<bool> {
+        self.k3s.fs.exists(previous_binary())
     }
 
     /// Checks that this host may change to the target version, given the current state of the
@@ -125,8 +161,8 @@ impl K3sUpgrade {
     /// Returns `Refused` with the violated rule if the change is not allowed. Fails if the cluster
     /// cannot be queried.
     pub async fn check_allowed(&self, host: &Host, ordered: bool) -> Result<()> {
-        match Installation::current().filter(|k3s| k3s.role == self.role) {
-            Some(k3s) if is_same_file(&k3s.binary, &paths::binary()) => {}
+        match self.k3s.installation().filter(|k3s| k3s.role == self.role) {
+            Some(k3s) if is_same_file(&self.k3s, &k3s.binary, &paths::binary(&self.k3s))? => {}
             Some(k3s) => {
                 return Err(Error::refused(format!(
                     "cannot upgrade k3s: {} runs {}, which smartup does not manage",
@@ -138,7 +174,7 @@ impl K3sUpgrade {
             None => {
                 return Err(Error::refused(format!(
                     "{} does not exist on this host",
-                    paths::unit(self.role)
+                    paths::unit(&self.k3s, self.role)
                 ))
                 .hint("run `smartup doctor --local` on this host"));
             }
@@ -146,44 +182,43 @@ impl K3sUpgrade {
         if !self.replaces_binary(host).await? {
             return Ok(());
         }
-        let flags = effective_settings(self.role)?.flags();
-        check_kubelet_cgroups(&self.version, &flags)?;
+        let flags = effective_settings(&self.k3s, self.role)?.flags();
+        check_kubelet_cgroups(&self.k3s, &self.version, &flags)?;
         self.refuse_unknown(&removed_arguments(&self.version, &flags))?;
-        let name = crate::node_name(&host.facts)?.to_string();
+        let name = self.k3s.node_name()?.to_string();
         match self.role {
             Role::Server => {
-                let client =
-                    api_client(&paths::kubeconfig(self.role), Some(&self.api.url())).await?;
+                let client = api_client(
+                    &self.k3s,
+                    &paths::kubeconfig(&self.k3s, self.role),
+                    Some(&self.api.url()),
+                )
+                .await?;
                 let nodes = retry_request(|| list_nodes(&client)).await?;
                 let running: Vec<RunningNode> = nodes
                     .iter()
                     .map(RunningNode::try_from)
                     .collect::<Result<_>>()?;
                 may_change_server(&name, &self.version, &running)?;
-                if crate::Installation::of_role(self.role).uses_sqlite() {
+                if self.k3s.uses_sqlite()? {
                     return Ok(());
                 }
-                let members = etcd::etcd_members().await?;
-                may_change_etcd(&self.version, &members).or_else(|error| {
+                let members = etcd::etcd_members(&self.k3s).await?;
+                let allowed = may_change_etcd(&self.version, &members);
+                if allowed.is_err() {
                     // A member that is down reports no version. The risk to quorum matters more.
-                    check_quorum(host, self.node_ip, &members)?;
-                    Err(error)
-                })
+                    may_stop_here(&self.k3s, host, self.node_ip).await?;
+                }
+                allowed
             }
             Role::Agent => {
-                let installed = version_of(&paths::binary()).await;
-                let installed = installed.ok_or_else(|| {
-                    Error::failed(format!(
-                        "cannot determine the version of {}",
-                        paths::binary().display()
-                    ))
-                })?;
+                let installed = require_version(&self.k3s, &paths::binary(&self.k3s)).await?;
                 let server = if ordered {
                     None
                 } else {
                     Some(
                         retry_request(|| async {
-                            server_version(self.role, &self.api.url()).await
+                            server_version(&self.k3s, self.role, &self.api.url()).await
                         })
                         .await?,
                     )
@@ -203,7 +238,7 @@ impl K3sUpgrade {
         if !self.replaces_binary(host).await? {
             return Ok(());
         }
-        self.source = download_source(host, &self.source).await?;
+        self.source = download_source(&self.k3s, host, &self.source).await?;
         let file = match &self.source {
             K3sSource::File(path) | K3sSource::Sent { path, .. } => path.clone(),
             K3sSource::Host | K3sSource::Release { .. } => {
@@ -212,7 +247,7 @@ impl K3sUpgrade {
                 ));
             }
         };
-        let verification = match version_of(&file).await {
+        let verification = match version_of(&self.k3s, &file).await {
             Some(version) if version == self.version => self.check_flags_supported(&file).await,
             Some(version) => Err(Error::refused(format!(
                 "the new k3s binary reports version {version} instead of {}",
@@ -230,18 +265,20 @@ impl K3sUpgrade {
             ),
         };
         if verification.is_err() {
-            remove_download()?;
+            remove_download(&self.k3s)?;
         }
         verification
     }
 
     /// Checks that the new k3s binary supports all flags that are configured on this host.
-    async fn check_flags_supported(&self, k3s: &Path) -> Result<()> {
-        let flags = effective_settings(self.role)?.flags();
-        let mut removed = unknown_flags(k3s, self.role, &flags).await?;
+    async fn check_flags_supported(&self, binary: &Path) -> Result<()> {
+        let flags = effective_settings(&self.k3s, self.role)?.flags();
+        let mut removed = unknown_flags(&self.k3s, binary, self.role, &flags).await?;
         // A server ignores unknown config keys, so a key that the installed k3s does not know
         // either is harmless. If the installed k3s cannot be queried, every unknown key counts.
-        if let Ok(ignored) = unknown_flags(&paths::binary(), self.role, &removed).await {
+        if let Ok(ignored) =
+            unknown_flags(&self.k3s, &paths::binary(&self.k3s), self.role, &removed).await
+        {
             removed.remove_all(&ignored);
         }
         self.refuse_unknown(&removed)
@@ -255,8 +292,8 @@ impl K3sUpgrade {
             "remove the unsupported settings from cluster.yaml. On each host, also remove the \
              settings from {}, its drop-ins, and the environment and command line of {}. The \
              installed k3s is unchanged",
-            paths::config_file().display(),
-            paths::unit(self.role)
+            paths::config_file(&self.k3s).display(),
+            paths::unit(&self.k3s, self.role)
         );
         let description = format!("k3s {} no longer supports {removed}", self.version);
         Err(Error::refused(description).hint(hint))
@@ -270,7 +307,7 @@ impl K3sUpgrade {
         if self.role == Role::Agent || !self.replaces_binary(host).await? {
             return Ok(());
         }
-        match removed_apis_in_use(&self.version).await {
+        match removed_apis_in_use(&self.k3s, &self.version).await {
             Ok(used) if used.is_empty() => {}
             Ok(used) => {
                 let used: Vec<String> = used.into_iter().collect();
@@ -300,7 +337,7 @@ impl K3sUpgrade {
     }
 
     fn start_step(&self) -> StartStep {
-        StartStep::new(self.role, self.node_ip, true)
+        StartStep::new(&self.k3s, self.role, self.node_ip, true)
     }
 
     /// Returns the steps that install the new binary and restart k3s.
@@ -322,7 +359,9 @@ impl K3sUpgrade {
     pub fn cleanup_plan(&self) -> StepPlan {
         let mut plan = StepPlan::default();
         if self.role == Role::Server {
-            plan.push(CancelDowngradeStep);
+            plan.push(CancelDowngradeStep {
+                k3s: self.k3s.clone(),
+            });
         }
         plan.push(CleanupStep);
         plan
@@ -335,47 +374,55 @@ impl K3sUpgrade {
     /// Fails if the old etcd version would not be able to start with the other members.
     pub async fn prepare_rollback(&self, host: &Host) -> Result<()> {
         match self.role {
-            Role::Server => lower_cluster_version(host).await,
+            Role::Server => lower_cluster_version(&self.k3s, host).await,
             Role::Agent => Ok(()),
         }
     }
 
     /// Returns the steps that restore the old binary and wait until the node is ready.
-    pub async fn rollback_plan(&self) -> StepPlan {
+    /// If k3s `has_restarted` with the new binary, an unresponsive etcd does not block the rollback.
+    pub async fn rollback_plan(&self, has_restarted: bool) -> StepPlan {
+        let mut start = self.start_step();
+        start.is_repair = has_restarted;
+
         let mut plan = StepPlan::default();
         plan.push(RollbackStep {
-            unit: paths::unit(self.role),
+            k3s: self.k3s.clone(),
+            unit: paths::unit(&self.k3s, self.role),
         });
-        plan.push(self.start_step());
-        plan.append(self.wait_for(version_of(&previous_binary()).await));
+        plan.push(start);
+        plan.append(self.wait_for(version_of(&self.k3s, &previous_binary()).await));
         plan.append(self.cleanup_plan());
         plan
     }
 
     fn wait_for(&self, version: Option<K3sVersion>) -> StepPlan {
-        ready_plan(self.role, &self.api, version)
+        ready_plan(&self.k3s, self.role, &self.api, version)
     }
 
-    /// Waits until k3s is in a crash loop, and then returns `Ok` with an error value that contains
-    /// the last log lines. Without this check, systemd would restart k3s forever.
-    ///
-    /// # Errors
-    /// Fails if systemd does not respond.
-    pub async fn wait_for_crash_loop(&self, host: &Host) -> Result<Error> {
-        let unit = paths::unit(self.role);
+    /// Waits until k3s is in a crash loop, and then returns an error that contains the last log
+    /// lines. Without this check, systemd would restart k3s forever.
+    pub async fn wait_for_crash_loop(&self, host: &Host) -> Error {
+        let unit = paths::unit(&self.k3s, self.role);
         let mut baseline = u32::MAX;
         loop {
-            let restarts = host.systemd.unit_state(&unit).await?.restarts;
+            // A failed query is no evidence of a crash, and must not cause a rollback.
+            let Ok(engine::UnitState { restarts, .. }) = host.systemd.unit_state(&unit).await
+            else {
+                tokio::time::sleep(CRASH_POLL_INTERVAL).await;
+                continue;
+            };
+
             // A manual restart resets systemd's counter.
             baseline = baseline.min(restarts);
             if restarts - baseline >= CRASH_LOOP_THRESHOLD {
-                let lines = last_lines(&unit, 10, None).await.join("\n  ");
-                return Ok(Error::failed(format!(
+                let lines = last_lines(&self.k3s, &unit, 10, None).await.join("\n  ");
+                return Error::failed(format!(
                     "{unit} exited {CRASH_LOOP_THRESHOLD} times in a row with these log lines:\n  {lines}"
                 ))
-                .hint(format!("read the full log with `journalctl -u {unit}`")));
+                .hint(format!("read the full log with `journalctl -u {unit}`"));
             }
-            tokio::time::sleep(Duration::from_millis(500)).await;
+            tokio::time::sleep(CRASH_POLL_INTERVAL).await;
         }
     }
 }
@@ -383,6 +430,7 @@ impl K3sUpgrade {
 /// The number of unexpected k3s exits that counts as a crash loop. A single exit may be a transient
 /// failure.
 const CRASH_LOOP_THRESHOLD: u32 = 3;
+const CRASH_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The step that replaces the k3s binary during an upgrade and keeps a copy of the old binary.
 struct ReplaceStep {
@@ -399,7 +447,7 @@ impl Step for ReplaceStep {
         if !self.upgrade.replaces_binary(host).await? {
             return Ok(StepState::InSync);
         }
-        let installed = version_of(&paths::binary())
+        let installed = version_of(&self.upgrade.k3s, &paths::binary(&self.upgrade.k3s))
             .await
             .map_or_else(|| "(unknown version)".to_owned(), String::from);
         Ok(StepState::drifted(format!(
@@ -410,16 +458,20 @@ impl Step for ReplaceStep {
 
     async fn apply(&self, host: &Host) -> Result<()> {
         if self.upgrade.role == Role::Server {
-            save_etcd_version().await?;
+            save_etcd_version(&self.upgrade.k3s).await?;
         }
         // An existing copy is not overwritten, because the copy is the last version that worked.
-        back_up_file(&paths::binary(), &previous_binary())?;
+        self.upgrade
+            .k3s
+            .fs
+            .back_up_file(paths::binary(&self.upgrade.k3s), previous_binary())?;
         self.upgrade.binary_step().apply(host).await
     }
 }
 
 /// The step that restores the k3s binary from before the upgrade.
 struct RollbackStep {
+    k3s: K3sHost,
     unit: String,
 }
 
@@ -430,7 +482,10 @@ impl Step for RollbackStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let is_restored = same_content(&previous_binary(), &paths::binary())?;
+        let is_restored = self
+            .k3s
+            .fs
+            .same_content(previous_binary(), paths::binary(&self.k3s))?;
         Ok(if is_restored {
             StepState::InSync
         } else {
@@ -442,7 +497,7 @@ impl Step for RollbackStep {
         install_file(
             host,
             &previous_binary(),
-            &paths::binary(),
+            &paths::binary(&self.k3s),
             0o755,
             &self.unit,
         )
@@ -460,29 +515,35 @@ impl Step for CleanupStep {
         "upgrade cleanup".into()
     }
 
-    async fn check(&self, _host: &Host) -> Result<StepState> {
+    async fn check(&self, host: &Host) -> Result<StepState> {
         let kept = previous_binary();
-        Ok(if kept.exists() {
+        Ok(if host.fs.exists(&kept)? {
             StepState::drifted(format!("remove {}", kept.display()))
         } else {
             StepState::InSync
         })
     }
 
-    async fn apply(&self, _host: &Host) -> Result<()> {
-        remove_saved_etcd_version()?;
-        engine::remove_file(&previous_binary())
+    async fn apply(&self, host: &Host) -> Result<()> {
+        remove_saved_etcd_version(host)?;
+        host.fs.remove_file(previous_binary())
     }
 }
 
 /// Returns the installed k3s version if this host belongs to a cluster and must be upgraded to
 /// `target`. Otherwise, returns `None`.
-pub async fn version_to_upgrade(role: Role, target: &K3sVersion) -> Option<K3sVersion> {
-    if !paths::ca(role).exists() {
-        return None;
-    }
-    let installed = version_of(&paths::binary()).await?;
-    needs_upgrade(&installed, target, previous_binary().exists()).then_some(installed)
+///
+/// # Errors
+/// Fails if the installed version is unknown.
+pub async fn version_to_upgrade(
+    k3s: &K3sHost,
+    role: Role,
+    target: &K3sVersion,
+) -> Result<Option<K3sVersion>> {
+    let installed = member_version(k3s, role).await?;
+    let interrupted = k3s.fs.exists(previous_binary())?;
+
+    Ok(installed.filter(|installed| needs_upgrade(installed, target, interrupted)))
 }
 
 /// Returns true if `target` is newer than the installed version, or if an upgrade to `target` was
@@ -493,23 +554,48 @@ fn needs_upgrade(installed: &K3sVersion, target: &K3sVersion, interrupted: bool)
 
 /// Returns a failed preflight check if a setup would change the k3s version of a cluster member.
 /// Only an upgrade checks the version skew, and k3s does not support downgrades. Returns `None` if
-/// the host is not a member, or if the version is unchanged or unknown.
-pub async fn check_version_unchanged(role: Role, source: &K3sSource) -> Option<PreflightFinding> {
-    if !paths::ca(role).exists() {
-        return None;
-    }
-    if matches!(source, K3sSource::Host) {
-        return None;
-    }
-    let desired = source_version(source).await?;
-    let installed = version_of(&paths::binary())
-        .await
-        .filter(|installed| *installed != desired)?;
-    let error = version_change_error(&installed, &desired);
+/// the host is not a member, if the version is unchanged, or if the new binary is not on the host
+/// yet.
+pub async fn check_version_unchanged(
+    k3s: &K3sHost,
+    role: Role,
+    source: &K3sSource,
+) -> Option<PreflightFinding> {
+    let error = require_same_version(k3s, role, source).await.err()?;
     Some(PreflightFinding::fail(PreflightCheck::K3sVersion, &error))
 }
 
-fn version_change_error(installed: &K3sVersion, desired: &K3sVersion) -> Error {
+async fn require_same_version(k3s: &K3sHost, role: Role, source: &K3sSource) -> Result<()> {
+    if !matches!(source, K3sSource::Host)
+        && let Some(installed) = member_version(k3s, role).await?
+        && let Some(desired) = offered_version(k3s, source).await?
+        && installed != desired
+    {
+        return Err(version_change_error(k3s.syntax, &installed, &desired));
+    }
+
+    Ok(())
+}
+
+/// Returns the k3s version of `source`, or `None` if the binary is not on this host. Fails if the
+/// binary reports no version.
+async fn offered_version(k3s: &K3sHost, source: &K3sSource) -> Result<Option<K3sVersion>> {
+    let binary = match source {
+        K3sSource::Release { version, .. } => return Ok(Some(version.version().clone())),
+        _ => source_binary(k3s, source).await?,
+    };
+
+    match binary {
+        Some(path) if k3s.fs.exists(&path)? => require_version(k3s, &path).await.map(Some),
+        _ => Ok(None),
+    }
+}
+
+fn version_change_error(
+    syntax: OptionSyntax,
+    installed: &K3sVersion,
+    desired: &K3sVersion,
+) -> Error {
     if desired < installed {
         return Error::refused(format!(
             "cannot downgrade k3s from {installed} to {desired}"
@@ -517,8 +603,8 @@ fn version_change_error(installed: &K3sVersion, desired: &K3sVersion) -> Error {
         .hint(format!(
             "specify the installed version with {}. If you use {}, point it to a k3s \
                  {installed} binary",
-            HostOption::K3sVersion.with_value(installed.as_str()),
-            HostOption::K3sPath
+            HostOption::K3sVersion.with_value(syntax, installed.as_str()),
+            HostOption::K3sPath.name(syntax)
         ));
     }
     Error::refused(format!(
@@ -527,21 +613,24 @@ fn version_change_error(installed: &K3sVersion, desired: &K3sVersion) -> Error {
     .hint(format!(
         "first upgrade to {desired} with `smartup upgrade {}`, or keep the installed \
          version with {}",
-        engine::target_flag(),
-        HostOption::K3sVersion.with_value(installed.as_str())
+        syntax.target_flag(),
+        HostOption::K3sVersion.with_value(syntax, installed.as_str())
     ))
 }
 
 /// Returns a failed preflight check if the k3s version of a joining host is incompatible with the
-/// cluster version from the join token. Returns `None` if the versions are compatible or a version
-/// is unknown.
+/// cluster version from the join token. Returns `None` if the versions are compatible, or if the
+/// binary is not on the host yet.
 pub async fn check_join_version(
+    k3s: &K3sHost,
     role: Role,
     source: &K3sSource,
     cluster: &K3sVersion,
 ) -> Option<PreflightFinding> {
-    let own = source_version(source).await?;
-    let error = may_join(role, &own, cluster).err()?;
+    let own = offered_version(k3s, source).await.transpose()?;
+    let error = own
+        .and_then(|own| may_join(k3s.syntax, role, &own, cluster))
+        .err()?;
     Some(PreflightFinding::fail(PreflightCheck::K3sVersion, &error))
 }
 

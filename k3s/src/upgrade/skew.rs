@@ -8,7 +8,7 @@
 //! agent nodes, without skipping a minor version.
 
 use cluster::{K3sVersion, Role};
-use engine::{Error, HostOption, Result};
+use engine::{Error, HostOption, OptionSyntax, Result};
 
 use crate::NodeInfo;
 use crate::etcd::client::MemberState;
@@ -115,7 +115,12 @@ pub fn may_change_server(name: &str, to: &K3sVersion, nodes: &[RunningNode]) -> 
 ///
 /// # Errors
 /// Returns `Refused` with the violated rule and the versions.
-pub fn may_join(role: Role, own: &K3sVersion, cluster: &K3sVersion) -> Result<()> {
+pub fn may_join(
+    syntax: OptionSyntax,
+    role: Role,
+    own: &K3sVersion,
+    cluster: &K3sVersion,
+) -> Result<()> {
     let (newer, older) = (own.minor() > cluster.minor(), own.minor() < cluster.minor());
     let reason = match role {
         Role::Server if newer || older => {
@@ -134,7 +139,7 @@ pub fn may_join(role: Role, own: &K3sVersion, cluster: &K3sVersion) -> Result<()
     ))
     .hint(format!(
         "join with {}. To change the version of the cluster, run `smartup upgrade -f FILE`",
-        HostOption::K3sVersion.with_value(cluster.as_str())
+        HostOption::K3sVersion.with_value(syntax, cluster.as_str())
     )))
 }
 
@@ -347,7 +352,8 @@ mod tests {
 
     #[test]
     fn a_joining_node_needs_a_compatible_minor_version() {
-        let try_join = |role, own: &str| may_join(role, &v(own), &v("v1.33.6+k3s1"));
+        let try_join =
+            |role, own: &str| may_join(OptionSyntax::Flag, role, &v(own), &v("v1.33.6+k3s1"));
         for (role, compatible) in [
             (Role::Server, "v1.33.9+k3s1"),
             (Role::Agent, "v1.33.9+k3s1"),

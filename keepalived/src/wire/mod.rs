@@ -7,23 +7,20 @@ pub mod fuzzing;
 mod ip;
 mod ndp;
 mod siblings;
-#[cfg_attr(not(target_os = "linux"), path = "socket_unsupported.rs")]
-mod socket;
 mod vrrp;
 
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::InterfaceName;
-use engine::{Context as _, Error, Result};
-use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
+use engine::platform::{PacketFilter, PacketSocket};
+use engine::{Context as _, Error, Machine, Result};
+use tokio::time::Instant;
 
 pub use siblings::without_sibling_nics;
 pub use vrrp::{ObservedPassword, VrrpAdvertisement};
-
-use socket::PacketSocket;
 
 /// The IPv4 multicast group to which VRRP routers send advertisements (RFC 5798, 5.1.1.2). The next
 /// constant is the IPv6 group (5.1.2.2).
@@ -68,17 +65,6 @@ impl fmt::Display for MacAddress {
     }
 }
 
-/// A classic BPF instruction: the opcode, the jump offsets for true and for false, and the operand.
-type BpfInstruction = (u16, u8, u8, u32);
-
-/// A received packet and the MAC address of the sender.
-struct ReceivedPacket {
-    /// The MAC address of the sender.
-    from: MacAddress,
-    /// The bytes of the packet, starting at the network-layer header.
-    packet: Vec<u8>,
-}
-
 /// The way in which a host claims an IP address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ClaimKind {
@@ -113,12 +99,29 @@ pub struct ObservedRouter {
 /// Fails if the interface does not exist or has no MAC address, or if the process lacks root
 /// privileges.
 pub async fn who_has(
+    machine: &Machine,
     interface: &InterfaceName,
     address: IpAddr,
     pace: ProbePace,
 ) -> Result<Vec<AddressClaim>> {
-    let name = interface.clone();
-    in_thread(move || probe_address(name.as_str(), address, pace.interval()))
+    let filter = match address {
+        IpAddr::V4(_) => PacketFilter {
+            protocol: arp::PROTOCOL,
+            instructions: Vec::new(),
+            group: None,
+        },
+        // The reply goes to the all-nodes multicast group, which every IPv6 interface has joined.
+        IpAddr::V6(_) => PacketFilter {
+            protocol: ip::PROTOCOL_V6,
+            instructions: ip::protocol_filter(ip::PROTOCOL_OFFSET_V6, ndp::PROTOCOL).to_vec(),
+            group: None,
+        },
+    };
+
+    machine
+        .with_packet_socket(interface, filter, move |socket| {
+            probe_address(socket, address, pace.interval())
+        })
         .await
         .map_err(|e| {
             wire_error(
@@ -129,32 +132,17 @@ pub async fn who_has(
 }
 
 fn probe_address(
-    interface: &str,
+    socket: &dyn PacketSocket,
     address: IpAddr,
     interval: Duration,
 ) -> io::Result<Vec<AddressClaim>> {
-    let mut claims = Vec::new();
-    let (socket, to, packet) = match address {
-        IpAddr::V4(a) => {
-            let socket = PacketSocket::open(interface, arp::PROTOCOL, &[])?;
-            let packet = arp::build_probe(socket.mac(), a);
-            (socket, MacAddress::BROADCAST, packet)
-        }
-        IpAddr::V6(a) => {
-            // The reply goes to the all-nodes multicast group, which every IPv6 interface has
-            // joined.
-            let (to, packet) = ndp::build_probe(a);
-            (
-                PacketSocket::open(
-                    interface,
-                    ip::PROTOCOL_V6,
-                    &ip::protocol_filter(ip::PROTOCOL_OFFSET_V6, ndp::PROTOCOL),
-                )?,
-                to,
-                packet,
-            )
-        }
+    let own_mac = MacAddress(socket.mac());
+    let (MacAddress(to), packet) = match address {
+        IpAddr::V4(a) => (MacAddress::BROADCAST, arp::build_probe(own_mac, a)),
+        IpAddr::V6(a) => ndp::build_probe(a),
     };
+
+    let mut claims = Vec::new();
     for n in 1..=PROBE_COUNT {
         socket.send(to, &packet)?;
         let deadline = Instant::now()
@@ -166,9 +154,9 @@ fn probe_address(
         while let Some(received) = socket.receive(deadline)? {
             let claim = match address {
                 IpAddr::V4(a) => arp::read_claim(&received.packet, a),
-                IpAddr::V6(a) => ndp::read_claim(&received.packet, received.from, a),
+                IpAddr::V6(a) => ndp::read_claim(&received.packet, MacAddress(received.from), a),
             };
-            claims.extend(claim.filter(|c| c.mac != socket.mac()));
+            claims.extend(claim.filter(|c| c.mac != own_mac));
         }
     }
     claims.sort();
@@ -183,13 +171,27 @@ fn probe_address(
 /// Fails if the interface does not exist or has no MAC address, or if the process lacks root
 /// privileges.
 pub async fn listen_for_advertisements(
+    machine: &Machine,
     interface: &InterfaceName,
     ipv6: bool,
     timeout: Duration,
     is_done: impl Fn(&ObservedRouter) -> bool + Send + 'static,
 ) -> Result<Vec<ObservedRouter>> {
-    let name = interface.clone();
-    in_thread(move || receive_advertisements(name.as_str(), ipv6, timeout, is_done))
+    let (protocol, offset, group) = if ipv6 {
+        (ip::PROTOCOL_V6, ip::PROTOCOL_OFFSET_V6, GROUP_V6.into())
+    } else {
+        (ip::PROTOCOL_V4, ip::PROTOCOL_OFFSET_V4, GROUP_V4.into())
+    };
+    let filter = PacketFilter {
+        protocol,
+        instructions: ip::protocol_filter(offset, vrrp::PROTOCOL).to_vec(),
+        group: Some(group),
+    };
+
+    machine
+        .with_packet_socket(interface, filter, move |socket| {
+            receive_advertisements(socket, timeout, is_done)
+        })
         .await
         .map_err(|e| {
             wire_error(
@@ -200,30 +202,18 @@ pub async fn listen_for_advertisements(
 }
 
 fn receive_advertisements(
-    interface: &str,
-    ipv6: bool,
+    socket: &dyn PacketSocket,
     timeout: Duration,
     is_done: impl Fn(&ObservedRouter) -> bool,
 ) -> io::Result<Vec<ObservedRouter>> {
     let deadline = Instant::now() + timeout;
-    let (protocol, offset) = if ipv6 {
-        (ip::PROTOCOL_V6, ip::PROTOCOL_OFFSET_V6)
-    } else {
-        (ip::PROTOCOL_V4, ip::PROTOCOL_OFFSET_V4)
-    };
-    let socket = PacketSocket::open(
-        interface,
-        protocol,
-        &ip::protocol_filter(offset, vrrp::PROTOCOL),
-    )?;
-    let _member = join_vrrp_group(socket.index(), ipv6)?;
     let mut routers: Vec<ObservedRouter> = Vec::new();
     while let Some(received) = socket.receive(deadline)? {
         let Some(advertisement) = vrrp::parse_advertisement(&received.packet) else {
             continue;
         };
         let router = ObservedRouter {
-            mac: received.from,
+            mac: MacAddress(received.from),
             advertisement,
         };
         let done = is_done(&router);
@@ -235,27 +225,6 @@ fn receive_advertisements(
         }
     }
     Ok(routers)
-}
-
-/// Joins the VRRP multicast group. While the returned socket is open, switches forward the traffic
-/// of the group to this host, and the interface accepts that traffic.
-fn join_vrrp_group(index: u32, ipv6: bool) -> io::Result<Socket> {
-    let domain = if ipv6 { Domain::IPV6 } else { Domain::IPV4 };
-    let socket = Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
-    if ipv6 {
-        socket.join_multicast_v6(&GROUP_V6, index)?;
-    } else {
-        socket.join_multicast_v4_n(&GROUP_V4, &InterfaceIndexOrAddress::Index(index))?;
-    }
-    Ok(socket)
-}
-
-async fn in_thread<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(io::Error::other)?
 }
 
 fn wire_error(message: &str, e: io::Error) -> Error {

@@ -5,12 +5,10 @@
 //! addresses.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::IpAddr;
-use std::path::Path;
 
 use cluster::InterfaceName;
-use engine::{Result, directory_entries};
+use engine::{Machine, Result};
 
 use super::{AddressClaim, ClaimKind, MacAddress, ObservedRouter, ProbePace, who_has};
 
@@ -24,6 +22,7 @@ use super::{AddressClaim, ClaimKind, MacAddress, ObservedRouter, ProbePace, who_
 /// # Errors
 /// Fails if a probe cannot be sent. See [`who_has`].
 pub async fn without_sibling_nics(
+    machine: &Machine,
     interface: &InterfaceName,
     vip: IpAddr,
     mut claims: Vec<AddressClaim>,
@@ -32,25 +31,29 @@ pub async fn without_sibling_nics(
     if vip.is_ipv6() {
         return Ok(claims);
     }
-    let own = own_macs();
+    let own = own_macs(machine)?;
     claims.retain(|claim| !own.contains(&claim.mac.to_string()));
     let advertisers = Advertisers::of(vip, routers);
     for source in &advertisers.sources {
         if advertisers.explain_all(&claims) {
             break;
         }
-        let replies = who_has(interface, *source, ProbePace::Quick).await?;
+        let replies = who_has(machine, interface, *source, ProbePace::Quick).await?;
         advertisers.remove_siblings(&mut claims, &replies);
     }
     Ok(claims)
 }
 
 /// Returns the MAC addresses of all interfaces of this host, as sysfs prints them.
-fn own_macs() -> BTreeSet<String> {
-    directory_entries(Path::new("/sys/class/net"))
-        .filter_map(|link| fs::read_to_string(link.path().join("address")).ok())
+fn own_macs(machine: &Machine) -> Result<BTreeSet<String>> {
+    // An interface can disappear at any time. A missing address only keeps a claim.
+    Ok(machine
+        .fs
+        .entries("/sys/class/net")?
+        .into_iter()
+        .filter_map(|link| machine.fs.read_to_string(link.join("address")).ok())
         .map(|mac| mac.trim().to_owned())
-        .collect()
+        .collect())
 }
 
 /// The MAC addresses and IP addresses of the hosts that send VRRP advertisements for the VIP.

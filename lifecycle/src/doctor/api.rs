@@ -2,12 +2,11 @@
 
 use std::net::IpAddr;
 
-use cluster::json::{lenient, lenient_list, spec_of, status_of};
-use engine::{Context as _, Result};
+use engine::{Context as _, OptionSyntax, Result};
+use k8s_openapi::api::core::v1::Node;
 use kube::Client;
-use kube::api::{Api, ApiResource, DynamicObject, ListParams};
+use kube::api::{Api, ListParams};
 use kube::client::Body;
-use serde::Deserialize;
 
 use super::finding::DoctorFinding;
 
@@ -45,7 +44,7 @@ pub async fn request_readiness(
     let response = client
         .send(request)
         .await
-        .map_err(|e| engine::Error::failed(innermost_error(&e)))?;
+        .map_err(|e| engine::Error::failed(k3s::describe_api_error(&e)))?;
     let received_at = now();
     let date = response
         .headers()
@@ -59,15 +58,6 @@ pub async fn request_readiness(
         status: response.status().as_u16(),
         offset_ms,
     })
-}
-
-/// Returns the message of the innermost error. The outer errors of the client repeat that message.
-fn innermost_error(error: &dyn std::error::Error) -> String {
-    let mut deepest = error;
-    while let Some(next) = deepest.source() {
-        deepest = next;
-    }
-    deepest.to_string()
 }
 
 /// Returns the doctor findings `api` and `clock-offset`, which report whether the API at `url` is
@@ -140,74 +130,29 @@ pub struct NodeAddresses {
 /// # Errors
 /// Fails if the API is unreachable or rejects the request.
 pub async fn list_nodes(client: &Client) -> Result<Vec<NodeAddresses>> {
-    let kind = ApiResource {
-        group: String::new(),
-        version: "v1".into(),
-        api_version: "v1".into(),
-        kind: "Node".into(),
-        plural: "nodes".into(),
-    };
-    let list = Api::<DynamicObject>::all_with(client.clone(), &kind)
+    let list = Api::<Node>::all(client.clone())
         .list(&ListParams::default())
         .await;
     let list = list.map_err(|e| {
-        engine::Error::failed(format!("cannot list nodes: {}", innermost_error(&e)))
+        engine::Error::failed(format!(
+            "cannot list nodes: {}",
+            k3s::describe_api_error(&e)
+        ))
     })?;
     Ok(list.items.iter().map(NodeAddresses::from_object).collect())
 }
 
-/// The part of the spec of a Node that the checks read.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct NodeSpec {
-    #[serde(deserialize_with = "lenient")]
-    unschedulable: bool,
-}
-
-/// The part of the status of a Node that the checks read.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct NodeStatus {
-    #[serde(deserialize_with = "lenient_list")]
-    conditions: Vec<NodeCondition>,
-    #[serde(deserialize_with = "lenient_list")]
-    addresses: Vec<ReportedAddress>,
-}
-
-/// A condition of a Node, such as `Ready`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct NodeCondition {
-    #[serde(rename = "type", deserialize_with = "lenient")]
-    kind: String,
-    #[serde(deserialize_with = "lenient")]
-    status: Option<String>,
-    #[serde(deserialize_with = "lenient")]
-    message: Option<String>,
-}
-
-/// An address in the status of a Node.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ReportedAddress {
-    #[serde(rename = "type", deserialize_with = "lenient")]
-    kind: String,
-    #[serde(deserialize_with = "lenient")]
-    address: Option<String>,
-}
-
 impl NodeAddresses {
-    fn from_object(object: &DynamicObject) -> Self {
-        let NodeStatus {
-            conditions,
-            addresses,
-        } = status_of(&object.data);
-        let ready = conditions.into_iter().find(|c| c.kind == "Ready");
-        let ready = ready.unwrap_or_default();
-        let internal = addresses
-            .into_iter()
-            .filter(|a| a.kind == "InternalIP")
-            .filter_map(|a| Some(("InternalIP", a.address?)));
+    fn from_object(object: &Node) -> Self {
+        let status = || object.status.iter();
+        let ready = status()
+            .flat_map(|status| status.conditions.iter().flatten())
+            .find(|condition| condition.type_ == "Ready");
+
+        let internal = status()
+            .flat_map(|status| status.addresses.iter().flatten())
+            .filter(|address| address.type_ == "InternalIP")
+            .map(|address| ("InternalIP", address.address.clone()));
         let mut addresses: Vec<_> = internal.collect();
         let annotations = object.metadata.annotations.as_ref();
         for key in [
@@ -223,10 +168,10 @@ impl NodeAddresses {
         Self {
             name: object.metadata.name.clone().unwrap_or_default(),
             ready: (
-                ready.status.unwrap_or_else(|| "Unknown".to_owned()),
-                ready.message,
+                ready.map_or("Unknown", |ready| &ready.status).to_owned(),
+                ready.and_then(|ready| ready.message.clone()),
             ),
-            cordoned: spec_of::<NodeSpec>(&object.data).unschedulable,
+            cordoned: object.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true),
             addresses,
         }
     }
@@ -236,6 +181,7 @@ impl NodeAddresses {
 /// `node-ip` (no node uses the VIP as its address). `own` is the name of this host's node. If
 /// `external_cni` is true, all nodes that wait for a CNI plugin share one finding.
 pub fn check_nodes(
+    syntax: OptionSyntax,
     nodes: &[NodeAddresses],
     own: &str,
     vip: Option<IpAddr>,
@@ -299,7 +245,7 @@ pub fn check_nodes(
             );
             let hint = format!(
                 "run {} again for the affected host to set a fixed node IP address",
-                engine::setup_command()
+                syntax.setup_command()
             );
             DoctorFinding::fail(NODE_IP, message, hint)
         })
@@ -368,7 +314,13 @@ mod tests {
     }
 
     fn problems(nodes: &[NodeAddresses]) -> Vec<String> {
-        let found = check_nodes(nodes, "h1", "10.0.0.10".parse().ok(), false);
+        let found = check_nodes(
+            OptionSyntax::Flag,
+            nodes,
+            "h1",
+            "10.0.0.10".parse().ok(),
+            false,
+        );
         found
             .into_iter()
             .filter(|f| f.verdict != DoctorVerdict::Ok)
@@ -419,11 +371,17 @@ mod tests {
             node("h3", "False", "10.0.0.13", ""),
         ];
         let failures = |external_cni| {
-            check_nodes(&nodes, "h1", "10.0.0.10".parse().ok(), external_cni)
-                .into_iter()
-                .filter(|f| f.verdict == DoctorVerdict::Fail)
-                .map(|f| f.message)
-                .collect::<Vec<_>>()
+            check_nodes(
+                OptionSyntax::Flag,
+                &nodes,
+                "h1",
+                "10.0.0.10".parse().ok(),
+                external_cni,
+            )
+            .into_iter()
+            .filter(|f| f.verdict == DoctorVerdict::Fail)
+            .map(|f| f.message)
+            .collect::<Vec<_>>()
         };
         assert_eq!(failures(false).len(), 3);
         insta::assert_snapshot!(failures(true).join("\n"), @"
@@ -435,7 +393,7 @@ mod tests {
     #[test]
     fn node_addresses_are_not_checked_without_a_vip() {
         let nodes = [node("h1", "True", "10.0.0.11", "10.0.0.11")];
-        let found = check_nodes(&nodes, "h1", None, false);
+        let found = check_nodes(OptionSyntax::Flag, &nodes, "h1", None, false);
         assert!(found.len() == 1 && found[0].check == NODES, "{found:?}");
     }
 

@@ -35,7 +35,8 @@ pub fn check_certificates(
         let file = c.file.display();
         let (not_before, not_after) = (c.not_before.as_second(), c.not_after.as_second());
         let hint = if c.is_ca {
-            "replace this CA certificate with `k3s certificate rotate-ca`"
+            "generate new CA certificates, and load them with `k3s certificate rotate-ca --path \
+             DIR` (https://docs.k3s.io/cli/certificate)"
         } else {
             "run `smartup certificates renew -f FILE`, or use --local on this host"
         };
@@ -373,8 +374,10 @@ mod tests {
         )
         .unwrap();
         std::fs::write(directory.path().join("c.key"), "secret").unwrap();
-        let (found, unread) =
-            k3s::read_certificates(&[directory.path().to_owned(), directory.path().join("none")]);
+        let (found, unread) = k3s::read_certificates(
+            &k3s::K3sHost::at("/"),
+            &[directory.path().to_owned(), directory.path().join("none")],
+        );
         assert!(
             found.len() == 1 && found[0].is_ca && found[0].not_after > at(NOW),
             "{found:?}"

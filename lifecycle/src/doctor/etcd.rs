@@ -1,6 +1,6 @@
 //! Checks of the etcd members and their databases.
 
-use k3s::{K3sFlags, MemberHealth, MemberState, Quorum};
+use k3s::{K3sFlags, K3sHost, MemberHealth, MemberState, Quorum};
 
 use super::finding::DoctorFinding;
 
@@ -31,9 +31,9 @@ pub fn etcd_quota(flags: &K3sFlags) -> u64 {
 }
 
 /// Returns the findings `etcd-members`, `etcd-space` and `etcd-defrag`. `quota` is in bytes.
-pub fn check_etcd(members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
+pub fn check_etcd(k3s: &K3sHost, members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
     let mut found = vec![check_members(members)];
-    found.extend(check_space(members, quota));
+    found.extend(check_space(k3s, members, quota));
     found.extend(check_fragmentation(members));
     found
 }
@@ -153,8 +153,8 @@ fn reachable_members(members: &[MemberState]) -> impl Iterator<Item = (&str, &Me
 }
 
 /// Checks that no etcd database is close to the quota.
-fn check_space(members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
-    if let Some(error) = k3s::no_space_error(members) {
+fn check_space(k3s: &K3sHost, members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
+    if let Some(error) = k3s::no_space_error(k3s, members) {
         return vec![DoctorFinding::fail(
             SPACE,
             error.message,
@@ -174,8 +174,9 @@ fn check_space(members: &[MemberState], quota: u64) -> Vec<DoctorFinding> {
             let hint = format!(
                 "etcd rejects writes when the quota is reached. To free space, delete unused \
                  objects and defragment etcd. To raise the quota, run {} with {}",
-                engine::setup_command(),
-                engine::HostOption::K3sArg.with_value("--etcd-arg=quota-backend-bytes=BYTES")
+                k3s.syntax.setup_command(),
+                engine::HostOption::K3sArg
+                    .with_value(k3s.syntax, "--etcd-arg=quota-backend-bytes=BYTES")
             );
             DoctorFinding::warn(SPACE, message, hint)
         })
@@ -210,7 +211,8 @@ fn check_fragmentation(members: &[MemberState]) -> Vec<DoctorFinding> {
                 DEFRAG,
                 message,
                 "run `etcdctl defrag` on one member at a time, and on the leader last. \
-                 Alternatively, restart k3s, which defragments the etcd member on that server",
+                 Alternatively, restart k3s on one server at a time while all servers are \
+                 healthy. k3s defragments its etcd member at each start",
             )
         })
         .collect();
@@ -291,7 +293,7 @@ mod tests {
     }
 
     fn verdicts(members: &[MemberState]) -> Vec<DoctorVerdict> {
-        check_etcd(members, DEFAULT_QUOTA)
+        check_etcd(&K3sHost::at("/"), members, DEFAULT_QUOTA)
             .iter()
             .map(|f| f.verdict)
             .collect()
@@ -314,13 +316,21 @@ mod tests {
 
     #[test]
     fn a_lost_member_fails_with_the_member_counts() {
-        let found = check_etcd(&[member(1, 1, 1), member(2, 1, 1), dead(3)], DEFAULT_QUOTA);
+        let found = check_etcd(
+            &K3sHost::at("/"),
+            &[member(1, 1, 1), member(2, 1, 1), dead(3)],
+            DEFAULT_QUOTA,
+        );
         assert_eq!(found[0].verdict, DoctorVerdict::Fail);
         insta::assert_snapshot!(found[0].message, @"etcd is degraded (3 members, 2 healthy, 2 required): member h3 is unhealthy: no response");
         assert!(
-            check_etcd(&[member(1, 1, 1), dead(2), dead(3)], DEFAULT_QUOTA)[0]
-                .message
-                .contains("lost quorum")
+            check_etcd(
+                &K3sHost::at("/"),
+                &[member(1, 1, 1), dead(2), dead(3)],
+                DEFAULT_QUOTA
+            )[0]
+            .message
+            .contains("lost quorum")
         );
     }
 
@@ -338,7 +348,11 @@ mod tests {
             ("NOSPACE", SPACE, "quota-backend-bytes"),
             ("CORRUPT", MEMBERS, "journalctl"),
         ] {
-            let mut found = check_etcd(&[1, 2, 3].map(|n| with_alarm(n, alarm)), DEFAULT_QUOTA);
+            let mut found = check_etcd(
+                &K3sHost::at("/"),
+                &[1, 2, 3].map(|n| with_alarm(n, alarm)),
+                DEFAULT_QUOTA,
+            );
             let text = format!("{found:?}");
             assert!(
                 !text.contains("lost quorum") && !text.contains("restore"),
@@ -354,6 +368,7 @@ mod tests {
     #[test]
     fn warns_about_full_and_fragmented_databases() {
         let found = check_etcd(
+            &K3sHost::at("/"),
             &[member(1, 1639, 1600), member(2, 101, 50), member(3, 99, 1)],
             DEFAULT_QUOTA,
         );

@@ -12,6 +12,7 @@ use cluster::{
 use engine::{Error, EventReporter, Host, Result};
 use fleet::protocol::{DoctorJob, VrrpWire};
 use ipnet::IpNet;
+use k3s::K3sHost;
 use tokio_util::sync::CancellationToken;
 
 use crate::membership::{Membership, node_addresses};
@@ -21,6 +22,8 @@ use crate::setup::{existing_vrrp_settings, generate_token};
 pub struct ExaminedHost {
     /// The facts, the journal and the systemd connection of the host.
     pub host: Host,
+    /// The k3s installation and the connections of the host.
+    pub k3s: K3sHost,
     /// The cluster membership that is recorded on the examined host, or `None` if smartup has not
     /// set up the host.
     pub membership: Option<Membership>,
@@ -42,22 +45,27 @@ impl ExaminedHost {
     /// # Errors
     /// Fails if systemd does not respond, or if the state that smartup recorded on the host is
     /// corrupt.
-    pub async fn this_host(job: Option<DoctorJob>, stop: CancellationToken) -> Result<Self> {
-        let membership = Membership::load()?;
-        let host = Host::open(EventReporter::default(), stop, Duration::from_secs(60)).await?;
+    pub async fn this_host(
+        k3s: &K3sHost,
+        job: Option<DoctorJob>,
+        stop: CancellationToken,
+    ) -> Result<Self> {
+        let membership = Membership::load(k3s)?;
+        let host = Host::open(k3s, EventReporter::default(), stop, Duration::from_secs(60)).await?;
         let place = match (&membership, &job) {
             (Some(m), _) => Some((m.interface.clone(), m.node_ip)),
             (None, Some(planned)) => host
                 .facts
-                .place_node(&planned.options, planned.options.node_ip)
+                .place_node(k3s.syntax, &planned.options, planned.options.node_ip)
                 .ok()
                 .map(|(i, own)| (i, own.addr())),
             (None, None) => default_route_address(&host),
         };
         let options = job.as_ref().map(|job| &job.options);
-        let keepalived = keepalived_settings(&host, membership.as_ref(), options)?;
+        let keepalived = keepalived_settings(k3s, &host, membership.as_ref(), options)?;
         Ok(Self {
             host,
+            k3s: k3s.clone(),
             membership,
             job,
             place,
@@ -123,7 +131,7 @@ impl ExaminedHost {
             return Ok(member.networks.clone());
         }
         let mut settings = self
-            .k3s(generate_token()?)
+            .k3s_settings(generate_token()?)
             .ok_or_else(|| Error::failed("this host has no usable node IP address"))?;
         if let Some(options) = self.options() {
             settings.config = options.k3s_config.clone();
@@ -131,12 +139,14 @@ impl ExaminedHost {
         }
         settings.first = settings.role == Role::Server;
         settings.take_network_keys();
-        Ok(settings.cluster_network(&settings.predict()?).cidrs)
+        Ok(settings
+            .cluster_network(&settings.predict(&self.k3s)?)
+            .cidrs)
     }
 
     /// Returns the k3s settings of the host, with `token` as a placeholder token. Returns `None` if
     /// the host has no usable address.
-    pub fn k3s(&self, token: JoinToken) -> Option<k3s::K3sSettings> {
+    pub fn k3s_settings(&self, token: JoinToken) -> Option<k3s::K3sSettings> {
         let mut settings = match &self.membership {
             Some(member) => member.k3s_settings(token, K3sConfig::default(), false),
             None => self.k3s_of_new_host(token)?,
@@ -181,7 +191,7 @@ impl ExaminedHost {
     /// Fails if the host has no usable node IP address.
     pub fn rules(&self) -> Result<firewall::FirewallRules> {
         if let Some(membership) = &self.membership {
-            return Ok(membership.firewall_rules());
+            return Ok(membership.firewall_rules(&self.k3s));
         }
         let (interface, address) = self
             .place
@@ -204,6 +214,7 @@ impl ExaminedHost {
                 allow: o.firewall_allow.clone(),
             }),
             omits_node_ports: false,
+            omits_api_port: false,
         })
     }
 
@@ -212,7 +223,7 @@ impl ExaminedHost {
     /// # Errors
     /// Fails if smartup has not set up this host.
     pub fn kubeconfig(&self) -> Result<PathBuf> {
-        Ok(k3s::paths::kubeconfig(self.member()?.role))
+        Ok(k3s::paths::kubeconfig(&self.k3s, self.member()?.role))
     }
 
     /// Returns the URL of the API at the VIP or the endpoint.
@@ -259,6 +270,7 @@ fn default_route_address(host: &Host) -> Option<(InterfaceName, IpAddr)> {
 }
 
 fn keepalived_settings(
+    k3s: &K3sHost,
     host: &Host,
     membership: Option<&Membership>,
     options: Option<&HostOptions>,
@@ -278,14 +290,14 @@ fn keepalived_settings(
             node: m.node_ip,
             port: m.port,
             vrrp,
-            k3s_unit: k3s::paths::unit(Role::Server),
-            k3s_tls_dir: k3s::paths::server_certificates(),
+            k3s_unit: k3s::paths::unit(k3s, Role::Server),
+            k3s_tls_dir: k3s::paths::server_certificates(k3s),
         }));
     }
     let Some(options) = options.filter(|options| options.runs_keepalived()) else {
         return Ok(None);
     };
-    let place = host.facts.place_node(options, options.node_ip);
+    let place = host.facts.place_node(k3s.syntax, options, options.node_ip);
     let (Some(vip), Ok((interface, own))) = (options.api.vip(), place) else {
         return Ok(None);
     };
@@ -300,7 +312,7 @@ fn keepalived_settings(
         node: own.addr(),
         port,
         vrrp,
-        k3s_unit: k3s::paths::unit(Role::Server),
-        k3s_tls_dir: k3s::paths::server_certificates(),
+        k3s_unit: k3s::paths::unit(k3s, Role::Server),
+        k3s_tls_dir: k3s::paths::server_certificates(k3s),
     }))
 }

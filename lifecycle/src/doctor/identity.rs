@@ -5,8 +5,8 @@ use engine::Result;
 
 use super::{DoctorFinding, ExaminedHost};
 use crate::membership::node_addresses;
-use crate::setup::generate_token;
 use crate::setup::immutable::{check_cluster_settings, settings_differences};
+use crate::setup::{check_datastore, generate_token};
 
 const IDENTITY: &str = "identity";
 
@@ -15,7 +15,10 @@ pub(super) fn check_identity(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
     let (member, facts) = (examined.member()?, &examined.host.facts);
     let configured = examined.options().and_then(|options| options.node_ip);
     let address = configured.or(Some(member.node_ip).filter(|own| facts.has_address(*own)));
-    let identity = member.check_address(address).and(member.node_name(facts));
+    let identity = member
+        .check_address(address)
+        .and(check_datastore(&examined.k3s, &examined.host))
+        .and(member.node_name(&examined.k3s));
     let mut findings = vec![match identity {
         Ok(name) => DoctorFinding::ok(IDENTITY, format!("the host still matches node {name}")),
         Err(e) => DoctorFinding::fail(IDENTITY, e.chain(), e.hint.unwrap_or_default()),
@@ -27,16 +30,18 @@ pub(super) fn check_identity(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
         let mut requested = member.k3s_settings(generate_token()?, config, options.is_some());
         requested.addresses = node_addresses(facts, &requested);
         requested.registered = true;
-        let (_, differences) = settings_differences(Some(member), &requested)?;
-        findings.push(check_cluster_settings(&differences).map_or_else(
-            || {
-                DoctorFinding::ok(
-                    "cluster-settings",
-                    "the cluster-wide k3s settings are unchanged",
-                )
-            },
-            DoctorFinding::from,
-        ));
+        let (_, differences) = settings_differences(&examined.k3s, Some(member), &requested)?;
+        findings.push(
+            check_cluster_settings(examined.host.syntax, &differences).map_or_else(
+                || {
+                    DoctorFinding::ok(
+                        "cluster-settings",
+                        "the cluster-wide k3s settings are unchanged",
+                    )
+                },
+                DoctorFinding::from,
+            ),
+        );
     }
     Ok(findings)
 }

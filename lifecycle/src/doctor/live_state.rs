@@ -4,7 +4,7 @@
 use std::fmt::Display;
 
 use cluster::{HEALTH_PORT, InterfaceName};
-use engine::{Result, StateChange, setup_command};
+use engine::{OptionSyntax, Result, StateChange};
 use firewall::NodeFilter;
 
 use super::finding::DoctorFinding;
@@ -17,7 +17,7 @@ const HEALTH: &str = "health-endpoint";
 
 /// Returns the findings of the doctor check `kernel`: a failure for each change in `drift` that the
 /// running kernel needs, or one passing finding.
-pub(super) fn check_kernel(drift: &[StateChange]) -> Vec<DoctorFinding> {
+pub(super) fn check_kernel(syntax: OptionSyntax, drift: &[StateChange]) -> Vec<DoctorFinding> {
     if drift.is_empty() {
         let message = "the required kernel modules and sysctls are in effect";
         return vec![DoctorFinding::ok(KERNEL, message)];
@@ -26,7 +26,7 @@ pub(super) fn check_kernel(drift: &[StateChange]) -> Vec<DoctorFinding> {
         DoctorFinding::fail(
             KERNEL,
             format!("the running kernel needs a change: {}", change.description),
-            format!("run {} again to make the change", setup_command()),
+            format!("run {} again to make the change", syntax.setup_command()),
         )
     };
     drift.iter().map(failure).collect()
@@ -55,7 +55,7 @@ pub(super) fn check_node_filter(is_loaded: Option<bool>) -> DoctorFinding {
 
 /// Returns the doctor finding `host-ports`. `lost` lists the pods whose iptables rules for host
 /// ports are missing.
-pub(super) fn check_host_ports(lost: &[impl Display]) -> DoctorFinding {
+pub(super) fn check_host_ports(syntax: OptionSyntax, lost: &[impl Display]) -> DoctorFinding {
     if lost.is_empty() {
         return DoctorFinding::ok(HOST_PORTS, "no pod has lost its hostPort rules");
     }
@@ -69,7 +69,7 @@ pub(super) fn check_host_ports(lost: &[impl Display]) -> DoctorFinding {
         ),
         format!(
             "run {} again to restore the rules, or delete the pods. A recreated pod gets new rules",
-            setup_command()
+            syntax.setup_command()
         ),
     )
 }
@@ -97,14 +97,14 @@ pub(super) fn check_health_endpoint(is_ready: Result<bool>) -> DoctorFinding {
 
 /// Returns the finding `keepalived-config` for a server on which the drop-in for systemd-networkd
 /// is not in effect.
-pub(super) fn networkd_warning(interface: &InterfaceName) -> DoctorFinding {
+pub(super) fn networkd_warning(syntax: OptionSyntax, interface: &InterfaceName) -> DoctorFinding {
     DoctorFinding::warn(
         "keepalived-config",
         format!(
             "systemd-networkd can remove the VIP from {interface}, because smartup's setting \
              `KeepConfiguration=static` is not in effect"
         ),
-        format!("run {} again to apply the setting", setup_command()),
+        format!("run {} again to apply the setting", syntax.setup_command()),
     )
 }
 
@@ -117,8 +117,14 @@ mod tests {
 
     #[test]
     fn each_drifted_kernel_setting_is_a_failure() {
-        assert_eq!(check_kernel(&[])[0].verdict, DoctorVerdict::Ok);
-        let found = check_kernel(&["load overlay", "load br_netfilter"].map(StateChange::new));
+        assert_eq!(
+            check_kernel(OptionSyntax::Flag, &[])[0].verdict,
+            DoctorVerdict::Ok
+        );
+        let found = check_kernel(
+            OptionSyntax::Flag,
+            &["load overlay", "load br_netfilter"].map(StateChange::new),
+        );
         assert!(found.len() == 2 && found.iter().all(|f| f.verdict == Fail));
         assert!(found[1].message.contains("br_netfilter"));
     }
@@ -131,9 +137,12 @@ mod tests {
 
     #[test]
     fn pods_without_hostport_rules_are_named() {
-        assert_eq!(check_host_ports(&[""; 0]).verdict, DoctorVerdict::Ok);
+        assert_eq!(
+            check_host_ports(OptionSyntax::Flag, &[""; 0]).verdict,
+            DoctorVerdict::Ok
+        );
         let pods = ["default/web (8080/tcp)", "dns/cache (53/udp)"];
-        let found = check_host_ports(&pods);
+        let found = check_host_ports(OptionSyntax::Flag, &pods);
         assert_eq!(found.verdict, Fail);
         assert!(pods.iter().all(|pod| found.message.contains(pod)));
     }

@@ -3,8 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::{FileDrift, HostOption, UnitState, WrittenFile, setup_command};
+use engine::{FileDrift, HostOption, OptionSyntax, Result, UnitState, WrittenFile};
 use firewall::FirewallState;
+use k3s::K3sHost;
 
 use super::finding::DoctorFinding;
 
@@ -31,7 +32,7 @@ pub fn check_separate_agent_token(agent_token: Option<&str>) -> DoctorFinding {
 
 /// Returns the findings `units`: each unit is running and enabled, and systemd has loaded the
 /// current unit files.
-pub fn check_units(units: &[(String, UnitState)]) -> Vec<DoctorFinding> {
+pub fn check_units(syntax: OptionSyntax, units: &[(String, UnitState)]) -> Vec<DoctorFinding> {
     let mut found = Vec::new();
     for (unit, state) in units {
         let hint = format!(
@@ -49,7 +50,7 @@ pub fn check_units(units: &[(String, UnitState)]) -> Vec<DoctorFinding> {
                 found.push(DoctorFinding::fail(
                     UNITS,
                     format!("{unit} is not installed"),
-                    format!("run {} again", setup_command()),
+                    format!("run {} again", syntax.setup_command()),
                 ));
             }
             _ => found.push(DoctorFinding::fail(
@@ -87,8 +88,8 @@ pub fn check_units(units: &[(String, UnitState)]) -> Vec<DoctorFinding> {
 }
 
 /// Returns the findings `files`: the files that smartup wrote exist and are unmodified.
-pub fn check_files(files: &[WrittenFile]) -> Vec<DoctorFinding> {
-    let hint = format!("run {} again to restore the file", setup_command());
+pub fn check_files(syntax: OptionSyntax, files: &[WrittenFile]) -> Vec<DoctorFinding> {
+    let hint = format!("run {} again to restore the file", syntax.setup_command());
     let found: Vec<DoctorFinding> = files
         .iter()
         .filter_map(|f| match f.state {
@@ -117,7 +118,7 @@ pub fn check_files(files: &[WrittenFile]) -> Vec<DoctorFinding> {
 
 /// Returns the findings `firewall-rules`: the firewall allows the required traffic now and after a
 /// reload.
-pub fn check_rules(state: &FirewallState) -> Vec<DoctorFinding> {
+pub fn check_rules(syntax: OptionSyntax, state: &FirewallState) -> Vec<DoctorFinding> {
     let rules = &state.rules;
     if rules
         .iter()
@@ -125,8 +126,8 @@ pub fn check_rules(state: &FirewallState) -> Vec<DoctorFinding> {
     {
         let hint = format!(
             "run `systemctl start firewalld`. If you do not use firewalld, run {} with {}",
-            setup_command(),
-            HostOption::Firewall.with_value("auto")
+            syntax.setup_command(),
+            HostOption::Firewall.with_value(syntax, "auto")
         );
         return vec![DoctorFinding::unknown(
             RULES,
@@ -143,7 +144,7 @@ pub fn check_rules(state: &FirewallState) -> Vec<DoctorFinding> {
         .filter_map(|r| {
             let zone = r.zone.as_ref().map(|zone| format!(" (zone {zone})"));
             let zone = zone.unwrap_or_default();
-            let setup_hint = format!("run {} again to add the rule", setup_command());
+            let setup_hint = format!("run {} again to add the rule", syntax.setup_command());
             match (r.runtime, r.permanent) {
                 (Some(false), Some(false)) => Some(DoctorFinding::fail(
                     RULES,
@@ -218,30 +219,27 @@ pub struct Leftovers {
     pub changes: usize,
 }
 
-/// Returns the k3s directories that contain data, in the file system at `root`.
-pub fn filled_directories(root: &Path) -> Vec<PathBuf> {
-    DIRECTORIES
-        .iter()
-        .map(PathBuf::from)
-        .filter(|directory| holds_data(root, directory))
-        .collect()
+/// Returns the k3s directories that contain data. Fails if a directory is unreadable.
+pub fn filled_directories(k3s: &K3sHost) -> Result<Vec<PathBuf>> {
+    let mut filled = Vec::new();
+    for directory in DIRECTORIES.iter().map(PathBuf::from) {
+        if holds_data(k3s, &directory)? {
+            filled.push(directory);
+        }
+    }
+    Ok(filled)
 }
 
 /// Returns true if a directory contains anything other than image archives. Users copy image
 /// archives to air-gapped hosts before k3s is installed.
-fn holds_data(root: &Path, directory: &Path) -> bool {
-    let Ok(entries) =
-        std::fs::read_dir(root.join(directory.strip_prefix("/").unwrap_or(directory)))
-    else {
-        return false;
-    };
-    entries
-        .flatten()
-        .map(|entry| directory.join(entry.file_name()))
-        .any(|path| {
-            let images = k3s::paths::images();
-            !images.starts_with(&path) || path != images && holds_data(root, &path)
-        })
+fn holds_data(k3s: &K3sHost, directory: &Path) -> Result<bool> {
+    let images = k3s::paths::images(k3s);
+    for path in k3s.fs.entries(directory)? {
+        if !images.starts_with(&path) || path != images && holds_data(k3s, &path)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns those of `names` that are interfaces of the pod network, such as `cni0`.
@@ -279,7 +277,9 @@ pub fn check_leftovers(leftovers: &Leftovers) -> DoctorFinding {
         return DoctorFinding::ok(LEFTOVERS, "no previous k3s installation found");
     }
     let hint = if leftovers.changes > 0 {
-        "run `smartup reset --local` on this host to revert the changes"
+        "if this host belongs to a cluster, set up the host again, for example with `smartup \
+         apply`. Otherwise, run `smartup reset --local` on this host, which reverts the changes \
+         and deletes the k3s data"
     } else {
         "if this host belongs to a cluster that you still use, keep the files (`smartup adopt` \
          can manage a cluster from the k3s installer). Otherwise: (1) run `k3s-uninstall.sh` or \
@@ -328,7 +328,7 @@ mod tests {
     #[test]
     fn reports_inactive_disabled_missing_and_stale_units() {
         let healthy = [("a.service".to_owned(), unit("active", "enabled"))];
-        insta::assert_snapshot!(summarize(&check_units(&healthy)), @"Ok: active and enabled: a.service");
+        insta::assert_snapshot!(summarize(&check_units(OptionSyntax::Flag, &healthy)), @"Ok: active and enabled: a.service");
         let unhealthy = [
             ("a.service".to_owned(), unit("inactive", "disabled")),
             ("b.service".to_owned(), unit("activating", "enabled")),
@@ -347,7 +347,7 @@ mod tests {
                 },
             ),
         ];
-        insta::assert_snapshot!(summarize(&check_units(&unhealthy)), @"
+        insta::assert_snapshot!(summarize(&check_units(OptionSyntax::Flag, &unhealthy)), @"
         Fail: a.service is not running: inactive (x)
         Warn: a.service is not enabled
         Warn: b.service is not active yet: activating (x)
@@ -363,7 +363,7 @@ mod tests {
             state,
         };
         assert_eq!(
-            check_files(&[file("/a", FileDrift::Unchanged)])[0].verdict,
+            check_files(OptionSyntax::Flag, &[file("/a", FileDrift::Unchanged)])[0].verdict,
             DoctorVerdict::Ok
         );
         let files = [
@@ -371,7 +371,7 @@ mod tests {
             file("/b", FileDrift::Missing),
             file("/c", FileDrift::Unchanged),
         ];
-        insta::assert_snapshot!(summarize(&check_files(&files)), @"
+        insta::assert_snapshot!(summarize(&check_files(OptionSyntax::Flag, &files)), @"
         Warn: /a was modified outside of smartup
         Fail: /b is missing
         ");
@@ -391,6 +391,7 @@ mod tests {
             cni: None,
             settings: FirewallSettings::default(),
             omits_node_ports: false,
+            omits_api_port: false,
         }
         .required_rules();
         let state = |n: usize, runtime, permanent| RuleState {
@@ -399,7 +400,8 @@ mod tests {
             runtime,
             permanent,
         };
-        let check = |backend, rules| check_rules(&FirewallState { backend, rules });
+        let check =
+            |backend, rules| check_rules(OptionSyntax::Flag, &FirewallState { backend, rules });
         let (yes, firewalld) = (Some(true), Some(Backend::Firewalld));
         assert_eq!(
             check(firewalld, vec![state(0, yes, yes)])[0].verdict,
@@ -445,14 +447,16 @@ mod tests {
             std::fs::create_dir_all(root.path().join(directory)).unwrap();
         }
         assert!(
-            filled_directories(root.path()).is_empty(),
+            filled_directories(&K3sHost::at(root.path()))
+                .unwrap()
+                .is_empty(),
             "preloaded images are not leftovers"
         );
         std::fs::create_dir(root.path().join("var/lib/rancher/k3s/server")).unwrap();
         std::fs::write(root.path().join("etc/k3s/k3s-agent.env"), "").unwrap();
         let leftovers = Leftovers {
             units: vec!["k3s.service".into()],
-            directories: filled_directories(root.path()),
+            directories: filled_directories(&K3sHost::at(root.path())).unwrap(),
             interfaces: pod_interfaces(["lo", "eth0", "cni0", "flannel.1"].into_iter()),
             changes: 0,
         };

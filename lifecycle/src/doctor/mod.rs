@@ -21,8 +21,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::{ContainerRuntime, NodeService, Role};
-use engine::{Error, Result, StepState, written_files};
+use engine::{Context as _, Error, Result, StepState, written_files};
 use firewall::NodeFilter;
+use k3s::K3sHost;
 
 use crate::membership::Membership;
 use crate::setup::kernel_settings::KernelSettings;
@@ -200,7 +201,7 @@ impl DoctorProbe {
             Self::Vrrp if member.is_some_and(|m| on_link_vip(m, facts).is_none()) => {
                 Err("this host is not in the subnet of the VIP")
             }
-            Self::Kernel | Self::BootSettings if k3s::Installation::is_adopted() => {
+            Self::Kernel | Self::BootSettings if examined.k3s.is_adopted() => {
                 Err("smartup does not manage the kernel settings of an adopted host")
             }
             Self::HostPorts if member.is_some_and(|m| m.runtime == ContainerRuntime::Docker) => {
@@ -230,7 +231,7 @@ impl DoctorProbe {
             Self::Snapshots if server && has_vip && !member.is_some_and(|m| m.holds_vip(facts)) => {
                 Err("this check runs only on the server that holds the VIP")
             }
-            Self::Secrets if server && uses_sqlite() => {
+            Self::Secrets if server && matches!(examined.k3s.uses_sqlite(), Ok(true)) => {
                 Err("this check requires etcd, but the server uses SQLite")
             }
             Self::AgentToken | Self::Secrets | Self::ApiCertificate | Self::Etcd if server => {
@@ -246,30 +247,35 @@ impl DoctorProbe {
     }
 
     async fn run_probe(self, examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
+        let k3s = &examined.k3s;
         match self {
             Self::Host => Ok(to_findings(engine::host_checks(
                 &examined.host,
                 examined.own_address(),
-                k3s::node_name(&examined.host.facts),
+                examined.k3s.node_name(),
             ))),
             Self::NetworkOverlap => Ok(to_findings([engine::check_network_overlap(
+                examined.host.syntax,
                 &examined.host.facts,
                 &examined.networks()?,
-                has_joined(Role::Server) || has_joined(Role::Agent),
+                has_joined(k3s, Role::Server)? || has_joined(k3s, Role::Agent)?,
             )])),
-            Self::Fsync => Ok(to_findings([k3s::check_fsync(Path::new("/var/lib"))])),
+            Self::Fsync => Ok(to_findings([k3s::check_fsync(k3s, Path::new("/var/lib"))])),
             Self::K3s => k3s_findings(examined).await,
             Self::Leftovers => find_leftovers(examined).await,
             Self::Units => find_unit_states(examined).await,
-            Self::Files => Ok(local::check_files(&written_files(&examined.host.journal)?)),
+            Self::Files => Ok(local::check_files(
+                examined.host.syntax,
+                &written_files(k3s, &examined.host.journal)?,
+            )),
             Self::Kernel => {
-                let settings = KernelSettings::of(&examined.host.facts, examined.member()?);
+                let settings = KernelSettings::of(&examined.host, examined.member()?)?;
                 let drift = settings.drift(&examined.host).await?;
-                Ok(live_state::check_kernel(&drift))
+                Ok(live_state::check_kernel(examined.host.syntax, &drift))
             }
             Self::BootSettings => {
-                let settings = KernelSettings::of(&examined.host.facts, examined.member()?);
-                Ok(to_findings(settings.boot_findings().await))
+                let settings = KernelSettings::of(&examined.host, examined.member()?)?;
+                Ok(to_findings(settings.boot_findings(k3s).await))
             }
             Self::Firewall => Ok(to_findings(
                 firewall::preflight(&examined.host, &examined.rules()?).await,
@@ -277,41 +283,45 @@ impl DoctorProbe {
             Self::Rules => firewall_rule_findings(examined).await,
             Self::NodeFilter => node_filter_findings(examined).await,
             Self::HostPorts => {
-                let lost = k3s::lost_host_ports().await?;
-                Ok(vec![live_state::check_host_ports(&lost)])
+                let lost = k3s::lost_host_ports(k3s).await?;
+                Ok(vec![live_state::check_host_ports(
+                    examined.host.syntax,
+                    &lost,
+                )])
             }
             Self::HealthEndpoint => {
-                let is_ready = health::probe(examined.member()?.node_ip).await;
+                let is_ready = health::probe(k3s, examined.member()?.node_ip).await;
                 Ok(vec![live_state::check_health_endpoint(is_ready)])
             }
             Self::Keepalived => keepalived_findings(examined).await,
             Self::Vrrp => vrrp_findings(examined).await,
             Self::Certificates => Ok(certificate_findings(examined)),
             Self::AgentToken => {
-                let token = k3s::effective_settings(Role::Server)?.agent_token()?;
+                let token = k3s::effective_settings(k3s, Role::Server)?.agent_token(k3s)?;
                 Ok(vec![local::check_separate_agent_token(token.as_deref())])
             }
             Self::Secrets => {
-                let found = k3s::StoredSecrets::read().await?;
+                let found = k3s::StoredSecrets::read(k3s).await?;
                 Ok(vec![etcd::check_secrets_encryption(
                     found.plain.len(),
                     found.count,
                 )])
             }
-            Self::Snapshots => backup_findings().await,
+            Self::Snapshots => backup_findings(k3s).await,
             Self::Identity => identity::check_identity(examined),
             Self::Restore => {
-                let marker = k3s::restore::RestoreMarker::load()?;
+                let marker = k3s::restore::RestoreMarker::load(k3s)?;
                 Ok(vec![snapshots::check_restore(marker.as_ref())])
             }
             Self::ApiCertificate => api_certificate_findings(examined),
             Self::Api => api_findings(examined).await,
             Self::Nodes => node_findings(examined).await,
             Self::SystemPods => system_pod_findings(examined).await,
-            Self::Etcd if uses_sqlite() => Ok(vec![etcd::sqlite_warning()]),
+            Self::Etcd if k3s.uses_sqlite()? => Ok(vec![etcd::sqlite_warning()]),
             Self::Etcd => Ok(etcd::check_etcd(
-                &k3s::etcd_members().await?,
-                etcd::etcd_quota(&k3s::effective_settings(Role::Server)?.flags()),
+                k3s,
+                &k3s::etcd_members(k3s).await?,
+                etcd::etcd_quota(&k3s::effective_settings(k3s, Role::Server)?.flags()),
             )),
         }
     }
@@ -327,10 +337,6 @@ pub(crate) fn uses_external_cni(examined: &ExaminedHost) -> bool {
             .as_ref()
             .is_some_and(|job| job.options.k3s_config.value("flannel-backend") == Some("none")),
     }
-}
-
-fn uses_sqlite() -> bool {
-    k3s::Installation::of_role(Role::Server).uses_sqlite()
 }
 
 fn to_findings(found: impl IntoIterator<Item = engine::PreflightFinding>) -> Vec<DoctorFinding> {
@@ -404,10 +410,10 @@ async fn run_with_timeout(probe: DoctorProbe, examined: Arc<ExaminedHost>) -> Ve
 
 async fn k3s_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let token = generate_token()?;
-    let Some(settings) = examined.k3s(token) else {
+    let Some(settings) = examined.k3s_settings(token) else {
         return Err(Error::failed("this host has no usable node IP address"));
     };
-    let mut found = to_findings(k3s::preflight(&examined.host, &settings).await?);
+    let mut found = to_findings(k3s::preflight(&examined.k3s, &examined.host, &settings).await?);
     // A host without a role has no role to confirm. A separate probe runs the check `fsync`.
     let has_role = examined.role().is_some();
     found.retain(|f| {
@@ -421,7 +427,7 @@ async fn k3s_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
 
 async fn find_leftovers(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let mut units = Vec::new();
-    for unit in k3s::paths::known_units() {
+    for unit in k3s::paths::known_units(&examined.k3s) {
         let state = examined.host.systemd.unit_state(&unit).await?;
         // A unit from an OS package is not a leftover while the unit is stopped and disabled.
         if state.exists()
@@ -434,7 +440,7 @@ async fn find_leftovers(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     }
     Ok(vec![local::check_leftovers(&local::Leftovers {
         units,
-        directories: local::filled_directories(Path::new("/")),
+        directories: local::filled_directories(&examined.k3s)?,
         interfaces: local::pod_interfaces(
             examined.host.facts.links.iter().map(|l| l.name.as_str()),
         ),
@@ -446,7 +452,7 @@ async fn find_unit_states(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>>
     let member = examined.member()?;
     let mut states = Vec::new();
     for unit in [
-        Some(k3s::paths::unit(member.role)),
+        Some(k3s::paths::unit(&examined.k3s, member.role)),
         member.api_unit().map(str::to_owned),
     ]
     .into_iter()
@@ -462,24 +468,36 @@ async fn find_unit_states(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>>
             states.push((unit.to_owned(), state));
         }
     }
-    Ok(local::check_units(&states))
+
+    let mut found = local::check_units(examined.host.syntax, &states);
+    // A restore stops and disables k3s. A manual start would bring back the old etcd data.
+    if examined
+        .host
+        .fs
+        .exists(k3s::restore::RestoreMarker::path())?
+    {
+        for hint in found.iter_mut().filter_map(|finding| finding.hint.as_mut()) {
+            *hint = "finish the snapshot restore first (see the check `restore`)".into();
+        }
+    }
+    Ok(found)
 }
 
 /// Compares the firewall of this host with the rules that the cluster needs.
 async fn firewall_rule_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let mut rules = examined.rules()?;
-    if k3s::Installation::is_adopted() {
-        rules = rules.for_adopted_host();
+    if examined.k3s.is_adopted() {
+        rules = rules.for_adopted_host(&examined.k3s)?;
     }
     let state = firewall::firewall_state(&examined.host, &rules).await?;
-    Ok(local::check_rules(&state))
+    Ok(local::check_rules(examined.host.syntax, &state))
 }
 
 /// Checks that the nftables table of the node filter is loaded.
 async fn node_filter_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let unit = examined.host.systemd.unit_state(NodeFilter::UNIT).await?;
     let is_loaded = if unit.exists() {
-        Some(NodeFilter::is_loaded().await?)
+        Some(NodeFilter::is_loaded(&examined.k3s).await?)
     } else {
         None
     };
@@ -488,21 +506,21 @@ async fn node_filter_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFindi
 
 /// Checks the expiry of the k3s certificates on this host.
 fn certificate_findings(examined: &ExaminedHost) -> Vec<DoctorFinding> {
-    let mut directories = vec![k3s::paths::node_certificates()];
+    let mut directories = vec![k3s::paths::node_certificates(&examined.k3s)];
     if examined.role() == Some(Role::Server) {
-        directories.push(k3s::paths::server_certificates());
+        directories.push(k3s::paths::server_certificates(&examined.k3s));
     }
-    let (found, unread) = k3s::read_certificates(&directories);
-    certificates::check_certificates(&found, &unread, jiff::Timestamp::now().as_second())
+    let (found, unread) = k3s::read_certificates(&examined.k3s, &directories);
+    certificates::check_certificates(&found, &unread, examined.k3s.now().as_second())
 }
 
 /// Checks the age of the newest snapshot on each backup target.
-async fn backup_findings() -> Result<Vec<DoctorFinding>> {
-    let Some(schedule) = snapshot::load_schedule()? else {
+async fn backup_findings(k3s: &K3sHost) -> Result<Vec<DoctorFinding>> {
+    let Some(schedule) = snapshot::load_schedule(k3s)? else {
         return Ok(Vec::new());
     };
-    let newest = snapshot::newest_snapshots(&schedule).await?;
-    let now = jiff::Timestamp::now();
+    let newest = snapshot::newest_snapshots(k3s, &schedule).await?;
+    let now = k3s.now();
     let findings = newest.into_iter().map(|(url, newest)| {
         snapshots::check_backup_target(&url, newest, schedule.every.get(), now)
     });
@@ -514,10 +532,17 @@ fn api_certificate_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding
     let m = examined.member()?;
     let (at, now) = (
         (m.node_ip, m.port.get()).into(),
-        jiff::Timestamp::now().as_second(),
+        examined.k3s.now().as_second(),
     );
+    let ca = k3s::paths::server_ca(&examined.k3s);
+    let ca = examined
+        .k3s
+        .fs
+        .path_for_read(ca)
+        .context("cannot read the cluster CA")?;
+
     Ok(vec![certificates::check_api_certificate(
-        &k3s::paths::server_ca(),
+        &ca,
         at,
         &m.api,
         now,
@@ -528,19 +553,19 @@ fn api_certificate_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding
 /// Checks the readiness and the clock of the API server behind the API address.
 async fn api_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let url = examined.url()?;
-    let client = k3s::api_client(&examined.kubeconfig()?, Some(&url)).await?;
-    let response =
-        api::request_readiness(&client, || jiff::Timestamp::now().as_millisecond()).await;
+    let client = k3s::api_client(&examined.k3s, &examined.kubeconfig()?, Some(&url)).await?;
+    let response = api::request_readiness(&client, || examined.k3s.now().as_millisecond()).await;
     Ok(api::check_api(&response, &url))
 }
 
 /// Checks that the Nodes are Ready, and that no Node uses the VIP as its address.
 async fn node_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
-    let client = k3s::api_client(&examined.kubeconfig()?, None).await?;
+    let client = k3s::api_client(&examined.k3s, &examined.kubeconfig()?, None).await?;
     let nodes = api::list_nodes(&client).await?;
     Ok(api::check_nodes(
+        examined.host.syntax,
         &nodes,
-        k3s::node_name(&examined.host.facts)?.as_str(),
+        examined.k3s.node_name()?.as_str(),
         examined.vip().map(|vip| vip.addr()),
         uses_external_cni(examined),
     ))
@@ -549,14 +574,14 @@ async fn node_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
 /// Checks that the pods in `kube-system` can start, and that their addresses are in the networks of
 /// the cluster.
 async fn system_pod_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
-    let client = k3s::api_client(&examined.kubeconfig()?, None).await?;
+    let client = k3s::api_client(&examined.k3s, &examined.kubeconfig()?, None).await?;
     let pods = system_pods::list_pods(&client).await?;
     let nodes = if uses_external_cni(examined) {
         k3s::list_nodes(&client).await?
     } else {
         Vec::new()
     };
-    let now = jiff::Timestamp::now();
+    let now = examined.k3s.now();
     let mut found = system_pods::check_pods(&pods, &nodes, now);
     let networks = examined.networks()?;
     found.extend(system_pods::check_pod_addresses(&pods, &networks));
@@ -575,7 +600,7 @@ async fn keepalived_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
     let networkd = keepalived::networkd_plan(host, &settings.interface).await?;
     for step in &networkd.0 {
         if step.check(host).await? != StepState::InSync {
-            let warning = live_state::networkd_warning(&settings.interface);
+            let warning = live_state::networkd_warning(examined.host.syntax, &settings.interface);
             found.retain(|f| f.check != warning.check || f.verdict != DoctorVerdict::Ok);
             found.push(warning);
             break;
@@ -602,13 +627,16 @@ async fn vrrp_findings_once(examined: &ExaminedHost) -> Result<Vec<DoctorFinding
                 return Ok(Vec::new());
             };
             let observed = vrrp::observe_network(
+                &examined.k3s,
                 &member.interface,
                 vip,
                 settings.as_ref().map(|s| s.vrrp.advert_interval),
             )
             .await?;
             // Read the addresses again, because the VIP can have moved in the meantime.
-            let holds_vip = engine::HostFacts::gather().await?.has_address(vip);
+            let holds_vip = engine::HostFacts::gather(&examined.k3s)
+                .await?
+                .has_address(vip);
             let mut found = observed.check_vip(vip, holds_vip).to_vec();
             found.extend(
                 settings
@@ -619,6 +647,7 @@ async fn vrrp_findings_once(examined: &ExaminedHost) -> Result<Vec<DoctorFinding
         }
         (None, Some(settings)) => {
             let observed = vrrp::observe_network(
+                &examined.k3s,
                 &settings.interface,
                 settings.vip.addr(),
                 Some(settings.vrrp.advert_interval),

@@ -27,12 +27,12 @@ pub(super) fn check_backup_target(
         }
         Ok(None) => DoctorFinding::warn(
             CHECK,
-            format!("backup target {url} has no snapshot yet"),
+            format!("backup target {url} has no verified snapshot yet"),
             LOG_HINT,
         ),
         Ok(Some(newest)) => {
             let taken = newest.strftime("%Y-%m-%d %H:%M UTC");
-            let message = format!("the latest snapshot in {url} was saved at {taken}");
+            let message = format!("the latest verified snapshot in {url} was saved at {taken}");
             // A failed backup is retried every 10 minutes.
             if SnapshotSchedule::is_overdue(newest, interval, now) {
                 DoctorFinding::fail(CHECK, message, LOG_HINT)
@@ -56,7 +56,8 @@ pub(super) fn check_restore(marker: Option<&RestoreMarker>) -> DoctorFinding {
         }
         // The cluster may have been in use since, and another restore would discard those changes.
         RestoreStage::Rejoined | RestoreStage::Restored { .. } => format!(
-            "{RESUME}. If all nodes have already rejoined the cluster, delete {} instead",
+            "{RESUME}. If all nodes have already rejoined the cluster, delete {} instead, because \
+             another restore would discard all changes since the snapshot",
             RestoreMarker::path().display()
         ),
     };

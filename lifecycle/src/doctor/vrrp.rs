@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use cluster::{AdvertInterval, InterfaceName};
-use engine::{HostFacts, Result};
+use engine::{HostFacts, Machine, Result};
 use keepalived::wire::{self, ClaimKind, MacAddress, ObservedRouter, ProbePace};
 use keepalived::{KeepalivedSettings, WireObservation};
 
@@ -35,16 +35,17 @@ pub struct NetworkState {
 /// # Errors
 /// Fails if packets cannot be sent or received on the interface.
 pub async fn observe_network(
+    machine: &Machine,
     interface: &InterfaceName,
     vip: IpAddr,
     interval: Option<AdvertInterval>,
 ) -> Result<NetworkState> {
     let duration = interval.unwrap_or(AdvertInterval::SECOND).listen_duration();
     let (claims, routers) = tokio::try_join!(
-        wire::who_has(interface, vip, ProbePace::Careful),
-        wire::listen_for_advertisements(interface, vip.is_ipv6(), duration, |_| false)
+        wire::who_has(machine, interface, vip, ProbePace::Careful),
+        wire::listen_for_advertisements(machine, interface, vip.is_ipv6(), duration, |_| false)
     )?;
-    let claims = wire::without_sibling_nics(interface, vip, claims, &routers).await?;
+    let claims = wire::without_sibling_nics(machine, interface, vip, claims, &routers).await?;
     // Other hosts can be probing at the same time. A host that probes for the VIP does not hold the
     // VIP.
     let responders = claims

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use cluster::{InterfaceName, Role, Vip};
-use engine::{Context as _, Error, Host, Result, UndoTimer, run_command};
+use engine::{Context as _, Error, Result, UndoTimer};
 use fleet::drill::DrillFault;
+use k3s::K3sHost;
 use rustix::process::Signal;
 use serde::Deserialize;
 
@@ -29,21 +30,21 @@ const IP_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Fails if the automatic revert cannot be prepared, or if the fault cannot be injected. In the
 /// latter case, the armed timer reverts any partial change.
 pub async fn inject_fault(
-    host: &Host,
+    k3s: &K3sHost,
     fault: DrillFault,
     interface: &InterfaceName,
     vip: Option<Vip>,
     now: impl Fn() -> i64,
 ) -> Result<i64> {
-    let k3s = k3s::paths::unit(Role::Server);
-    let undo = undo_commands(fault, interface, vip).await?;
+    let unit = k3s::paths::unit(k3s, Role::Server);
+    let undo = undo_commands(k3s, fault, interface, vip).await?;
     if !undo.is_empty() {
         let duration = if fault == DrillFault::LinkDown {
             LINK_DOWN_DURATION
         } else {
             MAX_FAULT_DURATION
         };
-        UndoTimer::named(&host.systemd, UNDO_UNIT)
+        UndoTimer::named(k3s, UNDO_UNIT)
             .arm(
                 &format!("Revert the fault injected by smartup drill ({fault})"),
                 duration,
@@ -53,22 +54,24 @@ pub async fn inject_fault(
     }
     let started_at = now();
     match fault {
-        DrillFault::StopKeepalived => host.systemd.stop_unit(keepalived::paths::UNIT).await?,
+        DrillFault::StopKeepalived => k3s.systemd.stop_unit(keepalived::paths::UNIT).await?,
         DrillFault::KillK3s => {
-            host.systemd
-                .signal_unit(&k3s, Signal::KILL.as_raw())
+            k3s.systemd
+                .signal_unit(&unit, Signal::KILL.as_raw())
                 .await?;
         }
         DrillFault::FreezeK3s => {
-            host.systemd
-                .signal_unit(&k3s, Signal::STOP.as_raw())
+            k3s.systemd
+                .signal_unit(&unit, Signal::STOP.as_raw())
                 .await?;
         }
-        DrillFault::LinkDown => run_ip(&["link", "set", "dev", interface.as_str(), "down"])
+        DrillFault::LinkDown => run_ip(k3s, &["link", "set", "dev", interface.as_str(), "down"])
             .await
             .map(drop)?,
         DrillFault::Reboot => {
-            let out = run_command("systemctl", &["reboot"], Duration::from_secs(10)).await?;
+            let out = k3s
+                .run("systemctl", &["reboot"], Duration::from_secs(10))
+                .await?;
             if !out.success() {
                 return Err(Error::failed(format!(
                     "`systemctl reboot` failed: {}",
@@ -83,11 +86,12 @@ pub async fn inject_fault(
 /// Returns the commands that revert a fault. Each command is harmless if there is nothing to
 /// revert.
 async fn undo_commands(
+    k3s: &K3sHost,
     fault: DrillFault,
     interface: &InterfaceName,
     vip: Option<Vip>,
 ) -> Result<Vec<Vec<String>>> {
-    let k3s = k3s::paths::unit(Role::Server);
+    let unit = k3s::paths::unit(k3s, Role::Server);
     Ok(match fault {
         DrillFault::StopKeepalived => vec![to_words(&[
             "systemctl",
@@ -96,33 +100,45 @@ async fn undo_commands(
             keepalived::paths::UNIT,
         ])],
         // systemd also restarts k3s automatically if the unit has a restart policy.
-        DrillFault::KillK3s => vec![to_words(&["systemctl", "start", "--no-block", &k3s])],
+        DrillFault::KillK3s => vec![to_words(&["systemctl", "start", "--no-block", &unit])],
         // systemd 252 renamed this option to `--kill-whom`, but still accepts the old name.
         DrillFault::FreezeK3s => vec![to_words(&[
             "systemctl",
             "kill",
             "--kill-who=main",
             "--signal=SIGCONT",
-            &k3s,
+            &unit,
         ])],
         DrillFault::LinkDown => {
             let name = interface.as_str();
-            let links = run_ip(&["-j", "-d", "link", "show"]).await?;
+            let links = run_ip(k3s, &["-j", "-d", "link", "show"]).await?;
             if let Some(vlan) = vlan_on(&links, name)? {
                 return Err(Error::refused(format!(
                     "cannot take down {name}: its VLAN interface {vlan} would lose its routes"
                 ))
                 .hint("remove `link-down` from --faults"));
             }
-            let v6 = run_ip(&["-j", "-6", "addr", "show", "dev", name, "scope", "global"]).await?;
+            let v6 = run_ip(
+                k3s,
+                &["-j", "-6", "addr", "show", "dev", name, "scope", "global"],
+            )
+            .await?;
             let routes = [
                 (
                     "-4",
-                    run_ip(&["-4", "-o", "route", "show", "table", "all", "dev", name]).await?,
+                    run_ip(
+                        k3s,
+                        &["-4", "-o", "route", "show", "table", "all", "dev", name],
+                    )
+                    .await?,
                 ),
                 (
                     "-6",
-                    run_ip(&["-6", "-o", "route", "show", "table", "all", "dev", name]).await?,
+                    run_ip(
+                        k3s,
+                        &["-6", "-o", "route", "show", "table", "all", "dev", name],
+                    )
+                    .await?,
                 ),
             ];
             relink_commands(name, vip, &v6, &routes)?
@@ -131,8 +147,8 @@ async fn undo_commands(
     })
 }
 
-async fn run_ip(args: &[&str]) -> Result<String> {
-    let out = run_command("ip", args, IP_COMMAND_TIMEOUT).await?;
+async fn run_ip(k3s: &K3sHost, args: &[&str]) -> Result<String> {
+    let out = k3s.run("ip", args, IP_COMMAND_TIMEOUT).await?;
     if out.success() {
         Ok(out.stdout)
     } else {

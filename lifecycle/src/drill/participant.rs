@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster::Role;
-use engine::{Context as _, Error, EventReporter, Host, HostLock, Result, UndoTimer, has_address};
+use engine::{Context as _, Error, EventReporter, Host, HostLock, Machine, Result, UndoTimer};
 use fleet::drill::{
     ApiRequestKind, DrillFault, DrillOrder, DrillReply, HostHealth, ParticipantInfo,
 };
 use fleet::protocol::{ToNode, VrrpWire};
-use k3s::{ApiProbe, ClusterLease};
+use k3s::{ApiProbe, ClusterLease, K3sHost};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinSet;
@@ -47,21 +47,24 @@ type ReplyFn = Arc<dyn Fn(DrillReply) + Send + Sync>;
 /// Fails if this host is not a cluster member, if another smartup run is in progress on this host,
 /// or if an order fails.
 pub async fn participate_in_drill(
+    k3s: &K3sHost,
     incoming: &mut UnboundedReceiver<ToNode>,
     stop: &CancellationToken,
     reporter: EventReporter,
     report: impl Fn(DrillReply) + Send + Sync + 'static,
 ) -> Result<()> {
-    let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-    let member = Membership::load()?.ok_or_else(|| {
+    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
+    let member = Membership::load(k3s)?.ok_or_else(|| {
         Error::failed("smartup has not set up this host").hint("run `smartup apply` first")
     })?;
-    let host = Host::open(reporter, stop.clone(), Duration::from_secs(60)).await?;
+    let host = Host::open(k3s, reporter, stop.clone(), Duration::from_secs(60)).await?;
     let report: ReplyFn = Arc::new(report);
-    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
+    let boot = k3s
+        .fs
+        .read_to_string("/proc/sys/kernel/random/boot_id")
         .context("cannot read the boot ID")?;
     report(DrillReply::Ready(ParticipantInfo {
-        name: k3s::node_name(&host.facts)?.to_string(),
+        name: k3s.node_name()?.to_string(),
         role: member.role,
         address: member.node_ip,
         boot: boot.trim().to_owned(),
@@ -70,8 +73,9 @@ pub async fn participate_in_drill(
     let _watch = member
         .vip()
         .filter(|_| member.role == Role::Server)
-        .map(|vip| VipWatch::start(vip.addr(), report.clone()));
+        .map(|vip| VipWatch::start(k3s.machine().clone(), vip.addr(), report.clone()));
     let mut participant = DrillParticipant {
+        k3s: k3s.clone(),
         host,
         member,
         report,
@@ -97,6 +101,7 @@ fn monotonic_us() -> i64 {
 
 /// The state of this host during a drill.
 struct DrillParticipant {
+    k3s: K3sHost,
     host: Host,
     member: Membership,
     report: ReplyFn,
@@ -153,7 +158,7 @@ impl DrillParticipant {
                 self.has_fault = true;
                 DrillReply::FaultInjected {
                     us: fault::inject_fault(
-                        &self.host,
+                        &self.k3s,
                         fault,
                         &self.member.interface,
                         self.member.vip(),
@@ -174,24 +179,21 @@ impl DrillParticipant {
         let Some(vip) = self.member.vip() else {
             return Ok(false);
         };
-        has_address(vip.addr()).context("cannot list the IP addresses of this host")
+        engine::has_address(&self.host, vip.addr())
+            .context("cannot list the IP addresses of this host")
     }
 
     /// Checks the health of this host, and whether this host holds the VIP.
     async fn observe_host(&self) -> Result<HostHealth> {
         let mut problems = Vec::new();
         let holds = self.holds_vip()?;
-        if !self.has_fault
-            && UndoTimer::named(&self.host.systemd, UNDO_UNIT)
-                .is_active()
-                .await?
-        {
+        if !self.has_fault && UndoTimer::named(&self.host, UNDO_UNIT).is_active().await? {
             problems.push(format!(
                 "the fault that a previous drill injected has not been reverted yet ({UNDO_UNIT})"
             ));
         }
         for unit in [
-            Some(k3s::paths::unit(self.member.role)),
+            Some(k3s::paths::unit(&self.k3s, self.member.role)),
             self.member.api_unit().map(str::to_owned),
         ]
         .into_iter()
@@ -203,14 +205,21 @@ impl DrillParticipant {
             }
         }
         // A server that fails its health check cannot take over the traffic of another server.
-        let state = std::fs::read_to_string(keepalived::paths::STATE).unwrap_or_default();
-        let verdict = keepalived::TrackFiles::default().read();
+        let state = self
+            .host
+            .fs
+            .read_text(keepalived::paths::STATE)?
+            .unwrap_or_default();
+        let verdict = keepalived::TrackFiles::default().read(&self.host);
         if self.member.vrrp.is_some()
             && (state.trim() != "0" || verdict == keepalived::Verdict::Unhealthy)
         {
             problems.push("the keepalived health check of the API server is failing".to_owned());
         }
-        if self.member.serves_health() && !health::probe(self.member.node_ip).await.unwrap_or(false)
+        if self.member.serves_health()
+            && !health::probe(&self.k3s, self.member.node_ip)
+                .await
+                .unwrap_or(false)
         {
             problems.push("the health endpoint for load balancers is failing".to_owned());
         }
@@ -219,7 +228,13 @@ impl DrillParticipant {
                 "https://{}",
                 SocketAddr::from((self.member.node_ip, self.member.port.get()))
             );
-            if let Err(e) = k3s::check_api(&k3s::paths::kubeconfig(Role::Server), &own).await {
+            if let Err(e) = k3s::check_api(
+                &self.k3s,
+                &k3s::paths::kubeconfig(&self.k3s, Role::Server),
+                &own,
+            )
+            .await
+            {
                 problems.push(format!("the API server is not ready: {}", e.chain()));
             }
         }
@@ -230,7 +245,7 @@ impl DrillParticipant {
     async fn survey_cluster(&self) -> Result<fleet::drill::ClusterSurvey> {
         let member = &self.member;
         let vip = on_link_vip(member, &self.host.facts);
-        let kubeconfig = &k3s::paths::kubeconfig(Role::Server);
+        let kubeconfig = &k3s::paths::kubeconfig(&self.k3s, Role::Server);
         let url = member.api_url();
         let vrrp = member
             .vrrp
@@ -238,11 +253,14 @@ impl DrillParticipant {
             .map(VrrpWire::to_settings)
             .transpose()?;
         let (nodes, members, api, holders) = tokio::join!(
-            async { k3s::list_nodes(&k3s::api_client(kubeconfig, None).await?).await },
-            k3s::etcd_members(),
-            k3s::check_api(kubeconfig, &url),
+            async { k3s::list_nodes(&k3s::api_client(&self.k3s, kubeconfig, None).await?).await },
+            k3s::etcd_members(&self.k3s),
+            k3s::check_api(&self.k3s, kubeconfig, &url),
             async {
-                Some(keepalived::find_vip_holders(&member.interface, vip?, vrrp.as_ref()).await)
+                Some(
+                    keepalived::find_vip_holders(&self.k3s, &member.interface, vip?, vrrp.as_ref())
+                        .await,
+                )
             },
         );
         // Check the local addresses last, because the VIP can have just moved.
@@ -258,12 +276,18 @@ impl DrillParticipant {
 
     async fn take_lease(&self, fault: DrillFault) -> Result<ClusterLease> {
         // The local API server stays available during the fault.
-        let client = k3s::api_client(&k3s::paths::kubeconfig(Role::Server), None).await?;
+        let client = k3s::api_client(
+            &self.k3s,
+            &k3s::paths::kubeconfig(&self.k3s, Role::Server),
+            None,
+        )
+        .await?;
         acquire_server_lease(
+            &self.k3s,
             &self.host,
             &client,
             &format!("running the failover drill {fault}"),
-            "",
+            None,
         )
         .await
     }
@@ -278,17 +302,20 @@ impl DrillParticipant {
     async fn start_api_probes(&self) -> Result<JoinSet<()>> {
         let base = self.member.api_url();
         let reader = ApiProbe::new(
-            &k3s::paths::kubeconfig(self.member.role),
+            &self.k3s,
+            &k3s::paths::kubeconfig(&self.k3s, self.member.role),
             base.clone(),
             REQUEST_TIMEOUT,
         )
         .await?;
-        let writer =
-            ApiProbe::new(&k3s::paths::kubelet_kubeconfig(), base, REQUEST_TIMEOUT).await?;
-        let (node, report) = (
-            k3s::node_name(&self.host.facts)?.to_string(),
-            self.report.clone(),
-        );
+        let writer = ApiProbe::new(
+            &self.k3s,
+            &k3s::paths::kubelet_kubeconfig(&self.k3s),
+            base,
+            REQUEST_TIMEOUT,
+        )
+        .await?;
+        let (node, report) = (self.k3s.node_name()?.to_string(), self.report.clone());
         let mut probes = JoinSet::new();
         probes.spawn(send_requests(
             ApiRequestKind::Version,
@@ -313,9 +340,7 @@ impl DrillParticipant {
 
     /// Reverts the fault immediately by stopping the undo unit.
     async fn undo_fault(&mut self) -> Result<()> {
-        UndoTimer::named(&self.host.systemd, UNDO_UNIT)
-            .stop()
-            .await?;
+        UndoTimer::named(&self.host, UNDO_UNIT).stop().await?;
         self.has_fault = false;
         Ok(())
     }
@@ -370,15 +395,16 @@ struct VipWatch {
 
 impl VipWatch {
     /// Starts the watch on its own thread, so that other tasks cannot delay the watch.
-    fn start(vip: IpAddr, report: ReplyFn) -> Self {
+    #[expect(clippy::disallowed_methods, reason = "the watch has its own thread")]
+    fn start(machine: Machine, vip: IpAddr, report: ReplyFn) -> Self {
         let stopped = Arc::new(AtomicBool::new(false));
         let stop_flag = stopped.clone();
         std::thread::spawn(move || {
-            let mut held = has_address(vip).unwrap_or(false);
+            let mut held = engine::has_address(&machine, vip).unwrap_or(false);
             while !stop_flag.load(Ordering::Relaxed) {
                 std::thread::sleep(VIP_POLL_INTERVAL);
                 // Ignore a failed check, which provides no information about the VIP.
-                if let Ok(holds) = has_address(vip)
+                if let Ok(holds) = engine::has_address(&machine, vip)
                     && holds != held
                 {
                     held = holds;

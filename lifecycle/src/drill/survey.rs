@@ -22,7 +22,7 @@ pub fn survey_cluster(
             .extend(
                 nodes
                     .iter()
-                    .filter(|n| n.ready != "True")
+                    .filter(|n| !n.is_ready())
                     .map(|n| match &n.reason {
                         Some(reason) => format!("node {} is NotReady: {reason}", n.name),
                         None => format!("node {} is NotReady", n.name),

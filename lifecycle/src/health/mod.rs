@@ -5,30 +5,30 @@
 //! client certificate. A daemon therefore checks the local API server, and publishes the result over
 //! HTTP. The k3s unit fails the endpoint before k3s stops, whatever requested the stop.
 
+mod cluster_ca;
 mod monitor;
 pub(crate) mod paths;
+mod probe;
 mod state;
 mod steps;
 mod vip;
 
-use std::io;
-use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster::{ApiHost, HEALTH_PORT};
-use engine::{Context as _, Result};
+use engine::Result;
 use http::StatusCode;
+use k3s::K3sHost;
 use operator::probe_server::{self, ProbeResponse};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
 use self::monitor::ApiMonitor;
 use self::paths::stop_marker;
+pub use self::probe::probe;
 use self::state::{ENDPOINT_UNREADY_TIMEOUT, Health};
 pub use self::steps::plan;
+pub(crate) use self::steps::verification_plan;
 pub(crate) use self::vip::report_to_keepalived;
 use crate::membership::Membership;
 
@@ -36,19 +36,16 @@ use crate::membership::Membership;
 /// 2 s notices two failures in this time.
 pub const WITHDRAWAL_DELAY: Duration = Duration::from_secs(5);
 
-/// The time limit of a request that [`probe`] sends to the health endpoint of a server.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Serves `GET /readyz` on [`HEALTH_PORT`] until the process is terminated.
 ///
 /// # Errors
 /// Refuses if smartup has not set up this host. Fails if the port is in use.
-pub async fn serve() -> Result<()> {
-    let membership = Membership::require()?;
+pub async fn serve(k3s: &K3sHost) -> Result<()> {
+    let membership = Membership::require(k3s)?;
     // The load balancer also connects to the node's address.
     let mut monitor = ApiMonitor::new(
+        k3s.clone(),
         ApiHost::Ip(membership.node_ip).url(membership.port),
-        k3s::paths::KUBECONFIG.into(),
         ENDPOINT_UNREADY_TIMEOUT,
         Health::Unhealthy,
     );
@@ -56,9 +53,9 @@ pub async fn serve() -> Result<()> {
     let health = monitor.next_check().await;
     let is_healthy = Arc::new(AtomicBool::new(health.accepts_traffic()));
     let listener = probe_server::listen(HEALTH_PORT).await?;
-    let (shared, marker) = (Arc::clone(&is_healthy), stop_marker());
+    let (files, shared, marker) = (k3s.fs.clone(), Arc::clone(&is_healthy), stop_marker());
     tokio::spawn(probe_server::serve(listener, move |path: &str| {
-        let is_stopping = Path::new(&marker).exists();
+        let is_stopping = files.exists(&marker).unwrap_or(true);
         respond(path, shared.load(Ordering::Relaxed), is_stopping)
     }));
     loop {
@@ -79,35 +76,11 @@ fn respond(path: &str, is_healthy: bool, is_stopping: bool) -> ProbeResponse {
     ProbeResponse::text(status, body)
 }
 
-/// Requests the health endpoint of the server at `address`. Returns true for the status 200.
-///
-/// # Errors
-/// Fails if the connection fails, or if no response arrives within 2 s.
-pub async fn probe(address: IpAddr) -> Result<bool> {
-    probe_socket(SocketAddr::new(address, HEALTH_PORT)).await
-}
-
-async fn probe_socket(address: SocketAddr) -> Result<bool> {
-    tokio::time::timeout(PROBE_TIMEOUT, request_readiness(address))
-        .await
-        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-        .context(format!("cannot reach the health endpoint at {address}"))
-}
-
-async fn request_readiness(address: SocketAddr) -> io::Result<bool> {
-    const SUCCESS: [u8; 12] = *b"HTTP/1.1 200";
-    let mut stream = TcpStream::connect(address).await?;
-    let request = format!("GET /readyz HTTP/1.1\r\nhost: {address}\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut status = [0; SUCCESS.len()];
-    stream.read_exact(&mut status).await?;
-    Ok(status == SUCCESS)
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::net::TcpListener;
 
+    use super::probe::probe_socket;
     use super::*;
 
     #[tokio::test]
@@ -122,7 +95,12 @@ mod tests {
             tokio::spawn(probe_server::serve(listener, move |path: &str| {
                 respond(path, is_healthy, is_stopping)
             }));
-            assert_eq!(probe_socket(address).await.unwrap(), expected);
+            assert_eq!(
+                probe_socket(&K3sHost::at("/nonexistent"), address)
+                    .await
+                    .unwrap(),
+                expected
+            );
         }
     }
 
@@ -134,6 +112,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_silent_endpoint_is_an_error() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        assert!(probe_socket(listener.local_addr().unwrap()).await.is_err());
+        assert!(
+            probe_socket(&K3sHost::at("/nonexistent"), listener.local_addr().unwrap())
+                .await
+                .is_err()
+        );
     }
 }

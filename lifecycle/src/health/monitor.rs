@@ -1,14 +1,15 @@
 //! Checks the local API server once per second, over persistent connections.
 
-use std::path::PathBuf;
 use std::pin::pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::maybe_done;
-use k3s::ApiProbe;
-use tokio::time::{Interval, MissedTickBehavior};
+use k3s::{ApiProbe, K3sHost};
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 
+use super::cluster_ca::check_cluster_ca;
 use super::state::{Health, Observation};
+use crate::error_log::ErrorLog;
 
 /// The interval between checks of the API server.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,9 +26,11 @@ const CONNECTION_TTL: Duration = Duration::from_secs(60);
 const LIVENESS_PATH: &str = "/livez?exclude=etcd";
 
 /// A monitor that checks one API server once per second, and tracks its health.
+///
+/// An API server of another cluster counts as down.
 pub(super) struct ApiMonitor {
+    k3s: K3sHost,
     url: String,
-    kubeconfig: PathBuf,
     unready_timeout: Duration,
     health: Health,
     ticks: Interval,
@@ -36,27 +39,29 @@ pub(super) struct ApiMonitor {
     /// The reason why the last health check could not use the kubeconfig, or `None` if the
     /// kubeconfig was usable.
     kubeconfig_error: Option<String>,
+    identity_errors: ErrorLog,
 }
 
 impl ApiMonitor {
     /// Returns a monitor for the API server at `url`, which starts in the state `health`. See
     /// [`Health::after`] for `unready_timeout`.
     pub(super) fn new(
+        k3s: K3sHost,
         url: String,
-        kubeconfig: PathBuf,
         unready_timeout: Duration,
         health: Health,
     ) -> Self {
         let mut ticks = tokio::time::interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
+            k3s,
             url,
-            kubeconfig,
             unready_timeout,
             health,
             ticks,
             client: None,
             kubeconfig_error: None,
+            identity_errors: ErrorLog::default(),
         }
     }
 
@@ -109,7 +114,11 @@ impl ApiMonitor {
         {
             return Some((client, created));
         }
-        let client = ApiProbe::persistent(&self.kubeconfig, self.url.clone(), API_TIMEOUT).await;
+
+        // Unlike `k3s.yaml`, the kubeconfig in the data directory is not edited by users.
+        let kubeconfig = k3s::paths::data(&self.k3s).join("server/cred/admin.kubeconfig");
+        let client =
+            ApiProbe::persistent(&self.k3s, &kubeconfig, self.url.clone(), API_TIMEOUT).await;
         let error = client.as_ref().err().map(engine::Error::chain);
         if error != self.kubeconfig_error
             && let Some(error) = &error
@@ -117,7 +126,13 @@ impl ApiMonitor {
             tracing::warn!("cannot check the API server: {error}");
         }
         self.kubeconfig_error = error;
-        Some((client.ok()?, Instant::now()))
+        let client = client.ok()?;
+
+        // The client trusts only the current CA, so one check for each client is enough.
+        let identity = check_cluster_ca(&self.k3s);
+        let is_own_cluster = identity.is_ok();
+        self.identity_errors.record(identity.err());
+        is_own_cluster.then(|| (client, Instant::now()))
     }
 }
 
@@ -176,7 +191,7 @@ mod tests {
                 Observation::Down,
             ),
         ] {
-            let started = tokio::time::Instant::now();
+            let started = Instant::now();
             let readiness = respond(readiness.0, readiness.1);
             let liveness = respond(liveness.0, liveness.1);
             assert_eq!(classify(readiness, liveness).await, expected);
@@ -184,12 +199,39 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn a_server_of_another_cluster_gets_a_verdict_but_no_request() {
+        const KUBECONFIG: &str = "
+            clusters: [{name: a, cluster: {server: 'https://[::1]', certificate-authority-data: ''}}]
+            contexts: [{name: a, context: {cluster: a}}]
+            current-context: a";
+        let pem =
+            |body| format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n");
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let write = |path: &str, text: &str| {
+            let path = k3s::paths::data(&k3s).join(path);
+            k3s.fs.create_dir_all(path.parent().unwrap()).unwrap();
+            k3s.fs.write(path, text).unwrap();
+        };
+        write("server/cred/admin.kubeconfig", KUBECONFIG);
+        write(keepalived::paths::CLUSTER_CA, &pem("own"));
+
+        let mut monitor = ApiMonitor::new(k3s.clone(), String::new(), API_TIMEOUT, Health::Healthy);
+        for (ca, is_probed) in [("own", true), ("other", false)] {
+            write("server/tls/server-ca.crt", &pem(ca));
+            let client = monitor.take_client().await;
+            assert_eq!(monitor.kubeconfig_error, None);
+            assert_eq!(client.is_some(), is_probed);
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_missing_kubeconfig_counts_as_down() {
         let directory = tempfile::tempdir().unwrap();
         let mut monitor = ApiMonitor::new(
+            K3sHost::at(directory.path()),
             "https://127.0.0.1:9443".into(),
-            directory.path().join("missing"),
             Duration::from_secs(60),
             Health::Healthy,
         );

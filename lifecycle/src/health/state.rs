@@ -1,6 +1,8 @@
 //! Decides whether an API server should receive traffic. This module performs no I/O.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 /// The time for which `/readyz` can fail before the health endpoint of a live API server fails. An
 /// etcd election fails `/readyz` on all servers, and must not empty the load balancer's pool.

@@ -3,19 +3,25 @@
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use engine::{Context as _, FileStep, Host, OnChange, Result, Step, StepPlan, StepState, UnitStep};
+use engine::{
+    Context as _, FileStep, Host, Machine, OnChange, Result, Step, StepPlan, StepState, UnitStep,
+};
+use k3s::K3sHost;
 use templates::health::{HealthService, WithdrawalDropIn};
 
 use super::WITHDRAWAL_DELAY;
+use super::cluster_ca::ClusterCaStep;
 use super::paths::{BINARY_PATH, RUNTIME_DIRECTORY, UNIT, stop_marker};
+use super::probe::EndpointStep;
 use crate::binary_copy::BinaryCopyStep;
+use crate::membership::Membership;
 
 /// Returns the steps that write the files, and the steps that start the health endpoint. The files
 /// include a drop-in for `k3s_unit`. No step restarts k3s.
 ///
 /// # Errors
 /// Fails if the path of the running binary is unknown.
-pub fn plan(k3s_unit: &str) -> Result<(StepPlan, StepPlan)> {
+pub fn plan(machine: &Machine, k3s_unit: &str) -> Result<(StepPlan, StepPlan)> {
     let internal = "internal error: cannot render the health unit (please report this bug)";
     let service = HealthService {
         binary: BINARY_PATH,
@@ -33,7 +39,7 @@ pub fn plan(k3s_unit: &str) -> Result<(StepPlan, StepPlan)> {
     let drop_in_path = format!("/etc/systemd/system/{k3s_unit}.d/10-smartup-health.conf");
 
     let (mut files, mut start) = (StepPlan::default(), StepPlan::default());
-    files.push(BinaryCopyStep::new(BINARY_PATH, UNIT)?);
+    files.push(BinaryCopyStep::new(machine, BINARY_PATH, UNIT)?);
     files.push(FileStep::new(format!("/etc/systemd/system/{UNIT}"), service).read_by(UNIT));
     files.push(FileStep::new(&drop_in_path, drop_in));
     files.push(LoadDropInStep {
@@ -46,6 +52,22 @@ pub fn plan(k3s_unit: &str) -> Result<(StepPlan, StepPlan)> {
         wait: true,
     });
     Ok((files, start))
+}
+
+/// Returns the steps that bind the health checks to this cluster, and wait for the health endpoint.
+/// The steps require a ready API server. The plan is empty on a host without health checks.
+pub(crate) fn verification_plan(k3s: &K3sHost, membership: &Membership) -> StepPlan {
+    let mut plan = StepPlan::default();
+    if membership.api_unit().is_some() {
+        plan.push(ClusterCaStep { k3s: k3s.clone() });
+    }
+    if membership.serves_health() {
+        plan.push(EndpointStep {
+            k3s: k3s.clone(),
+            node_ip: membership.node_ip,
+        });
+    }
+    plan
 }
 
 /// A step that makes systemd load a drop-in, so that the drop-in applies to the next stop of a
@@ -64,7 +86,7 @@ impl Step for LoadDropInStep {
     async fn check(&self, host: &Host) -> Result<StepState> {
         let state = host.systemd.unit_state(&self.unit).await?;
         let is_unread =
-            state.exists() && self.path.exists() && !state.drop_ins.contains(&self.path);
+            state.exists() && host.fs.exists(&self.path)? && !state.drop_ins.contains(&self.path);
         Ok(if state.stale || is_unread {
             StepState::drifted(format!("reload the unit files of {}", self.unit))
         } else {
@@ -83,7 +105,7 @@ mod tests {
 
     #[test]
     fn no_step_restarts_k3s() {
-        let (files, start) = plan("k3s.service").unwrap();
+        let (files, start) = plan(&Machine::local(), "k3s.service").unwrap();
         let drop_in = "/etc/systemd/system/k3s.service.d/10-smartup-health.conf";
         assert!(files.0.iter().any(|step| step.name().ends_with(drop_in)));
         for step in files.0.iter().chain(&start.0) {

@@ -3,13 +3,13 @@
 //! keepalived tracks the verdict file. While the daemon keeps filling the heartbeat file,
 //! keepalived's backstop script sends no requests. Otherwise, the script writes the verdict.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use cluster::{ApiHost, TcpPort};
-use engine::{Context as _, Result};
+use engine::{Context as _, Machine, Result};
+use k3s::K3sHost;
 use keepalived::{TrackFiles, Verdict};
 
 use super::monitor::ApiMonitor;
@@ -19,20 +19,21 @@ use crate::error_log::ErrorLog;
 /// Checks the API server, and updates keepalived's files. Logs errors, and never returns.
 ///
 /// The address and the credentials are those of the backstop script, so that both reach the same
-/// verdict. Unlike `k3s.yaml`, the kubeconfig in the data directory is not edited by users.
-pub(crate) async fn report_to_keepalived(node_ip: IpAddr, port: TcpPort) {
+/// verdict.
+pub(crate) async fn report_to_keepalived(k3s: K3sHost, node_ip: IpAddr, port: TcpPort) {
     let loopback = match node_ip {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::LOCALHOST),
     };
     let mut files = VerdictFiles {
+        machine: k3s.machine().clone(),
         verdict: TrackFiles::default(),
         heartbeat: keepalived::paths::HEARTBEAT.into(),
         has_decided: false,
     };
     let mut monitor = ApiMonitor::new(
+        k3s,
         ApiHost::Ip(loopback).url(port),
-        k3s::paths::data().join("server/cred/admin.kubeconfig"),
         VIP_UNREADY_TIMEOUT,
         files.initial_health(),
     );
@@ -48,6 +49,7 @@ pub(crate) async fn report_to_keepalived(node_ip: IpAddr, port: TcpPort) {
 
 /// The files that the daemon shares with keepalived and its backstop script.
 struct VerdictFiles {
+    machine: Machine,
     verdict: TrackFiles,
     heartbeat: PathBuf,
     /// True after this process has found the API server either healthy or unhealthy, and not merely
@@ -59,7 +61,7 @@ impl VerdictFiles {
     /// Returns the API server health that keepalived's verdict files record, so that a restart of
     /// the daemon never moves the VIP.
     fn initial_health(&self) -> Health {
-        if self.verdict.read() == Verdict::Unhealthy {
+        if self.verdict.read(&self.machine) == Verdict::Unhealthy {
             Health::Unhealthy
         } else {
             Health::Healthy
@@ -74,15 +76,17 @@ impl VerdictFiles {
     fn publish(&mut self, health: Health) -> Result<()> {
         let verdict = match health {
             Health::Healthy => Verdict::Healthy,
-            Health::Suspect { .. } if self.verdict.read() != Verdict::Unhealthy => Verdict::Unready,
+            Health::Suspect { .. } if self.verdict.read(&self.machine) != Verdict::Unhealthy => {
+                Verdict::Unready
+            }
             Health::Suspect { .. } | Health::Unhealthy => Verdict::Unhealthy,
         };
         for (path, content) in self.verdict.contents(verdict) {
-            write_if_different(path, content)?;
+            write_if_different(&self.machine, path, content)?;
         }
         self.has_decided |= !matches!(health, Health::Suspect { .. });
         if self.has_decided {
-            write_if_different(&self.heartbeat, "alive\n")?;
+            write_if_different(&self.machine, &self.heartbeat, "alive\n")?;
         }
         Ok(())
     }
@@ -91,11 +95,15 @@ impl VerdictFiles {
 /// Writes a file unless the file already has `content`, because each write wakes keepalived. A
 /// missing directory is not an error, because keepalived's unit creates the directory when
 /// keepalived starts.
-fn write_if_different(path: &Path, content: &str) -> Result<()> {
-    if fs::read(path).is_ok_and(|current| current == content.as_bytes()) {
+fn write_if_different(machine: &Machine, path: &Path, content: &str) -> Result<()> {
+    if machine
+        .fs
+        .read(path)
+        .is_ok_and(|current| current == content.as_bytes())
+    {
         return Ok(());
     }
-    match fs::write(path, content) {
+    match machine.fs.write(path, content) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         outcome => outcome.context(format!("cannot write {}", path.display())),
     }
@@ -103,12 +111,16 @@ fn write_if_different(path: &Path, content: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Instant, SystemTime};
+    use std::fs;
+    use std::time::SystemTime;
+
+    use tokio::time::Instant;
 
     use super::*;
 
     fn files_in(directory: &Path) -> VerdictFiles {
         VerdictFiles {
+            machine: Machine::local(),
             verdict: TrackFiles::in_directory(directory),
             heartbeat: directory.join("heartbeat"),
             has_decided: false,
@@ -167,9 +179,9 @@ mod tests {
         files.publish(Health::Healthy).unwrap();
         fs::write(&files.verdict.unhealthy, "1\n").unwrap();
         files.publish(suspect()).unwrap();
-        assert_eq!(files.verdict.read(), Verdict::Unhealthy);
+        assert_eq!(files.verdict.read(&files.machine), Verdict::Unhealthy);
         files.publish(Health::Healthy).unwrap();
-        assert_eq!(files.verdict.read(), Verdict::Healthy);
+        assert_eq!(files.verdict.read(&files.machine), Verdict::Healthy);
     }
 
     #[test]

@@ -1,8 +1,6 @@
 //! Jobs that report the installed and the missing updates of a host. The jobs need no cluster.
 
-use std::path::Path;
-
-use engine::{Error, HostFacts, Result};
+use engine::{Error, Result};
 use operator::StoredHistory;
 use packages::HostAccess;
 use serde::{Deserialize, Serialize};
@@ -20,19 +18,19 @@ impl Job for GetUpdateHistory {
     type Output = (String, StoredHistory);
     const RUNS_IN_ANY_CLUSTER: bool = true;
 
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        if !rustix::process::geteuid().is_root() {
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        if !context.k3s.is_root() {
             return Err(
                 Error::refused("reading the updates of a host requires root")
                     .hint("run the command as root"),
             );
         }
 
-        let node = match HostFacts::gather().await.and_then(|f| k3s::node_name(&f)) {
+        let node = match context.k3s.node_name() {
             Ok(name) => name.to_string(),
-            Err(_) => rustix::system::uname().nodename().to_string_lossy().into(),
+            Err(_) => context.k3s.hostname(),
         };
-        Ok((node, StoredHistory::read(Path::new("/"))))
+        Ok((node, StoredHistory::read(context.k3s.fs.root())))
     }
 }
 

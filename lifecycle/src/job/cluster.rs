@@ -8,7 +8,7 @@ use cluster::{NodeAttributes, NodeName, Role};
 use engine::{Context as _, Result};
 use fleet::apply_status::ApplyStatus;
 use fleet::protocol::{ClusterNode, KubeconfigResponse, WireSecret};
-use k3s::NodeInfo;
+use k3s::{K3sHost, NodeInfo};
 use serde::{Deserialize, Serialize};
 
 use super::{Job, JobContext};
@@ -24,10 +24,14 @@ pub struct GetKubeconfig;
 impl Job for GetKubeconfig {
     type Output = KubeconfigResponse;
 
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let path = k3s::paths::KUBECONFIG;
-        let text = std::fs::read_to_string(path).context(format!("cannot read {path}"))?;
-        let membership = Membership::require()?;
+        let text = context
+            .k3s
+            .fs
+            .read_to_string(path)
+            .context(format!("cannot read {path}"))?;
+        let membership = Membership::require(&context.k3s)?;
         Ok(KubeconfigResponse {
             text: WireSecret(text),
             api: membership.api,
@@ -44,8 +48,8 @@ pub struct ListNodes;
 impl Job for ListNodes {
     type Output = Vec<NodeInfo>;
 
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        k3s::list_nodes(&admin_client(None).await?).await
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        k3s::list_nodes(&admin_client(&context.k3s, None).await?).await
     }
 }
 
@@ -62,8 +66,8 @@ pub struct SetAttributes {
 impl Job for SetAttributes {
     type Output = BTreeMap<NodeName, Vec<String>>;
 
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        let client = admin_client(None).await?;
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let client = admin_client(&context.k3s, None).await?;
         let mut by_node = BTreeMap::new();
         for (name, desired) in self.nodes {
             let changes =
@@ -83,27 +87,26 @@ pub struct WriteApplyStatus(pub ApplyStatus);
 impl Job for WriteApplyStatus {
     type Output = ();
 
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        write_apply_status(&self.0).await
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        write_apply_status(&context.k3s, &self.0).await
     }
 }
 
-/// Returns the cluster's nodes. The list is empty on an agent node, or if the API is unavailable.
-pub(super) async fn cluster_nodes(role: Role) -> Vec<ClusterNode> {
-    let kubeconfig = Path::new(k3s::paths::KUBECONFIG);
-    if role != Role::Server || !kubeconfig.exists() {
-        return Vec::new();
+/// Returns the cluster's nodes, or `None` if the nodes are unknown: on an agent node, before the
+/// first start of k3s, or if the API does not respond within 3s.
+pub(super) async fn cluster_nodes(k3s: &K3sHost, role: Role) -> Option<Vec<ClusterNode>> {
+    if role != Role::Server {
+        return None;
     }
-    let request = async { k3s::list_nodes(&k3s::api_client(kubeconfig, None).await?).await };
+
+    let kubeconfig = Path::new(k3s::paths::KUBECONFIG);
+    let request = async { k3s::list_nodes(&k3s::api_client(k3s, kubeconfig, None).await?).await };
     let nodes = tokio::time::timeout(Duration::from_secs(3), request).await;
-    let nodes = nodes.ok().and_then(Result::ok).unwrap_or_default();
-    nodes
-        .into_iter()
-        .map(|n| ClusterNode {
-            name: n.name,
-            role: n.role,
-            address: n.address,
-            has_attributes: n.has_file_attributes,
-        })
-        .collect()
+    let nodes = nodes.ok()?.ok()?.into_iter().map(|node| ClusterNode {
+        name: node.name,
+        role: node.role,
+        address: node.address,
+        has_attributes: node.has_file_attributes,
+    });
+    Some(nodes.collect())
 }

@@ -1,13 +1,12 @@
 //! The job that describes a k3s cluster that smartup does not manage yet.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Arc;
 
 use cluster::{ApiAddress, EnvVariable, K3sConfig, Role, SecretText, TcpPort, k3s_keys};
 use engine::{Error, Result};
 use fleet::protocol::{ClusterDescription, DescribedNode};
-use k3s::{EffectiveSettings, Installation, K3sFlags, Origin};
+use k3s::{EffectiveSettings, Installation, K3sFlags, K3sHost, Origin};
 use serde::{Deserialize, Serialize};
 
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
@@ -50,12 +49,12 @@ impl Job for DescribeCluster {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         // `execute` ignores a failed discovery for this job, but the user needs the cause.
-        Box::pin(Installation::load()).await?;
-        let server = unmanaged_server()?;
-        let settings = server.settings()?;
+        let k3s = &context.k3s.rediscover().await?;
+        let server = unmanaged_server(k3s)?;
+        let settings = server.settings(k3s)?;
         let mut description = ClusterDescription {
             port: api_port(&settings)?,
-            nodes: describe_nodes(&server.unit, self.api.is_some()).await?,
+            nodes: describe_nodes(k3s, &server.unit, self.api.is_some()).await?,
             env: BTreeMap::new(),
             unicast: false,
             has_registries: false,
@@ -65,14 +64,14 @@ impl Job for DescribeCluster {
         };
         for role in [Role::Server, Role::Agent] {
             let keys = key_flags(&description.nodes, role);
-            let unknown = k3s::unknown_flags(&server.binary, role, &keys).await?;
+            let unknown = k3s::unknown_flags(k3s, &server.binary, role, &keys).await?;
             remove_unknown_keys(&mut description.nodes, role, &unknown);
         }
         let host = context.open_host(DEFAULT_TIMEOUT).await?;
         let vrrp = existing_vrrp_settings(&host, None, &api)?;
         description.unicast = vrrp.is_some_and(|vrrp| !vrrp.unicast.is_empty());
         description.env = shared_variables(&settings);
-        description.has_registries = Path::new(k3s::paths::REGISTRIES).exists();
+        description.has_registries = k3s.fs.exists(k3s::paths::REGISTRIES)?;
         Ok(description)
     }
 }
@@ -83,13 +82,13 @@ pub(super) fn api_port(settings: &EffectiveSettings) -> Result<TcpPort> {
     Ok(port.parse()?)
 }
 
-fn unmanaged_server() -> Result<Arc<Installation>> {
-    let server = Installation::current().filter(|k3s| k3s.role == Role::Server);
+fn unmanaged_server(k3s: &K3sHost) -> Result<Arc<Installation>> {
+    let server = k3s.installation().filter(|k3s| k3s.role == Role::Server);
     let server = server.ok_or_else(|| {
         Error::refused("no k3s server found on this host")
             .hint("specify a host on which a systemd unit runs `k3s server`")
     })?;
-    if Membership::load()?.is_some() {
+    if Membership::load(k3s)?.is_some() {
         return Err(Error::refused("smartup already manages this server")
             .hint("pass the config of the cluster with `-f FILE` instead of naming a server"));
     }
@@ -104,9 +103,13 @@ fn unmanaged_server() -> Result<Arc<Installation>> {
 }
 
 /// Lists the nodes. With `with_settings`, each node has the settings with which its k3s started.
-async fn describe_nodes(unit: &str, with_settings: bool) -> Result<Vec<DescribedNode>> {
+async fn describe_nodes(
+    k3s: &K3sHost,
+    unit: &str,
+    with_settings: bool,
+) -> Result<Vec<DescribedNode>> {
     let with_hint = |e: Error| e.hint(format!("check the log with `journalctl -u {unit}`"));
-    let client = admin_client(None).await.map_err(with_hint)?;
+    let client = admin_client(k3s, None).await.map_err(with_hint)?;
     let mut nodes = Vec::new();
     for node in k3s::list_nodes(&client).await.map_err(with_hint)? {
         let reported = k3s::reported_settings(&client, &node.name).await?;

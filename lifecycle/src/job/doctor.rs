@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cluster::Role;
-use engine::Result;
+use engine::{OptionSyntax, Result};
 use fleet::job::Payload;
 use fleet::protocol::{DoctorJob, FromNode, HostExamination, HostPort, ToNode, Transport};
 
@@ -20,14 +20,16 @@ impl Job for DoctorJob {
     const RUNS_IN_ANY_CLUSTER: bool = true;
 
     async fn run(self, context: &mut JobContext) -> Result<()> {
-        engine::use_cluster_file_syntax();
+        context.k3s = context.k3s.with_syntax(OptionSyntax::ClusterFile);
         let (only, password) = (self.only.clone(), self.password.clone());
-        let examined = Arc::new(ExaminedHost::this_host(Some(self), context.stop.clone()).await?);
+        let examined = Arc::new(
+            ExaminedHost::this_host(&context.k3s, Some(self), context.stop.clone()).await?,
+        );
         // The port check must run before smartup listens on the ports.
         let findings = doctor::examine_host(&examined, &only).await;
         let password = password.unwrap_or_default();
         let listeners = match &examined.place {
-            Some((_, address)) if !password.is_empty() && !k3s_runs(&examined.host).await? => {
+            Some((_, address)) if !password.is_empty() && !k3s_runs(&examined.k3s).await? => {
                 let required = port_probe::required_ports(
                     examined.role().unwrap_or(Role::Agent),
                     examined.port(),
@@ -47,7 +49,7 @@ impl Job for DoctorJob {
         while let Some(message) = context.incoming.recv().await {
             match message {
                 ToNode::Clock => context.send(FromNode::Clock {
-                    unix_ms: jiff::Timestamp::now().as_millisecond(),
+                    unix_ms: examined.k3s.now().as_millisecond(),
                 }),
                 ToNode::ProbePorts { at } => context.send(FromNode::PortsProbed {
                     answers: port_probe::probe_ports(&at, &password).await,
@@ -66,7 +68,7 @@ async fn describe_examined(
     findings: Payload,
     listening_ports: Vec<HostPort>,
 ) -> Result<HostExamination> {
-    let facts = engine::HostFacts::gather().await?;
+    let facts = engine::HostFacts::gather(&examined.k3s).await?;
     let saved = examined.membership.as_ref();
     let ipv6 = examined.own_address().is_ipv6();
     let external_cni = doctor::uses_external_cni(examined);
@@ -78,7 +80,7 @@ async fn describe_examined(
     Ok(HostExamination {
         findings,
         member: match examined.api() {
-            Some(api) => member_of(&examined.host, saved, api)?,
+            Some(api) => member_of(&examined.k3s, &examined.host, saved, api)?,
             None => None,
         },
         cluster: saved.map(|m| (m.api.clone(), m.port)),
@@ -91,7 +93,7 @@ async fn describe_examined(
             .and_then(|l| l.addrs.first())
             .map(ipnet::IpNet::addr),
         external_cni,
-        runs: k3s_runs(&examined.host).await?,
+        runs: k3s_runs(&examined.k3s).await?,
         blocked_ports: blocked_ports(examined, &listening_ports).await?,
         listening_ports,
     })

@@ -3,12 +3,13 @@
 use std::net::IpAddr;
 
 use cluster::{NodeName, Role};
-use engine::{Host, Result};
+use engine::Result;
+use k3s::K3sHost;
 use serde::{Deserialize, Serialize};
 
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::membership::{Membership, host_ca};
-use crate::status::{self, HostStatus};
+use crate::status::{self, StatusReport};
 use crate::support::{self, SupportFiles};
 
 /// The identity of a host: its node name, its addresses, its cluster membership and the state of
@@ -26,7 +27,6 @@ pub struct HostInfo {
     /// True if any k3s unit is running or starting.
     pub runs_k3s: bool,
     /// True if another tool installed k3s on the host.
-    #[serde(default)]
     pub adopted: bool,
 }
 
@@ -41,6 +41,8 @@ pub struct MemberInfo {
     pub address: IpAddr,
     /// True if the host holds the VIP.
     pub holds_vip: bool,
+    /// True if the host initialized the cluster.
+    pub first: bool,
 }
 
 /// A job that reports the identity of the host. A host of another cluster refuses this job.
@@ -52,23 +54,25 @@ impl Job for GetHostInfo {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(DEFAULT_TIMEOUT).await?;
-        let member = match Membership::load()? {
+        let k3s = &context.k3s;
+        let member = match Membership::load(k3s)? {
             Some(membership) => Some(MemberInfo {
                 role: membership.role,
                 address: membership.node_ip,
                 holds_vip: membership.holds_vip(&host.facts),
+                first: membership.first,
                 node: membership.node_name,
             }),
             None => None,
         };
         let addresses = host.facts.links.iter().flat_map(|link| &link.addrs);
         Ok(HostInfo {
-            node: k3s::node_name(&host.facts).ok(),
+            node: k3s.node_name().ok(),
             addresses: addresses.map(ipnet::IpNet::addr).collect(),
             member,
-            ca: host_ca()?,
-            runs_k3s: k3s_runs(&host).await?,
-            adopted: k3s::Installation::is_adopted(),
+            ca: host_ca(k3s)?,
+            runs_k3s: k3s_runs(k3s).await?,
+            adopted: k3s.is_adopted(),
         })
     }
 }
@@ -78,11 +82,11 @@ impl Job for GetHostInfo {
 pub struct GetStatus;
 
 impl Job for GetStatus {
-    type Output = HostStatus;
+    type Output = StatusReport;
     const RUNS_IN_ANY_CLUSTER: bool = true;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        status::describe_host(context.stop.clone()).await
+        status::gather_status(&context.k3s, context.stop.clone()).await
     }
 }
 
@@ -95,14 +99,14 @@ impl Job for CollectSupport {
     const RUNS_IN_ANY_CLUSTER: bool = true;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        Box::pin(support::collect_support(context.stop.clone())).await
+        Box::pin(support::collect_support(&context.k3s, context.stop.clone())).await
     }
 }
 
 /// Returns true if any k3s unit is running or starting.
-pub(super) async fn k3s_runs(host: &Host) -> Result<bool> {
-    for unit in &k3s::paths::known_units() {
-        if host.systemd.is_running(unit).await? {
+pub(super) async fn k3s_runs(k3s: &K3sHost) -> Result<bool> {
+    for unit in &k3s::paths::known_units(k3s) {
+        if k3s.systemd.is_running(unit).await? {
             return Ok(true);
         }
     }

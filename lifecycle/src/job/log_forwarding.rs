@@ -1,16 +1,12 @@
 //! Sends the log of `smartup node` to the workstation, if the job request enables forwarding.
 
-use std::io;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
+use std::{fmt, io};
 
 use fleet::protocol::FromNode;
 use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender};
 
 use crate::support::Redactor;
-
-/// The destination of [`ForwardingLogWriter`]. The log subscriber is global, and is installed before
-/// the job request arrives.
-static DESTINATION: OnceLock<LogDestination> = OnceLock::new();
 
 struct LogDestination {
     /// The sender of messages to the workstation. The sender is weak, because `smartup node` exits
@@ -36,22 +32,31 @@ impl LogDestination {
     }
 }
 
-/// Sends all later log records to `outgoing`.
-pub(super) fn start_forwarding(outgoing: &UnboundedSender<FromNode>) {
-    if let Some(destination) = LogDestination::new(outgoing) {
-        // A process serves a single job, so the destination is not set yet.
-        let _ = DESTINATION.set(destination);
-    }
-}
-
 /// A log writer that sends each record to the workstation, with the same redaction as a support
 /// bundle. The writer discards the records unless the workstation has requested them. Each write
 /// must contain a complete record.
-pub struct ForwardingLogWriter;
+#[derive(Clone, Default)]
+pub struct ForwardingLogWriter(Arc<OnceLock<LogDestination>>);
+
+impl ForwardingLogWriter {
+    /// Sends all later records of this writer and its clones to `outgoing`.
+    pub(super) fn start(&self, outgoing: &UnboundedSender<FromNode>) {
+        if let Some(destination) = LogDestination::new(outgoing) {
+            // A process serves a single job, so the destination is not set yet.
+            let _ = self.0.set(destination);
+        }
+    }
+}
+
+impl fmt::Debug for ForwardingLogWriter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ForwardingLogWriter")
+    }
+}
 
 impl io::Write for ForwardingLogWriter {
     fn write(&mut self, record: &[u8]) -> io::Result<usize> {
-        if let Some(destination) = DESTINATION.get() {
+        if let Some(destination) = self.0.get() {
             destination.send(record);
         }
         Ok(record.len())

@@ -1,14 +1,14 @@
 //! Jobs: the typed operations that smartup runs on one host.
 //!
-//! A command calls [`execute`] to run a job on this host. On another host, `smartup node` receives
-//! the job over SSH and calls the same function.
+//! A transport delivers each job: `smartup node` receives the job over SSH, and [`InProcess`] runs
+//! the job of a local command. Both transports use the same dispatcher.
 
 pub mod audit;
 pub mod cluster;
 pub mod describe;
 mod doctor;
-mod dry_run;
 pub mod host;
+mod in_process;
 mod log_forwarding;
 pub mod manifests;
 pub mod operator;
@@ -16,7 +16,7 @@ pub mod removal;
 mod restart;
 pub mod secrets;
 mod server;
-mod setup;
+pub mod setup;
 pub mod snapshot;
 pub mod upgrade;
 
@@ -28,6 +28,7 @@ use fleet::job::{ClusterIdentity, JobRequest, Payload};
 use fleet::protocol::{DoctorJob, FromNode, SetupJob, ToNode};
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
+use k3s::K3sHost;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -36,7 +37,7 @@ use tracing::Instrument as _;
 
 use crate::membership::{Membership, host_ca};
 use crate::restart::RestartK3s;
-pub use dry_run::{DryRun, Preview};
+pub use in_process::{InProcess, InProcessHost};
 pub use log_forwarding::ForwardingLogWriter;
 pub use server::serve_job;
 
@@ -64,20 +65,42 @@ pub trait Job: NamedJob + Serialize + DeserializeOwned {
 pub trait NamedJob {
     /// The name of the job in the protocol and in the audit log.
     const NAME: &'static str;
+    /// True if the job implements [`Preview`], so that a dry run must not run the job.
+    const HAS_PREVIEW: bool;
+}
+
+/// A job that changes a host or the cluster, and that a dry run skips.
+pub trait Preview: Job {
+    /// Runs the checks of the job, and returns the changes that the job would make, as one
+    /// imperative line per change. Must not change anything, and takes no lock and no Lease.
+    ///
+    /// # Errors
+    /// Fails if a check of the job fails.
+    fn preview(self, context: &JobContext) -> impl Future<Output = Result<Vec<String>>>;
 }
 
 /// Names the jobs and generates their dispatcher. A duplicate name is an unreachable pattern.
 macro_rules! jobs {
-    ($($name:literal => $job:ty,)*) => {
+    (
+        plain: $($name:literal => $job:ty,)*
+        previewed: $($change_name:literal => $change:ty,)*
+    ) => {
         $(impl NamedJob for $job {
             const NAME: &'static str = $name;
+            const HAS_PREVIEW: bool = false;
+        })*
+        $(impl NamedJob for $change {
+            const NAME: &'static str = $change_name;
+            const HAS_PREVIEW: bool = true;
         })*
 
         async fn dispatch(request: &JobRequest, context: &mut JobContext) -> Result<Payload> {
             // The trait object keeps the compiler from merging all jobs into one huge function.
-            let job: LocalBoxFuture<'_, Result<Payload>> = match request.job.as_str() {
-                $($name => execute_request::<$job>(request, context).boxed_local(),)*
-                other => return Err(engine::Error::invalid(format!("unknown job {other:?}"))),
+            let job: LocalBoxFuture<'_, _> = match (request.job.as_str(), request.dry_run) {
+                $(($name, false) => execute_request::<$job>(request, context).boxed_local(),)*
+                $(($change_name, false) => execute_request::<$change>(request, context).boxed_local(),)*
+                $(($change_name, true) => preview_request::<$change>(request, context).boxed_local(),)*
+                (other, _) => return Err(engine::Error::invalid(format!("unknown job {other:?}"))),
             };
             job.await
         }
@@ -85,10 +108,10 @@ macro_rules! jobs {
 }
 
 jobs! {
+    plain:
     "setup" => SetupJob,
     "doctor" => DoctorJob,
     "drill" => DrillJob,
-    "restart-k3s" => RestartK3s,
     "upgrade" => upgrade::UpgradeK3s,
     "get-host-info" => host::GetHostInfo,
     "get-status" => host::GetStatus,
@@ -97,50 +120,44 @@ jobs! {
     "get-kubeconfig" => cluster::GetKubeconfig,
     "list-nodes" => cluster::ListNodes,
     "set-labels-and-taints" => cluster::SetAttributes,
-    "sync-manifests" => manifests::SyncManifests,
+    "compare-manifests" => manifests::CompareManifests,
+    "apply-manifests" => manifests::ApplyManifests,
     "write-apply-status" => cluster::WriteApplyStatus,
-    "reset" => removal::ResetHost,
-    "leave" => removal::LeaveCluster,
-    "remove-node" => removal::RemoveNode,
     "plan-node-removals" => removal::ForecastRemovals,
-    "install-operator-image" => operator::InstallImage,
-    "enable-updates" => operator::EnableUpdates,
+    "list-local-volumes" => removal::ListLocalVolumes,
+    "list-running-servers" => removal::ListRunningServers,
     "preview-updates" => operator::PreviewUpdates,
     "preview-takeover" => operator::PreviewTakeover,
-    "disable-updates" => operator::DisableUpdates,
-    "restore-auto-updates" => operator::ReleaseHost,
     "get-update-history" => audit::GetUpdateHistory,
     "list-missing-updates" => audit::ListMissingUpdates,
     "get-token-rotation-status" => secrets::SurveyTokens,
-    "start-token-rotation" => secrets::BeginRotation,
-    "install-tokens" => secrets::AdoptTokens,
-    "create-join-token" => secrets::IssueAgentToken,
-    "finish-token-rotation" => secrets::FinishRotation,
     "get-certificate-status" => secrets::SurveyCertificates,
-    "renew-certificates" => secrets::RenewCertificates,
     "get-encryption-status" => secrets::SurveyEncryption,
     "enable-encryption" => secrets::ChangeEncryption,
-    "save-snapshot" => snapshot::SaveSnapshot,
-    "upload-snapshot" => snapshot::BackUp,
     "list-snapshots" => snapshot::ListSnapshots,
     "check-restore" => snapshot::ExamineRestore,
-    "stop-for-restore" => snapshot::StopForRestore,
     "restore-snapshot" => snapshot::RestoreSnapshot,
-    "rejoin-cluster" => snapshot::RejoinCluster,
     "finish-restore" => snapshot::FinishRestore,
-    "dry-run-restart-k3s" => DryRun<RestartK3s>,
-    "dry-run-reset" => DryRun<removal::ResetHost>,
-    "dry-run-leave" => DryRun<removal::LeaveCluster>,
-    "dry-run-remove-node" => DryRun<removal::RemoveNode>,
-    "dry-run-start-token-rotation" => DryRun<secrets::BeginRotation>,
-    "dry-run-install-tokens" => DryRun<secrets::AdoptTokens>,
-    "dry-run-save-snapshot" => DryRun<snapshot::SaveSnapshot>,
-    "dry-run-upload-snapshot" => DryRun<snapshot::BackUp>,
-    "dry-run-stop-for-restore" => DryRun<snapshot::StopForRestore>,
-    "dry-run-rejoin-cluster" => DryRun<snapshot::RejoinCluster>,
-    "dry-run-install-operator-image" => DryRun<operator::InstallImage>,
-    "dry-run-disable-updates" => DryRun<operator::DisableUpdates>,
-    "dry-run-restore-auto-updates" => DryRun<operator::ReleaseHost>,
+
+    previewed:
+    "restart-k3s" => RestartK3s,
+    "reset" => removal::ResetHost,
+    "leave" => removal::LeaveCluster,
+    "remove-node" => removal::RemoveNode,
+    "start-token-rotation" => secrets::BeginRotation,
+    "install-tokens" => secrets::AdoptTokens,
+    "create-join-token" => secrets::CreateJoinToken,
+    "revoke-join-tokens" => secrets::RevokeJoinTokens,
+    "finish-token-rotation" => secrets::FinishRotation,
+    "save-snapshot" => snapshot::SaveSnapshot,
+    "upload-snapshot" => snapshot::BackUp,
+    "stop-for-restore" => snapshot::StopForRestore,
+    "rejoin-cluster" => snapshot::RejoinCluster,
+    "install-operator-image" => operator::InstallImage,
+    "enable-updates" => operator::EnableUpdates,
+    "disable-updates" => operator::DisableUpdates,
+    "restore-auto-updates" => operator::ReleaseHost,
+    "renew-certificates" => secrets::RenewCertificates,
 }
 
 /// Runs `job` on this host. `cluster` is the cluster for which the job is intended, or `None` if
@@ -155,7 +172,7 @@ pub async fn execute<J: Job>(
     context: &mut JobContext,
 ) -> Result<J::Output> {
     let span = job_span(J::NAME);
-    identify_host(cluster, J::RUNS_IN_ANY_CLUSTER)
+    identify_host(&mut context.k3s, cluster, J::RUNS_IN_ANY_CLUSTER)
         .instrument(span.clone())
         .await?;
     Box::pin(job.run(context)).instrument(span).await
@@ -169,19 +186,25 @@ pub fn job_span(name: &str) -> tracing::Span {
 
 /// Loads the k3s installation and checks the cluster's identity for [`execute`]. The function is
 /// not generic, so that all jobs share one copy.
-async fn identify_host(cluster: Option<&ClusterIdentity>, runs_in_any_cluster: bool) -> Result<()> {
-    if let Err(error) = Box::pin(k3s::Installation::load()).await {
-        if !runs_in_any_cluster {
-            return Err(error);
+async fn identify_host(
+    k3s: &mut K3sHost,
+    cluster: Option<&ClusterIdentity>,
+    runs_in_any_cluster: bool,
+) -> Result<()> {
+    match Box::pin(k3s.rediscover()).await {
+        Ok(discovered) => *k3s = discovered,
+        Err(error) if runs_in_any_cluster => {
+            tracing::debug!("cannot identify the k3s installation: {}", error.chain());
         }
-        tracing::debug!("cannot identify the k3s installation: {}", error.chain());
+        Err(error) => return Err(error),
     }
+
     if let Some(expected) = cluster.filter(|_| !runs_in_any_cluster) {
         // A cluster that smartup did not set up has a CA, but no recorded API address.
-        let recorded = Membership::load()?.map(|membership| membership.api.host());
+        let recorded = Membership::load(k3s)?.map(|membership| membership.api.host());
         expected.check(&ClusterIdentity {
             api: recorded.unwrap_or_else(|| expected.api.clone()),
-            ca: host_ca()?,
+            ca: host_ca(k3s)?,
         })?;
     }
     Ok(())
@@ -192,23 +215,39 @@ async fn execute_request<J: Job>(
     context: &mut JobContext,
 ) -> Result<Payload> {
     let job: J = request.input.decode()?;
-    Payload::encode(&execute(job, Some(&request.cluster), context).await?)
+    Payload::encode(&execute(job, request.cluster.as_ref(), context).await?)
+}
+
+async fn preview_request<J: Preview>(
+    request: &JobRequest,
+    context: &mut JobContext,
+) -> Result<Payload> {
+    let job: J = request.input.decode()?;
+    identify_host(&mut context.k3s, request.cluster.as_ref(), false).await?;
+    Payload::encode(
+        &Box::pin(job.preview(context))
+            .instrument(job_span(J::NAME))
+            .await?,
+    )
 }
 
 /// The environment of a running job: the event reporter, the cancellation token and the channels to
 /// and from the workstation.
 pub struct JobContext {
+    /// The host, with the k3s installation that existed at the start of the job.
+    pub(crate) k3s: K3sHost,
     reporter: EventReporter,
     stop: CancellationToken,
-    /// Messages from the workstation. The channel is closed in a local run.
+    /// Messages from the workstation. The channel is closed without a transport.
     incoming: UnboundedReceiver<ToNode>,
     outgoing: UnboundedSender<FromNode>,
 }
 
 impl JobContext {
-    /// Creates the context for a command that the user runs on this host.
-    pub fn local(reporter: EventReporter, stop: CancellationToken) -> Self {
+    /// Creates the context for a job that runs without a transport, as in the update agent.
+    pub fn local(k3s: K3sHost, reporter: EventReporter, stop: CancellationToken) -> Self {
         Self {
+            k3s,
             reporter,
             stop,
             incoming: unbounded_channel().1,
@@ -216,9 +255,34 @@ impl JobContext {
         }
     }
 
+    /// Creates the context for a job that sends its events to `outgoing`.
+    fn connected(
+        k3s: K3sHost,
+        stop: CancellationToken,
+        incoming: UnboundedReceiver<ToNode>,
+        outgoing: UnboundedSender<FromNode>,
+    ) -> Self {
+        let events = outgoing.clone();
+        Self {
+            k3s,
+            reporter: EventReporter::new(move |event| drop(events.send(FromNode::Event { event }))),
+            stop,
+            incoming,
+            outgoing,
+        }
+    }
+
+    /// Sends the result of the job as the last message.
+    fn finish(self, result: Result<Payload>) {
+        self.send(match result {
+            Ok(result) => FromNode::Done { result },
+            Err(error) => FromNode::Failed((&error).into()),
+        });
+    }
+
     /// Gathers the facts of this host. All waits of the returned host share `timeout`.
     pub(crate) async fn open_host(&self, timeout: Duration) -> Result<Host> {
-        Host::open(self.reporter.clone(), self.stop.clone(), timeout).await
+        Host::open(&self.k3s, self.reporter.clone(), self.stop.clone(), timeout).await
     }
 
     fn send(&self, message: FromNode) {
@@ -234,7 +298,13 @@ impl Job for DrillJob {
         let outgoing = context.outgoing.clone();
         let reply = move |reply| drop(outgoing.send(FromNode::Drill(reply)));
         let reporter = context.reporter.clone();
-        crate::drill::participate_in_drill(&mut context.incoming, &context.stop, reporter, reply)
-            .await
+        crate::drill::participate_in_drill(
+            &context.k3s,
+            &mut context.incoming,
+            &context.stop,
+            reporter,
+            reply,
+        )
+        .await
     }
 }

@@ -1,6 +1,5 @@
 //! Jobs that install and uninstall the operator.
 
-use std::path::Path;
 use std::time::Duration;
 
 use cluster::ContainerRuntime;
@@ -9,8 +8,10 @@ use operator::auto_updates::{describe_takeover, held_services};
 use serde::{Deserialize, Serialize};
 use updates::api::HostRules;
 
-use super::{Job, JobContext};
-use crate::operator_image::{IMPORT_TIMEOUT, build_id, check_build, install_operator_image};
+use super::{DEFAULT_TIMEOUT, Job, JobContext, Preview};
+use crate::operator_image::{
+    IMPORT_TIMEOUT, build_id, check_build, install_operator_image, is_operator_image_missing,
+};
 use crate::operator_install::{
     self, DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult,
 };
@@ -36,12 +37,27 @@ impl InstallImage {
     }
 }
 
+impl Preview for InstallImage {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        check_build(&self.build)?;
+        let host = context.open_host(DEFAULT_TIMEOUT).await?;
+        let missing = is_operator_image_missing(&context.k3s, &host, self.runtime).await?;
+        let change = missing.then(|| "install the operator image".to_owned());
+        Ok(change.into_iter().collect())
+    }
+}
+
 impl Job for InstallImage {
     type Output = bool;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         check_build(&self.build)?;
-        install_operator_image(&context.open_host(IMPORT_TIMEOUT).await?, self.runtime).await
+        install_operator_image(
+            &context.k3s,
+            &context.open_host(IMPORT_TIMEOUT).await?,
+            self.runtime,
+        )
+        .await
     }
 }
 
@@ -59,12 +75,31 @@ pub struct EnableUpdates {
     pub awaits_cni: bool,
 }
 
+impl Preview for EnableUpdates {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        let host = context.open_host(DEFAULT_TIMEOUT).await?;
+        let preview = operator_install::preview_updates(&context.k3s, &host, &self.request).await?;
+        Ok(preview
+            .changes
+            .into_iter()
+            .map(|change| change.description)
+            .collect())
+    }
+}
+
 impl Job for EnableUpdates {
     type Output = EnableResult;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;
-        operator_install::enable_updates(&host, &self.request, self.resumed, self.awaits_cni).await
+        operator_install::enable_updates(
+            &context.k3s,
+            &host,
+            &self.request,
+            self.resumed,
+            self.awaits_cni,
+        )
+        .await
     }
 }
 
@@ -79,7 +114,7 @@ impl Job for PreviewUpdates {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         const PREVIEW_TIMEOUT: Duration = Duration::from_secs(60);
         let host = context.open_host(PREVIEW_TIMEOUT).await?;
-        operator_install::preview_updates(&host, &self.0).await
+        operator_install::preview_updates(&context.k3s, &host, &self.0).await
     }
 }
 
@@ -95,8 +130,8 @@ pub struct PreviewTakeover {
 impl Job for PreviewTakeover {
     type Output = Option<String>;
 
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        if held_services(Path::new("/")).next().is_some() {
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        if held_services(context.k3s.fs.root()).next().is_some() {
             return Ok(None);
         }
         Ok(describe_takeover(&self.host).await)
@@ -114,12 +149,25 @@ pub struct DisableUpdates {
     pub now: bool,
 }
 
+impl Preview for DisableUpdates {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        let host = context.open_host(DEFAULT_TIMEOUT).await?;
+        operator_install::preview_disable(&context.k3s, &host, self.manifest.as_deref()).await
+    }
+}
+
 impl Job for DisableUpdates {
     type Output = DisableResult;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let mut host = context.open_host(DISABLE_TIMEOUT).await?;
-        operator_install::disable_updates(&mut host, self.manifest.as_deref(), self.now).await
+        operator_install::disable_updates(
+            &context.k3s,
+            &mut host,
+            self.manifest.as_deref(),
+            self.now,
+        )
+        .await
     }
 }
 
@@ -127,6 +175,13 @@ impl Job for DisableUpdates {
 /// description of each change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReleaseHost;
+
+impl Preview for ReleaseHost {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        let held = held_services(context.k3s.fs.root());
+        Ok(held.map(|service| format!("re-enable {service}")).collect())
+    }
+}
 
 impl Job for ReleaseHost {
     type Output = Vec<String>;

@@ -1,11 +1,13 @@
 //! Jobs that remove nodes and reset hosts.
 
+use cluster::Role;
 use engine::{Result, UndoneChange};
 use serde::{Deserialize, Serialize};
 
-use super::{DEFAULT_TIMEOUT, Job, JobContext};
+use super::{DEFAULT_TIMEOUT, Job, JobContext, Preview};
+use crate::disruption::admin_client;
 use crate::removal::node::{
-    self, Departure, POST_DRAIN_TIMEOUT, RemovalForecast, RemovalOptions, RemovalPart,
+    self, Departure, NodeRemoval, POST_DRAIN_TIMEOUT, RemovalForecast, RemovalOptions, RemovalPart,
 };
 use crate::removal::reset::{self, ResetMode};
 
@@ -23,11 +25,19 @@ impl Job for ResetHost {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         reset::reset_host(
+            &context.k3s,
             &context.open_host(DEFAULT_TIMEOUT).await?,
             self.mode,
             self.packages,
         )
         .await
+    }
+}
+
+impl Preview for ResetHost {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        let host = context.open_host(DEFAULT_TIMEOUT).await?;
+        reset::preview_reset(&context.k3s, &host, self.mode, self.packages).await
     }
 }
 
@@ -42,12 +52,20 @@ impl Job for LeaveCluster {
         let mut host = context
             .open_host(self.0.timeout + POST_DRAIN_TIMEOUT)
             .await?;
-        node::leave_cluster(&mut host, self.0).await
+        node::leave_cluster(&context.k3s, &mut host, self.0, false).await
     }
 }
 
-/// A job with which a server removes another node from the cluster. The job returns a description
-/// of each change.
+impl Preview for LeaveCluster {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        let mut host = context.open_host(DEFAULT_TIMEOUT).await?;
+        Ok(node::leave_cluster(&context.k3s, &mut host, self.0, true)
+            .await?
+            .changes)
+    }
+}
+
+/// A job with which a server removes another node from the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RemoveNode {
     /// The names and addresses that identify the node to remove.
@@ -59,13 +77,38 @@ pub struct RemoveNode {
 }
 
 impl Job for RemoveNode {
-    type Output = Vec<String>;
+    type Output = NodeRemoval;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context
             .open_host(self.options.timeout + POST_DRAIN_TIMEOUT)
             .await?;
-        node::remove_node(&host, &self.identifiers, self.options, self.part).await
+        node::remove_node(
+            &context.k3s,
+            &host,
+            &self.identifiers,
+            self.options,
+            self.part,
+            false,
+        )
+        .await
+    }
+}
+
+impl Preview for RemoveNode {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        let host = context
+            .open_host(self.options.timeout + POST_DRAIN_TIMEOUT)
+            .await?;
+        let removal = node::remove_node(
+            &context.k3s,
+            &host,
+            &self.identifiers,
+            self.options,
+            self.part,
+            true,
+        );
+        Ok(removal.await?.changes)
     }
 }
 
@@ -83,7 +126,48 @@ pub struct ForecastRemovals {
 impl Job for ForecastRemovals {
     type Output = Vec<RemovalForecast>;
 
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        node::forecast_removals(&self.nodes, self.joining, self.force).await
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        node::forecast_removals(&context.k3s, &self.nodes, self.joining, self.force).await
+    }
+}
+
+/// A job that lists the volumes whose data exists only on the named node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ListLocalVolumes(pub String);
+
+impl Job for ListLocalVolumes {
+    type Output = Vec<String>;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        k3s::volumes_on(&admin_client(&context.k3s, None).await?, &self.0).await
+    }
+}
+
+/// A job that returns the name and the address of each running server. If the API is unavailable,
+/// the job queries etcd, which also responds without a quorum. The list is empty if etcd is not
+/// running on the host.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ListRunningServers;
+
+impl Job for ListRunningServers {
+    type Output = Vec<(String, String)>;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let k3s = &context.k3s;
+        let nodes = async { k3s::list_nodes(&admin_client(k3s, None).await?).await };
+        if let Ok(mut nodes) = nodes.await {
+            nodes.retain(|node| node.role == Role::Server && node.is_running());
+            return Ok(nodes.into_iter().map(|n| (n.name, n.address)).collect());
+        }
+
+        if reset::has_etcd_stopped(k3s).await? {
+            return Ok(Vec::new());
+        }
+
+        let members = k3s::etcd_members(k3s).await?.into_iter();
+        let running = members.filter(|member| member.status.is_some());
+        Ok(running
+            .map(|m| (m.name, m.address.trim_matches(['[', ']']).to_owned()))
+            .collect())
     }
 }

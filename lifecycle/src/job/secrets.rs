@@ -1,5 +1,6 @@
 //! Jobs that rotate tokens, renew certificates and enable the encryption of Secrets.
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use cluster::{AgeRecipient, JoinCredentials, Role};
@@ -7,12 +8,12 @@ use engine::{HostLock, Result};
 use fleet::protocol::WireSecret;
 use serde::{Deserialize, Serialize};
 
-use super::{DEFAULT_TIMEOUT, Job, JobContext};
-use crate::membership::Membership;
+use super::{DEFAULT_TIMEOUT, Job, JobContext, Preview};
+use crate::disruption::admin_client;
 use crate::restart::RestartK3s;
 use crate::secrets::certificate_renewal::{self, CertificateSurvey};
 use crate::secrets::encryption::{self, EncryptionSurvey};
-use crate::secrets::join_token::issue_join_token;
+use crate::secrets::join_token::{admit, issue_join_token, issuing_server};
 use crate::secrets::token_rotation::{self, TokenSurvey};
 use crate::snapshot::{parse_token, server_membership};
 
@@ -24,7 +25,7 @@ impl Job for SurveyTokens {
     type Output = TokenSurvey;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        token_rotation::survey_host(&context.open_host(DEFAULT_TIMEOUT).await?).await
+        token_rotation::survey_host(&context.k3s)
     }
 }
 
@@ -45,11 +46,19 @@ impl Job for BeginRotation {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let token = parse_token(self.token)?;
         token_rotation::begin_rotation(
+            &context.k3s,
             &context.open_host(DEFAULT_TIMEOUT).await?,
             token.as_ref(),
             &self.recipients,
         )
         .await
+    }
+}
+
+impl Preview for BeginRotation {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        token_rotation::check_rotation(&context.k3s, parse_token(self.token)?.as_ref()).await?;
+        Ok(vec!["replace the server token and the agent token".into()])
     }
 }
 
@@ -69,6 +78,7 @@ impl Job for AdoptTokens {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let credentials = JoinCredentials::parse(&self.join_token.0)?;
         token_rotation::adopt_join_token(
+            &context.k3s,
             &context.open_host(DEFAULT_TIMEOUT).await?,
             &credentials,
             &self.recipients,
@@ -77,16 +87,70 @@ impl Job for AdoptTokens {
     }
 }
 
-/// A job that creates a join token for agent nodes.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct IssueAgentToken;
+impl Preview for AdoptTokens {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        token_rotation::check_join_token(
+            &context.k3s,
+            &JoinCredentials::parse(&self.join_token.0)?,
+        )?;
+        Ok(vec!["install the new tokens".into()])
+    }
+}
 
-impl Job for IssueAgentToken {
+/// A job that creates a join token on a server.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct CreateJoinToken {
+    /// The role of the node that joins with the token.
+    pub role: Role,
+    /// The addresses of new servers, which can then reach etcd for 24 hours.
+    pub addresses: Vec<IpAddr>,
+}
+
+impl Job for CreateJoinToken {
     type Output = WireSecret;
 
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        let credentials = issue_join_token(&Membership::require()?, Role::Agent).await?;
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let credentials =
+            issue_join_token(&context.k3s, &issuing_server(&context.k3s)?, self.role).await?;
+        admit(&context.k3s, &self.addresses).await?;
         Ok(WireSecret(credentials.expose()?))
+    }
+}
+
+impl Preview for CreateJoinToken {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        let membership = issuing_server(&context.k3s)?;
+        let mut changes = Vec::new();
+        if self.role == Role::Server {
+            // A join token for a server contains only existing credentials.
+            issue_join_token(&context.k3s, &membership, self.role).await?;
+        } else {
+            k3s::list_nodes(&admin_client(&context.k3s, None).await?).await?;
+            changes.push("create a bootstrap token for agent nodes, valid for 24h".to_owned());
+        }
+
+        let addresses = self.addresses.iter();
+        changes.extend(addresses.map(|address| format!("allow {address} to reach etcd for 24h")));
+        Ok(changes)
+    }
+}
+
+/// A job that revokes the join tokens for agent nodes.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RevokeJoinTokens;
+
+impl Job for RevokeJoinTokens {
+    type Output = ();
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let client = admin_client(&context.k3s, None).await?;
+        k3s::revoke_bootstrap_tokens(&client).await.map(drop)
+    }
+}
+
+impl Preview for RevokeJoinTokens {
+    async fn preview(self, _: &JobContext) -> Result<Vec<String>> {
+        Ok(vec!["revoke all join tokens".into()])
     }
 }
 
@@ -97,8 +161,14 @@ pub struct FinishRotation;
 impl Job for FinishRotation {
     type Output = ();
 
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        token_rotation::finish_rotation()
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        token_rotation::finish_rotation(&context.k3s)
+    }
+}
+
+impl Preview for FinishRotation {
+    async fn preview(self, _: &JobContext) -> Result<Vec<String>> {
+        Ok(Vec::new())
     }
 }
 
@@ -110,7 +180,7 @@ impl Job for SurveyCertificates {
     type Output = CertificateSurvey;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        certificate_renewal::survey_certificates(&context.open_host(DEFAULT_TIMEOUT).await?)
+        certificate_renewal::survey_certificates(&context.k3s)
     }
 }
 
@@ -123,9 +193,16 @@ impl Job for RenewCertificates {
     type Output = CertificateSurvey;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        certificate_renewal::begin_renewal(&context.k3s)?;
         self.0.run(context).await?;
-        certificate_renewal::confirm_renewal()?;
+        certificate_renewal::confirm_renewal(&context.k3s)?;
         SurveyCertificates.run(context).await
+    }
+}
+
+impl Preview for RenewCertificates {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        self.0.preview(context).await
     }
 }
 
@@ -137,12 +214,12 @@ pub struct SurveyEncryption;
 impl Job for SurveyEncryption {
     type Output = EncryptionSurvey;
 
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        server_membership()?;
-        let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        server_membership(&context.k3s)?;
+        let _lock = HostLock::acquire(&context.k3s, Path::new(HostLock::PATH))?;
         Ok(EncryptionSurvey {
-            state: k3s::check_secrets_encryption().await?,
-            key: k3s::prepared_key()?.map(WireSecret),
+            state: k3s::check_secrets_encryption(&context.k3s).await?,
+            key: k3s::prepared_key(&context.k3s)?.map(WireSecret),
         })
     }
 }
@@ -167,15 +244,16 @@ impl Job for ChangeEncryption {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(DEFAULT_TIMEOUT).await?;
-        let membership = server_membership()?;
-        let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
+        let membership = server_membership(&context.k3s)?;
+        let _lock = HostLock::acquire(&context.k3s, Path::new(HostLock::PATH))?;
         match self {
-            Self::Prepare(key) => encryption::prepare(&host, key.as_ref()).await,
+            Self::Prepare(key) => encryption::prepare(&context.k3s, &host, key.as_ref()).await,
             Self::Enable => {
-                k3s::enable_secrets_encryption(membership.node_ip, membership.port).await
+                k3s::enable_secrets_encryption(&context.k3s, membership.node_ip, membership.port)
+                    .await
             }
-            Self::Rewrite => k3s::encrypt_stored_secrets(&host).await,
-            Self::Finish => encryption::finish(),
+            Self::Rewrite => k3s::encrypt_stored_secrets(&context.k3s, &host).await,
+            Self::Finish => encryption::finish(&context.k3s),
         }
     }
 }

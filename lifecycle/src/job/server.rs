@@ -5,34 +5,30 @@ use std::io::{BufRead as _, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use engine::{Error, EventReporter};
+use engine::Error;
 use fleet::protocol::{FromNode, ToNode};
+use k3s::K3sHost;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio_util::sync::CancellationToken;
 
-use super::log_forwarding::start_forwarding;
+use super::log_forwarding::ForwardingLogWriter;
 use super::{JobContext, dispatch};
 
 /// Runs the job that arrives on stdin. `sender` names the user and the workstation for the audit
 /// log.
-pub async fn serve_job(sender: Option<&str>) -> ExitCode {
+pub async fn serve_job(k3s: K3sHost, log: &ForwardingLogWriter, sender: Option<&str>) -> ExitCode {
     let (outgoing, writer) = spawn_writer();
     let (incoming, stop) = spawn_reader();
-    let events = outgoing.clone();
-    let mut context = JobContext {
-        reporter: EventReporter::new(move |event| drop(events.send(FromNode::Event { event }))),
-        stop,
-        incoming,
-        outgoing,
-    };
+    let mut context = JobContext::connected(k3s, stop, incoming, outgoing);
+
     let result = match context.incoming.recv().await {
         Some(ToNode::Job(request)) => {
             if request.forward_logs {
-                start_forwarding(&context.outgoing);
+                log.start(&context.outgoing);
             }
             let result = Box::pin(dispatch(&request, &mut context)).await;
             let command = format!("smartup node: {}", request.job);
-            engine::log_run(&command, sender, result.as_ref().err()).await;
+            engine::log_run(&context.k3s, &command, sender, result.as_ref().err()).await;
             result
         }
         _ => Err(Error::invalid("no job was received on stdin").hint(
@@ -40,12 +36,11 @@ pub async fn serve_job(sender: Option<&str>) -> ExitCode {
             commands for users",
         )),
     };
-    let (message, code) = match result {
-        Ok(result) => (FromNode::Done { result }, 0),
-        Err(e) => (FromNode::Failed((&e).into()), e.kind.exit_code()),
-    };
-    context.send(message);
-    drop(context);
+
+    let code = result
+        .as_ref()
+        .map_or_else(|error| error.kind.exit_code(), |_| 0);
+    context.finish(result);
     // The writer exits after it has written the last message.
     let _ = tokio::task::spawn_blocking(move || writer.join()).await;
     ExitCode::from(code)

@@ -2,25 +2,27 @@
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::{
     ApiAddress, AuthPass, HostOptions, JoinCredentials, JoinToken, K3sSource, PreflightCheck,
     RegistriesConfig, Role,
 };
 use engine::{
-    Error, Host, ProbeResult, Result, RunEvent, RunMode, StateChange, StepOutcome, StepRun,
+    Context as _, Error, Host, OptionSyntax, ProbeResult, Result, RunEvent, RunMode, RunSummary,
+    StateChange, StepOutcome, StepRun,
 };
 use fleet::protocol::{
-    self, ClusterMember, FromNode, HostPlacement, HostState, SetupJob, SetupSurvey, ToNode,
-    VrrpWire,
+    self, ClusterMember, FromNode, HostPlacement, HostState, NodeImpact, SetupJob, SetupSurvey,
+    ToNode, VrrpWire,
 };
-use k3s::{ImageArchive, ImageSources, Installation, Origin};
+use k3s::{ImageArchive, ImageSources, K3sHost, Origin};
+use tokio::time::Instant;
 
 use super::cluster::cluster_nodes;
 use super::describe::api_port;
 use super::{Job, JobContext};
-use crate::disruption::{Disruption, is_disruptive};
+use crate::disruption::{Disruption, is_disruptive, will_affect};
 use crate::lock::lock_host;
 use crate::membership::{Membership, ca_hash};
 use crate::operator_image::check_build;
@@ -28,6 +30,7 @@ use crate::removal::reset::roll_back_adoption;
 use crate::secrets::encryption;
 use crate::secrets::join_token::issue_tokens_for_all_roles;
 use crate::setup::planned_installation::{is_adopting, node_address};
+use crate::setup::rollback::Reconfiguration;
 use crate::setup::{self, HostSetup, SetupParts, SetupRequest, VrrpChoice};
 
 impl Job for SetupJob {
@@ -35,7 +38,7 @@ impl Job for SetupJob {
 
     async fn run(self, context: &mut JobContext) -> Result<()> {
         check_build(&self.build)?;
-        engine::use_cluster_file_syntax();
+        context.k3s = context.k3s.with_syntax(OptionSyntax::ClusterFile);
         Box::pin(set_up(self, context)).await
     }
 }
@@ -44,28 +47,30 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     let timeout = Duration::from_secs(job.timeout_s);
     let mut host = context.open_host(timeout).await?;
     let _lock = lock_host(&host, job.plan)?;
-    setup::plan_installation(&job.options, &job.payload)?;
-    let is_first_adoption = Installation::is_adopted() && Membership::load()?.is_none();
-    let upgrade = pending_upgrade(&job).await?;
+    let k3s = &setup::plan_installation(&context.k3s, &job.options, &job.payload)?;
+    // A server that reported no data could be chosen to create a new cluster.
+    setup::check_datastore(k3s, &host)?;
+    let is_first_adoption = k3s.is_adopted() && Membership::load(k3s)?.is_none();
+    let upgrade = pending_upgrade(k3s, &job).await?;
     if upgrade.is_some() {
         // Only the upgrade replaces the binary. All other steps are checked with the installed
         // binary.
-        job.options.k3s = K3sSource::File(k3s::paths::binary());
+        job.options.k3s = K3sSource::File(k3s::paths::binary(k3s));
     }
     if let K3sSource::Sent { sha256, size, .. } = &job.options.k3s
-        && !engine::has_content(&k3s::paths::binary(), sha256, *size)?
+        && !k3s.fs.has_content(k3s::paths::binary(k3s), sha256, *size)?
     {
         context.send(FromNode::NeedsFile {
             sha256: sha256.clone(),
         });
     }
-    context.send(FromNode::State(host_state(&host, &job.options).await?));
+    context.send(FromNode::State(host_state(k3s, &host, &job.options).await?));
 
     let begin = match next_message(context).await {
         Some(ToNode::Begin(begin)) => Some(begin),
         Some(ToNode::Measure { servers }) => {
             context.send(FromNode::Measured(
-                k3s::measure_etcd_timing(&servers).await?,
+                k3s::measure_etcd_timing(k3s, &servers).await?,
             ));
             match next_message(context).await {
                 Some(ToNode::Begin(begin)) => Some(begin),
@@ -79,12 +84,14 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     };
     let ignore = job.ignore.clone();
     let plan_only = job.plan;
-    let mut setup = HostSetup::resolve(&host, setup_request(job, &begin)?).await?;
+    let mut setup = HostSetup::resolve(&context.k3s, &host, setup_request(job, &begin)?).await?;
+    let k3s = &setup.planned.clone();
     let role = setup.membership.role;
-    let (checks, nodes) = tokio::join!(setup.preflight(&host), cluster_nodes(role));
-    setup::enforce_preflight(&host, &checks?, &ignore)?;
-    setup.leave_out_flags(&host, plan_only).await?;
-    let mut parts = setup.plan_parts(&host).await?;
+    let (parts, nodes) = tokio::join!(
+        check_host(&host, &mut setup, &ignore, plan_only),
+        cluster_nodes(k3s, role)
+    );
+    let mut parts = parts?;
     let needs_upgrade = upgrade.is_some();
     if let Some(change) = upgrade {
         host.reporter.report(RunEvent::StepDone {
@@ -97,22 +104,24 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     // No server holds the VIP before an adoption, so a request to the VIP would only time out.
     let unsurveyed = (is_first_adoption && setup.membership.vip().is_some())
         .then(|| std::mem::take(&mut parts.cluster_api));
-    let mut survey = StepRun::new(&host, RunMode::DryRun, parts.total());
-    for part in parts.all() {
-        survey.run_part(part).await?;
-    }
-    let found = survey.summary();
+    let found = survey(&host, &parts).await?;
     if let Some(steps) = unsurveyed {
         parts.cluster_api = steps;
     }
     let needs_join_token = setup.awaits_join_token;
-    let adopts_without_restart = setup.k3s.adopts && !is_disruptive(&host, &parts).await?;
+    let adopts_without_restart = setup.k3s.adopts && !is_disruptive(k3s, &host, &parts).await?;
+    let impact = if found.changed > 0 && is_existing_node(&setup) {
+        Some(node_impact(&host, &parts, &k3s::paths::unit(k3s, role)).await?)
+    } else {
+        None
+    };
     context.send(FromNode::Surveyed(SetupSurvey {
         changed: found.changed + usize::from(needs_upgrade),
         unchanged: found.unchanged,
         needs_join_token,
         needs_upgrade,
         adopts_without_restart,
+        impact,
         nodes,
     }));
     if plan_only {
@@ -122,31 +131,149 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     let Some(ToNode::Go { issue_join_tokens }) = next_message(context).await else {
         return Err(session_closed_error());
     };
-    receive_images(&mut host, &setup.k3s.images.archives, context).await?;
+    receive_images(k3s, &mut host, &setup.k3s.images.archives, context).await?;
     host.deadline = Instant::now() + timeout;
-    let membership = setup.membership.clone();
-    let disruption = Disruption::begin_setup(&host, &membership, &parts).await?;
-    let result = match apply(
-        &mut host,
-        &mut setup,
-        parts,
-        &ignore,
-        issue_join_tokens.then_some(&begin.servers),
-        timeout,
-        context,
+    let servers = issue_join_tokens.then_some(begin.servers.as_slice());
+    change_host(
+        &mut host, &mut setup, parts, &ignore, servers, timeout, context,
     )
     .await
+    .map(drop)
+}
+
+/// The options of `smartup init` and `smartup join`.
+#[derive(Debug)]
+pub struct LocalSetupOptions<'a> {
+    /// If true, the setup only checks each step and reports the planned changes.
+    pub dry_run: bool,
+    /// The preflight checks whose failure does not stop the setup.
+    pub ignore: &'a [PreflightCheck],
+    /// The maximum time to wait for the host to become ready.
+    pub timeout: Duration,
+}
+
+/// Runs the phases of a [`SetupJob`] for a `request` that already contains the placement and the
+/// token. Returns the resolved settings, and the number of changed and unchanged steps.
+///
+/// # Errors
+/// Fails if an input is invalid, or if a preflight check or a step fails.
+pub async fn set_up_locally(
+    mut request: SetupRequest,
+    options: &LocalSetupOptions<'_>,
+    context: &mut JobContext,
+) -> Result<(HostSetup, RunSummary)> {
+    let LocalSetupOptions {
+        dry_run,
+        ignore,
+        timeout,
+    } = *options;
+    let mut host = context.open_host(timeout).await?;
+    let _lock = lock_host(&host, dry_run)?;
+    setup::check_datastore(&context.k3s, &host)?;
+    if request.first && !setup::has_joined(&context.k3s, request.options.role)? {
+        request.etcd = Some(k3s::measure_etcd_timing(&host, &[]).await?);
+    }
+
+    let mut setup = HostSetup::resolve(&context.k3s, &host, request).await?;
+    let parts = check_host(&host, &mut setup, ignore, dry_run).await?;
+    let summary = if dry_run {
+        survey(&host, &parts).await?
+    } else {
+        change_host(&mut host, &mut setup, parts, ignore, None, timeout, context).await?
+    };
+    Ok((setup, summary))
+}
+
+/// Enforces the preflight checks, validates the k3s settings, and returns the steps of the setup.
+async fn check_host(
+    host: &Host,
+    setup: &mut HostSetup,
+    ignore: &[PreflightCheck],
+    dry_run: bool,
+) -> Result<SetupParts> {
+    setup::enforce_preflight(host, &Box::pin(setup.preflight(host)).await?, ignore)?;
+    setup.leave_out_flags(host, dry_run).await?;
+    setup.plan_parts(host).await
+}
+
+/// Checks every step, and changes nothing.
+async fn survey(host: &Host, parts: &SetupParts) -> Result<RunSummary> {
+    let mut run = StepRun::new(host, RunMode::DryRun, parts.total());
+    for part in parts.all() {
+        run.run_part(part).await?;
+    }
+
+    let mut summary = run.summary();
+    if host.checkpoint.exists()? {
+        summary.changed += 1;
+        host.reporter.report(RunEvent::StepDone {
+            step: "interrupted change".into(),
+            outcome: StepOutcome::WouldChange,
+            changes: vec![StateChange::new(
+                "verify the change of an interrupted run, or restore the previous files",
+            )],
+            duration_ms: 0,
+        });
+    }
+    Ok(summary)
+}
+
+/// Returns true if the setup changes a node of the cluster, instead of adding or adopting a node.
+fn is_existing_node(setup: &HostSetup) -> bool {
+    setup.k3s.registered && !setup.k3s.adopts && !setup.awaits_join_token
+}
+
+async fn node_impact(host: &Host, parts: &SetupParts, unit: &str) -> Result<NodeImpact> {
+    if host.checkpoint.exists()? || host.systemd.active_state(unit).await? != "active" {
+        Ok(NodeImpact::Repair)
+    } else if will_affect(host, parts, unit).await? {
+        Ok(NodeImpact::Restart)
+    } else {
+        Ok(NodeImpact::Live)
+    }
+}
+
+/// Runs [`apply`] as a disruption of the cluster, and rolls back after a failure.
+async fn change_host(
+    host: &mut Host,
+    setup: &mut HostSetup,
+    parts: SetupParts,
+    ignore: &[PreflightCheck],
+    servers: Option<&[IpAddr]>,
+    timeout: Duration,
+    context: &mut JobContext,
+) -> Result<RunSummary> {
+    let k3s = &setup.planned.clone();
+    let membership = setup.membership.clone();
+    let is_first_adoption = k3s.is_adopted() && Membership::load(k3s)?.is_none();
+
+    let change = if is_existing_node(setup) || host.checkpoint.exists()? {
+        Reconfiguration::begin(k3s, host, &membership).await?
+    } else {
+        None
+    };
+
+    // The journal cannot record the creation of its own directory.
+    k3s.fs
+        .create_private_dir_all(Host::STATE)
+        .context(format!("cannot create directory {}", Host::STATE))?;
+
+    let disruption = Disruption::begin_setup(k3s, host, &membership, &parts).await?;
+    let result = match Box::pin(apply(host, setup, parts, ignore, servers, timeout, context)).await
     {
         // An interrupted adoption keeps its changes, so that the next run can resume.
         Err(error) if is_first_adoption && !host.stop.is_cancelled() => {
             host.report_waiting("rollback", "rolling back the adoption");
-            let unit = k3s::paths::unit(role);
-            let rollback = Box::pin(roll_back_adoption(&mut host)).await;
+            let unit = k3s::paths::unit(k3s, membership.role);
+            let rollback = Box::pin(roll_back_adoption(k3s, host)).await;
             Err(failed_adoption(error, rollback, &unit))
         }
-        result => result,
+        result => match change {
+            Some(change) => Box::pin(change.finish(host, result, timeout)).await,
+            None => result,
+        },
     };
-    disruption.end(&host, result).await
+    disruption.end(host, result).await
 }
 
 /// Adds the outcome of the rollback to the error of an adoption.
@@ -166,11 +293,11 @@ fn failed_adoption(error: Error, rollback: Result<()>, unit: &str) -> Error {
 }
 
 /// Returns the k3s upgrade that must precede the setup of this host, if any.
-async fn pending_upgrade(job: &SetupJob) -> Result<Option<StateChange>> {
-    let (Some(target), Some(membership)) = (&job.upgrade_to, Membership::load()?) else {
+async fn pending_upgrade(k3s: &K3sHost, job: &SetupJob) -> Result<Option<StateChange>> {
+    let (Some(target), Some(membership)) = (&job.upgrade_to, Membership::load(k3s)?) else {
         return Ok(None);
     };
-    let installed = k3s::version_to_upgrade(membership.role, target).await;
+    let installed = k3s::version_to_upgrade(k3s, membership.role, target).await?;
     Ok(installed.map(|installed| {
         StateChange::new(if installed == *target {
             format!("finish the interrupted upgrade to k3s {target}")
@@ -191,7 +318,7 @@ async fn apply(
     servers: Option<&[IpAddr]>,
     timeout: Duration,
     context: &mut JobContext,
-) -> Result<()> {
+) -> Result<RunSummary> {
     let mut run = StepRun::new(host, RunMode::Apply, parts.total());
     run.run_part(&parts.prepare).await?;
     let prepared = run.summary();
@@ -208,6 +335,9 @@ async fn apply(
     }
     let mut run = StepRun::resume_after(prepared, host, RunMode::Apply, parts.total());
     run.run_part(&parts.start).await?;
+    // The remaining steps do not affect whether k3s works.
+    host.checkpoint.stop_recording();
+
     run.run_part(&parts.vote).await?;
     if setup.membership.role == Role::Server {
         context.send(FromNode::Voted);
@@ -216,13 +346,14 @@ async fn apply(
     run.run_part(&parts.cluster_api).await?;
     if setup.membership.runs_api() {
         context.send(match servers {
-            Some(servers) => {
-                FromNode::Joined(issue_tokens_for_all_roles(&setup.membership, servers).await?)
-            }
+            Some(servers) => FromNode::Joined(
+                issue_tokens_for_all_roles(&setup.planned, &setup.membership, servers).await?,
+            ),
             None => FromNode::ApiReady,
         });
     }
-    run.run_part(&parts.node).await
+    run.run_part(&parts.node).await?;
+    Ok(run.summary())
 }
 
 /// Returns the next message from the workstation, or `None` if the session is closed. Serves
@@ -231,11 +362,12 @@ async fn next_message(context: &mut JobContext) -> Option<ToNode> {
     loop {
         match context.incoming.recv().await? {
             ToNode::GetJoinTokens { servers } => {
-                let membership = Membership::load().and_then(|m| {
+                let k3s = &context.k3s;
+                let membership = Membership::load(k3s).and_then(|m| {
                     m.ok_or_else(|| Error::failed("smartup has not set up this host"))
                 });
                 let join_tokens = match membership {
-                    Ok(membership) => issue_tokens_for_all_roles(&membership, &servers).await,
+                    Ok(membership) => issue_tokens_for_all_roles(k3s, &membership, &servers).await,
                     Err(e) => Err(e),
                 };
                 context.send(match join_tokens {
@@ -265,7 +397,7 @@ pub(super) async fn receive_file(
     context: &JobContext,
 ) -> Result<()> {
     const TRANSFER_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
-    if path.exists() {
+    if host.fs.exists(path)? {
         return Ok(());
     }
     context.send(FromNode::NeedsFile {
@@ -273,7 +405,7 @@ pub(super) async fn receive_file(
     });
     host.deadline = Instant::now() + TRANSFER_TIMEOUT;
     host.wait_for("files", description, async || {
-        Ok(if path.exists() {
+        Ok(if host.fs.exists(path)? {
             ProbeResult::Done(())
         } else {
             ProbeResult::still_missing(format!("receiving {description}"))
@@ -283,11 +415,15 @@ pub(super) async fn receive_file(
 }
 
 pub(super) async fn receive_images(
+    k3s: &K3sHost,
     host: &mut Host,
     archives: &[ImageArchive],
     context: &JobContext,
 ) -> Result<()> {
-    for archive in archives.iter().filter(|archive| !archive.path().exists()) {
+    for archive in archives {
+        if k3s.fs.exists(archive.path(k3s))? {
+            continue;
+        }
         receive_file(
             host,
             "an image archive",
@@ -301,27 +437,33 @@ pub(super) async fn receive_images(
 }
 
 /// Returns the state of this host before any change.
-async fn host_state(host: &Host, options: &HostOptions) -> Result<HostState> {
-    let saved = Membership::load()?;
-    let mut member = member_of(host, saved.as_ref(), &options.api)?;
+async fn host_state(k3s: &K3sHost, host: &Host, options: &HostOptions) -> Result<HostState> {
+    let saved = Membership::load(k3s)?;
+    let mut member = member_of(k3s, host, saved.as_ref(), &options.api)?;
     if let Some(member) = &mut member
         && member.role == Role::Server
         && !options.witness
-        && Installation::is_adopted()
+        && k3s.is_adopted()
     {
-        let port = api_port(&k3s::effective_settings(Role::Server)?)?;
-        let serves = k3s::serves_address(port, &options.api.host()).await;
+        let port = api_port(&k3s::effective_settings(k3s, Role::Server)?)?;
+        let serves = k3s::serves_address(k3s, port, &options.api.host()).await;
         // If k3s is down, a server that is already adopted loads the address from its drop-in.
         member.lacks_vip_san = serves.map_or(saved.is_none(), |serves| !serves);
     }
     // `HostSetup::resolve` reports the errors of both calls later.
-    let node_ip = node_address(&host.facts, options, saved.as_ref(), !is_adopting(options));
+    let node_ip = node_address(
+        k3s,
+        &host.facts,
+        options,
+        saved.as_ref(),
+        !is_adopting(k3s, options)?,
+    );
     let placed = host
         .facts
-        .place_node(options, node_ip.unwrap_or(options.node_ip));
+        .place_node(k3s.syntax, options, node_ip.unwrap_or(options.node_ip));
     let vip = options.api.vip();
     Ok(HostState {
-        name: k3s::node_name(&host.facts).ok(),
+        name: k3s.node_name().ok(),
         member,
         address: placed.ok().map(|(_, own)| own.addr()),
         holds_vip: vip.is_some_and(|vip| host.facts.has_address(vip.addr())),
@@ -331,20 +473,21 @@ async fn host_state(host: &Host, options: &HostOptions) -> Result<HostState> {
 /// Returns the cluster membership of this host, even if smartup did not install k3s. The caller
 /// must set `lacks_vip_san`.
 pub(super) fn member_of(
+    k3s: &K3sHost,
     host: &Host,
     saved: Option<&Membership>,
     api: &ApiAddress,
 ) -> Result<Option<ClusterMember>> {
-    let Some(role) = saved.map(|m| m.role).or_else(joined_role) else {
+    let Some(role) = saved.map_or_else(|| joined_role(k3s), |m| Ok(Some(m.role)))? else {
         return Ok(None);
     };
-    let settings = k3s::effective_settings(role)?;
+    let settings = k3s::effective_settings(k3s, role)?;
     // A manually installed server without a URL to join created the cluster.
     let created_cluster = role == Role::Server && settings.value("server").is_none();
     Ok(Some(ClusterMember {
         role,
         first: saved.map_or(created_cluster, |m| m.first),
-        ca: ca_hash(role)?,
+        ca: ca_hash(k3s, role)?,
         lacks_vip_san: false,
         vrrp: match role {
             Role::Server => setup::existing_vrrp_settings(host, saved, api)?
@@ -357,19 +500,26 @@ pub(super) fn member_of(
         } else {
             None
         },
-        encrypts_secrets: role == Role::Server && encryption::is_complete(),
+        encrypts_secrets: role == Role::Server && encryption::is_complete(k3s)?,
     }))
 }
 
 /// Returns the role in which k3s has run on a host that smartup did not set up.
-fn joined_role() -> Option<Role> {
-    if let Some(adopted) = Installation::current().filter(|k3s| k3s.origin == Origin::Adopted) {
-        return setup::has_joined(adopted.role).then_some(adopted.role);
+fn joined_role(k3s: &K3sHost) -> Result<Option<Role>> {
+    if let Some(adopted) = k3s
+        .installation()
+        .filter(|own| own.origin == Origin::Adopted)
+    {
+        return Ok(setup::has_joined(k3s, adopted.role)?.then_some(adopted.role));
     }
+
     // A planned installation also exists on a new host, so only the environment file is evidence.
-    [Role::Server, Role::Agent]
-        .into_iter()
-        .find(|role| k3s::paths::env(*role).exists() && setup::has_joined(*role))
+    for role in [Role::Server, Role::Agent] {
+        if k3s.fs.exists(k3s::paths::env(role))? && setup::has_joined(k3s, role)? {
+            return Ok(Some(role));
+        }
+    }
+    Ok(None)
 }
 
 pub(super) fn image_archives(images: Vec<protocol::ImageArchiveWire>) -> Vec<ImageArchive> {
@@ -463,7 +613,8 @@ mod tests {
             upgrade_to: None,
         };
         let stop = tokio_util::sync::CancellationToken::new();
-        let mut context = JobContext::local(engine::EventReporter::default(), stop);
+        let mut context =
+            JobContext::local(K3sHost::at("/"), engine::EventReporter::default(), stop);
         let error = Box::pin(job.run(&mut context)).await.unwrap_err();
         assert_eq!(error.kind, engine::ErrorKind::Refused);
         assert!(error.message.contains("0123456789ab"), "{error}");

@@ -9,7 +9,7 @@ use fleet::protocol::WireSecret;
 use k3s::SnapshotName;
 use serde::{Deserialize, Serialize};
 
-use super::{DEFAULT_TIMEOUT, Job, JobContext};
+use super::{DEFAULT_TIMEOUT, Job, JobContext, Preview};
 use crate::snapshot::{self, BackupReport, ListedSnapshot, RestoreResult, RestoreState};
 
 /// The etcd snapshots on a server, with the ID of the server's cluster.
@@ -34,8 +34,14 @@ pub struct SaveSnapshot {
 impl Job for SaveSnapshot {
     type Output = ListedSnapshot;
 
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        snapshot::save_snapshot(&self.name, &self.recipients).await
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        snapshot::save_snapshot(&context.k3s, &self.name, &self.recipients).await
+    }
+}
+
+impl Preview for SaveSnapshot {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        snapshot::preview_save(&context.k3s, &self.name)
     }
 }
 
@@ -51,8 +57,17 @@ pub struct BackUp {
 impl Job for BackUp {
     type Output = Option<BackupReport>;
 
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        snapshot::back_up(self.if_due).await
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        // A backup has no steps, and an unresponsive backup target must not delay an interruption.
+        let backup = Box::pin(snapshot::back_up(&context.k3s, self.if_due));
+        let result = context.stop.run_until_cancelled(backup).await;
+        result.ok_or_else(|| engine::Error::failed("the backup was interrupted"))?
+    }
+}
+
+impl Preview for BackUp {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        snapshot::preview_backup(&context.k3s, self.if_due).await
     }
 }
 
@@ -63,10 +78,14 @@ pub struct ListSnapshots;
 impl Job for ListSnapshots {
     type Output = ServerSnapshots;
 
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         Ok(ServerSnapshots {
-            cluster: snapshot::cluster_id(&snapshot::server_membership()?).ok(),
-            snapshots: snapshot::list_snapshots()?,
+            cluster: snapshot::cluster_id(
+                &context.k3s,
+                &snapshot::server_membership(&context.k3s)?,
+            )
+            .ok(),
+            snapshots: snapshot::list_snapshots(&context.k3s)?,
         })
     }
 }
@@ -88,6 +107,7 @@ impl Job for ExamineRestore {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let token = snapshot::parse_token(self.token)?;
         snapshot::examine_restore(
+            &context.k3s,
             &context.open_host(DEFAULT_TIMEOUT).await?,
             &self.snapshot,
             token.as_ref(),
@@ -104,7 +124,16 @@ impl Job for StopForRestore {
     type Output = Vec<String>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        snapshot::stop_for_restore(&context.open_host(DEFAULT_TIMEOUT).await?).await
+        snapshot::stop_for_restore(&context.k3s, &context.open_host(DEFAULT_TIMEOUT).await?).await
+    }
+}
+
+impl Preview for StopForRestore {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        snapshot::server_membership(&context.k3s)?;
+        Ok(vec![
+            "stop k3s until this server rejoins the restored cluster".into(),
+        ])
     }
 }
 
@@ -116,8 +145,6 @@ pub struct RestoreSnapshot {
     /// The server token for restoring the snapshot. `None` selects the token that is stored with
     /// the snapshot, or otherwise the host's token.
     pub token: Option<WireSecret>,
-    /// If true, the job also removes the restore marker, so [`FinishRestore`] is not needed.
-    pub finish: bool,
     /// The addresses of the servers that rejoin. These servers need an admission if the snapshot
     /// lacks their Nodes.
     pub servers: Vec<IpAddr>,
@@ -131,7 +158,7 @@ impl Job for RestoreSnapshot {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;
         let token = snapshot::parse_token(self.token)?;
-        snapshot::restore_snapshot(&host, &self.snapshot, token, &self.servers, self.finish).await
+        snapshot::restore_snapshot(&context.k3s, &host, &self.snapshot, token, &self.servers).await
     }
 }
 
@@ -156,7 +183,15 @@ impl Job for RejoinCluster {
             .join_token
             .map(|text| JoinCredentials::parse(&text.0))
             .transpose()?;
-        snapshot::rejoin_cluster(&host, credentials, self.finish).await
+        snapshot::rejoin_cluster(&context.k3s, &host, credentials, self.finish).await
+    }
+}
+
+impl Preview for RejoinCluster {
+    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
+        let host = context.open_host(self.timeout).await?;
+        let token = self.join_token.map(|text| JoinCredentials::parse(&text.0));
+        snapshot::preview_rejoin(&context.k3s, &host, token.transpose()?).await
     }
 }
 
@@ -173,6 +208,7 @@ impl Job for FinishRestore {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         snapshot::finish_restore(
+            &context.k3s,
             &context.open_host(DEFAULT_TIMEOUT).await?,
             &self.stale_nodes,
         )

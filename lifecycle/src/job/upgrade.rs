@@ -70,7 +70,7 @@ impl Job for UpgradeK3s {
             drain: self.drain,
             within_update: false,
         };
-        let upgrade = HostUpgrade::of_this_host(&host, request).await?;
+        let upgrade = HostUpgrade::of_this_host(&context.k3s, &host, request).await?;
         let (role, drains) = (upgrade.membership.role, upgrade.drains);
         if let Some(listed) = self.role.filter(|listed| *listed != role) {
             let description =
@@ -78,16 +78,21 @@ impl Job for UpgradeK3s {
             return Err(Error::refused(description).hint("correct the role in cluster.yaml"));
         }
         let summary = if self.phase == UpgradePhase::Apply {
-            if self.role.is_some() && upgrade.replaces_binary(&host).await? {
+            if upgrade.replaces_binary(&host).await? {
                 if let K3sSource::Sent { path, sha256, .. } = &self.source {
                     receive_file(&mut host, "the new k3s binary", path, sha256, context).await?;
                 }
                 // The new version can need the new images as soon as it starts.
                 let archives = image_archives(self.images);
-                receive_images(&mut host, &archives, context).await?;
+                receive_images(&context.k3s, &mut host, &archives, context).await?;
                 let mut images = StepPlan::default();
-                let unit = k3s::paths::unit(role);
-                images.push(ImagesStep { archives, unit });
+                images.push(ImagesStep {
+                    k3s: context.k3s.clone(),
+                    archives,
+                    unit: k3s::paths::unit(&context.k3s, role),
+                    // A rollback needs the archives of the previous version.
+                    prune: false,
+                });
                 run_plans(&host, &[&images]).await?;
             }
             upgrade.run(&mut host, self.timeout).await?
@@ -95,7 +100,7 @@ impl Job for UpgradeK3s {
             upgrade.survey_changes(&host).await?
         };
         Ok(UpgradeResult {
-            node: k3s::node_name(&host.facts)?,
+            node: context.k3s.node_name()?,
             summary,
             drains,
         })

@@ -1,6 +1,6 @@
 //! Applies, reads and deletes the objects of a manifest through the Kubernetes API.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::json::{lenient, lenient_list, status_of};
 use engine::{Error, Host, ProbeResult, Result, RetryPolicy};
@@ -13,6 +13,7 @@ use kube::error::DiscoveryError;
 use kube::{Client, ResourceExt as _};
 use serde::Deserialize;
 use serde_json::Value;
+use tokio::time::Instant;
 use updates::names;
 
 use super::manifest::ManifestObject;

@@ -1,11 +1,11 @@
 //! Uninstalls the operator and all objects that were installed with the operator.
 
 use crate::operator_install::choose_manifest;
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::json::{lenient, lenient_list, spec_of};
 use engine::{Error, Host, ProbeResult, Result, RunMode};
+use k3s::K3sHost;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
@@ -14,6 +14,7 @@ use kube::core::GroupVersionKind;
 use operator::ManifestOptions;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+use tokio::time::Instant;
 use updates::names;
 
 use super::api::ApiObjects;
@@ -48,11 +49,12 @@ const UPDATE_FINISH_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Refuses if another operation is in progress. Fails if an update does not finish within an hour,
 /// or if an object cannot be deleted. The error lists the finalizers that block the deletion.
 pub async fn disable_updates(
+    k3s: &K3sHost,
     host: &mut Host,
     custom_manifest: Option<&str>,
     no_wait: bool,
 ) -> Result<DisableResult> {
-    let client = disruption::admin_client(None).await?;
+    let client = disruption::admin_client(k3s, None).await?;
     if !no_wait {
         host.deadline = Instant::now() + UPDATE_FINISH_TIMEOUT;
         suspend_and_await_updates(&ApiObjects {
@@ -68,7 +70,8 @@ pub async fn disable_updates(
         client: client.clone(),
     };
     let manifest = installed_manifest(&objects, custom_manifest).await?;
-    let lease = disruption::acquire_cluster_lease(host, &client, "disabling smart updates").await?;
+    let lease =
+        disruption::acquire_cluster_lease(k3s, host, &client, "disabling smart updates").await?;
     let result = async {
         let mut result = DisableResult::default();
         // Custom resources are deleted first, because the controller must still be running to
@@ -115,10 +118,11 @@ pub async fn disable_updates(
 
 /// Returns the changes that [`disable_updates`] would make.
 pub(crate) async fn preview_disable(
+    k3s: &K3sHost,
     host: &Host,
     custom_manifest: Option<&str>,
 ) -> Result<Vec<String>> {
-    let client = disruption::admin_client(None).await?;
+    let client = disruption::admin_client(k3s, None).await?;
     let objects = ApiObjects { host, client };
     let manifest = installed_manifest(&objects, custom_manifest).await?;
     let old_jobs = objects.other_jobs(names::NAMESPACE, None).await?;
@@ -168,7 +172,7 @@ async fn installed_manifest(
         plans: current_namespace(objects).await?,
         ..ManifestOptions::default()
     };
-    choose_manifest(custom_manifest, &options, placeholder_image)
+    choose_manifest(objects.host, custom_manifest, &options, placeholder_image)
 }
 
 /// Returns a placeholder for the operator's image. The image does not affect which objects are
@@ -323,24 +327,15 @@ async fn updates_in_progress(
     Ok(busy)
 }
 
-/// The transaction in the spec of a `NodeUpdate`.
-#[derive(Default, Deserialize)]
-struct UpdateSpec {
-    transaction: Option<UpdateTransaction>,
-}
-
-/// The phase of an update. The phase is a string, because another version of the operator can have
-/// other phases.
-#[derive(Deserialize)]
-struct UpdateTransaction {
-    phase: String,
-}
-
 /// Returns the phase of a `NodeUpdate`, or `None` if no update is in progress or the phase is
-/// `Broken`.
+/// `Broken`. Another version of the operator can have other phases, so an unknown phase counts as
+/// an update in progress.
 fn active_phase(update: &Value) -> Option<String> {
-    let phase = spec_of::<UpdateSpec>(update).transaction?.phase;
-    (phase != "Broken").then_some(phase)
+    let transaction = update
+        .pointer("/spec/transaction")
+        .filter(|t| !t.is_null())?;
+    let phase = transaction["phase"].as_str().unwrap_or("unknown phase");
+    (phase != "Broken").then(|| phase.to_owned())
 }
 
 /// Removes the labels that smartup has set from all nodes, and removes the operator's cordons and
@@ -419,7 +414,7 @@ pub async fn release_host(host: &Host) -> Result<Vec<String>> {
     if !host.facts.root {
         return Err(Error::failed("smartup must run as root").hint("run the command with sudo"));
     }
-    let released = operator::auto_updates::release_services(Path::new("/")).await?;
+    let released = operator::auto_updates::release_services(host.fs.root()).await?;
     Ok(released
         .iter()
         .map(|service| format!("override that disabled {service}"))
@@ -443,5 +438,6 @@ mod tests {
             "a broken update never finishes on its own"
         );
         assert_eq!(active_phase(&json!({ "spec": {} })), None);
+        assert!(active_phase(&json!({ "spec": { "transaction": {} } })).is_some());
     }
 }

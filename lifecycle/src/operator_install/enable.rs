@@ -1,14 +1,15 @@
 //! Installs the operator in a cluster, and waits until the operator is ready.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
 
 use engine::{Context as _, Error, Host, ProbeResult, Result};
+use k3s::K3sHost;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::{Api, DeleteParams, DynamicObject, ListParams, LogParams};
 use kube::{Client, ResourceExt as _};
 use serde_json::json;
+use tokio::time::Instant;
 use updates::names;
 
 use super::api::{ApiObjects, Applied};
@@ -33,13 +34,14 @@ const LOG_TAIL_LINES: i64 = 10;
 /// Refuses if the cluster is unhealthy, or if another operation is in progress. Fails as soon as
 /// the operator cannot start.
 pub async fn enable_updates(
+    k3s: &K3sHost,
     host: &Host,
     request: &EnableRequest,
     resumed: bool,
     awaits_cni: bool,
 ) -> Result<EnableResult> {
-    let client = disruption::admin_client(None).await?;
-    check_cluster_health(host, &client, resumed, awaits_cni).await?;
+    let client = disruption::admin_client(k3s, None).await?;
+    check_cluster_health(k3s, host, &client, resumed, awaits_cni).await?;
     let objects = ApiObjects {
         host,
         client: client.clone(),
@@ -47,7 +49,8 @@ pub async fn enable_updates(
     let installation = Installation::prepare(&objects, request).await?;
     let (manifest, options) = (&installation.manifest, &installation.options);
     let job = manifest.job()?.clone();
-    let lease = disruption::acquire_cluster_lease(host, &client, "enabling smart updates").await?;
+    let lease =
+        disruption::acquire_cluster_lease(k3s, host, &client, "enabling smart updates").await?;
     let result = async {
         let mut enabled = EnableResult {
             job: job.name.clone(),
@@ -96,6 +99,7 @@ pub async fn enable_updates(
 /// Refuses if the cluster is unhealthy. If `wait` is true, waits for the cluster to become healthy
 /// instead.
 async fn check_cluster_health(
+    k3s: &K3sHost,
     host: &Host,
     client: &Client,
     wait: bool,
@@ -104,7 +108,7 @@ async fn check_cluster_health(
     if wait {
         return host
             .wait_for("cluster", "the cluster to become healthy", async || {
-                Ok(match find_cluster_problems(client, awaits_cni).await {
+                Ok(match find_cluster_problems(k3s, client, awaits_cni).await {
                     Ok(found) if found.is_empty() => ProbeResult::Done(()),
                     Ok(found) => ProbeResult::Missing(found.join("; ")),
                     Err(e) => ProbeResult::Missing(e.chain()),
@@ -112,7 +116,7 @@ async fn check_cluster_health(
             })
             .await;
     }
-    let found = find_cluster_problems(client, awaits_cni).await?;
+    let found = find_cluster_problems(k3s, client, awaits_cni).await?;
     if found.is_empty() {
         return Ok(());
     }
@@ -127,13 +131,16 @@ async fn check_cluster_health(
 }
 
 /// Returns a description of each node that is not Ready and of each unhealthy etcd member.
-async fn find_cluster_problems(client: &Client, awaits_cni: bool) -> Result<Vec<String>> {
+async fn find_cluster_problems(
+    k3s: &K3sHost,
+    client: &Client,
+    awaits_cni: bool,
+) -> Result<Vec<String>> {
     let mut nodes = k3s::list_nodes(client).await?;
     nodes.retain(|node| !(awaits_cni && node.awaits_cni()));
     // A cluster that smartup did not create may use another datastore than embedded etcd.
-    let uses_sqlite = k3s::Installation::of_role(cluster::Role::Server).uses_sqlite();
-    let members = if k3s::paths::etcd().exists() && !uses_sqlite {
-        k3s::etcd_members().await?
+    let members = if k3s.fs.exists(k3s::paths::etcd(k3s))? && !k3s.uses_sqlite()? {
+        k3s::etcd_members(k3s).await?
     } else {
         Vec::new()
     };

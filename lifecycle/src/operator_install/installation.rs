@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use cluster::json::{lenient, spec_of};
-use engine::{Error, Host, Result, StateChange};
+use engine::{Error, Host, Machine, Result, StateChange};
+use k3s::K3sHost;
 use kube::api::{Api, DynamicObject};
 use operator::ManifestOptions;
 use serde::{Deserialize, Serialize};
@@ -12,6 +13,7 @@ use updates::{MaintenanceWindow, PlanNamespace, names};
 
 use super::api::{ApiObjects, DryRun};
 use super::manifest::{ManifestObject, OperatorManifest, is_marked_custom};
+use super::ownership::is_applied_by_smartup;
 use super::plans::{PlansRequest, current_namespace};
 use super::{choose_manifest, has_admission_policies, read_custom_manifest};
 use crate::disruption;
@@ -41,7 +43,8 @@ pub struct EnablePreview {
     pub changes: Vec<StateChange>,
     /// The spec of the `UpdateManager` after the installation.
     pub spec: Value,
-    /// True if the current operator was installed from a manifest that the user passed.
+    /// True if the current operator was installed from a manifest that the user passed, or by
+    /// another tool, such as Helm or kubectl.
     pub has_custom_operator: bool,
 }
 
@@ -84,9 +87,10 @@ impl Installation {
     /// Fails with an invalid-input error if nothing specifies when updates can start.
     pub async fn prepare(objects: &ApiObjects<'_>, request: &EnableRequest) -> Result<Self> {
         let custom_manager = request.update_manager.as_deref();
-        let manager = read_custom_manifest(custom_manager, names::UPDATE_MANAGER_MANIFEST)?
-            .map(|text| OperatorManifest::parse(&text))
-            .transpose()?;
+        let manager =
+            read_custom_manifest(objects.host, custom_manager, names::UPDATE_MANAGER_MANIFEST)?
+                .map(|text| OperatorManifest::parse(&text))
+                .transpose()?;
         let desired = manager.as_ref().map(OperatorManifest::update_manager);
         let desired = desired.transpose()?.map(|manager| &manager.value.data);
         let current = current_manager(objects).await?;
@@ -101,7 +105,8 @@ impl Installation {
         };
         let custom_manifest = request.manifest.as_deref();
         if plans.is_some()
-            && read_custom_manifest(custom_manifest, names::OPERATOR_MANIFEST)?.is_some()
+            && read_custom_manifest(objects.host, custom_manifest, names::OPERATOR_MANIFEST)?
+                .is_some()
         {
             return Err(Error::refused(
                 "upgrade Plans (the system-upgrade-controller API) are not supported with a \
@@ -114,7 +119,7 @@ impl Installation {
             plans,
             ..controller_permissions(&current.iter().chain(desired).collect::<Vec<_>>())
         };
-        let manifest = operator_manifest(request, &options)?;
+        let manifest = operator_manifest(objects.host, request, &options)?;
         manifest.job()?;
         Ok(Self {
             manifest,
@@ -144,7 +149,7 @@ impl Installation {
             job_hooks: needed.job_hooks,
             ..granted.clone()
         };
-        operator_manifest(request, &options).map(Some)
+        operator_manifest(objects.host, request, &options).map(Some)
     }
 
     /// Returns the spec that the `UpdateManager` would have. `crds_change` is true if the installed
@@ -186,8 +191,12 @@ const WINDOWS: &str = "maintenanceWindows";
 ///
 /// # Errors
 /// Fails if the request is invalid, or if the API rejects an object.
-pub async fn preview_updates(host: &Host, request: &EnableRequest) -> Result<EnablePreview> {
-    let client = disruption::admin_client(None).await?;
+pub async fn preview_updates(
+    k3s: &K3sHost,
+    host: &Host,
+    request: &EnableRequest,
+) -> Result<EnablePreview> {
+    let client = disruption::admin_client(k3s, None).await?;
     let objects = ApiObjects { host, client };
     let installation = Installation::prepare(&objects, request).await?;
     let (mut changes, mut crds_change) = (Vec::new(), false);
@@ -237,7 +246,8 @@ pub async fn preview_updates(host: &Host, request: &EnableRequest) -> Result<Ena
     })
 }
 
-/// Returns true if `manifest` would overwrite an object that came from a custom manifest.
+/// Returns true if `manifest` would overwrite an object that came from a custom manifest or from
+/// another tool.
 async fn has_custom_operator(
     objects: &ApiObjects<'_>,
     manifest: &OperatorManifest,
@@ -250,7 +260,12 @@ async fn has_custom_operator(
         let found = objects
             .retry_request(&format!("reading {object}"), read)
             .await?;
-        if found.as_ref().is_some_and(is_marked_custom) {
+
+        // Namespaces and CRDs can exist without an operator, for example after `helm uninstall`.
+        let is_foreign = |found: &DynamicObject| {
+            object.gvk.group == "apps" && !is_applied_by_smartup(&found.metadata)
+        };
+        if found.is_some_and(|found| is_marked_custom(&found) || is_foreign(&found)) {
             return Ok(true);
         }
     }
@@ -324,11 +339,12 @@ fn require_schedule(request: &EnableRequest, manager: Option<&Value>) -> Result<
 }
 
 fn operator_manifest(
+    machine: &Machine,
     request: &EnableRequest,
     options: &ManifestOptions,
 ) -> Result<OperatorManifest> {
-    let mut manifest = choose_manifest(request.manifest.as_deref(), options, || {
-        operator_image().map(|own| own.reference().clone())
+    let mut manifest = choose_manifest(machine, request.manifest.as_deref(), options, || {
+        operator_image(machine).map(|own| own.reference().clone())
     })?;
     if request.manifest.is_some() {
         manifest.mark_custom();

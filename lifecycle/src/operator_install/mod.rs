@@ -19,9 +19,7 @@ pub use installation::{EnablePreview, EnableRequest, preview_updates};
 pub use manifest::OperatorManifest;
 pub use plans::PlansRequest;
 
-use std::path::Path;
-
-use engine::{Context as _, Result, read_optional};
+use engine::{Context as _, Machine, Result};
 use kube::core::GroupVersionKind;
 use operator::ManifestOptions;
 use updates::names;
@@ -32,11 +30,15 @@ const PACKAGED_HEADER: &[u8] = b"# Packaged with smartup";
 
 /// Returns the text that the user passed in `custom`, or else the vendor's manifest at
 /// `vendor_path` on this host. Returns `None` if the built-in manifest applies.
-fn read_custom_manifest(custom: Option<&str>, vendor_path: &str) -> Result<Option<String>> {
+fn read_custom_manifest(
+    machine: &Machine,
+    custom: Option<&str>,
+    vendor_path: &str,
+) -> Result<Option<String>> {
     if let Some(text) = custom {
         return Ok(Some(text.to_owned()));
     }
-    let file = read_optional(Path::new(vendor_path))?;
+    let file = machine.fs.read_optional(vendor_path)?;
     let file = file.filter(|file| !file.content.starts_with(PACKAGED_HEADER));
     file.map(|f| String::from_utf8(f.content).context(format!("{vendor_path} is not valid UTF-8")))
         .transpose()
@@ -45,11 +47,12 @@ fn read_custom_manifest(custom: Option<&str>, vendor_path: &str) -> Result<Optio
 /// Returns the effective operator manifest. The order of precedence is the user's manifest, the
 /// vendor's manifest, and the built-in manifest with the given options and image.
 fn choose_manifest(
+    machine: &Machine,
     custom: Option<&str>,
     options: &ManifestOptions,
     image: impl FnOnce() -> Result<operator::image::ImageReference>,
 ) -> Result<OperatorManifest> {
-    match read_custom_manifest(custom, names::OPERATOR_MANIFEST)? {
+    match read_custom_manifest(machine, custom, names::OPERATOR_MANIFEST)? {
         Some(text) => OperatorManifest::parse(&text),
         None => OperatorManifest::parse(&operator::render_manifest(&image()?, options)?),
     }
@@ -81,7 +84,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         let read = |text: &str| {
             std::fs::write(file.path(), text).unwrap();
-            read_custom_manifest(None, file.path().to_str().unwrap()).unwrap()
+            read_custom_manifest(&Machine::local(), None, file.path().to_str().unwrap()).unwrap()
         };
         let packaged = include_str!("../../../deploy/package/update-manager.yaml");
         assert_eq!(read(packaged), None);

@@ -1,6 +1,7 @@
-//! Decides whether a namespace of the operator can be deleted. This module does no I/O.
+//! Decides which of the operator's objects belong to smartup. This module does no I/O.
 
 use kube::api::ObjectMeta;
+use updates::names;
 
 /// The findings that prevent the deletion of a namespace.
 #[derive(Debug, Default)]
@@ -53,6 +54,12 @@ pub fn is_foreign(kind: &str, meta: &ObjectMeta) -> bool {
     }
 }
 
+/// Returns true if smartup is a field manager of the object.
+pub fn is_applied_by_smartup(meta: &ObjectMeta) -> bool {
+    let mut managers = meta.managed_fields.iter().flatten();
+    managers.any(|entry| entry.manager.as_deref() == Some(names::FIELD_MANAGER))
+}
+
 /// Returns true if a Secret contains the token of a service account.
 fn is_service_account_token(meta: &ObjectMeta) -> bool {
     meta.annotations
@@ -65,6 +72,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn an_object_of_helm_or_kubectl_does_not_belong_to_smartup() {
+        for (manager, expected) in [
+            ("helm", false),
+            ("kubectl", false),
+            (names::FIELD_MANAGER, true),
+        ] {
+            let meta = serde_json::json!({ "managedFields": [{ "manager": "k3s" }, { "manager": manager }] });
+            assert_eq!(
+                is_applied_by_smartup(&serde_json::from_value(meta).unwrap()),
+                expected
+            );
+        }
+    }
 
     #[test]
     fn a_namespace_is_kept_for_foreign_objects_and_unavailable_apis() {

@@ -12,6 +12,7 @@ use super::api::ApiObjects;
 use super::choose_manifest;
 use super::enable_result::EnableResult;
 use super::manifest::OperatorManifest;
+use super::ownership::is_applied_by_smartup;
 use crate::operator_image::operator_image;
 
 /// The name of the controller's Role in the namespace of the upgrade Plans.
@@ -81,12 +82,7 @@ async fn is_foreign_crd(objects: &ApiObjects<'_>, name: &str) -> Result<bool> {
             crds.get_metadata_opt(name).await
         })
         .await?;
-    Ok(found.is_some_and(|crd| {
-        let managers = crd.metadata.managed_fields.unwrap_or_default();
-        !managers
-            .iter()
-            .any(|field| field.manager.as_deref() == Some(names::FIELD_MANAGER))
-    }))
+    Ok(found.is_some_and(|crd| !is_applied_by_smartup(&crd.metadata)))
 }
 
 /// Revokes the operator's permissions for the upgrade Plans in a namespace. Objects that users
@@ -97,14 +93,14 @@ pub(super) async fn revoke_plans(
     options: &ManifestOptions,
     enabled: &mut EnableResult,
 ) -> Result<()> {
-    let image = || operator_image().map(|own| own.reference().clone());
+    let image = || operator_image(objects.host).map(|own| own.reference().clone());
     let previous = ManifestOptions {
         plans: Some(namespace),
         ..options.clone()
     };
     let (previous, current) = (
-        choose_manifest(None, &previous, image)?,
-        choose_manifest(None, options, image)?,
+        choose_manifest(objects.host, None, &previous, image)?,
+        choose_manifest(objects.host, None, options, image)?,
     );
     for object in previous.in_deletion_order() {
         let is_still_needed = current.in_deletion_order().any(|other| {

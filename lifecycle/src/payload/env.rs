@@ -38,7 +38,7 @@ pub(super) fn plan(
 ) -> Result<StepPlan> {
     // This run replaces both excluded files, so their present content is irrelevant.
     let own = installation
-        .sources()?
+        .sources(host)?
         .without(Path::new(ENV_FILE))
         .without(&installation.drop_in(DropIn::Config))
         .evaluate()?;
@@ -63,7 +63,7 @@ pub(super) fn plan(
     let mut plan = StepPlan::default();
     if variables.is_empty() {
         for path in [drop_in.clone(), PathBuf::from(ENV_FILE)] {
-            if path.exists() {
+            if host.fs.exists(&path)? {
                 let read_by = unit.clone();
                 plan.push(RestoreFileStep { path, read_by });
             }
@@ -93,7 +93,10 @@ fn has_proxy<'a>(variable: impl Fn(&str) -> Option<&'a str>) -> bool {
 }
 
 fn warn_about_login_proxy(host: &Host) {
-    let text = std::fs::read_to_string(LOGIN_ENVIRONMENT).unwrap_or_default();
+    let text = host
+        .fs
+        .read_to_string(LOGIN_ENVIRONMENT)
+        .unwrap_or_default();
     // Unlike systemd, pam_env accepts the keyword `export`.
     let login = EnvFile::parse(&text.replace("export ", "")).variables();
     if has_proxy(|name| login.get(name).map(String::as_str)) {
@@ -224,11 +227,13 @@ impl Step for LoadDropInStep {
     async fn check(&self, host: &Host) -> Result<StepState> {
         let state = host.systemd.unit_state(&self.unit).await?;
         let is_loaded = state.drop_ins.contains(&self.drop_in);
-        Ok(if state.exists() && is_loaded != self.drop_in.exists() {
-            StepState::drifted(format!("reload the unit files of {}", self.unit))
-        } else {
-            StepState::InSync
-        })
+        Ok(
+            if state.exists() && is_loaded != host.fs.exists(&self.drop_in)? {
+                StepState::drifted(format!("reload the unit files of {}", self.unit))
+            } else {
+                StepState::InSync
+            },
+        )
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {

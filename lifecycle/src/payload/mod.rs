@@ -1,12 +1,11 @@
-//! The steps that deliver `env`, `files` and `manifests` from cluster.yaml to this host.
+//! The steps that deliver `env` and `files` from cluster.yaml to this host.
 
 mod env;
 mod files;
-pub(crate) mod manifests;
 
 use cluster::HostPayload;
 use engine::{Host, Result, StepPlan};
-use k3s::Installation;
+use k3s::K3sHost;
 
 use crate::Membership;
 
@@ -14,23 +13,23 @@ use crate::Membership;
 /// A diff travels to the workstation in a single protocol message.
 const MAX_DIFF_INPUT: usize = 1 << 20;
 
-/// Returns the steps that write the `env`, `files` and `manifests` of cluster.yaml to this host,
+/// Returns the steps that write the `env` and `files` of cluster.yaml to this host,
 /// and that remove the items that cluster.yaml no longer lists.
 ///
 /// The steps must run after the unit file and the record of the k3s data exist, and before k3s
-/// starts. A changed variable or file marks the k3s unit for a restart. A changed manifest does not.
+/// starts. A changed variable or file marks the k3s unit for a restart.
 ///
 /// # Errors
-/// Returns `Invalid` for an unknown file owner, for a path that smartup manages in another way, and
-/// for a variable that a k3s setting overrides. Fails if a file is unreadable.
+/// Returns `Invalid` for an unknown file owner, for a symbolic link, for a path that smartup manages
+/// in another way, and for a variable that a k3s setting overrides. Fails if a file is unreadable.
 pub async fn payload_plan(
+    planned: &K3sHost,
     host: &Host,
     membership: &Membership,
     payload: &HostPayload,
 ) -> Result<StepPlan> {
-    let installation = Installation::of_role(membership.role);
+    let installation = planned.of_role(membership.role);
     let mut plan = env::plan(host, membership, &installation, &payload.env)?;
-    plan.append(files::plan(&installation, &payload.files).await?);
-    plan.append(manifests::plan(host, &payload.manifests)?);
+    plan.append(files::plan(host, &installation, &payload.files).await?);
     Ok(plan)
 }

@@ -1,22 +1,25 @@
 //! Removes a node from the cluster. Both the local commands and `smartup node` use this module.
 
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::Role;
-use engine::{Error, ErrorReason, Host, HostLock, ProbeResult, Result, RunEvent, UndoneChange};
+use engine::{Error, ErrorReason, Host, ProbeResult, Result, RunEvent, UndoneChange};
 use fleet::protocol::WireFailure;
-use k3s::{DrainOptions, DrainRules, EtcdClient, MemberState, NodeInfo, Quorum};
+use k3s::{ClusterLease, DrainOptions, DrainRules, EtcdClient, K3sHost, Quorum};
 use kube::Client;
+use safety::removal::Liveness;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::disruption::{
     acquire_cluster_lease, acquire_server_lease, admin_client, refuse_during_updates,
     withdraw_from_api,
 };
+use crate::lock::lock_host;
 use crate::membership::Membership;
 use crate::removal::reset::{ResetMode, preview_reset, record_removal, undo_changes};
+use crate::removal::target::{Inventory, Target};
 
 /// The timeout for the steps of a removal that follow the drain.
 pub const POST_DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
@@ -53,6 +56,18 @@ pub enum RemovalPart {
     /// Like [`Self::Node`], but refuses unless the node is dead. A reinstalled host can then join
     /// under the same name.
     Stale,
+    /// Like [`Self::Stale`], but keeps the Node. The kubelet of the reinstalled host takes over the
+    /// Node, so the labels, the taints and a cordon are never absent.
+    Rejoin,
+}
+
+/// The result of [`remove_node`].
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct NodeRemoval {
+    /// A description of each change. Empty if the node has already been removed.
+    pub changes: Vec<String>,
+    /// Another Node of the same host, which stays in the cluster. The host must not be reset.
+    pub successor: Option<String>,
 }
 
 /// The predicted result of removing a node from the cluster.
@@ -79,186 +94,113 @@ pub struct Departure {
 /// node by any name or address in `identifiers`.
 ///
 /// A full removal drains the node if the node is Ready, removes the etcd member of a server, and
-/// deletes the Node and the node password Secret. `part` selects the steps. Returns a description
-/// of each change, or an empty list if the node has already been removed.
+/// deletes the Node and the node password Secret. `part` selects the steps. A `dry_run` takes no
+/// Lease, and describes the changes instead of making them.
 ///
 /// # Errors
 /// Returns `Refused` if etcd would lose quorum, if another operation is in progress, or if pods
 /// cannot be evicted.
 pub async fn remove_node(
+    k3s: &K3sHost,
     host: &Host,
     identifiers: &[String],
     options: RemovalOptions,
     part: RemovalPart,
-) -> Result<Vec<String>> {
-    let client = admin_client(None).await?;
-    if part == RemovalPart::DeadMember && !is_dead_server(host, &client, identifiers).await? {
-        return Ok(Vec::new());
-    }
-    if part == RemovalPart::Stale {
-        wait_until_stale(host, &client, identifiers).await?;
-    }
-    let (node, member) = find_node(&client, identifiers).await?;
-    let Some(name) = name_to_remove(host, node.as_ref(), member.as_ref())? else {
-        return Ok(Vec::new());
+    dry_run: bool,
+) -> Result<NodeRemoval> {
+    let client = admin_client(k3s, None).await?;
+    let Some(target) = wait_for_target(k3s, host, &client, identifiers, part).await? else {
+        return Ok(NodeRemoval::default());
     };
-    let name = name.as_str();
-    let operation = format!("removing node {name}");
-    let lease = if member.is_some() {
-        acquire_server_lease(host, &client, &operation, name).await?
-    } else {
-        acquire_cluster_lease(host, &client, &operation).await?
+    let Some(name) = target.name() else {
+        return Ok(NodeRemoval::default());
     };
-    let removal = async {
-        check_quorum_without(name, member.as_ref()).await?;
-        let mut changes = Vec::new();
-        if let Some(node) =
-            node.filter(|_| ![RemovalPart::Node, RemovalPart::Stale].contains(&part))
-        {
-            refuse_local_volumes(&client, name, options.force).await?;
-            if part != RemovalPart::DeadMember {
-                changes.push(drain_if_ready(host, &client, &node, options).await?);
-            }
-        }
-        lease.ensure_held().await?;
-        if let Some(member) = &member {
-            EtcdClient::connect_local()?
-                .remove_member(member.id)
-                .await?;
-            changes.push(format!("removed etcd member {}", member.name));
-        }
-        if ![RemovalPart::Detach, RemovalPart::DeadMember].contains(&part)
-            && k3s::delete_node_with_password(host, &client, name).await?
-        {
-            changes.push(format!("deleted node {name} and its node password Secret"));
-        }
-        Ok(changes)
-    };
-    let changes = removal.await;
-    lease.release().await;
-    changes
-}
-
-/// Returns the name of the node to remove, or `None` if the node has already been removed.
-fn name_to_remove(
-    host: &Host,
-    node: Option<&NodeInfo>,
-    member: Option<&MemberState>,
-) -> Result<Option<String>> {
-    let name = match (node, member) {
-        (Some(node), _) => node.name.clone(),
-        (None, Some(member)) => member.name.clone(),
-        (None, None) => return Ok(None),
-    };
-    if name == k3s::node_name(&host.facts)?.as_str() {
+    if name == k3s.node_name()?.as_str() {
         return Err(Error::invalid(format!(
             "cannot remove {name}: the command is running on that node"
         ))
         .hint("run `smartup leave` to remove this host from the cluster"));
     }
-    Ok(Some(name))
-}
 
-/// Runs the checks of [`remove_node`], and returns the changes that the removal would make.
-pub(crate) async fn preview_removal(
-    host: &Host,
-    identifiers: &[String],
-    options: RemovalOptions,
-) -> Result<Vec<String>> {
-    let client = admin_client(None).await?;
-    let (node, member) = find_node(&client, identifiers).await?;
-    match name_to_remove(host, node.as_ref(), member.as_ref())? {
-        Some(name) => preview_departure(&client, &name, node, member, options.force).await,
-        None => Ok(Vec::new()),
-    }
-}
+    let mut removal = Removal::begin(k3s, host, client, &target, name, dry_run).await?;
+    let result = async {
+        removal.check_quorum().await?;
+        if matches!(
+            part,
+            RemovalPart::All | RemovalPart::Detach | RemovalPart::DeadMember
+        ) {
+            removal.check_volumes(options).await?;
+        }
+        if matches!(part, RemovalPart::All | RemovalPart::Detach) {
+            removal.drain(host, options).await?;
+        }
 
-/// Runs the checks of [`leave_cluster`], and returns the changes that leaving would make.
-pub(crate) async fn preview_leave(host: &Host, options: RemovalOptions) -> Result<Vec<String>> {
-    let (membership, name) = leaving_server(host)?;
-    let (client, node, member) = find_own_member(&membership, &name).await?;
-    let mut changes = preview_departure(&client, &name, node, member, options.force).await?;
-    let reverts = preview_reset(host, ResetMode::Removed, options.packages).await?;
-    changes.extend(reverts.iter().map(|change| format!("{name}: {change}")));
-    Ok(changes)
-}
-
-/// Checks that a node can leave the cluster, and returns the changes to the cluster.
-async fn preview_departure(
-    client: &Client,
-    name: &str,
-    node: Option<NodeInfo>,
-    member: Option<MemberState>,
-    force: bool,
-) -> Result<Vec<String>> {
-    if member.is_some() {
-        refuse_during_updates(client, name).await?;
-    }
-    check_quorum_without(name, member.as_ref()).await?;
-    let mut changes = Vec::new();
-    if let Some(node) = &node {
-        refuse_local_volumes(client, name, force).await?;
-        if node.is_ready() {
-            let rules = DrainRules {
-                force,
-                ..DrainRules::default()
-            };
-            changes.extend(k3s::preview_drain(client, name, &rules).await?);
+        removal.renew_lease().await?;
+        removal.remove_member().await?;
+        match part {
+            RemovalPart::Detach | RemovalPart::DeadMember => Ok(()),
+            RemovalPart::Rejoin => removal.delete_password().await,
+            _ => removal.delete_node(host).await,
         }
     }
-    changes.extend(member.map(|member| format!("remove etcd member {}", member.name)));
-    changes.extend(node.map(|_| format!("delete node {name} and its password")));
-    Ok(changes)
+    .await;
+
+    let changes = removal.end().await;
+    let successor = target.successor.map(|node| node.name);
+    result.map(|()| NodeRemoval { changes, successor })
 }
 
-/// Returns true if `identifiers` refers to a dead etcd member. If the member is unreachable but the
-/// node is still Ready, waits up to [`NOT_READY_TIMEOUT`] for either state to change.
-async fn is_dead_server(host: &Host, client: &Client, identifiers: &[String]) -> Result<bool> {
+/// Finds the objects that `part` removes. Waits up to [`NOT_READY_TIMEOUT`] if the decision depends
+/// on a Ready condition that can be outdated. Returns `None` if `part` must change nothing.
+async fn wait_for_target(
+    k3s: &K3sHost,
+    host: &Host,
+    client: &Client,
+    identifiers: &[String],
+    part: RemovalPart,
+) -> Result<Option<Target>> {
     let started = Instant::now();
-    host.wait_for(
-        "etcd",
-        "the unresponsive server to recover or become NotReady",
-        async || {
-            let (members, nodes) = (
-                k3s::etcd_members().await?,
-                k3s::retry_request(|| k3s::list_nodes(client)).await?,
-            );
-            let (node, member) = node_and_member(identifiers, &nodes, &members);
-            Ok(match is_dead(node.as_ref(), member.as_ref()) {
-                None if started.elapsed() < NOT_READY_TIMEOUT => {
-                    ProbeResult::still_missing(format!(
-                        "the etcd member of {} is unreachable, but the node is still Ready",
-                        identifiers.join(", ")
-                    ))
-                }
-                verdict => ProbeResult::Done(verdict == Some(true)),
-            })
-        },
-    )
-    .await
-}
+    let name = identifiers.first().map_or("", String::as_str);
 
-/// Waits until the node is not Ready and its etcd member does not respond.
-///
-/// # Errors
-/// Refuses if the node is still alive after [`NOT_READY_TIMEOUT`].
-async fn wait_until_stale(host: &Host, client: &Client, identifiers: &[String]) -> Result<()> {
-    let (started, name) = (Instant::now(), identifiers.join(", "));
     host.wait_for(
         "stale node",
         "the old node to become NotReady",
         async || {
-            let (node, member) = find_node(client, identifiers).await?;
-            if !node.is_some_and(|n| n.is_running()) && member.is_none_or(|m| m.status.is_none()) {
-                return Ok(ProbeResult::Done(()));
-            }
+            let after_timeout = match Inventory::query(k3s, client).await?.select(identifiers) {
+                Err(ambiguous) => Err(ambiguous),
+                Ok(target) => match (part, target.liveness) {
+                    (RemovalPart::DeadMember, _) if target.member.is_none() => {
+                        return Ok(ProbeResult::Done(None));
+                    }
+                    (RemovalPart::DeadMember, Liveness::Alive) => {
+                        return Ok(ProbeResult::Done(None));
+                    }
+                    (RemovalPart::DeadMember, Liveness::Unknown) => Ok(None),
+                    (
+                        RemovalPart::Stale | RemovalPart::Rejoin,
+                        Liveness::Alive | Liveness::Unknown,
+                    ) => Err(Error::refused(format!(
+                        "node name {name} is already in use by another running host"
+                    ))
+                    .hint(
+                        "give the new host a different name with `hostnamectl set-hostname NAME`",
+                    )),
+                    // The reset of the host would stop a member that stays in etcd.
+                    (RemovalPart::Detach, _)
+                        if target
+                            .successor
+                            .as_ref()
+                            .is_some_and(|node| node.role == Role::Server) =>
+                    {
+                        Err(foreign_member_error(target.name().unwrap_or(name)))
+                    }
+                    _ => return Ok(ProbeResult::Done(Some(target))),
+                },
+            };
             if started.elapsed() > NOT_READY_TIMEOUT {
-                let description =
-                    format!("node name {name} is already in use by another running host");
-                let hint =
-                    "give the new host a different name with `hostnamectl set-hostname NAME`";
-                return Err(Error::refused(description).hint(hint));
+                return after_timeout.map(ProbeResult::Done);
             }
+
             tokio::time::sleep(Duration::from_secs(1)).await;
             Ok(ProbeResult::still_missing(format!(
                 "the old node {name} is still Ready"
@@ -268,13 +210,172 @@ async fn wait_until_stale(host: &Host, client: &Client, identifiers: &[String]) 
     .await
 }
 
-/// Returns `Some(true)` if the etcd member is unreachable and the node is not running, and
-/// `Some(false)` if the member is reachable or absent. Returns `None` if the member is unreachable
-/// but Kubernetes still reports the node as running.
-fn is_dead(node: Option<&NodeInfo>, member: Option<&MemberState>) -> Option<bool> {
-    let is_unreachable = member.is_some_and(|member| member.status.is_none());
-    let is_running = node.is_some_and(NodeInfo::is_running);
-    (!(is_unreachable && is_running)).then_some(is_unreachable)
+fn foreign_member_error(name: &str) -> Error {
+    Error::refused(format!(
+        "the etcd member on the server does not belong to node {name}"
+    ))
+    .hint("if the hostname was changed, restart k3s on that server and run the same command again")
+}
+
+/// The changes to the cluster that remove one node.
+struct Removal<'a> {
+    k3s: &'a K3sHost,
+    client: Client,
+    target: &'a Target,
+    name: &'a str,
+    /// The cluster Lease. `None` in a dry run, in which each step only describes its change.
+    lease: Option<ClusterLease>,
+    changes: Vec<String>,
+}
+
+impl<'a> Removal<'a> {
+    async fn begin(
+        k3s: &'a K3sHost,
+        host: &Host,
+        client: Client,
+        target: &'a Target,
+        name: &'a str,
+        dry_run: bool,
+    ) -> Result<Self> {
+        let operation = format!("removing node {name}");
+        let lease = match (dry_run, &target.member) {
+            (true, None) => None,
+            (true, Some(_)) => refuse_during_updates(&client, Some(name))
+                .await
+                .map(|()| None)?,
+            (false, None) => Some(acquire_cluster_lease(k3s, host, &client, &operation).await?),
+            (false, Some(_)) => {
+                Some(acquire_server_lease(k3s, host, &client, &operation, Some(name)).await?)
+            }
+        };
+
+        Ok(Self {
+            k3s,
+            client,
+            target,
+            name,
+            lease,
+            changes: Vec::new(),
+        })
+    }
+
+    /// Queries etcd, and checks that etcd keeps quorum without the member.
+    async fn check_quorum(&self) -> Result<()> {
+        let Some(target) = &self.target.member else {
+            return Ok(());
+        };
+
+        let members = k3s::etcd_members(self.k3s).await?;
+        let Some(voter) = members.iter().find(|m| m.id == target.id && !m.learner) else {
+            return Ok(());
+        };
+
+        k3s::no_space_error(self.k3s, &members).map_or(Ok(()), Err)?;
+        Quorum::of(&members).may_remove(self.name, voter.is_healthy())
+    }
+
+    async fn check_volumes(&self, options: RemovalOptions) -> Result<()> {
+        match self.target.node {
+            Some(_) => refuse_local_volumes(&self.client, self.name, options.force).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn drain(&mut self, host: &Host, options: RemovalOptions) -> Result<()> {
+        let Some(node) = &self.target.node else {
+            return Ok(());
+        };
+        let name = self.name;
+
+        match (&self.lease, node.is_ready()) {
+            (None, false) => self
+                .changes
+                .push(format!("skip the drain of {name}, which is NotReady")),
+            (None, true) => {
+                let rules = DrainRules {
+                    force: options.force,
+                    ..DrainRules::default()
+                };
+                self.changes
+                    .extend(k3s::preview_drain(&self.client, name, &rules).await?);
+            }
+            (Some(_), false) => self.changes.push(format!(
+                "skipped the drain of {name} because the node is NotReady"
+            )),
+            // A node stays Ready for some time after k3s has stopped, but its pods never terminate.
+            (Some(_), true) => self.changes.push(tokio::select! {
+                biased;
+                drained = drain_node(host, &self.client, name, options) => drained?,
+                () = wait_until_not_ready(&self.client, name) => {
+                    format!("stopped the drain of {name} because the node became NotReady")
+                }
+            }),
+        }
+        Ok(())
+    }
+
+    async fn renew_lease(&self) -> Result<()> {
+        match &self.lease {
+            Some(lease) => lease.ensure_held().await,
+            None => Ok(()),
+        }
+    }
+
+    async fn remove_member(&mut self) -> Result<()> {
+        let Some(member) = &self.target.member else {
+            return Ok(());
+        };
+        if self.lease.is_none() {
+            self.changes
+                .push(format!("remove etcd member {}", member.name));
+            return Ok(());
+        }
+
+        // Another server can have failed during the drain.
+        self.check_quorum().await?;
+        EtcdClient::connect_local(self.k3s)?
+            .remove_member(member.id)
+            .await?;
+
+        self.changes
+            .push(format!("removed etcd member {}", member.name));
+        Ok(())
+    }
+
+    async fn delete_node(&mut self, host: &Host) -> Result<()> {
+        let name = self.name;
+        if self.lease.is_none() {
+            let node = self.target.node.as_ref();
+            self.changes
+                .extend(node.map(|_| format!("delete node {name} and its password")));
+        } else if !name.is_empty()
+            && k3s::delete_node_with_password(host, &self.client, name).await?
+        {
+            self.changes
+                .push(format!("deleted node {name} and its node password Secret"));
+        }
+        Ok(())
+    }
+
+    async fn delete_password(&mut self) -> Result<()> {
+        let name = self.name;
+        if self.lease.is_none() {
+            self.changes
+                .push(format!("delete the node password Secret of {name}"));
+        } else if k3s::retry_request(|| k3s::delete_node_password(&self.client, name)).await? {
+            self.changes
+                .push(format!("deleted the node password Secret of {name}"));
+        }
+        Ok(())
+    }
+
+    /// Releases the Lease, and returns a description of each change.
+    async fn end(self) -> Vec<String> {
+        if let Some(lease) = self.lease {
+            lease.release().await;
+        }
+        self.changes
+    }
 }
 
 /// Predicts the result of removing `nodes` one at a time. This function runs on a remaining server.
@@ -283,21 +384,23 @@ fn is_dead(node: Option<&NodeInfo>, member: Option<&MemberState>) -> Option<bool
 /// # Errors
 /// Fails if the API or etcd is unreachable.
 pub async fn forecast_removals(
+    k3s: &K3sHost,
     nodes: &[String],
     joining: usize,
     force: bool,
 ) -> Result<Vec<RemovalForecast>> {
-    let client = admin_client(None).await?;
-    let (existing, members) = list_nodes_and_members(&client).await?;
-    let mut quorum = Quorum::of(&members);
+    let client = admin_client(k3s, None).await?;
+    let inventory = Inventory::query(k3s, &client).await?;
+
+    let mut quorum = Quorum::of(&inventory.members);
     quorum.voters += joining;
     quorum.healthy += joining;
     let mut forecasts = Vec::new();
     for name in nodes {
-        let (node, member) = node_and_member(std::slice::from_ref(name), &existing, &members);
+        let Target { node, member, .. } = inventory.select(std::slice::from_ref(name))?;
         let mut description = "the node will be drained and deleted".to_owned();
         let mut allowed = refuse_local_volumes(&client, name, force).await;
-        if allowed.is_ok() && node.is_some_and(|n| n.ready == "True") {
+        if allowed.is_ok() && node.is_some_and(|n| n.is_ready()) {
             allowed = forecast_drain(&client, name, force).await.map(|waits| {
                 if !waits.is_empty() {
                     description = format!("{description} (currently, {})", waits.join("; "));
@@ -326,76 +429,99 @@ pub async fn forecast_removals(
 /// # Errors
 /// Fails for the same reasons as [`remove_node`]. Returns `Refused` on an agent node, which is not
 /// authorized to delete its own Node.
-pub async fn leave_cluster(host: &mut Host, options: RemovalOptions) -> Result<Departure> {
-    let lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-    let (membership, name) = leaving_server(host)?;
-    let (client, node, member) = find_own_member(&membership, &name).await?;
-    let lease =
-        acquire_server_lease(host, &client, &format!("removing node {name}"), &name).await?;
+pub async fn leave_cluster(
+    k3s: &K3sHost,
+    host: &mut Host,
+    options: RemovalOptions,
+    dry_run: bool,
+) -> Result<Departure> {
+    let lock = lock_host(host, dry_run)?;
+    let (membership, name) = leaving_server(k3s)?;
+    let (client, target) = find_own_member(k3s, &membership, &name).await?;
+    let reverts = preview_reset(k3s, host, ResetMode::Removed, options.packages).await?;
+    let routes = k3s::PodRoutes::of(k3s, Some(membership.network()))?;
+
+    let mut removal = Removal::begin(k3s, host, client, &target, &name, dry_run).await?;
     let departure = async {
-        check_quorum_without(&name, member.as_ref()).await?;
-        let mut changes = Vec::new();
+        removal.check_quorum().await?;
         // If the member is already removed, an interrupted earlier run has drained the node.
-        if node.is_some() && member.is_some() {
-            refuse_local_volumes(&client, &name, options.force).await?;
-            changes.push(drain_node(host, &client, &name, options).await?);
+        if target.member.is_some() {
+            removal.check_volumes(options).await?;
+            removal.drain(host, options).await?;
         }
-        lease.ensure_held().await?;
-        // The etcd member is removed before k3s stops, so the unit would withdraw too late.
-        withdraw_from_api(host, &membership).await?;
-        if let Some(member) = &member {
-            EtcdClient::connect_local()?
-                .remove_member(member.id)
-                .await?;
-            changes.push(format!("removed etcd member {}", member.name));
+
+        // After the VIP has moved, a request on an open connection hangs until its timeout.
+        removal.renew_lease().await?;
+        if !dry_run {
+            // The etcd member is removed before k3s stops, so the unit would withdraw too late.
+            withdraw_from_api(k3s, host, &membership).await?;
         }
-        Ok::<_, Error>(changes)
+        removal.remove_member().await
     };
-    let mut changes = match departure.await {
-        Ok(changes) => changes,
-        Err(e) => {
-            // This server stays in the cluster, so it must serve API clients again.
-            if let Some(unit) = membership.api_unit() {
-                host.systemd.start_unit(unit).await?;
-            }
-            lease.release().await;
-            return Err(e);
-        }
-    };
+    if let Err(e) = departure.await {
+        // This server stays in the cluster, so it must serve API clients again.
+        let resumed = match membership.api_unit().filter(|_| !dry_run) {
+            Some(unit) => host.systemd.start_unit(unit).await,
+            None => Ok(()),
+        };
+        removal.end().await;
+        return resumed.and(Err(e));
+    }
+
     host.stop = CancellationToken::new();
     host.deadline = Instant::now() + POST_DRAIN_TIMEOUT;
-    // If the process is killed after this point, the next run finds no membership and reverts the
-    // remaining changes.
-    record_removal(host)?;
-    host.systemd
-        .stop_unit(&k3s::paths::unit(Role::Server))
-        .await?;
-    let deleted = k3s::delete_node_with_password(host, &client, &name).await;
-    lease.release().await;
+    if !dry_run && let Err(e) = stop_removed_server(k3s, host).await {
+        removal.end().await;
+        return Err(e.hint(manual_removal_hint(&name)));
+    }
+
+    let deleted = removal.delete_node(host).await;
+    let mut changes = removal.end().await;
+
     // The changes are reverted even if deleting the Node failed, because k3s must not start on this
     // host again.
-    let routes = k3s::PodRoutes::of(Some(membership.network()));
-    let reverted = undo_changes(host, options.packages, &routes, &lock).await?;
-    let deleted = deleted.map_err(|e| {
+    let reverted = if let Some(lock) = &lock {
+        undo_changes(k3s, host, options.packages, &routes, lock).await?
+    } else {
+        changes.extend(reverts.iter().map(|change| format!("{name}: {change}")));
+        Vec::new()
+    };
+
+    deleted.map_err(|e| {
         e.hint(format!(
             "run `smartup remove --local {name}` on a remaining server"
         ))
     })?;
-    if deleted {
-        changes.push(format!("deleted node {name} and its node password Secret"));
-    }
     Ok(Departure { changes, reverted })
 }
 
+/// Stops k3s after the removal of its etcd member. Otherwise, k3s would restart and join etcd again.
+/// The membership is kept until k3s has stopped, so that the server can leave again in that case.
+async fn stop_removed_server(k3s: &K3sHost, host: &Host) -> Result<()> {
+    k3s::stop_all_units(k3s, host).await?;
+    record_removal(k3s, host)
+}
+
+/// Returns the hint for a server that cannot complete its own removal.
+fn manual_removal_hint(name: &str) -> String {
+    format!(
+        "run `smartup remove --local {name}` on a healthy server, and then `smartup reset --local \
+         --removed` on this host"
+    )
+}
+
 /// Returns the membership and the node name of this host. Fails unless the host is a server.
-fn leaving_server(host: &Host) -> Result<(Membership, String)> {
-    let membership = Membership::load()?.ok_or_else(|| {
-        Error::failed("this host is not a member of a cluster that smartup manages").hint(
-            "if a previous `smartup leave` was interrupted, run `smartup reset --local` to \
-                 finish the cleanup",
-        )
-    })?;
-    let name = membership.node_name(&host.facts)?.to_string();
+fn leaving_server(k3s: &K3sHost) -> Result<(Membership, String)> {
+    let Some(membership) = Membership::load(k3s)? else {
+        let remedy = manual_removal_hint(k3s.node_name()?.as_str());
+        return Err(
+            Error::failed("this host is not a member of a cluster that smartup manages").hint(
+                format!("if a previous run of this command was interrupted, {remedy}"),
+            ),
+        );
+    };
+
+    let name = membership.node_name(k3s)?.to_string();
     if membership.role == Role::Agent {
         return Err(Error::refused(format!(
             "{name} is an agent node, and agent nodes are not authorized to delete their own Node \
@@ -416,133 +542,43 @@ fn leaving_server(host: &Host) -> Result<(Membership, String)> {
 /// Fails if etcd does not respond, or if etcd runs on this host but the member cannot be
 /// identified. A missing member is accepted only if the local etcd has stopped.
 async fn find_own_member(
+    k3s: &K3sHost,
     membership: &Membership,
     name: &str,
-) -> Result<(Client, Option<NodeInfo>, Option<MemberState>)> {
-    let unavailable =
-        |error: Error| {
-            error.with_reason(ErrorReason::EtcdUnavailable).hint(format!(
-            "run `smartup remove --local {name}` on a healthy server, and then `smartup reset \
-             --local --removed` on this host"
-        ))
-        };
-    let client = admin_client(Some(&membership.api_url()))
-        .await
-        .map_err(unavailable)?;
-    let identifiers = [name.to_owned(), membership.node_ip.to_string()];
-    let (node, member) = find_node(&client, &identifiers)
-        .await
-        .map_err(unavailable)?;
-    if member.is_some() {
-        k3s::etcd_members().await.map_err(unavailable)?;
-    } else if EtcdClient::connect_local()?.is_local_responsive().await {
-        return Err(Error::refused(format!(
-            "the etcd member on this server does not belong to node {name}"
-        ))
-        .hint("if the hostname was changed, restart k3s and run the same command again"));
-    }
-    Ok((client, node, member))
-}
-
-/// Returns the Node and the etcd member that match a name or an address in `identifiers`.
-async fn find_node(
-    client: &Client,
-    identifiers: &[String],
-) -> Result<(Option<NodeInfo>, Option<MemberState>)> {
-    let (nodes, members) = list_nodes_and_members(client).await?;
-    Ok(node_and_member(identifiers, &nodes, &members))
-}
-
-async fn list_nodes_and_members(client: &Client) -> Result<(Vec<NodeInfo>, Vec<MemberState>)> {
-    let nodes = k3s::retry_request(|| k3s::list_nodes(client)).await?;
-    // The local etcd member may already be removed, so the other servers are the fallback.
-    let servers = nodes.iter().filter(|n| n.role == Role::Server);
-    let members = EtcdClient::connect_local()?
-        .with_fallback_servers(servers.filter_map(|n| n.address.parse().ok()))
-        .members_health()
-        .await?;
-    Ok((nodes, members))
-}
-
-fn node_and_member(
-    identifiers: &[String],
-    nodes: &[NodeInfo],
-    members: &[MemberState],
-) -> (Option<NodeInfo>, Option<MemberState>) {
-    let node = matching_node(identifiers, nodes);
-    let is_match = |m: &&MemberState| match owner_of_member(&m.name, &m.address, nodes) {
-        Some(owner) => node.is_some_and(|n| n.name == owner.name),
-        None => {
-            node.is_none()
-                && (host_of_member(&m.name).is_some_and(|host| has_identifier(identifiers, host))
-                    || has_identifier(identifiers, &m.address))
-        }
+) -> Result<(Client, Target)> {
+    let unavailable = |error: Error| {
+        error
+            .with_reason(ErrorReason::EtcdUnavailable)
+            .hint(manual_removal_hint(name))
     };
-    let member = members.iter().find(is_match);
-    (node.cloned(), member.cloned())
-}
 
-/// Returns the Node that matches `identifiers`. A match by name takes precedence, because a stale
-/// Node can have the same address as a live Node.
-fn matching_node<'a>(identifiers: &[String], nodes: &'a [NodeInfo]) -> Option<&'a NodeInfo> {
-    let by_name = nodes.iter().find(|n| has_identifier(identifiers, &n.name));
-    by_name.or_else(|| {
-        nodes
-            .iter()
-            .find(|n| has_identifier(identifiers, &n.address))
-    })
-}
-
-/// Returns true if `identifiers` contains the name or address `text`, ignoring case.
-fn has_identifier(identifiers: &[String], text: &str) -> bool {
-    identifiers.iter().any(|c| c.eq_ignore_ascii_case(text))
-}
-
-/// Returns the hostname part of an etcd member name. k3s appends a hyphen and eight hex digits to
-/// the hostname.
-fn host_of_member(name: &str) -> Option<&str> {
-    let (host, digits) = name.rsplit_once('-')?;
-    (digits.len() == 8).then_some(host)
-}
-
-/// Returns the Node that matches the name or the address of an etcd member. A renamed host keeps
-/// the old member name, so a Ready Node takes precedence over a stale Node.
-fn owner_of_member<'a>(name: &str, address: &str, nodes: &'a [NodeInfo]) -> Option<&'a NodeInfo> {
-    let host = host_of_member(name);
-    let by_name = |n: &NodeInfo| Some(n.name.as_str()) == host;
-    nodes
-        .iter()
-        .filter(|n| by_name(n) || (n.role == Role::Server && n.address == address))
-        .max_by_key(|n| (n.ready == "True", by_name(n)))
-}
-
-/// Queries etcd, and checks that etcd keeps quorum after the removal of `member`.
-async fn check_quorum_without(name: &str, member: Option<&MemberState>) -> Result<()> {
-    match member {
-        Some(member) if !member.learner => {
-            let members = k3s::etcd_members().await?;
-            k3s::no_space_error(&members).map_or(Ok(()), Err)?;
-            Quorum::of(&members).may_remove(name, member.is_healthy())
-        }
-        _ => Ok(()),
+    let client = admin_client(k3s, Some(&membership.api_url()))
+        .await
+        .map_err(unavailable)?;
+    let inventory = Inventory::query(k3s, &client).await.map_err(unavailable)?;
+    if inventory.members.is_empty() {
+        return Err(Error::refused(format!(
+            "cannot remove {name}: the cluster has no other server"
+        )));
     }
+
+    let target = inventory.select(&[name.to_owned(), membership.node_ip.to_string()])?;
+    if target.member.is_some() {
+        k3s::etcd_members(k3s).await.map_err(unavailable)?;
+    } else if target.successor.is_some()
+        || EtcdClient::connect_local(k3s)?.is_local_responsive().await
+    {
+        return Err(foreign_member_error(name));
+    }
+
+    Ok((client, target))
 }
 
 /// Refuses the removal if the node has local volumes, whose data would be lost. `force` overrides
 /// the refusal.
 async fn refuse_local_volumes(client: &Client, name: &str, force: bool) -> Result<()> {
     let volumes = k3s::volumes_on(client, name).await?;
-    if volumes.is_empty() || force {
-        return Ok(());
-    }
-    Err(Error::refused(format!(
-        "cannot remove {name}: the data in its local volumes would be lost: {}",
-        volumes.join(", ")
-    ))
-    .hint(
-        "migrate the data and delete the volumes, or run the same `smartup remove` or \
-         `smartup leave` command with --force to accept the loss",
-    ))
+    safety::removal::check_volumes(name, &volumes, force)
 }
 
 /// Refuses the removal if the node has pods that a drain cannot evict. Otherwise, returns the
@@ -573,27 +609,6 @@ async fn forecast_drain(client: &Client, name: &str, force: bool) -> Result<Vec<
     )
 }
 
-async fn drain_if_ready(
-    host: &Host,
-    client: &Client,
-    node: &NodeInfo,
-    options: RemovalOptions,
-) -> Result<String> {
-    let name = &node.name;
-    if node.ready != "True" {
-        return Ok(format!(
-            "skipped the drain of {name} because the node is NotReady"
-        ));
-    }
-    // A node stays Ready for some time after k3s has stopped, but its pods never terminate.
-    tokio::select! {
-        drained = drain_node(host, client, name, options) => drained,
-        () = wait_until_not_ready(client, name) => {
-            Ok(format!("stopped the drain of {name} because the node became NotReady"))
-        }
-    }
-}
-
 async fn wait_until_not_ready(client: &Client, name: &str) {
     const POLL_INTERVAL: Duration = Duration::from_secs(5);
     loop {
@@ -614,7 +629,7 @@ async fn drain_node(
     name: &str,
     options: RemovalOptions,
 ) -> Result<String> {
-    let started = std::time::Instant::now();
+    let started = Instant::now();
     let step = format!("drain {name}");
     host.reporter.report(RunEvent::StepStarted {
         step: step.clone(),
@@ -640,83 +655,4 @@ async fn drain_node(
         cluster::pluralize(drained.evicted.len(), "pod"),
         started.elapsed().as_secs()
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn node(name: &str, ready: &str, address: &str) -> NodeInfo {
-        NodeInfo {
-            name: name.into(),
-            role: Role::Server,
-            witness: false,
-            ready: ready.into(),
-            reason: None,
-            version: String::new(),
-            address: address.into(),
-            cordoned: false,
-            has_file_attributes: false,
-        }
-    }
-
-    fn member(is_reachable: bool, error: &str) -> MemberState {
-        let id = k3s::MemberId(3);
-        let health = k3s::MemberHealth {
-            id,
-            version: String::new(),
-            db_size: 0,
-            db_size_in_use: 0,
-            leader: None,
-            raft_index: 0,
-            learner: false,
-            errors: Vec::new(),
-        };
-        MemberState {
-            id,
-            name: "h3-0a1b2c3d".into(),
-            address: "10.0.0.3".into(),
-            learner: false,
-            leader: false,
-            status: is_reachable.then_some(health),
-            error: Some(error.into()),
-        }
-    }
-
-    #[test]
-    fn a_server_is_dead_only_if_unreachable_and_not_ready() {
-        let [ready, not_ready] = ["True", "Unknown"].map(|ready| node("h3", ready, "10.0.0.3"));
-        let (unreachable, unhealthy) = (member(false, "no answer"), member(true, "NOSPACE"));
-        assert_eq!(is_dead(Some(&not_ready), Some(&unreachable)), Some(true));
-        assert_eq!(is_dead(None, Some(&unreachable)), Some(true));
-        assert_eq!(is_dead(Some(&ready), Some(&unreachable)), None);
-        assert_eq!(is_dead(Some(&not_ready), Some(&unhealthy)), Some(false));
-        // An agent node has no etcd member, and the member of a server may already be removed.
-        assert_eq!(is_dead(Some(&not_ready), None), Some(false));
-    }
-
-    #[test]
-    fn a_stale_node_is_not_confused_with_a_node_at_the_same_address() {
-        let nodes = [
-            node("new", "True", "10.0.0.1"),
-            node("old", "Unknown", "10.0.0.1"),
-            node("h2", "True", "10.0.0.2"),
-        ];
-        let found = |identifiers: &[&str]| {
-            let identifiers: Vec<String> = identifiers.iter().map(ToString::to_string).collect();
-            matching_node(&identifiers, &nodes).map(|n| n.name.clone())
-        };
-        assert_eq!(found(&["10.0.0.1", "old"]).as_deref(), Some("old"));
-        assert_eq!(found(&["10.0.0.2"]).as_deref(), Some("h2"));
-        assert_eq!(found(&["H2"]).as_deref(), Some("h2"));
-        assert_eq!(found(&["h3"]), None);
-
-        let owner = |name, address| owner_of_member(name, address, &nodes).map(|n| n.name.as_str());
-        assert_eq!(owner("new-0a1b2c3d", "10.0.0.1"), Some("new"));
-        // The host was renamed, and the etcd member keeps the original name.
-        assert_eq!(owner("old-0a1b2c3d", "10.0.0.1"), Some("new"));
-        // The address of the host is changing.
-        assert_eq!(owner("h2-0a1b2c3d", "10.0.0.1"), Some("h2"));
-        assert_eq!(owner("gone-0a1b2c3d", "10.0.0.9"), None);
-    }
 }

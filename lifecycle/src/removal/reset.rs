@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::Role;
-use cluster::json::{lenient, read_or_default};
 use engine::{Context as _, Error, Host, HostLock, Result, UndoOptions, UndoRecord, UndoneChange};
-use k3s::{Handover, Installation, PodRoutes};
+use k3s::{Handover, K3sHost, PodRoutes};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use crate::disruption::Disruption;
 use crate::membership::Membership;
@@ -37,26 +37,37 @@ pub enum ResetMode {
 /// # Errors
 /// Refuses if another run or operation is in progress, or if etcd would lose its quorum. Fails if a
 /// change cannot be reverted.
-pub async fn reset_host(host: &Host, mode: ResetMode, packages: bool) -> Result<Vec<UndoneChange>> {
-    let lock = HostLock::acquire(Path::new(HostLock::PATH))?;
+pub async fn reset_host(
+    k3s: &K3sHost,
+    host: &Host,
+    mode: ResetMode,
+    packages: bool,
+) -> Result<Vec<UndoneChange>> {
+    let lock = HostLock::acquire(host, Path::new(HostLock::PATH))?;
+    check_journal(host)?;
+
     // A damaged membership must not prevent a forced reset.
-    let saved = Membership::load().ok().flatten();
-    let routes = PodRoutes::of(saved.as_ref().map(Membership::network));
+    let saved = Membership::load(k3s).ok().flatten();
+    let routes = PodRoutes::of(k3s, saved.as_ref().map(Membership::network))?;
+
     if mode == ResetMode::Removed {
-        record_removal(host)?;
+        record_removal(k3s, host)?;
     }
     let membership = match mode {
-        ResetMode::KeepQuorum => Membership::load()?,
+        ResetMode::KeepQuorum => Membership::load(k3s)?,
         ResetMode::Force | ResetMode::Removed => None,
     };
     let Some(membership) = membership else {
-        return undo_changes(host, packages, &routes, &lock).await;
+        if mode == ResetMode::KeepQuorum {
+            check_departure(k3s, host).await?;
+        }
+        return undo_changes(k3s, host, packages, &routes, &lock).await;
     };
     let operation = format!("resetting server {}", membership.node_ip);
-    let disruption = Disruption::begin_if_running(host, &membership, &operation).await?;
+    let disruption = Disruption::begin_if_running(k3s, host, &membership, &operation).await?;
     let undone = async {
-        check_departure(host).await?;
-        undo_changes(host, packages, &routes, &lock).await
+        check_departure(k3s, host).await?;
+        undo_changes(k3s, host, packages, &routes, &lock).await
     }
     .await;
     disruption.end(host, undone).await
@@ -64,17 +75,19 @@ pub async fn reset_host(host: &Host, mode: ResetMode, packages: bool) -> Result<
 
 /// Runs the checks of [`reset_host`], and returns the changes that the reset would make.
 pub(crate) async fn preview_reset(
+    k3s: &K3sHost,
     host: &Host,
     mode: ResetMode,
     packages: bool,
 ) -> Result<Vec<String>> {
     require_root(host)?;
+    check_journal(host)?;
     if mode == ResetMode::KeepQuorum {
-        check_departure(host).await?;
+        check_departure(k3s, host).await?;
     }
-    let is_removed =
-        (mode == ResetMode::Removed && Membership::load()?.is_some()) || removal_marker().exists();
-    let existing = existing_k3s(host)?.filter(|_| !is_removed);
+    let is_removed = (mode == ResetMode::Removed && Membership::load(k3s)?.is_some())
+        || host.fs.exists(removal_marker())?;
+    let existing = existing_k3s(k3s, host)?.filter(|_| !is_removed);
     let options = undo_options(packages, existing.as_ref());
     let entries = host.journal.entries();
     let records = entries.iter().map(|entry| &entry.undo);
@@ -83,6 +96,19 @@ pub(crate) async fn preview_reset(
         changes.push("stop k3s and delete its credentials".into());
     }
     Ok(changes)
+}
+
+/// Fails if the record of the k3s data is invalid, before the reset has stopped k3s.
+fn check_journal(host: &Host) -> Result<()> {
+    host.journal
+        .entries()
+        .iter()
+        .try_for_each(|entry| match &entry.undo {
+            UndoRecord::Other { component, data } if component == "k3s" => {
+                k3s::check_k3s_record(data)
+            }
+            _ => Ok(()),
+        })
 }
 
 /// Returns one line per reverted item, newest first. The journal can record an item several times.
@@ -107,19 +133,19 @@ fn removal_marker() -> PathBuf {
 
 /// Records that this host is no longer a member. Every later reset completes the removal, also
 /// after an interruption.
-pub(crate) fn record_removal(host: &Host) -> Result<()> {
-    let Some(membership) = Membership::load()? else {
+pub(crate) fn record_removal(k3s: &K3sHost, host: &Host) -> Result<()> {
+    let Some(membership) = Membership::load(k3s)? else {
         return Ok(());
     };
     if !journal_covers_data(host) {
-        let tokens = serde_json::to_vec(&k3s::known_tokens(membership.role));
-        engine::write_atomically(
-            &removal_marker(),
+        let tokens = serde_json::to_vec(&k3s::known_tokens(k3s, membership.role)?);
+        host.fs.write_atomically(
+            removal_marker(),
             &tokens.context("cannot serialize removal.json")?,
             0o600,
         )?;
     }
-    Membership::forget()
+    Membership::forget(k3s)
 }
 
 /// True if smartup created the data of k3s on this host, so that a reset deletes the data.
@@ -130,11 +156,11 @@ fn journal_covers_data(host: &Host) -> bool {
 }
 
 /// Returns the state of a k3s whose data outlives a reset, if this host has such a k3s.
-fn existing_k3s(host: &Host) -> Result<Option<Handover>> {
+fn existing_k3s(k3s: &K3sHost, host: &Host) -> Result<Option<Handover>> {
     if journal_covers_data(host) {
         return Ok(None);
     }
-    Handover::prepare()
+    Handover::prepare(k3s)
 }
 
 /// Checks that the other servers keep etcd's quorum without this host. Always succeeds on a host
@@ -143,22 +169,58 @@ fn existing_k3s(host: &Host) -> Result<Option<Handover>> {
 /// # Errors
 /// Refuses if etcd would lose its quorum, or if the state of etcd cannot be determined. The error
 /// includes the member counts.
-pub async fn check_departure(host: &Host) -> Result<()> {
-    if Installation::of_role(Role::Server).uses_sqlite() {
+pub async fn check_departure(k3s: &K3sHost, host: &Host) -> Result<()> {
+    if k3s.uses_sqlite()? {
         return Ok(());
     }
-    match Membership::load()? {
-        Some(member) if member.role == Role::Server => {
-            k3s::may_depart(host, member.node_ip).await.map_err(|e| {
-                e.hint(
-                    "repair the unhealthy servers first, or pass --force to accept the loss of \
-                     etcd quorum. To delete the whole cluster, run `smartup reset -f \
-                     cluster.yaml`",
-                )
-            })
-        }
-        _ => Ok(()),
+
+    let node_ip = match Membership::load(k3s)? {
+        Some(member) if member.role == Role::Server => Some(member.node_ip),
+        // A server that has lost its membership record can still be a member of etcd.
+        None if journal_covers_data(host) => None,
+        _ => return Ok(()),
+    };
+    k3s::may_depart(k3s, host, node_ip).await.map_err(|e| {
+        e.hint(
+            "repair the unhealthy servers first, or pass --force to accept the loss of etcd \
+             quorum. To delete the whole cluster, run `smartup reset -f cluster.yaml`",
+        )
+    })
+}
+
+/// Returns true if a server that was removed is a member of a working cluster again. k3s restarts
+/// after the removal of its etcd member, and joins as a new member (the tombstone file in k3s's
+/// `pkg/etcd/etcd.go`).
+///
+/// # Errors
+/// Refuses if etcd may be running on this host, but does not return its members.
+pub async fn has_rejoined(k3s: &K3sHost) -> Result<bool> {
+    if has_etcd_stopped(k3s).await? {
+        return Ok(false);
     }
+
+    let members = k3s::retry_request(|| k3s::etcd_members(k3s))
+        .await
+        .map_err(|e| {
+            Error::refused("cannot verify that this server has left etcd")
+            .because(e)
+            .hint("check the server with `smartup status --local`, and run the same command again")
+        })?;
+
+    // After a restore, the members of the new cluster respond at the old addresses.
+    let working = members
+        .iter()
+        .filter(|m| m.is_healthy() && m.status.as_ref().is_some_and(|status| status.id == m.id));
+    Ok(working.count() > 1)
+}
+
+/// Returns true if this host certainly runs no etcd member. A slow member has not stopped.
+pub(crate) async fn has_etcd_stopped(k3s: &K3sHost) -> Result<bool> {
+    let connection = k3s.connect_tcp(([127, 0, 0, 1], 2379).into(), Duration::from_secs(2));
+    Ok(!k3s.fs.exists(k3s::paths::etcd(k3s))?
+        || connection
+            .await
+            .is_err_and(|e| e.kind() == std::io::ErrorKind::ConnectionRefused))
 }
 
 /// Reverts smartup's changes on this host. If `packages` is true, also removes the packages that
@@ -167,49 +229,55 @@ pub async fn check_departure(host: &Host) -> Result<()> {
 /// # Errors
 /// Fails if smartup does not run as root, or if a change cannot be reverted.
 pub(crate) async fn undo_changes(
+    k3s: &K3sHost,
     host: &Host,
     packages: bool,
     routes: &PodRoutes,
     _lock: &HostLock,
 ) -> Result<Vec<UndoneChange>> {
     require_root(host)?;
+    if k3s::examine_datastore(k3s, host)?.is_lost() {
+        // Without smartup's drop-in, the next automatic restart could create a second cluster.
+        k3s::stop_all_units(k3s, host).await?;
+    }
+
     // This directory holds the binaries that `smartup apply` uploaded. The current process keeps
     // running even if its own binary is deleted.
-    if let Err(e) = std::fs::remove_dir_all(Host::BIN_DIR)
-        && e.kind() != std::io::ErrorKind::NotFound
-    {
-        return Err(e).context(format!("cannot remove {}", Host::BIN_DIR));
-    }
-    token_rotation::finish_rotation()?;
-    let Some(marker) = engine::read_optional(&removal_marker())? else {
+    host.fs.remove_tree(Host::BIN_DIR)?;
+    token_rotation::finish_rotation(k3s)?;
+    let Some(marker) = host.fs.read_optional(removal_marker())? else {
         let deletes_k3s = journal_covers_data(host);
-        let mut undone = undo_and_restore_k3s(host, packages).await?;
+        let mut undone = undo_and_restore_k3s(k3s, host, packages).await?;
         if deletes_k3s {
-            undone.extend(routes.remove().await);
+            undone.extend(routes.remove(k3s).await);
         }
         return Ok(undone);
     };
     let tokens: BTreeSet<String> = serde_json::from_slice(&marker.content)
         .context(format!("cannot parse {}", removal_marker().display()))?;
-    k3s::stop_all_units(host).await?;
-    let mut undone = undo_journal(host, undo_options(packages, None)).await?;
-    undone.push(k3s::erase_credentials(host, &tokens).await?);
-    undone.extend(routes.remove().await);
-    engine::remove_file(&removal_marker())?;
+    k3s::stop_all_units(k3s, host).await?;
+    let mut undone = undo_journal(k3s, host, undo_options(packages, None)).await?;
+    undone.push(k3s::erase_credentials(k3s, host, &tokens).await?);
+    undone.extend(routes.remove(k3s).await);
+    host.fs.remove_file(removal_marker())?;
     // This call deletes the state directory, which is now empty.
     host.journal.clear()?;
     Ok(undone)
 }
 
 /// Undoes the journal. A k3s that existed before smartup keeps its binary and its current tokens.
-async fn undo_and_restore_k3s(host: &Host, packages: bool) -> Result<Vec<UndoneChange>> {
-    let Some(existing) = existing_k3s(host)? else {
-        return undo_journal(host, undo_options(packages, None)).await;
+async fn undo_and_restore_k3s(
+    k3s: &K3sHost,
+    host: &Host,
+    packages: bool,
+) -> Result<Vec<UndoneChange>> {
+    let Some(existing) = existing_k3s(k3s, host)? else {
+        return undo_journal(k3s, host, undo_options(packages, None)).await;
     };
     let had_vip = host
         .journal
         .has_written(Path::new(keepalived::paths::CONFIG));
-    let undone = undo_journal(host, undo_options(packages, Some(&existing))).await;
+    let undone = undo_journal(k3s, host, undo_options(packages, Some(&existing))).await;
     // A failed undo can already have restored the old tokens.
     let kept = existing.keep_settings();
     let mut undone = undone?;
@@ -226,9 +294,9 @@ async fn undo_and_restore_k3s(host: &Host, packages: bool) -> Result<Vec<UndoneC
 ///
 /// # Errors
 /// Fails if a change cannot be reverted, or if k3s is not healthy within 5 minutes.
-pub(crate) async fn roll_back_adoption(host: &mut Host) -> Result<()> {
+pub(crate) async fn roll_back_adoption(k3s: &K3sHost, host: &mut Host) -> Result<()> {
     host.deadline = Instant::now() + ROLLBACK_TIMEOUT;
-    let existing = Handover::prepare()?;
+    let existing = Handover::prepare(k3s)?;
     let had_vip = host
         .journal
         .has_written(Path::new(keepalived::paths::CONFIG));
@@ -241,7 +309,7 @@ pub(crate) async fn roll_back_adoption(host: &mut Host) -> Result<()> {
         if is_operator_component(component) {
             Ok(UndoneChange::left_in_place(component))
         } else {
-            undo_other(host, component, data).await
+            undo_other(k3s, host, component, data).await
         }
     })
     .await?;
@@ -251,7 +319,7 @@ pub(crate) async fn roll_back_adoption(host: &mut Host) -> Result<()> {
     if had_vip {
         reload_restored_keepalived(host).await?;
     }
-    remove_runtime_files()?;
+    remove_runtime_files(host)?;
     match existing {
         Some(existing) => existing.restart_unless_healthy(host).await,
         None => Ok(()),
@@ -289,55 +357,52 @@ fn undo_options(packages: bool, existing: Option<&Handover>) -> UndoOptions {
     }
 }
 
-async fn undo_journal(host: &Host, options: UndoOptions) -> Result<Vec<UndoneChange>> {
-    k3s::restore::remove_rejoin_drop_in(host).await?;
+async fn undo_journal(
+    k3s: &K3sHost,
+    host: &Host,
+    options: UndoOptions,
+) -> Result<Vec<UndoneChange>> {
+    k3s::restore::remove_rejoin_drop_in(k3s).await?;
     let undone = engine::undo_all(host, options, async |host, component, data| {
-        undo_other(host, component, data).await
+        undo_other(k3s, host, component, data).await
     })
     .await?;
-    remove_runtime_files()?;
+    remove_runtime_files(host)?;
     Ok(undone)
 }
 
 /// Removes the results of checks from `/run`. The journal does not record these files. A stale
 /// verdict would keep the VIP away from this host in the next setup.
-fn remove_runtime_files() -> Result<()> {
+fn remove_runtime_files(host: &Host) -> Result<()> {
     for path in [
         keepalived::paths::UNREADY,
         keepalived::paths::VERDICT,
         keepalived::paths::HEARTBEAT,
         firewall::VERIFIED_RECORD,
     ] {
-        engine::remove_file(Path::new(path))?;
+        host.fs.remove_file(Path::new(path))?;
     }
     Ok(())
 }
 
 /// Reverts a change that `component` has recorded.
 async fn undo_other(
+    k3s: &K3sHost,
     host: &Host,
     component: &str,
     data: &serde_json::Value,
 ) -> Result<UndoneChange> {
     match component {
         firewall::JOURNAL_COMPONENT => firewall::undo_change(host, data).await,
-        "k3s" => k3s::undo_k3s(host, data).await,
-        k3s::ImagesStep::COMPONENT => k3s::ImagesStep::remove_archives(),
-        operator::image::JOURNAL_COMPONENT => operator::image::undo_image(host, data).await,
-        operator::auto_updates::JOURNAL_COMPONENT => operator::auto_updates::undo_hold(data),
+        "k3s" => k3s::undo_k3s(k3s, host, data).await,
+        k3s::ImagesStep::COMPONENT => k3s::ImagesStep::remove_archives(k3s),
+        operator::image::JOURNAL_COMPONENT => operator::image::undo_image(k3s, data).await,
+        operator::auto_updates::JOURNAL_COMPONENT => operator::auto_updates::undo_hold(host, data),
         other => Err(Error::failed(format!(
             "smartup's change record on this host contains an unknown type of change: {other}"
         ))
         .hint("run the command with the newer smartup version that set up this host")),
     }
-}
-
-/// The journal data of an override that disables the host's automatic updates.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct DisabledService {
-    #[serde(deserialize_with = "lenient")]
-    service: Option<String>,
 }
 
 /// Returns a short description of the item that a journal record reverts, e.g. `unit k3s.service`.
@@ -364,10 +429,11 @@ pub fn describe_change(undo: &UndoRecord) -> String {
         UndoRecord::Other { component, data }
             if component == operator::auto_updates::JOURNAL_COMPONENT =>
         {
-            let record: DisabledService = read_or_default(data);
             format!(
                 "override that disables {}",
-                record.service.as_deref().unwrap_or("automatic updates")
+                data.get("service")
+                    .and_then(|name| name.as_str())
+                    .unwrap_or("automatic updates")
             )
         }
         UndoRecord::Other { component, .. } => format!("{component} rule"),

@@ -2,12 +2,16 @@
 //! or the operator decides when to renew the certificates of each host.
 
 use cluster::{NodeName, Role};
-use engine::{Error, Host, Result};
+use engine::{Context as _, Error, Result};
 use jiff::Timestamp;
-use k3s::RenewableCertificates;
+use k3s::{K3sHost, RenewableCertificates};
 use serde::{Deserialize, Serialize};
 
 use crate::membership::Membership;
+
+/// The file that exists from the start of a renewal until the node is healthy again. The certificates
+/// cannot show that state, because k3s renews them early in its startup.
+const RENEWAL_MARKER: &str = "/run/smartup-certificate-renewal";
 
 /// The expiry state of the k3s certificates, which determines whether a renewal is needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,6 +19,8 @@ use crate::membership::Membership;
 pub enum CertificateState {
     /// No certificate is due for renewal.
     Valid,
+    /// No certificate is due, but the last renewal ended before the node was verified.
+    Unverified,
     /// At least one certificate expires soon.
     Expiring,
     /// At least one certificate has expired, so new connections are rejected.
@@ -28,7 +34,7 @@ pub struct CertificateSurvey {
     pub node: NodeName,
     /// The k3s role of the host (server or agent).
     pub role: Role,
-    /// The expiry state of the host's k3s certificates: valid, expiring or expired.
+    /// The expiry state of the host's k3s certificates.
     pub state: CertificateState,
     /// The earliest expiry time of the certificates. `None` if k3s has no certificates on the host.
     pub expires_at: Option<Timestamp>,
@@ -37,34 +43,46 @@ pub struct CertificateSurvey {
 /// Returns the state and the earliest expiry time of the k3s certificates on this host.
 ///
 /// # Errors
-/// Returns `Refused` if smartup has not set up this host.
-pub fn survey_certificates(host: &Host) -> Result<CertificateSurvey> {
-    let membership = Membership::require()?;
-    let certificates = RenewableCertificates::read();
+/// Returns `Refused` if smartup has not set up this host. Fails if a certificate is unreadable.
+pub fn survey_certificates(k3s: &K3sHost) -> Result<CertificateSurvey> {
+    let membership = Membership::require(k3s)?;
+    let certificates = RenewableCertificates::read(k3s)?;
     let state = if certificates.have_expired() {
         CertificateState::Expired
     } else if certificates.due().next().is_some() {
         CertificateState::Expiring
+    } else if k3s.fs.exists(RENEWAL_MARKER)? {
+        CertificateState::Unverified
     } else {
         CertificateState::Valid
     };
     Ok(CertificateSurvey {
-        node: membership.node_name(&host.facts)?,
+        node: membership.node_name(k3s)?,
         role: membership.role,
         state,
         expires_at: certificates.earliest_expiry(),
     })
 }
 
+/// Records that a renewal is in progress until [`confirm_renewal`] succeeds.
+pub(crate) fn begin_renewal(k3s: &K3sHost) -> Result<()> {
+    k3s.fs
+        .write(RENEWAL_MARKER, "")
+        .context(format!("cannot write {RENEWAL_MARKER}"))
+}
+
 /// Checks that no k3s certificate is still expired after a restart of k3s, and records the
 /// certificates that k3s did not renew.
-pub(crate) fn confirm_renewal() -> Result<()> {
-    if RenewableCertificates::read().have_expired() {
+pub(crate) fn confirm_renewal(k3s: &K3sHost) -> Result<()> {
+    if RenewableCertificates::read(k3s)?.have_expired() {
+        let unit = k3s::paths::unit(k3s, Membership::require(k3s)?.role);
         return Err(
             Error::failed("the k3s certificates are still expired after a restart of k3s")
-                .hint("(1) stop k3s, (2) run `k3s certificate rotate`, (3) start k3s again"),
+                .hint(format!("run these commands on the host: (1) `systemctl stop {unit}`, (2) `k3s certificate \
+             rotate`, (3) `systemctl start {unit}`")),
         );
     }
     // Certificates that k3s did not renew are unused leftovers from an earlier release.
-    k3s::record_unrenewed_certificates()
+    k3s::record_unrenewed_certificates(k3s)?;
+    k3s.fs.remove_file(RENEWAL_MARKER)
 }

@@ -3,9 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::{Error, Host, Result, remove_file, run_plans, write_atomically};
+use engine::{Error, Host, Result, run_plans};
 use fleet::protocol::WireSecret;
-use k3s::SecretsEncryption;
+use k3s::{K3sHost, SecretsEncryption};
 use serde::{Deserialize, Serialize};
 
 /// The state of Secrets encryption and the prepared key, which a server reports before encryption
@@ -27,25 +27,30 @@ fn marker() -> PathBuf {
 
 /// Returns true if this server encrypts Secrets, and the encryption of the existing Secrets has
 /// finished.
-pub fn is_complete() -> bool {
-    let state = SecretsEncryption::of_this_server();
-    state.is_ok_and(|state| state == SecretsEncryption::On) && !marker().exists()
+///
+/// # Errors
+/// Fails if the encryption state cannot be read.
+pub fn is_complete(k3s: &K3sHost) -> Result<bool> {
+    Ok(
+        SecretsEncryption::of_this_server(k3s)? == SecretsEncryption::On
+            && !k3s.fs.exists(marker())?,
+    )
 }
 
-pub(crate) async fn prepare(host: &Host, key: Option<&WireSecret>) -> Result<()> {
-    write_atomically(&marker(), b"", 0o600)?;
-    if SecretsEncryption::of_this_server()? == SecretsEncryption::Off {
-        k3s::prepare_secrets_encryption(key.map(|key| key.0.as_str()))?;
+pub(crate) async fn prepare(k3s: &K3sHost, host: &Host, key: Option<&WireSecret>) -> Result<()> {
+    k3s.fs.write_atomically(marker(), b"", 0o600)?;
+    if SecretsEncryption::of_this_server(k3s)? == SecretsEncryption::Off {
+        k3s::prepare_secrets_encryption(k3s, key.map(|key| key.0.as_str()))?;
     }
-    run_plans(host, &[&k3s::secrets_encryption_step()]).await
+    run_plans(host, &[&k3s::secrets_encryption_step(k3s)]).await
 }
 
-pub(crate) fn finish() -> Result<()> {
-    if SecretsEncryption::of_this_server()? != SecretsEncryption::On {
+pub(crate) fn finish(k3s: &K3sHost) -> Result<()> {
+    if SecretsEncryption::of_this_server(k3s)? != SecretsEncryption::On {
         return Err(
             Error::failed("Secrets encryption is not enabled on this server")
                 .hint("run the same command again to resume"),
         );
     }
-    remove_file(&marker())
+    k3s.fs.remove_file(marker())
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 use cluster::{JoinToken, K3sSource, Role};
 use engine::{Context as _, Error, Result};
 use fleet::protocol::JoinTokens;
+use k3s::K3sHost;
 
 use crate::disruption::admin_client;
 use crate::membership::Membership;
@@ -16,9 +17,20 @@ was set up with the k3s installer, first run `smartup adopt`. If the cluster was
 with keepalived, first run `smartup init --vip VIP` on its first server, which keeps the token and \
 the VRRP settings";
 
+/// Returns the membership of this host. Refuses unless this host is a server.
+pub(crate) fn issuing_server(k3s: &K3sHost) -> Result<Membership> {
+    Membership::load(k3s)?
+        .filter(|membership| membership.role == Role::Server)
+        .ok_or_else(|| {
+            Error::refused("this host is not a server of a cluster that smartup manages").hint(HINT)
+        })
+}
+
 /// Reads a k3s token from a file on this server.
-fn read_token(path: &Path) -> Result<JoinToken> {
-    let text = std::fs::read_to_string(path)
+fn read_token(k3s: &K3sHost, path: &Path) -> Result<JoinToken> {
+    let text = k3s
+        .fs
+        .read_to_string(path)
         .context(format!("cannot read {}", path.display()))
         .map_err(|e| {
             e.hint("wait until k3s is ready (see `smartup status --local`), and try again")
@@ -34,18 +46,19 @@ fn read_token(path: &Path) -> Result<JoinToken> {
 /// Fails if k3s is not ready on this server, or if the cluster has a VIP and the VRRP settings are
 /// unknown. Refuses to create a join token for a server on a witness.
 pub async fn issue_join_token(
+    k3s: &K3sHost,
     membership: &Membership,
     role: Role,
 ) -> Result<cluster::JoinCredentials> {
     let token = match role {
-        Role::Server => read_token(&k3s::paths::node_token())?,
-        Role::Agent => match k3s::create_bootstrap_token().await? {
+        Role::Server => read_token(k3s, &k3s::paths::node_token(k3s))?,
+        Role::Agent => match k3s::create_bootstrap_token(k3s).await? {
             Some(token) => token,
-            None => read_token(&k3s::paths::agent_token())?,
+            None => read_token(k3s, &k3s::paths::agent_token(k3s))?,
         },
     };
-    let settings = k3s::effective_settings(Role::Server)?;
-    let agent_token = match settings.agent_token()? {
+    let settings = k3s::effective_settings(k3s, Role::Server)?;
+    let agent_token = match settings.agent_token(k3s)? {
         Some(secret) if role == Role::Server => {
             Some(token.to_agent_token(JoinToken::parse(&secret)?.password())?)
         }
@@ -83,13 +96,13 @@ pub async fn issue_join_token(
         role,
         api: membership.api.clone(),
         dns_name: membership.dns_name.clone(),
-        cni: membership.firewall_rules().cni,
+        cni: membership.firewall_rules(k3s).cni,
         port: membership.port,
         token,
         agent_token,
         vrrp,
         etcd,
-        k3s: k3s::source_version(&K3sSource::Host).await,
+        k3s: k3s::source_version(k3s, &K3sSource::Host).await,
     })
 }
 
@@ -98,11 +111,11 @@ pub async fn issue_join_token(
 ///
 /// # Errors
 /// Refuses if this host is not a server. Fails if the API is unavailable or rejects the request.
-pub async fn admit(addresses: &[IpAddr]) -> Result<()> {
+pub async fn admit(k3s: &K3sHost, addresses: &[IpAddr]) -> Result<()> {
     if addresses.is_empty() {
         return Ok(());
     }
-    k3s::admit_servers(&admin_client(None).await?, addresses).await
+    k3s::admit_servers(&admin_client(k3s, None).await?, addresses).await
 }
 
 /// Admits `servers` with [`admit`], and returns the join tokens for both roles as text.
@@ -110,12 +123,13 @@ pub async fn admit(addresses: &[IpAddr]) -> Result<()> {
 /// # Errors
 /// Returns the errors of [`admit`] and [`issue_join_token`].
 pub async fn issue_tokens_for_all_roles(
+    k3s: &K3sHost,
     membership: &Membership,
     servers: &[IpAddr],
 ) -> Result<JoinTokens> {
-    admit(servers).await?;
+    admit(k3s, servers).await?;
     Ok(JoinTokens::from_tokens(
-        &issue_join_token(membership, Role::Server).await?,
-        &issue_join_token(membership, Role::Agent).await?,
+        &issue_join_token(k3s, membership, Role::Server).await?,
+        &issue_join_token(k3s, membership, Role::Agent).await?,
     )?)
 }

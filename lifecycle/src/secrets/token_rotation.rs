@@ -6,19 +6,14 @@
 //! the file until all hosts have the tokens. Running the command again completes a rotation that
 //! was interrupted at any point.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use cluster::{AgeRecipient, JoinCredentials, JoinToken, NodeName, Role};
-use engine::{
-    Context as _, Error, Host, HostLock, Result, read_optional, remove_file, run_plans,
-    write_atomically,
-};
+use engine::{Context as _, Error, Host, HostLock, Result, run_plans};
 use fleet::protocol::WireSecret;
-use k3s::KeptSetting;
+use k3s::{K3sHost, KeptSetting};
 use serde::{Deserialize, Serialize};
 
-use crate::disruption::admin_client;
 use crate::membership::Membership;
 use crate::secrets::join_token::issue_join_token;
 use crate::setup::generate_token;
@@ -33,9 +28,6 @@ pub struct TokenSurvey {
     pub role: Role,
     /// True if a token rotation was started on this host and has not finished.
     pub in_progress: bool,
-    /// The names of the server nodes according to the API. Empty on an agent node, or if the API is
-    /// unavailable.
-    pub servers: Vec<String>,
 }
 
 /// The new tokens of a rotation. The server that starts the rotation stores the tokens until every
@@ -44,6 +36,9 @@ pub struct TokenSurvey {
 pub(crate) struct PendingTokens {
     server_token: String,
     agent_token: String,
+    old_server_token: String,
+    /// True after k3s has confirmed that the datastore uses the new tokens.
+    accepted: bool,
 }
 
 impl PendingTokens {
@@ -52,9 +47,9 @@ impl PendingTokens {
         Path::new(Host::STATE).join("token-rotation")
     }
 
-    fn load() -> Result<Option<Self>> {
+    fn load(k3s: &K3sHost) -> Result<Option<Self>> {
         let path = Self::path();
-        let Some(file) = read_optional(&path)? else {
+        let Some(file) = k3s.fs.read_optional(&path)? else {
             return Ok(None);
         };
         serde_json::from_slice(&file.content)
@@ -70,20 +65,26 @@ impl PendingTokens {
 
     /// Returns the tokens of an unfinished rotation, or otherwise generates and saves new tokens.
     /// `given` replaces the generated server token.
-    fn begin(given: Option<&JoinToken>) -> Result<Self> {
-        if let Some(pending) = Self::load()? {
+    fn begin(k3s: &K3sHost, current: &JoinToken, given: Option<&JoinToken>) -> Result<Self> {
+        if let Some(pending) = Self::load(k3s)? {
             return Ok(pending);
         }
         let new = Self {
+            old_server_token: current.password().to_owned(),
+            accepted: false,
             server_token: match given {
                 Some(token) => token.password().to_owned(),
                 None => generate_token()?.password().to_owned(),
             },
             agent_token: generate_token()?.password().to_owned(),
         };
-        let text = serde_json::to_vec(&new).context("cannot serialize the new tokens")?;
-        write_atomically(&Self::path(), &text, 0o600)?;
+        new.save(k3s)?;
         Ok(new)
+    }
+
+    fn save(&self, k3s: &K3sHost) -> Result<()> {
+        let text = serde_json::to_vec(self).context("cannot serialize the new tokens")?;
+        k3s.fs.write_atomically(Self::path(), &text, 0o600)
     }
 }
 
@@ -91,33 +92,22 @@ impl PendingTokens {
 ///
 /// # Errors
 /// Refuses if smartup has not set up this host, or cannot change the tokens of this host.
-pub async fn survey_host(host: &Host) -> Result<TokenSurvey> {
-    let membership = Membership::require()?;
-    require_changeable_tokens(membership.role)?;
-    let kubeconfig = Path::new(k3s::paths::KUBECONFIG);
-    let nodes = async { k3s::list_nodes(&k3s::api_client(kubeconfig, None).await?).await };
-    let nodes = match membership.role {
-        Role::Server => nodes.await.unwrap_or_default(),
-        Role::Agent => Vec::new(),
-    };
+pub fn survey_host(k3s: &K3sHost) -> Result<TokenSurvey> {
+    let membership = Membership::require(k3s)?;
+    require_changeable_tokens(k3s, membership.role)?;
     Ok(TokenSurvey {
-        node: membership.node_name(&host.facts)?,
+        node: membership.node_name(k3s)?,
         role: membership.role,
-        in_progress: PendingTokens::load()?.is_some(),
-        servers: nodes
-            .into_iter()
-            .filter(|node| node.role == Role::Server)
-            .map(|node| node.name)
-            .collect(),
+        in_progress: PendingTokens::load(k3s)?.is_some(),
     })
 }
 
 /// Refuses if the new tokens would have no effect on this host.
-fn require_changeable_tokens(role: Role) -> Result<()> {
+fn require_changeable_tokens(k3s: &K3sHost, role: Role) -> Result<()> {
     if role == Role::Server {
-        KeptSetting::AgentToken.require_changeable(role)?;
+        KeptSetting::AgentToken.require_changeable(k3s, role)?;
     }
-    KeptSetting::Token.require_changeable(role)
+    KeptSetting::Token.require_changeable(k3s, role)
 }
 
 /// Starts a token rotation on this server, without restarting k3s. `given` is the new server token.
@@ -131,42 +121,77 @@ fn require_changeable_tokens(role: Role) -> Result<()> {
 /// Refuses on an agent node, if `given` is the current token, or if k3s is too old. Fails if k3s
 /// does not respond.
 pub async fn begin_rotation(
+    k3s: &K3sHost,
     host: &Host,
     given: Option<&JoinToken>,
     recipients: &[AgeRecipient],
 ) -> Result<WireSecret> {
-    let membership = rotating_server()?;
-    let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-    let current = token_to_replace(&membership, given).await?;
-    let new = PendingTokens::begin(given)?;
-    store_missing_snapshot_tokens(&current, recipients, &membership)?;
-    k3s::rotate_token(
-        membership.node_ip,
-        membership.port,
-        &JoinToken::parse(&new.server_token)?,
-        &JoinToken::parse(&new.agent_token)?,
-    )
-    .await?;
-    // At this point, k3s has written the new token to disk.
-    let mut join_token = issue_join_token(&membership, Role::Server).await?;
-    join_token.agent_token = Some(join_token.token.to_agent_token(&new.agent_token)?);
-    write_tokens(host, &join_token).await?;
-    k3s::revoke_bootstrap_tokens(&admin_client(None).await?).await?;
+    let membership = rotating_server(k3s)?;
+    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
+    let current = token_to_replace(k3s, &membership, given).await?;
+    let mut pending = PendingTokens::begin(k3s, &current, given)?;
+    // A restore since an interrupted run can have brought back an earlier token.
+    if !pending.accepted || current.password() != pending.server_token {
+        rotate_datastore(k3s, host, &membership, &current, &mut pending, recipients).await?;
+    }
+
+    // A failed start of k3s can have written the old token to the token file again.
+    let mut join_token = issue_join_token(k3s, &membership, Role::Server).await?;
+    let prefix = current.expose().trim_end_matches(current.password());
+    join_token.token = JoinToken::parse(&format!("{prefix}{}", pending.server_token))?;
+    join_token.agent_token = Some(join_token.token.to_agent_token(&pending.agent_token)?);
+    write_tokens(k3s, host, &join_token).await?;
     Ok(WireSecret(join_token.expose()?))
 }
 
-/// Runs the checks of [`begin_rotation`], and returns the changes that the rotation would make.
-pub(crate) async fn preview_rotation(given: Option<&JoinToken>) -> Result<Vec<String>> {
-    token_to_replace(&rotating_server()?, given).await?;
-    Ok(vec![
-        "replace the server token and the agent token".into(),
-        "revoke all join tokens".into(),
-    ])
+/// Makes the datastore use the `pending` tokens, and records the confirmation of k3s. `current` is
+/// the token in the token file of k3s.
+async fn rotate_datastore(
+    k3s: &K3sHost,
+    host: &Host,
+    membership: &Membership,
+    current: &JoinToken,
+    pending: &mut PendingTokens,
+    recipients: &[AgeRecipient],
+) -> Result<()> {
+    let is_written = current.password() == pending.server_token;
+    if !is_written {
+        current.password().clone_into(&mut pending.old_server_token);
+    }
+    let old = JoinToken::parse(&pending.old_server_token)?;
+
+    // If k3s stopped after receiving the request, the datastore can use either token.
+    let unit = k3s::paths::unit(k3s, Role::Server);
+    let is_rotated = (is_written || pending.accepted)
+        && host.systemd.active_state(&unit).await? != "active"
+        && !k3s::starts_with_token(k3s, host, &old).await?;
+
+    if !is_rotated {
+        pending.accepted = false;
+        pending.save(k3s)?;
+        let previous = if is_written { &old } else { current };
+        store_missing_snapshot_tokens(k3s, previous, recipients, membership)?;
+
+        let new = JoinToken::parse(&pending.server_token)?;
+        let agent_token = JoinToken::parse(&pending.agent_token)?;
+        let (address, port) = (membership.node_ip, membership.port);
+        k3s::rotate_token(k3s, address, port, &old, &new, &agent_token).await?;
+    }
+
+    pending.accepted = true;
+    pending.save(k3s)
+}
+
+/// Runs the checks of [`begin_rotation`].
+pub(crate) async fn check_rotation(k3s: &K3sHost, given: Option<&JoinToken>) -> Result<()> {
+    token_to_replace(k3s, &rotating_server(k3s)?, given)
+        .await
+        .map(drop)
 }
 
 /// Returns the membership of this host. Refuses on an agent node.
-fn rotating_server() -> Result<Membership> {
-    let membership = Membership::require()?;
+fn rotating_server(k3s: &K3sHost) -> Result<Membership> {
+    let membership = Membership::require(k3s)?;
     if membership.role == Role::Agent {
         return Err(
             Error::refused("cannot start a token rotation on an agent node").hint(
@@ -176,15 +201,19 @@ fn rotating_server() -> Result<Membership> {
             ),
         );
     }
-    require_changeable_tokens(Role::Server)?;
+    require_changeable_tokens(k3s, Role::Server)?;
     Ok(membership)
 }
 
 /// Returns the current server token. Refuses if `given` is that token.
-async fn token_to_replace(membership: &Membership, given: Option<&JoinToken>) -> Result<JoinToken> {
-    let current = issue_join_token(membership, Role::Server).await?.token;
+async fn token_to_replace(
+    k3s: &K3sHost,
+    membership: &Membership,
+    given: Option<&JoinToken>,
+) -> Result<JoinToken> {
+    let current = issue_join_token(k3s, membership, Role::Server).await?.token;
     if given.is_some_and(|token| token.password() == current.password())
-        && PendingTokens::load()?.is_none()
+        && PendingTokens::load(k3s)?.is_none()
     {
         return Err(
             Error::refused("the new server token is the same as the current token").hint(
@@ -202,24 +231,25 @@ async fn token_to_replace(membership: &Membership, given: Option<&JoinToken>) ->
 /// # Errors
 /// Returns `Invalid` if the join token is for another role or another cluster.
 pub async fn adopt_join_token(
+    k3s: &K3sHost,
     host: &Host,
     join_token: &JoinCredentials,
     recipients: &[AgeRecipient],
 ) -> Result<()> {
-    let membership = check_join_token(host, join_token)?;
-    let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
+    let membership = check_join_token(k3s, join_token)?;
+    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
     if membership.role == Role::Server
-        && let Some(current) = own_token()?
+        && let Some(current) = own_token(k3s)?
     {
-        store_missing_snapshot_tokens(&current, recipients, &membership)?;
+        store_missing_snapshot_tokens(k3s, &current, recipients, &membership)?;
     }
-    write_tokens(host, join_token).await
+    write_tokens(k3s, host, join_token).await
 }
 
 /// Checks that a join token matches the role and the cluster of this host. Returns the membership.
-pub(crate) fn check_join_token(host: &Host, join_token: &JoinCredentials) -> Result<Membership> {
-    let membership = Membership::require()?;
-    let name = k3s::node_name(&host.facts)?;
+pub(crate) fn check_join_token(k3s: &K3sHost, join_token: &JoinCredentials) -> Result<Membership> {
+    let membership = Membership::require(k3s)?;
+    let name = k3s.node_name()?;
     if join_token.role != membership.role {
         return Err(Error::invalid(format!(
             "{name} has the role {}, but the join token is for the role {}",
@@ -230,7 +260,9 @@ pub(crate) fn check_join_token(host: &Host, join_token: &JoinCredentials) -> Res
             membership.role
         )));
     }
-    let ca = fs::read(k3s::paths::ca(membership.role))
+    let ca = k3s
+        .fs
+        .read(k3s::paths::ca(k3s, membership.role))
         .context("cannot read the cluster CA certificate")?;
     // The copy on an agent node can end with different trailing newlines.
     let as_served = [ca.trim_ascii_end(), b"\n"].concat();
@@ -249,8 +281,9 @@ pub(crate) fn check_join_token(host: &Host, join_token: &JoinCredentials) -> Res
     Ok(membership)
 }
 
-async fn write_tokens(host: &Host, join_token: &JoinCredentials) -> Result<()> {
+async fn write_tokens(k3s: &K3sHost, host: &Host, join_token: &JoinCredentials) -> Result<()> {
     let plan = k3s::token_step(
+        k3s,
         join_token.role,
         join_token.token.clone(),
         join_token.agent_token.clone(),
@@ -263,6 +296,6 @@ async fn write_tokens(host: &Host, join_token: &JoinCredentials) -> Result<()> {
 ///
 /// # Errors
 /// Fails if the file cannot be removed.
-pub fn finish_rotation() -> Result<()> {
-    remove_file(&PendingTokens::path())
+pub fn finish_rotation(k3s: &K3sHost) -> Result<()> {
+    k3s.fs.remove_file(PendingTokens::path())
 }

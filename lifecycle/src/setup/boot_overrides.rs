@@ -1,11 +1,10 @@
 //! Finds configuration files that override smartup's host settings at the next boot.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use cluster::PreflightCheck;
-use engine::{PreflightFinding, is_built_in, run_command, swap_sysctl_separators};
+use engine::{Machine, PreflightFinding, is_built_in, swap_sysctl_separators};
 
 const SYSTEMD_SYSCTL: [&str; 2] = [
     "/usr/lib/systemd/systemd-sysctl",
@@ -21,6 +20,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// drop-in. Returns a single successful finding if there is no override. `own_file` is the path of
 /// smartup's sysctl file. A binary that is missing or fails yields no warning.
 pub(crate) async fn find(
+    machine: &Machine,
     own_file: &str,
     sysctls: &[(String, String)],
     modules: &[String],
@@ -28,26 +28,27 @@ pub(crate) async fn find(
     let (sysctl_config, modprobe_config, network_manager_config) = tokio::join!(
         async {
             let mut binaries = SYSTEMD_SYSCTL.into_iter();
-            let binary = binaries.find(|binary| Path::new(binary).exists())?;
-            output_of(binary, "--cat-config").await
+            let binary = binaries.find(|binary| machine.fs.exists(binary).unwrap_or(false))?;
+            output_of(machine, binary, "--cat-config").await
         },
-        output_of("modprobe", "--showconfig"),
+        output_of(machine, "modprobe", "--showconfig"),
         async {
-            if !Path::new(NETWORK_MANAGER_DROP_IN).exists() {
+            if !machine.fs.exists(NETWORK_MANAGER_DROP_IN).unwrap_or(false) {
                 return None;
             }
-            output_of("NetworkManager", "--print-config").await
+            output_of(machine, "NetworkManager", "--print-config").await
         }
     );
     let sysctl_config = sysctl_config.unwrap_or_default();
     let mut found = sysctl_overrides(&files_after(&sysctl_config, own_file), sysctls);
-    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let read = |path: &str| machine.fs.read_to_string(path).unwrap_or_default();
     if is_ufw_enabled(&read(UFW_CONFIG)) {
         found.extend(sysctl_overrides(&[(UFW_SYSCTL, read(UFW_SYSCTL))], sysctls));
     }
     let modprobe_config = modprobe_config.unwrap_or_default();
     found.extend(modules.iter().filter_map(|module| {
-        module_override(&modprobe_config, module).filter(|_| !is_built_in(module))
+        module_override(&modprobe_config, module)
+            .filter(|_| !is_built_in(machine, module).unwrap_or(false))
     }));
     let network_manager_config = network_manager_config.as_deref();
     found.extend(network_manager_config.and_then(network_manager_override));
@@ -60,8 +61,8 @@ pub(crate) async fn find(
     found
 }
 
-async fn output_of(binary: &str, flag: &str) -> Option<String> {
-    let output = run_command(binary, &[flag], COMMAND_TIMEOUT).await.ok()?;
+async fn output_of(machine: &Machine, binary: &str, flag: &str) -> Option<String> {
+    let output = machine.run(binary, &[flag], COMMAND_TIMEOUT).await.ok()?;
     output.success().then_some(output.stdout)
 }
 

@@ -1,26 +1,27 @@
 //! Detects changes to the k3s settings that are fixed for the life of a cluster.
 
 use cluster::{PreflightCheck, Role};
-use engine::{Error, HostOption, PreflightFinding, Result};
-use k3s::{ClusterSettings, K3sSettings, SettingDifference, effective_settings};
+use engine::{Error, HostOption, OptionSyntax, PreflightFinding, Result};
+use k3s::{ClusterSettings, K3sHost, K3sSettings, SettingDifference, effective_settings};
 
 use crate::membership::Membership;
 
 /// Returns the cluster-wide k3s settings with which a server would run, and their differences from
 /// the settings with which the server joined. An agent node has neither.
 pub(crate) fn settings_differences(
+    k3s: &K3sHost,
     saved: Option<&Membership>,
     requested: &K3sSettings,
 ) -> Result<(Option<ClusterSettings>, Vec<SettingDifference>)> {
     if requested.role == Role::Agent {
         return Ok((None, Vec::new()));
     }
-    let settings = ClusterSettings::from_flags(&requested.predict()?.flags());
+    let settings = ClusterSettings::from_flags(&requested.predict(k3s)?.flags());
     let differences = match saved.and_then(|saved| saved.cluster_settings.as_ref()) {
         _ if !requested.registered => Vec::new(),
         Some(recorded) => recorded.differences(&settings),
         None => {
-            let present = effective_settings(Role::Server)?.flags();
+            let present = effective_settings(k3s, Role::Server)?.flags();
             ClusterSettings::from_flags(&present).differences(&settings)
         }
     };
@@ -30,6 +31,7 @@ pub(crate) fn settings_differences(
 /// Returns a failed preflight finding if the setup would change k3s settings that must match on all
 /// servers, or `None` if `differences` is empty.
 pub(crate) fn check_cluster_settings(
+    syntax: OptionSyntax,
     differences: &[SettingDifference],
 ) -> Option<PreflightFinding> {
     if differences.is_empty() {
@@ -48,7 +50,7 @@ pub(crate) fn check_cluster_settings(
         "keep {} in {}. To use another pod network, service network or cluster domain, create a \
          new cluster and move the workloads",
         flags.join(" "),
-        HostOption::K3sArg
+        HostOption::K3sArg.name(syntax)
     ));
     Some(PreflightFinding::fail(
         PreflightCheck::ClusterSettings,

@@ -1,11 +1,9 @@
 //! The kernel modules and sysctls that a node needs.
 
-use std::fs;
-
 use cluster::InterfaceName;
 use engine::{
-    FileStep, Host, HostFacts, ModulesStep, PreflightFinding, Result, Route, StateChange,
-    Step as _, StepPlan, StepState, SysctlStep, read_sysctl, swap_sysctl_separators,
+    FileStep, Host, Machine, ModulesStep, PreflightFinding, Result, Route, StateChange, Step as _,
+    StepPlan, StepState, SysctlStep, read_sysctl, swap_sysctl_separators,
 };
 use templates::kernel::{KernelModules, SysctlFile, SysctlSetting};
 
@@ -26,23 +24,26 @@ impl KernelSettings {
     /// Determines the kernel modules and sysctls for this host. If the node or a network of the
     /// cluster uses IPv6, this function also reads `accept_ra` from the kernel, and the present
     /// sysctl file.
-    pub(crate) fn of(facts: &HostFacts, membership: &Membership) -> Self {
+    pub(crate) fn of(host: &Host, membership: &Membership) -> Result<Self> {
+        let facts = &host.facts;
         let mut networks = membership.networks.iter();
         let uses_ipv6 =
             membership.node_ip.is_ipv6() || networks.any(|network| network.addr().is_ipv6());
         let mut settings = enabled(["net.ipv4.ip_forward", "net.bridge.bridge-nf-call-iptables"]);
         if uses_ipv6 {
-            let present = fs::read_to_string(SYSCTL_FILE).unwrap_or_default();
+            let present = host.fs.read_text(SYSCTL_FILE)?.unwrap_or_default();
             let interfaces = facts.links.iter().map(|link| &link.name);
-            let ipv6 = ipv6_settings(interfaces, &facts.routes, &present, read_sysctl);
-            settings.extend(ipv6);
+            let ipv6 = ipv6_settings(interfaces, &facts.routes, &present, |key| {
+                read_sysctl(host, key)
+            });
+            settings.extend(ipv6?);
         }
-        Self {
+        Ok(Self {
             modules: ModulesStep {
                 modules: MODULES.map(str::to_owned).into(),
             },
             sysctls: SysctlStep { settings },
-        }
+        })
     }
 
     /// Returns the steps that load the kernel modules and set the sysctls, now and at every boot.
@@ -87,8 +88,14 @@ impl KernelSettings {
 
     /// Runs the check `boot-settings`. Returns one warning for each setting that another file will
     /// override at the next boot, or a single successful finding.
-    pub(crate) async fn boot_findings(&self) -> Vec<PreflightFinding> {
-        boot_overrides::find(SYSCTL_FILE, &self.sysctls.settings, &self.modules.modules).await
+    pub(crate) async fn boot_findings(&self, machine: &Machine) -> Vec<PreflightFinding> {
+        boot_overrides::find(
+            machine,
+            SYSCTL_FILE,
+            &self.sysctls.settings,
+            &self.modules.modules,
+        )
+        .await
     }
 }
 
@@ -106,8 +113,8 @@ fn ipv6_settings<'a>(
     interfaces: impl Iterator<Item = &'a InterfaceName>,
     routes: &[Route],
     present: &str,
-    read: impl Fn(&str) -> Option<String>,
-) -> Vec<(String, String)> {
+    read: impl Fn(&str) -> Result<Option<String>>,
+) -> Result<Vec<(String, String)>> {
     let mut settings = Vec::new();
     for interface in interfaces {
         let name = swap_sysctl_separators(interface.as_str());
@@ -117,7 +124,7 @@ fn ipv6_settings<'a>(
         });
         // The route expires while the router is down. The setting must outlast that.
         let is_listed = assignments(present).any(|(listed, _)| listed == key);
-        if (has_route || is_listed) && matches!(read(&key).as_deref(), Some("1" | "2")) {
+        if (has_route || is_listed) && matches!(read(&key)?.as_deref(), Some("1" | "2")) {
             settings.push((key, "2".to_owned()));
         }
     }
@@ -127,7 +134,7 @@ fn ipv6_settings<'a>(
         "net.ipv6.conf.all.forwarding",
         "net.bridge.bridge-nf-call-ip6tables",
     ]));
-    settings
+    Ok(settings)
 }
 
 #[cfg(test)]
@@ -151,8 +158,9 @@ mod tests {
     fn settings(routes: &[Route], present: &str, accept_ra: &str) -> Vec<String> {
         let names: [InterfaceName; 2] = ["eth0", "eth0.100"].map(|name| name.parse().unwrap());
         ipv6_settings(names.iter(), routes, present, |_| {
-            Some(accept_ra.to_owned())
+            Ok(Some(accept_ra.to_owned()))
         })
+        .unwrap()
         .into_iter()
         .map(|(key, value)| format!("{key}={value}"))
         .collect()

@@ -7,6 +7,7 @@ pub(crate) mod kernel_settings;
 pub(crate) mod planned_installation;
 pub(crate) mod planned_membership;
 mod resolve;
+pub(crate) mod rollback;
 pub(crate) mod source_address;
 
 use std::net::IpAddr;
@@ -22,7 +23,7 @@ use engine::{
 };
 use firewall::FirewallRules;
 use fleet::snapshot::ScheduleWire;
-use k3s::{ClusterNetwork, ClusterPreflight, ImageSources, Installation, K3sFlags};
+use k3s::{ClusterNetwork, ClusterPreflight, ImageSources, K3sFlags, K3sHost};
 use operator::image::ImageStep;
 
 use crate::health;
@@ -60,7 +61,7 @@ pub struct SetupRequest {
     pub cluster_k3s: Option<K3sVersion>,
     /// The sources of the k3s container images.
     pub images: ImageSources,
-    /// The variables, files and manifests from cluster.yaml. Ignored unless `declarative`.
+    /// The variables and files from cluster.yaml. Ignored unless `declarative`.
     pub payload: HostPayload,
     /// True if this adopted server restarts to add the API address to the certificate.
     pub adds_vip_san: bool,
@@ -137,6 +138,8 @@ impl VrrpChoice {
 /// The fully resolved settings for setting up a host, from which the preflight checks and the setup
 /// steps are derived.
 pub struct HostSetup {
+    /// The host with the k3s installation that the setup produces.
+    pub planned: K3sHost,
     /// The membership record that the setup writes to the host.
     pub membership: Membership,
     /// The resolved k3s settings that the setup applies to the host.
@@ -213,40 +216,51 @@ impl HostSetup {
     /// Returns `Invalid` if k3s knows a key in neither role. Returns `Refused` if a config file of
     /// an agent node has a key that the agent does not accept. Fails if the download fails.
     pub async fn leave_out_flags(&mut self, host: &Host, plan: bool) -> Result<()> {
-        let adopted = Installation::is_adopted();
+        let adopted = self.planned.is_adopted();
         let role = self.membership.role;
+        let installation = self.planned.of_role(role);
+        let own_name = installation.drop_in(k3s::DropIn::Name);
         let checks_files = role == Role::Agent
             && !adopted
-            && !Installation::of_role(role).sources()?.files.is_empty();
+            && !installation
+                .sources(host)?
+                .without(&own_name)
+                .files
+                .is_empty();
         if checks_files || !self.k3s.config.is_empty() {
             // A setup never changes the version of a member, so the installed binary can decide.
             let uses_installed = adopted
-                || (self.k3s.registered && k3s::source_version(&K3sSource::Host).await.is_some());
+                || (self.k3s.registered
+                    && k3s::source_version(&self.planned, &K3sSource::Host)
+                        .await
+                        .is_some());
             if !plan && !uses_installed {
-                self.source = k3s::download_source(host, &self.source).await?;
+                self.source = k3s::download_source(&self.planned, host, &self.source).await?;
             }
             let source = if uses_installed {
                 &K3sSource::Host
             } else {
                 &self.source
             };
-            if let Some(binary) = k3s::source_binary(source).await {
+            if let Some(binary) = k3s::source_binary(&self.planned, source).await? {
                 let validated = self.validate_config(&binary, checks_files).await;
                 if validated.is_err() {
-                    k3s::remove_download()?;
+                    k3s::remove_download(&self.planned)?;
                 }
                 validated?;
             }
         }
-        self.k3s.report_warnings(host)
+        self.k3s.report_warnings(&self.planned, host)
     }
 
     async fn validate_config(&mut self, binary: &Path, checks_files: bool) -> Result<()> {
         if checks_files {
-            k3s::check_agent_files(binary).await?;
+            k3s::check_agent_files(&self.planned, binary).await?;
         }
         let flags = K3sFlags::from_iter(self.k3s.config.to_flags());
-        let foreign = k3s::flags_of_the_other_role(binary, self.membership.role, &flags).await?;
+        let foreign =
+            k3s::flags_of_the_other_role(&self.planned, binary, self.membership.role, &flags)
+                .await?;
         for (name, _) in foreign.iter().filter_map(|flag| flag.split_once('=')) {
             self.k3s.config.remove(name.trim_start_matches('-'));
         }
@@ -260,17 +274,19 @@ impl HostSetup {
     /// Fails if systemd does not respond. A failed check is not an error, and appears as a finding
     /// in the report.
     pub async fn preflight(&mut self, host: &Host) -> Result<PreflightReport> {
-        let node_name = k3s::node_name(&host.facts);
+        let node_name = self.planned.node_name();
         let mut checks = PreflightReport(host_checks(host, self.membership.node_ip, node_name));
-        checks.0.push(check_token_unchanged(&self.k3s));
-        checks.0.push(check_no_pending_restore()?);
         checks
             .0
-            .extend(check_cluster_settings(&self.changed_settings));
+            .push(check_token_unchanged(&self.planned, &self.k3s)?);
+        checks.0.push(check_no_pending_restore(&self.planned)?);
+        checks
+            .0
+            .extend(check_cluster_settings(host.syntax, &self.changed_settings));
         checks.0.extend(self.check_vrrp_mode(host).await?);
-        let rules = self.membership.firewall_rules();
-        let unit = k3s::paths::unit(self.membership.role);
-        let kubelet_runs = Installation::is_adopted() && host.systemd.is_running(&unit).await?;
+        let rules = self.membership.firewall_rules(&self.planned);
+        let unit = k3s::paths::unit(&self.planned, self.membership.role);
+        let kubelet_runs = self.planned.is_adopted() && host.systemd.is_running(&unit).await?;
         // Run the checks concurrently, because one check waits for VRRP advertisements.
         let (
             k3s_findings,
@@ -280,9 +296,9 @@ impl HostSetup {
             keepalived_findings,
             cluster_findings,
         ) = tokio::join!(
-            k3s::preflight(host, &self.k3s),
-            k3s::check_version_unchanged(self.membership.role, &self.source),
-            k3s::check_cgroups(&self.k3s, &self.source),
+            k3s::preflight(&self.planned, host, &self.k3s),
+            k3s::check_version_unchanged(&self.planned, self.membership.role, &self.source),
+            k3s::check_cgroups(&self.planned, &self.k3s, &self.source),
             firewall::preflight(host, &rules),
             async {
                 match &self.keepalived {
@@ -301,11 +317,11 @@ impl HostSetup {
         let cluster_findings = self.apply_cluster_settings(cluster_findings?);
         // An agent node has only now learned the network of the cluster.
         checks.0.push(self.check_overlap(host));
-        let source = check_source_address(&host.facts, &self.membership, &self.k3s);
-        checks.0.push(Box::pin(source).await);
-        if !Installation::is_adopted() {
-            let kernel = KernelSettings::of(&host.facts, &self.membership);
-            checks.0.extend(kernel.boot_findings().await);
+        let source = check_source_address(&self.planned, &host.facts, &self.membership, &self.k3s);
+        checks.0.push(Box::pin(source).await?);
+        if !self.planned.is_adopted() {
+            let kernel = KernelSettings::of(host, &self.membership)?;
+            checks.0.extend(kernel.boot_findings(&self.planned).await);
         }
         checks.0.extend(
             k3s_findings?
@@ -320,7 +336,12 @@ impl HostSetup {
     }
 
     fn check_overlap(&self, host: &Host) -> PreflightFinding {
-        check_network_overlap(&host.facts, &self.membership.networks, self.k3s.registered)
+        check_network_overlap(
+            host.syntax,
+            &host.facts,
+            &self.membership.networks,
+            self.k3s.registered,
+        )
     }
 
     /// Returns a failure if the setup would switch a running keepalived between unicast and
@@ -328,7 +349,11 @@ impl HostSetup {
     /// servers would hold the VIP.
     async fn check_vrrp_mode(&self, host: &Host) -> Result<Option<PreflightFinding>> {
         let (Some(old), Some(new)) = (
-            existing_vrrp_settings(host, Membership::load()?.as_ref(), &self.membership.api)?,
+            existing_vrrp_settings(
+                host,
+                Membership::load(&self.planned)?.as_ref(),
+                &self.membership.api,
+            )?,
             &self.keepalived,
         ) else {
             return Ok(None);
@@ -393,10 +418,11 @@ impl HostSetup {
                     None => Vec::new(),
                 }
             },
-            k3s::cluster_preflight(host, &self.k3s),
+            k3s::cluster_preflight(&self.planned, host, &self.k3s),
             async {
                 let cluster = self.cluster_k3s.as_ref().filter(|_| !self.k3s.registered)?;
-                k3s::check_join_version(self.membership.role, &self.source, cluster).await
+                k3s::check_join_version(&self.planned, self.membership.role, &self.source, cluster)
+                    .await
             }
         );
         let mut found = k3s_result?;
@@ -447,20 +473,22 @@ impl HostSetup {
     /// Fails if k3s is not installed and no source for k3s was specified, or if systemd does not
     /// respond.
     pub async fn plan_parts(&self, host: &Host) -> Result<SetupParts> {
-        let k3s = k3s::plan(host, &self.k3s, &self.source).await?;
+        let k3s = k3s::plan(&self.planned, host, &self.k3s, &self.source).await?;
         let mut prepare = self.vip_packages_plan();
         // `adopt` leaves the packet filtering of a running cluster to the next `apply`.
         let mut node_filter = StepPlan::default();
         if !self.k3s.adopts {
-            let (package, unit) = node_filter_plan(&self.membership)?;
+            let (package, unit) = node_filter_plan(&self.planned, &self.membership)?;
             prepare.append(package);
             node_filter.append(unit);
-            node_filter.push(k3s::HostPortsStep);
+            node_filter.push(k3s::HostPortsStep {
+                k3s: self.planned.clone(),
+            });
         }
-        let installation = Installation::of_role(self.membership.role);
-        let adopted = Installation::is_adopted();
-        let kernel = KernelSettings::of(&host.facts, &self.membership);
-        let rules = self.firewall_rules();
+        let installation = self.planned.of_role(self.membership.role);
+        let adopted = self.planned.is_adopted();
+        let kernel = KernelSettings::of(host, &self.membership)?;
+        let rules = self.firewall_rules()?;
         if !adopted {
             prepare.append(kernel.plan()?);
         }
@@ -470,7 +498,7 @@ impl HostSetup {
         let (vip_files, vip_start) = self.vip_plans(host).await?;
         prepare.append(vip_files);
         let (health_files, health_start) = if self.membership.serves_health() {
-            health::plan(&installation.unit)?
+            health::plan(&self.planned, &installation.unit)?
         } else {
             (StepPlan::default(), StepPlan::default())
         };
@@ -508,8 +536,10 @@ impl HostSetup {
             start.append(k3s.start);
             start.append(vip_start);
         }
+        api.append(k3s.data_guard);
+        api.append(health::verification_plan(&self.planned, &self.membership));
         let mut node = k3s.node;
-        node.append(self.snapshots_plan(&installation)?);
+        node.append(self.snapshots_plan()?);
         // These steps run last, so that they do not delay the setup of the next host.
         node.append(node_filter);
         node.append(image);
@@ -554,12 +584,14 @@ impl HostSetup {
     }
 
     /// Returns the firewall rules that this setup applies.
-    fn firewall_rules(&self) -> FirewallRules {
-        let rules = self.membership.firewall_rules();
+    fn firewall_rules(&self) -> Result<FirewallRules> {
+        let rules = self.membership.firewall_rules(&self.planned);
         if self.k3s.adopts {
-            rules.for_adopted_host()
+            rules.for_adopted_host(&self.planned)
+        } else if self.planned.is_adopted() {
+            Ok(rules.keeping_api_access())
         } else {
-            rules
+            Ok(rules)
         }
     }
 
@@ -567,8 +599,9 @@ impl HostSetup {
     /// if the image cannot be built from the running binary.
     fn image_plan(&self, adopted: bool) -> Result<StepPlan> {
         let mut plan = StepPlan::default();
-        if !adopted && let Some(image) = operator_image_if_possible()? {
+        if !adopted && let Some(image) = operator_image_if_possible(&self.planned)? {
             plan.push(ImageStep {
+                k3s: self.planned.clone(),
                 image,
                 runtime: self.membership.runtime,
             });
@@ -578,16 +611,20 @@ impl HostSetup {
 
     /// Returns the steps that store the server token for etcd snapshots, and that schedule the
     /// uploads of the snapshots. The plan is empty if this host does not run etcd.
-    fn snapshots_plan(&self, installation: &Installation) -> Result<StepPlan> {
+    fn snapshots_plan(&self) -> Result<StepPlan> {
         let mut plan = StepPlan::default();
         // Every setup except `adopt` migrates SQLite to etcd, which the snapshots require.
-        let stays_on_sqlite = self.k3s.adopts && installation.uses_sqlite();
+        let stays_on_sqlite = self.k3s.adopts && self.planned.uses_sqlite()?;
         if self.membership.role == Role::Server && !stays_on_sqlite {
             plan.push(SnapshotTokensStep {
+                k3s: self.planned.clone(),
                 recipients: self.membership.snapshot_recipients.clone(),
             });
             if self.k3s.declarative && !self.membership.witness {
-                plan.append(schedule_plan(self.snapshot_schedule.as_ref())?);
+                plan.append(schedule_plan(
+                    &self.planned,
+                    self.snapshot_schedule.as_ref(),
+                )?);
             }
         }
         Ok(plan)
@@ -595,7 +632,7 @@ impl HostSetup {
 
     async fn payload_plan(&self, host: &Host) -> Result<StepPlan> {
         if self.k3s.declarative {
-            payload_plan(host, &self.membership, &self.payload).await
+            payload_plan(&self.planned, host, &self.membership, &self.payload).await
         } else {
             Ok(StepPlan::default())
         }
@@ -613,8 +650,25 @@ fn describe_vrrp_mode(unicast: &[IpAddr]) -> &'static str {
 }
 
 /// Returns true if k3s on this host has joined a cluster in the given role.
-pub fn has_joined(role: Role) -> bool {
-    k3s::paths::ca(role).exists()
+///
+/// # Errors
+/// Fails if the data directory is unreadable.
+pub fn has_joined(k3s: &K3sHost, role: Role) -> Result<bool> {
+    k3s.fs.exists(k3s::paths::ca(k3s, role))
+}
+
+/// Checks that a server that has been ready still has its datastore. The check cannot be ignored.
+pub(crate) fn check_datastore(k3s: &K3sHost, host: &Host) -> Result<()> {
+    let datastore = k3s::examine_datastore(k3s, host)?;
+    if datastore.is_lost() && k3s::restore::RestoreMarker::load(k3s)?.is_some() {
+        return Err(pending_restore_error());
+    }
+    datastore.check_present(&k3s::paths::data(k3s))
+}
+
+fn pending_restore_error() -> Error {
+    Error::refused("a snapshot restore is in progress on this host")
+        .hint("run the same `smartup snapshot restore` command again to finish the restore")
 }
 
 /// Generates a random k3s token.
@@ -624,11 +678,10 @@ pub(crate) fn generate_token() -> Result<JoinToken> {
 
 /// Checks that the token of an initialized server does not change. k3s silently accepts a different
 /// token, which leaves the servers with inconsistent tokens.
-fn check_token_unchanged(settings: &k3s::K3sSettings) -> PreflightFinding {
-    let current = std::fs::read_to_string(k3s::paths::node_token())
-        .ok()
-        .and_then(|t| JoinToken::parse(&t).ok());
-    match current {
+fn check_token_unchanged(k3s: &K3sHost, settings: &k3s::K3sSettings) -> Result<PreflightFinding> {
+    let text = k3s.fs.read_text(k3s::paths::node_token(k3s))?;
+    // k3s rewrites the file at each start, so an incomplete file must not prevent a repair.
+    Ok(match text.and_then(|text| JoinToken::parse(&text).ok()) {
         Some(current)
             if settings.role == Role::Server && current.password() != settings.token.password() =>
         {
@@ -639,7 +692,7 @@ fn check_token_unchanged(settings: &k3s::K3sSettings) -> PreflightFinding {
                 )
                 .hint(format!(
                     "omit {} to keep the current token",
-                    engine::HostOption::TokenFile
+                    engine::HostOption::TokenFile.name(k3s.syntax)
                 )),
             )
         }
@@ -647,20 +700,17 @@ fn check_token_unchanged(settings: &k3s::K3sSettings) -> PreflightFinding {
             PreflightCheck::Token,
             "the token does not conflict with an existing server token",
         ),
-    }
+    })
 }
 
 /// Checks that no snapshot restore is in progress. A server that is stopped for a restore still has
 /// the data of the old cluster, and a setup would restart that cluster.
-fn check_no_pending_restore() -> Result<PreflightFinding> {
+fn check_no_pending_restore(k3s: &K3sHost) -> Result<PreflightFinding> {
     use k3s::restore::{RestoreMarker, RestoreStage};
-    Ok(match RestoreMarker::load()?.map(|mark| mark.stage) {
-        Some(RestoreStage::Stopped | RestoreStage::Restoring { .. }) => PreflightFinding::fail(
-            PreflightCheck::Restore,
-            &Error::refused("a snapshot restore is in progress on this host").hint(
-                "run the same `smartup snapshot restore` command again to finish the restore",
-            ),
-        ),
+    Ok(match RestoreMarker::load(k3s)?.map(|mark| mark.stage) {
+        Some(RestoreStage::Stopped | RestoreStage::Restoring { .. }) => {
+            PreflightFinding::fail(PreflightCheck::Restore, &pending_restore_error())
+        }
         _ => PreflightFinding::ok(PreflightCheck::Restore, "no restore is in progress"),
     })
 }
@@ -693,8 +743,10 @@ pub fn enforce_preflight(
     let changes_settings = checks.0.iter().any(|finding| {
         finding.check == PreflightCheck::ClusterSettings && !ignore.contains(&finding.check)
     });
-    checks.ensure_passed(ignore).map_err(|mut error| {
-        error.reason = changes_settings.then_some(ErrorReason::ImmutableSetting);
-        error
-    })
+    checks
+        .ensure_passed(host.syntax, ignore)
+        .map_err(|mut error| {
+            error.reason = changes_settings.then_some(ErrorReason::ImmutableSetting);
+            error
+        })
 }

@@ -2,11 +2,10 @@
 //! already fixes.
 
 use std::net::IpAddr;
-use std::path::Path;
 
 use cluster::{HostOptions, HostPayload, JoinToken, NodeName, Role, TcpPort};
-use engine::{Error, ErrorReason, HostFacts, HostOption, Result};
-use k3s::{EnvFile, Installation, Origin, paths};
+use engine::{Error, ErrorReason, HostFacts, HostOption, OptionSyntax, Result};
+use k3s::{EnvFile, Installation, K3sHost, Origin, paths};
 
 use crate::membership::Membership;
 use crate::setup::has_joined;
@@ -14,27 +13,32 @@ use crate::setup::has_joined;
 /// The default of the k3s setting `https-listen-port`.
 const K3S_PORT: &str = "6443";
 
-/// Makes the installation that cluster.yaml describes the current installation, so that
-/// [`k3s::paths`] follows `data-dir` and `node-name`. The function is idempotent and writes nothing.
+/// Returns the host with the installation that cluster.yaml describes, which follows `data-dir` and
+/// `node-name`. The function is idempotent and writes nothing.
 ///
 /// # Errors
 /// Returns `Refused` if k3s runs in another role, if the host must be adopted first, or if the
 /// data directory or the node name of a member would change. Fails if the configuration of k3s is
 /// unreadable or invalid.
-pub fn plan_installation(options: &HostOptions, payload: &HostPayload) -> Result<()> {
-    make_planned_current(options, payload, true)
+pub fn plan_installation(
+    k3s: &K3sHost,
+    options: &HostOptions,
+    payload: &HostPayload,
+) -> Result<K3sHost> {
+    planned_host(k3s, options, payload, true)
 }
 
 /// Implements [`plan_installation`]. If `declarative` is false, the k3s settings of earlier runs
 /// persist.
-pub(crate) fn make_planned_current(
+pub(crate) fn planned_host(
+    k3s: &K3sHost,
     options: &HostOptions,
     payload: &HostPayload,
     declarative: bool,
-) -> Result<()> {
+) -> Result<K3sHost> {
     let role = options.role;
-    let saved = Membership::load()?;
-    if let Some(current) = Installation::current() {
+    let saved = Membership::load(k3s)?;
+    if let Some(current) = k3s.installation() {
         if current.origin == Origin::Adopted && saved.is_none() && !options.adopts {
             return Err(k3s::adoption_required(&current));
         }
@@ -42,22 +46,26 @@ pub(crate) fn make_planned_current(
             return Err(k3s::other_role_error(current.role, &current.unit));
         }
     }
-    let present = Installation::of_role(role);
-    let planned = if is_adopting(options) {
+    let present = k3s.of_role(role);
+    let mut planned = if is_adopting(k3s, options)? {
         Installation::clone(&present)
     } else {
         let env = payload.env_values();
-        k3s::planned_installation(role, &options.k3s_config, &env, declarative)?
+        k3s::planned_installation(k3s, role, &options.k3s_config, &env, declarative)?
     };
     // The record also reveals a `data-dir` that was changed in the administrator's files.
-    let recorded = Installation::recorded().filter(|recorded| recorded.role == role);
+    let recorded = Installation::recorded(k3s)?.filter(|recorded| recorded.role == role);
     for earlier in recorded.iter().chain([&*present]) {
-        if earlier.data_dir != planned.data_dir && has_ca(&earlier.data_dir, role) {
+        if earlier.data_dir != planned.data_dir
+            && has_joined(&k3s.with_installation(earlier.clone()), role)?
+        {
             let [old, new] = [earlier, &planned].map(|k3s| k3s.data_dir.display());
             return Err(immutable("data-dir", &old.to_string(), &new.to_string()));
         }
     }
-    if has_joined(role) && planned.node_name != present.node_name {
+
+    let hostname = || k3s.hostname().parse::<NodeName>().ok();
+    if has_joined(k3s, role)? && planned.node_name != present.node_name {
         let joined_as = saved.and_then(|saved| saved.node_name);
         let old = joined_as.or(present.node_name.clone()).or_else(hostname);
         if let (Some(old), Some(new)) = (old, planned.node_name.clone().or_else(hostname))
@@ -66,25 +74,16 @@ pub(crate) fn make_planned_current(
             return Err(immutable("node-name", old.as_str(), new.as_str()));
         }
     }
-    planned.make_current();
-    Ok(())
+
+    // The setup pins the name. The check `hostname` reports an invalid hostname.
+    planned.node_name = planned.node_name.or_else(hostname);
+    Ok(k3s.with_installation(planned))
 }
 
 /// Returns true if `smartup adopt` sets up an existing node, whose k3s settings then stay
 /// unchanged.
-pub(crate) fn is_adopting(options: &HostOptions) -> bool {
-    options.adopts && (Installation::is_adopted() || has_joined(options.role))
-}
-
-fn has_ca(data_dir: &Path, role: Role) -> bool {
-    paths::ca(role)
-        .strip_prefix(paths::data())
-        .is_ok_and(|relative| data_dir.join(relative).exists())
-}
-
-fn hostname() -> Option<NodeName> {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
-    name.trim().parse().ok()
+pub(crate) fn is_adopting(k3s: &K3sHost, options: &HostOptions) -> Result<bool> {
+    Ok(options.adopts && (k3s.is_adopted() || has_joined(k3s, options.role)?))
 }
 
 fn immutable(key: &str, old: &str, new: &str) -> Error {
@@ -102,12 +101,16 @@ fn immutable(key: &str, old: &str, new: &str) -> Error {
 /// Returns the Kubernetes API port for this host: the requested port, the recorded port or the
 /// default. An adopted server keeps the port on which k3s listens, and a request for another port
 /// is refused.
-pub(crate) fn api_port(options: &HostOptions, saved: Option<&Membership>) -> Result<TcpPort> {
-    if options.role == Role::Agent || !Installation::is_adopted() {
+pub(crate) fn api_port(
+    k3s: &K3sHost,
+    options: &HostOptions,
+    saved: Option<&Membership>,
+) -> Result<TcpPort> {
+    if options.role == Role::Agent || !k3s.is_adopted() {
         let saved = saved.map(|saved| saved.port);
         return Ok(options.port.or(saved).unwrap_or(TcpPort::API));
     }
-    let settings = k3s::effective_settings(Role::Server)?;
+    let settings = k3s::effective_settings(k3s, Role::Server)?;
     let port: TcpPort = settings
         .value("https-listen-port")
         .unwrap_or(K3S_PORT)
@@ -120,7 +123,7 @@ pub(crate) fn api_port(options: &HostOptions, saved: Option<&Membership>) -> Res
         .with_reason(ErrorReason::ImmutableSetting)
         .hint(format!(
             "use {}",
-            HostOption::Port.with_value(&port.to_string())
+            HostOption::Port.with_value(k3s.syntax, &port.to_string())
         ))),
     }
 }
@@ -128,18 +131,19 @@ pub(crate) fn api_port(options: &HostOptions, saved: Option<&Membership>) -> Res
 /// Returns the IP address of this node from the k3s setting `node-ip`, the host options or the
 /// previous run, in that order. Returns `None` if the caller must choose the address.
 pub(crate) fn node_address(
+    k3s: &K3sHost,
     facts: &HostFacts,
     options: &HostOptions,
     saved: Option<&Membership>,
     declarative: bool,
 ) -> Result<Option<IpAddr>> {
     let vip = options.api.vip().map(|vip| vip.addr());
-    let configured = k3s::configured_node_ips(options.role, &options.k3s_config, declarative)?;
+    let configured = k3s::configured_node_ips(k3s, options.role, &options.k3s_config, declarative)?;
     if !configured.is_empty() {
-        return choose_address(&configured, vip, options.node_ip).map(Some);
+        return choose_address(k3s.syntax, &configured, vip, options.node_ip).map(Some);
     }
     if let Some(vip) = vip.filter(IpAddr::is_ipv6)
-        && Installation::is_adopted()
+        && k3s.is_adopted()
     {
         return Err(Error::refused(format!(
             "cannot use the IPv6 VIP {vip}: the k3s setting `node-ip` is not set on this host"
@@ -155,6 +159,7 @@ pub(crate) fn node_address(
 /// Returns the address of the VIP's family from the k3s setting `node-ip`. Without a VIP, returns
 /// the first address. `configured` must not be empty.
 fn choose_address(
+    syntax: OptionSyntax,
     configured: &[IpAddr],
     vip: Option<IpAddr>,
     desired: Option<IpAddr>,
@@ -172,7 +177,7 @@ fn choose_address(
         None => Ok(address),
         Some(desired) => Err(Error::invalid(format!(
             "{} conflicts with the address {address} in the k3s setting `node-ip`",
-            HostOption::NodeIp.with_value(&desired.to_string())
+            HostOption::NodeIp.with_value(syntax, &desired.to_string())
         ))
         .hint("use the same address in both places, or remove one of the settings")),
     }
@@ -180,13 +185,15 @@ fn choose_address(
 
 /// Returns the token with which k3s is already configured on this host, or `None` if k3s has no
 /// token.
-pub(crate) fn present_token(role: Role) -> Result<Option<JoinToken>> {
-    let text = if Installation::is_adopted() {
+pub(crate) fn present_token(k3s: &K3sHost, role: Role) -> Result<Option<JoinToken>> {
+    let text = if k3s.is_adopted() {
         // A server without a configured token generates one.
-        let generated = || std::fs::read_to_string(paths::node_token()).ok();
-        k3s::effective_settings(role)?.token()?.or_else(generated)
+        match k3s::effective_settings(k3s, role)?.token(k3s)? {
+            None => k3s.fs.read_text(paths::node_token(k3s))?,
+            configured => configured,
+        }
     } else {
-        EnvFile::of_unit(role).get("K3S_TOKEN")
+        EnvFile::of_unit(k3s, role)?.get("K3S_TOKEN")
     };
     let token = text.filter(|text| !text.is_empty());
     Ok(token.map(|text| JoinToken::parse(&text)).transpose()?)
@@ -200,11 +207,20 @@ mod tests {
     fn the_node_address_has_the_family_of_the_vip() {
         let [v4, v6, vip, other] = ["10.0.0.11", "fd00::11", "10.0.0.10", "10.0.0.12"]
             .map(|text| text.parse::<IpAddr>().unwrap());
-        assert_eq!(choose_address(&[v6, v4], None, None).unwrap(), v6);
+        assert_eq!(
+            choose_address(OptionSyntax::Flag, &[v6, v4], None, None).unwrap(),
+            v6
+        );
         let vip = Some(vip);
-        assert_eq!(choose_address(&[v6, v4], vip, None).unwrap(), v4);
-        assert_eq!(choose_address(&[v6, v4], vip, Some(v4)).unwrap(), v4);
-        assert!(choose_address(&[v6, v4], vip, Some(other)).is_err());
-        assert!(choose_address(&[v6], vip, None).is_err());
+        assert_eq!(
+            choose_address(OptionSyntax::Flag, &[v6, v4], vip, None).unwrap(),
+            v4
+        );
+        assert_eq!(
+            choose_address(OptionSyntax::Flag, &[v6, v4], vip, Some(v4)).unwrap(),
+            v4
+        );
+        assert!(choose_address(OptionSyntax::Flag, &[v6, v4], vip, Some(other)).is_err());
+        assert!(choose_address(OptionSyntax::Flag, &[v6], vip, None).is_err());
     }
 }

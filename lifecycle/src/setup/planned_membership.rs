@@ -102,7 +102,10 @@ impl PlannedMembership<'_> {
                     "cannot use the API port {HEALTH_PORT}: the servers use that port for the \
                      health checks of the load balancer"
                 ))
-                .hint(format!("select another API port with {}", HostOption::Port)));
+                .hint(format!(
+                    "select another API port with {}",
+                    HostOption::Port.in_both_syntaxes(None)
+                )));
             }
             ApiAddress::Endpoint(endpoint) => ApiAddress::Endpoint(Endpoint {
                 host: endpoint.host.clone(),

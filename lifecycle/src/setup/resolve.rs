@@ -6,12 +6,12 @@ use cluster::{
 };
 use engine::{Error, ErrorReason, Host, Result};
 use ipnet::IpNet;
-use k3s::{AGENT_TOKEN, EnvFile, Installation, K3sSettings};
+use k3s::{AGENT_TOKEN, EnvFile, Installation, K3sHost, K3sSettings, Origin};
 use keepalived::KeepalivedSettings;
 
 use super::immutable::settings_differences;
 use super::planned_installation::{
-    api_port, is_adopting, make_planned_current, node_address, present_token,
+    api_port, is_adopting, node_address, planned_host, present_token,
 };
 use super::planned_membership::PlannedMembership;
 use super::{
@@ -26,17 +26,29 @@ impl HostSetup {
     /// # Errors
     /// Fails if the request is invalid, or if the request conflicts with the settings of the host's
     /// cluster.
-    pub async fn resolve(host: &Host, mut request: SetupRequest) -> Result<Self> {
-        Installation::load_unused_unit(&host.systemd, request.options.role).await?;
-        make_planned_current(&request.options, &request.payload, request.declarative)?;
-        let (adopted, adopting) = (Installation::is_adopted(), is_adopting(&request.options));
+    pub async fn resolve(
+        current: &K3sHost,
+        host: &Host,
+        mut request: SetupRequest,
+    ) -> Result<Self> {
+        let present = with_unused_unit(current, request.options.role).await?;
+        let planned = planned_host(
+            &present,
+            &request.options,
+            &request.payload,
+            request.declarative,
+        )?;
+        let adopted = planned.is_adopted();
+        let adopting = is_adopting(&planned, &request.options)?;
+
         // `adopt` changes no k3s setting, but an agent node needs the network of the servers.
         let config = request.options.k3s_config.clone();
         if adopting {
             request.options.k3s_config = K3sConfig::default();
         }
-        let saved = Membership::load()?;
+        let saved = Membership::load(host)?;
         let inputs = SetupInputs {
+            planned: &planned,
             host,
             request: &request,
             saved: saved.as_ref(),
@@ -49,9 +61,14 @@ impl HostSetup {
         let token = known_token.map_or_else(generate_token, Ok)?;
         let mut membership = inputs.membership(&host_network)?;
         let k3s = inputs.k3s_settings(&membership, token, config)?;
-        let (cluster_settings, changed_settings) = settings_differences(saved.as_ref(), &k3s)?;
+        let (cluster_settings, mut changed_settings) =
+            settings_differences(&planned, saved.as_ref(), &k3s)?;
+        // One of these settings can be the reason why the first start failed.
+        if k3s.first && !changed_settings.is_empty() && k3s::starts_empty(&planned, host).await? {
+            changed_settings.clear();
+        }
         membership.cluster_settings = cluster_settings;
-        let cluster_network = k3s.cluster_network(&k3s.predict()?);
+        let cluster_network = k3s.cluster_network(&k3s.predict(&planned)?);
         let mut setup = Self {
             membership,
             k3s,
@@ -59,17 +76,31 @@ impl HostSetup {
             cluster_k3s: request.cluster_k3s,
             changed_settings,
             source: request.options.k3s,
-            keepalived: host_network.into_keepalived_settings(),
+            keepalived: host_network.into_keepalived_settings(&planned),
             snapshot_schedule: request.snapshot_schedule,
             payload: request.payload,
-            cni: k3s::installed_cni()
+            cni: k3s::installed_cni(&planned)
                 .or(request.options.cni)
                 .or(saved.and_then(|saved| saved.cni)),
             network_changed: false,
+            planned,
         };
         setup.set_network(cluster_network);
         Ok(setup)
     }
+}
+
+/// Returns the host with the unit that a package ships for `role`, unless k3s has joined a cluster
+/// or runs in another way.
+async fn with_unused_unit(k3s: &K3sHost, role: Role) -> Result<K3sHost> {
+    if let Some(own) = k3s.installation()
+        && (own.origin != Origin::Managed || own.role != role || has_joined(k3s, role)?)
+    {
+        return Ok(k3s.clone());
+    }
+
+    let unused = Installation::of_unused_unit(k3s, role).await?;
+    Ok(unused.map_or_else(|| k3s.clone(), |unused| k3s.with_installation(unused)))
 }
 
 /// The resolved network settings of a host.
@@ -87,21 +118,22 @@ struct HostNetwork {
 
 impl HostNetwork {
     /// Returns the settings of keepalived, or `None` if the host does not run keepalived.
-    fn into_keepalived_settings(self) -> Option<KeepalivedSettings> {
+    fn into_keepalived_settings(self, planned: &K3sHost) -> Option<KeepalivedSettings> {
         Some(KeepalivedSettings {
             vip: self.vip?,
             interface: self.interface,
             node: self.address.addr(),
             port: self.port,
             vrrp: self.vrrp?,
-            k3s_unit: k3s::paths::unit(Role::Server),
-            k3s_tls_dir: k3s::paths::server_certificates(),
+            k3s_unit: k3s::paths::unit(planned, Role::Server),
+            k3s_tls_dir: k3s::paths::server_certificates(planned),
         })
     }
 }
 
 /// The request and the host state from which the settings of a host are resolved.
 struct SetupInputs<'a> {
+    planned: &'a K3sHost,
     host: &'a Host,
     request: &'a SetupRequest,
     /// The membership record that the previous setup saved on this host, or `None` if there is no
@@ -123,7 +155,7 @@ impl SetupInputs<'_> {
     /// the immutable settings of an existing member.
     async fn host_network(&self) -> Result<HostNetwork> {
         let (request, options, facts) = (self.request, &self.request.options, &self.host.facts);
-        let port = api_port(options, self.saved)?;
+        let port = api_port(self.planned, options, self.saved)?;
         let existing_vrrp = existing_vrrp_settings(self.host, self.saved, &options.api)?;
         let learns_vrrp = matches!(request.vrrp, VrrpChoice::Own { .. })
             && existing_vrrp.is_none()
@@ -142,16 +174,25 @@ impl SetupInputs<'_> {
         if let (Some(old), Some(new)) = (&existing_vrrp, &vrrp) {
             check_vrrp_agrees(old, new)?;
         }
-        let node_ip = node_address(facts, options, self.saved, self.replaces_k3s_settings())?;
-        let (interface, address) = facts.place_node(options, node_ip)?;
-        if let Some(saved) = self.saved.filter(|saved| has_joined(saved.role)) {
-            saved.node_name(facts)?;
+        let node_ip = node_address(
+            self.planned,
+            facts,
+            options,
+            self.saved,
+            self.replaces_k3s_settings(),
+        )?;
+        let (interface, address) = facts.place_node(self.host.syntax, options, node_ip)?;
+        if let Some(saved) = self.saved
+            && has_joined(self.planned, saved.role)?
+        {
+            saved.node_name(self.planned)?;
             saved.check_address(Some(address.addr()))?;
         }
         let placed = vip.map(|vip| vip.place_in_subnet(&address)).transpose()?;
         if let Some((vrrp, vip)) = vrrp.as_mut().zip(vip)
             && learns_vrrp
-            && let Some(learned) = keepalived::learn_vrrp(&interface, vip.addr()).await
+            && let Some(learned) =
+                keepalived::learn_vrrp(self.planned, &interface, vip.addr()).await
         {
             (vrrp.router_id, vrrp.advert_interval) = learned;
         }
@@ -169,20 +210,22 @@ impl SetupInputs<'_> {
     async fn known_token(&self) -> Result<Option<JoinToken>> {
         let role = self.request.options.role;
         // If k3s never joined, the stored token can belong to another cluster.
-        let current = if self.request.first || has_joined(role) {
-            present_token(role)?
+        let current = if self.request.first || has_joined(self.planned, role)? {
+            present_token(self.planned, role)?
         } else {
             None
         };
         let requested = self.request.token.clone();
         // Each join token for an agent node has a different bootstrap token. A running agent node
         // does not need the new token.
-        let token =
-            if role == Role::Agent && has_joined(role) && is_agent_running(self.host).await? {
-                current.or(requested)
-            } else {
-                requested.or(current)
-            };
+        let token = if role == Role::Agent
+            && has_joined(self.planned, role)?
+            && is_agent_running(self.planned).await?
+        {
+            current.or(requested)
+        } else {
+            requested.or(current)
+        };
         if role == Role::Server && token.as_ref().is_some_and(|t| t.bootstrap_id().is_some()) {
             return Err(Error::invalid(
                 "cannot join a server with a token that is valid only for agent nodes",
@@ -198,7 +241,8 @@ impl SetupInputs<'_> {
     /// Returns the membership record, without the fields that depend on the k3s settings.
     fn membership(&self, network: &HostNetwork) -> Result<Membership> {
         let options = &self.request.options;
-        let uses_docker = self.adopted && k3s::effective_settings(options.role)?.is_true("docker");
+        let uses_docker =
+            self.adopted && k3s::effective_settings(self.planned, options.role)?.is_true("docker");
         PlannedMembership {
             options,
             saved: self.saved,
@@ -208,7 +252,7 @@ impl SetupInputs<'_> {
             port: network.port,
             interface: network.interface.clone(),
             address: network.address,
-            node_name: k3s::node_name(&self.host.facts).ok(),
+            node_name: self.planned.node_name().ok(),
             default_runtime: if uses_docker {
                 ContainerRuntime::Docker
             } else {
@@ -240,10 +284,10 @@ impl SetupInputs<'_> {
         k3s.adopts = self.adopting;
         k3s.adds_vip_san = request.adds_vip_san;
         k3s.etcd = request.etcd;
-        k3s.registered = has_joined(request.options.role);
+        k3s.registered = has_joined(self.planned, request.options.role)?;
         k3s.agent_token = request.agent_token.clone().filter(|_| !k3s.registered);
         if request.first && !k3s.registered {
-            set_new_cluster_defaults(&mut k3s, &request.options)?;
+            set_new_cluster_defaults(self.planned, &mut k3s, &request.options)?;
         }
         Ok(k3s)
     }
@@ -251,11 +295,21 @@ impl SetupInputs<'_> {
 
 /// Completes the settings of the server that creates a cluster. Generates an agent token unless the
 /// host has an agent token, and enables Secrets encryption unless the user disabled the encryption.
-fn set_new_cluster_defaults(k3s: &mut K3sSettings, options: &HostOptions) -> Result<()> {
-    if EnvFile::of_unit(options.role).get(AGENT_TOKEN).is_none() {
+fn set_new_cluster_defaults(
+    planned: &K3sHost,
+    k3s: &mut K3sSettings,
+    options: &HostOptions,
+) -> Result<()> {
+    if EnvFile::of_unit(planned, options.role)?
+        .get(AGENT_TOKEN)
+        .is_none()
+    {
         k3s.agent_token = Some(generate_token()?);
     }
-    let (own, key) = (k3s::effective_settings(options.role)?, "secrets-encryption");
+    let (own, key) = (
+        k3s::effective_settings(planned, options.role)?,
+        "secrets-encryption",
+    );
     k3s.secrets_encryption = options
         .secrets_encryption
         .or(k3s.requested_encryption())
@@ -265,9 +319,9 @@ fn set_new_cluster_defaults(k3s: &mut K3sSettings, options: &HostOptions) -> Res
 }
 
 /// Returns true if the k3s agent unit is running on this host.
-async fn is_agent_running(host: &Host) -> Result<bool> {
-    let unit = k3s::paths::unit(Role::Agent);
-    host.systemd.is_running(&unit).await
+async fn is_agent_running(planned: &K3sHost) -> Result<bool> {
+    let unit = k3s::paths::unit(planned, Role::Agent);
+    planned.systemd.is_running(&unit).await
 }
 
 /// Refuses to change the API address or the API port of an existing member.

@@ -3,13 +3,14 @@
 //! The filters know only the addresses in the Node objects. A host with several addresses, for
 //! example from SLAAC, can send from another address.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use cluster::PreflightCheck;
-use engine::{Error, HostFacts, PreflightFinding};
+use engine::{Error, HostFacts, PreflightFinding, Result};
 use firewall::NodeFilter;
 use ipnet::IpNet;
+use k3s::K3sHost;
 
 use crate::membership::Membership;
 
@@ -17,39 +18,54 @@ const CHECK: PreflightCheck = PreflightCheck::SourceAddress;
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Checks that this host connects to the other nodes from a source address that their node filters
-/// accept. A host that cannot list the nodes checks the route to the VIP. A blocked address is a
-/// failure only if the setup would add the filter to a node that has already joined, and is
-/// otherwise a warning.
+/// accept. A blocked address or a failed node listing is a failure only if the setup would add the
+/// filter to a running node. Otherwise, a blocked address is a warning, and a host that cannot list
+/// the nodes checks the route to the VIP.
 pub(crate) async fn check_source_address(
+    k3s: &K3sHost,
     facts: &HostFacts,
     membership: &Membership,
     settings: &k3s::K3sSettings,
-) -> PreflightFinding {
+) -> Result<PreflightFinding> {
     let node_ip = membership.node_ip;
     let vip = membership.vip().map(|vip| vip.addr());
     let own_addresses = facts.links.iter().flat_map(|link| &link.addrs);
     let own_addresses = own_addresses.map(IpNet::addr);
     let mut nodes = Vec::new();
+    let mut adds_filter = false;
     // If every host lists all nodes, the cost of a run grows with the square of the cluster size.
     if settings.registered && has_other_source(own_addresses, node_ip, vip, &membership.networks) {
-        let kubeconfig = k3s::paths::agent_kubeconfig();
-        let listed = tokio::time::timeout(LIST_TIMEOUT, k3s::list_node_addresses(&kubeconfig));
-        // An unavailable API must not prevent a setup that repairs the cluster.
-        if let Ok(Ok(listed)) = listed.await {
+        let kubeconfig = k3s::paths::agent_kubeconfig(k3s);
+        let listed = tokio::time::timeout(LIST_TIMEOUT, k3s::list_node_addresses(k3s, &kubeconfig));
+        let listed = listed.await;
+        let lacks_filter =
+            !settings.adopts && !matches!(NodeFilter::is_loaded(k3s).await, Ok(true));
+        let unit = k3s::paths::unit(k3s, membership.role);
+
+        // An unavailable API must not prevent a setup that repairs k3s or keeps the filter.
+        if let Ok(Ok(listed)) = listed {
             nodes = listed;
+            adds_filter = lacks_filter;
+        } else if lacks_filter && k3s.systemd.active_state(&unit).await? == "active" {
+            let error = Error::refused(
+                "cannot list the nodes, so the node filter could block the traffic of this host",
+            )
+            .hint("check that the Kubernetes API is available");
+            return Ok(PreflightFinding::fail(CHECK, &error));
         }
     }
-    let adds_filter =
-        !nodes.is_empty() && !settings.adopts && !matches!(NodeFilter::is_loaded().await, Ok(true));
+
     nodes.push(vec![node_ip]);
     nodes.extend(vip.map(|vip| vec![vip]));
-    match find_blocked_route(node_ip, &nodes, &membership.networks, route_source) {
+    let source_for = |peer| k3s.source_address(peer).ok();
+    let blocked = find_blocked_route(node_ip, &nodes, &membership.networks, source_for);
+    Ok(match blocked {
         Some((peer, source)) => blocked_finding(node_ip, peer, source, adds_filter),
         None => PreflightFinding::ok(
             CHECK,
             "no route to a known node has a blocked source address",
         ),
-    }
+    })
 }
 
 /// Returns true if one of `own_addresses` can be a blocked source address. The node IP, the VIP and
@@ -87,18 +103,6 @@ fn find_blocked_route(
             !nodes.iter().any(|addresses| addresses.contains(source))
                 && !pods.iter().any(|network| network.contains(source))
         })
-}
-
-/// Returns the source address from which this host connects to `peer`, as `ip route get` shows it,
-/// or `None` if there is no route. The lookup connects a UDP socket, which sends no packet.
-fn route_source(peer: IpAddr) -> Option<IpAddr> {
-    let any = match peer {
-        IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
-        IpAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
-    };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect((peer, 9)).ok()?;
-    Some(socket.local_addr().ok()?.ip())
 }
 
 fn blocked_finding(
@@ -164,7 +168,12 @@ mod tests {
 
     #[test]
     fn the_kernel_selects_the_source() {
-        assert_eq!(route_source(ip("127.0.0.2")), Some(ip("127.0.0.1")));
+        assert_eq!(
+            engine::Machine::local()
+                .source_address(ip("127.0.0.2"))
+                .ok(),
+            Some(ip("127.0.0.1"))
+        );
     }
 
     #[test]

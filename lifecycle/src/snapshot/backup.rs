@@ -1,18 +1,17 @@
 //! Backs up etcd to the backup targets. A backup saves a snapshot, verifies the snapshot with a
 //! trial restore, encrypts and uploads the snapshot, and then deletes the oldest stored snapshots.
 
-use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
 use cluster::{BackupTarget, BackupUrl, JoinToken, Role, SnapshotSchedule};
 use engine::{
-    Context as _, Error, ErrorKind, ErrorReason, Host, HostFacts, HostLock, Result, RetryPolicy,
+    Context as _, Error, ErrorReason, Host, HostFacts, HostLock, Machine, Result, RetryPolicy,
 };
 use jiff::{SignedDuration, Timestamp};
 use k3s::restore::RestoreMarker;
-use k3s::{EtcdSnapshot, NodeInfo};
+use k3s::{EtcdSnapshot, K3sHost, NodeInfo};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Api;
 use kube::api::{DeleteParams, ObjectMeta, PostParams};
@@ -46,7 +45,7 @@ pub struct BackupReport {
     /// The backup targets that received the snapshot.
     pub targets: Vec<BackupUrl>,
     /// The errors that did not prevent the backup: failures of other backup targets, a failure to
-    /// delete old snapshots, or a skipped trial restore.
+    /// delete old snapshots, or a failed trial restore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<String>,
 }
@@ -67,35 +66,41 @@ struct DueStore<'a> {
 ///
 /// # Errors
 /// Returns `Refused` without a schedule, or for a manual backup during a restore. Returns `Failed`
-/// if the snapshot cannot be saved, fails the trial restore, or reaches no backup location.
-pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
-    let Some((membership, schedule, facts)) = check_backup(only_if_due).await? else {
+/// if the snapshot cannot be saved or reaches no backup target. A snapshot that fails the trial
+/// restore is uploaded as unverified, and the report contains the failure.
+pub async fn back_up(k3s: &K3sHost, only_if_due: bool) -> Result<Option<BackupReport>> {
+    let Some((membership, schedule)) = check_backup(k3s, only_if_due).await? else {
         return Ok(None);
     };
-    let _lock = HostLock::acquire(Path::new(LOCK))?;
-    let cluster = cluster_id(&membership)?;
-    let lineage = ensure_lineage(&config_maps().await?).await?;
+    let _lock = HostLock::acquire(k3s, Path::new(LOCK))?;
+    let cluster = cluster_id(k3s, &membership)?;
+    let lineage = ensure_lineage(&config_maps(k3s).await?).await?;
     let StoreSurvey {
         due,
         mut newest,
         mut failures,
-    } = survey_stores(&schedule, &cluster, &lineage, only_if_due).await;
+    } = survey_stores(k3s, &schedule, &cluster, &lineage, only_if_due).await;
     if due.is_empty() {
-        record_newest(&schedule, &newest);
+        record_newest(k3s, &schedule, &newest);
         return join_failures(&failures).map(|()| None);
     }
-    let name = StoredName {
+
+    let mut name = StoredName {
         cluster,
-        taken: Timestamp::now(),
+        taken: k3s.now(),
         lineage,
-        node: k3s::node_name(&facts)?.to_string(),
+        node: k3s.node_name()?.to_string(),
+        verified: false,
     };
-    let snapshot = take_snapshot(&membership).await?;
-    let sent = send_snapshot(&snapshot, &schedule, &name, &due, &mut failures).await;
-    engine::remove_file(&snapshot.path)?;
+    let snapshot = take_snapshot(k3s, &membership).await?;
+    let sent = send_snapshot(k3s, &snapshot, &schedule, &mut name, &due, &mut failures).await;
+    k3s.fs.remove_file(&snapshot.path)?;
     let stores = sent?;
-    newest.extend(stores.iter().map(|_| name.taken));
-    record_newest(&schedule, &newest);
+
+    if name.verified {
+        newest.extend(stores.iter().map(|_| name.taken));
+    }
+    record_newest(k3s, &schedule, &newest);
     if stores.is_empty() {
         join_failures(&failures)?;
     }
@@ -106,14 +111,15 @@ pub async fn back_up(only_if_due: bool) -> Result<Option<BackupReport>> {
     }))
 }
 
-/// Checks that this server can run a backup, and returns the membership, the backup schedule and
-/// the host facts. Returns `None` if this server skips a scheduled backup.
+/// Checks that this server can run a backup, and returns the membership and the backup
+/// schedule. Returns `None` if this server skips a scheduled backup.
 async fn check_backup(
+    k3s: &K3sHost,
     only_if_due: bool,
-) -> Result<Option<(Membership, SnapshotSchedule, HostFacts)>> {
-    let membership = server_membership()?;
+) -> Result<Option<(Membership, SnapshotSchedule)>> {
+    let membership = server_membership(k3s)?;
     // Until a restore is complete, the restored data can contain the original cluster's lineage.
-    if RestoreMarker::load()?.is_some() {
+    if RestoreMarker::load(k3s)?.is_some() {
         let description = "cannot back up while a restore is in progress on this server";
         if only_if_due {
             tracing::warn!("{description}");
@@ -121,25 +127,29 @@ async fn check_backup(
         }
         return Err(Error::refused(description).hint("complete the restore first"));
     }
-    let schedule = load_schedule()?.ok_or_else(|| {
+    let schedule = load_schedule(k3s)?.ok_or_else(|| {
         Error::refused("no backup target is configured on this server")
             .hint("add `snapshots.targets` to cluster.yaml, and run `smartup apply`")
     })?;
-    let facts = HostFacts::gather().await?;
-    if only_if_due && !runs_scheduled_backups(&membership, &facts).await? {
+    let facts = HostFacts::gather(k3s).await?;
+    if only_if_due && !runs_scheduled_backups(k3s, &membership, &facts).await? {
         return Ok(None);
     }
-    Ok(Some((membership, schedule, facts)))
+    Ok(Some((membership, schedule)))
 }
 
 /// Returns true if this server is responsible for scheduled backups: the server holds the VIP, or
 /// is the [`backup_server`] of a cluster with an endpoint.
-async fn runs_scheduled_backups(membership: &Membership, facts: &HostFacts) -> Result<bool> {
+async fn runs_scheduled_backups(
+    k3s: &K3sHost,
+    membership: &Membership,
+    facts: &HostFacts,
+) -> Result<bool> {
     if membership.vip().is_some() {
         return Ok(membership.holds_vip(facts));
     }
-    let name = k3s::node_name(facts)?;
-    match k3s::list_nodes(&admin_client(None).await?).await {
+    let name = k3s.node_name()?;
+    match k3s::list_nodes(&admin_client(k3s, None).await?).await {
         Ok(nodes) => Ok(backup_server(&nodes) == Some(name.as_str())),
         Err(e) if e.is(ErrorReason::ApiUnavailable) => {
             tracing::warn!("skipping the scheduled backup: {}", e.chain());
@@ -161,14 +171,15 @@ fn backup_server(nodes: &[NodeInfo]) -> Option<&str> {
 }
 
 /// Runs the checks of [`back_up`], and returns the changes that the backup would make.
-pub(crate) async fn preview_backup(only_if_due: bool) -> Result<Vec<String>> {
-    let Some((membership, schedule, _)) = check_backup(only_if_due).await? else {
+pub(crate) async fn preview_backup(k3s: &K3sHost, only_if_due: bool) -> Result<Vec<String>> {
+    let Some((membership, schedule)) = check_backup(k3s, only_if_due).await? else {
         return Ok(Vec::new());
     };
-    let cluster = cluster_id(&membership)?;
+    let cluster = cluster_id(k3s, &membership)?;
     // Before the first backup there is no lineage, and the empty lineage matches no snapshot.
-    let lineage = read_lineage(&config_maps().await?).await?;
+    let lineage = read_lineage(&config_maps(k3s).await?).await?;
     let survey = survey_stores(
+        k3s,
         &schedule,
         &cluster,
         &lineage.unwrap_or_default(),
@@ -188,11 +199,13 @@ pub(crate) async fn preview_backup(only_if_due: bool) -> Result<Vec<String>> {
 /// Records the time up to which all backup targets have snapshots. `newest` contains one time for
 /// each target that is up to date. If any target is not up to date, the recorded time is left
 /// unchanged, so that the backup eventually appears overdue.
-fn record_newest(schedule: &SnapshotSchedule, newest: &[Timestamp]) {
+fn record_newest(machine: &Machine, schedule: &SnapshotSchedule, newest: &[Timestamp]) {
     let path = Path::new(SnapshotSchedule::NEWEST_PATH);
     if newest.len() == schedule.targets.len()
         && let Some(time) = newest.iter().min()
-        && let Err(e) = engine::replace_file(path, 0o644, |file| write!(file, "{time}"))
+        && let Err(e) = machine
+            .fs
+            .replace_file(path, 0o644, |file| write!(file, "{time}"))
     {
         tracing::warn!("cannot write {}: {e}", path.display());
     }
@@ -200,11 +213,11 @@ fn record_newest(schedule: &SnapshotSchedule, newest: &[Timestamp]) {
 
 /// Saves a temporary snapshot for a backup. The server token is not stored with the snapshot,
 /// because the snapshot is deleted from the server after the upload.
-async fn take_snapshot(membership: &Membership) -> Result<EtcdSnapshot> {
-    let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-    engine::audit_changes();
+async fn take_snapshot(k3s: &K3sHost, membership: &Membership) -> Result<EtcdSnapshot> {
+    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
+    engine::audit_changes(k3s);
     let prefix = PREFIX.parse().map_err(Error::failed)?;
-    k3s::save_snapshot(&prefix, membership.port).await
+    k3s::save_snapshot(k3s, &prefix, membership.port).await
 }
 
 /// Returns the ID that identifies this cluster in the names of backups ([`StoredName::cluster`]):
@@ -212,17 +225,19 @@ async fn take_snapshot(membership: &Membership) -> Result<EtcdSnapshot> {
 ///
 /// # Errors
 /// Fails if the server CA certificate cannot be read.
-pub fn cluster_id(membership: &Membership) -> Result<String> {
-    let mut identity =
-        fs::read(k3s::paths::server_ca()).context("cannot read the cluster CA certificate")?;
+pub fn cluster_id(k3s: &K3sHost, membership: &Membership) -> Result<String> {
+    let mut identity = k3s
+        .fs
+        .read(k3s::paths::server_ca(k3s))
+        .context("cannot read the cluster CA certificate")?;
     identity.extend(membership.api.host().to_string().bytes());
     let mut digits = engine::encode_hex(&Sha256::digest(identity));
     digits.truncate(8);
     Ok(digits)
 }
 
-async fn config_maps() -> Result<Api<ConfigMap>> {
-    let client = k3s::api_client(Path::new(k3s::paths::KUBECONFIG), None).await?;
+async fn config_maps(k3s: &K3sHost) -> Result<Api<ConfigMap>> {
+    let client = k3s::api_client(k3s, Path::new(k3s::paths::KUBECONFIG), None).await?;
     Ok(Api::namespaced(client, "kube-system"))
 }
 
@@ -276,8 +291,8 @@ async fn ensure_lineage(api: &Api<ConfigMap>) -> Result<String> {
 ///
 /// # Errors
 /// Fails if the API rejects the request or remains unavailable for two minutes.
-pub async fn start_new_lineage() -> Result<()> {
-    delete_lineage(&config_maps().await?).await
+pub async fn start_new_lineage(k3s: &K3sHost) -> Result<()> {
+    delete_lineage(&config_maps(k3s).await?).await
 }
 
 async fn delete_lineage(api: &Api<ConfigMap>) -> Result<()> {
@@ -293,32 +308,40 @@ async fn delete_lineage(api: &Api<ConfigMap>) -> Result<()> {
     }
 }
 
-/// Returns, for each backup target, the time of the newest snapshot in the current lineage, or
-/// `None` if the target has no such snapshot. This function changes nothing.
+/// Returns, for each backup target, the time of the newest verified snapshot in the current
+/// lineage, or `None` if the target has no such snapshot. This function changes nothing.
 ///
 /// # Errors
 /// Fails if the cluster or its lineage cannot be determined.
 pub async fn newest_snapshots(
+    k3s: &K3sHost,
     schedule: &SnapshotSchedule,
 ) -> Result<Vec<(BackupUrl, Result<Option<Timestamp>>)>> {
-    let cluster = cluster_id(&server_membership()?)?;
-    let lineage = read_lineage(&config_maps().await?).await?;
+    let cluster = cluster_id(k3s, &server_membership(k3s)?)?;
+    let lineage = read_lineage(&config_maps(k3s).await?).await?;
     let requests = schedule.targets.iter().map(async |store| {
-        let (_, listed) = list_own(store, &cluster, lineage.as_deref()).await?;
-        Ok(listed.last().map(|snapshot| snapshot.name.taken))
+        let (_, listed) = list_own(k3s, store, &cluster, lineage.as_deref()).await?;
+        Ok(newest_verified(&listed))
     });
     let results = futures::future::join_all(requests).await;
     let urls = schedule.targets.iter().map(|store| store.url.clone());
     Ok(urls.zip(results).collect())
 }
 
+/// Returns the time of the newest snapshot that passed the trial restore.
+fn newest_verified(listed: &[StoredSnapshot]) -> Option<Timestamp> {
+    let newest = listed.iter().rfind(|snapshot| snapshot.name.verified);
+    newest.map(|snapshot| snapshot.name.taken)
+}
+
 /// Opens a backup target, and lists the snapshots of `cluster` and `lineage`, oldest first.
 async fn list_own(
+    machine: &Machine,
     store: &BackupTarget,
     cluster: &str,
     lineage: Option<&str>,
 ) -> Result<(OpenStore, Vec<StoredSnapshot>)> {
-    let open = OpenStore::new(store, Path::new(DIRECTORY))?;
+    let open = OpenStore::new(machine, store, Path::new(DIRECTORY))?;
     let mut listed = open.list().await?;
     listed.retain(|snapshot| is_own(&snapshot.name, cluster, lineage));
     Ok((open, listed))
@@ -335,7 +358,7 @@ fn is_own(name: &StoredName, cluster: &str, lineage: Option<&str>) -> bool {
 struct StoreSurvey<'a> {
     /// The backup targets that are due for a snapshot.
     due: Vec<DueStore<'a>>,
-    /// The time of the newest snapshot in each backup target that is not due.
+    /// The time of the newest verified snapshot in each backup target that is not due.
     newest: Vec<Timestamp>,
     /// The errors of the backup targets that could not be checked.
     failures: Vec<Error>,
@@ -343,6 +366,7 @@ struct StoreSurvey<'a> {
 
 /// Lists the snapshots in each backup target to determine whether the target is due for a snapshot.
 async fn survey_stores<'a>(
+    machine: &Machine,
     schedule: &'a SnapshotSchedule,
     cluster: &str,
     lineage: &str,
@@ -350,9 +374,9 @@ async fn survey_stores<'a>(
 ) -> StoreSurvey<'a> {
     let mut survey = StoreSurvey::default();
     for store in &schedule.targets {
-        match list_own(store, cluster, Some(lineage)).await {
+        match list_own(machine, store, cluster, Some(lineage)).await {
             Ok((open, listed)) => {
-                let now = Timestamp::now();
+                let now = machine.now();
                 let listed = match without_future(listed, now) {
                     Ok(listed) => listed,
                     Err(e) => {
@@ -367,7 +391,7 @@ async fn survey_stores<'a>(
                     let url = &store.url;
                     survey.due.push(DueStore { url, open, listed });
                 } else {
-                    survey.newest.extend(newest);
+                    survey.newest.extend(newest_verified(&listed));
                 }
             }
             Err(e) => survey.failures.push(e),
@@ -414,34 +438,33 @@ fn is_due(newest: Option<Timestamp>, every: Duration, now: Timestamp) -> bool {
 }
 
 /// Verifies a snapshot with a trial restore, and uploads the encrypted snapshot to the `due` backup
-/// targets. Returns the targets that received the snapshot. Appends non-fatal errors to `failures`.
+/// targets. Returns the targets that received the snapshot. Appends non-fatal errors to `failures`,
+/// and records the result of the trial in `name`.
 async fn send_snapshot(
+    k3s: &K3sHost,
     snapshot: &EtcdSnapshot,
     schedule: &SnapshotSchedule,
-    name: &StoredName,
+    name: &mut StoredName,
     due: &[DueStore<'_>],
     failures: &mut Vec<Error>,
 ) -> Result<Vec<BackupUrl>> {
-    let token = own_token()?.ok_or_else(|| {
+    let token = own_token(k3s)?.ok_or_else(|| {
         Error::failed("k3s has not written the server token yet")
             .hint("wait until k3s is ready (see `smartup status --local`), and try again")
     })?;
-    let is_verified = match k3s::restore::try_snapshot(&snapshot.path, &token).await {
-        Ok(()) => true,
-        // The trial restore could not run. An unverified backup is better than no backup.
-        Err(e) if e.kind == ErrorKind::Refused => {
-            failures.push(e);
-            false
-        }
-        Err(e) => return Err(e),
-    };
+
+    // The trial can fail although the snapshot is intact.
+    match k3s::restore::try_snapshot(k3s, &snapshot.path, &token).await {
+        Ok(()) => name.verified = true,
+        Err(e) => failures.push(e.within("the snapshot is unverified")),
+    }
+
     let sealed = Path::new(Host::STATE).join("snapshot.tar.age");
-    let seal_result = seal(snapshot, token, schedule, &sealed).await;
+    let seal_result = seal(k3s, snapshot, token, schedule, &sealed).await;
     let mut stores = Vec::new();
     if seal_result.is_ok() {
         for store in due {
-            let keep = if is_verified { schedule.keep } else { u16::MAX };
-            match put_and_prune(store, name, &sealed, keep).await {
+            match put_and_prune(k3s, store, name, &sealed, schedule.keep).await {
                 Ok(prune_error) => {
                     stores.push(store.url.clone());
                     failures.extend(prune_error);
@@ -450,32 +473,41 @@ async fn send_snapshot(
             }
         }
     }
-    engine::remove_file(&sealed)?;
+    k3s.fs.remove_file(&sealed)?;
     seal_result.map(|()| stores)
 }
 
 async fn seal(
+    machine: &Machine,
     snapshot: &EtcdSnapshot,
     token: JoinToken,
     schedule: &SnapshotSchedule,
     target: &Path,
 ) -> Result<()> {
-    let (from, to) = (snapshot.path.clone(), target.to_owned());
+    let context = "cannot encrypt the snapshot";
+    let from = machine.fs.path_for_read(&snapshot.path).context(context)?;
+    let to = machine.fs.path_for_write(target).context(context)?;
     let recipients = schedule.recipients.clone();
     let result =
         tokio::task::spawn_blocking(move || seal_snapshot(&from, &token, &recipients, &to)).await;
-    result.context("cannot encrypt the snapshot")?
+    result.context(context)?
 }
 
 /// Uploads a snapshot, and then deletes the oldest snapshots beyond `keep`. Fails only if the upload
-/// fails. Returns the error of a failed deletion as a value.
+/// fails. Returns the error of a failed deletion as a value. An unverified snapshot replaces no
+/// other snapshot.
 async fn put_and_prune(
+    machine: &Machine,
     store: &DueStore<'_>,
     name: &StoredName,
     sealed: &Path,
     keep: u16,
 ) -> Result<Option<Error>> {
-    store.open.put(name, sealed).await?;
+    store.open.put(machine, name, sealed).await?;
+    if !name.verified {
+        return Ok(None);
+    }
+
     for old in surplus(&store.listed, keep) {
         if let Err(e) = store.open.remove(&old.name).await {
             let description = format!("cannot delete the old snapshot {}", old.name);
@@ -485,11 +517,15 @@ async fn put_and_prune(
     Ok(None)
 }
 
-/// Returns the oldest snapshots, which must be deleted so that `keep` snapshots remain after a new
-/// upload.
+/// Returns the oldest snapshots, which must be deleted so that `keep` verified snapshots remain
+/// after a new upload.
 fn surplus(listed: &[StoredSnapshot], keep: u16) -> &[StoredSnapshot] {
-    let count = (listed.len() + 1).saturating_sub(keep.into());
-    &listed[..count.min(listed.len())]
+    let mut rest = listed;
+    for _ in 1..keep {
+        let kept = rest.iter().rposition(|snapshot| snapshot.name.verified);
+        rest = &rest[..kept.unwrap_or(0)];
+    }
+    rest
 }
 
 fn join_failures(failures: &[Error]) -> Result<()> {
@@ -507,6 +543,9 @@ fn join_failures(failures: &[Error]) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use engine::ErrorKind;
     use fake_api::FakeApi;
     use serde_json::json;
 
@@ -522,6 +561,7 @@ mod tests {
                 taken: Timestamp::from_second(1_797_964_423 + hours * 3600).unwrap(),
                 lineage: "7d2e4a60".into(),
                 node: "h1".into(),
+                verified: true,
             },
             size: 1,
         }
@@ -623,7 +663,7 @@ mod tests {
         };
 
         bucket.corrupt_next_upload();
-        let failed = put_and_prune(&store, &new, archive.path(), 1).await;
+        let failed = put_and_prune(&Machine::at("/"), &store, &new, archive.path(), 1).await;
         let description = failed.unwrap_err().message;
         assert!(
             description.contains("wrong checksum and was deleted"),
@@ -631,7 +671,7 @@ mod tests {
         );
         assert_eq!(bucket.names(), [old.to_string()]);
 
-        put_and_prune(&store, &new, archive.path(), 1)
+        put_and_prune(&Machine::at("/"), &store, &new, archive.path(), 1)
             .await
             .unwrap();
         assert_eq!(bucket.names(), [new.to_string()]);
@@ -649,10 +689,61 @@ mod tests {
             open: bucket.open(),
             listed: vec![stored(0)],
         };
-        let uploaded = put_and_prune(&store, &new, archive.path(), 1).await;
+        let uploaded = put_and_prune(&Machine::at("/"), &store, &new, archive.path(), 1).await;
         let error = uploaded.unwrap().unwrap().chain();
         assert!(error.contains("cannot delete the old snapshot"), "{error}");
         assert_eq!(bucket.names(), [new.to_string()]);
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_is_uploaded_as_unverified_after_a_failed_trial() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let token = k3s::paths::node_token(&k3s);
+        k3s.fs.create_dir_all(token.parent().unwrap()).unwrap();
+        k3s.fs.create_dir_all(Host::STATE).unwrap();
+        k3s.fs.write(token, "s3cret").unwrap();
+        k3s.fs.write("/snapshot", "fails the trial").unwrap();
+        let snapshot = EtcdSnapshot::find(&k3s, "/snapshot").unwrap();
+
+        let bucket = FakeS3::start();
+        bucket.insert(&stored(0).name, b"old");
+        let due = [DueStore {
+            url: &bucket.url,
+            open: bucket.open(),
+            listed: vec![stored(0)],
+        }];
+        let schedule = SnapshotSchedule {
+            every: "1h".parse().unwrap(),
+            keep: 1,
+            recipients: vec![crate::age::tests::RECIPIENT.parse().unwrap()],
+            targets: Vec::new(),
+        };
+        let mut name = StoredName {
+            verified: false,
+            ..stored(1).name
+        };
+        let mut failures = Vec::new();
+
+        let sent = send_snapshot(&k3s, &snapshot, &schedule, &mut name, &due, &mut failures).await;
+
+        assert_eq!(sent.unwrap().len(), 1);
+        assert!(!name.verified && failures[0].chain().contains("unverified"));
+        assert_eq!(
+            bucket.names(),
+            [stored(0).name.to_string(), name.to_string()]
+        );
+    }
+
+    #[test]
+    fn unverified_snapshots_count_neither_as_retained_nor_as_current() {
+        let mut listed: Vec<_> = (0..4).map(stored).collect();
+        listed[2].name.verified = false;
+        listed[3].name.verified = false;
+
+        assert_eq!(surplus(&listed, 2), &listed[..1]);
+        assert!(surplus(&listed, 3).is_empty());
+        assert_eq!(newest_verified(&listed), Some(listed[1].name.taken));
     }
 
     #[test]
@@ -662,5 +753,40 @@ mod tests {
         assert_eq!(surplus(&listed, 4), &listed[..2]);
         assert_eq!(surplus(&listed, 1), &listed[..]);
         assert!(surplus(&[], 1).is_empty());
+    }
+
+    #[test]
+    fn backups_resume_after_the_deletion_of_future_snapshots() {
+        let now = stored(4).name.taken;
+        let mut listed = vec![stored(0), stored(9000), stored(9001)];
+        let hint = without_future(listed.clone(), now).unwrap_err().hint;
+        assert!(hint.unwrap().contains("delete the snapshots"));
+
+        listed.retain(|snapshot| snapshot.name.taken <= now);
+        assert_eq!(without_future(listed, now).unwrap(), [stored(0)]);
+    }
+
+    #[tokio::test]
+    async fn the_deletion_of_a_corrupt_copy_leaves_the_previous_backup() {
+        let (old, new) = (stored(0).name, stored(1).name);
+        let archive = tempfile::NamedTempFile::new().unwrap();
+        fs::write(archive.path(), "new").unwrap();
+        let bucket = FakeS3::start();
+        bucket.insert(&old, b"old");
+        let store = DueStore {
+            url: &bucket.url,
+            open: bucket.open(),
+            listed: vec![stored(0)],
+        };
+
+        bucket.corrupt_next_upload();
+        bucket.fail_next_deletion();
+        let failed = put_and_prune(&Machine::at("/"), &store, &new, archive.path(), 1).await;
+        let error = failed.unwrap_err();
+        assert!(error.message.contains(&new.to_string()));
+        assert!(error.hint.unwrap().starts_with("delete the corrupt copy"));
+
+        store.open.remove(&new).await.unwrap();
+        assert_eq!(bucket.names(), [old.to_string()]);
     }
 }

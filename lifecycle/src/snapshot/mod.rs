@@ -2,6 +2,7 @@
 //! this module.
 
 mod backup;
+mod other_servers;
 mod report;
 pub(crate) mod schedule;
 mod sealed_archive;
@@ -12,17 +13,16 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{AgeRecipient, ApiHost, HostOptions, JoinCredentials, JoinToken, NodeName, Role};
-use engine::{Error, ErrorReason, Host, HostLock, Result, StepPlan, read_optional, run_plans};
+use cluster::{AgeRecipient, HostOptions, JoinCredentials, JoinToken, NodeName, Role};
+use engine::{Error, ErrorReason, Host, HostLock, Machine, Result, StepPlan, run_plans};
 use fleet::protocol::WireSecret;
 use k3s::restore::{
     ArchiveDataStep, ClusterResetStep, RestoreMarker, RestoreStage, StopUnitStep, WriteMarkerStep,
     check_server_flag, old_data, remove_rejoin_drop_in, restore_env_step, write_rejoin_drop_in,
 };
-use k3s::{
-    EtcdSnapshot, ImageSources, Installation, KeptSetting, Quorum, SnapshotFile, SnapshotName,
-};
+use k3s::{EtcdSnapshot, ImageSources, K3sHost, KeptSetting, SnapshotFile, SnapshotName};
 use kube::Client;
+use safety::restore::OtherMembers;
 
 pub(crate) use backup::preview_backup;
 pub use backup::{BackupReport, back_up, cluster_id, newest_snapshots, start_new_lineage};
@@ -38,32 +38,43 @@ use crate::membership::Membership;
 use crate::secrets::join_token::issue_tokens_for_all_roles;
 use crate::setup::{HostSetup, SetupParts, SetupRequest, VrrpChoice};
 
-fn own_membership() -> Result<Membership> {
-    Membership::load()?.ok_or_else(|| {
-        Error::refused("smartup has not set up this host")
-            .hint("run `smartup apply` from your workstation, or run `smartup init` on this host")
-    })
+fn own_membership(machine: &Machine) -> Result<Membership> {
+    Membership::load(machine)?.ok_or_else(not_set_up_error)
+}
+
+fn not_set_up_error() -> Error {
+    Error::refused("smartup has not set up this host")
+        .hint("run `smartup apply` from your workstation, or run `smartup init` on this host")
+}
+
+/// Checks the role in this host's membership record. `None` stands for a missing record.
+///
+/// # Errors
+/// Refuses if the host is not a server.
+pub fn require_server(role: Option<Role>) -> Result<()> {
+    match role.ok_or_else(not_set_up_error)? {
+        Role::Server => Ok(()),
+        Role::Agent => Err(
+            Error::refused("this host is an agent node and does not run etcd")
+                .hint("run the command on a server"),
+        ),
+    }
 }
 
 /// Returns the membership record that the setup saved on this server.
 ///
 /// # Errors
 /// Refuses if this host is not a server with etcd.
-pub fn server_membership() -> Result<Membership> {
-    let membership = own_membership()?;
-    if membership.role == Role::Agent {
-        return Err(
-            Error::refused("this host is an agent node and does not run etcd")
-                .hint("run the command on a server"),
-        );
-    }
-    require_etcd()?;
+pub fn server_membership(k3s: &K3sHost) -> Result<Membership> {
+    let membership = own_membership(k3s)?;
+    require_server(Some(membership.role))?;
+    require_etcd(k3s)?;
     Ok(membership)
 }
 
 /// Refuses on a server whose datastore is SQLite. During a restore, a server can lack etcd data.
-fn require_etcd() -> Result<()> {
-    if Installation::of_role(Role::Server).uses_sqlite() && RestoreMarker::load()?.is_none() {
+fn require_etcd(k3s: &K3sHost) -> Result<()> {
+    if k3s.uses_sqlite()? && RestoreMarker::load(k3s)?.is_none() {
         return Err(Error::refused(
             "this operation requires etcd, but the datastore of k3s is SQLite",
         )
@@ -74,8 +85,8 @@ fn require_etcd() -> Result<()> {
 
 /// Returns the current server token of k3s on this server, or `None` if k3s has not written the
 /// token file.
-pub(crate) fn own_token() -> Result<Option<JoinToken>> {
-    let Some(file) = read_optional(&k3s::paths::node_token())? else {
+pub(crate) fn own_token(k3s: &K3sHost) -> Result<Option<JoinToken>> {
+    let Some(file) = k3s.fs.read_optional(k3s::paths::node_token(k3s))? else {
         return Ok(None);
     };
     Ok(Some(JoinToken::parse(&String::from_utf8_lossy(
@@ -89,12 +100,13 @@ pub(crate) fn own_token() -> Result<Option<JoinToken>> {
 /// # Errors
 /// Fails if k3s cannot save the snapshot, or if a file cannot be written.
 pub async fn save_snapshot(
+    k3s: &K3sHost,
     name: &SnapshotName,
     recipients: &[AgeRecipient],
 ) -> Result<ListedSnapshot> {
-    let membership = server_membership()?;
-    let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-    save_with_token(&membership, name, recipients).await
+    let membership = server_membership(k3s)?;
+    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
+    save_with_token(k3s, &membership, name, recipients).await
 }
 
 /// Saves an etcd snapshot and the server token, like [`save_snapshot`]. The caller must hold the
@@ -103,37 +115,42 @@ pub async fn save_snapshot(
 /// # Errors
 /// Fails if k3s cannot save the snapshot, or if a file cannot be written.
 pub(crate) async fn save_with_token(
+    k3s: &K3sHost,
     membership: &Membership,
     name: &SnapshotName,
     recipients: &[AgeRecipient],
 ) -> Result<ListedSnapshot> {
-    let token = require_own_token()?;
-    engine::audit_changes();
-    let snapshot = k3s::save_snapshot(name, membership.port).await?;
+    let token = require_own_token(k3s)?;
+    engine::audit_changes(k3s);
+    let snapshot = k3s::save_snapshot(k3s, name, membership.port).await?;
     let recipients = recipients_or_saved(recipients, membership);
-    let token = token_store::store_token(&snapshot.path, &token, recipients)?;
-    token_store::reconcile_tokens(&k3s::snapshot_directory()?, &membership.snapshot_recipients)?;
+    let token = token_store::store_token(k3s, &snapshot.path, &token, recipients)?;
+    token_store::reconcile_tokens(
+        k3s,
+        &k3s::snapshot_directory(k3s)?,
+        &membership.snapshot_recipients,
+    )?;
     Ok(ListedSnapshot { snapshot, token })
 }
 
-fn require_own_token() -> Result<JoinToken> {
-    own_token()?.ok_or_else(|| {
+fn require_own_token(k3s: &K3sHost) -> Result<JoinToken> {
+    own_token(k3s)?.ok_or_else(|| {
         Error::failed(format!(
             "k3s has not written {} yet",
-            k3s::paths::node_token().display()
+            k3s::paths::node_token(k3s).display()
         ))
         .hint("wait until k3s is ready (see `smartup status --local`), and try again")
     })
 }
 
 /// Runs the checks of [`save_snapshot`], and returns the change that saving would make.
-pub(crate) fn preview_save(name: &SnapshotName) -> Result<Vec<String>> {
-    server_membership()?;
-    require_own_token()?;
+pub(crate) fn preview_save(k3s: &K3sHost, name: &SnapshotName) -> Result<Vec<String>> {
+    server_membership(k3s)?;
+    require_own_token(k3s)?;
     Ok(vec![format!(
         "save a snapshot with the prefix {} in {}",
         String::from(name.clone()),
-        k3s::snapshot_directory()?.display()
+        k3s::snapshot_directory(k3s)?.display()
     )])
 }
 
@@ -155,17 +172,22 @@ fn recipients_or_saved<'a>(
 /// # Errors
 /// Fails if a token file cannot be written.
 pub fn store_missing_snapshot_tokens(
+    k3s: &K3sHost,
     token: &JoinToken,
     recipients: &[AgeRecipient],
     membership: &Membership,
 ) -> Result<()> {
     let recipients = recipients_or_saved(recipients, membership);
-    for snapshot in k3s::list_snapshots()? {
-        if StoredToken::of(&snapshot.path)?.storage() == TokenStorage::None {
-            token_store::store_token(&snapshot.path, token, recipients)?;
+    for snapshot in k3s::list_snapshots(k3s)? {
+        if StoredToken::of(k3s, &snapshot.path)?.storage() == TokenStorage::None {
+            token_store::store_token(k3s, &snapshot.path, token, recipients)?;
         }
     }
-    token_store::reconcile_tokens(&k3s::snapshot_directory()?, &membership.snapshot_recipients)
+    token_store::reconcile_tokens(
+        k3s,
+        &k3s::snapshot_directory(k3s)?,
+        &membership.snapshot_recipients,
+    )
 }
 
 /// Returns the etcd snapshots on this server, each with the way in which its server token is
@@ -173,13 +195,13 @@ pub fn store_missing_snapshot_tokens(
 ///
 /// # Errors
 /// Fails if the snapshots or the token files cannot be read.
-pub fn list_snapshots() -> Result<Vec<ListedSnapshot>> {
-    server_membership()?;
-    k3s::list_snapshots()?
+pub fn list_snapshots(k3s: &K3sHost) -> Result<Vec<ListedSnapshot>> {
+    server_membership(k3s)?;
+    k3s::list_snapshots(k3s)?
         .into_iter()
         .map(|s| {
             Ok(ListedSnapshot {
-                token: StoredToken::of(&s.path)?.storage(),
+                token: StoredToken::of(k3s, &s.path)?.storage(),
                 snapshot: s,
             })
         })
@@ -191,58 +213,64 @@ pub fn list_snapshots() -> Result<Vec<ListedSnapshot>> {
 /// # Errors
 /// Fails if the state of this host cannot be read.
 pub async fn examine_restore(
+    k3s: &K3sHost,
     host: &Host,
     snapshot: &str,
     token: Option<&JoinToken>,
 ) -> Result<RestoreState> {
-    let saved = Membership::load()?;
+    let saved = Membership::load(k3s)?;
     let role = saved.as_ref().map(|m| m.role);
     let mut fixed_settings = Vec::new();
     if role == Some(Role::Server) {
-        require_etcd()?;
-        check_server_flag()?;
+        require_etcd(k3s)?;
+        check_server_flag(k3s)?;
         fixed_settings.extend(KeptSetting::ALL);
-        fixed_settings.retain(|setting| setting.require_changeable(Role::Server).is_err());
+        fixed_settings.retain(|setting| setting.require_changeable(k3s, Role::Server).is_err());
     }
-    let running = match role {
-        Some(role) => host.systemd.is_running(&k3s::paths::unit(role)).await?,
+
+    // A host that smartup has not set up can also run k3s.
+    let running = match role.or_else(|| Some(k3s.installation()?.role)) {
+        Some(role) => {
+            host.systemd
+                .is_running(&k3s::paths::unit(k3s, role))
+                .await?
+        }
         None => false,
     };
-    let members = if role == Some(Role::Server) && running {
-        k3s::etcd_members().await.unwrap_or_default()
-    } else {
-        Vec::new()
+    let (quorum, others) = match &saved {
+        Some(server) if server.role == Role::Server => {
+            other_servers::observe(k3s, host, server, &[]).await?
+        }
+        _ => (None, OtherMembers::LocalDown),
     };
-    let own = saved
-        .as_ref()
-        .map(|m| m.node_ip.to_string())
-        .unwrap_or_default();
-    let others = members
-        .iter()
-        .filter(|m| !m.learner && m.is_healthy() && m.address != own);
+
     Ok(RestoreState {
         node: match &saved {
-            Some(membership) => membership.node_name(&host.facts)?,
-            None => k3s::node_name(&host.facts)?,
+            Some(membership) => membership.node_name(k3s)?,
+            None => k3s.node_name()?,
         },
         role,
         running,
-        quorum: (!members.is_empty()).then(|| Quorum::of(&members)),
-        healthy: others.map(|m| m.name.clone()).collect(),
-        marker: RestoreMarker::load()?,
+        quorum,
+        others,
+        marker: RestoreMarker::load(k3s)?,
         fixed_settings,
-        found: match (role, EtcdSnapshot::find(snapshot)) {
-            (Some(Role::Server), Ok(found)) => Some(examine_snapshot(found, token)?),
+        found: match (role, EtcdSnapshot::find(k3s, snapshot)) {
+            (Some(Role::Server), Ok(found)) => Some(examine_snapshot(k3s, found, token)?),
             (_, Err(e)) if e.kind != engine::ErrorKind::Invalid => return Err(e),
             _ => None,
         },
     })
 }
 
-fn examine_snapshot(snapshot: EtcdSnapshot, provided: Option<&JoinToken>) -> Result<FoundSnapshot> {
-    let stored = StoredToken::of(&snapshot.path)?;
-    let read = SnapshotFile::read(&snapshot.path);
-    let own = own_token()?;
+fn examine_snapshot(
+    k3s: &K3sHost,
+    snapshot: EtcdSnapshot,
+    provided: Option<&JoinToken>,
+) -> Result<FoundSnapshot> {
+    let stored = StoredToken::of(k3s, &snapshot.path)?;
+    let read = SnapshotFile::read(k3s, &snapshot.path);
+    let own = own_token(k3s)?;
     let plain = if let StoredToken::Plain(token) = &stored {
         Some(token)
     } else {
@@ -253,7 +281,8 @@ fn examine_snapshot(snapshot: EtcdSnapshot, provided: Option<&JoinToken>) -> Res
             None,
             find_matching_token(file, provided, plain, own.as_ref()),
         ),
-        Err(e) => (Some(e.chain()), MatchingToken::None),
+        Err(e) if e.kind == engine::ErrorKind::Invalid => (Some(e.chain()), MatchingToken::None),
+        Err(e) => return Err(e.clone()),
     };
     let matching = match token {
         MatchingToken::Provided => provided,
@@ -262,11 +291,11 @@ fn examine_snapshot(snapshot: EtcdSnapshot, provided: Option<&JoinToken>) -> Res
         MatchingToken::None => None,
     };
     let same_cluster = match (&read, matching) {
-        (Ok(file), Some(token)) => file.belongs_to_this_cluster(&snapshot.path, token)?,
+        (Ok(file), Some(token)) => file.belongs_to_this_cluster(k3s, &snapshot.path, token)?,
         _ => false,
     };
     let changed_settings = match (&read, matching) {
-        (Ok(file), Some(token)) => find_changes(file, &snapshot.path, token, own.as_ref())?,
+        (Ok(file), Some(token)) => find_changes(k3s, file, &snapshot.path, token, own.as_ref())?,
         _ => Vec::new(),
     };
     let encrypted_token = if let StoredToken::Sealed(text) = stored {
@@ -288,13 +317,16 @@ fn examine_snapshot(snapshot: EtcdSnapshot, provided: Option<&JoinToken>) -> Res
 /// Returns the settings in which the snapshot differs from this server. `token` is the server token
 /// of the snapshot, and `own` is the current server token.
 fn find_changes(
+    k3s: &K3sHost,
     file: &SnapshotFile,
     path: &Path,
     token: &JoinToken,
     own: Option<&JoinToken>,
 ) -> Result<Vec<KeptSetting>> {
-    let settings = k3s::effective_settings(Role::Server)?;
-    let own_agent = settings.agent_token()?.map(|text| JoinToken::parse(&text));
+    let settings = k3s::effective_settings(k3s, Role::Server)?;
+    let own_agent = settings
+        .agent_token(k3s)?
+        .map(|text| JoinToken::parse(&text));
     let own_agent = own_agent.transpose()?;
     let differs = |new: &JoinToken, old: Option<&JoinToken>| {
         old.is_none_or(|old| old.password() != new.password())
@@ -304,7 +336,7 @@ fn find_changes(
         changes.push(KeptSetting::Token);
     }
     // Without an agent token, agent nodes use the server token.
-    if let Some(agent) = file.stored_agent_token(path, token)?
+    if let Some(agent) = file.stored_agent_token(k3s, path, token)?
         && differs(&agent, own_agent.as_ref().or(own))
     {
         changes.push(KeptSetting::AgentToken);
@@ -342,30 +374,28 @@ fn find_matching_token(
 ///
 /// # Errors
 /// Refuses if another operation is in progress. Fails if k3s does not stop.
-pub async fn stop_for_restore(host: &Host) -> Result<Vec<String>> {
-    server_membership()?;
-    let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-    if let Ok(client) = k3s::api_client(Path::new(k3s::paths::KUBECONFIG), None).await {
-        check_no_other_operation(host, &client).await?;
+pub async fn stop_for_restore(k3s: &K3sHost, host: &Host) -> Result<Vec<String>> {
+    server_membership(k3s)?;
+    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
+    if let Ok(client) = k3s::api_client(k3s, Path::new(k3s::paths::KUBECONFIG), None).await {
+        check_no_other_operation(k3s, host, &client).await?;
     }
     let mut plan = StepPlan::default();
     plan.push(WriteMarkerStep(RestoreMarker::begin_now(
+        k3s,
         RestoreStage::Stopped,
     )));
     plan.push(StopUnitStep {
-        unit: k3s::paths::unit(Role::Server),
+        unit: k3s::paths::unit(k3s, Role::Server),
     });
     run_plans(host, &[&plan]).await?;
-    Ok(vec![format!(
-        "{}: stopped k3s",
-        k3s::node_name(&host.facts)?
-    )])
+    Ok(vec![format!("{}: stopped k3s", k3s.node_name()?)])
 }
 
 /// Refuses if another smartup operation is in progress. The check is skipped if the API is
 /// unavailable.
-async fn check_no_other_operation(host: &Host, client: &Client) -> Result<()> {
-    let lease = acquire_cluster_lease(host, client, "restoring a snapshot");
+async fn check_no_other_operation(k3s: &K3sHost, host: &Host, client: &Client) -> Result<()> {
+    let lease = acquire_cluster_lease(k3s, host, client, "restoring a snapshot");
     match tokio::time::timeout(Duration::from_secs(30), lease).await {
         Ok(Ok(lease)) => {
             lease.release().await;
@@ -416,27 +446,26 @@ fn rejoin_request(membership: &Membership, first: bool, token: Option<JoinToken>
 }
 
 /// Restores this server from a snapshot as a cluster with one member. All other servers must have
-/// been stopped. `servers` contains the addresses of the servers that rejoin afterwards. If
-/// `finish` is true, the function also removes the restore marker.
+/// been stopped. `servers` contains the addresses of the servers that rejoin afterwards.
 ///
 /// # Errors
 /// Refuses if another server still serves the cluster, or if no server token matches the snapshot.
 /// Returns `Invalid` if the file is not a snapshot.
 pub async fn restore_snapshot(
+    k3s: &K3sHost,
     host: &Host,
     snapshot: &str,
     token: Option<JoinToken>,
     servers: &[IpAddr],
-    finish: bool,
 ) -> Result<RestoreResult> {
-    let membership = server_membership()?;
+    let membership = server_membership(k3s)?;
     refuse_witness(&membership)?;
-    let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-    let state = examine_restore(host, snapshot, token.as_ref()).await?;
+    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
+    let state = examine_restore(k3s, host, snapshot, token.as_ref()).await?;
     if let Some(found) = &state.found {
         found.check_settings(&state)?;
     }
-    let found = EtcdSnapshot::find(snapshot)?;
+    let found = EtcdSnapshot::find(k3s, snapshot)?;
     let Some(FoundSnapshot {
         error: None,
         token: token_source,
@@ -444,28 +473,39 @@ pub async fn restore_snapshot(
         ..
     }) = state.found
     else {
-        SnapshotFile::read(&found.path)?;
+        SnapshotFile::read(k3s, &found.path)?;
         return Err(Error::failed(format!(
             "cannot restore {}",
             found.path.display()
         )));
     };
-    let token = snapshot_token(&found.path, token_source, token)?;
-    check_no_other_server(host, &membership, &state).await?;
+    let token = snapshot_token(k3s, &found.path, token_source, token)?;
+
+    // After the cluster reset, a running server belongs to the restored cluster.
+    let restored = RestoreStage::Restored {
+        snapshot: found.path.clone(),
+    };
+    let is_restored = state.marker.as_ref().is_some_and(|m| m.stage == restored);
+    if !is_restored {
+        other_servers::require_stopped(k3s, host, &membership, servers).await?;
+    }
 
     let marker = resume_or_begin_restore(host, &found.path, state.marker).await?;
     let started_at = marker.started_at;
-    let is_restored = matches!(marker.stage, RestoreStage::Restored { .. });
     // The first server uses the token without a CA hash, because the CA comes from the snapshot.
     let bare_token = JoinToken::parse(token.password())?;
     let before = if is_restored {
         StepPlan::default()
     } else {
-        cluster_reset_plan(&found.path, marker, &bare_token, encrypted_secrets)?
+        cluster_reset_plan(k3s, &found.path, marker, &bare_token, encrypted_secrets)?
     };
     run_plans(host, &[&before]).await?;
-    let setup =
-        HostSetup::resolve(host, rejoin_request(&membership, true, Some(bare_token))).await?;
+    let setup = HostSetup::resolve(
+        k3s,
+        host,
+        rejoin_request(&membership, true, Some(bare_token)),
+    )
+    .await?;
     let SetupParts {
         prepare,
         start,
@@ -474,11 +514,9 @@ pub async fn restore_snapshot(
         ..
     } = setup.plan_parts(host).await?;
     run_plans(host, &[&prepare, &start, &api, &node]).await?;
-    start_new_lineage().await?;
-    if finish {
-        RestoreMarker::clear()?;
-    }
-    let name = k3s::node_name(&host.facts)?;
+    start_new_lineage(k3s).await?;
+
+    let name = k3s.node_name()?;
     Ok(RestoreResult {
         changes: vec![if is_restored {
             format!(
@@ -488,8 +526,8 @@ pub async fn restore_snapshot(
         } else {
             format!("{name}: restored from {}", found.path.display())
         }],
-        old_data_dirs: old_data(started_at),
-        join_tokens: issue_tokens_for_all_roles(&setup.membership, servers).await?,
+        old_data_dirs: old_data(k3s, started_at)?,
+        join_tokens: issue_tokens_for_all_roles(k3s, &setup.membership, servers).await?,
     })
 }
 
@@ -511,14 +549,15 @@ fn refuse_witness(membership: &Membership) -> Result<()> {
 /// Returns the server token of a snapshot, from the location that `source` names. Refuses if no
 /// token matches the snapshot.
 fn snapshot_token(
+    k3s: &K3sHost,
     snapshot: &Path,
     source: MatchingToken,
     provided: Option<JoinToken>,
 ) -> Result<JoinToken> {
-    let token = match (source, provided, StoredToken::of(snapshot)?) {
+    let token = match (source, provided, StoredToken::of(k3s, snapshot)?) {
         (MatchingToken::Provided, Some(token), _)
         | (MatchingToken::Stored, _, StoredToken::Plain(token)) => Some(token),
-        (MatchingToken::Current, ..) => own_token()?,
+        (MatchingToken::Current, ..) => own_token(k3s)?,
         _ => None,
     };
     token.ok_or_else(|| report::token_mismatch_error(snapshot))
@@ -542,7 +581,7 @@ async fn resume_or_begin_restore(
         Some(marker) if marker.stage == restored || marker.stage == restoring => Ok(marker),
         _ => {
             ClusterResetStep::stop_earlier_run(host).await?;
-            Ok(RestoreMarker::begin_now(restoring))
+            Ok(RestoreMarker::begin_now(host, restoring))
         }
     }
 }
@@ -550,73 +589,32 @@ async fn resume_or_begin_restore(
 /// Returns the steps that write the restore marker, stop k3s and reset etcd to the snapshot.
 /// `token` is the server token of the snapshot, without a CA hash.
 fn cluster_reset_plan(
+    k3s: &K3sHost,
     snapshot: &Path,
     marker: RestoreMarker,
     token: &JoinToken,
     encrypted_secrets: bool,
 ) -> Result<StepPlan> {
-    let agent_token = SnapshotFile::read(snapshot)?.stored_agent_token(snapshot, token)?;
+    let agent_token =
+        SnapshotFile::read(k3s, snapshot)?.stored_agent_token(k3s, snapshot, token)?;
     let mut plan = StepPlan::default();
     plan.push(WriteMarkerStep(marker));
     plan.push(StopUnitStep {
-        unit: k3s::paths::unit(Role::Server),
+        unit: k3s::paths::unit(k3s, Role::Server),
     });
     plan.append(restore_env_step(
+        k3s,
         true,
         Some(token.clone()),
         agent_token,
         Some(encrypted_secrets),
     ));
     plan.push(ClusterResetStep {
+        k3s: k3s.clone(),
         snapshot: snapshot.to_owned(),
         encrypted_secrets,
     });
     Ok(plan)
-}
-
-/// Checks that no other server still runs the old cluster. Both clusters would use one API address
-/// and the same agents.
-async fn check_no_other_server(
-    host: &Host,
-    membership: &Membership,
-    state: &RestoreState,
-) -> Result<()> {
-    if !state.healthy.is_empty() {
-        return Err(other_servers_error(format!(
-            "cannot restore while other etcd members are running: {}",
-            state.healthy.join(", ")
-        )));
-    }
-    let is_served_elsewhere = match membership.vip() {
-        Some(_) if membership.holds_vip(&engine::HostFacts::gather().await?) => false,
-        Some(vip) => {
-            let connection = tokio::net::TcpStream::connect((vip.addr(), membership.port.get()));
-            let connection = tokio::time::timeout(Duration::from_secs(2), connection).await;
-            connection.is_ok_and(|result| result.is_ok())
-        }
-        // A load balancer accepts connections even if no server is running. If the local API is
-        // ready, the response through the endpoint could come from this server.
-        None => {
-            let kubeconfig = Path::new(k3s::paths::KUBECONFIG);
-            let own = ApiHost::Ip(membership.node_ip).url(membership.port);
-            let endpoint = membership.api_url();
-            let is_ready_here = state.running && k3s::check_api(kubeconfig, &own).await.is_ok();
-            !is_ready_here && k3s::check_api(kubeconfig, &endpoint).await.is_ok()
-        }
-    };
-    if is_served_elsewhere {
-        return Err(other_servers_error(format!(
-            "cannot restore on {} while another server is serving the API at {}",
-            k3s::node_name(&host.facts)?,
-            membership.api.host()
-        )));
-    }
-    Ok(())
-}
-
-/// Returns the error that refuses a restore while other servers are running.
-fn other_servers_error(description: String) -> Error {
-    Error::refused(description).hint("run `smartup snapshot stop` on every other server first")
 }
 
 /// Joins this host to the restored cluster. A server archives its old data and then joins. An agent
@@ -627,55 +625,75 @@ fn other_servers_error(description: String) -> Error {
 /// Refuses on a server that was not stopped for a restore. Fails if the cluster does not admit the
 /// host.
 pub async fn rejoin_cluster(
+    k3s: &K3sHost,
     host: &Host,
     credentials: Option<JoinCredentials>,
     finish: bool,
 ) -> Result<Vec<String>> {
-    let membership = own_membership()?;
-    let _lock = HostLock::acquire(Path::new(HostLock::PATH))?;
-    let name = k3s::node_name(&host.facts)?;
-    let setup = rejoin_setup(host, &membership, credentials).await?;
+    let membership = own_membership(k3s)?;
+    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
+    let name = k3s.node_name()?;
+    let setup = rejoin_setup(k3s, host, &membership, credentials).await?;
     if membership.role == Role::Agent {
-        if Installation::is_adopted() && !accepts_own_agent_token(&setup).await? {
-            let plan = k3s::token_step(Role::Agent, setup.k3s.token.clone(), None);
+        if k3s.is_adopted() && !accepts_own_agent_token(k3s, &setup).await? {
+            let plan = k3s::token_step(k3s, Role::Agent, setup.k3s.token.clone(), None);
             run_plans(host, &[&plan]).await?;
         }
-        engine::mark_changed(&k3s::paths::unit(Role::Agent))?;
+        engine::mark_changed(k3s, &k3s::paths::unit(k3s, Role::Agent))?;
         return run_setup(host, &setup)
             .await
             .map(|()| vec![format!("{name}: restarted k3s")]);
     }
-    let marker = stopped_marker(&name)?;
-    let directory = ArchiveDataStep::archive_directory(marker.started_at);
-    if marker.stage == RestoreStage::Stopped {
-        let joined = setup.k3s.join_target().query_cluster(Role::Server).await?;
-        k3s::check_etcd_access(&setup.k3s).await?;
-        let local_ca = read_optional(&k3s::paths::server_ca())?;
+
+    let marker = stopped_marker(k3s, &name)?;
+    let directory = ArchiveDataStep::archive_directory(k3s, marker.started_at);
+    let is_stopped = marker.stage == RestoreStage::Stopped;
+    let keeps_data = is_stopped && is_still_member(k3s, host, &setup).await?;
+    if is_stopped && !keeps_data {
+        let joined = setup
+            .k3s
+            .join_target()
+            .query_cluster(k3s, Role::Server)
+            .await?;
+        k3s::check_etcd_access(k3s, &setup.k3s).await?;
+        let local_ca = k3s.fs.read_optional(k3s::paths::server_ca(k3s))?;
         let identity = local_ca.is_none_or(|ca| ca.content.trim_ascii() != joined.ca.trim_ascii());
         let mut before = StepPlan::default();
         before.push(StopUnitStep {
-            unit: k3s::paths::unit(Role::Server),
+            unit: k3s::paths::unit(k3s, Role::Server),
         });
         before.append(restore_env_step(
+            k3s,
             false,
             Some(setup.k3s.token.clone()),
             joined.agent_token.or_else(|| setup.k3s.agent_token.clone()),
             joined.secrets_encryption,
         ));
-        before.push(ArchiveDataStep { identity });
+        before.push(ArchiveDataStep {
+            k3s: k3s.clone(),
+            identity,
+        });
         run_plans(host, &[&before]).await?;
     }
-    write_rejoin_drop_in(host, &membership.api_url()).await?;
+
+    write_rejoin_drop_in(k3s, &membership.api_url()).await?;
+    k3s::remove_data_guard(k3s).await?;
     run_setup(host, &setup).await?;
-    remove_rejoin_drop_in(host).await?;
+    remove_rejoin_drop_in(k3s).await?;
     if finish {
-        RestoreMarker::clear()?;
+        RestoreMarker::clear(k3s)?;
     } else {
         RestoreMarker {
             started_at: marker.started_at,
             stage: RestoreStage::Rejoined,
         }
-        .save()?;
+        .save(k3s)?;
+    }
+
+    if keeps_data {
+        return Ok(vec![format!(
+            "{name}: started k3s with its existing data, because the server is still an etcd member"
+        )]);
     }
     Ok(vec![format!(
         "{name}: rejoined the cluster (previous data moved to {})",
@@ -683,16 +701,35 @@ pub async fn rejoin_cluster(
     )])
 }
 
+/// Returns true if the cluster still has the etcd member of this server, because no snapshot was
+/// restored after the stop. Without its data, k3s would reject the server as a duplicate.
+async fn is_still_member(k3s: &K3sHost, host: &Host, setup: &HostSetup) -> Result<bool> {
+    let target = setup.k3s.join_target();
+    let members = target.etcd_addresses(k3s).await?;
+    if members.is_empty() {
+        // A rejected token has a more specific error.
+        target.query_cluster(k3s, Role::Server).await?;
+        return Err(
+            Error::failed("cannot rejoin: the cluster did not report its etcd members")
+                .hint("check the other servers with `smartup status`, and try again"),
+        );
+    }
+
+    Ok(members
+        .iter()
+        .any(|member| host.facts.has_address(member.ip())))
+}
+
 /// Returns true if the restored cluster accepts the token that this agent node already has. An
 /// adopted agent node keeps such a token, because smartup cannot change a token on the command line
 /// of k3s.
-async fn accepts_own_agent_token(setup: &HostSetup) -> Result<bool> {
-    let Some(text) = k3s::effective_settings(Role::Agent)?.token()? else {
+async fn accepts_own_agent_token(k3s: &K3sHost, setup: &HostSetup) -> Result<bool> {
+    let Some(text) = k3s::effective_settings(k3s, Role::Agent)?.token(k3s)? else {
         return Ok(false);
     };
     let mut target = setup.k3s.join_target();
     target.token = JoinToken::parse(&text)?;
-    match target.query_cluster(Role::Agent).await {
+    match target.query_cluster(k3s, Role::Agent).await {
         Ok(_) => Ok(true),
         Err(e) if e.kind == engine::ErrorKind::Invalid => Ok(false),
         Err(e) => Err(e),
@@ -701,18 +738,23 @@ async fn accepts_own_agent_token(setup: &HostSetup) -> Result<bool> {
 
 /// Runs the checks of [`rejoin_cluster`], and returns the changes that rejoining would make.
 pub(crate) async fn preview_rejoin(
+    k3s: &K3sHost,
     host: &Host,
     credentials: Option<JoinCredentials>,
 ) -> Result<Vec<String>> {
-    let membership = own_membership()?;
-    let setup = rejoin_setup(host, &membership, credentials).await?;
+    let membership = own_membership(k3s)?;
+    let setup = rejoin_setup(k3s, host, &membership, credentials).await?;
     let mut changes = Vec::new();
     if membership.role == Role::Server {
-        let marker = stopped_marker(&k3s::node_name(&host.facts)?)?;
-        if marker.stage == RestoreStage::Stopped {
-            setup.k3s.join_target().query_cluster(Role::Server).await?;
-            k3s::check_etcd_access(&setup.k3s).await?;
-            let directory = ArchiveDataStep::archive_directory(marker.started_at);
+        let marker = stopped_marker(k3s, &k3s.node_name()?)?;
+        if marker.stage == RestoreStage::Stopped && !is_still_member(k3s, host, &setup).await? {
+            setup
+                .k3s
+                .join_target()
+                .query_cluster(k3s, Role::Server)
+                .await?;
+            k3s::check_etcd_access(k3s, &setup.k3s).await?;
+            let directory = ArchiveDataStep::archive_directory(k3s, marker.started_at);
             changes.push(format!("move the etcd data to {}", directory.display()));
         }
     }
@@ -723,11 +765,12 @@ pub(crate) async fn preview_rejoin(
 /// Returns the setup with which this host rejoins the restored cluster. Fails if the host has no
 /// token for that cluster.
 async fn rejoin_setup(
+    k3s: &K3sHost,
     host: &Host,
     membership: &Membership,
     credentials: Option<JoinCredentials>,
 ) -> Result<HostSetup> {
-    let mut setup = HostSetup::resolve(host, rejoin_request(membership, false, None)).await?;
+    let mut setup = HostSetup::resolve(k3s, host, rejoin_request(membership, false, None)).await?;
     if let Some(credentials) = credentials {
         setup.accept_join_token(credentials)?;
     }
@@ -744,8 +787,8 @@ async fn rejoin_setup(
 }
 
 /// Returns the restore marker of this server. Refuses if the server was not stopped for a restore.
-fn stopped_marker(name: &NodeName) -> Result<RestoreMarker> {
-    RestoreMarker::load()?
+fn stopped_marker(machine: &Machine, name: &NodeName) -> Result<RestoreMarker> {
+    RestoreMarker::load(machine)?
         .filter(|m| {
             matches!(
                 m.stage,
@@ -774,18 +817,22 @@ async fn run_setup(host: &Host, setup: &HostSetup) -> Result<()> {
 ///
 /// # Errors
 /// Fails if a Node cannot be deleted.
-pub async fn finish_restore(host: &Host, stale_nodes: &[NodeName]) -> Result<Vec<String>> {
+pub async fn finish_restore(
+    k3s: &K3sHost,
+    host: &Host,
+    stale_nodes: &[NodeName],
+) -> Result<Vec<String>> {
     let mut changes = Vec::new();
     if !stale_nodes.is_empty() {
-        let client = k3s::api_client(Path::new(k3s::paths::KUBECONFIG), None).await?;
+        let client = k3s::api_client(k3s, Path::new(k3s::paths::KUBECONFIG), None).await?;
         for name in stale_nodes {
             if k3s::delete_node_with_password(host, &client, name.as_str()).await? {
                 changes.push(format!("deleted node {name} and its node password Secret"));
             }
         }
     }
-    remove_rejoin_drop_in(host).await?;
-    RestoreMarker::clear()?;
+    remove_rejoin_drop_in(k3s).await?;
+    RestoreMarker::clear(k3s)?;
     Ok(changes)
 }
 

@@ -8,6 +8,7 @@ use engine::{Error, Result};
 use fleet::protocol::JoinTokens;
 use k3s::restore::RestoreMarker;
 use k3s::{EtcdSnapshot, KeptSetting, Quorum};
+use safety::restore::OtherMembers;
 use serde::{Deserialize, Serialize};
 
 /// An etcd snapshot on a server, with the way in which the snapshot's server token is stored.
@@ -45,8 +46,8 @@ pub struct RestoreState {
     /// The numbers of voting and healthy etcd members, or `None` if etcd does not respond on the
     /// host.
     pub quorum: Option<Quorum>,
-    /// The names of the other voting etcd members that are healthy.
-    pub healthy: Vec<String>,
+    /// The state of the other etcd members, as seen from this host.
+    pub others: OtherMembers,
     /// The progress of a restore on the host, or `None` if no restore is in progress.
     pub marker: Option<RestoreMarker>,
     /// The result of inspecting the snapshot to restore, or `None` if the host is not a server or

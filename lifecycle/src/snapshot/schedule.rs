@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use cluster::{Role, SnapshotSchedule};
 use engine::{
-    Context as _, Error, FileStep, OnChange, RestoreFileStep, Result, StepPlan, UnitStep,
-    read_optional,
+    Context as _, Error, FileStep, Machine, OnChange, RestoreFileStep, Result, StepPlan, UnitStep,
 };
 use fleet::snapshot::ScheduleWire;
+use k3s::K3sHost;
 use templates::snapshot::{BackupService, BackupTimer};
 
 use crate::binary_copy::BinaryCopyStep;
@@ -25,8 +25,8 @@ pub(crate) const TIMER: &str = "smartup-snapshot.timer";
 ///
 /// # Errors
 /// Fails if the schedule file cannot be read or parsed.
-pub fn load_schedule() -> Result<Option<SnapshotSchedule>> {
-    let Some(file) = read_optional(Path::new(SCHEDULE))? else {
+pub fn load_schedule(machine: &Machine) -> Result<Option<SnapshotSchedule>> {
+    let Some(file) = machine.fs.read_optional(Path::new(SCHEDULE))? else {
         return Ok(None);
     };
     serde_json::from_slice(&file.content)
@@ -47,11 +47,14 @@ fn key_file(store: usize) -> PathBuf {
 ///
 /// # Errors
 /// Fails if the schedule or the systemd units cannot be generated.
-pub fn schedule_plan(desired: Option<&ScheduleWire>) -> Result<StepPlan> {
+pub fn schedule_plan(k3s: &K3sHost, desired: Option<&ScheduleWire>) -> Result<StepPlan> {
     let mut plan = StepPlan::default();
     let keys = desired.map_or(0, |desired| desired.keys.len());
-    let leftover = (keys..).map(key_file).take_while(|path| path.exists());
-    let mut obsolete: Vec<PathBuf> = leftover.collect();
+    let mut obsolete = Vec::new();
+    while k3s.fs.exists(key_file(keys + obsolete.len()))? {
+        obsolete.push(key_file(keys + obsolete.len()));
+    }
+
     if let Some(desired) = desired {
         let mut schedule = desired.schedule.clone();
         for (index, (store, key)) in schedule.targets.iter_mut().zip(&desired.keys).enumerate() {
@@ -62,8 +65,8 @@ pub fn schedule_plan(desired: Option<&ScheduleWire>) -> Result<StepPlan> {
         let text = serde_json::to_string_pretty(&schedule)
             .context("cannot serialize the snapshot schedule")?;
         plan.push(FileStep::new(SCHEDULE, text + "\n").with_mode(0o600));
-        plan.append(timer_plan()?);
-    } else if Path::new(SCHEDULE).exists() {
+        plan.append(timer_plan(k3s)?);
+    } else if k3s.fs.exists(SCHEDULE)? {
         obsolete.push(SCHEDULE.into());
     }
     for path in obsolete {
@@ -73,15 +76,15 @@ pub fn schedule_plan(desired: Option<&ScheduleWire>) -> Result<StepPlan> {
     Ok(plan)
 }
 
-fn timer_plan() -> Result<StepPlan> {
-    let k3s_unit = k3s::paths::unit(Role::Server);
+fn timer_plan(k3s: &K3sHost) -> Result<StepPlan> {
+    let k3s_unit = k3s::paths::unit(k3s, Role::Server);
     let service = BackupService {
         binary: BINARY,
         schedule: SCHEDULE,
         k3s_unit: &k3s_unit,
     };
     let mut plan = StepPlan::default();
-    plan.push(BinaryCopyStep::new(BINARY, SERVICE)?);
+    plan.push(BinaryCopyStep::new(k3s, BINARY, SERVICE)?);
     for (unit, text) in [
         (SERVICE, service.render()?),
         (TIMER, BackupTimer {}.render()?),

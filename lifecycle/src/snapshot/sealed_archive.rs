@@ -1,6 +1,11 @@
 //! The backup format: a tar archive that contains a snapshot and its server token, encrypted with
 //! age. To extract an archive without smartup, run `age -d -i KEY FILE | tar x`.
 
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the callers pass real paths instead of host paths"
+)]
+
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Cursor, Read};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};

@@ -1,17 +1,14 @@
 //! Stores the server token of each snapshot. A snapshot cannot be restored without the token,
 //! because k3s encrypts the cluster's keys with the token.
 
-use std::fs;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use cluster::{AgeRecipient, JoinToken, pluralize};
-use engine::{
-    Context as _, Host, Result, Step, StepState, read_optional, remove_file, write_atomically,
-};
+use engine::{Context as _, Host, Machine, Result, Step, StepState};
+use k3s::K3sHost;
 
 use super::report::TokenStorage;
 use crate::age;
@@ -46,28 +43,30 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 /// # Errors
 /// Fails if the token file cannot be written.
 pub fn store_token(
+    machine: &Machine,
     snapshot: &Path,
     token: &JoinToken,
     recipients: &[AgeRecipient],
 ) -> Result<TokenStorage> {
     let base_path = token_path(snapshot);
     let directory = base_path.parent().unwrap_or(Path::new("/"));
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(directory)
+    machine
+        .fs
+        .create_private_dir_all(directory)
         .context(format!("cannot create {}", directory.display()))?;
     let text = format!("{}\n", token.expose());
     if recipients.is_empty() {
-        write_atomically(
-            &with_suffix(&base_path, PLAIN_SUFFIX),
+        machine.fs.write_atomically(
+            with_suffix(&base_path, PLAIN_SUFFIX),
             text.as_bytes(),
             0o600,
         )?;
         return Ok(TokenStorage::Plain);
     }
     let sealed = age::encrypt(text.as_bytes(), recipients)?;
-    write_atomically(&with_suffix(&base_path, SEALED_SUFFIX), &sealed, 0o600)?;
+    machine
+        .fs
+        .write_atomically(with_suffix(&base_path, SEALED_SUFFIX), &sealed, 0o600)?;
     Ok(TokenStorage::Encrypted)
 }
 
@@ -83,8 +82,12 @@ enum StaleToken {
 
 /// Returns the token files that must be deleted or encrypted. `snapshots` is the snapshot
 /// directory.
-fn stale_tokens(snapshots: &Path, recipients: &[AgeRecipient]) -> Result<Vec<StaleToken>> {
-    let existing = file_names(snapshots)?;
+fn stale_tokens(
+    machine: &Machine,
+    snapshots: &Path,
+    recipients: &[AgeRecipient],
+) -> Result<Vec<StaleToken>> {
+    let existing = file_names(machine, snapshots)?;
     if existing.is_empty() {
         // The file system of the snapshot directory may not be mounted.
         return Ok(Vec::new());
@@ -102,7 +105,7 @@ fn stale_tokens(snapshots: &Path, recipients: &[AgeRecipient]) -> Result<Vec<Sta
             None
         }
     };
-    Ok(file_names(&directory)?
+    Ok(file_names(machine, &directory)?
         .into_iter()
         .filter_map(classify)
         .collect())
@@ -110,21 +113,10 @@ fn stale_tokens(snapshots: &Path, recipients: &[AgeRecipient]) -> Result<Vec<Sta
 
 /// Returns the names of the files in a directory. The result is empty if the directory does not
 /// exist.
-fn file_names(directory: &Path) -> Result<Vec<String>> {
-    let context = format!("cannot read {}", directory.display());
-    match fs::read_dir(directory) {
-        Ok(entries) => entries
-            .map(|entry| {
-                Ok(entry
-                    .context(&context)?
-                    .file_name()
-                    .to_string_lossy()
-                    .into())
-            })
-            .collect(),
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(e) => Err(e).context(&context),
-    }
+fn file_names(machine: &Machine, directory: &Path) -> Result<Vec<String>> {
+    let entries = machine.fs.entries(directory)?;
+    let names = entries.iter().filter_map(|path| path.file_name());
+    Ok(names.map(|name| name.to_string_lossy().into()).collect())
 }
 
 /// Deletes the tokens of snapshots that no longer exist. Also encrypts unencrypted tokens, unless
@@ -132,15 +124,24 @@ fn file_names(directory: &Path) -> Result<Vec<String>> {
 ///
 /// # Errors
 /// Fails if a file cannot be read, written or deleted.
-pub fn reconcile_tokens(snapshots: &Path, recipients: &[AgeRecipient]) -> Result<()> {
-    for stale in stale_tokens(snapshots, recipients)? {
+pub fn reconcile_tokens(
+    machine: &Machine,
+    snapshots: &Path,
+    recipients: &[AgeRecipient],
+) -> Result<()> {
+    for stale in stale_tokens(machine, snapshots, recipients)? {
         match stale {
-            StaleToken::Orphan(path) => remove_file(&path)?,
+            StaleToken::Orphan(path) => machine.fs.remove_file(&path)?,
             StaleToken::Plain(path) => {
-                let text = fs::read(&path).context(format!("cannot read {}", path.display()))?;
+                let text = machine
+                    .fs
+                    .read(&path)
+                    .context(format!("cannot read {}", path.display()))?;
                 let sealed = age::encrypt(&text, recipients)?;
-                write_atomically(&path.with_extension("token.age"), &sealed, 0o600)?;
-                remove_file(&path)?;
+                machine
+                    .fs
+                    .write_atomically(path.with_extension("token.age"), &sealed, 0o600)?;
+                machine.fs.remove_file(&path)?;
             }
         }
     }
@@ -150,6 +151,8 @@ pub fn reconcile_tokens(snapshots: &Path, recipients: &[AgeRecipient]) -> Result
 /// The step that deletes orphaned snapshot tokens and encrypts unencrypted tokens. See
 /// [`reconcile_tokens`].
 pub struct SnapshotTokensStep {
+    /// The k3s installation of the host.
+    pub k3s: K3sHost,
     /// The age recipients for which the tokens are encrypted. If the list is empty, the step
     /// encrypts no tokens.
     pub recipients: Vec<AgeRecipient>,
@@ -162,7 +165,11 @@ impl Step for SnapshotTokensStep {
     }
 
     async fn check(&self, _host: &Host) -> Result<StepState> {
-        let stale = stale_tokens(&k3s::snapshot_directory()?, &self.recipients)?;
+        let stale = stale_tokens(
+            &self.k3s,
+            &k3s::snapshot_directory(&self.k3s)?,
+            &self.recipients,
+        )?;
         let orphans = stale
             .iter()
             .filter(|stale| matches!(stale, StaleToken::Orphan(_)))
@@ -180,7 +187,11 @@ impl Step for SnapshotTokensStep {
     }
 
     async fn apply(&self, _host: &Host) -> Result<()> {
-        reconcile_tokens(&k3s::snapshot_directory()?, &self.recipients)
+        reconcile_tokens(
+            &self.k3s,
+            &k3s::snapshot_directory(&self.k3s)?,
+            &self.recipients,
+        )
     }
 }
 
@@ -201,14 +212,20 @@ impl StoredToken {
     ///
     /// # Errors
     /// Fails if a token file exists, but cannot be read or does not contain a valid token.
-    pub fn of(snapshot: &Path) -> Result<Self> {
+    pub fn of(machine: &Machine, snapshot: &Path) -> Result<Self> {
         for base_path in [snapshot.to_owned(), token_path(snapshot)] {
-            if let Some(file) = read_optional(&with_suffix(&base_path, PLAIN_SUFFIX))? {
+            if let Some(file) = machine
+                .fs
+                .read_optional(with_suffix(&base_path, PLAIN_SUFFIX))?
+            {
                 return Ok(Self::Plain(JoinToken::parse(&String::from_utf8_lossy(
                     &file.content,
                 ))?));
             }
-            if let Some(file) = read_optional(&with_suffix(&base_path, SEALED_SUFFIX))? {
+            if let Some(file) = machine
+                .fs
+                .read_optional(with_suffix(&base_path, SEALED_SUFFIX))?
+            {
                 return Ok(Self::Sealed(BASE64_STANDARD.encode(file.content)));
             }
         }
@@ -228,16 +245,19 @@ impl StoredToken {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
     fn encrypts_plain_tokens_and_deletes_orphaned_tokens() {
+        let machine = Machine::at("/");
         let dir = tempfile::tempdir().unwrap();
         let snapshots = dir.path().join("snapshots");
         fs::create_dir(&snapshots).unwrap();
         let token = JoinToken::parse("s3cret").unwrap();
         for name in ["here-1.zip", "gone-1"] {
-            store_token(&snapshots.join(name), &token, &[]).unwrap();
+            store_token(&machine, &snapshots.join(name), &token, &[]).unwrap();
         }
         let identity = "AGE-SECRET-KEY-1DCJ590GLGFXSAETWN2CYCTV4JH5SKSLD0VELS8R6ZS0AZQJHGFDQEKLH00";
         let recipient = "age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y";
@@ -251,7 +271,7 @@ mod tests {
             names
         };
 
-        reconcile_tokens(&snapshots, &recipients).unwrap();
+        reconcile_tokens(&machine, &snapshots, &recipients).unwrap();
         assert_eq!(
             token_files().len(),
             2,
@@ -259,29 +279,30 @@ mod tests {
         );
 
         fs::write(snapshots.join("here-1.zip"), "").unwrap();
-        reconcile_tokens(&snapshots, &[]).unwrap();
+        reconcile_tokens(&machine, &snapshots, &[]).unwrap();
         assert_eq!(token_files(), ["here-1.zip.token"]);
-        reconcile_tokens(&snapshots, &recipients).unwrap();
+        reconcile_tokens(&machine, &snapshots, &recipients).unwrap();
         assert_eq!(token_files(), ["here-1.zip.token.age"]);
         let sealed = fs::read(dir.path().join(DIRECTORY).join("here-1.zip.token.age")).unwrap();
         let identities = age::AgeIdentity::parse_all(identity).unwrap();
         assert_eq!(age::decrypt(&sealed, &identities).unwrap(), b"s3cret\n");
-        assert_eq!(stale_tokens(&snapshots, &recipients).unwrap(), []);
+        assert_eq!(stale_tokens(&machine, &snapshots, &recipients).unwrap(), []);
     }
 
     #[test]
     fn finds_a_token_next_to_the_snapshot_or_in_the_token_directory() {
         use std::os::unix::fs::PermissionsExt as _;
+        let machine = Machine::at("/");
         let dir = tempfile::tempdir().unwrap();
         let snapshot = dir.path().join("snapshots/s-1");
         fs::create_dir(dir.path().join("snapshots")).unwrap();
         assert_eq!(
-            StoredToken::of(&snapshot).unwrap().storage(),
+            StoredToken::of(&machine, &snapshot).unwrap().storage(),
             TokenStorage::None
         );
         let token = JoinToken::parse("s3cret").unwrap();
         assert_eq!(
-            store_token(&snapshot, &token, &[]).unwrap(),
+            store_token(&machine, &snapshot, &token, &[]).unwrap(),
             TokenStorage::Plain
         );
         let token_file = dir.path().join("snapshot-tokens/s-1.token");
@@ -290,12 +311,12 @@ mod tests {
             0o600
         );
         assert!(
-            matches!(StoredToken::of(&snapshot).unwrap(), StoredToken::Plain(t) if t.expose() == "s3cret")
+            matches!(StoredToken::of(&machine, &snapshot).unwrap(), StoredToken::Plain(t) if t.expose() == "s3cret")
         );
         let copy = dir.path().join("copy");
         fs::copy(&token_file, dir.path().join("copy.token")).unwrap();
         assert!(
-            matches!(StoredToken::of(&copy).unwrap(), StoredToken::Plain(t) if t.expose() == "s3cret")
+            matches!(StoredToken::of(&machine, &copy).unwrap(), StoredToken::Plain(t) if t.expose() == "s3cret")
         );
     }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use engine::{Context as _, Error, Result};
 use futures::future::join_all;
+use k3s::K3sHost;
 use k3s::paths::KUBECONFIG;
 use kube::Client;
 use serde_json::{Value, json};
@@ -14,11 +15,11 @@ use super::{CollectedFile, collect_file, pretty_json};
 
 /// Reads the Kubernetes objects for a support bundle from the local API server, and returns one
 /// JSON file for each list. Returns no files if this host has no k3s kubeconfig.
-pub(super) async fn read_objects() -> Vec<CollectedFile> {
-    if !Path::new(KUBECONFIG).exists() {
+pub(super) async fn read_objects(k3s: &K3sHost) -> Vec<CollectedFile> {
+    if matches!(k3s.fs.exists(KUBECONFIG), Ok(false)) {
         return Vec::new();
     }
-    let client = match k3s::api_client(Path::new(KUBECONFIG), None).await {
+    let client = match k3s::api_client(k3s, Path::new(KUBECONFIG), None).await {
         Ok(client) => client,
         Err(e) => return vec![("api-*.json".into(), Err(e))],
     };

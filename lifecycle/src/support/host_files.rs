@@ -1,12 +1,11 @@
 //! Collects the host's configuration files for a support bundle, and finds the secrets to redact.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use cluster::{Role, SnapshotSchedule};
-use engine::{Error, Result, UnitCommand, read_optional};
-use k3s::{ENV_FILE, EnvFile, Installation, Origin, paths};
+use engine::{Error, Result, UnitCommand};
+use k3s::{ENV_FILE, EnvFile, K3sHost, Origin, paths};
 use serde_json::Value;
 
 use super::{CollectedFile, Redactor, pretty_json};
@@ -19,34 +18,39 @@ use crate::snapshot::schedule;
 ///
 /// # Errors
 /// Fails if a file exists but is unreadable.
-pub(super) fn read_configuration(redactor: &mut Redactor) -> Result<Vec<CollectedFile>> {
-    for (_, text) in read_existing(secret_files())? {
+pub(super) fn read_configuration(
+    k3s: &K3sHost,
+    redactor: &mut Redactor,
+) -> Result<Vec<CollectedFile>> {
+    for (_, text) in read_existing(k3s, secret_files(k3s)?)? {
         let lines = text.lines().filter(|line| !line.starts_with("-----"));
         lines.for_each(|line| redactor.learn_secret(line));
     }
-    for (_, text) in read_existing(credential_files())? {
+    for (_, text) in read_existing(k3s, credential_files(k3s))? {
         redactor.learn_from(&text);
     }
-    for (_, text) in read_existing(vec![PendingTokens::path()])? {
-        let pending: BTreeMap<String, Value> = serde_json::from_str(&text).unwrap_or_default();
+    for (_, text) in read_existing(k3s, vec![PendingTokens::path()])? {
+        let pending: BTreeMap<String, Value> = serde_json::from_str(&text).map_err(|_| {
+            Error::failed(format!("cannot parse {}", PendingTokens::path().display()))
+        })?;
         pending
             .values()
             .filter_map(Value::as_str)
             .for_each(|secret| redactor.learn_secret(secret));
     }
     let mut collected = Vec::new();
-    if let Some(k3s) = Installation::current() {
-        for token in k3s::known_tokens(k3s.role) {
+    if let Some(installation) = k3s.installation() {
+        for token in k3s::known_tokens(k3s, installation.role)? {
             redactor.learn_secret(&token);
         }
-        if k3s.origin == Origin::Adopted {
-            let command = describe_command(&k3s.command);
+        if installation.origin == Origin::Adopted {
+            let command = describe_command(&installation.command);
             redactor.learn_from(&command);
             collected.push(("k3s-command.txt".to_owned(), Ok(command)));
         }
     }
-    for (path, text) in read_existing(configuration_files())? {
-        let mut content = if is_yaml(&path) || path == paths::config_file() {
+    for (path, text) in read_existing(k3s, configuration_files(k3s)?)? {
+        let mut content = if is_yaml(&path) || path == paths::config_file(k3s) {
             yaml_as_json(&text)
         } else if path == Path::new(ENV_FILE) {
             Ok(without_secret_variables(&text, redactor))
@@ -70,26 +74,30 @@ pub(super) fn read_configuration(redactor: &mut Redactor) -> Result<Vec<Collecte
 
 /// Returns the paths of the configuration files that a support bundle includes. smartup's journal
 /// is excluded, because the journal stores the previous content of other files.
-fn configuration_files() -> Vec<PathBuf> {
+fn configuration_files(k3s: &K3sHost) -> Result<Vec<PathBuf>> {
     let mut files = vec![
         paths::env(Role::Server),
         paths::env(Role::Agent),
-        paths::config_file(),
+        paths::config_file(k3s),
         paths::REGISTRIES.into(),
         keepalived::paths::CONFIG.into(),
         SnapshotSchedule::PATH.into(),
         Membership::path(),
     ];
-    let drop_ins = format!("{}.d", paths::config_file().display());
-    let drop_ins = engine::directory_entries(Path::new(&drop_ins)).map(|entry| entry.path());
-    files.extend(drop_ins.filter(|path| is_yaml(path) && !path.is_dir()));
+    let drop_ins = format!("{}.d", paths::config_file(k3s).display());
+    for path in k3s.fs.entries(drop_ins)? {
+        if is_yaml(&path) && !k3s.fs.is_dir(&path)? {
+            files.push(path);
+        }
+    }
+
     files.push(ENV_FILE.into());
-    if let Some(k3s) = Installation::current() {
-        files.extend(k3s.command.environment_files.iter().cloned());
+    if let Some(installation) = k3s.installation() {
+        files.extend(installation.command.environment_files.iter().cloned());
     }
     files.sort();
     files.dedup();
-    files
+    Ok(files)
 }
 
 /// Returns true if the file has an extension that k3s accepts for a config drop-in.
@@ -127,25 +135,25 @@ fn without_secret_variables(text: &str, redactor: &mut Redactor) -> String {
 
 /// Returns the paths of the files in which every line is a secret that the support bundle must
 /// redact, such as token files.
-fn secret_files() -> Vec<PathBuf> {
+fn secret_files(k3s: &K3sHost) -> Result<Vec<PathBuf>> {
     let files = [
-        paths::node_token(),
-        paths::agent_token(),
+        paths::node_token(k3s),
+        paths::agent_token(k3s),
         "/etc/rancher/node/password".into(),
-        paths::data().join("server/cred/ipsec.psk"),
+        paths::data(k3s).join("server/cred/ipsec.psk"),
     ];
-    files
-        .into_iter()
-        .chain(files_in(schedule::DIRECTORY, "key"))
-        .collect()
+
+    let mut keys = k3s.fs.entries(schedule::DIRECTORY)?;
+    keys.retain(|path| path.extension().is_some_and(|kind| kind == "key"));
+    Ok(files.into_iter().chain(keys).collect())
 }
 
 /// Returns the paths of the files that contain secrets as key-value pairs. The redactor learns the
 /// secrets, but the support bundle does not include the files.
-fn credential_files() -> Vec<PathBuf> {
-    let encryption = paths::data().join("server/cred/encryption-config.json");
+fn credential_files(k3s: &K3sHost) -> Vec<PathBuf> {
+    let encryption = paths::data(k3s).join("server/cred/encryption-config.json");
     // The k3s install script stores the token in the unit file or in the `.env` file of the unit.
-    let units = paths::known_units().into_iter();
+    let units = paths::known_units(k3s).into_iter();
     units
         .flat_map(|unit| [format!("{unit}.env"), unit])
         .map(|name| Path::new("/etc/systemd/system").join(name))
@@ -153,17 +161,10 @@ fn credential_files() -> Vec<PathBuf> {
         .collect()
 }
 
-fn files_in(directory: &str, extension: &str) -> impl Iterator<Item = PathBuf> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    entries
-        .map(|entry| entry.path())
-        .filter(move |path| path.extension().is_some_and(|e| e == extension))
-}
-
-fn read_existing(paths: Vec<PathBuf>) -> Result<Vec<(PathBuf, String)>> {
+fn read_existing(k3s: &K3sHost, paths: Vec<PathBuf>) -> Result<Vec<(PathBuf, String)>> {
     let mut found = Vec::new();
     for path in paths {
-        if let Some(file) = read_optional(&path)? {
+        if let Some(file) = k3s.fs.read_optional(&path)? {
             found.push((path, String::from_utf8_lossy(&file.content).into_owned()));
         }
     }

@@ -12,8 +12,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result, run_command};
+use engine::{Context as _, Error, Result};
 use futures::future::join_all;
+use k3s::K3sHost;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
@@ -80,31 +81,31 @@ const WITHOUT_SECRETS: [&str; 4] = ["system.txt", "disks.txt", "network.txt", "k
 ///
 /// # Errors
 /// Fails if the process does not run as root.
-pub async fn collect_support(stop: CancellationToken) -> Result<SupportFiles> {
-    if !rustix::process::geteuid().is_root() {
+pub async fn collect_support(k3s: &K3sHost, stop: CancellationToken) -> Result<SupportFiles> {
+    if !k3s.is_root() {
         return Err(Error::failed("smartup must run as root").hint(
             "run the command with sudo, or run it from your workstation with `-f \
                  cluster.yaml`",
         ));
     }
     let mut redactor = Redactor::new()?;
-    let mut collected = match host_files::read_configuration(&mut redactor) {
+    let mut collected = match host_files::read_configuration(k3s, &mut redactor) {
         Ok(configuration) => configuration,
         // Unknown secrets cannot be redacted from logs, so only files without secrets are
         // collected.
         Err(e) => {
-            let mut harmless = command_outputs(|name| WITHOUT_SECRETS.contains(&name)).await;
+            let mut harmless = command_outputs(k3s, |name| WITHOUT_SECRETS.contains(&name)).await;
             harmless.push(("files that may contain secrets".into(), Err(e)));
             return Ok(redacted_files(harmless, &redactor, MAX_TOTAL_BYTES));
         }
     };
     let (status, doctor, outputs, objects) = tokio::join!(
         collect_file("status.json", async {
-            pretty_json(&gather_status(stop.clone()).await?)
+            pretty_json(&gather_status(k3s, stop.clone()).await?)
         }),
-        collect_file("doctor.json", doctor_findings(stop.clone())),
-        command_outputs(|_| true),
-        cluster_objects::read_objects(),
+        collect_file("doctor.json", doctor_findings(k3s, stop.clone())),
+        command_outputs(k3s, |_| true),
+        cluster_objects::read_objects(k3s,),
     );
     collected.extend([status, doctor].into_iter().chain(outputs).chain(objects));
     Ok(redacted_files(collected, &redactor, MAX_TOTAL_BYTES))
@@ -115,16 +116,16 @@ async fn collect_file(name: &str, text: impl Future<Output = Result<String>>) ->
     (name.into(), text.context("timed out").flatten())
 }
 
-async fn doctor_findings(stop: CancellationToken) -> Result<String> {
-    let host = Arc::new(ExaminedHost::this_host(None, stop).await?);
+async fn doctor_findings(k3s: &K3sHost, stop: CancellationToken) -> Result<String> {
+    let host = Arc::new(ExaminedHost::this_host(k3s, None, stop).await?);
     pretty_json(&examine_host(&host, &[]).await)
 }
 
 /// Runs the commands and journal queries whose file names pass `is_selected`, and returns the
 /// outputs.
-async fn command_outputs(is_selected: fn(&str) -> bool) -> Vec<CollectedFile> {
+async fn command_outputs(k3s: &K3sHost, is_selected: fn(&str) -> bool) -> Vec<CollectedFile> {
     let commands = COMMANDS.map(|(name, line)| (name, line.to_owned()));
-    let k3s_filter = format!("-u '{}'", k3s::paths::known_units().join("' -u '"));
+    let k3s_filter = format!("-u '{}'", k3s::paths::known_units(k3s).join("' -u '"));
     let filters = [("k3s.log", k3s_filter.as_str())]
         .into_iter()
         .chain(JOURNALS);
@@ -137,7 +138,7 @@ async fn command_outputs(is_selected: fn(&str) -> bool) -> Vec<CollectedFile> {
     let all: Vec<_> = commands.into_iter().chain(journals).collect();
     let selected = all.iter().filter(|(name, _)| is_selected(name));
     join_all(selected.map(async |(name, line)| {
-        let output = run_command("sh", &["-c", line], COLLECT_TIMEOUT).await;
+        let output = k3s.run("sh", &["-c", line], COLLECT_TIMEOUT).await;
         (
             (*name).to_owned(),
             output.map(|output| output.stdout + &output.stderr),

@@ -4,13 +4,13 @@
 //! because a kubelet with another minor version can restart every container on its node.
 
 use std::cell::Cell;
-use std::time::Instant;
 
 use async_trait::async_trait;
 use cluster::{Role, shorten_list};
 use engine::{Error, Host, Result, Step, StepState};
-use k3s::{DrainOptions, DrainRules};
+use k3s::{DrainOptions, DrainRules, K3sHost};
 use kube::Client;
+use tokio::time::Instant;
 
 use crate::membership::Membership;
 
@@ -24,15 +24,17 @@ const MAX_LISTED_PODS: usize = 5;
 /// pods.
 #[derive(Debug, Clone)]
 pub(crate) struct UpgradeDrain {
+    k3s: K3sHost,
     node: String,
     role: Role,
     url: String,
 }
 
 impl UpgradeDrain {
-    pub fn new(host: &Host, membership: &Membership) -> Result<Self> {
+    pub fn new(k3s: &K3sHost, membership: &Membership) -> Result<Self> {
         Ok(Self {
-            node: k3s::node_name(&host.facts)?.to_string(),
+            k3s: k3s.clone(),
+            node: k3s.node_name()?.to_string(),
             role: membership.role,
             url: membership.api_url(),
         })
@@ -40,10 +42,10 @@ impl UpgradeDrain {
 
     async fn client(&self) -> Result<Client> {
         let kubeconfig = match self.role {
-            Role::Server => k3s::paths::kubeconfig(Role::Server),
-            Role::Agent => k3s::paths::kubelet_kubeconfig(),
+            Role::Server => k3s::paths::kubeconfig(&self.k3s, Role::Server),
+            Role::Agent => k3s::paths::kubelet_kubeconfig(&self.k3s),
         };
-        k3s::api_client(&kubeconfig, Some(&self.url)).await
+        k3s::api_client(&self.k3s, &kubeconfig, Some(&self.url)).await
     }
 
     /// Returns the step that drains this host's node before a k3s upgrade.

@@ -1,13 +1,13 @@
 //! Runs the k3s upgrades and certificate renewals that the operator requests. An upgrade works like
 //! `smartup upgrade`, but the operator has already drained the node and moved the VIP.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
 
 use cluster::{K3sSource, K3sVersion, ReleaseReference};
-use engine::{Error, ErrorKind, EventReporter, Host, Result, RetryPolicy, RunEvent};
+use engine::{Error, ErrorKind, EventReporter, Host, Machine, Result, RetryPolicy, RunEvent};
+use k3s::K3sHost;
 use operator::K3sTask;
 use tokio_util::sync::CancellationToken;
 use updates::K3sUpdate;
@@ -39,8 +39,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Returns `Refused`, without changing the host, if the release is incompatible with the other
 /// nodes, etcd would lose quorum, or another operation is in progress. Fails if k3s is unhealthy
 /// after the task. A failed upgrade is rolled back to the previous release.
-pub async fn change_k3s(task: K3sTask) -> Result<()> {
-    retry_while_unchanged(async || Box::pin(run_once(&task)).await).await
+pub async fn change_k3s(k3s: &K3sHost, task: K3sTask) -> Result<()> {
+    retry_while_unchanged(async || Box::pin(run_once(k3s, &task)).await).await
 }
 
 /// Repeats `attempt` while it fails without changing the host, and returns the last result. The API
@@ -62,47 +62,57 @@ async fn retry_while_unchanged(attempt: impl AsyncFnMut() -> Result<()>) -> Resu
         .await
 }
 
-async fn run_once(task: &K3sTask) -> Result<()> {
+async fn run_once(k3s: &K3sHost, task: &K3sTask) -> Result<()> {
     let reporter = EventReporter::new(|event| {
         if let RunEvent::Warning { message, .. } = event {
             tracing::warn!("{message}");
         }
     });
-    let mut host = Host::open(reporter, CancellationToken::new(), READY_TIMEOUT).await?;
+    let mut host = Host::open(k3s, reporter, CancellationToken::new(), READY_TIMEOUT).await?;
     let _lock = lock_host(&host, false)?;
     let fetched = Path::new(Host::STATE).join(Host::UPDATES).join("k3s");
     match task {
         K3sTask::Download(release) => {
             let result = async {
-                let upgrade = check_upgrade(&host, release, &fetched).await?;
+                let upgrade = check_upgrade(k3s, &host, release, &fetched).await?;
                 upgrade.download(&host, &fetched).await
             };
             Box::pin(result).await.map_err(Error::before_any_change)
         }
         K3sTask::Update(K3sUpdate::Release(release)) => {
-            let upgrade = Box::pin(check_upgrade(&host, release, &fetched)).await;
+            let upgrade = Box::pin(check_upgrade(k3s, &host, release, &fetched)).await;
             let upgrade = upgrade.map_err(Error::before_any_change)?;
             upgrade.run(&mut host, READY_TIMEOUT).await.map(drop)
         }
         K3sTask::Update(K3sUpdate::Renewal) => {
-            RestartK3s::WithinUpdate.restart(&host).await?;
-            k3s::record_unrenewed_certificates()
+            RestartK3s::WithinUpdate.restart(k3s, &host).await?;
+            k3s::record_unrenewed_certificates(k3s)
         }
     }
 }
 
 /// Checks that this host may change to the k3s release `release`, and returns the upgrade. The
 /// upgrade downloads nothing if the file `fetched` already is the binary of that release.
-async fn check_upgrade(host: &Host, release: &K3sVersion, fetched: &Path) -> Result<HostUpgrade> {
-    let mirror = fs::read_to_string(MIRROR).ok();
-    let mut source = source_of(release, mirror.as_deref(), fs::read_to_string(CHECKSUMS))?;
+async fn check_upgrade(
+    k3s: &K3sHost,
+    host: &Host,
+    release: &K3sVersion,
+    fetched: &Path,
+) -> Result<HostUpgrade> {
+    let mirror = k3s.fs.read_text(MIRROR)?;
+    let mut source = source_of(
+        k3s,
+        release,
+        mirror.as_deref(),
+        k3s.fs.read_to_string(CHECKSUMS),
+    )?;
     // The pinned checksum can have changed since the download.
     if let K3sSource::Release { version, .. } = &source
-        && let Ok(actual) = engine::hash(fetched)
+        && let Ok(actual) = k3s.fs.hash(fetched)
         && version.sha256().is_none_or(|pinned| pinned == actual)
-        && k3s::version_of(fetched).await.as_ref() == Some(release)
+        && k3s::version_of(k3s, fetched).await.as_ref() == Some(release)
     {
-        source = k3s::fetched_source(fetched.to_owned())?;
+        source = k3s::fetched_source(k3s, fetched.to_owned())?;
     }
     let request = UpgradeRequest {
         source,
@@ -111,7 +121,7 @@ async fn check_upgrade(host: &Host, release: &K3sVersion, fetched: &Path) -> Res
         drain: false,
         within_update: true,
     };
-    HostUpgrade::of_this_host(host, request).await
+    HostUpgrade::of_this_host(k3s, host, request).await
 }
 
 /// Returns the source from which this host gets a k3s release, given the contents of [`MIRROR`] and
@@ -121,6 +131,7 @@ async fn check_upgrade(host: &Host, release: &K3sVersion, fetched: &Path) -> Res
 /// Refused if [`CHECKSUMS`] exists and is unreadable, does not list the release, or does not match
 /// the binary in a mirror directory.
 fn source_of(
+    machine: &Machine,
     release: &K3sVersion,
     mirror: Option<&str>,
     checksums: io::Result<String>,
@@ -153,7 +164,7 @@ fn source_of(
         Some(directory) if directory.starts_with('/') => {
             let path = Path::new(directory).join(release.as_str()).join("k3s");
             if let Some(pinned) = version.sha256() {
-                let actual = engine::hash(&path).map_err(|e| {
+                let actual = machine.fs.hash(&path).map_err(|e| {
                     Error::refused(format!("cannot read {}", path.display())).because(e)
                 })?;
                 if actual != pinned {
@@ -176,6 +187,8 @@ fn source_of(
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     /// Runs a task that fails `failures` times with `error`. Returns whether the task succeeded,
@@ -217,7 +230,13 @@ mod tests {
     fn the_mirror_file_selects_the_source_of_releases() {
         let of = |mirror| {
             let unpinned = Err(io::ErrorKind::NotFound.into());
-            source_of(&"v1.37.3+k3s1".parse().unwrap(), mirror, unpinned).unwrap()
+            source_of(
+                &Machine::at("/"),
+                &"v1.37.3+k3s1".parse().unwrap(),
+                mirror,
+                unpinned,
+            )
+            .unwrap()
         };
         let release = |mirror: Option<&str>| K3sSource::Release {
             version: "v1.37.3+k3s1".parse().unwrap(),
@@ -241,7 +260,7 @@ mod tests {
         let sum = "a".repeat(64);
         let list = format!("{}  v1.37.2+k3s1\n{sum}  v1.37.3+k3s1\n", "b".repeat(64));
         assert_eq!(
-            source_of(&release, None, Ok(list)).unwrap(),
+            source_of(&Machine::at("/"), &release, None, Ok(list)).unwrap(),
             K3sSource::Release {
                 version: format!("v1.37.3+k3s1@sha256:{sum}").parse().unwrap(),
                 mirror: None,
@@ -253,7 +272,7 @@ mod tests {
             Ok(format!("{}  v1.37.3+k3s1\n", "z".repeat(64))),
             Err(io::ErrorKind::PermissionDenied.into()),
         ] {
-            let error = source_of(&release, None, checksums).unwrap_err();
+            let error = source_of(&Machine::at("/"), &release, None, checksums).unwrap_err();
             assert_eq!(error.kind, ErrorKind::Refused, "{error}");
         }
     }
@@ -265,10 +284,28 @@ mod tests {
         let binary = mirror.path().join("v1.37.3+k3s1/k3s");
         fs::create_dir(binary.parent().unwrap()).unwrap();
         fs::write(&binary, "original").unwrap();
-        let list = format!("{}  v1.37.3+k3s1\n", engine::hash(&binary).unwrap());
-        let source = || source_of(&release, mirror.path().to_str(), Ok(list.clone()));
+        let list = format!(
+            "{}  v1.37.3+k3s1\n",
+            Machine::at("/").fs.hash(&binary).unwrap()
+        );
+        let source = || {
+            source_of(
+                &Machine::at("/"),
+                &release,
+                mirror.path().to_str(),
+                Ok(list.clone()),
+            )
+        };
         assert_eq!(source().unwrap(), K3sSource::File(binary.clone()));
         fs::write(&binary, "modified").unwrap();
         assert_eq!(source().unwrap_err().kind, ErrorKind::Refused);
+
+        let hint = source().unwrap_err().hint.unwrap();
+        assert_eq!(hint, "replace the binary, or correct the checksum");
+        let machine = Machine::at("/");
+        let corrected = format!("{}  {release}\n", machine.fs.hash(&binary).unwrap());
+        source_of(&machine, &release, mirror.path().to_str(), Ok(corrected)).unwrap();
+        fs::write(&binary, "original").unwrap();
+        assert_eq!(source().unwrap(), K3sSource::File(binary));
     }
 }

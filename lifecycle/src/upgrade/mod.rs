@@ -4,15 +4,16 @@ pub(crate) mod drain;
 pub(crate) mod k3s_update;
 pub(crate) mod snapshot;
 
-use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster::{K3sSource, K3sVersion, Role};
 use engine::{
     Context as _, Error, ErrorReason, Host, OnChange, Result, RunMode, RunSummary, StepPlan,
     StepRun, UnitStep, run_plans,
 };
+use k3s::K3sHost;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::disruption::Disruption;
@@ -41,7 +42,10 @@ pub struct UpgradeRequest {
 pub struct HostUpgrade {
     /// The membership record of the host that is upgraded.
     pub membership: Membership,
-    k3s: k3s::K3sUpgrade,
+    k3s: K3sHost,
+    change: k3s::K3sUpgrade,
+    /// True if an earlier run started an upgrade and did not finish.
+    resumes: bool,
     drain: UpgradeDrain,
     /// True if the node is drained before the upgrade, because a drain was requested and the k3s
     /// minor version changes.
@@ -55,6 +59,8 @@ enum UpgradeFailure {
     Before(Error),
     /// The upgrade failed, and the new k3s binary is or may be installed.
     After(Error),
+    /// A step failed after the new version had become healthy. A rollback would not help.
+    Finishing(Error),
 }
 
 impl HostUpgrade {
@@ -63,27 +69,30 @@ impl HostUpgrade {
     /// # Errors
     /// Refuses if the versions are incompatible, or if smartup does not manage the k3s binary on
     /// this host. Fails if these conditions cannot be checked.
-    pub async fn of_this_host(host: &Host, request: UpgradeRequest) -> Result<Self> {
+    pub async fn of_this_host(k3s: &K3sHost, host: &Host, request: UpgradeRequest) -> Result<Self> {
         if !host.facts.root {
             return Err(Error::failed("smartup must run as root").hint("run the command with sudo"));
         }
-        let membership = Membership::require()?;
-        membership.node_name(&host.facts)?;
-        let k3s = k3s::K3sUpgrade {
+        let membership = Membership::require(k3s)?;
+        membership.node_name(k3s)?;
+        let change = k3s::K3sUpgrade {
+            k3s: k3s.clone(),
             role: membership.role,
             node_ip: membership.node_ip,
             api: membership.cluster_api(),
             source: request.source,
             version: request.version,
         };
-        k3s.check_allowed(host, request.ordered).await?;
-        k3s.warn_of_removed_apis(host).await?;
+        change.check_allowed(host, request.ordered).await?;
+        change.warn_of_removed_apis(host).await?;
         Ok(Self {
-            drain: UpgradeDrain::new(host, &membership)?,
-            drains: request.drain && k3s.changes_minor().await,
+            drain: UpgradeDrain::new(k3s, &membership)?,
+            drains: request.drain && change.changes_minor().await,
             within_update: request.within_update,
             membership,
-            k3s,
+            k3s: k3s.clone(),
+            resumes: change.is_in_progress()?,
+            change,
         })
     }
 
@@ -92,7 +101,7 @@ impl HostUpgrade {
     /// # Errors
     /// Fails if a file cannot be read.
     pub async fn replaces_binary(&self, host: &Host) -> Result<bool> {
-        self.k3s.replaces_binary(host).await
+        self.change.replaces_binary(host).await
     }
 
     /// Fetches the new k3s binary without installing the binary. A binary that has to be downloaded
@@ -101,9 +110,9 @@ impl HostUpgrade {
     /// # Errors
     /// Fails if the binary cannot be fetched, or does not pass validation.
     pub async fn download(mut self, host: &Host, file: &Path) -> Result<()> {
-        self.k3s.fetch_binary(host).await?;
-        match &self.k3s.source {
-            K3sSource::Sent { path, .. } => fs::rename(path, file).context(format!(
+        self.change.fetch_binary(host).await?;
+        match &self.change.source {
+            K3sSource::Sent { path, .. } => self.k3s.fs.rename(path, file).context(format!(
                 "cannot move {} to {}",
                 path.display(),
                 file.display()
@@ -136,17 +145,19 @@ impl HostUpgrade {
         let timeout = timeout + k3s::MIN_UPTIME;
         host.deadline = Instant::now() + timeout;
         let membership = self.membership.clone();
-        let operation = format!("upgrading k3s to {}", self.k3s.version);
+        let operation = format!("upgrading k3s to {}", self.change.version);
+        let pid = self.k3s_pid().await.map_err(|e| self.unchanged(e))?;
+
         let acquired = if self.within_update {
-            Disruption::begin_within_update(host, &membership, &operation).await
+            Disruption::begin_within_update(&self.k3s, host, &membership, &operation).await
         } else {
-            Disruption::begin(host, &membership, &operation).await
+            Disruption::begin(&self.k3s, host, &membership, &operation).await
         };
-        let mut disruption = match acquired {
+        let disruption = match acquired {
             Ok(disruption) => disruption,
             // The interrupted upgrade of this server can be the reason why the API is unavailable,
             // so continue with the repair.
-            Err(e) if e.is(ErrorReason::ApiUnavailable) && self.k3s.is_in_progress() => {
+            Err(e) if e.is(ErrorReason::ApiUnavailable) && self.resumes => {
                 host.reporter.warn(
                     format!(
                         "resuming the interrupted upgrade without the Lease that blocks other \
@@ -159,13 +170,13 @@ impl HostUpgrade {
             }
             Err(e) => return Err(self.unchanged(e)),
         };
-        let result = match self.change_version(host, timeout, &mut disruption).await {
+        let result = match self.change_version(host, timeout, &disruption).await {
             Err(UpgradeFailure::After(e)) if !host.stop.is_cancelled() => {
-                Err(self.roll_back(host, timeout, e).await)
+                Err(self.roll_back(host, timeout, pid, e).await)
             }
             other => other.map_err(|failure| match failure {
                 UpgradeFailure::Before(e) => self.unchanged(e),
-                UpgradeFailure::After(e) => e,
+                UpgradeFailure::After(e) | UpgradeFailure::Finishing(e) => e,
             }),
         };
         let result = match result {
@@ -178,7 +189,7 @@ impl HostUpgrade {
     /// Marks an upgrade error as having occurred before any change to the host, unless an
     /// interrupted upgrade is still in progress.
     fn unchanged(&self, cause: Error) -> Error {
-        if self.k3s.is_in_progress() {
+        if self.resumes {
             cause
         } else {
             cause.before_any_change()
@@ -189,13 +200,13 @@ impl HostUpgrade {
         &mut self,
         host: &mut Host,
         timeout: Duration,
-        disruption: &mut Disruption<'_>,
+        disruption: &Disruption<'_>,
     ) -> Result<RunSummary, UpgradeFailure> {
         self.prepare_change(host)
             .await
             .map_err(UpgradeFailure::Before)?;
         let plans = self.plans(host).await.map_err(UpgradeFailure::Before)?;
-        let [before, remaining @ ..] = &plans;
+        let [before, replace, wait, finish @ ..] = &plans;
         let total = count_steps(&plans);
         let mut run = StepRun::new(host, RunMode::Apply, total);
         run.run_part(before).await.map_err(UpgradeFailure::Before)?;
@@ -207,29 +218,41 @@ impl HostUpgrade {
             .map_err(UpgradeFailure::Before)?;
         let mut run = StepRun::resume_after(prepared, host, RunMode::Apply, total);
         let work = async {
-            for plan in remaining {
-                run.run_part(plan).await?;
-            }
-            Ok(run.summary())
+            run.run_part(replace).await?;
+            run.run_part(wait).await
         };
         self.abort_on_crash_loop(host, work)
             .await
-            .map_err(UpgradeFailure::After)
+            .map_err(UpgradeFailure::After)?;
+
+        // After the cleanup, a second run would skip this host.
+        crate::disruption::finish_handover(host)
+            .await
+            .map_err(UpgradeFailure::Finishing)?;
+        for plan in finish {
+            run.run_part(plan)
+                .await
+                .map_err(UpgradeFailure::Finishing)?;
+        }
+        Ok(run.summary())
     }
 
     /// Repeats the checks of the upgrade and fetches the new k3s binary. A failure does not affect
     /// the installed k3s.
     async fn prepare_change(&mut self, host: &Host) -> Result<()> {
         // The cluster can have changed while this host waited for the Lease.
-        self.k3s.check_allowed(host, false).await?;
-        host.report_waiting("k3s binary", format!("preparing k3s {}", self.k3s.version));
-        self.k3s.fetch_binary(host).await
+        self.change.check_allowed(host, false).await?;
+        host.report_waiting(
+            "k3s binary",
+            format!("preparing k3s {}", self.change.version),
+        );
+        self.change.fetch_binary(host).await
     }
 
     /// Moves the VIP to another server if the upgrade restarts k3s on this host.
-    async fn prepare_restart(&self, host: &Host, disruption: &mut Disruption<'_>) -> Result<()> {
-        if self.k3s.needs_restart(host).await? {
-            disruption.prepare_to_stop(host).await?;
+    async fn prepare_restart(&self, host: &Host, disruption: &Disruption<'_>) -> Result<()> {
+        if self.change.needs_restart(host).await? {
+            disruption.prepare_to_stop(&self.k3s, host).await?;
         }
         Ok(())
     }
@@ -238,9 +261,10 @@ impl HostUpgrade {
     /// first phase has finished.
     async fn plans(&self, host: &Host) -> Result<[StepPlan; 5]> {
         let mut before = StepPlan::default();
-        if self.membership.role == Role::Server && self.k3s.replaces_binary(host).await? {
+        if self.membership.role == Role::Server && self.change.replaces_binary(host).await? {
             before.push(UpgradeSnapshotStep {
-                version: self.k3s.version.clone(),
+                k3s: self.k3s.clone(),
+                version: self.change.version.clone(),
             });
         }
         let mut after = StepPlan::default();
@@ -248,32 +272,40 @@ impl HostUpgrade {
             before.push(self.drain.drain_step());
         }
         // Also uncordon the node if an earlier run was killed after replacing k3s.
-        if self.drains || self.k3s.is_in_progress() {
+        if self.drains || self.resumes {
             after.push(self.drain.uncordon_step());
         }
-        after.append(self.k3s.cleanup_plan());
+        after.append(self.change.cleanup_plan());
         Ok([
             before,
-            self.k3s.replace_plan(),
-            self.k3s.wait_plan(),
+            self.change.replace_plan(),
+            self.change.wait_plan(),
             self.vip_plan(),
             after,
         ])
     }
 
+    async fn k3s_pid(&self) -> Result<u32> {
+        let unit = k3s::paths::unit(&self.k3s, self.membership.role);
+        Ok(self.k3s.systemd.unit_state(&unit).await?.pid)
+    }
+
     /// Rolls back to the previous k3s version. Returns an error that includes `cause` and the
     /// result of the rollback.
-    async fn roll_back(&self, host: &mut Host, timeout: Duration, cause: Error) -> Error {
-        if !self.k3s.is_in_progress() {
+    /// `pid` is the process ID of k3s before the upgrade.
+    async fn roll_back(&self, host: &mut Host, timeout: Duration, pid: u32, cause: Error) -> Error {
+        if matches!(self.change.is_in_progress(), Ok(false)) {
             return cause;
         }
         host.deadline = Instant::now() + timeout;
         // Complete the rollback even if the client cancels or disconnects.
         host.stop = CancellationToken::new();
-        if let Err(e) = self.k3s.prepare_rollback(host).await {
+        if let Err(e) = self.change.prepare_rollback(host).await {
             host.reporter.warn(e.chain(), e.hint);
         }
-        let plan = self.k3s.rollback_plan().await;
+
+        let has_restarted = self.k3s_pid().await.is_ok_and(|now| now != pid);
+        let plan = self.change.rollback_plan(has_restarted).await;
         let rollback = self
             .abort_on_crash_loop(host, run_plans(host, &[&plan]))
             .await;
@@ -288,7 +320,7 @@ impl HostUpgrade {
                 e.chain()
             ),
         };
-        let mut error = Error::failed(message).with_reason(ErrorReason::UpgradeRolledBack);
+        let mut error = Error::failed(message).with_reason(ErrorReason::RolledBack);
         (error.kind, error.hint) = (cause.kind, cause.hint);
         error
     }
@@ -300,7 +332,7 @@ impl HostUpgrade {
     ) -> Result<T> {
         tokio::select! {
             result = work => result,
-            crash = self.k3s.wait_for_crash_loop(host) => Err(crash?),
+            crash = self.change.wait_for_crash_loop(host) => Err(crash),
         }
     }
 

@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use cluster::{K3sVersion, Role};
 use engine::{Error, Host, Result, Step, StepState};
 use jiff::{SignedDuration, Timestamp};
-use k3s::{EtcdSnapshot, Installation, SnapshotName};
+use k3s::{EtcdSnapshot, K3sHost, SnapshotName};
 
 use crate::membership::Membership;
 use crate::snapshot::save_with_token;
@@ -22,6 +22,8 @@ const CLOCK_TOLERANCE: SignedDuration = SignedDuration::from_mins(1);
 
 /// The step that saves an etcd snapshot on this server before the k3s upgrade to `version`.
 pub(crate) struct UpgradeSnapshotStep {
+    /// The k3s installation of the host.
+    pub k3s: K3sHost,
     /// The k3s version that the upgrade installs. The name of the pre-upgrade snapshot contains
     /// this version.
     pub version: K3sVersion,
@@ -57,15 +59,15 @@ impl Step for UpgradeSnapshotStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        if Installation::of_role(Role::Server).uses_sqlite() {
+        if self.k3s.uses_sqlite()? {
             return Ok(StepState::InSync);
         }
         let name = snapshot_name(&self.version);
-        let taken = has_recent(&k3s::list_snapshots()?, &name, Timestamp::now());
+        let taken = has_recent(&k3s::list_snapshots(&self.k3s)?, &name, self.k3s.now());
         // A stopped server cannot save a snapshot, and the upgrade is then a repair.
         let is_running = host
             .systemd
-            .active_state(&k3s::paths::unit(Role::Server))
+            .active_state(&k3s::paths::unit(&self.k3s, Role::Server))
             .await?
             == "active";
         Ok(if taken || !is_running {
@@ -79,9 +81,9 @@ impl Step for UpgradeSnapshotStep {
         let name: SnapshotName = snapshot_name(&self.version)
             .parse()
             .map_err(Error::failed)?;
-        save_with_token(&Membership::require()?, &name, &[]).await?;
-        for old in outdated(&k3s::list_snapshots()?) {
-            engine::remove_file(&old.path)?;
+        save_with_token(&self.k3s, &Membership::require(&self.k3s)?, &name, &[]).await?;
+        for old in outdated(&k3s::list_snapshots(&self.k3s)?) {
+            self.k3s.fs.remove_file(&old.path)?;
         }
         Ok(())
     }

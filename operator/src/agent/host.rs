@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use engine::{
-    Context as _, ErrorKind, ImageTool, Result, Systemd, directory_entries, same_content,
-};
+use engine::{Context as _, ErrorKind, FileSystem, ImageTool, Machine, Result, Systemd};
 use jiff::SignedDuration;
+use k3s::K3sHost;
 use updates::{BootId, ServiceName, TransactionId};
 
 use super::next_step::{TaskState, TaskUnitSnapshot, TaskUnitState};
@@ -49,6 +49,7 @@ impl OwnedUnitSnapshot {
 /// The update agent's handle for reading and changing the host.
 pub(super) struct HostHandle {
     pub state_dir: StateDir,
+    k3s: Mutex<K3sHost>,
     systemd: Systemd,
 }
 
@@ -58,9 +59,13 @@ impl HostHandle {
     /// # Errors
     /// Fails if the host's system bus is unreachable.
     pub(super) async fn connect() -> Result<Self> {
+        let k3s = K3sHost::at(Self::root_path());
+        k3s.systemd.bus().await?;
+
         let host = Self {
             state_dir: StateDir::in_root(&Self::root_path()),
-            systemd: Systemd::connect_to_root(&Self::root_path()).await?,
+            systemd: k3s.systemd.clone(),
+            k3s: Mutex::new(k3s),
         };
         host.discover_k3s().await;
         Ok(host)
@@ -71,13 +76,22 @@ impl HostHandle {
         self.systemd.reboot_inhibitor().await
     }
 
-    /// Detects the host's k3s installation again, so that [`k3s::paths`] follows that installation.
+    /// Returns the host with the k3s installation that was detected last.
+    pub(super) fn k3s(&self) -> K3sHost {
+        self.k3s
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    /// Detects the host's k3s installation again, so that [`Self::k3s`] follows that installation.
     /// After an error, the previous result remains in effect.
     pub(super) async fn discover_k3s(&self) {
-        let root = Self::root_path();
-        match Box::pin(k3s::Installation::discover(&self.systemd, &root)).await {
+        let k3s = self.k3s();
+        match Box::pin(k3s::Installation::discover(&k3s)).await {
             Ok(Some(installation)) => {
-                installation.make_current();
+                *self.k3s.lock().unwrap_or_else(PoisonError::into_inner) =
+                    k3s.with_installation(installation);
             }
             Ok(None) => {}
             Err(e) => tracing::warn!("cannot identify the k3s installation: {}", e.chain()),
@@ -91,8 +105,8 @@ impl HostHandle {
 
     /// Returns true if the host uses an image-based OS that keeps the previous system for a
     /// rollback.
-    pub(super) fn can_roll_back() -> bool {
-        ImageTool::detect(&Self::root_path()).is_some()
+    pub(super) fn can_roll_back() -> Result<bool> {
+        Ok(ImageTool::detect(&Machine::at(Self::root_path()))?.is_some())
     }
 
     /// Returns the `/proc/PID/net` directory for the host's network namespace.
@@ -263,8 +277,8 @@ impl HostHandle {
         let (path_in_pod, path_on_host) = self.state_dir.binary_paths();
         let current_binary =
             std::env::current_exe().context("cannot determine the path of the smartup binary")?;
-        if !same_content(&current_binary, &path_in_pod)? {
-            let copied = engine::replace_file(&path_in_pod, 0o700, |file| {
+        if !FileSystem::local().same_content(&current_binary, &path_in_pod)? {
+            let copied = FileSystem::local().replace_file(&path_in_pod, 0o700, |file| {
                 std::io::copy(&mut fs::File::open(&current_binary)?, file).map(drop)
             });
             copied.context(format!(
@@ -372,16 +386,21 @@ fn task_unit_state(active: Option<&str>) -> TaskUnitState {
 
 /// Returns the enabled Virtuozzo Storage services. A service is enabled if it is linked in a
 /// `.wants` directory (systemd.unit(5)).
-pub(super) fn storage_services(root: &Path) -> Vec<String> {
-    let wants = directory_entries(&root.join("etc/systemd/system"))
-        .filter(|e| e.path().extension().is_some_and(|x| x == "wants"));
-    let names = wants
-        .flat_map(|e| directory_entries(&e.path()))
-        .filter_map(|e| e.file_name().into_string().ok());
-    let found: BTreeSet<String> = names
+pub(super) fn storage_services(root: &Path) -> Result<Vec<String>> {
+    let files = FileSystem::at(root);
+    let mut links = Vec::new();
+    for directory in files.entries("/etc/systemd/system")? {
+        if directory.extension().is_some_and(|end| end == "wants") {
+            links.extend(files.entries(directory)?);
+        }
+    }
+
+    let found: BTreeSet<&str> = links
+        .iter()
+        .filter_map(|link| link.file_name()?.to_str())
         .filter(|n| n.starts_with("vstorage") && n.ends_with(".service"))
         .collect();
-    found.into_iter().collect()
+    Ok(found.into_iter().map(str::to_owned).collect())
 }
 
 #[cfg(test)]
@@ -403,7 +422,7 @@ mod tests {
             fs::write(units.join(directory).join(unit), "").unwrap();
         }
         assert_eq!(
-            storage_services(root.path()),
+            storage_services(root.path()).unwrap(),
             ["vstorage-csd.c.1025.service", "vstorage-mdsd.service"]
         );
     }

@@ -17,13 +17,14 @@ pub const DIRECTORY: &str = "/etc/smartup/commands";
 ///
 /// # Errors
 /// Fails if the file is missing or not a regular file. Returns `Refused` if a user other than root
-/// can write to the file, its parent directory or the command directory.
+/// can write to the file, or to any directory above the file or the command directory.
 pub fn find_host_command(command: &HostCommand) -> Result<PathBuf> {
-    find_in(Path::new(DIRECTORY), command, 0)
+    find_in(Path::new("/"), Path::new(DIRECTORY), command, 0)
 }
 
-/// Finds a host command in `directory`. The file and its directories must be owned by `root_uid`.
-fn find_in(directory: &Path, command: &HostCommand, root_uid: u32) -> Result<PathBuf> {
+/// Finds a host command in `directory`. The file and its directories up to `top` must be owned by
+/// `root_uid`.
+fn find_in(top: &Path, directory: &Path, command: &HostCommand, root_uid: u32) -> Result<PathBuf> {
     // Resolve symlinks, because the permissions of the target determine who controls the command.
     let path = fs::canonicalize(directory.join(command.as_str()))
         .context(format!(
@@ -33,8 +34,14 @@ fn find_in(directory: &Path, command: &HostCommand, root_uid: u32) -> Result<Pat
         .map_err(|e| {
             e.hint("install the command on every host as an executable file owned by root")
         })?;
-    let checked_paths = [Some(path.as_path()), path.parent(), Some(directory)];
-    for checked_path in checked_paths.into_iter().flatten() {
+
+    // A user who can write to any ancestor can replace everything below that ancestor.
+    let resolved =
+        fs::canonicalize(directory).context(format!("cannot read {}", directory.display()))?;
+    let ancestors = [&path, directory, &resolved]
+        .into_iter()
+        .flat_map(Path::ancestors);
+    for checked_path in ancestors.filter(|ancestor| ancestor.starts_with(top)) {
         let meta = fs::metadata(checked_path)
             .context(format!("cannot read {}", checked_path.display()))?;
         if meta.uid() != root_uid || meta.mode() & 0o022 != 0 {
@@ -65,21 +72,26 @@ mod tests {
 
     #[test]
     fn accepts_only_commands_that_only_root_can_write() {
-        let directory = tempfile::tempdir().unwrap();
-        let untrusted = tempfile::tempdir().unwrap();
+        let root = tempfile::tempdir().unwrap();
+        let top = fs::canonicalize(root.path()).unwrap();
+        let directory = tempfile::tempdir_in(&top).unwrap();
+        let untrusted = tempfile::tempdir_in(&top).unwrap();
         let owner = fs::metadata(directory.path()).unwrap().uid();
         let mode = |path: &Path, mode| {
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
         };
         let gate: HostCommand = "gate".parse().unwrap();
-        let find = || find_in(directory.path(), &gate, owner).map_err(|e| e.kind);
+        let find = || find_in(&top, directory.path(), &gate, owner).map_err(|e| e.kind);
         assert_eq!(find(), Err(engine::ErrorKind::Failed));
 
         let file = directory.path().join("gate");
         fs::write(&file, "").unwrap();
         mode(&file, 0o755);
         assert_eq!(find().unwrap(), fs::canonicalize(&file).unwrap());
-        assert!(find_in(directory.path(), &gate, owner + 1).is_err());
+        assert!(find_in(&top, directory.path(), &gate, owner + 1).is_err());
+        mode(&top, 0o777);
+        assert_eq!(find(), Err(engine::ErrorKind::Refused));
+        mode(&top, 0o755);
         mode(&file, 0o775);
         assert_eq!(find(), Err(engine::ErrorKind::Refused));
 

@@ -315,6 +315,7 @@ struct HostReading {
     before: Option<ServicesBefore>,
     /// The name and state of each service that ran before the transaction and is not running now.
     stopped: Vec<String>,
+    k3s: k3s::K3sHost,
     vip: Option<VipProbe>,
     api_endpoint: Option<String>,
     vip_location: VipLocation,
@@ -327,9 +328,13 @@ impl HostReading {
     async fn observe(host: &HostHandle, object: &NodeUpdate) -> Result<Self> {
         let (boot, now) = (HostHandle::boot_id()?, Timestamp::now());
         let transaction = object.spec.transaction.as_ref();
-        let storage_services = storage_services(&HostHandle::root_path());
+        let storage_services = storage_services(&HostHandle::root_path())?;
         let (units, services) = host
-            .observe_tasks(&critical_services(&object.spec.host, &storage_services))
+            .observe_tasks(&critical_services(
+                &host.k3s(),
+                &object.spec.host,
+                &storage_services,
+            ))
             .await?;
         let before = host
             .state_dir
@@ -371,6 +376,7 @@ impl HostReading {
             storage_services,
             before,
             stopped,
+            k3s: host.k3s(),
             vip,
             api_endpoint,
             vip_location,
@@ -579,10 +585,10 @@ impl NodeAgent {
                 .to_string_lossy()
                 .into_owned(),
             storage_services: reading.storage_services.clone(),
-            can_roll_back: HostHandle::can_roll_back(),
+            can_roll_back: HostHandle::can_roll_back()?,
             has_vip: reading.has_vip(object)?,
             api_endpoint: reading.api_endpoint.clone(),
-            certificates_expire_at: k3s::vital_certificates_expiry(&HostHandle::root_path()),
+            certificates_expire_at: k3s::vital_certificates_expiry(&reading.k3s),
             snapshots: snapshots::stored_snapshots(&HostHandle::root_path()),
             failed_services: failed_services(&reading.services),
             reboot: self
@@ -677,10 +683,11 @@ impl NodeAgent {
         error: &engine::Error,
     ) -> Option<NodeUpdateStatus> {
         let transaction = object.spec.transaction.as_ref()?;
-        let task = StateDir::in_root(&HostHandle::root_path())
-            .read_task(TaskUnit::Update)
-            .ok()
-            .flatten();
+        let task = match StateDir::in_root(&HostHandle::root_path()).read_task(TaskUnit::Update) {
+            // The unreadable task can be a running installation.
+            Err(_) if transaction.phase == Phase::Installing => return None,
+            task => task.ok().flatten(),
+        };
 
         let now = Timestamp::now();
         if let Some(report) = task

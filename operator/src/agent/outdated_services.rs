@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use engine::{Error, Result, Systemd};
+use engine::{Error, Machine, Result, Systemd};
 use packages::{RebootStatus, ReplacedFiles};
 use updates::ServiceName;
 use updates::api::HostRules;
@@ -58,7 +58,7 @@ impl OutdatedServices {
             services.insert(service.clone(), systemd.is_oneshot(service.as_str()).await?);
         }
 
-        let k3s_units = k3s::paths::known_units();
+        let k3s_units = k3s::paths::known_units(&k3s::K3sHost::local_or_recorded().await);
         let context = RestartContext {
             rules,
             k3s_units: &k3s_units,
@@ -107,7 +107,7 @@ pub(super) async fn replaced_files() -> Result<ReplacedFiles> {
         return Ok(ReplacedFiles::new());
     }
 
-    let systemd = Systemd::connect().await?;
+    let systemd = Machine::local().systemd;
     Ok(OutdatedServices::find(&systemd, &HostRules::default())
         .await?
         .files)

@@ -3,7 +3,7 @@
 //! The package scripts restart the filter, which deletes the rules of k3s. k3s restores some rules,
 //! such as the rules for host ports, only after several minutes.
 
-use engine::{Result, Systemd};
+use engine::{Machine, Result};
 use packages::{HostAccess, PackageTransaction, request_reboot};
 
 /// The packages that contain a packet filter, each with the unit that the package restarts.
@@ -25,7 +25,7 @@ pub(super) async fn request_reboot_for_filters(
     transaction: &PackageTransaction,
 ) -> Result<()> {
     for (package, unit) in installed_filters(transaction) {
-        if Systemd::connect().await?.is_running(unit).await? {
+        if Machine::local().systemd.is_running(unit).await? {
             request_reboot(host, package)?;
         }
     }

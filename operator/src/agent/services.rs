@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use k3s::K3sHost;
 use updates::ServiceName;
 use updates::api::HostRules;
 
@@ -28,8 +29,12 @@ const CRITICAL: [&str; 16] = [
 
 /// Returns the sorted names of all critical services: the built-in list, k3s, the enabled storage
 /// services, and the services that the user configured.
-pub(super) fn critical_services(rules: &HostRules, storage: &[String]) -> Vec<ServiceName> {
-    let k3s_units = k3s::paths::known_units();
+pub(super) fn critical_services(
+    k3s: &K3sHost,
+    rules: &HostRules,
+    storage: &[String],
+) -> Vec<ServiceName> {
+    let k3s_units = k3s::paths::known_units(k3s);
     let built_in = CRITICAL
         .iter()
         .copied()
@@ -123,8 +128,9 @@ mod tests {
             ],
             ..HostRules::default()
         };
-        let all = critical_services(&rules, &["vstorage-mdsd.service".into()]);
-        let built_in = CRITICAL.len() + k3s::paths::known_units().len();
+        let k3s = K3sHost::at("/nonexistent");
+        let all = critical_services(&k3s, &rules, &["vstorage-mdsd.service".into()]);
+        let built_in = CRITICAL.len() + k3s::paths::known_units(&k3s).len();
         assert_eq!(all.len(), built_in + 2, "{all:?}");
     }
 }

@@ -3,9 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use engine::{
-    Context as _, Error, ErrorKind, Host, Result, read_optional, resolve_in, write_atomically,
-};
+use engine::{Context as _, Error, ErrorKind, FileSystem, Host, Result, resolve_in};
 use jiff::SignedDuration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -238,15 +236,15 @@ impl StateDir {
     pub(super) fn set_vip_released(&self, released: bool) -> Result<()> {
         self.create_directories()?;
         if released {
-            write_atomically(&self.vip_released_file(), b"", 0o600)
+            FileSystem::local().write_atomically(self.vip_released_file(), b"", 0o600)
         } else {
-            engine::remove_file(&self.vip_released_file())
+            FileSystem::local().remove_file(self.vip_released_file())
         }
     }
 }
 
 fn read_file<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    let Some(file) = read_optional(path)? else {
+    let Some(file) = FileSystem::local().read_optional(path)? else {
         return Ok(None);
     };
     serde_json::from_slice(&file.content)
@@ -257,7 +255,7 @@ fn read_file<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
 fn write_file<T: Serialize>(path: &Path, value: &T) -> Result<()> {
     let text =
         serde_json::to_vec(value).context("cannot serialize the state of the update agent")?;
-    write_atomically(path, &text, 0o600)
+    FileSystem::local().write_atomically(path, &text, 0o600)
 }
 
 #[cfg(test)]

@@ -9,9 +9,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cluster::K3sVersion;
-use engine::{Context as _, Error, ErrorKind, Result, Systemd, run_hook};
+use engine::{Context as _, Error, ErrorKind, Machine, Result, Systemd};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use k3s::K3sHost;
 use packages::{
     HostAccess, PackageManager, ReadyKernel, RebootSentinel, RebootStatus, ResolvedUpdate,
     needs_reboot, reboot_blocker,
@@ -68,6 +69,7 @@ pub enum K3sTask {
 /// or if the host shuts down during an installation. A failure of the task itself is only recorded
 /// in the task log.
 pub async fn run_task(
+    k3s: &K3sHost,
     unit: TaskUnit,
     change_k3s: impl AsyncFn(K3sTask) -> Result<()>,
 ) -> Result<()> {
@@ -82,6 +84,7 @@ pub async fn run_task(
         ));
     }
     let runner = TaskRunner {
+        k3s: k3s.clone(),
         host: HostAccess::this_host(),
         state_dir: state_dir.clone(),
         unit,
@@ -160,8 +163,8 @@ async fn keep_daemons() -> Result<()> {
             "package scripts started background processes (PIDs {pids:?}); moving them to their \
              own systemd scope so that they keep running after the update"
         );
-        moved = Systemd::connect()
-            .await?
+        moved = Machine::local()
+            .systemd
             .move_to_scope(
                 &scope,
                 "Daemons started by package scripts during a smartup update",
@@ -190,13 +193,15 @@ fn read_cgroups(id: u32) -> std::io::Result<Vec<u8>> {
 /// Returns true if the host is shutting down. Returns false if D-Bus is unreachable, because an
 /// installed package may have just restarted D-Bus.
 async fn is_shutting_down() -> bool {
-    match Systemd::connect().await {
-        Ok(systemd) => systemd.is_stopping().await.unwrap_or(false),
-        Err(_) => false,
-    }
+    Machine::local()
+        .systemd
+        .is_stopping()
+        .await
+        .unwrap_or(false)
 }
 
 struct TaskRunner<K> {
+    k3s: K3sHost,
     host: HostAccess,
     state_dir: StateDir,
     unit: TaskUnit,
@@ -306,7 +311,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
     /// Reboots the host, or returns `Refused` if the host might not boot again. A rollback skips that
     /// check, because the previous system has already booted. Inhibitor locks always apply.
     async fn reboot(&self, command: Option<&HostCommand>, rolls_back: bool) -> Result<TaskResult> {
-        let systemd = Systemd::connect().await?;
+        let systemd = Machine::local().systemd;
         let inhibited = |reason: String| {
             let reason = shorten_text(&reason);
             Ok(if rolls_back {
@@ -363,7 +368,9 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
 
     async fn run_command(&self, command: &HostCommand, timeout: Duration) -> Result<TaskOutput> {
         let binary = find_host_command(command)?;
-        let out = run_hook(&binary.to_string_lossy(), timeout).await?;
+        let out = Machine::local()
+            .run_hook(&binary.to_string_lossy(), timeout)
+            .await?;
         if out.success() {
             return Ok(TaskOutput::Nothing {});
         }
@@ -411,7 +418,11 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             unreachable,
             patches,
             fix: None,
-            certificates: if listing { certificate_renewal() } else { None },
+            certificates: if listing {
+                certificate_renewal(&self.k3s)
+            } else {
+                None
+            },
             reboot: self.reboot_need(rules).await,
         }
     }
@@ -602,8 +613,10 @@ async fn lasting_inhibitor(systemd: &Systemd) -> Option<String> {
 }
 
 /// Returns the renewal of the k3s certificates as an update, if a renewal is due.
-fn certificate_renewal() -> Option<FoundUpdate<PackageName>> {
-    let certificates = k3s::RenewableCertificates::read();
+fn certificate_renewal(k3s: &K3sHost) -> Option<FoundUpdate<PackageName>> {
+    let certificates = k3s::RenewableCertificates::read(k3s)
+        .inspect_err(|e| tracing::warn!("cannot check the k3s certificates: {}", e.chain()))
+        .ok()?;
     let first = certificates.due().next()?;
     let expiry = first.not_after.to_zoned(TimeZone::UTC).date();
     Some(FoundUpdate {
@@ -615,12 +628,12 @@ fn certificate_renewal() -> Option<FoundUpdate<PackageName>> {
 }
 
 async fn find_outdated_services(rules: &HostRules) -> Result<OutdatedServices> {
-    OutdatedServices::find(&Systemd::connect().await?, rules).await
+    OutdatedServices::find(&Machine::local().systemd, rules).await
 }
 
 /// Restarts the services that still use files that an installation replaced.
 async fn restart_outdated_services(rules: &HostRules) -> Result<()> {
-    let systemd = Systemd::connect().await?;
+    let systemd = Machine::local().systemd;
     let outdated = OutdatedServices::find(&systemd, rules).await?;
     restart_services(&systemd, &outdated.restartable).await
 }

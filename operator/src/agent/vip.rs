@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster::{ApiAddress, Role, TcpPort};
-use engine::{Context as _, Host, Result, has_address_at, read_optional};
+use engine::{Context as _, FileSystem, Host, Machine, Result};
 use http::Request;
 use kube::Config;
 use serde::Deserialize;
@@ -40,7 +40,7 @@ impl ServerAddress {
     /// Fails if `membership.json` cannot be read or parsed.
     pub(super) fn of_host(root: &Path) -> Result<Option<Self>> {
         let path = engine::resolve_in(root, Path::new(Host::STATE)).join("membership.json");
-        let Some(file) = read_optional(&path)? else {
+        let Some(file) = FileSystem::local().read_optional(&path)? else {
             return Ok(None);
         };
         let found: SavedMembership = serde_json::from_slice(&file.content)
@@ -87,7 +87,8 @@ impl VipProbe {
     /// # Errors
     /// Fails if the host's addresses cannot be read.
     pub(super) fn is_here(&self, net: &Path) -> Result<bool> {
-        has_address_at(net, self.address).context("cannot read the host's addresses")
+        engine::has_address_at(&Machine::local(), net, self.address)
+            .context("cannot read the host's addresses")
     }
 
     /// Determines where the VIP is. If this host does not hold the VIP, queries the Kubernetes API

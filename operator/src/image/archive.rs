@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 
 use cluster::json::{lenient, lenient_list, read_or_default};
+use engine::FileSystem;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -46,7 +47,7 @@ impl OperatorImage {
     /// Fails on an I/O error, or if the binary has changed since [`StaticBinary`] inspected the
     /// file.
     pub fn write_archive(&self, writer: impl Write) -> io::Result<String> {
-        if engine::hash(&self.binary.path)? != self.binary.sha256 {
+        if FileSystem::local().hash(&self.binary.path)? != self.binary.sha256 {
             return Err(self.changed_error());
         }
         let layer = self.hash_layer()?;

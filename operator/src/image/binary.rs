@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use engine::{Context as _, Error, Host, Result};
+use engine::{Context as _, Error, FileSystem, Host, Machine, Result};
 
 /// A statically linked Linux binary, which can run in an otherwise empty image.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,10 +28,17 @@ impl StaticBinary {
     /// # Errors
     /// Fails if the path of the running binary is unknown, or for the same reasons as
     /// [`Self::read`].
-    pub fn running_binary() -> Result<Self> {
-        let path =
-            std::env::current_exe().context("cannot determine the path of the smartup binary")?;
-        match checksum_in_name(&path) {
+    pub fn running_binary(machine: &Machine) -> Result<Self> {
+        let path = machine
+            .current_exe()
+            .context("cannot determine the path of the smartup binary")?;
+        let checksum = checksum_in_name(&path);
+        let path = machine
+            .fs
+            .path_for_read(&path)
+            .context(format!("cannot read {}", path.display()))?;
+
+        match checksum {
             Some(checksum) => Self::of(&path, checksum),
             None => Self::read(&path),
         }
@@ -45,7 +52,9 @@ impl StaticBinary {
     pub fn read(path: &Path) -> Result<Self> {
         Self::of(
             path,
-            engine::hash(path).context(format!("cannot read {}", path.display()))?,
+            FileSystem::local()
+                .hash(path)
+                .context(format!("cannot read {}", path.display()))?,
         )
     }
 

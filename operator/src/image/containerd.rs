@@ -1,10 +1,9 @@
 //! A client for the gRPC API of the containerd in k3s (`services/images/v1/images.proto`). A call
 //! takes about 1 ms, while `k3s ctr` takes 100 ms or more.
 
-use std::path::Path;
 use std::time::Duration;
 
-use engine::{Error, Result};
+use engine::{Error, Machine, Result};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;
@@ -34,8 +33,8 @@ pub(super) enum ContainerdImage {
 ///
 /// # Errors
 /// Fails if containerd is running and returns an unexpected error.
-pub(super) async fn find_image(name: &str) -> Result<ContainerdImage> {
-    if !Path::new(SOCKET).exists() {
+pub(super) async fn find_image(machine: &Machine, name: &str) -> Result<ContainerdImage> {
+    if !machine.fs.exists(SOCKET)? {
         return Ok(ContainerdImage::NotRunning);
     }
     let response = call_method::<_, proto::GetImageResponse>(
@@ -62,9 +61,9 @@ pub(super) async fn find_image(name: &str) -> Result<ContainerdImage> {
 ///
 /// # Errors
 /// Fails if containerd is running and cannot remove the image.
-pub(super) async fn remove_image(name: &str) -> Result<bool> {
+pub(super) async fn remove_image(machine: &Machine, name: &str) -> Result<bool> {
     if matches!(
-        find_image(name).await?,
+        find_image(machine, name).await?,
         ContainerdImage::NotRunning | ContainerdImage::Missing
     ) {
         return Ok(false);

@@ -8,10 +8,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use cluster::ContainerRuntime;
 use engine::{
-    CommandOutput, Context as _, Error, Host, Result, RetryPolicy, Step, StepState, UndoRecord,
-    UndoneChange, replace_file, run_command,
+    CommandOutput, Context as _, Error, Host, Machine, Result, RetryPolicy, Step, StepState,
+    UndoRecord, UndoneChange,
 };
-use k3s::{host_binary, paths};
+use k3s::{K3sHost, host_binary, paths};
 use serde::{Deserialize, Serialize};
 
 use super::archive::archived_digest;
@@ -42,6 +42,8 @@ const PIN_LABELS: [&str; 2] = [
 /// A step that imports the operator image on this host, so that the operator pods never pull from a
 /// registry.
 pub struct ImageStep {
+    /// The host, with the k3s installation that receives the image.
+    pub k3s: K3sHost,
     /// The operator image to import on the host.
     pub image: OperatorImage,
     /// The container runtime into which the operator image is imported: containerd or Docker.
@@ -58,8 +60,8 @@ struct ImportRecord {
 
 /// Returns the path of the archive in the directory from which k3s imports images. The file name
 /// contains the tag, so the content can be identified without reading the file.
-fn archive_path(tag: &str) -> PathBuf {
-    paths::images().join(format!("{}{tag}{}", ARCHIVE_AFFIXES.0, ARCHIVE_AFFIXES.1))
+fn archive_path(k3s: &K3sHost, tag: &str) -> PathBuf {
+    paths::images(k3s).join(format!("{}{tag}{}", ARCHIVE_AFFIXES.0, ARCHIVE_AFFIXES.1))
 }
 
 #[async_trait(?Send)]
@@ -68,24 +70,24 @@ impl Step for ImageStep {
         "operator image".into()
     }
 
-    async fn check(&self, _host: &Host) -> Result<StepState> {
+    async fn check(&self, host: &Host) -> Result<StepState> {
         let reference = self.image.reference();
         if self.runtime == ContainerRuntime::Docker {
-            let found = find_docker_image(reference).await;
+            let found = find_docker_image(host, reference).await;
             return self.compare(found.as_deref(), |digest| self.image.has_digest(digest));
         }
-        let archive = archive_path(reference.tag());
-        if !archive.exists() {
+        let archive = archive_path(&self.k3s, reference.tag());
+        if !host.fs.exists(&archive)? {
             return self.compare(None, |_| Ok(false));
         }
-        let found = match containerd::find_image(&reference.to_string()).await? {
+        let found = match containerd::find_image(host, &reference.to_string()).await? {
             // k3s imports the archive at the next start.
             ContainerdImage::NotRunning => return Ok(StepState::InSync),
             ContainerdImage::Missing => None,
             ContainerdImage::Digest(digest) => Some(digest),
         };
         self.compare(found.as_deref(), |digest| {
-            let archived = archived_digest(fs::File::open(&archive)?)?;
+            let archived = archived_digest(host.fs.open(&archive)?)?;
             Ok(archived.as_deref() == Some(digest))
         })
     }
@@ -104,24 +106,25 @@ impl Step for ImageStep {
         if self.runtime == ContainerRuntime::Docker {
             let file = Path::new(Host::STATE).join("operator.tar");
             self.write_archive(&file)?;
-            let loaded = import_archive("docker", &["load", "--input"], &file).await;
-            engine::remove_file(&file)?;
+            let loaded = import_archive(host, "docker", &["load", "--input"], &file).await;
+            host.fs.remove_file(&file)?;
             return loaded;
         }
-        let file = archive_path(reference.tag());
-        let directory = paths::images();
-        fs::create_dir_all(&directory)
+        let file = archive_path(&self.k3s, reference.tag());
+        let directory = paths::images(&self.k3s);
+        host.fs
+            .create_dir_all(&directory)
             .context(format!("cannot create directory {}", directory.display()))?;
         self.write_archive(&file)?;
-        remove_older_archives(&file)?;
+        remove_older_archives(&self.k3s, &file)?;
         let name = reference.to_string();
         let running_k3s = async || {
-            Ok(match containerd::find_image(&name).await? {
+            Ok(match containerd::find_image(host, &name).await? {
                 ContainerdImage::NotRunning => None,
-                _ => Some(host_binary()?.to_string_lossy().into_owned()),
+                _ => Some(host_binary(&self.k3s)?.to_string_lossy().into_owned()),
             })
         };
-        import_and_pin(running_k3s, &file, &name).await
+        import_and_pin(host, running_k3s, &file, &name).await
     }
 }
 
@@ -149,7 +152,9 @@ impl ImageStep {
     }
 
     fn write_archive(&self, file: &Path) -> Result<()> {
-        replace_file(file, 0o600, |to| self.write_buffered(to))
+        self.k3s
+            .fs
+            .replace_file(file, 0o600, |to| self.write_buffered(to))
             .context(format!("cannot write {}", file.display()))
     }
 
@@ -162,10 +167,10 @@ impl ImageStep {
 }
 
 /// Returns the Docker image ID for `reference`, or `None` if the lookup fails.
-async fn find_docker_image(reference: &ImageReference) -> Option<String> {
+async fn find_docker_image(machine: &Machine, reference: &ImageReference) -> Option<String> {
     let name = reference.to_string();
     let args = ["image", "inspect", "--format", "{{.Id}}", &name];
-    let output = run_command("docker", &args, COMMAND_TIMEOUT).await.ok()?;
+    let output = machine.run("docker", &args, COMMAND_TIMEOUT).await.ok()?;
     output.success().then(|| output.stdout.trim().to_owned())
 }
 
@@ -174,6 +179,7 @@ async fn find_docker_image(reference: &ImageReference) -> Option<String> {
 /// `running_k3s` returns the path of the k3s binary, or `None` if containerd is not running. In
 /// that case, the function does nothing, because k3s imports the archive at the next start.
 async fn import_and_pin(
+    machine: &Machine,
     running_k3s: impl AsyncFn() -> Result<Option<String>>,
     file: &Path,
     name: &str,
@@ -182,9 +188,9 @@ async fn import_and_pin(
         let Some(k3s) = running_k3s().await? else {
             return Ok(());
         };
-        import_into_containerd(&k3s, file).await?;
+        import_into_containerd(machine, &k3s, file).await?;
         let pin = [["ctr", "images", "label", name].as_slice(), &PIN_LABELS].concat();
-        run_runtime_command(&k3s, &pin).await
+        run_runtime_command(machine, &k3s, &pin).await
     };
     RetryPolicy::attempts(IMPORT_ATTEMPTS, IMPORT_RETRY_DELAY)
         .run(attempt, |_| true)
@@ -194,23 +200,23 @@ async fn import_and_pin(
 /// Imports an archive with `k3s ctr`. Like k3s, this function uses `--local`, which takes a third
 /// of the time of the transfer service in containerd 2. Versions before containerd 1.7 lack the
 /// flag, so the import is then repeated without the flag.
-async fn import_into_containerd(k3s: &str, file: &Path) -> Result<()> {
-    match import_archive(k3s, &["ctr", "images", "import", "--local"], file).await {
+async fn import_into_containerd(machine: &Machine, k3s: &str, file: &Path) -> Result<()> {
+    match import_archive(machine, k3s, &["ctr", "images", "import", "--local"], file).await {
         Err(e) if e.message.contains("flag provided but not defined: -local") => {
-            import_archive(k3s, &["ctr", "images", "import"], file).await
+            import_archive(machine, k3s, &["ctr", "images", "import"], file).await
         }
         imported => imported,
     }
 }
 
-async fn import_archive(binary: &str, args: &[&str], file: &Path) -> Result<()> {
+async fn import_archive(machine: &Machine, binary: &str, args: &[&str], file: &Path) -> Result<()> {
     let path = file.to_string_lossy();
-    run_runtime_command(binary, &[args, &[path.as_ref()]].concat()).await
+    run_runtime_command(machine, binary, &[args, &[path.as_ref()]].concat()).await
 }
 
 /// Runs a Docker or `ctr` command. Fails on a non-zero exit code.
-async fn run_runtime_command(binary: &str, args: &[&str]) -> Result<()> {
-    let output = run_command(binary, args, COMMAND_TIMEOUT).await?;
+async fn run_runtime_command(machine: &Machine, binary: &str, args: &[&str]) -> Result<()> {
+    let output = machine.run(binary, args, COMMAND_TIMEOUT).await?;
     if output.success() {
         return Ok(());
     }
@@ -224,17 +230,14 @@ async fn run_runtime_command(binary: &str, args: &[&str]) -> Result<()> {
 
 /// Deletes all operator image archives except `newest`, so that k3s imports only that archive at
 /// the next start. Containers that use older images keep running.
-fn remove_older_archives(newest: &Path) -> Result<()> {
-    let directory = paths::images();
-    let error_context = format!("cannot list {}", directory.display());
-    for entry in fs::read_dir(&directory).context(&error_context)? {
-        let path = entry.context(&error_context)?.path();
+fn remove_older_archives(k3s: &K3sHost, newest: &Path) -> Result<()> {
+    for path in k3s.fs.entries(paths::images(k3s))? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if path != newest
             && name.starts_with(ARCHIVE_AFFIXES.0)
             && name.ends_with(ARCHIVE_AFFIXES.1)
         {
-            engine::remove_file(&path)?;
+            k3s.fs.remove_file(&path)?;
         }
     }
     Ok(())
@@ -244,14 +247,17 @@ fn remove_older_archives(newest: &Path) -> Result<()> {
 ///
 /// # Errors
 /// Fails if the entry is invalid, or if the archive or the containerd image cannot be removed.
-pub async fn undo_image(_host: &Host, data: &serde_json::Value) -> Result<UndoneChange> {
+pub async fn undo_image(k3s: &K3sHost, data: &serde_json::Value) -> Result<UndoneChange> {
     let record: ImportRecord = serde_json::from_value(data.clone())
         .context("cannot parse the entry for the operator image in smartup's change record")?;
     let description = format!("image {}", record.image);
     let existed = match record.runtime {
         ContainerRuntime::Docker => {
             let args = ["image", "rm", &record.image];
-            let output = run_command("docker", &args, COMMAND_TIMEOUT).await.ok();
+            let output = match k3s.which("docker") {
+                Some(_) => Some(k3s.run("docker", &args, COMMAND_TIMEOUT).await?),
+                None => None,
+            };
             if let Some(reason) = output.as_ref().and_then(docker_removal_error) {
                 let description = format!("{description} (cannot be removed: {reason})");
                 return Ok(UndoneChange::left_in_place(description));
@@ -260,13 +266,13 @@ pub async fn undo_image(_host: &Host, data: &serde_json::Value) -> Result<Undone
         }
         ContainerRuntime::Containerd => {
             let reference: ImageReference = record.image.parse()?;
-            let file = archive_path(reference.tag());
-            let existed = file.exists();
-            engine::remove_file(&file)?;
+            let file = archive_path(k3s, reference.tag());
+            let existed = k3s.fs.exists(&file)?;
+            k3s.fs.remove_file(&file)?;
             // The directory may contain other images, or may have been deleted with the k3s
             // directory.
-            engine::remove_empty_directory(&paths::images())?;
-            containerd::remove_image(&record.image).await? || existed
+            k3s.fs.remove_empty_directory(paths::images(k3s))?;
+            containerd::remove_image(k3s, &record.image).await? || existed
         }
     };
     Ok(if existed {
@@ -311,6 +317,7 @@ mod tests {
         let (_file, image) = image(b"x");
         let digest = image.write_archive(std::io::sink()).unwrap();
         let step = ImageStep {
+            k3s: K3sHost::at("/nonexistent"),
             image,
             runtime: ContainerRuntime::Containerd,
         };
@@ -346,9 +353,14 @@ mod tests {
                 let is_running = is_running_again || !log.exists();
                 Ok(is_running.then(|| k3s.to_string_lossy().into_owned()))
             };
-            import_and_pin(running_k3s, Path::new("a.tar"), "operator:1")
-                .await
-                .unwrap();
+            import_and_pin(
+                &Machine::local(),
+                running_k3s,
+                Path::new("a.tar"),
+                "operator:1",
+            )
+            .await
+            .unwrap();
             assert_eq!(fs::read_to_string(&log).unwrap(), expected);
         }
     }
@@ -365,7 +377,12 @@ mod tests {
             let script = format!("#!/bin/sh\n[ $4 = --local ] || exit 0\n{failure}\n");
             fs::write(&k3s, script).unwrap();
             fs::set_permissions(&k3s, fs::Permissions::from_mode(0o755)).unwrap();
-            let result = import_into_containerd(k3s.to_str().unwrap(), Path::new("a.tar")).await;
+            let result = import_into_containerd(
+                &Machine::local(),
+                k3s.to_str().unwrap(),
+                Path::new("a.tar"),
+            )
+            .await;
             assert_eq!(result.is_ok(), is_imported, "{result:?}");
         }
     }

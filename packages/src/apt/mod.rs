@@ -11,9 +11,10 @@ mod versions;
 
 use std::collections::BTreeSet;
 
-use engine::{CommandOutput, Error, Result, directory_entries};
+use engine::{CommandOutput, Error, Result};
 use updates::PackageName;
 
+use crate::host_access::list_directory;
 use crate::output::{check_output, command_error, unexpected_output};
 use crate::prepare::first_cause::first_cause;
 use crate::resolve::DryRun;
@@ -418,7 +419,8 @@ async fn cached_files(host: &HostAccess, builds: &[String]) -> Result<Vec<String
     let [_, directory, _, native, _] = values.as_slice() else {
         return Err(command_error("locate the apt cache", &out));
     };
-    Ok(directory_entries(&host.host_path(directory))
+    Ok(list_directory(&host.host_path(directory))?
+        .into_iter()
         .filter_map(|entry| entry.file_name().into_string().ok())
         .filter(|file| build_of_file(file, native).is_some_and(|build| builds.contains(&build)))
         .map(|file| format!("{directory}{file}"))

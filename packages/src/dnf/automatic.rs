@@ -1,8 +1,9 @@
 //! Reads the policy of dnf-automatic(8).
 
-use engine::{Error, Result, directory_entries};
+use engine::{Error, Result};
 
 use crate::dnf::config::{Sections, list_items, read_config};
+use crate::host_access::list_directory;
 use crate::{HostAccess, PackageManager, UpdaterPolicy};
 
 const CONFIG: &str = "/etc/dnf/automatic.conf";
@@ -34,11 +35,13 @@ impl AutomaticPolicy {
             PackageManager::Dnf5 => &DNF5_CONFIGS,
             _ => return Ok(None),
         };
-        let is_enabled = directory_entries(&host.host_path("/etc/systemd/system")).any(|wants| {
-            TIMERS
-                .iter()
-                .any(|timer| wants.path().join(timer).is_symlink())
-        });
+        let is_enabled = list_directory(&host.host_path("/etc/systemd/system"))?
+            .into_iter()
+            .any(|wants| {
+                TIMERS
+                    .iter()
+                    .any(|timer| wants.path().join(timer).is_symlink())
+            });
         if !is_enabled {
             return Ok(None);
         }

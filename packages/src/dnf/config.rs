@@ -4,9 +4,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use engine::{Context as _, Result, directory_entries};
+use engine::{Context as _, Result};
 
 use crate::HostAccess;
+use crate::host_access::list_directory;
 
 /// The default of `reposdir` that dnf 4 and dnf 5 share (dnf.conf(5)).
 const REPOSITORY_DIRECTORIES: &str = "/etc/yum.repos.d /etc/distro.repos.d";
@@ -67,7 +68,10 @@ pub(crate) fn read_repositories(host: &HostAccess) -> Result<Sections> {
         main.get("reposdir")
             .map_or(REPOSITORY_DIRECTORIES, String::as_str),
     ) {
-        for path in directory_entries(&host.host_path(directory)).map(|entry| entry.path()) {
+        for path in list_directory(&host.host_path(directory))?
+            .into_iter()
+            .map(|entry| entry.path())
+        {
             if path.is_file() && path.extension().is_some_and(|end| end == "repo") {
                 read_config(&path, &mut sections)?;
             }

@@ -2,8 +2,7 @@
 //! installation of other builds, but `repoquery` still lists such builds. In dnf 5, the locks also
 //! apply to `repoquery`.
 
-use std::fs;
-
+use engine::{FileSystem, Result};
 use updates::{PackageName, matches_wildcard};
 
 use crate::HostAccess;
@@ -19,9 +18,10 @@ const LOCK_LIST_PATH: &str = "/etc/dnf/plugins/versionlock.list";
 pub(crate) struct VersionLocks(String);
 
 impl VersionLocks {
-    /// Reads the version locks of a host. Returns no locks if the file is missing or unreadable.
-    pub(crate) fn of_host(host: &HostAccess) -> Self {
-        Self(fs::read_to_string(host.host_path(LOCK_LIST_PATH)).unwrap_or_default())
+    /// Reads the version locks of a host. Returns no locks if the file is missing.
+    pub(crate) fn of_host(host: &HostAccess) -> Result<Self> {
+        let text = FileSystem::local().read_text(host.host_path(LOCK_LIST_PATH))?;
+        Ok(Self(text.unwrap_or_default()))
     }
 
     /// Returns true if the version locks prevent dnf from installing the build.

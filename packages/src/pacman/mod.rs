@@ -9,12 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use engine::{Context as _, Error, Result, directory_entries};
+use engine::{Context as _, Error, Result};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use updates::{PackageName, UpdateImpact};
 
+use crate::host_access::list_directory;
 use crate::output::{by_name, check_output, command_error, unexpected_output};
 use crate::pacman::relations::PackageRelations;
 use crate::prepare::first_cause::script_failure;
@@ -549,7 +550,7 @@ fn remove_stale_lock(host: &HostAccess, lock: &str) -> Result<bool> {
     if !path.exists() {
         return Ok(false);
     }
-    if is_open(host, lock) {
+    if is_open(host, lock)? {
         return Err(Error::failed(format!(
             "another package manager process holds the lock {lock}"
         )));
@@ -602,7 +603,7 @@ fn remove_unfinished_entries(host: &HostAccess, transaction: &PackageTransaction
         .filter_map(|package| Some(package.to_string().rsplit_once('.')?.0.to_owned()))
         .collect();
     let mut removed = false;
-    for entry in directory_entries(&host.host_path(LOCAL)) {
+    for entry in list_directory(&host.host_path(LOCAL))? {
         let Some(build) = entry.file_name().to_str().and_then(|name| builds.get(name)) else {
             continue;
         };
@@ -625,8 +626,9 @@ fn lacks_description(entry: &Path) -> bool {
 }
 
 /// Returns the names of the packages whose installation pacman did not finish.
-pub(crate) fn unclean_packages(host: &HostAccess) -> Vec<String> {
-    let names: BTreeSet<_> = directory_entries(&host.host_path(LOCAL))
+pub(crate) fn unclean_packages(host: &HostAccess) -> Result<Vec<String>> {
+    let names: BTreeSet<_> = list_directory(&host.host_path(LOCAL))?
+        .into_iter()
         .filter(|entry| lacks_description(&entry.path()))
         // The name of an entry is NAME-VERSION-RELEASE.
         .filter_map(|entry| {
@@ -634,7 +636,7 @@ pub(crate) fn unclean_packages(host: &HostAccess) -> Vec<String> {
             build.rsplitn(3, '-').nth(2).map(str::to_owned)
         })
         .collect();
-    names.into_iter().collect()
+    Ok(names.into_iter().collect())
 }
 
 /// Returns true if a package of the transaction has an unmet dependency.

@@ -3,7 +3,7 @@
 
 use std::cmp::Ordering;
 
-use engine::Result;
+use engine::{Context as _, Result};
 
 use crate::HostAccess;
 use crate::output::check_output;
@@ -86,7 +86,8 @@ fn satisfies(order: Ordering, operator: &str) -> bool {
 async fn compare_versions(host: &HostAccess, a: &str, b: &str) -> Result<Ordering> {
     let out = host.run_command(&["vercmp", a, b]).await?;
     check_output("compare versions", &out)?;
-    Ok(out.stdout.trim().parse::<i32>().unwrap_or_default().cmp(&0))
+    let order = out.stdout.trim().parse::<i32>();
+    Ok(order.context("cannot parse the output of vercmp")?.cmp(&0))
 }
 
 impl PackageRelations<'_> {

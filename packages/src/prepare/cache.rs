@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use engine::{Result, directory_entries, remove_file};
+use engine::{FileSystem, Result};
 use updates::PackageName;
 
+use crate::host_access::list_directory;
 use crate::output::{check_output, command_error};
 use crate::{HostAccess, PackageManager, PackageTransaction};
 
@@ -51,7 +52,7 @@ pub(super) async fn trim_cache(
     let trimmed = list_cache(manager, host).await.and_then(|files| {
         surplus_files(files, transaction, state, limit)
             .iter()
-            .try_for_each(|file| remove_file(&file.path).map(drop))
+            .try_for_each(|file| FileSystem::local().remove_file(&file.path))
     });
     if let Err(e) = trimmed {
         tracing::warn!("cannot clean the package cache: {}", e.chain());
@@ -125,7 +126,8 @@ async fn list_cache(manager: PackageManager, host: &HostAccess) -> Result<Vec<Ca
 /// and skips a directory that an administrator uses as an apt or pacman repository.
 fn package_files(directory: &Path, depth: u8) -> Vec<CachedFile> {
     let mut files = Vec::new();
-    for entry in directory_entries(directory) {
+    // The files of an unreadable directory are kept.
+    for entry in list_directory(directory).unwrap_or_default() {
         let (Ok(metadata), Ok(name)) = (entry.metadata(), entry.file_name().into_string()) else {
             continue;
         };

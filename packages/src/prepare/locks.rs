@@ -5,10 +5,11 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result, directory_entries};
+use engine::{Context as _, Error, Result};
 use rustix::process::{FlockType, fcntl_getlk};
 use tokio::time::{Instant, sleep};
 
+use crate::host_access::list_directory;
 use crate::{HostAccess, PackageManager};
 
 /// Maximum wait for another process. The node may already be drained, so the wait covers an
@@ -73,7 +74,7 @@ async fn wait_for_locks(host: &HostAccess, locks: &[&str], timeout: Duration) ->
 fn first_held<'a>(host: &HostAccess, locks: &[&'a str]) -> Result<Option<&'a str>> {
     for &lock in locks {
         let is_held = match lock {
-            PACMAN_LOCK => is_open(host, lock),
+            PACMAN_LOCK => is_open(host, lock)?,
             _ => is_locked(host, lock).context(format!("cannot query the lock {lock}"))?,
         };
         if is_held {
@@ -92,13 +93,18 @@ fn is_locked(host: &HostAccess, path: &str) -> std::io::Result<bool> {
 }
 
 /// Returns true if a process has the file open, as pacman does while holding a lock.
-pub(crate) fn is_open(host: &HostAccess, path: &str) -> bool {
-    let identity = |path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-    identity(host.host_path(path)).is_some_and(|file| {
-        directory_entries(&host.host_path("/proc"))
-            .flat_map(|process| directory_entries(&process.path().join("fd")))
-            .any(|open| identity(open.path()) == Some(file))
-    })
+pub(crate) fn is_open(host: &HostAccess, path: &str) -> Result<bool> {
+    let identity = |path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
+    let file = match identity(host.host_path(path)) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(false),
+        file => file.context(format!("cannot query the lock {path}"))?,
+    };
+
+    // Processes exit and close files during the search.
+    Ok(list_directory(&host.host_path("/proc"))?
+        .iter()
+        .flat_map(|process| list_directory(&process.path().join("fd")).unwrap_or_default())
+        .any(|open| identity(open.path()).is_ok_and(|open| open == file)))
 }
 
 #[cfg(test)]

@@ -4,9 +4,10 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use engine::{Result, directory_entries};
+use engine::Result;
 
 use crate::boot_space::{BOOT, DEPTH};
+use crate::host_access::list_directory;
 use crate::reboot::kernel::{MODULES, RunningKernel, changed_at, newest_since_boot};
 use crate::{HostAccess, PackageManager};
 
@@ -37,37 +38,40 @@ pub async fn reboot_blocker(
             unclean.join(", ")
         )));
     }
-    Ok(newest_since_boot(host, &RunningKernel::detect()?)
-        .filter(|release| lacks_initrd(host, release))
-        .map(|release| format!("the new kernel {release} has no initrd in {BOOT}")))
+
+    let Some(release) = newest_since_boot(host, &RunningKernel::detect()?) else {
+        return Ok(None);
+    };
+    Ok(lacks_initrd(host, &release)?
+        .then(|| format!("the new kernel {release} has no initrd in {BOOT}")))
 }
 
 /// Returns true if the host uses initrds, but has no usable initrd for this kernel release. A host
 /// without any initrd either needs no initrd or uses unified kernel images.
-fn lacks_initrd(host: &HostAccess, release: &str) -> bool {
-    let initrds = find_initrds(&host.host_path(BOOT), DEPTH);
-    !initrds.is_empty()
+fn lacks_initrd(host: &HostAccess, release: &str) -> Result<bool> {
+    let initrds = find_initrds(&host.host_path(BOOT), DEPTH)?;
+    Ok(!initrds.is_empty()
         && !initrds
             .iter()
             .any(|path| is_named_after(path, release) && has_content(path))
-        && !has_current_arch_initrd(host, release)
+        && !has_current_arch_initrd(host, release))
 }
 
 /// Lists the files whose names start with `initrd` or `initramfs`, up to `depth` directories deep.
-fn find_initrds(directory: &Path, depth: u8) -> Vec<PathBuf> {
+fn find_initrds(directory: &Path, depth: u8) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in directory_entries(directory) {
+    for entry in list_directory(directory)? {
         let name = entry.file_name();
         let name = name.to_string_lossy();
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             if let Some(depth) = depth.checked_sub(1) {
-                found.extend(find_initrds(&entry.path(), depth));
+                found.extend(find_initrds(&entry.path(), depth)?);
             }
         } else if name.starts_with("initrd") || name.starts_with("initramfs") {
             found.push(entry.path());
         }
     }
-    found
+    Ok(found)
 }
 
 /// Returns true if the initrd is named after the kernel release: `initrd.img-RELEASE` (Debian),
@@ -140,7 +144,7 @@ mod tests {
                 write(&root.path().join("boot"), path, content);
             }
             let host = HostAccess::through_prefix([], root.path());
-            assert_eq!(lacks_initrd(&host, "6.2"), lacks, "{files:?}");
+            assert_eq!(lacks_initrd(&host, "6.2").unwrap(), lacks, "{files:?}");
         }
     }
 
@@ -150,14 +154,20 @@ mod tests {
         let host = HostAccess::through_prefix([], root.path());
         write(root.path(), "usr/lib/modules/6.2/pkgbase", "linux-lts\n");
         write(root.path(), "boot/initramfs-linux.img", "x");
-        assert!(lacks_initrd(&host, "6.2"));
+        assert!(lacks_initrd(&host, "6.2").unwrap());
         write(root.path(), "boot/initramfs-linux-lts.img", "x");
-        assert!(!lacks_initrd(&host, "6.2"));
+        assert!(!lacks_initrd(&host, "6.2").unwrap());
         fs::File::open(root.path().join("boot/initramfs-linux-lts.img"))
             .unwrap()
             .set_modified(SystemTime::now() - Duration::from_secs(3600))
             .unwrap();
-        assert!(lacks_initrd(&host, "6.2"));
+        assert!(lacks_initrd(&host, "6.2").unwrap());
+    }
+
+    #[test]
+    fn a_directory_that_cannot_be_listed_is_not_a_host_without_initrds() {
+        let not_a_directory = tempfile::NamedTempFile::new().unwrap();
+        assert!(find_initrds(not_a_directory.path(), DEPTH).is_err());
     }
 
     #[tokio::test]

@@ -59,7 +59,7 @@ async fn add_blocks(
     visible: Builds,
     catalog: &mut Catalog,
 ) -> Result<()> {
-    let dnf4_locks = VersionLocks::of_host(host);
+    let dnf4_locks = VersionLocks::of_host(host)?;
     let dnf5_locks = if manager == PackageManager::Dnf5 && visible.len() < catalog.offered.len() {
         query(manager, host, &[], &["versionlock", "list"]).await?
     } else {

@@ -76,16 +76,18 @@ struct ManagerMetadata {
 /// The bans in the spec of an `UpdateManager`, including invalid entries.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct BanLists {
+pub struct BanLists {
+    /// The entries of `bannedPackages`.
     #[serde(rename = "bannedPackages", deserialize_with = "lenient_list")]
-    packages: Vec<String>,
+    pub packages: Vec<String>,
+    /// The entries of `bannedPatches`.
     #[serde(rename = "bannedPatches", deserialize_with = "lenient_list")]
-    patches: Vec<String>,
+    pub patches: Vec<String>,
 }
 
 /// Returns the notes of the bans that still exist, by item. A note records the author, time and
 /// reason of a ban.
-fn ban_notes(manager: &Value) -> Map<String, Value> {
+pub fn ban_notes(manager: &Value) -> Map<String, Value> {
     let ManagerMetadata { annotations } = metadata_of(manager);
     let bans: BanLists = spec_of(manager);
     let text = annotations.get(BANS_ANNOTATION).and_then(Value::as_str);

@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 
-pub use self::api_patch::{bans_patch, oldest_ban, spec_patch, unban_patch};
+pub use self::api_patch::{BanLists, ban_notes, bans_patch, oldest_ban, spec_patch, unban_patch};
 pub use self::assessment::assess_nodes;
 use self::context::PlanContext;
 pub use self::estimate::estimate_duration;

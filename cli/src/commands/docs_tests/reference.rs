@@ -237,7 +237,7 @@ fn cluster_page() -> Vec<String> {
          [cluster config guide](../guides/cluster-config.md).\n"
             .into(),
     ];
-    let schema = cluster::file::json_schema(&control::config::updates_config::updates_rules());
+    let schema = cluster::file::json_schema(control::config::updates_config::updates_rules());
     describe_object("", &schema, &mut lines);
     lines
 }

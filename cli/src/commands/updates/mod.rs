@@ -19,7 +19,7 @@ use std::str::FromStr;
 
 use clap::{Args, Subcommand};
 use cluster::InvalidInput;
-use engine::Result;
+use engine::{Machine, Result};
 
 use super::api_target::ApiTargetArgs;
 use super::args::DryRunArgs;
@@ -300,10 +300,10 @@ impl EditArgs {
 }
 
 impl UpdatesCommand {
-    pub async fn run(self, verbose: u8) -> Result<ExitCode> {
+    pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
         match self.command {
-            UpdatesAction::Enable(c) => return c.run(verbose).await,
-            UpdatesAction::Disable(c) => return c.run(verbose).await,
+            UpdatesAction::Enable(c) => return c.run(machine, verbose).await,
+            UpdatesAction::Disable(c) => return c.run(machine, verbose).await,
             UpdatesAction::Status(c) => c.command.run(&c.target).await,
             UpdatesAction::Window(c) => c.run().await,
             UpdatesAction::Ban(c) => c.command.run(&c.api.into_target()).await,

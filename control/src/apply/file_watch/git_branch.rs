@@ -6,7 +6,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use engine::{CommandOutput, Context as _, Error, Result, run_command};
+use engine::{CommandOutput, Context as _, Error, Machine, Result};
+use tokio_util::sync::CancellationToken;
 
 use super::FileRevision;
 
@@ -56,38 +57,38 @@ impl GitBranch {
         Ok((!branch.upstream.is_empty()).then_some(branch))
     }
 
-    pub(super) async fn fetch(&self) -> Result<()> {
-        let fetched = self.run(&["fetch", "--quiet"], FETCH_TIMEOUT).await?;
-        self.checked(&["fetch"], &fetched).map(drop)
-    }
-
-    /// Returns the current revision of the work tree if that revision differs from `last`.
-    /// Otherwise, fast-forwards to the next upstream commit that changes the directory. Returns
-    /// `None` if there is no such commit.
+    /// Fetches the upstream branch, and fast-forwards the work tree to its newest commit. Returns
+    /// the resulting revision, unless that revision is `last` or `stop` interrupts the fetch.
     pub(super) async fn next_change(
         &self,
         last: Option<&FileRevision>,
+        stop: &CancellationToken,
     ) -> Result<Option<FileRevision>> {
-        self.refuse_local_changes().await?;
-        self.refuse_diverged_history().await?;
-        let head = self.last_revision("HEAD").await?;
-        if last != Some(&head) {
-            return Ok(Some(head));
-        }
-        let Some(next) = self.next_commit().await? else {
+        let fetch = self.run(&["fetch", "--quiet", "--prune"], FETCH_TIMEOUT);
+        let Some(fetched) = stop.run_until_cancelled(fetch).await else {
             return Ok(None);
         };
-        // Ignored files belong to the user and must not be overwritten.
-        let merge = ["merge", "--ff-only", "--no-overwrite-ignore", "--quiet"];
-        self.git(&[&merge[..], &[next.as_str()]].concat()).await?;
-        self.last_revision("HEAD").await.map(Some)
+        self.checked(&["fetch"], &fetched?).map_err(|error| {
+            error.hint("check the access to the repository. smartup applies nothing until a fetch succeeds")
+        })?;
+        self.refuse_local_changes().await?;
+        self.refuse_diverged_history().await?;
+
+        // Git verifies only the signature of the commit that it merges, so each change is merged
+        // separately. The last merge updates the files that the config names in other directories.
+        while let Some(commit) = self.next_commit().await? {
+            self.fast_forward(&commit).await?;
+        }
+        self.fast_forward("@{upstream}").await?;
+
+        let newest = self.last_revision().await?;
+        Ok((last != Some(&newest)).then_some(newest))
     }
 
-    /// Returns true if `revision` is the newest fetched upstream commit that changed the directory
-    /// of the watched file.
-    pub(super) async fn is_newest(&self, revision: &FileRevision) -> bool {
-        let newest = self.last_revision("@{upstream}").await;
-        newest.is_ok_and(|newest| newest.id == revision.id)
+    async fn fast_forward(&self, commit: &str) -> Result<()> {
+        // Ignored files belong to the user and must not be overwritten.
+        let merge = ["merge", "--ff-only", "--no-overwrite-ignore", "-q", commit];
+        self.git(&merge).await.map(drop)
     }
 
     async fn refuse_local_changes(&self) -> Result<()> {
@@ -103,7 +104,8 @@ impl GitBranch {
             cluster::shorten_list(&files, 6, ", ")
         ))
         .hint(format!(
-            "commit the changes and push to {}, or discard the changes with `git restore`",
+            "commit the changes and push to {}, or discard the changes with `git restore \
+             --staged --worktree .` in that directory",
             self.upstream
         )))
     }
@@ -141,17 +143,9 @@ impl GitBranch {
         Ok(self.git(&list).await?.lines().next().map(str::to_owned))
     }
 
-    /// Returns the last commit up to `tip` that changed the directory of the watched file.
-    async fn last_revision(&self, tip: &str) -> Result<FileRevision> {
-        let last = [
-            "log",
-            "-1",
-            "--first-parent",
-            "--format=%H %s",
-            tip,
-            "--",
-            ".",
-        ];
+    /// Returns the last commit that changed the directory of the watched file.
+    async fn last_revision(&self) -> Result<FileRevision> {
+        let last = ["log", "-1", "--first-parent", "--format=%H %s", "--", "."];
         let line = self.git(&last).await?;
         let (id, subject) = line.split_once(' ').unwrap_or((&line, ""));
         Ok(FileRevision {
@@ -192,7 +186,7 @@ impl GitBranch {
         let mut all: Vec<&OsStr> = fixed.iter().map(AsRef::as_ref).collect();
         all.push(self.directory.as_os_str());
         all.extend(args.iter().map(AsRef::as_ref));
-        run_command("env", &all, timeout).await
+        Machine::local().run("env", &all, timeout).await
     }
 }
 
@@ -262,8 +256,10 @@ mod external {
     /// Fetches and returns the subject of the next change, or the error message if the change is
     /// refused.
     async fn next(branch: &GitBranch, last: &mut Option<FileRevision>) -> Option<String> {
-        branch.fetch().await.unwrap();
-        match branch.next_change(last.as_ref()).await {
+        match branch
+            .next_change(last.as_ref(), &CancellationToken::new())
+            .await
+        {
             Ok(None) => None,
             Ok(Some(revision)) => {
                 *last = Some(revision.clone());
@@ -275,7 +271,7 @@ mod external {
 
     #[tokio::test]
     #[ignore = "requires git; `make e2e` runs this test"]
-    async fn returns_commits_in_order_and_a_merge_as_one_change() {
+    async fn returns_only_the_newest_commit() {
         let all = Repositories::new();
         let branch = all.branch().await.unwrap();
         assert!(branch.to_string().starts_with("origin/main in "));
@@ -292,12 +288,6 @@ mod external {
         all.commit("cluster/images", "fifth");
         all.git("author", "merge -q --no-ff -m merged side");
         all.git("author", "push -q");
-        assert_eq!(next(&branch, &mut last).await.unwrap(), "second");
-        assert_eq!(all.text(), "second");
-        // After a restart, the first change is the current revision of the work tree.
-        last = None;
-        assert_eq!(next(&branch, &mut last).await.unwrap(), "second");
-        assert_eq!(next(&branch, &mut last).await.unwrap(), "fifth");
         assert_eq!(next(&branch, &mut last).await.unwrap(), "merged");
         assert_eq!(all.text(), "third");
         assert_eq!(next(&branch, &mut last).await, None);
@@ -305,7 +295,7 @@ mod external {
 
     #[tokio::test]
     #[ignore = "requires git; `make e2e` runs this test"]
-    async fn only_the_last_upstream_change_of_the_directory_is_the_newest() {
+    async fn an_outdated_clone_has_no_revision_until_a_fetch_succeeds() {
         let all = Repositories::new();
         all.commit("cluster/cluster.yaml", "mistake");
         all.commit("cluster/cluster.yaml", "revert");
@@ -313,10 +303,14 @@ mod external {
         all.git("author", "push -q");
         let branch = all.branch().await.unwrap();
         let mut last = None;
-        for (subject, newest) in [("first", false), ("mistake", false), ("revert", true)] {
-            assert_eq!(next(&branch, &mut last).await.unwrap(), subject);
-            assert_eq!(branch.is_newest(last.as_ref().unwrap()).await, newest);
-        }
+
+        all.git("follower", "remote set-url origin ../missing");
+        let message = next(&branch, &mut last).await.unwrap();
+        assert!(message.starts_with("git fetch failed"), "{message}");
+
+        all.git("follower", "remote set-url origin ../upstream");
+        assert_eq!(next(&branch, &mut last).await.unwrap(), "revert");
+        assert!(all.0.path().join("follower/other/file").exists());
     }
 
     #[tokio::test]
@@ -337,9 +331,20 @@ mod external {
         );
         assert_eq!(all.text(), "mine");
         assert!(
-            branch.next_change(None).await.is_err(),
+            branch
+                .next_change(None, &CancellationToken::new())
+                .await
+                .is_err(),
             "local changes are also refused at startup"
         );
+
+        all.git("follower", "add -A");
+        let refusal = branch.refuse_local_changes().await.unwrap_err();
+        let command = refusal.hint.as_ref().unwrap().split('`').nth(1).unwrap();
+        all.git("follower/cluster", command.strip_prefix("git ").unwrap());
+        branch.refuse_local_changes().await.unwrap();
+
+        std::fs::write(all.file(), "mine").unwrap();
         all.git("follower", "commit -q -a -m mine");
         let message = next(&branch, &mut last).await.unwrap();
         assert!(
@@ -356,7 +361,6 @@ mod external {
         all.git("follower", "reset -q --keep origin/main");
         all.commit("cluster/cluster.yaml", "third");
         all.git("author", "push -q");
-        assert_eq!(next(&branch, &mut last).await.unwrap(), "rewritten");
         assert_eq!(next(&branch, &mut last).await.unwrap(), "third");
     }
 

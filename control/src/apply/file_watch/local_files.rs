@@ -42,7 +42,9 @@ impl LocalFiles {
         }
         self.seen = BTreeMap::from([(self.file.clone(), file_stamp(&self.file))]);
         let name = self.file.display();
-        let id = engine::hash(&self.file).context(format!("cannot read {name}"))?;
+        let id = engine::FileSystem::local()
+            .hash(&self.file)
+            .context(format!("cannot read {name}"))?;
         let subject = self.file.file_name().unwrap_or_default().to_string_lossy();
         Ok(Some(FileRevision {
             id,

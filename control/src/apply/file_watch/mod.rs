@@ -1,4 +1,4 @@
-//! Watches cluster.yaml and returns one change at a time. The changes come from the file's Git
+//! Watches cluster.yaml and returns its newest revision. The changes come from the file's Git
 //! repository or from the local disk.
 
 mod git_branch;
@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use engine::{Result, exponential_delay};
+use tokio_util::sync::CancellationToken;
 
 use git_branch::GitBranch;
 use local_files::LocalFiles;
@@ -54,40 +55,21 @@ impl ChangeSource {
         })
     }
 
-    /// Fetches the upstream branch. Does nothing for local files.
-    ///
-    /// # Errors
-    /// Fails if the remote repository is unreachable.
-    pub async fn fetch(&self) -> Result<()> {
-        match self {
-            Self::Branch(branch) => branch.fetch().await,
-            Self::Files(_) => Ok(()),
-        }
-    }
-
-    /// Advances the file to the revision after `last`, and returns that revision. Returns `None` if
-    /// there is no new revision. If `last` is `None`, returns the current revision.
+    /// Advances the file to the newest revision, and returns that revision. Returns `None` if that
+    /// revision is `last`, or if `stop` interrupts the fetch.
     ///
     /// # Errors
     /// Fails if the work tree has uncommitted changes or commits that are not in the upstream
-    /// branch. Such changes have an unknown origin and must not be applied. Also fails if git fails
-    /// or the file is unreadable.
+    /// branch. Such changes have an unknown origin and must not be applied. Also fails if the fetch
+    /// fails or the file is unreadable.
     pub async fn next_change(
         &mut self,
         last: Option<&FileRevision>,
+        stop: &CancellationToken,
     ) -> Result<Option<FileRevision>> {
         match self {
-            Self::Branch(branch) => branch.next_change(last).await,
+            Self::Branch(branch) => branch.next_change(last, stop).await,
             Self::Files(files) => files.next_change(),
-        }
-    }
-
-    /// Returns true if the source had no later change than `revision` at the last fetch.
-    pub async fn is_newest(&self, revision: &FileRevision) -> bool {
-        match self {
-            Self::Branch(branch) => branch.is_newest(revision).await,
-            // Local files have no history, so every run reads the newest content.
-            Self::Files(_) => true,
         }
     }
 

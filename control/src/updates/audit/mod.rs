@@ -8,4 +8,4 @@ mod tests;
 
 pub use formats::{format_csv, format_report};
 pub use report::{NodeReport, read_report};
-pub use sources::{AuditSources, Hosts, NodeRecords};
+pub use sources::{AuditSources, NodeRecords};

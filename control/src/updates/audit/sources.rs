@@ -12,18 +12,9 @@ use serde::Deserialize;
 use updates::api::UpdateRun;
 
 use crate::console::Console;
-use crate::hosts::local;
-use crate::hosts::remote::RemoteHosts;
+use crate::hosts::set::HostSet;
 use crate::updates::client::{ApiRoute, REQUEST_TIMEOUT, UpdateObjects, local_kubeconfig};
 use crate::updates::edits::no_such_node;
-
-/// The hosts that a command can query directly.
-pub enum Hosts {
-    /// The host on which the command runs.
-    Local,
-    /// The hosts of a cluster config, over SSH.
-    Remote(Box<RemoteHosts>),
-}
 
 /// The update history of one node.
 #[derive(Debug, Default)]
@@ -43,7 +34,7 @@ pub struct NodeRecords {
 /// The API and the hosts that provide the history and the missing fixes.
 pub struct AuditSources {
     pub(super) api: Option<UpdateObjects>,
-    hosts: Option<Hosts>,
+    hosts: Option<Box<dyn HostSet>>,
     /// True if the cluster may have nodes that no source covers.
     pub lacks_nodes: bool,
 }
@@ -63,11 +54,11 @@ impl AuditSources {
     }
 
     /// Uses the hosts, and also the operator of their cluster if there is one.
-    pub async fn of_hosts(hosts: Hosts, console: &dyn Console) -> Self {
+    pub async fn of_hosts(hosts: Box<dyn HostSet>, console: &dyn Console) -> Self {
         let mut lacks_nodes = false;
-        let api = Box::pin(find_operator(&hosts)).await.unwrap_or_else(|e| {
+        let api = Box::pin(find_operator(&*hosts)).await.unwrap_or_else(|e| {
             if !e.is(ErrorReason::UpdatesNotEnabled) {
-                lacks_nodes = matches!(hosts, Hosts::Local);
+                lacks_nodes = hosts.is_local();
                 console.notice(&format!("Continuing without the operator: {}", e.chain()));
             }
             None
@@ -82,9 +73,12 @@ impl AuditSources {
 
     /// Runs a job on a host of the cluster config, or on this host if there is no cluster config.
     pub(super) async fn call<J: Job>(&self, host: Option<&HostSpec>, job: J) -> Result<J::Output> {
-        match (&self.hosts, host) {
-            (Some(Hosts::Remote(remote)), Some(host)) => Box::pin(remote.call(host, &job)).await,
-            _ => Box::pin(local::query(job)).await,
+        let hosts = self.hosts.as_deref();
+        match hosts.zip(host.or_else(|| hosts?.local())) {
+            Some((hosts, host)) => Box::pin(hosts.call(host, &job)).await,
+            None => Err(Error::failed(
+                "the node is not a host of the cluster config",
+            )),
         }
     }
 
@@ -108,9 +102,11 @@ impl AuditSources {
         let mut stored = Vec::new();
         match &self.hosts {
             None => {}
-            Some(Hosts::Local) => stored.push(self.call(None, GetUpdateHistory).await?.into()),
-            Some(Hosts::Remote(remote)) => {
-                let results = remote.call_all(&remote.cluster.hosts, &GetUpdateHistory);
+            Some(hosts) if hosts.is_local() => {
+                stored.push(self.call(None, GetUpdateHistory).await?.into());
+            }
+            Some(hosts) => {
+                let results = hosts.call_all(hosts.all(), &GetUpdateHistory);
                 stored.extend(results.await.into_iter().map(remote_records));
             }
         }
@@ -144,11 +140,11 @@ fn remote_records((host, result): (&HostSpec, Result<(String, StoredHistory)>)) 
 }
 
 /// Connects to the operator's API. Returns `None` if the target is this host and not a server.
-async fn find_operator(hosts: &Hosts) -> Result<Option<UpdateObjects>> {
-    let route = match (hosts, local_kubeconfig()) {
-        (Hosts::Remote(remote), _) => ApiRoute::from_hosts(remote).await?,
-        (Hosts::Local, Ok(path)) => ApiRoute::from_kubeconfigs(&[path], None).await?,
-        (Hosts::Local, Err(_)) => return Ok(None),
+async fn find_operator(hosts: &dyn HostSet) -> Result<Option<UpdateObjects>> {
+    let route = match (hosts.config(), local_kubeconfig()) {
+        (Some(remote), _) => ApiRoute::from_hosts(remote).await?,
+        (None, Ok(path)) => ApiRoute::from_kubeconfigs(&[path], None).await?,
+        (None, Err(_)) => return Ok(None),
     };
 
     let api = UpdateObjects::find(route.with_timeout(REQUEST_TIMEOUT), false).await?;

@@ -67,6 +67,8 @@ async fn only_deleting_the_baseline_accepts_the_current_state() {
 #[tokio::test(start_paused = true)]
 async fn the_settings_of_the_update_manager_apply() {
     let api = cluster();
+    let crds = CustomResourceDefinition::url_path(&(), None);
+    api.put(&format!("{crds}/{}", UpdateManager::crd_name()), json!({}));
     api.put(
         &format!(
             "{}/{INSTANCE}",

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use engine::{Context as _, Error, Result, SUDO_PASSWORD_VARIABLE};
 use secrecy::{ExposeSecret as _, SecretString};
@@ -22,12 +22,8 @@ type PromptFn = dyn Fn(&str) -> io::Result<SecretString> + Send + Sync;
 /// The shared state of the sudo password prompts, keyed by user name.
 type Prompts = Arc<Mutex<HashMap<String, PromptState>>>;
 
-/// The state of the sudo password prompts for the whole process. The state is global because a
-/// process can load the cluster config several times, for example in `apply --watch`.
-static PROCESS_PROMPTS: LazyLock<Prompts> = LazyLock::new(Prompts::default);
-
-/// A source of sudo passwords that prompts once per user name for all hosts. All values of this
-/// type in a process share the entered passwords.
+/// A source of sudo passwords that prompts once per user name for all hosts. Clones
+/// share the entered passwords.
 #[derive(Clone)]
 pub struct SudoPasswords {
     prompt_fn: Arc<PromptFn>,
@@ -56,7 +52,7 @@ impl SudoPasswords {
     ) -> Self {
         Self {
             prompt_fn: Arc::new(prompt_fn),
-            users: PROCESS_PROMPTS.clone(),
+            users: Prompts::default(),
         }
     }
 
@@ -217,13 +213,11 @@ mod tests {
     fn fake_prompt(inputs: &'static [&'static str]) -> (SudoPasswords, Arc<AtomicUsize>) {
         let prompts = Arc::new(AtomicUsize::new(0));
         let counter = prompts.clone();
-        let mut passwords = SudoPasswords::new(move |_| {
+        let passwords = SudoPasswords::new(move |_| {
             let input = inputs.get(counter.fetch_add(1, Ordering::SeqCst));
             let input = input.ok_or_else(|| io::Error::other("no terminal"))?;
             Ok(SecretString::from((*input).to_owned()))
         });
-        // Tests must not share passwords.
-        passwords.users = Prompts::default();
         (passwords, prompts)
     }
 

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use engine::{Context as _, Error, Result};
@@ -43,6 +43,7 @@ pub(in crate::ssh) struct HostKeyVerifier {
     hop: RouteHop,
     known: KnownKeys,
     accept_new: bool,
+    shared: HostKeyState,
     /// A guard that cancels a token when the SSH connection closes and drops the verifier.
     closed_guard: DropGuard,
 }
@@ -52,13 +53,18 @@ impl HostKeyVerifier {
     ///
     /// # Errors
     /// Fails if an existing file cannot be read.
-    pub(in crate::ssh) fn new(hop: &RouteHop, accept_new: bool) -> Result<Self> {
+    pub(in crate::ssh) fn new(
+        hop: &RouteHop,
+        accept_new: bool,
+        shared: &HostKeyState,
+    ) -> Result<Self> {
         let known = read_known_hosts(hop)?;
-        known.warnings.iter().for_each(|w| warn_once(w));
+        known.warnings.iter().for_each(|w| shared.warn_once(w));
         Ok(Self {
             hop: hop.clone(),
             known,
             accept_new,
+            shared: shared.clone(),
             closed_guard: CancellationToken::new().drop_guard(),
         })
     }
@@ -139,7 +145,8 @@ impl HostKeyVerifier {
                 ))
                 .hint(format!(
                     "if the host was reinstalled, remove the old key with `ssh-keygen -R \
-                     '{known_as}'`. Otherwise, an attacker may be impersonating the host"
+                     '{known_as}' -f FILE` for each listed file. Otherwise, an attacker may be \
+                     impersonating the host"
                 )))
             }
             KeyVerdict::Unknown {
@@ -177,8 +184,11 @@ impl HostKeyVerifier {
     fn accept_new_key(&self, presented: &PresentedKey<'_>) -> Result<()> {
         // Many connections can share a jump host. Locking and rereading `known_hosts` prevents
         // duplicate lines for the same key.
-        static APPEND_LOCK: Mutex<()> = Mutex::new(());
-        let _guard = APPEND_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self
+            .shared
+            .append_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
 
         let RouteHop {
             name,
@@ -349,15 +359,20 @@ fn random_salt() -> Result<[u8; 20]> {
     Ok(salt)
 }
 
-/// Logs each distinct warning only once per process, because many connections read the same files.
-pub(in crate::ssh) fn warn_once(warning: &str) {
-    static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    if LOGGED
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .insert(warning.to_owned())
-    {
-        tracing::warn!("{warning}");
+/// The state that the host key checks of all connections share.
+#[derive(Debug, Clone, Default)]
+pub struct HostKeyState {
+    append_lock: Arc<Mutex<()>>,
+    warnings: Arc<Mutex<BTreeSet<String>>>,
+}
+
+impl HostKeyState {
+    /// Logs each distinct warning only once, because many connections read the same files.
+    pub(in crate::ssh) fn warn_once(&self, warning: &str) {
+        let mut logged = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        if logged.insert(warning.to_owned()) {
+            tracing::warn!("{warning}");
+        }
     }
 }
 

@@ -169,6 +169,20 @@ impl Client {
         })
     }
 
+    /// Clears the NOSPACE alarm of this member, and returns true if another member still has an
+    /// alarm.
+    ///
+    /// # Errors
+    /// Fails if an etcd request fails.
+    async fn clear_own_alarm(&self) -> Result<bool> {
+        let id = self.status().await?.member_id;
+        let clear = json!({"action": "DEACTIVATE", "memberID": id, "alarm": "NOSPACE"});
+        self.call("maintenance/alarm", &clear).await?;
+
+        let remaining = self.call("maintenance/alarm", &json!({})).await?;
+        Ok(remaining["alarms"][0].is_object())
+    }
+
     async fn add_learner(&self, peer_url: &str) -> Result<()> {
         self.call(
             "cluster/member/add",
@@ -429,14 +443,26 @@ impl Etcd {
     }
 
     /// Waits until the local member is a voting member. Polls at the same interval as k3s.
-    pub async fn wait_until_voter(&self) {
+    ///
+    /// # Errors
+    /// Fails if another member has an alarm, which blocks the first write of k3s.
+    pub async fn wait_until_voter(&self) -> Result<()> {
         loop {
-            match self.test().await {
-                Ok(()) => break info!("etcd data store connection OK"),
+            let has_alarm = async {
+                self.test().await?;
+                self.client.clear_own_alarm().await
+            };
+            match has_alarm.await {
+                Ok(false) => break,
+                Ok(true) => bail!(
+                    "failed to save bootstrap data: etcdserver: mvcc: database space exceeded"
+                ),
                 Err(e) => info!("Failed to test data store connection: {e}"),
             }
             tokio::time::sleep(Duration::from_secs(5)).await;
         }
+        info!("etcd data store connection OK");
+        Ok(())
     }
 
     /// Checks that the local member is a voting member of the cluster. Waits up to 10 s for etcd to

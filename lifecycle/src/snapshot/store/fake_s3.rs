@@ -13,6 +13,7 @@ use super::{OpenStore, StoredName};
 struct Bucket {
     objects: BTreeMap<String, Vec<u8>>,
     corrupt_next_upload: bool,
+    fail_next_deletion: bool,
 }
 
 /// A bucket that is served on a loopback port until the process exits.
@@ -48,7 +49,7 @@ impl FakeS3 {
             host_key: None,
             region: None,
         };
-        OpenStore::new(&store, directory.path()).unwrap()
+        OpenStore::new(&engine::Machine::at("/"), &store, directory.path()).unwrap()
     }
 
     pub(crate) fn insert(&self, name: &StoredName, content: &[u8]) {
@@ -59,6 +60,10 @@ impl FakeS3 {
     pub(crate) fn names(&self) -> Vec<String> {
         let bucket = self.bucket.lock().unwrap();
         bucket.objects.keys().cloned().collect()
+    }
+
+    pub(crate) fn fail_next_deletion(&self) {
+        self.bucket.lock().unwrap().fail_next_deletion = true;
     }
 
     /// Flips a bit in the next uploaded object without changing the size.
@@ -86,6 +91,7 @@ fn serve(mut stream: &TcpStream, bucket: &Mutex<Bucket>) {
             bucket.objects.insert(name.to_owned(), body);
             Some(Vec::new())
         }
+        "DELETE" if std::mem::take(&mut bucket.fail_next_deletion) => None,
         "DELETE" => bucket.objects.remove(name).map(|_| Vec::new()),
         _ => bucket.objects.get(name).cloned(),
     };

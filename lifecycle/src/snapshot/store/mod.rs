@@ -9,7 +9,7 @@ mod stored_name;
 use std::path::Path;
 
 use cluster::{BackupTarget, BackupUrl};
-use engine::{Context as _, Error, Result};
+use engine::{Context as _, Error, Machine, Result};
 use sha2::{Digest as _, Sha256};
 use tempfile::NamedTempFile;
 use tokio::io::AsyncWrite;
@@ -45,11 +45,11 @@ impl OpenStore {
     ///
     /// # Errors
     /// Returns `Invalid` if the key file cannot be read or does not contain valid credentials.
-    pub fn new(store: &BackupTarget, directory: &Path) -> Result<Self> {
+    pub fn new(machine: &Machine, store: &BackupTarget, directory: &Path) -> Result<Self> {
         let key_file = directory.join(&store.key_file);
         match &store.url {
             BackupUrl::Ssh { .. } => SshStore::new(store, key_file).map(Self::Ssh),
-            BackupUrl::S3 { .. } => S3Store::new(store, &key_file).map(Self::S3),
+            BackupUrl::S3 { .. } => S3Store::new(machine, store, &key_file).map(Self::S3),
         }
     }
 
@@ -80,12 +80,16 @@ impl OpenStore {
     /// # Errors
     /// Fails if the upload or the verification fails. A corrupt copy is deleted. A copy that cannot
     /// be read back is kept, because the copy is probably intact.
-    pub async fn put(&self, name: &StoredName, file: &Path) -> Result<()> {
-        let expected = engine::hash(file).context(format!("cannot read {}", file.display()))?;
+    pub async fn put(&self, machine: &Machine, name: &StoredName, file: &Path) -> Result<()> {
+        let context = format!("cannot read {}", file.display());
+        let expected = machine.fs.hash(file).context(&context)?;
+        let source = machine.fs.open(file).context(&context)?;
+        let size = source.metadata().context(&context)?.len();
         match self {
-            Self::Ssh(store) => store.put(name, file).await?,
-            Self::S3(store) => store.put(&name.to_string(), file).await?,
+            Self::Ssh(store) => store.put(name, source.into(), size).await?,
+            Self::S3(store) => store.put(&name.to_string(), source.into(), size).await?,
         }
+
         let mut hash = Sha256::new();
         let mut sink = InspectWriter::new(tokio::io::sink(), |bytes: &[u8]| hash.update(bytes));
         let read_back = self.get(name, &mut sink).await;

@@ -1,11 +1,10 @@
 //! The backup target for S3-compatible buckets.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use cluster::{BackupTarget, BackupUrl};
-use engine::{Context as _, Error, Result};
+use engine::{Context as _, Error, Machine, Result};
 use reqwest::{Method, Response, Url};
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
@@ -34,7 +33,7 @@ pub struct S3Store {
 }
 
 impl S3Store {
-    pub(super) fn new(store: &BackupTarget, key_file: &Path) -> Result<Self> {
+    pub(super) fn new(machine: &Machine, store: &BackupTarget, key_file: &Path) -> Result<Self> {
         let BackupUrl::S3 {
             tls,
             endpoint,
@@ -44,7 +43,7 @@ impl S3Store {
         else {
             return Err(Error::invalid(format!("{} is not an S3 URL", store.url)));
         };
-        let key = fs::read_to_string(key_file).map_err(|e| {
+        let key = machine.fs.read_to_string(key_file).map_err(|e| {
             Error::invalid(format!(
                 "cannot read the S3 credentials file {}",
                 key_file.display()
@@ -106,10 +105,7 @@ impl S3Store {
         }
     }
 
-    pub(super) async fn put(&self, name: &str, file: &Path) -> Result<()> {
-        let context = format!("cannot read {}", file.display());
-        let source = File::open(file).await.context(&context)?;
-        let size = source.metadata().await.context(&context)?.len();
+    pub(super) async fn put(&self, name: &str, source: File, size: u64) -> Result<()> {
         if size > MAX_OBJECT_SIZE {
             return Err(Error::refused(format!(
                 "cannot upload to {}: the snapshot ({} MiB) exceeds the S3 upload limit of 5 GiB",

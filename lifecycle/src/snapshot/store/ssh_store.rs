@@ -1,6 +1,6 @@
 //! A backup target that is a directory on an SSH host. The host needs only POSIX tools.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use cluster::{BackupTarget, BackupUrl};
 use engine::{Context as _, Error, Result};
@@ -52,15 +52,12 @@ impl SshStore {
         Ok(listed.lines().filter_map(parse_ls_line).collect())
     }
 
-    pub(super) async fn put(&self, name: &StoredName, file: &Path) -> Result<()> {
-        let read_error = format!("cannot read {}", file.display());
-        let source = File::open(file).await.context(&read_error)?;
-        let size = source.metadata().await.context(&read_error)?.len();
+    pub(super) async fn put(&self, name: &StoredName, source: File, size: u64) -> Result<()> {
         let directory = quote(&self.directory)?;
         // This pattern matches the partial files of earlier uploads from this node only. The names
         // contain no shell metacharacters, so the pattern needs no quotes.
         let leftovers = format!(
-            "{}{}-*-{}.tar.age{PART_SUFFIX}",
+            "{0}{1}-*-{2}.tar.age{PART_SUFFIX} {0}{1}-*-{2}_*.tar.age{PART_SUFFIX}",
             name.cluster, name.lineage, name.node
         );
         let (part, complete) = (

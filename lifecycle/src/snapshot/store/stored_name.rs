@@ -8,6 +8,8 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
 const SUFFIX: &str = ".tar.age";
+/// Follows the node name if the test restore failed. A node name cannot contain an underscore.
+const UNVERIFIED: &str = "_unverified";
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 
 /// The name of a snapshot in a backup location, for example
@@ -24,13 +26,16 @@ pub struct StoredName {
     pub lineage: String,
     /// The name of the node that took the snapshot.
     pub node: String,
+    /// True if the snapshot passed the test restore.
+    pub verified: bool,
 }
 
 impl fmt::Display for StoredName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let taken = self.taken.strftime(TIME_FORMAT);
         let (cluster, lineage, node) = (&self.cluster, &self.lineage, &self.node);
-        write!(f, "{cluster}{lineage}-{taken}-{node}{SUFFIX}")
+        let mark = if self.verified { "" } else { UNVERIFIED };
+        write!(f, "{cluster}{lineage}-{taken}-{node}{mark}{SUFFIX}")
     }
 }
 
@@ -45,7 +50,8 @@ impl FromStr for StoredName {
     /// Parses a snapshot name. The `.tar.age` suffix is optional.
     fn from_str(text: &str) -> Result<Self, InvalidStoredName> {
         let text = text.strip_suffix(SUFFIX).unwrap_or(text);
-        let mut parts = text.splitn(3, '-');
+        let unverified = text.strip_suffix(UNVERIFIED);
+        let mut parts = unverified.unwrap_or(text).splitn(3, '-');
         let mut next = || parts.next().ok_or(InvalidStoredName);
         let (digits, taken, node) = (next()?, next()?, next()?);
         let is_digits = digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_hexdigit());
@@ -64,6 +70,7 @@ impl FromStr for StoredName {
             taken: taken.timestamp(),
             lineage: lineage.to_owned(),
             node: node.to_owned(),
+            verified: unverified.is_none(),
         })
     }
 }
@@ -87,6 +94,12 @@ mod tests {
         assert_eq!(name.node, "node-1.example");
         assert_eq!(name.to_string(), text);
         assert_eq!(text.trim_end_matches(SUFFIX).parse(), Ok(name));
+
+        let text = "3f9a0c1b7d2e4a60-20261222T183342Z-h1_unverified.tar.age";
+        let name: StoredName = text.parse().unwrap();
+        assert!(!name.verified && name.node == "h1");
+        assert_eq!(name.to_string(), text);
+
         for other in [
             "",
             "README",

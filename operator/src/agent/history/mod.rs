@@ -81,8 +81,8 @@ fn requested_k3s(action: &TaskKind) -> Option<PackageName> {
 
 /// Returns the release of this host's k3s binary, or `None` if the release is unknown.
 async fn installed_k3s() -> Option<PackageName> {
-    Box::pin(k3s::Installation::load()).await.ok()?;
-    K3sUpdate::release_package(&k3s::version_of(&k3s::paths::binary()).await?).ok()
+    let k3s = Box::pin(k3s::K3sHost::local()).await.ok()?;
+    K3sUpdate::release_package(&k3s::version_of(&k3s, &k3s::paths::binary(&k3s)).await?).ok()
 }
 
 /// Records the current k3s release of this host if `task` replaces the release.

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use engine::{Context as _, Result, read_optional, remove_file, resolve_in, write_atomically};
+use engine::{Context as _, FileSystem, Result, resolve_in};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::{Deserialize, Serialize};
@@ -47,7 +47,8 @@ impl StoredHistory {
 }
 
 fn read_record(path: &Path) -> Result<Option<UpdateRecord>> {
-    read_optional(path)?
+    FileSystem::local()
+        .read_optional(path)?
         .map(|file| serde_json::from_slice(&file.content))
         .transpose()
         .context(format!("cannot parse {}", path.display()))
@@ -94,14 +95,14 @@ pub(super) fn edit_record(
     line.push(b'\n');
     fs::create_dir_all(&directory)
         .context(format!("cannot create directory {}", directory.display()))?;
-    write_atomically(&path, &line, 0o600)?;
+    FileSystem::local().write_atomically(&path, &line, 0o600)?;
 
     let mut total = 0;
     for (file, size) in list_files(root)? {
         total += size;
         // After the clock was set back, the new record appears to be the oldest.
         if total > MAX_BYTES && file != path {
-            remove_file(&file)?;
+            FileSystem::local().remove_file(&file)?;
         }
     }
     Ok(())

@@ -5,75 +5,94 @@
 
 use std::io;
 use std::mem::{MaybeUninit, offset_of, size_of};
-use std::time::Instant;
+use std::net::IpAddr;
 
 use rustix::net::netdevice::name_to_index;
-use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, SockFilter, Socket, Type};
+use socket2::{
+    Domain, InterfaceIndexOrAddress, Protocol, SockAddr, SockAddrStorage, SockFilter, Socket, Type,
+};
+use tokio::time::Instant;
 
-use super::{BpfInstruction, MacAddress, ReceivedPacket};
+use super::packet::{PacketFilter, PacketSocket, ReceivedPacket};
 
 /// The size of the receive buffer, in bytes. A longer packet is truncated, and then fails to parse.
 const MTU: usize = 2048;
 
-/// A socket that sends and receives packets of one protocol without the link-layer header. The
-/// socket receives packets before any firewall filters the traffic.
-pub(super) struct PacketSocket {
+struct LinuxSocket {
     socket: Socket,
     index: u32,
     protocol: u16,
-    mac: MacAddress,
+    mac: [u8; 6],
+    /// The socket that keeps the interface in the multicast group of the filter.
+    _member: Option<Socket>,
 }
 
-impl PacketSocket {
-    /// Opens a packet socket on `interface` for an Ethernet protocol such as `ETH_P_ARP`. The
-    /// kernel delivers only the packets that pass the classic BPF `filter`. An empty filter accepts
-    /// all packets.
-    pub fn open(interface: &str, protocol: u16, filter: &[BpfInstruction]) -> io::Result<Self> {
-        // Start with protocol 0, so that no packet arrives before the filter is attached.
-        let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(Protocol::from(0)))?;
-        let index = name_to_index(&socket, interface)?;
-        if !filter.is_empty() {
-            let instructions: Vec<SockFilter> = filter
-                .iter()
-                .map(|&(code, if_true, if_false, k)| SockFilter::new(code, if_true, if_false, k))
-                .collect();
-            socket.attach_filter(&instructions)?;
+/// Opens a packet socket on `interface`.
+pub(crate) fn open_packet_socket(
+    interface: &str,
+    filter: &PacketFilter,
+) -> io::Result<Box<dyn PacketSocket>> {
+    let protocol = filter.protocol;
+
+    // Start with protocol 0, so that no packet arrives before the filter is attached.
+    let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(Protocol::from(0)))?;
+    let index = name_to_index(&socket, interface)?;
+    if !filter.instructions.is_empty() {
+        let instructions: Vec<SockFilter> = filter
+            .instructions
+            .iter()
+            .map(|&(code, if_true, if_false, k)| SockFilter::new(code, if_true, if_false, k))
+            .collect();
+        socket.attach_filter(&instructions)?;
+    }
+    socket.bind(&link_layer(index, protocol, None)?)?;
+    let (mac, _) = hardware_address(socket.local_addr()?).ok_or_else(|| {
+        io::Error::new(
+            io::ErrorKind::AddrNotAvailable,
+            format!("interface {interface} has no MAC address"),
+        )
+    })?;
+
+    let member = filter.group.map(|group| join_group(index, group));
+    Ok(Box::new(LinuxSocket {
+        socket,
+        index,
+        protocol,
+        mac,
+        _member: member.transpose()?,
+    }))
+}
+
+/// Joins a multicast group. While the returned socket is open, switches forward the traffic of the
+/// group to this host, and the interface accepts that traffic.
+fn join_group(index: u32, group: IpAddr) -> io::Result<Socket> {
+    let domain = if group.is_ipv6() {
+        Domain::IPV6
+    } else {
+        Domain::IPV4
+    };
+    let socket = Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
+    match group {
+        IpAddr::V4(group) => {
+            socket.join_multicast_v4_n(&group, &InterfaceIndexOrAddress::Index(index))?;
         }
-        socket.bind(&link_layer(index, protocol, None)?)?;
-        let (mac, _) = hardware_address(socket.local_addr()?).ok_or_else(|| {
-            io::Error::new(
-                io::ErrorKind::AddrNotAvailable,
-                format!("interface {interface} has no MAC address"),
-            )
-        })?;
-        Ok(Self {
-            socket,
-            index,
-            protocol,
-            mac,
-        })
+        IpAddr::V6(group) => socket.join_multicast_v6(&group, index)?,
     }
+    Ok(socket)
+}
 
-    /// Returns the index of the network interface to which the packet socket is bound.
-    pub fn index(&self) -> u32 {
-        self.index
-    }
-
-    /// Returns the MAC address of the network interface to which the packet socket is bound.
-    pub fn mac(&self) -> MacAddress {
+impl PacketSocket for LinuxSocket {
+    fn mac(&self) -> [u8; 6] {
         self.mac
     }
 
-    /// Sends a packet to a MAC address.
-    pub fn send(&self, to: MacAddress, packet: &[u8]) -> io::Result<()> {
+    fn send(&self, to: [u8; 6], packet: &[u8]) -> io::Result<()> {
         self.socket
             .send_to(packet, &link_layer(self.index, self.protocol, Some(to))?)
             .map(|_| ())
     }
 
-    /// Returns the next packet from another host, or `None` if no such packet arrives before
-    /// `deadline`.
-    pub fn receive(&self, deadline: Instant) -> io::Result<Option<ReceivedPacket>> {
+    fn receive(&self, deadline: Instant) -> io::Result<Option<ReceivedPacket>> {
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
@@ -112,7 +131,7 @@ impl PacketSocket {
     }
 }
 
-fn link_layer(index: u32, protocol: u16, to: Option<MacAddress>) -> io::Result<SockAddr> {
+fn link_layer(index: u32, protocol: u16, to: Option<[u8; 6]>) -> io::Result<SockAddr> {
     let too_large = |_| io::Error::from(io::ErrorKind::InvalidInput);
     let mut storage = SockAddrStorage::zeroed();
     // SAFETY: sockaddr_ll is a socket address type, so sockaddr_storage has sufficient size and
@@ -121,7 +140,7 @@ fn link_layer(index: u32, protocol: u16, to: Option<MacAddress>) -> io::Result<S
     address.sll_family = libc::AF_PACKET.try_into().map_err(too_large)?;
     address.sll_protocol = protocol.to_be();
     address.sll_ifindex = index.try_into().map_err(too_large)?;
-    if let Some(MacAddress(bytes)) = to {
+    if let Some(bytes) = to {
         address.sll_halen = 6;
         address.sll_addr[..6].copy_from_slice(&bytes);
     }
@@ -135,7 +154,7 @@ fn link_layer(index: u32, protocol: u16, to: Option<MacAddress>) -> io::Result<S
 
 /// Returns the MAC address and the packet type (`sll_pkttype`) from the address of a packet socket.
 /// Returns `None` for another address family, or if there is no 6-byte MAC address.
-fn hardware_address(from: SockAddr) -> Option<(MacAddress, u8)> {
+fn hardware_address(from: SockAddr) -> Option<([u8; 6], u8)> {
     // The kernel omits the unused bytes of `sll_addr` from the length.
     let long_enough =
         usize::try_from(from.len()).is_ok_and(|l| l >= offset_of!(libc::sockaddr_ll, sll_addr) + 6);
@@ -148,7 +167,7 @@ fn hardware_address(from: SockAddr) -> Option<(MacAddress, u8)> {
     // write are zero or stale, but initialized.
     let address = unsafe { storage.view_as::<libc::sockaddr_ll>() };
     let bytes = address.sll_addr.first_chunk::<6>()?;
-    (address.sll_halen == 6).then_some((MacAddress(*bytes), address.sll_pkttype))
+    (address.sll_halen == 6).then_some((*bytes, address.sll_pkttype))
 }
 
 #[cfg(test)]
@@ -157,7 +176,7 @@ mod tests {
 
     #[test]
     fn a_link_layer_address_round_trips() {
-        let mac = MacAddress([2, 0x79, 0, 0, 0, 1]);
+        let mac = [2, 0x79, 0, 0, 0, 1];
         let address = link_layer(7, 0x0806, Some(mac)).unwrap();
         assert_eq!(hardware_address(address).unwrap().0, mac);
     }

@@ -1,0 +1,91 @@
+//! Reverts smartup's changes on this host.
+
+use std::time::Duration;
+
+use cluster::Role;
+use engine::{EventReporter, Host, Result, UndoneChange};
+use lifecycle::Membership;
+use lifecycle::job::removal::{LeaveCluster, ResetHost};
+use lifecycle::removal::node::RemovalOptions;
+use lifecycle::removal::reset::{ResetMode, check_departure, describe_change, has_rejoined};
+
+use crate::hosts::local::LocalHost;
+use crate::hosts::prompt_target;
+use crate::removal::prune::REMOVAL_OPTIONS;
+
+/// Resets this host. Prompts for confirmation unless `agreed` is true. Returns `None` in a dry run.
+///
+/// # Errors
+/// Refuses if etcd could lose quorum. Fails if the user declines, or if a change cannot be reverted.
+pub async fn reset_this_host(
+    local: &LocalHost,
+    job: ResetHost,
+    agreed: bool,
+) -> Result<Option<Vec<UndoneChange>>> {
+    let host = Host::open(
+        &local.k3s,
+        EventReporter::default(),
+        local.stop.clone(),
+        Duration::ZERO,
+    )
+    .await?;
+
+    if host.journal.entries().is_empty() {
+        local
+            .console
+            .warn("smartup has made no changes on this host");
+    } else {
+        if job.mode == ResetMode::KeepQuorum {
+            check_departure(&local.k3s, &host).await?;
+        }
+        if !agreed && !local.is_dry_run() {
+            confirm_reset(local, &host, job.mode == ResetMode::Removed)?;
+        }
+    }
+
+    if job.mode == ResetMode::Removed
+        && Membership::load(&host)?.is_some()
+        && has_rejoined(&local.k3s).await?
+    {
+        local
+            .console
+            .warn("this server is a member of etcd, and leaves the cluster first");
+        let options = RemovalOptions {
+            force: true,
+            packages: job.packages,
+            ..REMOVAL_OPTIONS
+        };
+        let departure = local.change(&local.spec, &LeaveCluster(options)).await?;
+        return Ok(departure.map(|departure| departure.reverted));
+    }
+
+    local.change(&local.spec, &job).await
+}
+
+fn confirm_reset(local: &LocalHost, host: &Host, removed: bool) -> Result<()> {
+    let entries = host.journal.entries();
+    let stays_member = local.k3s.is_adopted() && !removed;
+    let effect = if stays_member {
+        "keeps k3s and its data"
+    } else {
+        "removes this host from the cluster"
+    };
+    let mut text = format!(
+        "This {effect} and reverts {}:\n",
+        cluster::pluralize(entries.len(), "change")
+    );
+    for entry in entries.iter().rev() {
+        text.push_str("  ");
+        text.push_str(&describe_change(&entry.undo));
+        text.push('\n');
+    }
+    if !stays_member && Membership::load(host)?.is_some_and(|m| m.role == Role::Server) {
+        text.push_str(
+            "This host is a server, and a reset does not remove its etcd member.\n\
+             To remove the server from a running cluster, run `smartup leave` instead.\n",
+        );
+    }
+    local
+        .console
+        .require_confirmation(&prompt_target::hosts(local), &text)
+}

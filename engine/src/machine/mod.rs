@@ -1,0 +1,189 @@
+//! All access to a host: files, commands, systemd and the kernel.
+
+pub(crate) mod os;
+
+use std::ffi::OsStr;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+use std::{fmt, io};
+
+use crate::command::LocalCommands;
+use crate::platform::{PacketFilter, PacketSocket};
+use crate::systemd::dbus::SystemBus;
+use crate::{CommandOutput, Commands, FileSystem, OptionSyntax, Result, ServiceManager, Systemd};
+use os::{LocalOs, Os};
+
+/// The access of one smartup run to a host. Clones are cheap, and belong to the same run.
+#[derive(Clone)]
+pub struct Machine {
+    /// The files of the host, including `/proc` and `/sys`.
+    pub fs: FileSystem,
+    /// The service manager of the host.
+    pub systemd: Systemd,
+    /// The syntax in which the hints of this run name host options. The default is flags.
+    pub syntax: OptionSyntax,
+    commands: Arc<dyn Commands>,
+    pub(crate) os: Arc<dyn Os>,
+    /// True from the first change of the run until the run is written to the audit log.
+    pub(crate) has_unlogged_changes: Arc<AtomicBool>,
+}
+
+impl fmt::Debug for Machine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Machine")
+            .field("root", &self.fs.root())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Machine {
+    /// Assembles a machine from its interfaces.
+    pub fn new(
+        fs: FileSystem,
+        services: Arc<dyn ServiceManager>,
+        commands: Arc<dyn Commands>,
+        os: Arc<dyn Os>,
+    ) -> Self {
+        Self {
+            fs,
+            systemd: Systemd::new(services),
+            syntax: OptionSyntax::default(),
+            commands,
+            os,
+            has_unlogged_changes: Arc::default(),
+        }
+    }
+
+    /// Returns the machine on which this process runs. Connects to systemd on first use.
+    pub fn local() -> Self {
+        Self::at("/")
+    }
+
+    /// Returns the local machine with the files and the system bus below `root`, for example
+    /// `/proc/1/root` in a pod. Commands still run in the root directory of this process.
+    pub fn at(root: impl AsRef<Path>) -> Self {
+        let root = root.as_ref();
+
+        Self::new(
+            FileSystem::at(root),
+            Arc::new(SystemBus::at(root)),
+            Arc::new(LocalCommands),
+            Arc::new(LocalOs),
+        )
+    }
+
+    /// Runs a command to completion in the C locale, without standard input. A non-zero exit code
+    /// is not an error.
+    ///
+    /// # Errors
+    /// Fails if the command cannot be started, or writes more than [`crate::MAX_OUTPUT`] bytes to
+    /// one stream. Kills the command and fails if the command exceeds `timeout`.
+    pub async fn run<A: AsRef<OsStr>>(
+        &self,
+        binary: &str,
+        args: &[A],
+        timeout: Duration,
+    ) -> Result<CommandOutput> {
+        let args: Vec<&OsStr> = args.iter().map(AsRef::as_ref).collect();
+        self.commands.run(binary, &args, timeout).await
+    }
+
+    /// Runs a user-provided hook like [`Self::run`], but without an output limit. Keeps the last
+    /// 256 KiB of each output stream.
+    ///
+    /// # Errors
+    /// Fails if the hook cannot be started, or exceeds `timeout`.
+    pub async fn run_hook(&self, binary: &str, timeout: Duration) -> Result<CommandOutput> {
+        self.commands.run_hook(binary, timeout).await
+    }
+
+    /// Returns the path of a binary in `PATH`, or `None` if there is no such binary.
+    pub fn which(&self, name: impl AsRef<OsStr>) -> Option<PathBuf> {
+        self.commands.which(name.as_ref())
+    }
+
+    /// Returns the hostname, which is not necessarily a valid node name.
+    pub fn hostname(&self) -> String {
+        self.os.hostname()
+    }
+
+    /// Returns the release of the running kernel, like `uname -r`.
+    pub fn kernel_release(&self) -> String {
+        self.os.kernel_release()
+    }
+
+    /// Returns true if the effective user of this process is root.
+    pub fn is_root(&self) -> bool {
+        self.os.is_root()
+    }
+
+    /// Returns the time of the host's wall clock.
+    pub fn now(&self) -> jiff::Timestamp {
+        self.os.now()
+    }
+
+    /// Returns the ID of this process.
+    pub fn process_id(&self) -> u32 {
+        self.os.process_id()
+    }
+
+    /// Returns an environment variable, or `None` if the variable is unset, empty or not UTF-8.
+    pub fn env_var(&self, name: &str) -> Option<String> {
+        self.os.env_var(name).filter(|value| !value.is_empty())
+    }
+
+    /// Returns the host path of the running smartup binary.
+    pub fn current_exe(&self) -> io::Result<PathBuf> {
+        self.os.current_exe()
+    }
+
+    /// Returns the bytes that unprivileged users can still write to the file system of `path`.
+    pub fn free_space(&self, path: impl AsRef<Path>) -> io::Result<u64> {
+        self.os.free_space(&self.fs.path_for_read(path)?)
+    }
+
+    /// Opens a TCP connection and closes the connection again.
+    ///
+    /// # Errors
+    /// Fails with [`io::ErrorKind::TimedOut`] after `timeout`, or with the error of connect(2).
+    pub async fn connect_tcp(&self, address: SocketAddr, timeout: Duration) -> io::Result<()> {
+        tokio::time::timeout(timeout, self.os.connect_tcp(address)).await?
+    }
+
+    /// Runs `work` with a packet socket on `interface`. `work` can block.
+    ///
+    /// # Errors
+    /// Fails without root privileges, if the interface has no MAC address, or if `work` fails.
+    pub async fn with_packet_socket<T: Send + 'static>(
+        &self,
+        interface: &cluster::InterfaceName,
+        filter: PacketFilter,
+        work: impl FnOnce(&dyn PacketSocket) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let (sender, result) = tokio::sync::oneshot::channel();
+        let work = Box::new(move |socket: &dyn PacketSocket| drop(sender.send(work(socket))));
+
+        self.os
+            .with_packet_socket(interface.to_string(), filter, work)
+            .await?;
+        result.await.map_err(io::Error::other)?
+    }
+
+    /// Returns the source address that the kernel selects for `destination`. Sends no packet.
+    pub fn source_address(&self, destination: IpAddr) -> io::Result<IpAddr> {
+        self.os.source_address(destination)
+    }
+
+    /// Sends `SIGKILL` to a process. Also succeeds if the process has already exited.
+    pub fn kill_process(&self, pid: u32) -> io::Result<()> {
+        self.os.kill_process(pid)
+    }
+
+    /// Lazily unmounts the file system at `path`. Also succeeds if `path` is not a mount point.
+    pub fn detach_mount(&self, path: &str) -> io::Result<()> {
+        self.os.detach_mount(path)
+    }
+}

@@ -1,0 +1,145 @@
+//! The system calls that concern neither files nor commands.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+
+use async_trait::async_trait;
+use rustix::process::{Pid, Signal};
+use rustix::system::uname;
+
+use crate::platform::{self, PacketFilter, PacketWork};
+
+/// The socket for the native protocol of the systemd journal (systemd.journal-fields(7)).
+const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
+/// The port of the discard service (RFC 863). A route lookup requires some port.
+const DISCARD_PORT: u16 = 9;
+
+/// The kernel of a host. The methods of [`crate::Machine`] with the same names give the details.
+#[async_trait]
+pub trait Os: Send + Sync {
+    /// Returns the hostname.
+    fn hostname(&self) -> String;
+    /// Returns the release of the running kernel.
+    fn kernel_release(&self) -> String;
+    /// Returns true if this process runs as root.
+    fn is_root(&self) -> bool;
+    /// Returns the time of the wall clock.
+    fn now(&self) -> jiff::Timestamp;
+    /// Returns the ID of this process.
+    fn process_id(&self) -> u32;
+    /// Returns an environment variable of this process.
+    fn env_var(&self, name: &str) -> Option<String>;
+    /// Returns the host path of the running binary.
+    fn current_exe(&self) -> io::Result<PathBuf>;
+    /// Returns the size of the main memory in bytes.
+    fn total_memory(&self) -> io::Result<u64>;
+    /// Returns the available bytes at `real_path`, which includes the host's root directory.
+    fn free_space(&self, real_path: &Path) -> io::Result<u64>;
+    /// Opens and closes a TCP connection, without a timeout.
+    async fn connect_tcp(&self, address: SocketAddr) -> io::Result<()>;
+    /// Opens a packet socket, and returns when `work` has finished.
+    async fn with_packet_socket(
+        &self,
+        interface: String,
+        filter: PacketFilter,
+        work: PacketWork,
+    ) -> io::Result<()>;
+    /// Returns the source address of the route to `destination`.
+    fn source_address(&self, destination: IpAddr) -> io::Result<IpAddr>;
+    /// Kills a process if the process exists.
+    fn kill_process(&self, pid: u32) -> io::Result<()>;
+    /// Lazily unmounts `path` if the path is a mount point.
+    fn detach_mount(&self, path: &str) -> io::Result<()>;
+    /// Sends an entry in the native protocol to the systemd journal.
+    fn log(&self, entry: &str) -> io::Result<()>;
+}
+
+/// The kernel on which this process runs.
+pub(super) struct LocalOs;
+
+#[async_trait]
+impl Os for LocalOs {
+    fn hostname(&self) -> String {
+        uname().nodename().to_string_lossy().into_owned()
+    }
+
+    fn kernel_release(&self) -> String {
+        uname().release().to_string_lossy().into_owned()
+    }
+
+    fn is_root(&self) -> bool {
+        rustix::process::geteuid().is_root()
+    }
+
+    fn now(&self) -> jiff::Timestamp {
+        jiff::Timestamp::now()
+    }
+
+    fn process_id(&self) -> u32 {
+        std::process::id()
+    }
+
+    fn env_var(&self, name: &str) -> Option<String> {
+        std::env::var(name).ok()
+    }
+
+    fn current_exe(&self) -> io::Result<PathBuf> {
+        std::env::current_exe()
+    }
+
+    fn total_memory(&self) -> io::Result<u64> {
+        platform::total_memory()
+    }
+
+    fn free_space(&self, real_path: &Path) -> io::Result<u64> {
+        let disk = rustix::fs::statvfs(real_path)?;
+        Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
+    async fn connect_tcp(&self, address: SocketAddr) -> io::Result<()> {
+        tokio::net::TcpStream::connect(address).await.map(drop)
+    }
+
+    async fn with_packet_socket(
+        &self,
+        interface: String,
+        filter: PacketFilter,
+        work: PacketWork,
+    ) -> io::Result<()> {
+        let run =
+            move || platform::open_packet_socket(&interface, &filter).map(|socket| work(&*socket));
+        tokio::task::spawn_blocking(run).await?
+    }
+
+    fn source_address(&self, destination: IpAddr) -> io::Result<IpAddr> {
+        let any: IpAddr = match destination {
+            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+
+        let socket = UdpSocket::bind((any, 0))?;
+        socket.connect((destination, DISCARD_PORT))?;
+        Ok(socket.local_addr()?.ip())
+    }
+
+    fn kill_process(&self, pid: u32) -> io::Result<()> {
+        let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
+        let pid = pid.ok_or(io::ErrorKind::InvalidInput)?;
+
+        match rustix::process::kill_process(pid, Signal::KILL) {
+            Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
+            Err(e) => Err(e.into()),
+        }
+    }
+
+    fn detach_mount(&self, path: &str) -> io::Result<()> {
+        platform::detach_mount(path)
+    }
+
+    fn log(&self, entry: &str) -> io::Result<()> {
+        let socket = UnixDatagram::unbound()?;
+        socket.send_to(entry.as_bytes(), JOURNAL_SOCKET).map(drop)
+    }
+}

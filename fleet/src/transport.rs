@@ -1,0 +1,71 @@
+//! The interface through which jobs and files reach a host.
+
+use std::collections::BTreeMap;
+
+use engine::{Error, Result, RunMode};
+use futures::future::BoxFuture;
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use crate::job::JobRequest;
+use crate::protocol::{FromNode, ToNode};
+use crate::ssh::{SshOptions, SshTarget};
+use crate::upload::LocalFile;
+
+/// A way to run jobs on hosts: over SSH, or in this process.
+pub trait JobTransport: Send + Sync {
+    /// Runs a session with a host until the job ends. The session passes either the result of the
+    /// job or [`SessionInput::Lost`] to its `on_input`. If the future is dropped, the job stops after
+    /// its current step.
+    fn run(&self, target: SshTarget, session: Session) -> BoxFuture<'static, ()>;
+
+    /// Checks that the host accepts a connection.
+    fn check_reachable<'a>(&'a self, target: &'a SshTarget) -> BoxFuture<'a, Result<()>>;
+
+    /// Copies `file` to [`LocalFile::remote_path`] on the host.
+    fn upload<'a>(
+        &'a self,
+        target: &'a SshTarget,
+        file: &'a LocalFile,
+    ) -> BoxFuture<'a, Result<()>>;
+
+    /// Removes an uploaded file from the host.
+    fn remove_upload<'a>(
+        &'a self,
+        target: &'a SshTarget,
+        file: &'a LocalFile,
+    ) -> BoxFuture<'a, Result<()>>;
+
+    /// Returns the options for tunnels and shell commands, or `None` if the transport has no SSH.
+    fn ssh_options(&self) -> Option<&SshOptions>;
+}
+
+/// A job, with the channels for the messages to and from its host.
+pub struct Session {
+    /// The job that the host runs.
+    pub request: JobRequest,
+    /// The files that the host can request, keyed by SHA-256 checksum.
+    pub files: BTreeMap<String, LocalFile>,
+    /// The mode of the command. A dry run leaves no uploaded binary on the host.
+    pub mode: RunMode,
+    /// The messages for the host. Closing the channel stops the job after its current step.
+    pub orders: UnboundedReceiver<ToNode>,
+    /// The function that receives the events of the session.
+    pub on_input: Box<dyn Fn(SessionInput) + Send + Sync>,
+}
+
+/// An event that a session with a host passes to the caller: upload progress, a message from
+/// the node, or the loss of the session.
+#[derive(Debug)]
+pub enum SessionInput {
+    /// The progress of a file upload, reported each time the percentage increases.
+    Sending {
+        /// The kind of the uploaded file, for example `k3s`.
+        file_kind: &'static str,
+        /// The upload progress, in percent.
+        percent: u64,
+    },
+    /// The node sent a message.
+    Message(FromNode),
+    /// The session failed to start, or was interrupted before the node reported a result.
+    Lost(Error),
+}

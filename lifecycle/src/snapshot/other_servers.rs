@@ -1,0 +1,122 @@
+//! Verifies before a restore that no other server still runs the old cluster. Both clusters would
+//! use one API address and the same agent nodes.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::time::Duration;
+
+use cluster::{ApiHost, Role};
+use engine::{Error, Host, HostFacts, Result, RetryPolicy};
+use k3s::{K3sHost, Quorum};
+use safety::restore::{OtherMembers, Peer, running_servers_error};
+
+use crate::membership::Membership;
+
+/// The time for which an unknown state is queried again. After the loss of quorum, an etcd member
+/// reports a leader for up to two election timeouts, which is 10 s with the defaults of k3s.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of requests to the API address if etcd provides no evidence. The requests span a
+/// failover of the VIP.
+const API_PROBES: u32 = 4;
+
+/// Returns the etcd quorum, if known, and the state of the other members. `stopped` contains the
+/// addresses of the servers that this restore has stopped.
+pub(super) async fn observe(
+    k3s: &K3sHost,
+    host: &Host,
+    membership: &Membership,
+    stopped: &[IpAddr],
+) -> Result<(Option<Quorum>, OtherMembers)> {
+    let members = match k3s::etcd_members(k3s).await {
+        Ok(members) => members,
+        Err(error) => {
+            // Without quorum, k3s exits and then remains in the state `activating`.
+            let unit = k3s::paths::unit(k3s, Role::Server);
+            let is_started = host.systemd.active_state(&unit).await? == "active";
+            return Ok((None, OtherMembers::without_list(is_started, error.chain())));
+        }
+    };
+
+    let mut has_leader = false;
+    let mut peers = Vec::new();
+    for member in &members {
+        let address = member.ip();
+        if address.is_some_and(|ip| ip == membership.node_ip || host.facts.has_address(ip)) {
+            has_leader = member.status.as_ref().is_none_or(|s| s.leader.is_some());
+        } else if !member.learner {
+            peers.push(Peer {
+                name: member.name.clone(),
+                responds: member.status.is_some(),
+                stopped: address.is_some_and(|ip| stopped.contains(&ip)),
+            });
+        }
+    }
+
+    Ok((
+        Some(Quorum::of(&members)),
+        OtherMembers::of(&peers, has_leader),
+    ))
+}
+
+/// Refuses if another server runs the old cluster, or if the state of the other servers is unknown
+/// although k3s runs on this server.
+pub(super) async fn require_stopped(
+    k3s: &K3sHost,
+    host: &Host,
+    membership: &Membership,
+    stopped: &[IpAddr],
+) -> Result<()> {
+    let settled = || async {
+        let (_, others) = observe(k3s, host, membership, stopped).await?;
+        if matches!(others, OtherMembers::Unknown(_)) {
+            others.may_restore()?;
+        }
+        Ok(others)
+    };
+    let others = RetryPolicy::every(RETRY_DELAY)
+        .with_timeout(SETTLE_TIMEOUT)
+        .run(settled, |_: &Error| true)
+        .await?;
+    others.may_restore()?;
+
+    check_api_address(k3s, membership).await?;
+    if others == OtherMembers::LocalDown {
+        for _ in 1..API_PROBES {
+            tokio::time::sleep(RETRY_DELAY).await;
+            check_api_address(k3s, membership).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Refuses if another server responds at the API address.
+async fn check_api_address(k3s: &K3sHost, membership: &Membership) -> Result<()> {
+    let is_served_elsewhere = match membership.vip() {
+        Some(_) if membership.holds_vip(&HostFacts::gather(k3s).await?) => false,
+        Some(vip) => {
+            let address = SocketAddr::from((vip.addr(), membership.port.get()));
+            k3s.connect_tcp(address, CONNECT_TIMEOUT).await.is_ok()
+        }
+        // A load balancer accepts connections even if no server is running. If the local API is
+        // ready, the response through the endpoint could come from this server.
+        None => {
+            let kubeconfig = Path::new(k3s::paths::KUBECONFIG);
+            let own = ApiHost::Ip(membership.node_ip).url(membership.port);
+            k3s::check_api(k3s, kubeconfig, &own).await.is_err()
+                && k3s::check_api(k3s, kubeconfig, &membership.api_url())
+                    .await
+                    .is_ok()
+        }
+    };
+
+    if is_served_elsewhere {
+        return Err(running_servers_error(format!(
+            "cannot restore on {} while another server is serving the API at {}",
+            k3s.node_name()?,
+            membership.api.host()
+        )));
+    }
+    Ok(())
+}
