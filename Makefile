@@ -8,7 +8,7 @@ export PATH := $(CURDIR)/$(TOOLS):$(PATH)
 # The tests poll with fallible probes, and a backtrace for each error would be slow and long.
 export RUST_LIB_BACKTRACE = 0
 
-.PHONY: all test lint unit core e2e e2e-list e2e-setup e2e-durations arm64 macos demo verify lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+.PHONY: all test lint lint-fuzz unit faults core e2e e2e-list e2e-setup e2e-durations arm64 macos demo verify lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
@@ -29,8 +29,18 @@ lint:
 	cargo clippy --workspace --all-targets -- -D warnings
 	cargo clippy --workspace --test '*' -- -D warnings
 
+# fuzz/ is a separate workspace, so this target checks all dependencies again.
+lint-fuzz:
+	cp Cargo.lock fuzz/
+	cargo fmt --manifest-path fuzz/Cargo.toml --check
+	RUSTFLAGS='--cfg fuzzing' cargo clippy --manifest-path fuzz/Cargo.toml -- -D warnings
+
 unit:
 	cargo test
+
+# Injects every fault at every position of the simulated operations. FILTER=WORD selects the tests whose names contain WORD.
+faults:
+	SIM_ALL=1 cargo test --test scenarios -- --nocapture $(FILTER)
 
 core: lab
 	integration/prepare-lab debian13 images coredns $(if $(SMARTUP_LAB_K3S),,fastest)

@@ -15,6 +15,9 @@ jobs:
       fail-fast: false
       matrix:
         arguments:
+          - lint-fuzz
+          - faults FILTER=apply
+          - faults FILTER=--skip=apply
           - e2e SHARD=1/4
           - e2e SHARD=2/4
           - e2e SHARD=3/4

@@ -1,0 +1,169 @@
+//! Simulated hosts and fault injection for the tests of cluster operations.
+//!
+//! A [`World`] runs the real orchestration against models of systemd, k3s, etcd and the Kubernetes
+//! API. A [`Sweep`] repeats an operation with one fault at a time. See
+//! docs/development/simulation.md.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::missing_panics_doc,
+    reason = "only tests run this crate, and a panic is how they fail"
+)]
+
+mod binaries;
+mod connector;
+mod console;
+mod disk;
+mod etcd;
+mod faults;
+mod hints;
+mod invariants;
+mod k3s_model;
+mod kubernetes;
+mod machine;
+mod members;
+mod network;
+mod removal;
+mod sweep;
+mod transport;
+mod world;
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Arc, Mutex};
+
+pub use disk::Disk;
+pub use faults::Layer;
+pub use k3s_model::{DATA, K3sProcess, k3s_binary};
+pub use removal::remove;
+pub use sweep::Sweep;
+pub use transport::PROGRESS;
+
+/// The index of a host in [`State::hosts`].
+pub type HostId = usize;
+
+/// The server that creates the cluster.
+pub const S1: HostId = 0;
+/// The second server.
+pub const S2: HostId = 1;
+/// The third server.
+pub const S3: HostId = 2;
+/// The first agent node.
+pub const A1: HostId = 3;
+/// The second agent node.
+pub const A2: HostId = 4;
+/// A host that cluster.yaml does not list.
+pub const SPARE: HostId = 5;
+/// The sender of the requests from the workstation. [`State::hosts`] has no such entry.
+pub const WORKSTATION: HostId = 6;
+/// The servers in cluster.yaml.
+pub const SERVERS: [HostId; 3] = [S1, S2, S3];
+/// All hosts in cluster.yaml.
+pub const NODES: [HostId; 5] = [S1, S2, S3, A1, A2];
+/// The initial hostnames, by [`HostId`].
+pub const NAMES: [&str; 6] = ["s1", "s2", "s3", "a1", "a2", "s4"];
+
+/// The virtual IP of the cluster.
+pub const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 79, 0, 100));
+/// The address of a load balancer that forwards to the first server whose health endpoint passes.
+pub const LOAD_BALANCER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 79, 0, 101));
+/// The port of the Kubernetes API.
+pub const API_PORT: u16 = 9443;
+/// The k3s version that cluster.yaml installs.
+pub const K3S_VERSION: &str = "v1.36.3+k3s1";
+
+/// A workstation and six simulated hosts. Clones share their state, and forks do not.
+#[derive(Clone)]
+pub struct World {
+    state: Arc<Mutex<State>>,
+    faults: Arc<Mutex<faults::Injector>>,
+    console: console::RecordingConsole,
+    directory: Arc<tempfile::TempDir>,
+}
+
+/// The state of all models, apart from the files of the hosts.
+#[derive(Clone, Default)]
+pub struct State {
+    /// The simulated time, which advances in whole seconds.
+    pub now: jiff::Timestamp,
+    /// The hosts, by [`HostId`].
+    pub hosts: Vec<SimHost>,
+    /// Every cluster that was created or restored, oldest first.
+    pub clusters: Vec<Cluster>,
+    /// The error with which the next new cluster exits before k3s has stored its bootstrap data.
+    pub bootstrap_failure: Option<String>,
+    /// The k3s version that exits at every start.
+    pub crashing_version: Option<String>,
+    /// The k3s version that reports readiness to systemd, but starts nothing.
+    pub hanging_version: Option<String>,
+    /// A setting with which k3s reports readiness to systemd, and then does nothing.
+    pub hanging_setting: Option<&'static str>,
+    /// The data of all saved snapshots.
+    snapshots: Vec<Arc<Cluster>>,
+    network: network::NetworkState,
+    /// The servers that the current run has found healthy, and has not stopped since.
+    observed: BTreeSet<HostId>,
+    /// Whether smartup is running. The changes that a test makes between runs are not judged.
+    in_run: bool,
+    /// The stops and removals that lost quorum or lacked evidence.
+    quorum_violations: Vec<String>,
+    /// The commands and requests that no model handles.
+    unmodeled: Vec<String>,
+    /// The most recent ID of an etcd member, a token or a pod.
+    last_id: u64,
+}
+
+/// A simulated host.
+#[derive(Clone)]
+pub struct SimHost {
+    /// The hostname.
+    pub name: String,
+    /// The address of eth0.
+    pub address: IpAddr,
+    /// Whether the host is running.
+    pub powered: bool,
+    /// The files of the host.
+    pub disk: Disk,
+    /// The state of systemd and of the operating system.
+    pub machine: machine::MachineState,
+    /// The running k3s process.
+    pub k3s: Option<K3sProcess>,
+}
+
+/// An etcd cluster and its data.
+#[derive(Clone, Default)]
+pub struct Cluster {
+    /// The etcd members, including members that are down.
+    pub members: Vec<Member>,
+    /// The state of etcd apart from its members.
+    pub etcd: etcd::EtcdState,
+    /// The Kubernetes objects.
+    pub objects: fake_api::Objects,
+    /// The certificate of the server CA, in PEM format.
+    pub ca: String,
+    /// The private key of the server CA, in PEM format.
+    pub ca_key: String,
+    /// The password of the server token.
+    pub server_token: String,
+    /// The password of the agent token.
+    pub agent_token: String,
+    /// Whether the datastore fails the write of a token rotation.
+    pub fails_token_update: bool,
+    /// If true, k3s responds to `/db/info` with an error.
+    pub fails_member_list: bool,
+}
+
+/// A member of an etcd cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    /// The member ID, which is unique in the world.
+    pub id: u64,
+    /// The node name, a hyphen and eight hexadecimal digits.
+    pub name: String,
+    /// The host that has the address of the member.
+    pub host: HostId,
+    /// Whether the member still awaits its promotion to a voting member.
+    pub learner: bool,
+}

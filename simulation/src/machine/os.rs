@@ -1,0 +1,108 @@
+//! The system calls of a simulated host.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use async_trait::async_trait;
+use engine::Os;
+use engine::platform::{PacketFilter, PacketWork};
+
+use super::{Process, SMARTUP};
+use crate::{API_PORT, Layer};
+
+const GIB: u64 = 1 << 30;
+const SSH_PORT: u16 = 22;
+const ETCD_CLIENT_PORT: u16 = 2379;
+const ETCD_PEER_PORT: u16 = 2380;
+const KUBELET_PORT: u16 = 10250;
+
+#[async_trait]
+impl Os for Process {
+    fn hostname(&self) -> String {
+        self.world.state().hosts[self.host].name.clone()
+    }
+
+    fn kernel_release(&self) -> String {
+        "6.12.0".into()
+    }
+
+    fn is_root(&self) -> bool {
+        true
+    }
+
+    fn now(&self) -> jiff::Timestamp {
+        self.world.state().now
+    }
+
+    fn process_id(&self) -> u32 {
+        self.pid
+    }
+
+    fn env_var(&self, _name: &str) -> Option<String> {
+        None
+    }
+
+    fn current_exe(&self) -> io::Result<PathBuf> {
+        Ok(SMARTUP.into())
+    }
+
+    fn total_memory(&self) -> io::Result<u64> {
+        Ok(8 * GIB)
+    }
+
+    fn free_space(&self, real_path: &Path) -> io::Result<u64> {
+        real_path.metadata().map(|_| 100 * GIB)
+    }
+
+    async fn connect_tcp(&self, address: SocketAddr) -> io::Result<()> {
+        self.world
+            .query(self.host, Layer::Os, format!("connect {address}"))?;
+
+        let state = self.world.state();
+        let peer = state
+            .host_at(self.host, address.ip())
+            .ok_or(io::ErrorKind::HostUnreachable)?;
+        let is_listening = match address.port() {
+            SSH_PORT => true,
+            API_PORT | ETCD_CLIENT_PORT | ETCD_PEER_PORT => state.running_member(peer).is_some(),
+            KUBELET_PORT => state.hosts[peer].k3s.as_ref().is_some_and(|k3s| k3s.ready),
+            _ => false,
+        };
+        is_listening
+            .then_some(())
+            .ok_or(io::ErrorKind::ConnectionRefused.into())
+    }
+
+    async fn with_packet_socket(
+        &self,
+        _interface: String,
+        filter: PacketFilter,
+        work: PacketWork,
+    ) -> io::Result<()> {
+        self.world.with_packet_socket(self.host, &filter, work)
+    }
+
+    fn source_address(&self, destination: IpAddr) -> io::Result<IpAddr> {
+        self.world
+            .query(self.host, Layer::Os, format!("route to {destination}"))?;
+        Ok(self.world.state().hosts[self.host].address)
+    }
+
+    fn kill_process(&self, _pid: u32) -> io::Result<()> {
+        self.world.change(self.host, Layer::Os, "kill")
+    }
+
+    fn detach_mount(&self, path: &str) -> io::Result<()> {
+        self.world
+            .change(self.host, Layer::Os, format!("unmount {path}"))
+    }
+
+    fn log(&self, entry: &str) -> io::Result<()> {
+        self.world.state().hosts[self.host]
+            .machine
+            .audit_log
+            .push(entry.into());
+        Ok(())
+    }
+}

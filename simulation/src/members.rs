@@ -1,0 +1,139 @@
+//! The membership of etcd, and the check of each stop and each removal of a member.
+
+use crate::k3s_model::DATA;
+use crate::{HostId, Member, NAMES, State};
+
+/// The file in the data directory that names the cluster and the member. k3s considers etcd to be
+/// initialized if the parent directory exists.
+const MEMBER_FILE: &str = "server/db/etcd/member/wal/0.wal";
+
+impl State {
+    /// Returns the cluster and the etcd member that run on a host.
+    pub fn running_member(&self, host: HostId) -> Option<(usize, &Member)> {
+        let process = self.hosts[host].k3s.as_ref()?;
+        let (cluster, id) = process.cluster.zip(process.member)?;
+        let member = self.clusters[cluster]
+            .members
+            .iter()
+            .find(|member| member.id == id)?;
+        Some((cluster, member))
+    }
+
+    /// Returns true if a member of `cluster` is running.
+    pub fn is_up(&self, cluster: usize, member: &Member) -> bool {
+        let process = self.hosts[member.host].k3s.as_ref();
+        process.is_some_and(|k3s| k3s.cluster == Some(cluster) && k3s.member == Some(member.id))
+    }
+
+    /// Returns true if a majority of the voting members of `cluster` is running.
+    pub fn has_quorum(&self, cluster: usize) -> bool {
+        self.is_majority(cluster, |member| self.is_up(cluster, member))
+    }
+
+    fn is_majority(&self, cluster: usize, counts: impl Fn(&Member) -> bool) -> bool {
+        let voters = self.clusters[cluster]
+            .members
+            .iter()
+            .filter(|member| !member.learner);
+        voters.clone().filter(|member| counts(member)).count() * 2 > voters.count()
+    }
+
+    /// Records that the current run has evidence that the member on `host` is healthy.
+    pub fn observe(&mut self, host: HostId) {
+        self.observed.insert(host);
+    }
+
+    /// Adds a member for the node `node_name` on `host`, and writes its data. Returns the member ID.
+    pub fn add_member(
+        &mut self,
+        cluster: usize,
+        host: HostId,
+        node_name: &str,
+        learner: bool,
+    ) -> u64 {
+        let id = self.next_id();
+        let name = format!("{node_name}-{id:08x}");
+        self.clusters[cluster].members.push(Member {
+            id,
+            name,
+            host,
+            learner,
+        });
+        self.write_member(host, cluster, id);
+        id
+    }
+
+    /// Writes the data with which k3s on `host` starts as the member `id` of `cluster`.
+    pub fn write_member(&self, host: HostId, cluster: usize, id: u64) {
+        let member = self.clusters[cluster]
+            .members
+            .iter()
+            .find(|member| member.id == id);
+        let disk = &self.hosts[host].disk;
+        disk.write(format!("{DATA}/{MEMBER_FILE}"), format!("{cluster} {id}"));
+        disk.write(format!("{DATA}/server/db/etcd/name"), &member.unwrap().name);
+
+        let peers = self.clusters[cluster].members.iter().map(|peer| {
+            format!(
+                "{}=https://{}:2380",
+                peer.name, self.hosts[peer.host].address
+            )
+        });
+        let config = format!(
+            "name: {}\ninitial-cluster: {}\n",
+            member.unwrap().name,
+            peers.collect::<Vec<_>>().join(",")
+        );
+        disk.write(format!("{DATA}/server/db/etcd/config"), config);
+    }
+
+    /// Returns the cluster and the member ID of the etcd data on `host`.
+    pub fn stored_member(&self, host: HostId) -> Option<(usize, u64)> {
+        let text = self.hosts[host]
+            .disk
+            .read(format!("{DATA}/{MEMBER_FILE}"))?;
+        let (cluster, id) = text.split_once(' ')?;
+        cluster.parse().ok().zip(id.parse().ok())
+    }
+
+    /// Removes a member from `cluster`, and records a violation if the removal is unsafe.
+    pub fn remove_member(&mut self, cluster: usize, id: u64) {
+        let members = &mut self.clusters[cluster].members;
+        if let Some(index) = members.iter().position(|member| member.id == id) {
+            let member = members.remove(index);
+            self.judge_loss(cluster, &member, "left etcd");
+        }
+    }
+
+    /// Records a violation if stopping k3s on `host` is unsafe.
+    pub(crate) fn judge_stop(&mut self, host: HostId) {
+        // A single server cannot restart without an outage. A server that is not ready may need
+        // the stop as its repair.
+        if let Some((cluster, member)) = self.running_member(host)
+            && self.clusters[cluster].members.len() > 1
+            && self.serves_api(host)
+        {
+            self.judge_loss(cluster, &member.clone(), "stopped");
+        }
+        self.observed.remove(&host);
+    }
+
+    fn judge_loss(&mut self, cluster: usize, lost: &Member, action: &str) {
+        if !self.in_run || lost.learner {
+            return;
+        }
+
+        let remains = |member: &Member| member.id != lost.id && self.is_up(cluster, member);
+        let problem = if !self.is_majority(cluster, remains) {
+            "and etcd lost quorum"
+        } else if !self.is_majority(cluster, |member| {
+            remains(member) && self.observed.contains(&member.host)
+        }) {
+            "on unknown evidence"
+        } else {
+            return;
+        };
+        self.quorum_violations
+            .push(format!("{} {action} {problem}", NAMES[lost.host]));
+    }
+}

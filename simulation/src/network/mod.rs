@@ -1,0 +1,146 @@
+//! Models of keepalived, the health endpoint and the node filter.
+
+mod packets;
+
+use std::collections::BTreeSet;
+
+use crate::{Disk, HostId, State};
+
+const KEEPALIVED: &str = "keepalived.service";
+const HEALTH: &str = "smartup-health.service";
+const NODE_FILTER: &str = "smartup-node-filter.service";
+const CLUSTER_CA: &str = "/var/lib/smartup/server-ca.crt";
+/// The time for which a server without quorum keeps the VIP, in seconds.
+const UNREADY_TIMEOUT: u32 = 14;
+
+/// The state of the VIP and of the kernels' nftables rulesets.
+#[derive(Clone, Default)]
+pub(crate) struct NetworkState {
+    /// The server that held the VIP at the last tick.
+    holder: Option<HostId>,
+    /// The time for which the API of that server has not been ready, in seconds.
+    unready_seconds: u32,
+    /// The hosts that have loaded the table of the node filter.
+    filtered: BTreeSet<HostId>,
+    /// The hosts that run a faulty health daemon. `None` while new daemons work.
+    faulty: Option<BTreeSet<HostId>>,
+}
+
+/// Installs the packages keepalived, curl and nftables.
+pub(crate) fn install(disk: &Disk) {
+    for binary in ["/usr/sbin/keepalived", "/usr/bin/curl", "/usr/sbin/nft"] {
+        disk.write(binary, "");
+    }
+    disk.write(
+        format!("/usr/lib/systemd/system/{KEEPALIVED}"),
+        "[Service]\nExecStart=/usr/sbin/keepalived\n[Install]\nWantedBy=multi-user.target\n",
+    );
+}
+
+impl State {
+    /// Returns the server that holds the VIP. A recovered server does not preempt that server.
+    pub fn vip_holder(&self) -> Option<HostId> {
+        let is_candidate =
+            |host: &HostId| self.is_unit_active(*host, KEEPALIVED) && self.is_live(*host);
+        let current = self
+            .network
+            .holder
+            .filter(|_| self.network.unready_seconds < UNREADY_TIMEOUT);
+
+        current.filter(is_candidate).or_else(|| {
+            (0..self.hosts.len())
+                .filter(is_candidate)
+                .find(|host| self.serves_api(*host))
+        })
+    }
+
+    /// Returns the HTTP status of the health endpoint, or `None` if no daemon listens.
+    pub fn health_status(&self, host: HostId) -> Option<u16> {
+        let is_faulty = self
+            .network
+            .faulty
+            .as_ref()
+            .is_some_and(|all| all.contains(&host));
+        let is_healthy = !is_faulty && self.is_live(host) && self.serves_api(host);
+        self.is_unit_active(host, HEALTH)
+            .then_some(if is_healthy { 200 } else { 503 })
+    }
+
+    /// Makes every health daemon that starts from now on report an unhealthy server.
+    pub fn break_health_daemon(&mut self) {
+        self.network.faulty = Some(BTreeSet::new());
+    }
+
+    pub(crate) fn network_unit_started(&mut self, host: HostId, unit: &str) {
+        if let (HEALTH, Some(faulty)) = (unit, &mut self.network.faulty) {
+            faulty.insert(host);
+        }
+    }
+
+    /// Returns true if k3s has started, and has a certificate that the health checks trust.
+    fn is_live(&self, host: HostId) -> bool {
+        let host = &self.hosts[host];
+        let Some(cluster) = host
+            .k3s
+            .as_ref()
+            .filter(|k3s| k3s.ready)
+            .and_then(|k3s| k3s.cluster)
+        else {
+            return false;
+        };
+
+        // The usual case needs no file access.
+        let ca = &self.clusters[cluster].ca;
+        self.clusters.iter().all(|other| other.ca == *ca)
+            || host
+                .disk
+                .read(CLUSTER_CA)
+                .is_none_or(|recorded| ca.contains(&recorded))
+    }
+
+    pub(crate) fn tick_network(&mut self) {
+        let holder = self.vip_holder();
+        let is_unready = holder.is_some_and(|host| !self.serves_api(host));
+        self.network.holder = holder;
+        self.network.unready_seconds = if is_unready {
+            self.network.unready_seconds + 1
+        } else {
+            0
+        };
+
+        for host in 0..self.hosts.len() {
+            if !self.hosts[host].powered {
+                self.network.filtered.remove(&host);
+            } else if self.is_unit_active(host, NODE_FILTER) {
+                self.network.filtered.insert(host);
+            }
+        }
+    }
+
+    /// Runs `keepalived` or `nft`. Returns `None` for any other command.
+    pub fn run_network_tool(
+        &mut self,
+        host: HostId,
+        binary: &str,
+        args: &[&str],
+    ) -> Option<Result<String, String>> {
+        let has_table = self.network.filtered.contains(&host);
+        let output = match (binary.trim_start_matches("/usr/sbin/"), args) {
+            ("keepalived", ["--version"]) => "Keepalived v2.3.3",
+            ("keepalived", ["--config-test", ..]) => "",
+            ("nft", ["-j", "list", "ruleset" | "tables"]) => r#"{"nftables":[]}"#,
+            ("nft", ["list", "table", "inet", "smartup_nodes"]) if has_table => {
+                "tcp dport 10250 drop"
+            }
+            ("nft", ["delete", "table", "inet", "smartup_nodes"]) if has_table => {
+                self.network.filtered.remove(&host);
+                ""
+            }
+            ("nft", ["list" | "delete", "table", ..]) => {
+                return Some(Err("Error: No such file or directory".into()));
+            }
+            _ => return None,
+        };
+        Some(Ok(output.into()))
+    }
+}

@@ -1,0 +1,54 @@
+//! The commands that remove nodes and reset hosts.
+
+use control::hosts::set::HostSet;
+use control::removal::departing_host::find_departing_host;
+use control::removal::host_removal::remove_host;
+use control::removal::local_reset::reset_this_host;
+use control::removal::prune::REMOVAL_OPTIONS;
+use engine::{EventReporter, Result};
+use lifecycle::job::removal::{LeaveCluster, ResetHost};
+use lifecycle::removal::reset::ResetMode;
+
+use crate::{HostId, World};
+
+/// Runs `smartup remove NAME`, and returns its output.
+pub async fn remove(hosts: &dyn HostSet, name: &str) -> Result<String> {
+    let host = find_departing_host(hosts, name).await?;
+    let changes = remove_host(hosts, &host, REMOVAL_OPTIONS, &EventReporter::default()).await?;
+    Ok(changes.join("\n"))
+}
+
+impl World {
+    /// Runs `smartup leave` on a host.
+    pub async fn leave(&self, host: HostId) -> Result<()> {
+        let local = self.local(host).await?;
+        local
+            .change(&local.spec, &LeaveCluster(REMOVAL_OPTIONS))
+            .await
+            .map(drop)
+    }
+
+    /// Runs `smartup reset --local` on a host.
+    pub async fn reset(&self, host: HostId, mode: ResetMode) -> Result<()> {
+        let job = ResetHost {
+            packages: false,
+            mode,
+        };
+        reset_this_host(&self.local(host).await?, job, true)
+            .await
+            .map(drop)
+    }
+
+    /// Executes the arguments of `smartup remove`, `smartup leave` or `smartup reset`.
+    pub(crate) fn execute_removal(&self, host: HostId, args: &[&str]) -> Result<()> {
+        self.run(async |w| match args {
+            ["remove", "--local", name] => remove(&w.local(host).await?, name).await.map(drop),
+            ["remove", "-f", _, name] => remove(&w.hosts()?, name).await.map(drop),
+            ["leave"] => w.leave(host).await,
+            ["reset", .., "--removed"] => w.reset(host, ResetMode::Removed).await,
+            ["reset", .., "--force"] => w.reset(host, ResetMode::Force).await,
+            ["reset", "--local"] => w.reset(host, ResetMode::KeepQuorum).await,
+            _ => panic!("the simulation cannot execute smartup {args:?}"),
+        })
+    }
+}

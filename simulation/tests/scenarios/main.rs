@@ -1,0 +1,20 @@
+//! Runs cluster operations on simulated hosts.
+
+#![cfg(test)]
+
+mod apply;
+mod contract;
+mod data_repairs;
+mod diagnosis;
+mod health;
+mod host_repairs;
+mod identity;
+mod invariants;
+mod remedies;
+mod removal;
+mod restart;
+mod restore;
+mod rollout;
+mod secrets;
+mod steps;
+mod upgrade;

@@ -1,0 +1,592 @@
+//! `smartup remove`, `leave`, `reset`, `replace` and `apply --prune`, and the rejoin of a
+//! reinstalled host.
+
+use control::apply::setup::set_up_hosts;
+use control::hosts::deployment::Goal;
+use control::removal::cluster_reset::survey_for_reset;
+use control::removal::prune::REMOVAL_OPTIONS;
+use control::removal::replacement::ReplacementPlan;
+use engine::{Error, ErrorKind, Result, RunMode};
+use lifecycle::job::host::GetStatus;
+use serde_json::json;
+use simulation::{
+    A1, A2, DATA, HostId, Layer, NAMES, NODES, PROGRESS, S1, S2, S3, SPARE, State, Sweep, World,
+    remove,
+};
+
+const SUSPEND: &str = "maintenance.virtuozzo.io/suspend";
+
+pub(crate) fn address(host: HostId) -> String {
+    format!("10.79.0.{}", host + 11)
+}
+
+async fn remove_listed(world: &World, host: HostId) -> Result<()> {
+    remove(&world.hosts()?, &address(host)).await.map(drop)
+}
+
+pub(crate) fn cluster_without_power(host: HostId) -> World {
+    let world = World::cluster();
+    world.power_off(host);
+    world.wait(60);
+    world
+}
+
+pub(crate) fn unlist(world: &World, host: HostId) {
+    world.edit_config(|yaml| {
+        yaml.split_inclusive('\n')
+            .filter(|line| !line.contains(&address(host)))
+            .collect()
+    });
+}
+
+/// Checks that a host has left the cluster, and that a running host has no k3s data and no token.
+pub(crate) fn is_removed(state: &State, host: HostId) -> Result<(), String> {
+    if state.node(NAMES[host]).is_some() || state.cluster().members.iter().any(|m| m.host == host) {
+        return Err("the Node or the etcd member remains".into());
+    }
+
+    let removed = &state.hosts[host];
+    let leftover = [DATA, "/etc/k3s/k3s-server.env", "/etc/k3s/k3s-agent.env"]
+        .into_iter()
+        .find(|path| removed.disk.exists(path));
+    if removed.powered && (removed.k3s.is_some() || leftover.is_some()) {
+        return Err(format!("the host was not reset ({leftover:?})"));
+    }
+
+    let others: Vec<_> = NODES.into_iter().filter(|other| *other != host).collect();
+    if others.iter().all(|other| state.hosts[*other].powered) {
+        state.check_healthy(&others)?;
+    }
+    Ok(())
+}
+
+/// Executes the commands that `text` quotes: `remove` on the second server, and the others on `host`.
+pub(crate) fn follow(world: &World, host: HostId, text: &str) {
+    for command in text.split('`').skip(1).step_by(2) {
+        let target = if command.starts_with("smartup remove") {
+            S2
+        } else {
+            host
+        };
+        world.follow_hint(target, &Error::failed(text).hint(format!("`{command}`")));
+    }
+}
+
+/// Runs `remove` like a user who follows the advice in its output.
+async fn remove_and_clean_up(world: &World, host: HostId) -> Result<()> {
+    let output = remove(&world.hosts()?, &address(host)).await?;
+    if output.contains("did not reset") && world.state().hosts[host].powered {
+        world
+            .reset(host, lifecycle::removal::reset::ResetMode::Removed)
+            .await?;
+    }
+    Ok(())
+}
+
+fn sweep_removal(name: &str, world: &World, host: HostId, positions: usize) {
+    Sweep::new(name, world, async |w| remove_and_clean_up(w, host).await)
+        .goal(|state| is_removed(state, host))
+        .may_delete(&[NAMES[host]])
+        .run(positions);
+}
+
+#[test]
+fn sweep_the_removal_of_the_first_server() {
+    sweep_removal("remove the first server", &World::cluster(), S1, 50);
+}
+
+#[test]
+fn sweep_the_removal_of_a_joined_server() {
+    sweep_removal("remove a server", &World::cluster(), S3, 50);
+}
+
+#[test]
+fn sweep_the_removal_of_an_agent_node() {
+    sweep_removal("remove an agent node", &World::cluster(), A1, 30);
+}
+
+#[test]
+fn sweep_the_removal_of_a_dead_server() {
+    sweep_removal("remove a dead server", &cluster_without_power(S3), S3, 70);
+}
+
+#[test]
+fn sweep_the_removal_of_a_server_while_another_is_down() {
+    sweep_removal(
+        "remove a server, one down",
+        &cluster_without_power(S3),
+        S2,
+        90,
+    );
+}
+
+#[test]
+fn sweep_the_removal_of_an_agent_node_while_a_server_is_down() {
+    sweep_removal(
+        "remove an agent node, one down",
+        &cluster_without_power(S1),
+        A1,
+        20,
+    );
+}
+
+/// Returns a cluster in which k3s on the third server has also run under another node name.
+fn cluster_with_a_stale_node() -> World {
+    let world = World::cluster();
+    let setting = "/etc/rancher/k3s/config.yaml.d/zzz-name.yaml";
+    for name in ["renamed", "s3"] {
+        world.wait(60);
+        world
+            .disk(S3)
+            .write(setting, format!("node-name: {name}\n"));
+        world.execute(S3, "systemctl restart k3s-server").unwrap();
+    }
+
+    assert!(world.state().node("renamed").is_some());
+    world
+}
+
+#[test]
+fn sweep_the_removal_of_a_stale_node() {
+    let world = cluster_with_a_stale_node();
+    world.wait(60);
+
+    Sweep::new("remove a stale Node", &world, async |w| {
+        remove(&w.local(S1).await?, "renamed").await.map(drop)
+    })
+    .goal(|state| state.check_healthy(&NODES))
+    .may_delete(&["renamed"])
+    .run(40);
+}
+
+#[test]
+fn a_stale_node_that_is_still_ready_takes_no_member_with_it() {
+    let world = cluster_with_a_stale_node();
+    let members = world.state().cluster().members.clone();
+
+    let output = world
+        .run(async |w| remove(&w.local(S1).await?, "renamed").await)
+        .unwrap();
+    follow(&world, S3, &output);
+
+    assert_eq!(world.state().cluster().members, members);
+    world.state().check_healthy(&NODES).unwrap();
+}
+
+#[test]
+fn the_hint_for_a_shared_member_removes_only_the_stale_node() {
+    let world = cluster_with_a_stale_node();
+    world.wait(60);
+    let members = world.state().cluster().members.clone();
+
+    let refusal = world.execute(S1, "smartup remove --local s3").unwrap_err();
+    world.follow_hint(S1, &refusal);
+
+    assert_eq!(world.state().cluster().members, members);
+    world.state().check_healthy(&NODES).unwrap();
+}
+
+#[test]
+fn a_stale_node_is_removed_from_the_workstation() {
+    let world = cluster_with_a_stale_node();
+    let members = world.state().cluster().members.clone();
+
+    let output = world.run(async |w| remove(&w.hosts()?, "renamed").await);
+    follow(&world, S3, &output.unwrap());
+
+    assert_eq!(world.state().cluster().members, members);
+    world.state().check_healthy(&NODES).unwrap();
+}
+
+#[test]
+fn the_advice_after_a_local_removal_completes_the_removal() {
+    for host in [S1, S3, A1] {
+        let world = World::cluster();
+        let output = world
+            .run(async |w| remove(&w.local(S2).await?, NAMES[host]).await)
+            .unwrap();
+
+        // The k3s of a removed server restarts and joins etcd again.
+        world.wait(90);
+        follow(&world, host, &output);
+
+        is_removed(&world.state(), host).unwrap();
+        world.assert_safe();
+    }
+}
+
+#[test]
+fn the_hints_of_a_host_that_cannot_remove_itself_work() {
+    for (host, preparation, command) in [
+        (A1, "smartup status", "smartup leave"),
+        (S3, "smartup status", "smartup remove --local s3"),
+        (S1, "systemctl stop k3s-server", "smartup leave"),
+    ] {
+        let world = World::cluster();
+        world.execute(host, preparation).unwrap();
+        world.wait(60);
+
+        let refusal = world.execute(host, command).unwrap_err();
+        follow(&world, host, &refusal.hint.unwrap());
+
+        is_removed(&world.state(), host).unwrap();
+        world.assert_safe();
+    }
+}
+
+#[test]
+fn the_hint_after_an_interrupted_leave_completes_the_removal() {
+    for (layer, change) in [
+        (Layer::Systemd, "stop k3s-server"),
+        (Layer::Api, "DELETE /api/v1/nodes"),
+    ] {
+        let world = World::cluster();
+        world.interrupt_at(S3, layer, change);
+        world.execute(S3, "smartup leave").unwrap_err();
+        world.wait(90);
+
+        if let Err(error) = world.execute(S3, "smartup leave") {
+            follow(&world, S3, &error.hint.unwrap());
+        }
+        is_removed(&world.state(), S3).unwrap();
+    }
+}
+
+#[test]
+fn the_hint_for_an_agent_node_without_a_node_object_works() {
+    let world = World::cluster();
+    world.execute(S1, "kubectl delete node a1").unwrap();
+
+    let refusal = world.run(async |w| remove_listed(w, A1).await).unwrap_err();
+    world.follow_hint(A1, &refusal);
+    is_removed(&world.state(), A1).unwrap();
+}
+
+#[test]
+fn the_hint_for_too_many_pruned_nodes_works() {
+    let world = World::cluster();
+    unlist(&world, A1);
+    unlist(&world, A2);
+
+    let pruning = world.run(async |w| {
+        w.deploy(Goal::Cluster { prune: true }, RunMode::Apply)
+            .await
+    });
+    let hint = pruning.unwrap_err().hint.unwrap();
+    for name in ["a1", "a2"] {
+        follow(&world, S1, &hint.replace("NODE", name));
+    }
+
+    world.state().check_healthy(&[S1, S2, S3]).unwrap();
+}
+
+#[test]
+fn a_dry_run_lists_each_change_once_and_changes_nothing() {
+    let world = World::cluster();
+    world.execute(S1, "systemctl stop k3s-server").unwrap();
+    world.wait(60);
+
+    for (world, host, members) in [(&world, S1, 1), (&world, A1, 0), (&World::cluster(), S3, 1)] {
+        let changes = world.changes_of(async |w| {
+            let output = remove(&w.hosts_in(RunMode::DryRun)?, &address(host)).await?;
+            let counts = ["remove etcd member", "delete node", "revert k3s pods"]
+                .map(|text| output.matches(text).count());
+            assert_eq!(counts, [members, 1, 1], "{output}");
+            Ok(())
+        });
+        assert_eq!(changes, [""; 0]);
+    }
+}
+
+#[test]
+fn a_running_or_dead_server_is_replaced() {
+    let replace = async |w: &World, mode| {
+        let [old, new] = [S3, SPARE].map(|host| address(host).parse().unwrap());
+        let plan = ReplacementPlan::new(w.hosts_in(mode)?, &old, &new, REMOVAL_OPTIONS).await?;
+        Box::pin(plan.run(PROGRESS)).await
+    };
+
+    for world in [World::cluster(), cluster_without_power(S3)] {
+        let planned = world
+            .run(async |w| replace(w, RunMode::DryRun).await)
+            .unwrap();
+        assert!(planned.concat().contains("remove node s3"), "{planned:?}");
+        assert!(world.state().node("s4").is_none());
+
+        world
+            .run(async |w| replace(w, RunMode::Apply).await)
+            .unwrap();
+        world
+            .state()
+            .check_healthy(&[S1, S2, SPARE, A1, A2])
+            .unwrap();
+        world.assert_safe();
+    }
+}
+
+/// Gives the Node of `host` a label, a taint and a cordon, and reinstalls the host.
+fn reinstall_with_attributes(world: &World, host: HostId) {
+    world.state().cluster_mut().objects.change(&format!("/api/v1/nodes/{}", NAMES[host]), |node| {
+        node["metadata"]["labels"][SUSPEND] = json!("true");
+        node["spec"] = json!({ "unschedulable": true, "taints": [{ "key": "database", "effect": "NoSchedule" }] });
+    });
+    world.reinstall(host);
+    world.wait(60);
+}
+
+fn has_rejoined(state: &State, host: HostId) -> Result<(), String> {
+    let node = state.node(NAMES[host]).ok_or("the Node is missing")?;
+    if node["metadata"]["labels"][SUSPEND] != "true"
+        || node["spec"]["unschedulable"] != true
+        || node["spec"]["taints"][0]["key"] != "database"
+    {
+        return Err("the Node lost an attribute".into());
+    }
+
+    let mut uncordoned = state.clone();
+    uncordoned
+        .cluster_mut()
+        .objects
+        .change(&format!("/api/v1/nodes/{}", NAMES[host]), |node| {
+            node["spec"] = json!({});
+        });
+    uncordoned.check_healthy(&NODES)
+}
+
+fn sweep_rejoin(name: &str, world: &World, host: HostId, positions: usize) {
+    reinstall_with_attributes(world, host);
+    Sweep::new(name, world, World::apply)
+        .goal(|state| has_rejoined(state, host))
+        .may_delete(&[&format!("member {}", NAMES[host])])
+        .run(positions);
+}
+
+#[test]
+fn sweep_the_rejoin_of_the_first_server() {
+    sweep_rejoin("rejoin a server", &World::cluster(), S1, 15);
+}
+
+#[test]
+fn sweep_the_rejoin_of_an_agent_node() {
+    sweep_rejoin("rejoin an agent node", &World::cluster(), A1, 5);
+}
+
+#[test]
+fn sweep_the_rejoin_of_a_server_while_another_is_down() {
+    sweep_rejoin(
+        "rejoin a server, one down",
+        &cluster_without_power(S3),
+        S2,
+        5,
+    );
+}
+
+#[test]
+fn sweep_the_rejoin_of_an_agent_node_while_a_server_is_down() {
+    let world = cluster_without_power(S1);
+    sweep_rejoin("rejoin an agent node, one down", &world, A1, 5);
+}
+
+#[test]
+fn a_server_rejoins_alone_before_the_other_servers_change() {
+    let world = World::cluster();
+    reinstall_with_attributes(&world, S1);
+    world.edit_config(|yaml| {
+        yaml.replace("k3s:\n", "k3s:\n  config: {kubelet-arg: [max-pods=50]}\n")
+    });
+
+    let refusal = world.run(World::apply).unwrap_err();
+    assert!(refusal.hint.unwrap().contains("--only HOST"));
+    let only =
+        async |w: &World| set_up_hosts(&w.deployment(Goal::Hosts)?, &[address(S1)], PROGRESS).await;
+    world.run(only).unwrap();
+
+    world.run(World::apply).unwrap();
+    has_rejoined(&world.state(), S1).unwrap();
+    world.assert_safe();
+}
+
+#[test]
+fn the_prompt_of_a_rejoin_lists_the_local_volumes() {
+    let world = World::cluster();
+    let term = json!({ "matchExpressions": [{ "key": "kubernetes.io/hostname", "operator": "In", "values": ["a1"] }] });
+    let volume =
+        json!({ "spec": { "nodeAffinity": { "required": { "nodeSelectorTerms": [term] } } } });
+    world
+        .state()
+        .cluster_mut()
+        .objects
+        .put("/api/v1/persistentvolumes/orders", volume);
+    world.reinstall(A1);
+
+    world.decline_prompts();
+    world.run(World::apply).unwrap_err();
+    assert!(
+        world.output().contains("can start empty: orders"),
+        "{}",
+        world.output()
+    );
+}
+
+#[test]
+fn a_server_that_rejoins_as_an_agent_node_loses_its_role_labels() {
+    let world = World::cluster();
+    world.reinstall(S3);
+    world.edit_config(|yaml| yaml.replace(".13, role: server", ".13, role: agent"));
+
+    world.run(World::apply).unwrap();
+    let state = world.state();
+    state.check_healthy(&NODES).unwrap();
+    assert!(!state.node("s3").unwrap().to_string().contains("node-role"));
+}
+
+#[test]
+fn an_agent_node_that_is_listed_by_address_is_reset_when_removed_by_name() {
+    let world = cluster_without_power(A1);
+
+    world
+        .run(async |w| remove(&w.hosts()?, NAMES[A2]).await.map(drop))
+        .unwrap();
+
+    is_removed(&world.state(), A2).unwrap();
+}
+
+#[test]
+fn the_hint_for_a_known_name_at_another_address_works() {
+    let world = cluster_without_power(A2);
+    world.state().hosts[SPARE].name = "a2".into();
+    world.edit_config(|yaml| yaml.replace(&address(A2), &address(SPARE)));
+
+    let hint = world.run(World::apply).unwrap_err().hint.unwrap();
+    follow(&world, SPARE, hint.split_once("Otherwise").unwrap().0);
+
+    world.run(World::apply).unwrap();
+    world
+        .state()
+        .check_healthy(&[S1, S2, S3, A1, SPARE])
+        .unwrap();
+}
+
+#[test]
+fn a_cluster_reset_is_refused_if_an_unlisted_server_may_be_running() {
+    let world = World::cluster();
+    unlist(&world, S3);
+    let refusal = |layers: &[Layer]| {
+        for layer in layers {
+            world.fail(S1, *layer, "");
+        }
+        let error = world
+            .run(async |w| survey_for_reset(&w.hosts()?).await.map(drop))
+            .unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Refused, "{error}");
+        error
+    };
+
+    refusal(&[Layer::Transport]);
+    unlist(&world, S2);
+    refusal(&[Layer::Api]);
+
+    world.follow_hint(S1, &refusal(&[Layer::Api, Layer::Etcd]));
+    assert!(!world.disk(S1).exists(DATA));
+}
+
+#[test]
+fn a_cluster_reset_is_refused_if_an_unreachable_server_may_be_adopted() {
+    let survey = |world: &World| world.run(async |w| survey_for_reset(&w.hosts()?).await.map(drop));
+    survey(&cluster_without_power(S3)).unwrap();
+
+    let world = cluster_without_power(S1);
+    assert_eq!(survey(&world).unwrap_err().kind, ErrorKind::Refused);
+    unlist(&world, S1);
+    survey(&world).unwrap();
+}
+
+#[test]
+fn a_reset_checks_the_quorum_without_a_membership_record() {
+    let world = cluster_without_power(S3);
+    world.disk(S2).remove("/var/lib/smartup/membership.json");
+
+    let error = world.execute(S2, "smartup reset --local").unwrap_err();
+    assert!(error.message.contains("would lose quorum"), "{error}");
+}
+
+#[test]
+fn a_reset_with_an_incomplete_journal_record_changes_nothing() {
+    let world = World::cluster();
+    let disk = world.disk(A1);
+    let journal = disk
+        .list("/var/lib/smartup")
+        .into_iter()
+        .find(|path| path.to_string_lossy().contains("journal"))
+        .unwrap();
+    disk.write(
+        &journal,
+        disk.read(&journal)
+            .unwrap()
+            .replace("\"kubelet\":", "\"renamed\":"),
+    );
+
+    let error = world.execute(A1, "smartup reset --local").unwrap_err();
+    assert!(error.chain().contains("missing field `kubelet`"), "{error}");
+    world.state().check_healthy(&NODES).unwrap();
+}
+
+#[test]
+fn a_reset_fails_until_the_pods_and_the_iptables_rules_are_gone() {
+    let world = World::cluster();
+    let disk = world.disk(A1);
+    disk.write("/proc/70/stat", "70 (shim) D 1");
+    disk.write("/proc/70/cmdline", "containerd-shim\0/run/k3s/containerd");
+    disk.write_executable("/usr/sbin/iptables-save", "cannot acquire the lock");
+
+    for (cause, obstacle) in [
+        ("process 70", "/proc/70"),
+        ("the lock", "/usr/sbin/iptables-save"),
+    ] {
+        let error = world.execute(A1, "smartup reset --local").unwrap_err();
+        assert!(
+            error.chain().contains(cause) && disk.exists(DATA),
+            "{error}"
+        );
+        disk.remove(obstacle);
+    }
+
+    world.execute(A1, "smartup reset --local").unwrap();
+    assert!(!disk.exists(DATA));
+}
+
+#[test]
+fn a_reset_never_discards_the_backup_of_a_binary() {
+    let binary = k3s::paths::DEFAULT_BINARY;
+    let original = simulation::k3s_binary("v1.35.0+k3s1");
+    let replaced = World::cluster();
+    replaced.reinstall(A1);
+    replaced.disk(A1).write_executable(binary, &original);
+    replaced.run(World::apply).unwrap();
+
+    let deleted = replaced.fork();
+    deleted.disk(A1).remove(binary);
+    replaced.disk(A1).write_executable(binary, "another binary");
+
+    for (world, suffix) in [(deleted, ""), (replaced, ".before-smartup")] {
+        world.execute(A1, "smartup reset --local").unwrap();
+        assert_eq!(
+            world.disk(A1).read(format!("{binary}{suffix}")).unwrap(),
+            original
+        );
+    }
+}
+
+#[test]
+fn the_status_arrives_with_its_known_and_unknown_parts() {
+    let reports = cluster_without_power(S3).run(async |w| {
+        let hosts = w.hosts()?;
+        hosts
+            .require_all([S1, A1].map(|host| &hosts.cluster.hosts[host]), &GetStatus)
+            .await
+    });
+
+    let reports = json!(reports.unwrap());
+    assert_eq!(reports[0]["api"]["reachable"], true);
+    assert!(reports[0]["etcd"].is_array() && reports[1]["etcd"]["unknown"].is_string());
+}

@@ -1,0 +1,206 @@
+//! Upgrades of k3s.
+
+use control::hosts::deployment::Goal;
+use control::hosts::set::HostSet;
+use control::upgrade::cluster_upgrade::ClusterUpgrade;
+use control::upgrade::upgrade_releases::OfferedReleases;
+use engine::{ErrorReason, Result, RunMode};
+use k3s::paths::DEFAULT_BINARY;
+use simulation::{
+    A1, DATA, K3S_VERSION, Layer, NAMES, NODES, PROGRESS, S1, S2, S3, SERVERS, State, Sweep,
+    WORKSTATION, World, k3s_binary,
+};
+
+pub(crate) const NEXT_MINOR: &str = "v1.37.1+k3s1";
+
+/// Returns a cluster whose config specifies `version`.
+pub(crate) fn cluster_with(version: &str) -> World {
+    let world = World::cluster();
+    world
+        .workstation()
+        .write_executable("k3s", k3s_binary(version));
+    world
+}
+
+pub(crate) async fn upgrade(world: &World) -> Result<()> {
+    let hosts = world.deployment(Goal::Hosts)?;
+    upgrade_on(&hosts, OfferedReleases::of_config(&hosts).await?).await
+}
+
+async fn upgrade_on(hosts: &dyn HostSet, releases: OfferedReleases) -> Result<()> {
+    let upgrade = ClusterUpgrade {
+        dry_run: false,
+        drain: true,
+        health_checks: true,
+        timeout: None,
+        parallel_drains: 1,
+        progress: PROGRESS,
+    };
+
+    let report = Box::pin(upgrade.run(hosts, releases, |_| true)).await?;
+    report.into_result().map(drop)
+}
+
+/// Checks that the cluster is healthy, runs `version`, and has no unfinished upgrade.
+pub(crate) fn check_version(state: &State, version: &str) -> Result<(), String> {
+    state.check_healthy(&NODES)?;
+
+    for host in NODES {
+        let name = NAMES[host];
+        let running = &state.hosts[host].k3s.as_ref().unwrap().version;
+        if running != version || state.k3s_version_of(host, DEFAULT_BINARY).unwrap() != version {
+            return Err(format!("{name} does not have k3s {version}"));
+        }
+        if state.hosts[host]
+            .disk
+            .exists(engine::backup_path("k3s-before-upgrade"))
+        {
+            return Err(format!("the upgrade of {name} is unfinished"));
+        }
+        if SERVERS.contains(&host) && !state.is_unit_active(host, "keepalived.service") {
+            return Err(format!("keepalived is stopped on {name}"));
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn sweep_upgrade() {
+    Sweep::new("upgrade", &cluster_with(NEXT_MINOR), upgrade)
+        .goal(|state| check_version(state, NEXT_MINOR))
+        .run(10);
+}
+
+#[test]
+fn sweep_upgrade_with_a_server_down() {
+    let world = cluster_with(NEXT_MINOR);
+    world.power_off(S3);
+    world.wait(60);
+
+    Sweep::new("upgrade, one server down", &world, upgrade)
+        .goal(|state| check_version(state, NEXT_MINOR))
+        .run(50);
+}
+
+/// All hosts are reachable, so only the quorum check protects the running servers.
+#[test]
+fn sweep_upgrade_with_k3s_stopped_on_a_server() {
+    let version = "v1.36.4+k3s1";
+    let world = cluster_with(version);
+    world.execute(S3, "systemctl stop k3s-server").unwrap();
+    world.wait(60);
+
+    Sweep::new("upgrade, k3s stopped", &world, upgrade)
+        .goal(|state| check_version(state, version))
+        .remedy(|world, _| world.execute(S3, "systemctl start k3s-server").unwrap())
+        .run(50);
+}
+
+/// Upgrades s2 with `--local --k3s-binary`.
+async fn upgrade_locally(world: &World) -> Result<()> {
+    let binary = world.workstation().path("k3s");
+    let releases = OfferedReleases::of_path(&world.machine(WORKSTATION), &binary).await?;
+    upgrade_on(&world.local(S2).await?, releases).await
+}
+
+#[test]
+fn sweep_local_upgrade_with_a_server_down() {
+    let world = cluster_with(NEXT_MINOR);
+    world.power_off(S3);
+    world.wait(60);
+
+    Sweep::new("local upgrade, one server down", &world, upgrade_locally)
+        .goal(|state| {
+            state.check_healthy(&NODES)?;
+            let version = &state.hosts[S2].k3s.as_ref().unwrap().version;
+            (version == NEXT_MINOR)
+                .then_some(())
+                .ok_or(format!("s2 runs {version}"))
+        })
+        .run(40);
+}
+
+#[test]
+fn apply_installs_the_images_before_the_new_k3s_and_keeps_the_old_images() {
+    let world = World::cluster();
+    let has_archive = |content: &str| {
+        let disk = world.disk(S2);
+        let files = disk.list(format!("{DATA}/agent/images"));
+        files
+            .iter()
+            .any(|file| disk.read(file).as_deref() == Some(content))
+    };
+    world.workstation().write("images.tar", "old");
+    world.edit_config(|yaml| format!("{yaml}images: [./images.tar]\n"));
+    world.run(World::apply).unwrap();
+
+    world.workstation().write("images.tar", "new");
+    world
+        .workstation()
+        .write_executable("k3s", k3s_binary(NEXT_MINOR));
+    world.interrupt_at(S2, Layer::File, "write /usr/local/bin/");
+    world.run(World::apply).unwrap_err();
+    assert!(has_archive("new") && has_archive("old"));
+
+    world.wait(60);
+    world.run(World::apply).unwrap();
+    check_version(&world.state(), NEXT_MINOR).unwrap();
+    assert!(has_archive("new") && !has_archive("old"));
+}
+
+#[test]
+fn apply_does_not_replace_k3s_if_a_version_is_unknown() {
+    for version in ["v1.35.1+k3s1", NEXT_MINOR] {
+        for (host, command) in [
+            (WORKSTATION, "k3s"),
+            (S2, DEFAULT_BINARY),
+            (A1, DEFAULT_BINARY),
+        ] {
+            let world = cluster_with(version);
+            world.fail(host, Layer::Command, &format!("{command} --version"));
+
+            world.run(World::apply).unwrap_err();
+            check_version(&world.state(), K3S_VERSION).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_node_that_does_not_become_ready_is_rolled_back() {
+    let world = cluster_with(NEXT_MINOR);
+    world.state().crashing_version = Some(NEXT_MINOR.into());
+
+    let error = world.run(upgrade).unwrap_err();
+
+    assert!(error.is(ErrorReason::RolledBack), "{error}");
+    check_version(&world.state(), K3S_VERSION).unwrap();
+    world.assert_safe();
+}
+
+/// The etcd config of the first server names no other member that could provide the member list.
+#[test]
+fn a_first_server_that_hangs_is_rolled_back() {
+    let world = cluster_with(NEXT_MINOR);
+    world.state().hanging_version = Some(NEXT_MINOR.into());
+
+    let result = world.run(async |world| {
+        let binary = world.workstation().path("k3s");
+        let releases = OfferedReleases::of_path(&world.machine(WORKSTATION), &binary).await?;
+        upgrade_on(&world.local(S1).await?, releases).await
+    });
+
+    assert!(result.unwrap_err().is(ErrorReason::RolledBack));
+    check_version(&world.state(), K3S_VERSION).unwrap();
+    world.assert_safe();
+}
+
+#[test]
+fn a_plan_of_an_upgrade_changes_nothing() {
+    let plan = async |world: &World| {
+        world
+            .deploy(Goal::Cluster { prune: false }, RunMode::DryRun)
+            .await
+    };
+
+    assert_eq!(cluster_with(NEXT_MINOR).changes_of(plan), [""; 0]);
+}
