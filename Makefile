@@ -8,7 +8,7 @@ export PATH := $(CURDIR)/$(TOOLS):$(PATH)
 # The tests poll with fallible probes, and a backtrace for each error would be slow and long.
 export RUST_LIB_BACKTRACE = 0
 
-.PHONY: all test lint lint-fuzz unit faults core e2e e2e-list e2e-setup e2e-durations arm64 macos demo verify lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+.PHONY: all test lint lint-fuzz unit faults core e2e e2e-list e2e-setup e2e-durations vm arm64 macos demo verify lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
@@ -67,6 +67,12 @@ e2e-setup: lab
 # Records how long the tests of the last `make e2e` took. CI plans its time budget with these durations.
 e2e-durations:
 	.ci/record-durations target/nextest/$(PROFILE)/junit.xml
+
+# Tests kernels, boot loaders and power cuts in a VM. FILTER=WORD selects the tests whose names contain WORD.
+vm: lab
+	integration/setup vm
+	integration/prepare-lab debian13 images coredns fastest vm
+	cargo test --test vm -- --nocapture --test-threads 1 $(FILTER)
 
 # Builds the arm64 binary, and runs the unit tests and a few commands under emulation.
 arm64: lab-binaries

@@ -1,4 +1,4 @@
-# Runs all of `make e2e` every night with the k3s stand-in. The core suite and the e2e tests that support a real k3s also run with a k3s release.
+# Runs all of `make e2e` and `make vm` every night with the k3s stand-in. The core suite and the e2e tests that support a real k3s also run with a k3s release.
 name: nightly
 on:
   schedule:
@@ -18,6 +18,7 @@ jobs:
           - lint-fuzz
           - faults FILTER=apply
           - faults FILTER=--skip=apply
+          - vm
           - e2e SHARD=1/4
           - e2e SHARD=2/4
           - e2e SHARD=3/4

@@ -1,5 +1,6 @@
 //! The k3s token and the VRRP password.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use secrecy::{ExposeSecret, SecretString};
 use sha2::{Digest, Sha256};
 
@@ -130,11 +131,30 @@ impl JoinToken {
         }
     }
 
-    /// Returns whether `ca_bundle` matches the CA hash in the token, or `None` for a token in the
-    /// short format. `ca_bundle` must be the exact response body of `/cacerts`.
-    pub fn matches_ca(&self, ca_bundle: &[u8]) -> Option<bool> {
-        self.ca_hash()
-            .map(|pinned| pinned == encode_hex(&Sha256::digest(ca_bundle)))
+    /// Returns the part of `ca_bundle` that matches the CA hash in the token, in PEM format. Returns
+    /// `None` if nothing matches or the token has no hash. `ca_bundle` must be the exact response
+    /// body of `/cacerts`.
+    ///
+    /// For a rotated or custom CA, k3s hashes only the DER encoding of the root certificate (`hashCA`
+    /// in `pkg/clientaccess/token.go`). The other certificates in such a bundle must not be trusted.
+    pub fn pinned_ca(&self, ca_bundle: &[u8]) -> Option<Vec<u8>> {
+        const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+        const END: &str = "-----END CERTIFICATE-----";
+
+        let hash = self.ca_hash()?;
+        let is_pinned = |bytes: &[u8]| hash == encode_hex(&Sha256::digest(bytes));
+        if is_pinned(ca_bundle) {
+            return Some(ca_bundle.to_vec());
+        }
+
+        str::from_utf8(ca_bundle)
+            .ok()?
+            .split(BEGIN)
+            .find_map(|block| {
+                let body: String = block.split_once(END)?.0.split_whitespace().collect();
+                let der = BASE64_STANDARD.decode(&body).ok()?;
+                is_pinned(&der).then(|| format!("{BEGIN}\n{body}\n{END}\n").into_bytes())
+            })
     }
 }
 
@@ -223,13 +243,30 @@ mod tests {
         let t = JoinToken::parse(&format!("K10{HASH}::server:s3cret\n")).unwrap();
         assert_eq!(t.ca_hash().unwrap(), HASH);
         assert_eq!(t.password(), "s3cret");
-        assert_eq!(t.matches_ca(b""), Some(true));
-        assert_eq!(t.matches_ca(b"x"), Some(false));
+        assert_eq!(t.pinned_ca(b""), Some(Vec::new()));
+        assert_eq!(t.pinned_ca(b"x"), None);
         let t = JoinToken::parse("mysecret").unwrap();
         assert_eq!(
-            (t.ca_hash(), t.password(), t.matches_ca(b"")),
+            (t.ca_hash(), t.password(), t.pinned_ca(b"")),
             (None, "mysecret", None)
         );
+    }
+
+    #[test]
+    fn only_the_pinned_root_of_a_bundle_is_trusted() {
+        let pem = |der: &str| {
+            let body = BASE64_STANDARD.encode(der);
+            format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n")
+        };
+        let hash = encode_hex(&Sha256::digest("root"));
+        let token = JoinToken::parse(&format!("K10{hash}::server:s3cret")).unwrap();
+
+        let bundle = ["intermediate", "root", "foreign"].map(pem).concat();
+        assert_eq!(
+            token.pinned_ca(bundle.as_bytes()),
+            Some(pem("root").into_bytes())
+        );
+        assert_eq!(token.pinned_ca(pem("foreign").as_bytes()), None);
     }
 
     #[test]

@@ -41,6 +41,8 @@ pub enum ErrorReason {
     ImmutableSetting,
     /// k3s did not work with a new version or configuration, and the host attempted a rollback.
     RolledBack,
+    /// The cluster has registered the name of the node with another k3s node password.
+    NodePasswordRejected,
     /// The cluster has no `UpdateManager`.
     UpdatesNotEnabled,
 }

@@ -208,7 +208,7 @@ async fn run_step(
         StepState::InSync => return Ok((StepOutcome::Unchanged, Vec::new())),
         StepState::Drifted(changes) => changes,
     };
-    if mode == RunMode::DryRun {
+    if mode == RunMode::DryRun || host.dry_run.is_active() {
         return Ok((StepOutcome::WouldChange, changes));
     }
     audit_changes(host);

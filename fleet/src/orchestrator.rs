@@ -948,7 +948,13 @@ impl Orchestrator {
                 return orders;
             }
             if let Err(error) = self.decide_placement() {
-                let mut error = Some(error);
+                // If no server has responded, their errors are the cause. A refusal on an agent node
+                // would make the exit code depend on whether that node has already finished.
+                let is_explained = self
+                    .listed_servers()
+                    .all(|(_, s)| s.listed.selected && s.state.is_none());
+                let mut error =
+                    Some(error).filter(|e| !is_explained || e.kind != engine::ErrorKind::Refused);
                 for host_progress in self.progress.iter_mut().filter(|s| s.is_pending()) {
                     host_progress.outcome = Some(match error.take() {
                         Some(error) => HostOutcome::Failed {
@@ -1784,6 +1790,15 @@ mod tests {
             c.handle_message(2, &FromNode::Failed((&error).into()));
             assert_eq!(describe(&c.start_changes()), ["h1: stop", "h2: stop"]);
         }
+    }
+
+    #[test]
+    fn an_agent_is_not_refused_because_all_servers_have_failed() {
+        let mut c = Orchestrator::new(listed(1, 1), 8, true);
+        c.handle_message(0, &failed());
+
+        let (_, _, outcome) = c.host_outcomes().last().unwrap();
+        assert!(matches!(outcome, Some(HostOutcome::NotStarted(_))));
     }
 
     #[test]

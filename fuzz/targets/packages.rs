@@ -11,7 +11,7 @@ use std::task::{Context, Waker};
 use engine::CommandOutput;
 use fuzz::{round_trip, split_input};
 use libfuzzer_sys::{Corpus, fuzz_target};
-use packages::{HostAccess, ImageUpdater, PackageManager, ReadyKernel, needs_reboot};
+use packages::{HostAccess, PackageManager, ReadyKernel, needs_reboot};
 use updates::{BannedPackages, PackageName};
 
 fuzz_target!(|data: &[u8]| -> Corpus {
@@ -25,9 +25,6 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         b'd' => PackageManager::Yum,
         b'e' => PackageManager::Zypper,
         b'f' => PackageManager::Pacman,
-        b'g' => PackageManager::TransactionalUpdate,
-        b'h' => PackageManager::Image(ImageUpdater::RpmOstree),
-        b'i' => PackageManager::Image(ImageUpdater::Bootc),
         _ => return Corpus::Reject,
     };
     // The fake host never blocks, so a single poll completes the future.

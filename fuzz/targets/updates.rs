@@ -205,6 +205,7 @@ fn plan(update: &NodeUpdate) {
         job: None,
         request: None,
         plan: None,
+        watched_since: None,
         quiet_since: Some(now()),
     };
     let nodes = [node("h1", true), node("h2", false)];

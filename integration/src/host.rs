@@ -50,7 +50,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    fn new(output: &std::process::Output) -> Self {
+    pub(crate) fn new(output: &std::process::Output) -> Self {
         Self {
             code: exit_code(output.status),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),

@@ -357,6 +357,10 @@ impl Lab {
         &self.layout.id
     }
 
+    pub(crate) fn layout(&self) -> &LabLayout {
+        &self.layout
+    }
+
     /// Returns the path of the private SSH key (OpenSSH, ed25519) for root on every host.
     pub fn ssh_key(&self) -> std::path::PathBuf {
         self.layout.key()

@@ -30,6 +30,7 @@ mod sandbox;
 pub mod snapshot;
 mod template;
 mod util;
+mod vm;
 pub mod watch;
 pub mod writes;
 
@@ -40,6 +41,7 @@ pub use layout::NETWORK;
 pub use recipe::{Variant, debian_packages, debian_with_archives};
 pub use util::run::{Violation, until};
 pub use util::seeded_rng::SeededRng;
+pub use vm::{Firmware, Vm};
 
 /// Returns the flags that k3s needs on this machine. Since Kubernetes 1.35, the kubelet rejects
 /// cgroup v1 by default. Tests pass the flags to smartup or to k3s.
@@ -146,13 +148,21 @@ pub fn k3s() -> anyhow::Result<std::path::PathBuf> {
     k3s_among(binaries::k3s()?)
 }
 
+/// Returns true if new labs run the stand-in instead of a real k3s.
+///
+/// # Errors
+/// Fails if the k3s binary is unavailable.
+pub fn uses_stand_in() -> anyhow::Result<bool> {
+    binaries::is_stand_in(&binaries::k3s()?)
+}
+
 /// Returns the k3s binary that a lab with a real k3s is upgraded to: `$SMARTUP_LAB_K3S_UPGRADE`,
 /// which is a path or a release. Returns `None` if the lab runs the stand-in.
 ///
 /// # Errors
 /// Fails if the lab runs a real k3s and the variable is unset, or if the download fails.
 pub fn k3s_upgrade_target() -> anyhow::Result<Option<std::path::PathBuf>> {
-    if binaries::is_stand_in(&binaries::k3s()?)? {
+    if uses_stand_in()? {
         return Ok(None);
     }
     let binaries = binaries::k3s_from("SMARTUP_LAB_K3S_UPGRADE")?.context(

@@ -137,6 +137,17 @@ pub(crate) const PREVIOUS_KUBERNETES: Recipe<'static> = Recipe {
     ],
 };
 
+/// The recipe for the disk of the lab's VM.
+pub(crate) const VM: Recipe<'static> = Recipe {
+    name: "vm",
+    script: include_str!("../recipes/vm.sh"),
+    arguments: &[],
+    files: &[
+        ("vm-kernels.sh", include_str!("../recipes/vm-kernels.sh")),
+        ("in-disk.sh", include_str!("vm/in-disk.sh")),
+    ],
+};
+
 /// Returns the recipe that downloads a k3s release. `arguments` contains the version, and
 /// optionally the URL of a mirror of the official releases.
 pub(crate) const fn k3s_release<'a>(arguments: &'a [&'a str]) -> Recipe<'a> {
@@ -196,7 +207,7 @@ pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
         Variant::Debian12,
         Variant::Testing,
     ];
-    let known: Vec<_> = [KUBERNETES, KINE, PREVIOUS_KUBERNETES, IMAGES, COREDNS]
+    let known: Vec<_> = [KUBERNETES, KINE, PREVIOUS_KUBERNETES, IMAGES, COREDNS, VM]
         .into_iter()
         .chain(variants.map(Variant::recipe))
         .map(|recipe| (recipe.name, recipe))

@@ -34,6 +34,18 @@ pub trait Connector: Debug + Send + Sync {
         usage: ApiUsage,
     ) -> Result<kube::Client, BoxError>;
 
+    /// Returns a client for health checks with the credentials in `kubeconfig`. Each request fails
+    /// after `timeout`. The client keeps at most `idle_connections` open.
+    ///
+    /// # Errors
+    /// Fails if the kubeconfig is invalid.
+    async fn api_probe(
+        &self,
+        kubeconfig: &str,
+        timeout: Duration,
+        idle_connections: usize,
+    ) -> Result<Arc<dyn ProbeClient>, BoxError>;
+
     /// Returns the etcd member at the client URL `url`. Each request fails after `timeout`.
     fn etcd(
         &self,
@@ -51,6 +63,28 @@ pub trait Connector: Debug + Send + Sync {
         destination: Destination,
         request: http::Request<Vec<u8>>,
     ) -> Result<Response, BoxError>;
+}
+
+/// The connections of an [`ApiProbe`](crate::ApiProbe).
+#[async_trait]
+pub trait ProbeClient: Debug + Send + Sync {
+    /// Sends a request to an absolute URL, and returns the status of the response.
+    ///
+    /// # Errors
+    /// Fails unless a complete response arrives in time.
+    async fn status(&self, request: http::Request<Vec<u8>>) -> Result<http::StatusCode, BoxError>;
+}
+
+#[async_trait]
+impl ProbeClient for reqwest::Client {
+    async fn status(&self, request: http::Request<Vec<u8>>) -> Result<http::StatusCode, BoxError> {
+        let response = self.execute(request.try_into()?).await?;
+        let status = response.status();
+
+        // A connection is reused only after its body has been read.
+        response.bytes().await?;
+        Ok(status)
+    }
 }
 
 /// The purpose of a Kubernetes client, which determines its timeouts.
@@ -94,6 +128,20 @@ impl Connector for NetworkConnector {
             ApiUsage::Watches => client_builder(config)?,
         };
         Ok(builder.build())
+    }
+
+    async fn api_probe(
+        &self,
+        kubeconfig: &str,
+        timeout: Duration,
+        idle_connections: usize,
+    ) -> Result<Arc<dyn ProbeClient>, BoxError> {
+        let config = parse_kubeconfig(kubeconfig).await?;
+        Ok(Arc::new(http_client::for_api_probe(
+            &config,
+            timeout,
+            idle_connections,
+        )?))
     }
 
     fn etcd(

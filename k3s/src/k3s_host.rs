@@ -35,6 +35,15 @@ impl K3sHost {
         Self::new(Machine::at(root.as_ref()), Arc::new(NetworkConnector))
     }
 
+    /// Returns this host for a dry run. See [`Machine::for_dry_run`].
+    #[must_use]
+    pub fn for_dry_run(&self) -> Self {
+        Self {
+            machine: self.machine.for_dry_run(),
+            ..self.clone()
+        }
+    }
+
     /// Discovers k3s on the local machine. Only entry points call this function.
     ///
     /// # Errors

@@ -28,7 +28,7 @@ pub use config::{
 };
 pub use config_plan::{configured_node_ips, planned_installation};
 pub use connector::{
-    ApiUsage, Connector, Destination, NetworkConnector, PeerCertificate, ServerTrust,
+    ApiUsage, Connector, Destination, NetworkConnector, PeerCertificate, ProbeClient, ServerTrust,
 };
 pub use etcd::client::{
     EtcdClient, EtcdError, Member, MemberHealth, MemberId, MemberRemoval, MemberState,
@@ -80,7 +80,7 @@ pub use kubernetes::joining_servers::{admit_servers, watch_joining_servers};
 pub use kubernetes::lease::{ClusterLease, LeaseHolder, OperationWatch};
 pub use kubernetes::node_addresses::{list_node_addresses, watch_node_addresses};
 pub use kubernetes::node_attributes::{changes_of_a_new_node, set_attributes};
-pub use kubernetes::node_info::{NodeInfo, list_nodes};
+pub use kubernetes::node_info::{NodeInfo, Readiness, list_nodes};
 pub use kubernetes::node_patch::patch_node;
 pub use kubernetes::probe::ApiProbe;
 pub use kubernetes::volumes::volumes_on;
@@ -105,7 +105,7 @@ pub use service::node_health::MIN_UPTIME;
 pub use service::restart::{config_rollback_plans, outage_restart_plan, restart_plan};
 pub use settings::cluster_network::ClusterNetwork;
 pub use settings::cluster_settings::{ClusterSettings, SettingDifference};
-pub use settings::cni::{installed_cni, reports_missing_cni};
+pub use settings::cni::installed_cni;
 pub use settings::desired::K3sSettings;
 pub use settings::env_file::{AGENT_TOKEN, EnvFile};
 pub use settings::flags::K3sFlags;

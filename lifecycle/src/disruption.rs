@@ -36,6 +36,29 @@ pub async fn admin_client(k3s: &K3sHost, url: Option<&str>) -> Result<Client> {
     k3s::api_client(k3s, path, url).await
 }
 
+/// The cluster Lease of an operation. A dry run holds no Lease.
+pub struct OperationLease(Option<ClusterLease>);
+
+impl OperationLease {
+    /// Renews the Lease.
+    ///
+    /// # Errors
+    /// Fails if the operation may have lost the Lease.
+    pub async fn ensure_held(&self) -> Result<()> {
+        match &self.0 {
+            Some(lease) => lease.ensure_held().await,
+            None => Ok(()),
+        }
+    }
+
+    /// Releases the Lease, so that other operations can start.
+    pub async fn release(self) {
+        if let Some(lease) = self.0 {
+            lease.release().await;
+        }
+    }
+}
+
 /// Acquires the Lease that prevents concurrent operations on the cluster.
 ///
 /// # Errors
@@ -45,7 +68,11 @@ pub async fn acquire_cluster_lease(
     host: &Host,
     client: &Client,
     operation: &str,
-) -> Result<ClusterLease> {
+) -> Result<OperationLease> {
+    if host.dry_run.is_active() {
+        return Ok(OperationLease(None));
+    }
+
     let holder = LeaseHolder {
         host: k3s.node_name()?.to_string(),
         pid: host.process_id(),
@@ -56,7 +83,7 @@ pub async fn acquire_cluster_lease(
     })
     .await?;
     engine::audit_changes(host);
-    Ok(lease)
+    Ok(OperationLease(Some(lease)))
 }
 
 /// Stops keepalived or the health endpoint, and waits until the API responds through the VIP or the
@@ -65,6 +92,10 @@ pub async fn acquire_cluster_lease(
 /// # Errors
 /// Fails if no other server serves the API before the deadline of `host`.
 pub async fn withdraw_from_api(k3s: &K3sHost, host: &Host, membership: &Membership) -> Result<()> {
+    if host.dry_run.is_active() {
+        return Ok(());
+    }
+
     if let Some(unit) = membership.api_unit() {
         host.systemd.stop_unit(unit).await?;
     }
@@ -101,7 +132,7 @@ pub async fn acquire_server_lease(
     client: &Client,
     operation: &str,
     except: Option<&str>,
-) -> Result<ClusterLease> {
+) -> Result<OperationLease> {
     let lease = match acquire_cluster_lease(k3s, host, client, operation).await {
         Ok(lease) => lease,
         Err(error) => return Err(full_etcd_error(k3s).await.unwrap_or(error)),
@@ -123,8 +154,29 @@ async fn full_etcd_error(k3s: &K3sHost) -> Option<Error> {
     k3s::no_space_error(k3s, &k3s::etcd_members(k3s).await.ok()?)
 }
 
+/// Reports a full etcd in the dry run of a setup. Refuses if [`Disruption::begin_setup`] would
+/// refuse, and otherwise warns.
+pub(crate) async fn report_full_etcd(k3s: &K3sHost, host: &Host, parts: &SetupParts) -> Result<()> {
+    let state = host
+        .systemd
+        .unit_state(&k3s::paths::unit(k3s, Role::Server))
+        .await?;
+    if !state.is_running() {
+        return Ok(());
+    }
+    let Some(error) = full_etcd_error(k3s).await else {
+        return Ok(());
+    };
+
+    if state.active == "activating" || is_disruptive(k3s, host, parts).await? {
+        return Err(error);
+    }
+    host.reporter.warn(error.chain(), error.hint);
+    Ok(())
+}
+
 /// Refuses if smart updates are in progress on a server other than `except`.
-pub(crate) async fn refuse_during_updates(client: &Client, except: Option<&str>) -> Result<()> {
+async fn refuse_during_updates(client: &Client, except: Option<&str>) -> Result<()> {
     let updating = operator::updating_nodes(client)
         .await
         .map_err(|e| unknown_updates_error(&e))?;
@@ -161,7 +213,7 @@ pub struct Disruption<'a> {
     membership: &'a Membership,
     /// The cluster Lease. `None` on an agent node, which does not affect quorum. Also `None` if k3s
     /// keeps running, or for an urgent repair.
-    lease: Option<ClusterLease>,
+    lease: Option<OperationLease>,
 }
 
 impl<'a> Disruption<'a> {
@@ -311,6 +363,19 @@ impl<'a> Disruption<'a> {
         }
     }
 
+    /// Acquires the Lease like [`Self::begin_if_running`], unless the disruption holds the Lease.
+    pub(crate) async fn require_lease(
+        &mut self,
+        k3s: &K3sHost,
+        host: &Host,
+        operation: &str,
+    ) -> Result<()> {
+        if self.lease.is_none() {
+            *self = Self::begin_if_running(k3s, host, self.membership, operation).await?;
+        }
+        Ok(())
+    }
+
     /// Prepares this host for stopping k3s. On a server, checks that etcd keeps quorum, and moves
     /// the VIP if this server holds the VIP and another healthy server exists.
     ///
@@ -328,7 +393,10 @@ impl<'a> Disruption<'a> {
         }
 
         let can_hand_over = self.membership.vip().is_some() && Quorum::of(&members).healthy > 1;
-        if !can_hand_over || !self.membership.holds_vip(&HostFacts::gather(host).await?) {
+        if !can_hand_over
+            || host.dry_run.is_active()
+            || !self.membership.holds_vip(&HostFacts::gather(host).await?)
+        {
             return Ok(());
         }
 
@@ -367,7 +435,7 @@ impl<'a> Disruption<'a> {
 
 /// Starts keepalived if this run or an interrupted run has stopped keepalived to hand over the VIP.
 pub(crate) async fn finish_handover(host: &Host) -> Result<()> {
-    if !host.fs.exists(HANDOVER_MARKER)? {
+    if !host.fs.exists(HANDOVER_MARKER)? || host.dry_run.skips("start keepalived") {
         return Ok(());
     }
 

@@ -311,12 +311,13 @@ pub(crate) fn host_ca(k3s: &K3sHost) -> Result<Option<String>> {
 }
 
 /// Returns the hex-encoded SHA-256 of the CA certificate that k3s uses in `role`, or `None` if the
-/// file does not exist.
+/// file does not exist or was emptied by a power cut.
 pub(crate) fn ca_hash(k3s: &K3sHost, role: Role) -> Result<Option<String>> {
     // The copy on an agent node can have an additional line break.
     Ok(k3s
         .fs
         .read_optional(k3s::paths::ca(k3s, role))?
+        .filter(|file| !file.content.is_empty())
         .map(|file| engine::encode_hex(&Sha256::digest(file.content.trim_ascii()))))
 }
 

@@ -98,24 +98,7 @@ pub async fn install_operator_image(
     runtime: Option<ContainerRuntime>,
 ) -> Result<bool> {
     let _lock = lock_host(host, false)?;
-    run_image_step(k3s, host, runtime, RunMode::Apply).await
-}
 
-/// Returns true if [`install_operator_image`] would change this host.
-pub(crate) async fn is_operator_image_missing(
-    k3s: &K3sHost,
-    host: &Host,
-    runtime: Option<ContainerRuntime>,
-) -> Result<bool> {
-    run_image_step(k3s, host, runtime, RunMode::DryRun).await
-}
-
-async fn run_image_step(
-    k3s: &K3sHost,
-    host: &Host,
-    runtime: Option<ContainerRuntime>,
-    mode: RunMode,
-) -> Result<bool> {
     let runtime = runtime
         .or(Membership::load(k3s)?.map(|m| m.runtime))
         .unwrap_or_default();
@@ -125,7 +108,8 @@ async fn run_image_step(
         image: operator_image(host)?,
         runtime,
     });
-    let mut run = StepRun::new(host, mode, plan.0.len());
+    let mut run = StepRun::new(host, RunMode::Apply, plan.0.len());
     run.run_part(&plan).await?;
-    Ok(run.summary().changed > 0)
+
+    Ok(run.summary().changed > 0 && !host.dry_run.skips("install the operator image"))
 }

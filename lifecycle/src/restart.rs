@@ -1,11 +1,10 @@
 //! Restarts k3s on this host, and protects the quorum of etcd during the restart.
 
-use cluster::Role;
 use engine::{Host, Result, run_plans};
 use k3s::K3sHost;
 use serde::{Deserialize, Serialize};
 
-use crate::disruption::{Disruption, admin_client, refuse_during_updates};
+use crate::disruption::Disruption;
 use crate::membership::Membership;
 
 /// The mode of a job that restarts k3s and waits until the node is healthy.
@@ -27,23 +26,6 @@ pub enum RestartK3s {
 }
 
 impl RestartK3s {
-    /// Checks that k3s on this server may restart: no server is being updated, and etcd keeps
-    /// quorum. Changes nothing, and always passes on an agent node or in an outage.
-    pub(crate) async fn check(self, k3s: &K3sHost, host: &Host) -> Result<()> {
-        let membership = Membership::require(k3s)?;
-        if self == Self::Outage || membership.role == Role::Agent {
-            return Ok(());
-        }
-        let unit = k3s::paths::unit(k3s, Role::Server);
-        if host.systemd.is_running(&unit).await? {
-            let client = admin_client(k3s, Some(&membership.api_url())).await?;
-            refuse_during_updates(&client, None).await?;
-        }
-        k3s::may_stop_here(k3s, host, membership.node_ip)
-            .await
-            .map(drop)
-    }
-
     /// Restarts k3s on this host in this mode, and waits until the node is ready. The caller must
     /// hold the host's lock.
     pub(crate) async fn restart(self, k3s: &K3sHost, host: &Host) -> Result<()> {
@@ -54,6 +36,7 @@ impl RestartK3s {
 
         let operation = "restarting k3s";
         let disruption = match self {
+            Self::Outage if host.dry_run.skips("restart k3s") => return Ok(()),
             Self::Outage => {
                 engine::mark_changed(k3s, &unit)?;
                 return run_plans(host, &[&k3s::outage_restart_plan(k3s, role, &api)]).await;
@@ -72,6 +55,10 @@ impl RestartK3s {
         let result = async {
             let prepared = disruption.prepare_to_stop(k3s, host).await;
             prepared.map_err(engine::Error::before_any_change)?;
+            if host.dry_run.skips("restart k3s") {
+                return Ok(());
+            }
+
             if self != Self::IfChanged {
                 engine::mark_changed(k3s, &unit)?;
             }

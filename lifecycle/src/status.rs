@@ -354,14 +354,16 @@ pub fn format_host(report: &StatusReport, title: &str) -> String {
 }
 
 fn node_row(n: &NodeInfo) -> Vec<String> {
-    let ready = match (n.ready.as_str(), n.cordoned) {
-        ("True", false) => "Ready".to_owned(),
-        ("True", true) => "Ready,SchedulingDisabled".to_owned(),
-        ("False", _) => format!(
+    let ready = match (n.ready, n.cordoned) {
+        (k3s::Readiness::Ready, false) => "Ready".to_owned(),
+        (k3s::Readiness::Ready, true) => "Ready,SchedulingDisabled".to_owned(),
+        (k3s::Readiness::NotReady, _) => format!(
             "NotReady: {}",
             n.reason.as_deref().unwrap_or("no reason reported")
         ),
-        _ => "Unknown: the kubelet is not posting node status".to_owned(),
+        (k3s::Readiness::Unknown, _) => {
+            "Unknown: the kubelet is not posting node status".to_owned()
+        }
     };
     vec![
         n.name.clone(),

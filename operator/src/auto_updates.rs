@@ -6,11 +6,10 @@
 //! existing file is modified, so removing the drop-in restores the host exactly. A running update
 //! is not interrupted.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use engine::{
-    Context as _, FileSystem, Host, HostLock, Journal, Machine, Result, UndoRecord, UndoneChange,
+    Context as _, Host, HostLock, Journal, Machine, Result, UndoRecord, UndoneChange, if_found,
 };
 use packages::{HostAccess, PackageManager, UpdaterPolicy};
 use serde::{Deserialize, Serialize};
@@ -33,10 +32,10 @@ const SERVICES: [&str; 7] = [
 ];
 /// The directories that contain systemd unit files (systemd.unit(5)).
 const UNIT_DIRECTORIES: [&str; 4] = [
-    "etc/systemd/system",
-    "usr/local/lib/systemd/system",
-    "usr/lib/systemd/system",
-    "lib/systemd/system",
+    "/etc/systemd/system",
+    "/usr/local/lib/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
 ];
 const DROP_IN: &str = "90-smartup.conf";
 const DROP_IN_TEXT: &str =
@@ -52,18 +51,27 @@ struct HeldRecord {
     service: String,
 }
 
-/// Returns the automatic update services that are installed on the host mounted at `root`.
-fn present_services(root: &Path) -> impl Iterator<Item = &'static str> {
-    // Do not follow symlinks, because an absolute target refers to the host's root.
-    SERVICES.into_iter().filter(move |s| {
-        UNIT_DIRECTORIES
-            .iter()
-            .any(|directory| root.join(directory).join(s).symlink_metadata().is_ok())
-    })
+/// Returns the automatic update services that are installed on the host.
+fn present_services(machine: &Machine) -> Result<Vec<&'static str>> {
+    let mut present = Vec::new();
+    for service in SERVICES {
+        for directory in UNIT_DIRECTORIES {
+            let path = Path::new(directory).join(service);
+            let found = if_found(machine.fs.symlink_metadata(&path));
+            if found
+                .context(format!("cannot read {}", path.display()))?
+                .is_some()
+            {
+                present.push(service);
+                break;
+            }
+        }
+    }
+    Ok(present)
 }
 
-fn drop_in_directory(root: &Path, service: &str) -> PathBuf {
-    root.join(UNIT_DIRECTORIES[0]).join(format!("{service}.d"))
+fn drop_in_directory(service: &str) -> PathBuf {
+    Path::new(UNIT_DIRECTORIES[0]).join(format!("{service}.d"))
 }
 
 /// Describes the enabled automatic updater that smartup replaces on this host, with its policy or
@@ -116,7 +124,7 @@ impl<'a> AutoUpdateHold<'a> {
     pub(crate) fn on_host(root: &'a Path) -> Self {
         Self {
             root,
-            reloaded: present_services(root).next().is_none(),
+            reloaded: present_services(&Machine::at(root)).is_ok_and(|found| found.is_empty()),
         }
     }
 
@@ -126,33 +134,33 @@ impl<'a> AutoUpdateHold<'a> {
     /// # Errors
     /// Fails if [`hold_services`] fails or if the systemd daemon reload fails.
     pub(crate) async fn hold_new(&mut self) -> Result<Vec<&'static str>> {
-        let new = hold_services(self.root)?;
+        let machine = Machine::at(self.root);
+        let new = hold_services(&machine)?;
         self.reloaded &= new.is_empty();
         if !self.reloaded {
-            Machine::at(self.root).systemd.daemon_reload().await?;
+            machine.systemd.daemon_reload().await?;
             self.reloaded = true;
         }
         Ok(new)
     }
 }
 
-/// Writes the missing drop-ins for the automatic update services on the host mounted at `root`.
+/// Writes the missing drop-ins for the automatic update services on the host.
 /// Returns the newly disabled services. The caller must reload systemd afterwards.
 ///
 /// # Errors
 /// Returns `Refused` if another smartup process holds the host lock. Fails if a file cannot be
 /// written.
-fn hold_services(root: &Path) -> Result<Vec<&'static str>> {
-    let enabled: Vec<&str> = present_services(root)
-        .filter(|s| !drop_in_directory(root, s).join(DROP_IN).exists())
-        .collect();
+fn hold_services(machine: &Machine) -> Result<Vec<&'static str>> {
+    let held = held_services(machine)?;
+    let mut enabled = present_services(machine)?;
+    enabled.retain(|service| !held.contains(service));
     if enabled.is_empty() {
         return Ok(enabled);
     }
 
-    let machine = Machine::at(root);
-    let _lock = HostLock::acquire(&machine, Path::new(HostLock::PATH))?;
-    let journal = Journal::open(&machine, Path::new(Host::STATE).join("journal.jsonl"))?;
+    let _lock = HostLock::acquire(machine, Path::new(HostLock::PATH))?;
+    let journal = Journal::open(machine, Path::new(Host::STATE).join("journal.jsonl"))?;
     for service in &enabled {
         let data = serde_json::to_value(HeldRecord {
             service: (*service).to_owned(),
@@ -162,50 +170,63 @@ fn hold_services(root: &Path) -> Result<Vec<&'static str>> {
             component: JOURNAL_COMPONENT.into(),
             data,
         })?;
-        let directory = drop_in_directory(root, service);
-        fs::create_dir_all(&directory)
+        let directory = drop_in_directory(service);
+        machine
+            .fs
+            .create_dir_all(&directory)
             .context(format!("cannot create directory {}", directory.display()))?;
-        FileSystem::local().write_atomically(
-            directory.join(DROP_IN),
-            DROP_IN_TEXT.as_bytes(),
-            0o644,
-        )?;
+        machine
+            .fs
+            .write_atomically(directory.join(DROP_IN), DROP_IN_TEXT.as_bytes(), 0o644)?;
     }
     Ok(enabled)
 }
 
 /// Removes the drop-in that disables an automatic update service. Returns true if the drop-in
 /// existed.
-fn release_service(root: &Path, service: &str) -> Result<bool> {
-    let directory = drop_in_directory(root, service);
+fn release_service(machine: &Machine, service: &str) -> Result<bool> {
+    let directory = drop_in_directory(service);
     let file = directory.join(DROP_IN);
-    let held = file.exists();
-    FileSystem::local().remove_file(&file)?;
-    FileSystem::local().remove_empty_directory(&directory)?;
+    let held = machine.fs.exists(&file)?;
+    machine.fs.remove_file(&file)?;
+    machine.fs.remove_empty_directory(&directory)?;
     Ok(held)
 }
 
-/// Returns the automatic update services that smartup has disabled on the host mounted at `root`.
-/// [`release_services`] re-enables these services.
-pub fn held_services(root: &Path) -> impl Iterator<Item = &'static str> {
-    let is_held = move |service: &&str| drop_in_directory(root, service).join(DROP_IN).exists();
-    SERVICES.into_iter().filter(is_held)
+/// Returns the automatic update services that smartup has disabled on the host.
+///
+/// # Errors
+/// Fails if a drop-in directory is unreadable.
+pub fn held_services(machine: &Machine) -> Result<Vec<&'static str>> {
+    let mut held = Vec::new();
+    for service in SERVICES {
+        if machine
+            .fs
+            .exists(drop_in_directory(service).join(DROP_IN))?
+        {
+            held.push(service);
+        }
+    }
+    Ok(held)
 }
 
-/// Re-enables the automatic update services on the host mounted at `root`. Returns the services
+/// Re-enables the automatic update services on the host. Returns the services
 /// that were disabled.
 ///
 /// # Errors
 /// Fails if a drop-in cannot be removed or if the systemd daemon reload fails.
-pub async fn release_services(root: &Path) -> Result<Vec<&'static str>> {
+pub async fn release_services(machine: &Machine) -> Result<Vec<&'static str>> {
     let mut released = Vec::new();
-    for service in SERVICES {
-        if release_service(root, service)? {
+    for service in held_services(machine)? {
+        if !machine.dry_run.skips(format!("re-enable {service}"))
+            && release_service(machine, service)?
+        {
             released.push(service);
         }
     }
+
     if !released.is_empty() {
-        Machine::at(root).systemd.daemon_reload().await?;
+        machine.systemd.daemon_reload().await?;
     }
     Ok(released)
 }
@@ -221,7 +242,7 @@ pub fn undo_hold(machine: &Machine, data: &serde_json::Value) -> Result<UndoneCh
     )?;
     let description = format!("drop-in that disables {}", held.service);
     // The reset reloads systemd at the end, so no reload is needed here.
-    Ok(if release_service(machine.fs.root(), &held.service)? {
+    Ok(if release_service(machine, &held.service)? {
         UndoneChange::reverted(format!("{description} removed"))
     } else {
         UndoneChange::already_gone(description)
@@ -230,6 +251,8 @@ pub fn undo_hold(machine: &Machine, data: &serde_json::Value) -> Result<UndoneCh
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -255,8 +278,8 @@ mod tests {
         )
         .unwrap();
         let all = ["apt-daily-upgrade.service", "dnf-automatic.service"];
-        assert_eq!(hold_services(root.path()).unwrap(), all);
-        assert!(hold_services(root.path()).unwrap().is_empty());
+        assert_eq!(hold_services(&Machine::at(root.path())).unwrap(), all);
+        assert!(hold_services(&Machine::at(root.path())).unwrap().is_empty());
         let written = at("etc/systemd/system/apt-daily-upgrade.service.d/90-smartup.conf");
         assert_eq!(fs::read_to_string(&written).unwrap(), DROP_IN_TEXT);
         let journal = || {
@@ -265,14 +288,17 @@ mod tests {
                 .entries()
         };
         assert_eq!(journal().len(), 2);
-        assert!(all.iter().all(|s| release_service(root.path(), s).unwrap()));
+        assert!(
+            all.iter()
+                .all(|s| release_service(&Machine::at(root.path()), s).unwrap())
+        );
         assert!(
             !written.parent().unwrap().exists()
                 && at("etc/systemd/system/dnf-automatic.service.d/mine.conf").exists()
         );
-        assert!(!release_service(root.path(), all[0]).unwrap());
+        assert!(!release_service(&Machine::at(root.path()), all[0]).unwrap());
         // Disabling the same services again adds no journal entries.
-        hold_services(root.path()).unwrap();
+        hold_services(&Machine::at(root.path())).unwrap();
         assert_eq!(journal().len(), 2);
     }
 
@@ -290,12 +316,12 @@ mod tests {
         let other =
             HostLock::acquire(&Machine::local(), &root.path().join("run/smartup.lock")).unwrap();
         assert_eq!(
-            hold_services(root.path()).unwrap_err().kind,
+            hold_services(&Machine::at(root.path())).unwrap_err().kind,
             engine::ErrorKind::Refused
         );
         drop(other);
         assert_eq!(
-            hold_services(root.path()).unwrap(),
+            hold_services(&Machine::at(root.path())).unwrap(),
             ["dnf-automatic.service"]
         );
     }

@@ -15,7 +15,8 @@ mod pending_taint;
 pub mod probe_server;
 
 pub use agent::{
-    K3sTask, StoredHistory, TaskUnit, UpdateRecord, check_packages, run_agent, run_task,
+    K3sTask, LocalRollback, StoredHistory, TaskUnit, UpdateRecord, check_packages,
+    remove_recovery_files, run_agent, run_guard, run_task,
 };
 pub use controller::{observe_pods, run_controller, updating_nodes};
 pub use deployment_job::run_job;

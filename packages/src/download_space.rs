@@ -4,7 +4,6 @@ use engine::{Context as _, Error, Result};
 use rustix::fs::statvfs;
 
 use crate::HostAccess;
-use crate::boot_space::whole_mebibytes;
 
 /// The directory below which all supported package managers store their downloads by default.
 const CACHE: &str = "/var/cache";
@@ -43,6 +42,11 @@ fn require_space(capacity: u64, free: u64, download: u64) -> Result<()> {
     )))
 }
 
+/// Converts bytes to MiB, rounded up.
+pub(crate) fn whole_mebibytes(bytes: u64) -> u64 {
+    bytes.div_ceil(1 << 20)
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -51,7 +55,7 @@ mod tests {
 
     use super::*;
     use crate::host_access::tests::scripted;
-    use crate::{ImageUpdater, PackageManager, PackageTransaction};
+    use crate::{PackageManager, PackageTransaction};
 
     #[test]
     fn a_download_must_leave_the_reserve_free() {
@@ -78,9 +82,5 @@ mod tests {
             .unwrap_err();
         assert_eq!(error.kind, ErrorKind::Refused);
         assert!(error.message.contains("2199023255552 MiB"), "{error}");
-        PackageManager::Image(ImageUpdater::Bootc)
-            .check_download_space(&host, &transaction)
-            .await
-            .unwrap();
     }
 }

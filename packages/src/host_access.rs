@@ -11,6 +11,7 @@ use engine::{CommandOutput, Context as _, MAX_OUTPUT, OutputTail, Result};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncRead;
 use tokio::process::Command;
+use updates::api::BootCheck;
 
 use crate::progress::{CommandProgress, ProgressMark};
 
@@ -20,6 +21,7 @@ pub struct HostAccess {
     prefix: Vec<String>,
     root: PathBuf,
     progress: CommandProgress,
+    skipped_boot_checks: Vec<BootCheck>,
     #[cfg(fuzzing)]
     responses: crate::fuzzing::MockResponses,
 }
@@ -65,6 +67,7 @@ impl HostAccess {
             prefix: prefix.into_iter().collect(),
             root: root.into(),
             progress: CommandProgress::default(),
+            skipped_boot_checks: Vec::new(),
             #[cfg(fuzzing)]
             responses: crate::fuzzing::MockResponses::default(),
         }
@@ -78,6 +81,19 @@ impl HostAccess {
             responses: responses.into(),
             ..Self::through_prefix([], root)
         }
+    }
+
+    /// Returns a handle for which the findings of `checks` block no download and no reboot.
+    #[must_use]
+    pub fn skipping_boot_checks(mut self, checks: &[BootCheck]) -> Self {
+        self.skipped_boot_checks = checks.to_vec();
+        self
+    }
+
+    /// Returns the boot checks that apply to the host.
+    pub(crate) fn boot_checks(&self) -> impl Iterator<Item = BootCheck> {
+        let all = BootCheck::ALL.iter().copied();
+        all.filter(|check| !self.skipped_boot_checks.contains(check))
     }
 
     /// Converts an absolute path on the host to the path at which this process can access the file.

@@ -18,14 +18,12 @@
 //! and drops the future of a hung operation, which kills the running command.
 
 mod apt;
-mod boot_space;
 mod dnf;
 mod download_space;
 mod fix_lookup;
 #[cfg(fuzzing)]
 mod fuzzing;
 mod host_access;
-mod image;
 mod manager;
 mod operations;
 mod output;
@@ -35,15 +33,14 @@ mod progress;
 mod ready_kernel;
 mod reboot;
 mod resolve;
+pub mod rollback;
 mod rpm;
 mod rpm_listing;
 mod transaction;
-mod transactional_update;
 mod updater_policy;
 mod zypper;
 
 pub use host_access::HostAccess;
-pub use image::ImageUpdater;
 pub use manager::PackageManager;
 pub use progress::ProgressMark;
 pub use ready_kernel::ReadyKernel;

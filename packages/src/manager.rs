@@ -5,7 +5,7 @@ use std::fs;
 use engine::{Error, ImageTool, Machine, PackageInstaller, Result};
 use serde::{Deserialize, Serialize};
 
-use crate::{HostAccess, ImageUpdater};
+use crate::HostAccess;
 
 /// The directories on the host that are searched for the binaries of package managers and related
 /// tools.
@@ -29,39 +29,23 @@ pub enum PackageManager {
     /// and packages rarely declare versioned dependencies. All available upgrades must therefore be
     /// installed together.
     Pacman,
-    /// transactional-update, which runs zypper in a snapshot of the root file system. Used by
-    /// openSUSE `MicroOS`, Leap Micro and SLE Micro.
-    TransactionalUpdate,
-    /// An image-based host, which is updated by replacing the OS image instead of individual
-    /// packages.
-    Image(ImageUpdater),
 }
 
 impl PackageManager {
-    /// Detects the tool that updates the host: the image tool on an image-based host, and the
-    /// native package manager otherwise.
+    /// Detects the native package manager of the host.
     ///
     /// # Errors
-    /// Fails if the host has no supported package manager.
+    /// Fails if the host has no supported package manager. An image-based host has none, even if the
+    /// image contains dnf or zypper.
     pub fn detect(host: &HostAccess) -> Result<Self> {
         let root = host.host_path("/");
-        match ImageTool::detect(&Machine::at(&root))? {
-            Some(ImageTool::TransactionalUpdate) => return Ok(Self::TransactionalUpdate),
-            // If both tools are installed, rpm-ostree is preferred because rpm-ostree also manages
-            // layered packages.
-            Some(ImageTool::Ostree) if has_binary(host, "rpm-ostree") => {
-                return Ok(Self::Image(ImageUpdater::RpmOstree));
-            }
-            Some(ImageTool::Ostree) if has_binary(host, "bootc") => {
-                return Ok(Self::Image(ImageUpdater::Bootc));
-            }
-            Some(ImageTool::Ostree) => {
-                return Err(Error::failed(
-                    "the host runs an OSTree image, but neither rpm-ostree nor bootc is installed",
-                ));
-            }
-            None => {}
+        if is_image_based(host)? {
+            return Err(
+                Error::failed("cannot manage packages on an image-based host")
+                    .hint("update the host with its own tool. smartup only reboots such hosts."),
+            );
         }
+
         let installer =
             PackageInstaller::detect_at(&root, |installer| has_installer(host, installer))
                 .ok_or_else(PackageInstaller::not_found_error)?;
@@ -75,6 +59,11 @@ impl PackageManager {
             PackageInstaller::Pacman => Self::Pacman,
         })
     }
+}
+
+/// Returns true if rpm-ostree, bootc or transactional-update updates the host.
+pub(crate) fn is_image_based(host: &HostAccess) -> Result<bool> {
+    Ok(ImageTool::detect(&Machine::at(host.host_path("/")))?.is_some())
 }
 
 /// Returns true if the named binary exists on the host.
@@ -115,6 +104,18 @@ mod tests {
                 .unwrap();
         }
         PackageManager::detect(&HostAccess::through_prefix([], root.path())).ok()
+    }
+
+    #[test]
+    fn ignores_the_package_manager_in_an_image() {
+        let root = tempfile::tempdir().unwrap();
+        let host = HostAccess::through_prefix([], root.path());
+
+        fs::create_dir_all(root.path().join("usr/bin/dnf5")).unwrap();
+        assert_eq!(PackageManager::detect(&host).unwrap(), PackageManager::Dnf5);
+
+        fs::create_dir_all(root.path().join("run/ostree-booted")).unwrap();
+        assert!(PackageManager::detect(&host).is_err());
     }
 
     #[test]

@@ -7,14 +7,14 @@ use updates::api::{PackageSelection, SecurityFix};
 use updates::{BannedPackages, PackageName};
 
 use crate::apt::kernels::{OldKernelPackage, old_kernels, remove_kernels};
-use crate::boot_space::check_boot_space;
 use crate::dnf::automatic::AutomaticPolicy;
 use crate::download_space::check_cache_space;
+use crate::reboot::boot_checks;
 use crate::reboot::kernel::RunningKernel;
 use crate::resolve::{DryRun, ResolvedUpdate, resolve_requested};
 use crate::{
     AvailableUpgrades, HostAccess, PackageManager, PackageTransaction, UpdaterPolicy, apt, dnf,
-    pacman, rpm, rpm_listing, transactional_update, zypper,
+    pacman, rpm, rpm_listing, zypper,
 };
 
 impl PackageManager {
@@ -37,14 +37,10 @@ impl PackageManager {
     ) -> Result<AvailableUpgrades> {
         match self {
             Self::Apt => apt::listing::available(host, selection, known_fixes).await,
-            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper | Self::TransactionalUpdate => {
+            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => {
                 rpm_listing::available(self, host, selection, known_fixes).await
             }
             Self::Pacman => pacman::listing::available(host, selection).await,
-            Self::Image(updater) => Ok(AvailableUpgrades {
-                upgrades: updater.available(host).await?,
-                ..AvailableUpgrades::default()
-            }),
         }
     }
 
@@ -61,18 +57,18 @@ impl PackageManager {
     }
 
     /// Returns a map from each obsoleting package to the replaced installed package, which has a
-    /// different name. Uses the metadata of the last refresh. The map is empty for [`Self::Image`],
-    /// and for [`Self::Apt`], where the old package depends on the replacement instead.
+    /// different name. Uses the metadata of the last refresh. The map is empty for [`Self::Apt`],
+    /// where the old package depends on the replacement instead.
     ///
     /// # Errors
     /// Fails if the package manager fails.
     pub async fn successors(self, host: &HostAccess) -> Result<BTreeMap<PackageName, PackageName>> {
         match self {
-            Self::Apt | Self::Image(_) => Ok(BTreeMap::new()),
+            Self::Apt => Ok(BTreeMap::new()),
             Self::Dnf4 | Self::Dnf5 | Self::Yum => {
                 dnf::list_successors(self, host, &rpm::installed_packages(host).await?).await
             }
-            Self::Zypper | Self::TransactionalUpdate => zypper::list_successors(host).await,
+            Self::Zypper => zypper::list_successors(host).await,
             Self::Pacman => pacman::list_successors(host).await,
         }
     }
@@ -121,15 +117,13 @@ impl PackageManager {
         match self {
             Self::Apt => apt::dry_run(host, requested).await,
             Self::Dnf4 | Self::Dnf5 | Self::Yum => dnf::dry_run(self, host, requested).await,
-            Self::Zypper | Self::TransactionalUpdate => zypper::dry_run(host, requested).await,
-            Self::Image(updater) => updater.dry_run(host, requested).await,
+            Self::Zypper => zypper::dry_run(host, requested).await,
             Self::Pacman => pacman::dry_run(host, requested).await,
         }
     }
 
     /// Refuses unless the file system of `/var/cache` has room for the download and a reserve of
     /// 5% plus 512 MiB. Only apt omits cached files from the size.
-    /// [`Self::Image`] skips the check, because images are stored elsewhere.
     ///
     /// # Errors
     /// Returns `Refused` if the space is insufficient, and `Failed` if the package manager fails or
@@ -141,11 +135,10 @@ impl PackageManager {
     ) -> Result<()> {
         let size = match self {
             Self::Apt => apt::download_size(host, &transaction.wanted).await?,
-            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper | Self::TransactionalUpdate => {
+            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => {
                 rpm_listing::download_size(self, host, transaction).await?
             }
             Self::Pacman => pacman::listing::download_size(host, transaction).await?,
-            Self::Image(_) => return Ok(()),
         };
         check_cache_space(host, size)
     }
@@ -154,14 +147,14 @@ impl PackageManager {
     ///
     /// # Errors
     /// Fails if the package manager or a repository fails, or if the disk is full. Returns
-    /// `Refused` if `/boot` has insufficient space for a new kernel.
+    /// `Refused` if a boot check fails, for example because `/boot` is too full.
     pub async fn download(self, host: &HostAccess, transaction: &PackageTransaction) -> Result<()> {
         let running = RunningKernel::detect()?.release;
         let removed = async || {
             let old = self.old_kernels(host, &running).await;
             old.into_iter().map(|package| package.release).collect()
         };
-        check_boot_space(host, transaction, &running, removed).await?;
+        boot_checks::before_installation(host, transaction, removed).await?;
         let requested = &transaction.wanted;
         match self {
             Self::Apt => apt::download_packages(host, requested).await,
@@ -169,11 +162,6 @@ impl PackageManager {
                 dnf::download_packages(self, host, requested).await
             }
             Self::Zypper => zypper::download_packages(host, requested).await,
-            Self::TransactionalUpdate => {
-                transactional_update::download_packages(host, requested).await
-            }
-            // The image is downloaded during staging, which `install` performs.
-            Self::Image(_) => Ok(()),
             Self::Pacman => pacman::download_packages(host, requested).await,
         }
     }
@@ -191,8 +179,7 @@ impl PackageManager {
         })
     }
 
-    /// Installs exactly the given transaction from the downloaded packages. With
-    /// [`Self::TransactionalUpdate`] and [`Self::Image`], the update takes effect at the next boot.
+    /// Installs exactly the given transaction from the downloaded packages.
     /// Kernels that apt marks as no longer needed are removed first.
     ///
     /// # Errors
@@ -233,10 +220,6 @@ impl PackageManager {
                 dnf::install_transaction(self, host, transaction).await
             }
             Self::Zypper => zypper::install_transaction(host, transaction).await,
-            Self::TransactionalUpdate => {
-                transactional_update::install_transaction(host, transaction).await
-            }
-            Self::Image(updater) => return updater.stage(host, transaction).await,
             Self::Pacman => pacman::install_transaction(host, transaction).await,
         }?;
         let installed = self.installed(host).await?;
@@ -288,8 +271,6 @@ impl PackageManager {
                 rpm::recover_transaction(host, interrupted).await
             }
             Self::Pacman => pacman::recover_database(host, interrupted).await,
-            // An incomplete update never becomes the running system.
-            Self::TransactionalUpdate | Self::Image(_) => Ok(()),
         }
     }
 
@@ -311,8 +292,6 @@ impl PackageManager {
             Self::Apt => apt::unclean_packages(host).await,
             Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => rpm::unclean_packages(host).await,
             Self::Pacman => pacman::unclean_packages(host),
-            // An incomplete update never becomes the running system.
-            Self::TransactionalUpdate | Self::Image(_) => Ok(Vec::new()),
         }
     }
 
@@ -328,25 +307,6 @@ impl PackageManager {
                 rpm::installed_packages(host).await
             }
             Self::Pacman => pacman::installed_packages(host).await,
-            Self::TransactionalUpdate => transactional_update::installed_packages(host).await,
-            Self::Image(updater) => updater.installed(host).await,
-        }
-    }
-
-    /// Configures the next boot to start the image or snapshot that the host ran before the last
-    /// update.
-    ///
-    /// # Errors
-    /// Fails if the rollback command fails. Returns `Refused` if the host uses neither an OS image
-    /// nor transactional-update.
-    pub async fn roll_back(self, host: &HostAccess) -> Result<()> {
-        match self {
-            Self::TransactionalUpdate => transactional_update::roll_back(host).await,
-            Self::Image(updater) => updater.roll_back(host).await,
-            _ => Err(Error::refused(
-                "cannot roll back: this host does not use an image-based OS or \
-                 transactional-update",
-            )),
         }
     }
 }

@@ -45,19 +45,9 @@ pub(crate) fn with_epoch(package: &PackageName) -> String {
 }
 
 pub(crate) async fn installed_packages(host: &HostAccess) -> Result<BTreeSet<PackageName>> {
-    packages_in_root(host, "/").await
-}
-
-/// Returns all packages that are installed in the system whose root directory is `root`.
-pub(crate) async fn packages_in_root(
-    host: &HostAccess,
-    root: &str,
-) -> Result<BTreeSet<PackageName>> {
     let out = host
         .run_command(&[
             "rpm",
-            "--root",
-            root,
             "-qa",
             "--qf",
             "%{NAME}\\t%{EPOCHNUM}:%{VERSION}-%{RELEASE}\\t%{ARCH}\\n",
@@ -313,7 +303,7 @@ fn find_file_path(paths: &str, name: &str) -> Option<String> {
 
 /// Returns the rpm file name of a build, for example `bash-5.2-1.x86_64.rpm`. Repositories omit the
 /// epoch from file names.
-fn file_name(package: &PackageName) -> String {
+pub(crate) fn file_name(package: &PackageName) -> String {
     let text = package.to_string();
     let rest = text.strip_prefix(package.name()).unwrap_or_default();
     let version = rest.trim_start_matches('-');

@@ -57,7 +57,7 @@ fn install_command_with(
 }
 
 /// Builds the zypper command line that installs exactly the given builds.
-pub(crate) fn install_command(packages: &BTreeSet<PackageName>) -> Vec<String> {
+fn install_command(packages: &BTreeSet<PackageName>) -> Vec<String> {
     let mut argv = install_command_with(&["--download-in-advance"], capability_arguments(packages));
     argv.splice(..0, ["sh", "-c", KEEP_MARKS, "sh"].map(str::to_owned));
     argv
@@ -77,19 +77,12 @@ pub(crate) async fn restore_marks(host: &HostAccess) -> Result<()> {
     check_output("restore the list of automatically installed packages", &out)
 }
 
-/// Builds the zypper command line that only downloads the given builds into the zypper cache.
-pub(crate) fn download_command(packages: &BTreeSet<PackageName>) -> Vec<String> {
-    let mut argv = zypper_command(&["--no-refresh", "download"]);
-    argv.extend(capability_arguments(packages));
-    argv
-}
-
 /// Formats builds as zypper capabilities, for example `bash.x86_64=5.2-1`.
 fn capability_arguments(packages: &BTreeSet<PackageName>) -> Vec<String> {
     packages.iter().map(capability).collect()
 }
 
-fn capability(package: &PackageName) -> String {
+pub(crate) fn capability(package: &PackageName) -> String {
     let text = package.to_string();
     let rest = text
         .strip_prefix(package.name())

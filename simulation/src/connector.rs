@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use fake_api::ApiRequest;
 use http::{Method, Request, Response, Uri};
-use k3s::{ApiUsage, Connector, Destination, EtcdCredentials, EtcdEndpoint};
+use k3s::{ApiUsage, Connector, Destination, EtcdCredentials, EtcdEndpoint, ProbeClient};
 use kube::client::Body;
 use serde_json::Value;
 use tower::BoxError;
@@ -55,6 +55,18 @@ impl Connector for Network {
         Ok(kube::Client::new(service, "default"))
     }
 
+    async fn api_probe(
+        &self,
+        kubeconfig: &str,
+        _: Duration,
+        _: usize,
+    ) -> Result<Arc<dyn ProbeClient>, BoxError> {
+        Ok(Arc::new(Probe {
+            network: self.clone(),
+            ca: field(kubeconfig, "certificate-authority-data")?.into(),
+        }))
+    }
+
     fn etcd(&self, url: &str, _: &EtcdCredentials, timeout: Duration) -> Box<dyn EtcdEndpoint> {
         self.world.etcd(self.host, url, timeout)
     }
@@ -87,6 +99,24 @@ impl Connector for Network {
                 .insert(k3s::PeerCertificate(serving.cert.der().to_vec()));
         }
         Ok(response.into())
+    }
+}
+
+#[derive(Debug)]
+struct Probe {
+    network: Network,
+    ca: String,
+}
+
+#[async_trait]
+impl ProbeClient for Probe {
+    async fn status(&self, request: Request<Vec<u8>>) -> Result<http::StatusCode, BoxError> {
+        let address = socket_address(request.uri())?;
+        let request = ApiRequest::read(request.map(Body::from)).await;
+        Ok(self
+            .network
+            .send_to_api(address, &self.ca, &request)?
+            .status())
     }
 }
 

@@ -1,6 +1,6 @@
 //! The client API of etcd, and its storage quota.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -18,6 +18,9 @@ const DEFAULT_QUOTA: u64 = 2 << 30;
 pub struct EtcdState {
     /// The size of the database in bytes.
     pub size: u64,
+    /// The unused bytes in the database file of each server. k3s defragments the file at a start if
+    /// at least 100 MiB are unused (pkg/etcd/etcd.go).
+    pub free_space: BTreeMap<HostId, u64>,
     /// The IDs of the members that have raised the NOSPACE alarm.
     alarms: BTreeSet<u64>,
 }
@@ -179,7 +182,11 @@ impl EtcdEndpoint for Endpoint {
 
         let mut state = self.world.state();
         let leader = state.etcd_leader(cluster);
-        let EtcdState { size, alarms } = state.clusters[cluster].etcd.clone();
+        let EtcdState {
+            size,
+            alarms,
+            free_space,
+        } = state.clusters[cluster].etcd.clone();
         let mut errors: Vec<_> = alarms
             .iter()
             .map(|id| format!("memberID:{id} alarm:NOSPACE "))
@@ -193,7 +200,7 @@ impl EtcdEndpoint for Endpoint {
             health: MemberHealth {
                 id: MemberId(member.id),
                 version: "3.6.14".into(),
-                db_size: size,
+                db_size: size + free_space.get(&member.host).unwrap_or(&0),
                 db_size_in_use: size,
                 leader,
                 raft_index: 1,

@@ -65,6 +65,11 @@ impl World {
                 }
             }
             ["k3s", "certificate", "rotate"] => self.state().rotate_certificates(host),
+            ["k3s", ref args @ ..] => {
+                self.state()
+                    .run_k3s(host, crate::K3S_VERSION, args)
+                    .map_err(Error::failed)?;
+            }
             ["systemctl", action, "--no-block", unit] => {
                 self.execute(host, &format!("systemctl {action} {unit}"))?;
             }
@@ -83,6 +88,11 @@ impl World {
                 let mut state = self.state();
                 let cluster = state.clusters.len() - 1;
                 state.delete_node(cluster, name);
+            }
+            ["kubectl", "-n", namespace, "delete", "secret", name] => {
+                let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");
+                let removed = self.state().cluster_mut().objects.remove(&path);
+                removed.ok_or_else(|| Error::failed("not found"))?;
             }
             _ => return Err(Error::failed("the simulation cannot execute this command")),
         }

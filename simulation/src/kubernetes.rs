@@ -7,6 +7,12 @@ use crate::{HostId, NAMES, NODES, State};
 
 const DEFAULT_NAMESPACE: &str = "/api/v1/namespaces/default";
 
+/// Returns the discovery document of the core group. The model lists no other group.
+fn core_resources() -> Value {
+    let namespaces = json!({ "name": "namespaces", "kind": "Namespace", "namespaced": false });
+    json!({ "groupVersion": "v1", "resources": [namespaces] })
+}
+
 impl State {
     /// Handles a request to the API on `server`. A string in the response is sent as plain text.
     pub(crate) fn serve_api(
@@ -28,6 +34,12 @@ impl State {
         let objects = &mut self.clusters[cluster].objects;
         match (request.method.as_str(), request.path.as_str()) {
             ("GET", "/readyz" | "/livez") => (200, json!("ok")),
+            ("GET", "/api") => (200, json!({ "versions": ["v1"] })),
+            ("GET", "/apis") => (200, json!({ "groups": [] })),
+            ("GET", "/api/v1") => (200, core_resources()),
+            ("GET", path) if path.starts_with("/apis/") && path.matches('/').count() == 3 => {
+                status(404, "not found")
+            }
             ("GET", "/metrics") => (200, json!("")),
             ("GET", "/version") => (
                 200,

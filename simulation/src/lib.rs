@@ -153,6 +153,8 @@ pub struct Cluster {
     pub fails_token_update: bool,
     /// If true, k3s responds to `/db/info` with an error.
     pub fails_member_list: bool,
+    /// Whether a running server has saved an encryption key in the datastore.
+    pub has_encryption_key: bool,
 }
 
 /// A member of an etcd cluster.

@@ -220,6 +220,17 @@ impl World {
         changes.map(ToString::to_string).collect()
     }
 
+    /// Runs an operation that must succeed and make no change, apart from temporary files.
+    #[track_caller]
+    pub fn assert_changes_nothing(&self, operation: impl AsyncFnOnce(&Self) -> Result<()> + Send) {
+        let mut changes = self.changes_of(operation);
+        // keepalived can only validate a config that is in a file.
+        changes.retain(|change| !change.contains("write /run/smartup-keepalived-"));
+        // The disk benchmark writes an unnamed file.
+        changes.retain(|change| !change.contains("write /var/lib #"));
+        assert_eq!(changes, [""; 0]);
+    }
+
     pub(crate) fn run_recorded<T: Send>(
         &self,
         operation: impl AsyncFnOnce(&Self) -> Result<T> + Send,

@@ -6,6 +6,7 @@
 
 use serde::Serialize;
 
+pub mod boot;
 pub mod firewall;
 pub mod health;
 pub mod k3s;

@@ -1,8 +1,23 @@
-//! Templates of the operator's Kubernetes manifests and Helm chart.
+//! Templates of the operator's Kubernetes manifests, Helm chart and host guard.
 
 use serde::Serialize;
 
 use crate::{RenderError, render_template};
+
+/// The template context of the systemd unit that watches an unverified update on the host.
+#[derive(Debug, Serialize)]
+pub struct GuardService<'a> {
+    /// The path of the smartup binary on the host.
+    pub binary: &'a str,
+}
+
+impl GuardService<'_> {
+    /// Renders the systemd unit file of the host guard.
+    pub fn render(&self) -> Result<String, RenderError> {
+        let text = include_str!("../operator/guard.service.tera");
+        render_template("operator/guard.service", text, self)
+    }
+}
 
 /// The delimiters of a manifest section that only some clusters support or need. The default value
 /// includes the section unconditionally.

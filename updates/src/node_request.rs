@@ -1,4 +1,4 @@
-//! Requests from an administrator to run a command on a node or to reboot a node. A request runs
+//! Requests from an administrator for a command, a reboot or a rollback on a node. A request runs
 //! with the same safeguards as an update.
 
 use jiff::{SignedDuration, Timestamp};
@@ -6,10 +6,21 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::HostCommand;
 use crate::api::schema;
+use crate::{HostCommand, PackageName, TransactionId};
 
-/// Request to run a command on a node or to reboot the node. The request is stored as JSON in the
+/// Update to roll back.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RollbackTarget {
+    /// ID of the update attempt to roll back.
+    pub transaction: TransactionId,
+    /// Package version that the administrator named. The entire update is rolled back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "PackageName")]
+    pub package: Option<PackageName>,
+}
+
+/// Request for a command, a reboot or a rollback on a node. The request is stored as JSON in the
 /// node annotation `maintenance.virtuozzo.io/request`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -27,6 +38,10 @@ pub struct NodeRequest {
     /// If true, the node is drained, and the host is rebooted after the command, if any, has run.
     #[serde(default)]
     pub reboot: bool,
+    /// Update to roll back after a drain. If set, `command` and `reboot` must be unset.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "RollbackTarget")]
+    pub rollback: Option<RollbackTarget>,
 }
 
 impl NodeRequest {
@@ -55,15 +70,21 @@ impl NodeRequest {
         now.duration_since(self.at.0) > Self::LIFETIME
     }
 
-    /// Returns true if the request requires a drain of the node, because `drain` or `reboot` is
-    /// set.
+    /// Returns true if the request requires a drain of the node.
     pub fn drains(&self) -> bool {
-        self.drain || self.reboot
+        self.drain || self.reboot || self.rollback.is_some()
     }
 
     /// Returns a human-readable description of the requested command or reboot, e.g.
     /// `command NAME and reboot`.
     pub fn describe(&self) -> String {
+        if let Some(target) = &self.rollback {
+            return match &target.package {
+                Some(package) => format!("rollback of {package}"),
+                None => "requested rollback".into(),
+            };
+        }
+
         match (&self.command, self.reboot) {
             (Some(command), false) => format!("command {command}"),
             (Some(command), true) => format!("command {command} and reboot"),

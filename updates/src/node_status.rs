@@ -113,7 +113,7 @@ pub fn desired_specs<'a>(
             .cloned()
             .unwrap_or_default();
         // The operator does not update this host, so the host's own updater must stay enabled.
-        if spec.is_some_and(|spec| lacks_image_opt_in(spec, node)) {
+        if node.report().is_some_and(|report| report.reboot_only) {
             host.installer = Installer::Host;
         }
         let (download, transaction, retry, plan_backoffs) = before
@@ -194,10 +194,6 @@ pub fn hold_reasons(
                 spec.suspend_storage_nodes && serves_storage(spec, node),
                 Reason::StorageNode,
             ),
-            (
-                lacks_image_opt_in(spec, node),
-                Reason::ImageBasedUpdatesDisabled,
-            ),
         ],
         None => vec![(true, Reason::InvalidSpec)],
     };
@@ -219,12 +215,6 @@ pub fn hold_end(
     let of_node = node.labels.get(SUSPEND_LABEL).and_then(|v| label_end(v));
     let end = of_node.max(spec?.suspension_end())?;
     (now < end && hold_reasons(spec, node, end).is_empty()).then_some(end)
-}
-
-/// Returns true if the host is image-based and the spec does not enable updates on such hosts.
-fn lacks_image_opt_in(spec: &UpdateManagerSpec, node: &StatusInput<'_>) -> bool {
-    !spec.experimental.image_based_updates
-        && node.report().is_some_and(|report| report.can_roll_back)
 }
 
 fn serves_storage(spec: &UpdateManagerSpec, node: &StatusInput<'_>) -> bool {

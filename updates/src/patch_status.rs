@@ -99,7 +99,6 @@ fn is_suspension(reason: &Reason) -> bool {
         Reason::ManuallySuspended
             | Reason::ClusterSuspended
             | Reason::StorageNode
-            | Reason::ImageBasedUpdatesDisabled
             | Reason::InvalidStage
             | Reason::InvalidSpec
     )

@@ -144,6 +144,11 @@ impl ApiTargetArgs {
         })
     }
 
+    /// Returns true if the target is this host.
+    pub fn is_local(&self) -> bool {
+        self.resolve().is_ok_and(|target| target == Target::Local)
+    }
+
     fn resolve(&self) -> Result<Target> {
         let scope = match self.context {
             Some(_) => Scope::Kubeconfig,

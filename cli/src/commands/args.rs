@@ -151,6 +151,7 @@ impl RemovalArgs {
             force: self.force,
             timeout: self.timeout,
             packages: self.packages,
+            joining: None,
         }
     }
 }

@@ -3,18 +3,15 @@
 use std::process::ExitCode;
 
 use cluster::{ApiAddress, Role};
+use control::console::ProgressOptions;
 use engine::{Error, Machine, Result, RunSummary};
-use lifecycle::job::JobContext;
-use lifecycle::job::setup::{LocalSetupOptions, set_up_locally};
+use lifecycle::job::single_host::SetUpHost;
 use lifecycle::setup::SetupRequest;
 use serde::Serialize;
 use serde_json::json;
-use tracing::Instrument as _;
 
 use super::args::HostArgs;
 use crate::exit;
-use crate::output::ProgressDisplay;
-use crate::signals::stop_on_signal;
 
 /// The result of `smartup init` or `smartup join`, as `-o` prints it.
 #[derive(Debug, Serialize)]
@@ -42,38 +39,31 @@ pub async fn run_setup(
     args: &HostArgs,
     verbose: u8,
 ) -> Result<ExitCode> {
-    let progress = ProgressDisplay::start(args.output.events, verbose > 0, args.dry_run);
-    let options = LocalSetupOptions {
-        dry_run: args.dry_run,
-        ignore: &args.ignore,
-        timeout: args.timeout,
+    let progress = ProgressOptions {
+        events: args.output.events.is_some(),
+        verbose: verbose > 0,
     };
-    let setup = async {
-        let k3s = crate::local::undiscovered_host(machine)
-            .rediscover()
-            .await?;
-        let mut context = JobContext::local(k3s, progress.reporter(), stop_on_signal()?);
-        Box::pin(set_up_locally(request, &options, &mut context)).await
-    };
-    let done = setup.instrument(lifecycle::job::job_span("setup")).await;
-    progress.finish().await;
+    let local = crate::local::this_host(machine, args.dry_run, progress).await?;
+    let job = SetUpHost::new(request, &args.ignore, args.timeout, args.dry_run);
+
+    let done = local.perform(&local.spec, &job).await;
     if args.output.events.is_some() {
-        print_host_done_event(done.as_ref().map(|(_, summary)| *summary), args.dry_run);
+        print_host_done_event(done.as_ref().map(|setup| setup.steps), args.dry_run);
     }
-    let (setup, summary) = done?;
-    let url = setup.k3s.join_url();
+
+    let setup = done?;
+    let summary = setup.steps;
     let report = SetupReport {
-        role: setup.membership.role,
-        node: setup.planned.node_name()?.to_string(),
-        api: &setup.membership.api,
-        url: &url,
+        role: setup.role,
+        node: setup.node.to_string(),
+        api: &setup.api,
+        url: &setup.url,
         dry_run: args.dry_run,
         changed: summary.changed,
         unchanged: summary.unchanged,
     };
-    args.output.print_report(&report, |report| {
-        describe_setup(report, setup.membership.first)
-    })?;
+    args.output
+        .print_report(&report, |report| describe_setup(report, setup.first))?;
     Ok(exit::success_code(args.exit_code, summary.changed > 0))
 }
 

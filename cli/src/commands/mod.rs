@@ -200,7 +200,7 @@ pub async fn run_command(machine: &Machine, cli: Cli) -> Result<ExitCode> {
         Command::Join(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Token(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Certificates(c) => c.run(machine, cli.verbose).boxed_local(),
-        Command::Status(c) => c.run().boxed_local(),
+        Command::Status(c) => c.run(machine).boxed_local(),
         Command::Doctor(c) => c.run(cli.verbose).boxed_local(),
         Command::Support(c) => c.run().boxed_local(),
         Command::Drill(c) => c.run(cli.verbose).boxed_local(),

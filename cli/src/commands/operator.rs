@@ -95,6 +95,9 @@ Examples:
         /// Probes to run, as JSON
         request: operator::ProbeRequest,
     },
+    /// Watch an unverified update (inside a systemd unit on the host)
+    #[command(hide = true)]
+    Guard,
     /// Run a task of the update agent (inside a systemd unit on the host)
     #[command(hide = true)]
     RunTask {
@@ -196,6 +199,7 @@ impl OperatorCommand {
             OperatorAction::Agent(pod) => {
                 Box::pin(operator::run_agent(&pod.into(), &stop_on_signal()?)).await?;
             }
+            OperatorAction::Guard => Box::pin(operator::run_guard()).await?,
             OperatorAction::Probe { request } => operator::run_probe(&request).await?,
             OperatorAction::WaitReady { operator_version } => {
                 operator::run_job(&operator_version, &stop_on_signal()?).await?;

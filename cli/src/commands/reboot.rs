@@ -53,6 +53,7 @@ impl RebootCommand {
         }
         let api = self.api.with_dry_run(self.dry_run.enabled);
         run_node_request(&api, &self.nodes, self.format.output, |at| NodeRequest {
+            rollback: None,
             at,
             command: None,
             drain: true,

@@ -63,6 +63,7 @@ impl RunCommand {
     pub async fn run(self) -> Result<ExitCode> {
         if let Some(command) = self.rolling {
             let request = |at| NodeRequest {
+                rollback: None,
                 at,
                 command: Some(command),
                 drain: self.drain,

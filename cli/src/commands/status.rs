@@ -4,7 +4,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use engine::Result;
+use control::console::ProgressOptions;
+use control::target::Scope;
+use engine::{Machine, Result};
 use lifecycle::job::host::GetStatus;
 use lifecycle::status::{self, StatusReport};
 use serde_json::{Value, json};
@@ -42,24 +44,29 @@ pub struct StatusCommand {
 }
 
 impl StatusCommand {
-    pub async fn run(self) -> Result<ExitCode> {
+    pub async fn run(self, machine: &Machine) -> Result<ExitCode> {
         let stop = stop_on_signal()?;
-        let remote = self.target.load_remote(false)?;
+        let hosts = self
+            .target
+            .hosts(
+                machine,
+                Scope::ConfigOrLocal,
+                true,
+                ProgressOptions::default(),
+            )
+            .await?;
+
         loop {
-            let code = match &remote {
-                None => {
-                    let k3s = k3s::K3sHost::local_or_recorded().await;
-                    let report = status::gather_status(&k3s, stop.clone()).await?;
-                    self.clear_screen();
-                    output::print_data(&report, self.format.output, status::render_status)?;
-                    exit::report_code(report.is_api_reachable())
-                }
-                Some(remote) => {
-                    let responses = remote.call_all(&remote.cluster.hosts, &GetStatus).await;
-                    self.clear_screen();
-                    self.print_all(responses)?
-                }
+            let mut responses = hosts.call_all(hosts.all(), &GetStatus).await;
+            self.clear_screen();
+            let code = if let Some((_, report)) = responses.pop_if(|_| hosts.is_local()) {
+                let report = report?;
+                output::print_data(&report, self.format.output, status::render_status)?;
+                exit::report_code(report.is_api_reachable())
+            } else {
+                self.print_all(responses)?
             };
+
             if !self.watch {
                 return Ok(code);
             }

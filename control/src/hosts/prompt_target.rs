@@ -36,7 +36,8 @@ pub fn local_cluster() -> String {
     format!("the cluster of {}", this_host())
 }
 
-fn this_host() -> String {
+/// Returns the target description for this host.
+pub fn this_host() -> String {
     let system = rustix::system::uname();
     format!("this host ({})", system.nodename().to_string_lossy())
 }

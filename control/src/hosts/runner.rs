@@ -13,7 +13,7 @@ use fleet::ssh;
 use fleet::transport::{JobTransport, Session, SessionInput};
 use fleet::upload::LocalFile;
 use futures::future::{BoxFuture, join_all};
-use lifecycle::job::{Job, Preview};
+use lifecycle::job::{Change, Job};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio_util::sync::CancellationToken;
 
@@ -177,7 +177,7 @@ impl JobRunner {
     /// # Errors
     /// Fails if the job cannot be serialized, or if a dry run must skip the job.
     pub fn request<J: Job>(&self, job: &J) -> Result<JobRequest> {
-        if J::HAS_PREVIEW && self.is_dry_run() {
+        if J::IS_CHANGE && self.is_dry_run() {
             return Err(
                 Error::failed(format!("cannot run the job {} in a dry run", J::NAME))
                     .hint("report this error as a bug"),
@@ -324,11 +324,11 @@ impl JobRunner {
         result
     }
 
-    /// Runs the checks of a job, and returns the changes that the job would make.
+    /// Runs a job with its changes skipped, and returns those changes.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub async fn preview<J: Preview>(&self, host: &HostSpec, job: &J) -> Result<Vec<String>> {
+    pub async fn dry_run<J: Change>(&self, host: &HostSpec, job: &J) -> Result<Vec<String>> {
         let request = self.encoded_request(J::NAME, Payload::encode(job)?, true);
         self.send_request(host, request, &self.stop, &|_| {})
             .await?
@@ -350,9 +350,9 @@ impl JobRunner {
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub async fn change<J: Preview>(&self, host: &HostSpec, job: &J) -> Result<Option<J::Output>> {
+    pub async fn change<J: Change>(&self, host: &HostSpec, job: &J) -> Result<Option<J::Output>> {
         if self.is_dry_run() {
-            self.plan_on(host, self.preview(host, job).await?);
+            self.plan_on(host, self.dry_run(host, job).await?);
             return Ok(None);
         }
         self.perform(host, job).await.map(Some)
@@ -362,7 +362,7 @@ impl JobRunner {
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub async fn change_reporting<J: Preview>(
+    pub async fn change_reporting<J: Change>(
         &self,
         host: &HostSpec,
         job: &J,
@@ -378,14 +378,14 @@ impl JobRunner {
     ///
     /// # Errors
     /// Returns the first error, after all jobs have finished.
-    pub async fn change_all<'a, J: Preview>(
+    pub async fn change_all<'a, J: Change>(
         &self,
         hosts: impl IntoIterator<Item = &'a HostSpec>,
         job: &J,
     ) -> Result<Vec<J::Output>> {
         let hosts = hosts.into_iter();
         if self.is_dry_run() {
-            let previews = hosts.map(async |host| (host, self.preview(host, job).await));
+            let previews = hosts.map(async |host| (host, self.dry_run(host, job).await));
             for (host, changes) in join_all(previews).await {
                 self.plan_on(host, changes.map_err(|e| self.on_host(host, e))?);
             }

@@ -4,7 +4,7 @@ use std::ops::Deref;
 
 use cluster::HostSpec;
 use engine::{Error, ErrorReason, EventReporter, Result};
-use lifecycle::job::{Job, Preview};
+use lifecycle::job::{Change, Job};
 
 use crate::hosts::deployment::Deployment;
 use crate::hosts::local::LocalHost;
@@ -126,7 +126,7 @@ impl dyn HostSet + '_ {
     ///
     /// # Errors
     /// Fails if no server is reachable, or if the job fails.
-    pub async fn change_on_a_server<J: Preview>(
+    pub async fn change_on_a_server<J: Change>(
         &self,
         job: impl Fn(bool) -> J,
         reporter: &EventReporter,
@@ -135,7 +135,7 @@ impl dyn HostSet + '_ {
             return self.run_on_a_server(job, reporter).await.map(Some);
         }
 
-        let preview = async |server: &HostSpec, _| self.preview(server, &job(false)).await;
+        let preview = async |server: &HostSpec, _| self.dry_run(server, &job(false)).await;
         for change in self.on_a_server(preview, reporter).await? {
             self.plan(change);
         }

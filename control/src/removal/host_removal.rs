@@ -49,7 +49,7 @@ pub async fn remove_host(
         };
         let server = find_other_server(hosts, name).await?;
         if hosts.is_dry_run() {
-            let changes = hosts.preview(server, &job).await?;
+            let changes = hosts.dry_run(server, &job).await?;
             return Ok(NodeRemoval {
                 changes,
                 successor: None,
@@ -84,7 +84,7 @@ pub async fn remove_host(
     if role == Some(Role::Server) {
         let job = LeaveCluster(options);
         let departure = if hosts.is_dry_run() {
-            hosts.preview(spec, &job).await
+            hosts.dry_run(spec, &job).await
         } else {
             hosts
                 .run(spec, &job, reporter)

@@ -6,16 +6,12 @@ use cluster::{HostSpec, Role, SshHost};
 use engine::{Error, Result, RunMode};
 use k3s::NodeInfo;
 use lifecycle::job::host::HostInfo;
-use lifecycle::job::removal::{ForecastRemovals, ResetHost};
 use lifecycle::removal::node::RemovalOptions;
-use lifecycle::removal::reset::ResetMode;
 
 use crate::apply::setup::{preview_setup, set_up_hosts};
 use crate::config::input::read_file;
 use crate::console::ProgressOptions;
-use crate::hosts::cluster_nodes::{
-    find_working_server, identify_host, list_nodes, query_node_name, wait_until_ready,
-};
+use crate::hosts::cluster_nodes::{identify_host, list_nodes, query_node_name, wait_until_ready};
 use crate::hosts::deployment::{Deployment, Goal};
 use crate::hosts::remote::RemoteHosts;
 use crate::removal::host_removal::{DepartingHost, remove_host};
@@ -162,48 +158,18 @@ impl ReplacementPlan {
             identifiers,
             reached: remote.check_reachable(old).await.map(|()| old.clone()),
         };
-        if remote.is_dry_run() {
-            return self.forecast_removal(remote, &departing).await;
+
+        let new = &self.replacement.new;
+        let mut options = self.options;
+        if remote.is_dry_run() && identify_host(remote, new).await?.member.is_none() {
+            options.joining = Some(new.role);
         }
 
         let (reporter, finished) = remote.console.step_progress(progress, RunMode::Apply);
-        let changes = remove_host(remote, &departing, self.options, &reporter).await;
+        let changes = remove_host(remote, &departing, options, &reporter).await;
         drop(reporter);
         finished.await;
         changes
-    }
-
-    /// Predicts the removal of the old host. A dry run of the removal itself would count one etcd
-    /// member too few, because the new host has not joined.
-    async fn forecast_removal(
-        &self,
-        remote: &RemoteHosts,
-        old: &DepartingHost,
-    ) -> Result<Vec<String>> {
-        let new = &self.replacement.new;
-        let has_joined = identify_host(remote, new).await?.member.is_some();
-        let job = ForecastRemovals {
-            nodes: self.node.iter().map(|node| node.name.clone()).collect(),
-            joining: usize::from(new.role == Role::Server && !has_joined),
-            force: self.options.force,
-        };
-
-        let (server, _) = find_working_server(remote).await?;
-        for (name, forecast) in job.nodes.iter().zip(remote.call(server, &job).await?) {
-            if let Some(refusal) = forecast.refusal {
-                return Err(refusal.into());
-            }
-            remote.plan(format!("remove node {name}: {}", forecast.description));
-        }
-
-        if let Ok(host) = &old.reached {
-            let reset = ResetHost {
-                packages: self.options.packages,
-                mode: ResetMode::Removed,
-            };
-            remote.change(host, &reset).await?;
-        }
-        Ok(remote.planned())
     }
 }
 

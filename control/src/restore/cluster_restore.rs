@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use cluster::{JoinToken, Role};
-use engine::{Error, Result};
+use cluster::{JoinToken, NodeName, Role};
+use engine::{Error, ErrorReason, Result};
 use fleet::protocol::WireSecret;
 use fleet::rolling::{self, Outcome, RollingHost as _, Strategy};
-use lifecycle::job::Job;
+use lifecycle::job::Change;
 use lifecycle::job::snapshot::{
-    ExamineRestore, FinishRestore, RejoinCluster, RestoreSnapshot, StopForRestore,
+    DeleteNodePassword, ExamineRestore, FinishRestore, RejoinCluster, RestoreSnapshot,
+    StopForRestore,
 };
 
 use crate::hosts::rollout::{RESUME_HINT, SurveyedHost, common_ca};
@@ -94,7 +95,7 @@ impl<'a> ClusterRestore<'a> {
     }
 
     /// Restores the cluster according to `plan`. `timeout` applies to each host. Returns a
-    /// description of each change.
+    /// description of each change, which a dry run skips.
     ///
     /// # Errors
     /// Fails if any host fails. If only agent nodes fail, the function fails although the snapshot
@@ -125,25 +126,47 @@ impl<'a> ClusterRestore<'a> {
             .call(first, &job, "restoring etcd from the snapshot")
             .await;
         let restored = restored.map_err(|e| self.remote.on_host(first.spec, e))?;
-        changes.extend(restored.changes);
-        let old = restored.old_data_dirs.iter().map(|path| path.display());
-        changes.extend(
-            old.map(|path| format!("{}: archived the old etcd data in {path}", first.name())),
-        );
+        if let Some(restored) = &restored {
+            changes.extend_from_slice(&restored.changes);
+            let old = restored.old_data_dirs.iter().map(|path| path.display());
+            changes.extend(
+                old.map(|path| format!("{}: archived the old etcd data in {path}", first.name())),
+            );
+        }
 
         let rejoin = async |host: &SurveyedHost<'_>| {
+            // The checks of a rejoin need the restored cluster, which a dry run does not create.
+            let Some(restored) = &restored else {
+                let change = match host.role() {
+                    Role::Server => {
+                        &format!("archive the old etcd data, and join {}", first.name())
+                    }
+                    Role::Agent => "restart k3s",
+                };
+                self.remote.plan(format!("{}: {change}", host.name()));
+                return Ok(Vec::new());
+            };
+
             let job = RejoinCluster {
                 join_token: Some(restored.join_tokens.for_role(host.role()).clone()),
                 finish: false,
                 timeout,
             };
-            self.call(host, &job, "joining the restored cluster").await
+            self.rejoin(host, first, &job).await
         };
         let hosts = self.select(&plan.rejoin).chain(self.select(&plan.agents));
         let mut rejoined = rollout.run(hosts, rejoin).await;
         for &n in &plan.missed {
             if let Err(error) = &self.candidates[n].state {
-                rejoined.push((&self.hosts[n], Outcome::Failed(error.clone())));
+                if self.remote.is_dry_run() {
+                    self.remote.plan(format!(
+                        "{}: cannot rejoin: {}",
+                        self.hosts[n].name(),
+                        error.chain()
+                    ));
+                } else {
+                    rejoined.push((&self.hosts[n], Outcome::Failed(error.clone())));
+                }
             }
         }
 
@@ -162,6 +185,8 @@ impl<'a> ClusterRestore<'a> {
         } else {
             rolling::require_all(rejoined)?;
         }
+
+        changes.extend(self.remote.planned());
         if !plan.not_set_up.is_empty() {
             changes
                 .push("run `smartup apply -f FILE` to join the hosts that are not set up".into());
@@ -175,6 +200,40 @@ impl<'a> ClusterRestore<'a> {
             )
         }));
         Ok(changes)
+    }
+
+    /// Joins `host` to the cluster that was restored on `first`. If the host was reinstalled after
+    /// the snapshot, replaces the node password of the previous installation.
+    async fn rejoin(
+        &self,
+        host: &SurveyedHost<'_>,
+        first: &SurveyedHost<'_>,
+        job: &RejoinCluster,
+    ) -> Result<Vec<String>> {
+        let join = async || self.call(host, job, "joining the restored cluster").await;
+        let rejection = match join().await {
+            Err(error) if error.is(ErrorReason::NodePasswordRejected) => error,
+            result => return result,
+        };
+
+        let node = self.unique_node_name(host).ok_or(rejection)?;
+        let deletion = DeleteNodePassword { node: node.clone() };
+        self.remote.perform(first.spec, &deletion).await?;
+
+        let mut changes = join().await?;
+        changes.push(format!(
+            "{node}: replaced the node password from the snapshot"
+        ));
+        Ok(changes)
+    }
+
+    /// Returns the node name of `host`, or `None` if another host reports the same name.
+    fn unique_node_name(&self, host: &SurveyedHost<'_>) -> Option<&NodeName> {
+        let own = self.candidates.iter().find(|c| c.host == host.name())?;
+        let node = &own.state.as_ref().ok()?.node;
+
+        let states = self.candidates.iter().flat_map(|c| &c.state);
+        (states.filter(|state| state.node == *node).count() == 1).then_some(node)
     }
 
     /// Removes the restore markers from all servers, and deletes the Node objects of the hosts that
@@ -191,7 +250,7 @@ impl<'a> ClusterRestore<'a> {
 
         job.stale_nodes.clear();
         let others = self.select(&plan.rejoin).map(|host| host.spec);
-        self.remote.require_all(others, &job).await.map_err(|e| {
+        self.remote.change_all(others, &job).await.map_err(|e| {
             e.within("the snapshot is restored, but a server did not finish")
                 .hint(
                     "do not restore again. Run `smartup snapshot rejoin` on each server on which \
@@ -209,7 +268,8 @@ impl<'a> ClusterRestore<'a> {
         hosts.into_iter()
     }
 
-    async fn call<J: Job>(
+    /// Runs a job. A dry run records the changes of the job, and returns an empty output.
+    async fn call<J: Change<Output: Default>>(
         &self,
         host: &SurveyedHost<'_>,
         job: &J,
@@ -217,8 +277,9 @@ impl<'a> ClusterRestore<'a> {
     ) -> Result<J::Output> {
         self.remote.announce(host.spec, action);
         self.remote
-            .perform(host.spec, job)
+            .change(host.spec, job)
             .await
+            .map(Option::unwrap_or_default)
             .map_err(|mut error| {
                 error.hint.get_or_insert_with(|| RESUME_HINT.into());
                 error

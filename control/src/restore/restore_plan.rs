@@ -157,53 +157,6 @@ impl RestorePlan {
             .filter(|name| !states().any(|other| other.role.is_some() && other.node == *name))
             .collect()
     }
-
-    /// Describes the planned actions for the user, with one line per action.
-    pub fn describe(&self, all: &[RestoreCandidate], found: &FoundSnapshot) -> Vec<String> {
-        let name = |n: &usize| all.get(*n).map_or("?", |o| o.host.as_str());
-        let snapshot = found.snapshot.path.display();
-        let mut lines: Vec<String> = self
-            .stop
-            .iter()
-            .map(|n| format!("{}: would stop k3s", name(n)))
-            .collect();
-        let first = name(&self.first);
-        if self.resumes {
-            lines.push(format!(
-                "{first}: would resume the interrupted restore (etcd is already restored from \
-                 {snapshot})"
-            ));
-        } else {
-            lines.push(format!(
-                "{first}: would stop k3s, archive the old etcd data, restore {snapshot} as a \
-                 single-member etcd cluster, start k3s"
-            ));
-        }
-        lines.extend(self.rejoin.iter().map(|n| {
-            format!(
-                "{}: would archive the old etcd data, start k3s, join {first}",
-                name(n)
-            )
-        }));
-        lines.extend(
-            self.agents
-                .iter()
-                .map(|n| format!("{}: would restart k3s", name(n))),
-        );
-        lines.extend(self.not_set_up.iter().map(|n| {
-            format!(
-                "{}: delete the node, because the host is not set up (run `smartup apply` \
-                 afterward to join the host)",
-                name(n)
-            )
-        }));
-        lines.extend(
-            self.absent
-                .iter()
-                .map(|n| format!("{}: skip the unreachable host", name(n))),
-        );
-        lines
-    }
 }
 
 /// Refuses if k3s runs on a host that smartup has not set up. The restore cannot stop such a host,
@@ -424,14 +377,10 @@ mod tests {
     fn the_server_that_has_the_snapshot_is_restored_and_the_others_join_it() {
         let all = all();
         let plan = RestorePlan::of(&all, "s", &[]).unwrap();
-        insta::assert_snapshot!(plan.describe(&all, &found()).join("\n"), @"
-        h1: would stop k3s
-        h3: would stop k3s
-        h2: would stop k3s, archive the old etcd data, restore /db/snapshots/s as a single-member etcd cluster, start k3s
-        h1: would archive the old etcd data, start k3s, join h2
-        h3: would archive the old etcd data, start k3s, join h2
-        h4: would restart k3s
-        ");
+        assert_eq!(plan.first, 1);
+        assert_eq!(plan.stop, [0, 2]);
+        assert_eq!(plan.rejoin, [0, 2]);
+        assert_eq!(plan.agents, [3]);
         assert_eq!(plan.healthy, None);
     }
 

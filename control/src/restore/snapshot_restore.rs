@@ -259,7 +259,6 @@ impl SnapshotRestore {
             let local =
                 reported_state(&restore.candidates, plan.first).filter(|_| remote.is_local());
             lines.extend(local.map(|state| stop_instruction(&state.others)));
-            lines.extend(plan.describe(&restore.candidates, found));
         } else {
             let created = source.created.unwrap_or(found.snapshot.created);
             let mut loss = describe_loss(created, Timestamp::now()).to_string();
@@ -280,8 +279,9 @@ impl SnapshotRestore {
                 &plan,
                 &loss,
             )?;
-            lines = restore.run(&plan, token.as_ref(), self.timeout).await?;
         }
+
+        lines.extend(restore.run(&plan, token.as_ref(), self.timeout).await?);
 
         lines.extend(
             remote

@@ -72,10 +72,12 @@ pub async fn save_snapshots(hosts: &dyn HostSet, mut job: SaveSnapshot) -> Resul
             .clone_from(&config.cluster.snapshot_recipients);
     }
 
-    let saves = hosts
-        .servers()
-        .into_iter()
-        .map(async |server| (server, hosts.change(server, &job).await));
+    let saves = hosts.servers().into_iter().map(async |server| {
+        (
+            server,
+            hosts.change(server, &job).await.map(Option::flatten),
+        )
+    });
     let results = futures::future::join_all(saves).await;
     if hosts.is_dry_run()
         && let Some((server, Err(error))) = results.iter().find(|(_, result)| result.is_err())

@@ -26,6 +26,7 @@ pub async fn create_join_token(
         .change_on_a_server(job, &EventReporter::default())
         .await?;
     Ok(token
+        .flatten()
         .map(|text| JoinCredentials::parse(&text.0))
         .transpose()?)
 }

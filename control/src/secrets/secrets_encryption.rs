@@ -134,8 +134,9 @@ async fn encrypt_secrets(remote: &RemoteHosts) -> Result<()> {
              was being enabled",
         )
         .hint(
-            "(1) remove the new server with `smartup remove -f FILE HOST`, (2) run the same \
-             command again, (3) join the server again",
+            "(1) remove the new server with `smartup remove -f FILE HOST`, and delete its entry \
+             from the cluster config, (2) run the same command again, (3) restore the entry, and \
+             run `smartup apply`",
         ));
     }
     remote

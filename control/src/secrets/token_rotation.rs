@@ -137,7 +137,7 @@ async fn start_rotation<'a>(
     };
 
     hosts
-        .preview(leader, &begin)
+        .dry_run(leader, &begin)
         .await
         .map_err(|e| hosts.on_host(leader, e))?;
     match pending_servers(hosts, surveyed).await {
@@ -146,14 +146,14 @@ async fn start_rotation<'a>(
         Err(error) => return Err(error),
         // If the restart were refused later, the other servers would be left with the old tokens.
         Ok(pending) if interrupted.is_none() && !pending.is_empty() => {
-            hosts.preview(leader, &RestartK3s::IfChanged).await?;
+            hosts.dry_run(leader, &RestartK3s::IfChanged).await?;
         }
         Ok(_) => {}
     }
 
     hosts.announce(leader, "generating new tokens");
     let join_token = hosts.change(leader, &begin).await;
-    if let Some(join_token) = join_token.map_err(|e| hosts.on_host(leader, e))? {
+    if let Some(join_token) = join_token.map_err(|e| hosts.on_host(leader, e))?.flatten() {
         // A server cannot start with the old token, so this step comes first and needs no API.
         let others = servers.iter().copied().filter(|s| s.host != leader.host);
         let adopted = hosts
@@ -182,7 +182,7 @@ async fn restart_hosts<'a, 'b>(
             let token = agent_token
                 .get_or_try_init(|| hosts.change(leader, &job))
                 .await;
-            if let Some(token) = token.map_err(|e| hosts.on_host(leader, e))? {
+            if let Some(Some(token)) = token.map_err(|e| hosts.on_host(leader, e))? {
                 hosts.change(host.spec, &adopt(token.clone(), &[])).await?;
             }
         }

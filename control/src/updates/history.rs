@@ -6,6 +6,7 @@ use jiff::tz::TimeZone;
 use lifecycle::format_table;
 use operator::UpdateRecord;
 use serde::Serialize;
+use updates::api::RollbackOutcome;
 use updates::{PackageName, time_format};
 
 use super::audit::NodeRecords;
@@ -46,6 +47,14 @@ impl PastUpdate {
         let outcome = match &run.failure {
             Some(failure) => format!("{}: {}", failure.reason, failure.message),
             None => "succeeded".into(),
+        };
+        let outcome = match &run.rollback {
+            Some(rollback)
+                if run.failure.is_some() && rollback.outcome != RollbackOutcome::Pending =>
+            {
+                format!("{outcome}; {}", rollback.describe())
+            }
+            _ => outcome,
         };
         let outcome = match &run.operation {
             Some(operation) => format!("{operation}: {outcome}"),

@@ -14,6 +14,7 @@ pub mod node_requests;
 pub mod plan;
 pub mod reports;
 pub mod retry;
+pub mod rollback;
 pub mod share;
 mod spec_fields;
 pub mod status;

@@ -1,4 +1,4 @@
-//! Sends reboot and command requests for individual nodes to the operator. The operator applies the
+//! Sends reboot, command and rollback requests for nodes to the operator. The operator applies the
 //! same safety checks as for an update.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use updates::NodeRequest;
-use updates::api::{NodeUpdate, Phase};
+use updates::api::{NodeUpdate, Phase, RollbackOutcome, UpdateRun};
 use updates::names::REQUEST_ANNOTATION;
 
 use super::client::UpdateObjects;
@@ -104,11 +104,14 @@ pub async fn preview_request(
 /// Describes a node in the phase `Broken`. Returns `None` for any other node.
 fn describe_broken(update: &NodeUpdate) -> Option<String> {
     let transaction = update.spec.transaction.as_ref();
-    let failure = transaction
-        .filter(|t| t.phase == Phase::Broken)?
-        .failure
-        .as_ref();
-    let cause = failure.map(|f| format!(" ({}: {})", f.reason, f.message));
+    let broken = transaction.filter(|t| t.phase == Phase::Broken)?;
+    let cause = match &broken.rollback {
+        Some(rollback) => Some(format!(" ({})", rollback.describe())),
+        None => broken
+            .failure
+            .as_ref()
+            .map(|f| format!(" ({}: {})", f.reason, f.message)),
+    };
 
     Some(format!(
         "node {} is Broken and holds an update slot until it recovers{}; run `smartup updates \
@@ -118,7 +121,25 @@ fn describe_broken(update: &NodeUpdate) -> Option<String> {
     ))
 }
 
-/// Requests a reboot or a command on `nodes`, and waits for the operator to finish.
+/// Returns the reason why a finished request failed. The failure of an update does not count
+/// against its successful rollback.
+fn describe_failure(request: &NodeRequest, run: &UpdateRun) -> Option<String> {
+    let failure = run
+        .failure
+        .as_ref()
+        .map(|f| format!("{}: {}", f.reason, f.message));
+    let Some(rollback) = run.rollback.as_ref().filter(|_| request.rollback.is_some()) else {
+        return failure;
+    };
+
+    match rollback.outcome {
+        RollbackOutcome::Succeeded => None,
+        RollbackOutcome::Pending => failure.or_else(|| Some("the rollback did not start".into())),
+        _ => Some(rollback.describe()),
+    }
+}
+
+/// Sends `request` to `nodes`, and waits for the operator to finish.
 ///
 /// The operator processes the nodes one at a time, as for updates. After a failure, or after `stop`
 /// is canceled, the request is withdrawn from the nodes on which the request has not started.
@@ -146,12 +167,19 @@ pub async fn run_request(
 }
 
 /// Describes the actions that the operator would perform on a node for `request`: drain, run a
-/// command, or reboot.
+/// command, roll back, or reboot.
 fn describe_request(node: &str, request: &NodeRequest) -> String {
     let drain = request.drain.then(|| "drain".to_owned());
     let command = request.command.as_ref().map(|name| format!("run {name}"));
     let reboot = request.reboot.then(|| "reboot".to_owned());
-    let actions: Vec<String> = [drain, command, reboot].into_iter().flatten().collect();
+    let rollback = request
+        .rollback
+        .as_ref()
+        .map(|_| "roll back, then reboot if required".to_owned());
+    let actions: Vec<String> = [drain, command, rollback, reboot]
+        .into_iter()
+        .flatten()
+        .collect();
     format!("{node}: {}", actions.join(", then "))
 }
 
@@ -237,7 +265,7 @@ async fn follow(
 fn withdrawal_error(error: &Error, nodes: &[String]) -> Error {
     let nodes = nodes.join(" ");
     Error::failed(format!(
-        "cannot cancel the reboot or command requested for {nodes}, so the operator may still run \
+        "cannot cancel the operation requested for {nodes}, so the operator may still run \
          it in the next 24h"
     ))
     .because(error.clone())
@@ -318,8 +346,9 @@ impl RequestProgress {
                 continue;
             };
             let transaction = update.spec.transaction.as_ref();
-            if let Some(current) = transaction.filter(|t| t.request.as_ref() == Some(&self.request))
-            {
+            if let Some(current) = transaction.filter(|t| {
+                [t.request.as_ref(), t.rollback_request()].contains(&Some(&self.request))
+            }) {
                 if open.phase.replace(current.phase) != Some(current.phase) {
                     changes.push(format!("{node}: {}", current.phase));
                 }
@@ -338,11 +367,7 @@ impl RequestProgress {
             open.missing += u32::from(open.phase.is_some());
             let mut history = update.status.iter().flat_map(|status| &status.history);
             if let Some(run) = history.find(|run| run.is_result_of(&self.request)) {
-                let failure = run.failure.as_ref();
-                self.end(
-                    &node,
-                    failure.map(|f| format!("{}: {}", f.reason, f.message)),
-                );
+                self.end(&node, describe_failure(&self.request, run));
             }
         }
         let lost = self
@@ -507,6 +532,29 @@ mod tests {
             RequestProgress::new(serde_json::from_value(request).unwrap(), nodes),
             updates,
         )
+    }
+
+    #[test]
+    fn only_a_requested_rollback_makes_a_failed_update_a_success() {
+        let (at, id) = ("2026-12-23T01:00:00Z", "0123456789abcdef");
+        let rollback = json!({ "at": at, "rollback": { "transaction": id } });
+        let reboot = json!({ "at": at, "reboot": true });
+
+        for (request, outcome, expected) in [
+            (&rollback, "Succeeded", None),
+            (&rollback, "Failed", Some("the rollback failed")),
+            (&reboot, "Succeeded", Some("RebootFailed: no network")),
+        ] {
+            let run = serde_json::from_value(json!({
+                "transaction": id, "startedAt": at, "finishedAt": at, "packages": 1, "patches": 0, "rebooted": true,
+                "failure": { "reason": "RebootFailed", "message": "no network", "at": at }, "rollback": { "outcome": outcome },
+            }));
+            let request = serde_json::from_value(request.clone()).unwrap();
+            assert_eq!(
+                describe_failure(&request, &run.unwrap()).as_deref(),
+                expected
+            );
+        }
     }
 
     #[test]

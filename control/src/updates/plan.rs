@@ -1,6 +1,7 @@
 //! Computes, formats and approves the plan of the upcoming updates.
 
 pub(super) mod blockers;
+mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,6 +27,7 @@ use updates::{
 };
 
 use self::blockers::{Blocker, Disruption, find_blockers, parse_spec};
+use self::recovery::{NodeRecovery, format_recovery, predict_recovery};
 use super::client::{UpdateObjects, api_error};
 use super::edits::patch_manager;
 use crate::apply::operator_setup::describe_takeovers;
@@ -222,6 +224,9 @@ pub struct ShownPlan {
     /// The current obstacles to the planned updates, and to the drains and reboots that may follow.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     blockers: Vec<Blocker>,
+    /// Whether each node can undo its planned updates.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    recovery: Vec<NodeRecovery>,
     /// True if the plan is truncated, so that more updates are planned than `updates` lists.
     truncated: bool,
     /// The hosts' automatic updaters that smartup has replaced, with their policies.
@@ -300,6 +305,7 @@ impl ShownPlan {
             windows: windows.collect(),
             plan: String::new(),
             needs_approval: false,
+            recovery: predict_recovery(&sources.nodes, &planned, spec.host.rollback),
             updates: planned,
             waiting: waiting.collect(),
             blockers: Vec::new(),
@@ -438,6 +444,7 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
         text.push("\nCurrent blockers of an update, a drain or a reboot:".into());
         text.extend(shown.blockers.iter().map(|blocker| format!("  {blocker}")));
     }
+    text.extend(format_recovery(&shown.recovery));
     if !shown.takeovers.is_empty() {
         text.push(format!(
             "\nAutomatic updates:\n  {}",
@@ -536,6 +543,7 @@ mod tests {
         }];
         let mut shown = ShownPlan {
             takeovers: Vec::new(),
+            recovery: Vec::new(),
             windows: BTreeMap::new(),
             plan: String::new(),
             needs_approval,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use kube::api::{DynamicObject, ObjectMeta};
 use serde::{Deserialize, Deserializer};
-use updates::api::{BlockedUpdate, UpdateListing};
+use updates::api::{BlockedUpdate, BootStatus, Rollback, Trial, UpdateListing};
 use updates::{PackageName, UpdateItem};
 
 /// The last report of a node's update agent, combined with the controller's state for the node.
@@ -26,6 +26,12 @@ pub struct NodeReport {
     pub reboot_unknown: Option<String>,
     /// The reason why the host must not reboot, or `None` if nothing blocks a reboot.
     pub reboot_blocker: Option<String>,
+    /// True if the host is image-based, so that the operator only reboots the host.
+    pub reboot_only: bool,
+    /// The trial boot that is in progress or has failed, if any.
+    pub trial: Option<Trial>,
+    /// The rollback of the update in progress, or of the last update if none is in progress.
+    pub rollback: Option<Rollback>,
     /// The phase of the update in progress, or `None` if no update is in progress.
     pub phase: Option<String>,
     /// The reason and the message of the failure of the update in progress, if any.
@@ -84,6 +90,7 @@ struct ReportSpec {
 #[serde(rename_all = "camelCase")]
 struct ReportTransaction {
     phase: String,
+    rollback: Option<Rollback>,
     failure: Option<ReportFailure>,
     waiting_for: Option<String>,
 }
@@ -122,12 +129,16 @@ struct ReportStatus {
     patches: Option<ReportCheck>,
     #[serde(default)]
     reboot: ReportReboot,
+    #[serde(default)]
+    reboot_only: bool,
+    boot: Option<BootStatus>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct ReportRun {
     finished_at: Timestamp,
+    rollback: Option<Rollback>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -173,6 +184,11 @@ impl ReportBody {
             .flat_map(UpdateListing::errors)
             .cloned();
         let failure = transaction.as_ref().and_then(|t| t.failure.as_ref());
+        let rollback = match &transaction {
+            Some(transaction) => transaction.rollback.clone(),
+            None => status.history.first().and_then(|run| run.rollback.clone()),
+        };
+
         Some(NodeReport {
             at: status.reported_at?.parse().ok()?,
             errors: errors
@@ -186,6 +202,9 @@ impl ReportBody {
                 .message
                 .filter(|_| status.reboot.needed == "unknown"),
             reboot_blocker: status.reboot.blocked_by,
+            reboot_only: status.reboot_only,
+            trial: status.boot.and_then(|boot| boot.trial),
+            rollback,
             failure: failure.map(|f| format!("{}: {}", f.reason, f.message)),
             waiting_for: transaction.as_ref().and_then(|t| t.waiting_for.clone()),
             phase: transaction.map(|t| t.phase),

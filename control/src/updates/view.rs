@@ -6,7 +6,10 @@ use cluster::json::{spec_of, status_of};
 use jiff::Zoned;
 use lifecycle::format_table;
 use serde_json::Value;
-use updates::api::{CanaryStatus, ItemsStatus, Reason, SPEC_VALID, State, UpdateListing};
+use updates::api::{
+    CanaryStatus, ItemsStatus, Reason, RollbackOutcome, SPEC_VALID, State, Trial, TrialState,
+    UpdateListing,
+};
 use updates::{FixReport, PackageName, time_format};
 
 use super::group_view;
@@ -127,6 +130,7 @@ fn describe_progress(canary: &CanaryStatus, reports: &Reports) -> Vec<String> {
         if let Some(failure) = &report.failure {
             lines.push(format!("On {node}: the update did not succeed: {failure}"));
         }
+        lines.extend(describe_recovery(report).map(|line| format!("On {node}: {line}")));
         if let Some(wait) = &report.waiting_for {
             lines.push(format!("On {node}: the update is waiting: {wait}"));
         }
@@ -144,6 +148,32 @@ fn describe_progress(canary: &CanaryStatus, reports: &Reports) -> Vec<String> {
         .iter()
         .map(|line| line.replace(char::is_control, " "))
         .collect()
+}
+
+/// Describes the trial boot and the rollback of a node.
+fn describe_recovery(report: &NodeReport) -> impl Iterator<Item = String> {
+    let trial = report.trial.iter().map(|Trial { kernel, state }| {
+        let state = match state {
+            TrialState::Armed => "boots on trial next",
+            TrialState::Running | TrialState::Disarmed => "is running on trial",
+            TrialState::BootFailed => "failed to boot, so the previous kernel is running",
+            TrialState::Unconfirmed => "was not confirmed, so the previous kernel is running",
+        };
+        format!("kernel {kernel} {state}")
+    });
+
+    let rollback =
+        report
+            .rollback
+            .iter()
+            .filter_map(|rollback| match (&report.phase, rollback.outcome) {
+                (Some(_), _) => Some(rollback.describe()),
+                (None, RollbackOutcome::Succeeded) => {
+                    Some(format!("an update was {}", rollback.describe()))
+                }
+                (None, _) => None,
+            });
+    trial.chain(rollback)
 }
 
 /// Formats a table of the missing security fixes, with the advisories and the affected nodes of
@@ -214,6 +244,10 @@ fn describe_host_needs(reports: &Reports) -> Vec<String> {
         if let Some(reason) = &report.reboot_unknown {
             let need = format!("cannot determine whether a reboot is required: {reason}");
             needs.entry(need).or_default().push(node);
+        }
+        if report.reboot_only {
+            let need = "reboot only: an image-based host installs updates with its own tool";
+            needs.entry(need.into()).or_default().push(node);
         }
         if let Some(blocker) = &report.reboot_blocker {
             let need = format!("reboots are blocked: {blocker}");

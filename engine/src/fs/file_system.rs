@@ -32,6 +32,7 @@ pub struct FileSystem {
     /// The real user ID and group ID that the host sees as root.
     superuser: (u32, u32),
     is_durable: bool,
+    is_read_only: bool,
     interceptor: Option<Interceptor>,
 }
 
@@ -61,6 +62,7 @@ impl FileSystem {
             root: root.map(Arc::from),
             superuser,
             is_durable: true,
+            is_read_only: false,
             interceptor: None,
         }
     }
@@ -69,6 +71,12 @@ impl FileSystem {
     #[must_use]
     pub fn with_interceptor(mut self, interceptor: Interceptor) -> Self {
         self.interceptor = Some(interceptor);
+        self
+    }
+
+    /// Makes every change fail.
+    pub(crate) fn read_only(mut self) -> Self {
+        self.is_read_only = true;
         self
     }
 
@@ -103,6 +111,10 @@ impl FileSystem {
     }
 
     fn intercept(&self, access: Access, path: &Path) -> io::Result<()> {
+        if self.is_read_only && matches!(access, Access::Change) {
+            return Err(io::Error::other("a dry run must not change files"));
+        }
+
         match &self.interceptor {
             Some(interceptor) => interceptor(access, path),
             None => Ok(()),

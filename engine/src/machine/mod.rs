@@ -1,5 +1,6 @@
 //! All access to a host: files, commands, systemd and the kernel.
 
+pub(crate) mod dry_run;
 pub(crate) mod os;
 
 use std::ffi::OsStr;
@@ -11,9 +12,11 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use crate::command::LocalCommands;
+use crate::network::port_test::{PortServer, Protocol};
 use crate::platform::{PacketFilter, PacketSocket};
 use crate::systemd::dbus::SystemBus;
 use crate::{CommandOutput, Commands, FileSystem, OptionSyntax, Result, ServiceManager, Systemd};
+use dry_run::DryRun;
 use os::{LocalOs, Os};
 
 /// The access of one smartup run to a host. Clones are cheap, and belong to the same run.
@@ -25,6 +28,8 @@ pub struct Machine {
     pub systemd: Systemd,
     /// The syntax in which the hints of this run name host options. The default is flags.
     pub syntax: OptionSyntax,
+    /// Whether this run skips its changes. The default is a real run.
+    pub dry_run: DryRun,
     commands: Arc<dyn Commands>,
     pub(crate) os: Arc<dyn Os>,
     /// True from the first change of the run until the run is written to the audit log.
@@ -51,6 +56,7 @@ impl Machine {
             fs,
             systemd: Systemd::new(services),
             syntax: OptionSyntax::default(),
+            dry_run: DryRun::default(),
             commands,
             os,
             has_unlogged_changes: Arc::default(),
@@ -73,6 +79,27 @@ impl Machine {
             Arc::new(LocalCommands),
             Arc::new(LocalOs),
         )
+    }
+
+    /// Returns this machine for a dry run. As a safeguard, every change to a file fails, and no step
+    /// is applied.
+    #[must_use]
+    pub fn for_dry_run(&self) -> Self {
+        Self {
+            fs: self.fs.clone().read_only(),
+            dry_run: DryRun::active(),
+            ..self.clone()
+        }
+    }
+
+    /// Replaces the binaries and the kernel, for a test that needs no service manager.
+    #[must_use]
+    pub fn with_system(self, commands: Arc<dyn Commands>, os: Arc<dyn Os>) -> Self {
+        Self {
+            commands,
+            os,
+            ..self
+        }
     }
 
     /// Runs a command to completion in the C locale, without standard input. A non-zero exit code
@@ -151,6 +178,32 @@ impl Machine {
     /// Fails with [`io::ErrorKind::TimedOut`] after `timeout`, or with the error of connect(2).
     pub async fn connect_tcp(&self, address: SocketAddr, timeout: Duration) -> io::Result<()> {
         tokio::time::timeout(timeout, self.os.connect_tcp(address)).await?
+    }
+
+    /// Opens a port that responds to [`Self::request_password`].
+    ///
+    /// # Errors
+    /// Fails with the error of bind(2), for example if the port is in use.
+    pub async fn serve_password(
+        &self,
+        protocol: Protocol,
+        address: SocketAddr,
+        password: &str,
+    ) -> io::Result<PortServer> {
+        self.os.serve_password(protocol, address, password).await
+    }
+
+    /// Returns true if the listener at `address` responds with `password`. Has no timeout.
+    ///
+    /// # Errors
+    /// Fails if the host is unreachable or the port is closed.
+    pub async fn request_password(
+        &self,
+        protocol: Protocol,
+        address: SocketAddr,
+        password: &str,
+    ) -> io::Result<bool> {
+        self.os.request_password(protocol, address, password).await
     }
 
     /// Runs `work` with a packet socket on `interface`. `work` can block.

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use rustix::process::{Pid, Signal};
 use rustix::system::uname;
 
+use crate::network::port_test::{self, PortServer, Protocol};
 use crate::platform::{self, PacketFilter, PacketWork};
 
 /// The socket for the native protocol of the systemd journal (systemd.journal-fields(7)).
@@ -39,6 +40,20 @@ pub trait Os: Send + Sync {
     fn free_space(&self, real_path: &Path) -> io::Result<u64>;
     /// Opens and closes a TCP connection, without a timeout.
     async fn connect_tcp(&self, address: SocketAddr) -> io::Result<()>;
+    /// Opens a port for a connectivity test.
+    async fn serve_password(
+        &self,
+        protocol: Protocol,
+        address: SocketAddr,
+        password: &str,
+    ) -> io::Result<PortServer>;
+    /// Returns true if the listener at `address` responds with `password`.
+    async fn request_password(
+        &self,
+        protocol: Protocol,
+        address: SocketAddr,
+        password: &str,
+    ) -> io::Result<bool>;
     /// Opens a packet socket, and returns when `work` has finished.
     async fn with_packet_socket(
         &self,
@@ -100,6 +115,27 @@ impl Os for LocalOs {
 
     async fn connect_tcp(&self, address: SocketAddr) -> io::Result<()> {
         tokio::net::TcpStream::connect(address).await.map(drop)
+    }
+
+    async fn serve_password(
+        &self,
+        protocol: Protocol,
+        address: SocketAddr,
+        password: &str,
+    ) -> io::Result<PortServer> {
+        port_test::serve(protocol, address, password).await
+    }
+
+    async fn request_password(
+        &self,
+        protocol: Protocol,
+        address: SocketAddr,
+        password: &str,
+    ) -> io::Result<bool> {
+        match protocol {
+            Protocol::Tcp => port_test::request_tcp(address, password.as_bytes()).await,
+            Protocol::Udp => port_test::request_udp(address, password.as_bytes()).await,
+        }
     }
 
     async fn with_packet_socket(

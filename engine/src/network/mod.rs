@@ -4,4 +4,5 @@ pub(crate) mod addresses;
 pub(crate) mod listeners;
 pub(crate) mod overlap;
 pub(crate) mod placement;
+pub(crate) mod port_test;
 pub(crate) mod routes;

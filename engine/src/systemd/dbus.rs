@@ -170,6 +170,33 @@ impl SystemBus {
         let value = property(self.bus().await?, &path, "Unit", key).await;
         value.and_then(OwnedVariant::try_into).context(context)
     }
+
+    /// Returns the uptime of a unit, or `None` unless `state_property` has the expected value.
+    async fn uptime_if(
+        &self,
+        name: &str,
+        state_property: &str,
+        expected: &str,
+    ) -> Result<Option<UnitUptime>> {
+        let context = || format!("cannot read the state of {name}");
+        let manager = self.manager().await?;
+        let path = manager.load_unit(name).await.context(context())?;
+        let mut unit = properties(self.bus().await?, &path, "Unit")
+            .await
+            .context(context())?;
+        let state: String = take_property(&mut unit, state_property).context(context())?;
+        let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+        let now = Duration::try_from(now).context("cannot read the monotonic clock")?;
+        let mut age = |property: &str| {
+            let micros: u64 = take_property(&mut unit, property).context(context())?;
+            Ok::<_, Error>(now.saturating_sub(Duration::from_micros(micros)))
+        };
+        let uptime = UnitUptime {
+            since_start: age("InactiveExitTimestampMonotonic")?,
+            since_active: age("ActiveEnterTimestampMonotonic")?,
+        };
+        Ok((state == expected).then_some(uptime))
+    }
 }
 
 #[async_trait]
@@ -272,24 +299,12 @@ impl ServiceManager for SystemBus {
     }
 
     async fn uptime(&self, name: &str) -> Result<Option<UnitUptime>> {
-        let context = || format!("cannot read the state of {name}");
-        let manager = self.manager().await?;
-        let path = manager.load_unit(name).await.context(context())?;
-        let mut unit = properties(self.bus().await?, &path, "Unit")
-            .await
-            .context(context())?;
-        let state: String = take_property(&mut unit, "ActiveState").context(context())?;
-        let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
-        let now = Duration::try_from(now).context("cannot read the monotonic clock")?;
-        let mut age = |property: &str| {
-            let micros: u64 = take_property(&mut unit, property).context(context())?;
-            Ok::<_, Error>(now.saturating_sub(Duration::from_micros(micros)))
-        };
-        let uptime = UnitUptime {
-            since_start: age("InactiveExitTimestampMonotonic")?,
-            since_active: age("ActiveEnterTimestampMonotonic")?,
-        };
-        Ok((state == "active").then_some(uptime))
+        self.uptime_if(name, "ActiveState", "active").await
+    }
+
+    async fn time_starting(&self, name: &str) -> Result<Option<Duration>> {
+        let uptime = self.uptime_if(name, "SubState", "start").await?;
+        Ok(uptime.map(|uptime| uptime.since_start))
     }
 
     async fn active_state(&self, name: &str) -> Result<String> {

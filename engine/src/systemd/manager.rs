@@ -65,6 +65,10 @@ pub trait ServiceManager: Send + Sync {
     /// active. Both values come from the monotonic clock.
     async fn uptime(&self, name: &str) -> Result<Option<UnitUptime>>;
 
+    /// Returns how long a service has run without reporting readiness, or `None` if the service is
+    /// in another state. The value comes from the monotonic clock.
+    async fn time_starting(&self, name: &str) -> Result<Option<std::time::Duration>>;
+
     /// Returns the command of a service, or `None` if the service is missing or masked. Fails if
     /// the service has more than one `ExecStart` command.
     async fn unit_command(&self, unit: &str) -> Result<Option<UnitCommand>>;

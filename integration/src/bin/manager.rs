@@ -9,10 +9,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use engine::{Error, ErrorKind, Result};
-use packages::{HostAccess, PackageManager, PackageTransaction, RebootSentinel, needs_reboot};
+use packages::{
+    HostAccess, PackageManager, PackageTransaction, RebootSentinel, needs_reboot, rollback,
+};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use updates::PackageName;
+use updates::api::RollbackTrigger;
 
 /// Returns how long an installation may make no progress: `$MANAGER_HANG_SECONDS`, or 20 s. The
 /// default tolerates a slow disk. A test that expects a hang sets a shorter time.
@@ -104,13 +107,57 @@ async fn run() -> Result<String> {
                 .recover(&host, stdin::<Option<PackageTransaction>>()?.as_ref())
                 .await?,
         ),
+        "update" => json(&update(&host, manager, &stdin()?).await?),
+        "rollback-forecast" => {
+            let available = manager.available(&host, &parse("{}")?, &[]).await?;
+            json(&rollback::forecast(&host, manager, &available).await)
+        }
+        "rollback-records" => json(&rollback::records(&host)?),
+        "rollback-plan" => json(&rollback::plan(&host, manager, &stdin()?).await?.lines()),
+        "rollback" | "rollback-manually" => {
+            let (trigger, is_manual) = (RollbackTrigger::Controller, command != "rollback");
+            json(&rollback::execute(&host, manager, &stdin()?, trigger, is_manual).await?)
+        }
+        "rollback-finish" => {
+            rollback::finish(&host, manager).await;
+            json(&())
+        }
         "installed" => json(&manager.installed(&host).await?),
+        "reboot-blocker" => json(&packages::reboot_blocker(&host, Some(manager)).await?),
         "needs-reboot" => {
             let sentinel = RebootSentinel::File("/var/run/reboot-required".into());
             json(&needs_reboot(&host, Some(manager), Some(&sentinel)).await?)
         }
         other => Err(Error::invalid(format!("unknown command {other}"))),
     }
+}
+
+/// Installs the newest version of every package like the update agent, with a rollback record.
+async fn update(
+    host: &HostAccess,
+    manager: PackageManager,
+    id: &updates::TransactionId,
+) -> Result<PackageTransaction> {
+    let available = manager.available(host, &parse("{}")?, &[]).await?;
+    let builds = available
+        .upgrades
+        .into_iter()
+        .flat_map(|u| u.requires.into_iter().chain([u.package]));
+    let mut builds: Vec<_> = builds.collect();
+    builds.sort_by(|a, b| b.cmp_build(a));
+    builds.dedup_by(|a, b| a.is_same_package(b));
+
+    let allowed = builds.into_iter().collect();
+    let transaction = manager
+        .download_allowed(host, &allowed, false)
+        .await?
+        .transaction;
+    rollback::fetch(host, manager, &transaction).await;
+
+    rollback::prepare(host, manager, id, &transaction).await?;
+    manager.install(host, &transaction).await?;
+    manager.clean_cache(host, &transaction).await;
+    Ok(transaction)
 }
 
 /// Awaits `work`. Drops the future, which kills the running command, if the command makes no

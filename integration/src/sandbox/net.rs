@@ -33,6 +33,17 @@ pub(crate) fn inside_probe(layout: &LabLayout) -> Command {
     inside(layout, PROBE)
 }
 
+/// Builds a command that runs in the network namespace of the bridge.
+pub(crate) fn inside_switch(layout: &LabLayout) -> Command {
+    inside(layout, SWITCH)
+}
+
+/// Adds a bridge port for a VM.
+pub(crate) fn add_tap(layout: &LabLayout, name: &str) -> Result<()> {
+    let commands = format!("tuntap add {name} mode tap\nlink set {name} master br0 up");
+    batch(&layout.namespace(SWITCH), &commands)
+}
+
 /// Moves only the calling thread into the network namespace that `file` refers to.
 pub(crate) fn enter(file: &Path) -> Result<()> {
     let network = File::open(file).with_context(|| format!("cannot open {}", file.display()))?;

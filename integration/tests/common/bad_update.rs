@@ -1,4 +1,5 @@
-//! Publishes a package that misconfigures its host, and checks that only one node installs it.
+//! Publishes a package that misconfigures its host, and checks that only one node installs it
+//! and that this node rolls back.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use integration::{Host, invariant, until};
 use serde_json::{Value, json};
 
 use super::WAIT_TIMEOUT;
-use super::updating::{Admin, is_ready, text, version};
+use super::updating::{Admin, install_release, is_ready, text, version};
 
 /// The time for which no update may start after the failed node has released its slot. The
 /// controller normally starts the next node within seconds.
@@ -36,6 +37,8 @@ pub struct BadUpdate {
     pub postinst: String,
     /// A script that reverts the effect of `postinst`.
     pub repair: String,
+    /// True if the previous version runs `repair`. Otherwise, the rollback does not help.
+    pub is_reversible: bool,
     /// The expected reason of the failure.
     pub reason: &'static str,
     /// The text with which the status must name the cause, such as the name of a check.
@@ -49,18 +52,34 @@ impl BadUpdate {
             package: "other",
             postinst: postinst.to_owned(),
             repair: repair.to_owned(),
+            is_reversible: true,
             reason: "HealthCheckFailed",
             cause: check,
         }
     }
 
-    /// Publishes the update as version `number`, and checks that the rollout stops at one node and
-    /// stays stopped after the repair. Then bans the version. Returns the node and the failure.
+    /// Installs version `number - 1`, and publishes the update as version `number`. Checks that the
+    /// rollout stops at one node, which rolls back. Returns the node and the failure.
     pub fn run(&self, admin: &Admin<'_>, nodes: &[&Host], number: u32) -> Result<String> {
         let build = format!("{}={number}", self.package);
         let only_host = || self.only_host_with(nodes, number);
+        let repair = if self.is_reversible {
+            &self.repair
+        } else {
+            "true"
+        };
+        for host in nodes {
+            install_release(host, self.package, number - 1, &format!("{repair}; true"))?;
+        }
+
+        let postinst = format!("touch {}\n{}", self.marker(number), self.postinst);
         admin.spec(&json!({ "timeouts": { "verify": "1m", "workloads": "1m" } }))?;
-        admin.publish(nodes, self.package, number, &self.postinst)?;
+        if !self.is_reversible {
+            // A fault that keeps pods from stopping or starting delays each drain and each reboot
+            // until its timeout.
+            admin.spec(&json!({ "reboot": "never", "timeouts": { "preDrain": "1m" } }))?;
+        }
+        admin.publish(nodes, self.package, number, &postinst)?;
 
         let host = until("a node installs the update", WAIT_TIMEOUT, only_host)?;
         let failure = until("the update fails", WAIT_TIMEOUT * 2, || {
@@ -76,28 +95,45 @@ impl BadUpdate {
         );
         let node = admin.get(&format!("node {}", host.name()))?;
         ensure!(is_ready(&node), "the node must stay Ready: {node:#}");
-        self.wait_for_status(admin, &build)?;
 
-        // The update agent can hold the lock of dpkg.
-        until("the host is repaired", WAIT_TIMEOUT, || {
-            host.sh(&self.repair).map(Some)
-        })?;
+        if !self.is_reversible {
+            self.repair_broken_node(admin, host, &build)?;
+        }
         wait_until_quiet(admin, || only_host().map(drop))?;
+
         let run = admin.last_run(host)?;
         ensure!(run["failure"]["reason"] == self.reason, "{run:#}");
-        self.wait_for_status(admin, &build)?;
+        ensure!(
+            version(host, self.package)? == format!("{} installed", number - 1),
+            "{run:#}"
+        );
 
-        admin.updates(&["ban", &build])?;
+        if !self.is_reversible {
+            admin.updates(&["ban", &build])?;
+            admin.spec(&json!({ "reboot": null }))?;
+        }
+        let bans = admin.updates(&["bans"])?;
+        ensure!(bans.contains(&build), "{bans}");
+
+        host.run(["rm", &self.marker(number)])?;
         admin.end_backoff(host)?;
         admin.spec(&json!({ "timeouts": null }))?;
-        Ok(format!("{build} stopped at {}: {message}", host.name()))
+        Ok(format!(
+            "{build} was rolled back on {}: {message}",
+            host.name()
+        ))
     }
 
-    /// Returns the host on which dpkg has the version in any state. A second host is a violation.
+    /// Returns the file that shows, even after a rollback, that a host has installed the update.
+    fn marker(&self, number: u32) -> String {
+        format!("/root/installed-{}-{number}", self.package)
+    }
+
+    /// Returns the host that has installed the update. A second host is a violation.
     fn only_host_with<'h>(&self, nodes: &[&'h Host], number: u32) -> Result<Option<&'h Host>> {
         let mut hosts = Vec::new();
         for host in nodes {
-            if version(host, self.package)?.starts_with(&format!("{number} ")) {
+            if host.exec(["test", "-e", &self.marker(number)])?.ok() {
                 hosts.push(*host);
             }
         }
@@ -107,19 +143,24 @@ impl BadUpdate {
         Ok(hosts.pop())
     }
 
-    fn wait_for_status(&self, admin: &Admin<'_>, build: &str) -> Result<()> {
-        until(
-            "the status names the version and the cause",
-            WAIT_TIMEOUT,
-            || {
-                let status = admin.updates(&["status"])?;
-                ensure!(
-                    status.contains(build) && status.contains(self.cause),
-                    "{status}"
-                );
-                Ok(Some(()))
-            },
-        )
+    /// Waits until the status explains why the node is `Broken`, and then repairs the host.
+    fn repair_broken_node(&self, admin: &Admin<'_>, host: &Host, build: &str) -> Result<()> {
+        until("the node is Broken", WAIT_TIMEOUT * 3, || {
+            let update = admin.update_of(host)?;
+            Ok((update["spec"]["transaction"]["phase"] == "Broken").then_some(()))
+        })?;
+
+        until("the status explains the failure", WAIT_TIMEOUT, || {
+            let status = admin.updates(&["status"])?;
+            let expected = [build, self.cause, "did not help"];
+            ensure!(
+                expected.iter().all(|text| status.contains(text)),
+                "{status}"
+            );
+            Ok(Some(()))
+        })?;
+
+        host.sh(&self.repair).map(drop)
     }
 }
 

@@ -56,6 +56,18 @@ pub fn release(host: &Host, package: &str, version: u32, script: &str) -> Result
         .map(drop)
 }
 
+/// Publishes a package version like [`release`], and installs the version with dpkg. Unlike version
+/// 1, the version stays in the repository, so the next update can be rolled back.
+pub fn install_release(host: &Host, package: &str, version: u32, script: &str) -> Result<()> {
+    release(host, package, version, script)?;
+
+    // The update agent can hold the lock of dpkg.
+    until("the package is installed", WAIT_TIMEOUT, || {
+        host.sh(&format!("dpkg -i /srv/repo/{package}_{version}.deb"))?;
+        Ok(Some(()))
+    })
+}
+
 /// Publishes a package version with `condition` as the `preinst` script. dpkg does not unpack the
 /// package until that script succeeds. The `postinst` script does nothing.
 pub fn release_with_preinst(

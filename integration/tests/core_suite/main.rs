@@ -60,10 +60,10 @@ fn stage<T>(name: &str, run: impl FnOnce() -> Result<T>) -> Result<T> {
     Ok(result)
 }
 
-/// Checks that an update that breaks the pod network stops at the first node.
+/// Checks that an update that breaks the pod network is rolled back on the first node.
 fn break_pod_network(admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     let update = BadUpdate::failing("network/pods", &drop_packets(VXLAN), ALLOW_PACKETS);
-    eprintln!("        {}", update.run(admin, &nodes.all(), 2)?);
+    eprintln!("        {}", update.run(admin, &nodes.all(), 3)?);
     Ok(())
 }
 

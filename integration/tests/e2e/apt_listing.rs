@@ -1,13 +1,11 @@
 //! Tests which updates smartup lists with a real apt.
 
-use std::process::Command;
-
 use anyhow::{Context as _, Result, ensure};
-use integration::{Host, Lab, LabSpec, Variant, debian_with_archives};
+use integration::{Host, Lab, LabSpec, Variant};
 use packages::{AvailableUpgrades, PackageUpgrade};
 use serde_json::json;
 
-use crate::common::manager::{ManagerClient, manager_lab};
+use crate::common::manager::{ManagerClient, manager_lab, run_with_archives};
 use crate::common::{Control, FILE, smartup, yaml};
 
 /// The security builds that earlier checks have found.
@@ -58,23 +56,9 @@ fn plan_shows_the_policy_that_smartup_takes_over() -> Result<()> {
     lab.down()
 }
 
-/// Runs `apt-archive.py` in a chroot, because lab hosts cannot reach Debian's archives.
 fn compare_with_archive(codename: &'static str) -> Result<()> {
-    let script = r#"mount -t tmpfs tmpfs "$0"; cd "$0"; mkdir upper work root
-        mount -t overlay overlay -o "lowerdir=$1,upperdir=upper,workdir=work" root
-        mount --rbind /dev root/dev; mount -t proc proc root/proc
-        cp --remove-destination /etc/resolv.conf /etc/hosts root/etc; cp "$2" root/manager
-        TMPDIR=/tmp LC_ALL=C chroot root /usr/bin/python3 -c "$3" /manager"#;
-    let directory = tempfile::tempdir()?;
-    let status = Command::new("unshare")
-        .args(["--mount", "sh", "-ec", script])
-        .arg(directory.path())
-        .arg(debian_with_archives(codename)?)
-        .arg(env!("CARGO_BIN_EXE_manager"))
-        .arg(include_str!("../common/apt-archive.py"))
-        .status()?;
-    ensure!(status.success(), "the comparison failed with {status}");
-    Ok(())
+    let script = include_str!("../common/apt-archive.py");
+    run_with_archives(codename, &["/usr/bin/python3", "-c", script, "manager"])
 }
 
 fn lists_missing_updates(variant: Variant) -> Result<()> {

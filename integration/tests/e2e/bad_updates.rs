@@ -1,5 +1,5 @@
-//! Publishes different bad updates to one cluster. Each update must stop at the first node. A good
-//! update must then reach all nodes.
+//! Publishes different bad updates to one cluster. Each update must stop at the first node, and be
+//! rolled back. A good update must then reach all nodes.
 
 use std::time::{Duration, Instant};
 
@@ -22,6 +22,10 @@ const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[test]
 fn each_bad_update_stops_at_one_node() -> Result<()> {
+    // For example, `SMARTUP_LAB_FIRST_CASE=5` skips five cases.
+    let first: usize =
+        std::env::var("SMARTUP_LAB_FIRST_CASE").map_or(Ok(0), |text| text.parse())?;
+
     let lab = Lab::up(&LabSpec::hosts(4).with_fastest_kubernetes())?;
     let [h1, h2, h3, workstation] = lab.hosts() else {
         bail!("the lab must have four hosts")
@@ -41,7 +45,7 @@ fn each_bad_update_stops_at_one_node() -> Result<()> {
     admin.kubectl("rollout status -n default daemonset driver --timeout=120s")?;
     wait_for_dns(&admin, &nodes)?;
 
-    for (number, (name, update)) in (2..).zip(bad_updates()) {
+    for (number, (name, update)) in (3..).step_by(2).zip(bad_updates()).skip(first) {
         case(&admin, name, || update.run(&admin, &nodes, number))?;
     }
     case(&admin, "good update", || good_update(&admin, &nodes))?;
@@ -88,8 +92,9 @@ fn bad_updates() -> [(&'static str, BadUpdate); 8] {
 fn failing_postinst() -> BadUpdate {
     BadUpdate {
         package: "risky",
-        postinst: "test -e /root/repaired".into(),
-        repair: "touch /root/repaired; dpkg --configure -a".into(),
+        postinst: "false".into(),
+        repair: "true".into(),
+        is_reversible: true,
         reason: "InstallFailed",
         cause: "risky",
     }
@@ -104,24 +109,26 @@ fn no_vxlan_after_reboot() -> BadUpdate {
         "echo '{unit}' > /etc/systemd/system/bad-update.service
          systemctl enable bad-update; {REQUEST_REBOOT}"
     );
-    let repair = format!("systemctl disable bad-update; {ALLOW_PACKETS}");
 
     BadUpdate {
         package: KERNEL,
-        ..BadUpdate::failing("network/pods", &postinst, &repair)
+        // Only another reboot removes the rule.
+        ..BadUpdate::failing("network/pods", &postinst, "systemctl disable bad-update")
     }
 }
 
 /// containerd uses the first network configuration, and does not check that its plugins exist.
+/// The file survives the rollback.
 fn missing_cni_plugin() -> BadUpdate {
     let file = "/var/lib/rancher/k3s/agent/etc/cni/net.d/00-bad-update.conflist";
     let config =
         json!({ "cniVersion": "0.3.1", "name": "bad", "plugins": [{ "type": "missing" }] });
-    BadUpdate::failing(
-        "pod-start",
-        &format!("echo '{config}' > {file}"),
-        &format!("rm {file}"),
-    )
+    let postinst = format!("echo '{config}' > {file}");
+
+    BadUpdate {
+        is_reversible: false,
+        ..BadUpdate::failing("pod-start", &postinst, &format!("rm {file}"))
+    }
 }
 
 /// Checks that a kernel reaches all nodes despite the objects in `fixtures/false-alarms.yaml`.

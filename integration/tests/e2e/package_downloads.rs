@@ -40,7 +40,7 @@ impl Tasks<'_> {
 
     fn publish(&self, table: &str) -> Result<()> {
         self.add_builds(table)?;
-        let checked = self.run(&json!({ "kind": "check", "listing": true, "rules": {} }))?;
+        let checked = self.run(&json!({ "kind": "check", "listing": true }))?;
         ensure!(checked["done"]["packages"]["Ok"].is_array(), "{checked:#}");
         Ok(())
     }
@@ -63,7 +63,7 @@ impl Tasks<'_> {
 
     fn try_install(&self, names: &[&str], version: u8) -> Result<Value> {
         let items = json!({ "packages": self.builds(names, version) });
-        self.run(&json!({ "kind": "install", "items": items, "rules": {} }))
+        self.run(&json!({ "kind": "install", "items": items }))
     }
 
     fn install(&self, names: &[&str], version: u8) -> Result<()> {
@@ -120,8 +120,9 @@ impl Tasks<'_> {
 
     fn bounds_the_cache(&self) -> Result<()> {
         let host = self.0.host;
-        let cached =
-            || host.sh("find /var/cache -name 'lab-app[-_]*' -o -name 'lab-large*' | sort");
+        let cached = || {
+            host.sh("find /var/cache -name 'lab-app[-_]*' -o -name 'lab-large*' | grep -v /rollback/ | sort")
+        };
         let before = cached()?;
         let large = before.lines().next().context("the cache is empty")?;
         host.run([

@@ -121,12 +121,7 @@ fn passwords_and_hardened_hosts() -> Result<()> {
          mount --bind {UPLOAD_DIR} {UPLOAD_DIR}
          mount -o remount,bind,noexec {UPLOAD_DIR}"
     ))?;
-    // The config omits the agent node. If that node had not finished when the server fails, smartup
-    // would also refuse that node, and the exit code would be 4.
-    let server = "h2, role: server, ssh: {user: admin, sudoPasswordFile: sudo.txt}";
-    control.write_config(&yaml("", &[server]))?;
     let outcome = smartup(&control, "", &plan)?;
-    control.write_config(&config("user: admin, sudoPasswordFile: sudo.txt"))?;
     ensure!(
         outcome.code == 1
             && outcome.stdout.contains("noexec")

@@ -36,7 +36,7 @@ fn fields(list: &Value, pointers: &[&str]) -> Value {
 fn install(host: &Host, transaction: &str, build: &str) -> Result<()> {
     for action in [
         json!({ "kind": "download", "packages": [build] }),
-        json!({ "kind": "install", "items": { "packages": [build] }, "rules": {} }),
+        json!({ "kind": "install", "items": { "packages": [build] } }),
     ] {
         let task = json!({
             "at": host.sh("date -u +%FT%T.%NZ")?.trim(),

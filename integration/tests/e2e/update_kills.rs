@@ -355,7 +355,7 @@ fn check_broken_node(scenario: &mut Scenario<'_>) -> Result<()> {
     for host in &scenario.servers {
         install_command(host, "gate", "test -e /root/gate-is-open")?;
     }
-    scenario.admin.spec(&json!({ "host": { "healthCheckCommand": "gate" }, "timeouts": { "verify": "0h01m" }, "reboot": "never" }))?;
+    scenario.admin.spec(&json!({ "host": { "healthCheckCommand": "gate", "rollback": "manual" }, "timeouts": { "verify": "0h01m" }, "reboot": "never" }))?;
     let target = scenario.holder()?;
     scenario.version += 1;
     let before = scenario.admin.last_run(target)?;

@@ -124,6 +124,8 @@ impl Scenario<'_> {
             .context("ban and hold")?;
         self.a_network_package_is_installed_after_the_drain()
             .context("network package")?;
+        self.a_missing_disk_blocks_the_reboot_before_the_drain()
+            .context("missing disk")?;
         self.a_missing_initrd_blocks_the_reboot()
             .context("missing initrd")
     }
@@ -340,6 +342,44 @@ impl Scenario<'_> {
         has_version(host, "frr", 2)?;
         self.admin.spec(&json!({ "host": null }))?;
         self.admin.wait_until_idle()
+    }
+
+    fn a_missing_disk_blocks_the_reboot_before_the_drain(&self) -> Result<()> {
+        let host = self.agent;
+        let reboot = ["reboot", host.name(), "-f", FILE, "--yes"];
+        let cordons = || -> Result<String> {
+            self.admin.kubectl(
+                "get events -A --field-selector reason=NodeNotSchedulable \
+                 -o jsonpath='{.items[*].lastTimestamp}'",
+            )
+        };
+        let before = (host.boot_id()?, cordons()?);
+
+        // The update agent has not checked the host since this change.
+        host.sh("echo '/dev/vdz /data ext4 defaults' >> /etc/fstab")?;
+        let outcome = smartup(self.admin.control.host, &reboot)?;
+        ensure!(outcome.code == 1, "{outcome:?}");
+        self.admin.wait_until_unlocked()?;
+        let run = self.admin.last_run(host)?;
+        ensure!(run["failure"]["reason"] == "RebootBlocked", "{run:#}");
+        ensure!(
+            text(&run["failure"]["message"]).contains("nofail"),
+            "{run:#}"
+        );
+        ensure!(
+            (host.boot_id()?, cordons()?) == before,
+            "the node was disrupted"
+        );
+
+        self.admin
+            .spec(&json!({ "host": { "skipBootChecks": ["fstab"] } }))?;
+        until("the check is overridden", WAIT_TIMEOUT, || {
+            let update = self.admin.update_of(host)?;
+            Ok(update["status"]["reboot"]["blockedBy"]
+                .is_null()
+                .then_some(()))
+        })?;
+        host.sh("sed -i /vdz/d /etc/fstab").map(drop)
     }
 
     fn a_missing_initrd_blocks_the_reboot(&self) -> Result<()> {

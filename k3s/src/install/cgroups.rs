@@ -4,33 +4,54 @@ use cluster::{K3sSource, K3sVersion, PreflightCheck};
 use engine::{Error, Machine, OptionSyntax, PreflightFinding, Result};
 
 use crate::settings::cgroup_v1::{allows_v1, cgroup_v1_hint};
-use crate::{K3sFlags, K3sHost, K3sSettings, source_version};
+use crate::{K3sFlags, K3sHost, K3sSettings, source_binary, source_version};
 
 /// The first Kubernetes minor version whose kubelet rejects cgroup v1 by default (kubelet setting
 /// `failCgroupV1`).
 const V1_REJECTED_SINCE: (u64, u64) = (1, 35);
 
-/// Checks that the kubelet supports the cgroup version of this host. Returns `None` if the k3s
-/// settings or the k3s version cannot be determined yet.
+/// Checks that the kubelet supports the cgroup version of this host. A failed query fails the
+/// check. If the k3s binary is not on a cgroup v1 host yet, as in a plan, the result is a warning.
 pub async fn check_cgroups(
     k3s: &K3sHost,
     settings: &K3sSettings,
     source: &K3sSource,
-) -> Option<PreflightFinding> {
-    let flags = settings.predict(k3s).ok()?.flags();
-    // Determining the version can require running k3s, so the version is read only if necessary.
-    let result = if is_unified(k3s).ok()? || allows_v1(&flags) {
-        Ok(())
-    } else {
-        check_v1_support(k3s.syntax, &source_version(k3s, source).await?, &flags)
-    };
-    Some(match result {
-        Ok(()) => PreflightFinding::ok(
+) -> PreflightFinding {
+    examine_cgroups(k3s, settings, source)
+        .await
+        .unwrap_or_else(|error| PreflightFinding::fail(PreflightCheck::Cgroups, &error))
+}
+
+async fn examine_cgroups(
+    k3s: &K3sHost,
+    settings: &K3sSettings,
+    source: &K3sSource,
+) -> Result<PreflightFinding> {
+    let supported = PreflightFinding::ok(
+        PreflightCheck::Cgroups,
+        "the kubelet supports the cgroup version of this host",
+    );
+    if is_unified(k3s)? {
+        return Ok(supported);
+    }
+    let flags = settings.predict(k3s)?.flags();
+    if allows_v1(&flags) {
+        return Ok(supported);
+    }
+
+    // An upload can finish between the two queries.
+    let has_binary = source_binary(k3s, source).await?.is_some();
+    let unknown = "this host uses cgroup v1, and the version of the k3s binary is unknown";
+    let hint = format!("for k3s 1.35 or later, {}", cgroup_v1_hint(k3s.syntax));
+    match source_version(k3s, source).await {
+        Some(version) => check_v1_support(k3s.syntax, &version, &flags).map(|()| supported),
+        None if has_binary => Err(Error::failed(unknown).hint(hint)),
+        None => Ok(PreflightFinding::warn(
             PreflightCheck::Cgroups,
-            "the kubelet supports the cgroup version of this host",
-        ),
-        Err(e) => PreflightFinding::fail(PreflightCheck::Cgroups, &e),
-    })
+            unknown,
+            hint,
+        )),
+    }
 }
 
 /// Checks that the kubelet of the given k3s version and flags supports the cgroup version of this

@@ -482,7 +482,9 @@ fn vendor_flags(
 /// to join, or `None` for a new cluster.
 fn check_leftovers(k3s: &K3sHost, host: &Host, ca: Option<&[u8]>) -> Result<PreflightFinding> {
     for path in [paths::server_ca(k3s), paths::agent_ca(k3s)] {
-        let Some(found) = k3s.fs.read_optional(&path)? else {
+        // A power cut can leave an empty file, which belongs to no cluster.
+        let found = k3s.fs.read_optional(&path)?;
+        let Some(found) = found.filter(|file| !file.content.is_empty()) else {
             continue;
         };
         let is_same_cluster = ca.map_or(

@@ -19,6 +19,7 @@ use crate::install::datastore::{
 use crate::install::images::ImagesStep;
 use crate::install::unit::{VendorUnit, find_vendor_unit};
 use crate::service::etcd_join::EtcdVoteStep;
+use crate::service::lost_writes::LostWritesStep;
 use crate::service::ready::{ApiStep, NodeStep};
 use crate::service::start::StartStep;
 use crate::settings::desired::K3sSettings;
@@ -234,6 +235,17 @@ async fn managed_steps(
             .start
             .push(IncompleteDatastoreStep { k3s: k3s.clone() });
     }
+
+    let repair = LostWritesStep {
+        k3s: k3s.clone(),
+        unit: paths::unit(k3s, settings.role),
+        role: settings.role,
+        node_ip: settings.node_ip,
+    };
+    if owns_data(host) && !repair.damaged_paths().await?.is_empty() {
+        steps.start.push(repair);
+    }
+
     let mut start_unit = StartStep::new(k3s, settings.role, settings.node_ip, false);
     if settings.role == Role::Server && !settings.first {
         start_unit.joins = Some(settings.join_target());

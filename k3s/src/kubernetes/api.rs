@@ -97,8 +97,10 @@ impl JoinTarget {
             .await
             .map_err(|e| self.unreachable_error(e))?
             .to_vec();
-        let pinned = match self.token.matches_ca(&ca) {
-            Some(false) => {
+
+        let pinned = self.token.ca_hash().is_some();
+        let trusted = match self.token.pinned_ca(&ca) {
+            None if pinned => {
                 return Err(Error::invalid(format!(
                     "the CA hash in the token does not match the CA of the cluster at {base}"
                 ))
@@ -107,10 +109,10 @@ impl JoinTarget {
                      and use the new join token",
                 ));
             }
-            Some(true) => true,
-            None => false,
+            Some(root) => root,
+            None => ca.clone(),
         };
-        let roots = Certificate::from_pem_bundle(&ca).map_err(|e| {
+        let roots = Certificate::from_pem_bundle(&trusted).map_err(|e| {
             Error::failed(format!(
                 "{base}/cacerts did not return a valid CA certificate"
             ))

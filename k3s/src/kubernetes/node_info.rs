@@ -11,6 +11,29 @@ use crate::kubernetes::api_error::api_failure;
 use crate::kubernetes::node_attributes::MANAGED_ATTRIBUTES_ANNOTATION;
 use crate::settings::cni::reports_missing_cni;
 
+/// The status of the Ready condition of a Node, serialized as in Kubernetes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Readiness {
+    /// The kubelet reports a healthy node.
+    #[serde(rename = "True")]
+    Ready,
+    /// The kubelet reports a problem.
+    #[serde(rename = "False")]
+    NotReady,
+    /// The kubelet does not report.
+    Unknown,
+}
+
+impl From<&str> for Readiness {
+    fn from(status: &str) -> Self {
+        match status {
+            "True" => Self::Ready,
+            "False" => Self::NotReady,
+            _ => Self::Unknown,
+        }
+    }
+}
+
 /// The summary of a node that `smartup status` shows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeInfo {
@@ -21,8 +44,8 @@ pub struct NodeInfo {
     /// True for a witness, which is a server that runs only etcd.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
-    /// The status of the node's Ready condition: `True`, `False` or `Unknown`.
-    pub ready: String,
+    /// The status of the node's Ready condition.
+    pub ready: Readiness,
     /// The message of the node's Ready condition. `None` if the node is Ready or the condition has
     /// no message.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -33,7 +56,8 @@ pub struct NodeInfo {
     pub address: String,
     /// True if the node is marked as unschedulable.
     pub cordoned: bool,
-    /// True if the node has labels or taints that came from cluster.yaml.
+    /// True if the node has labels or taints that came from cluster.yaml. Always false after
+    /// deserialization.
     #[serde(skip)]
     pub has_file_attributes: bool,
 }
@@ -41,12 +65,12 @@ pub struct NodeInfo {
 impl NodeInfo {
     /// Returns true if the Ready condition is `True`.
     pub fn is_ready(&self) -> bool {
-        self.ready == "True"
+        self.ready == Readiness::Ready
     }
 
     /// Returns true if the kubelet runs, but the node is not Ready because it has no CNI plugin.
     pub fn awaits_cni(&self) -> bool {
-        reports_missing_cni(&self.ready, self.reason.as_deref())
+        self.ready == Readiness::NotReady && self.reason.as_deref().is_some_and(reports_missing_cni)
     }
 
     /// Returns true if the node is Ready, or only waits for a CNI plugin.
@@ -55,18 +79,20 @@ impl NodeInfo {
     }
 
     /// Summarizes a Node object.
-    pub(crate) fn from_node(node: &Node) -> Self {
+    pub fn from_node(node: &Node) -> Self {
         let labels = node.metadata.labels.as_ref();
         let role = labels.map_or(Role::Agent, Role::of_node);
         let status = node.status.as_ref();
         let ready = status.and_then(|s| s.conditions.as_ref()?.iter().find(|c| c.type_ == "Ready"));
+        let readiness = ready.map_or(Readiness::Unknown, |c| c.status.as_str().into());
+
         Self {
             name: node.metadata.name.clone().unwrap_or_default(),
             role,
             witness: role == Role::Server && !labels.is_some_and(Role::runs_api),
-            ready: ready.map_or_else(|| "Unknown".into(), |c| c.status.clone()),
+            ready: readiness,
             reason: ready
-                .filter(|c| c.status != "True")
+                .filter(|_| readiness != Readiness::Ready)
                 .and_then(|c| c.message.clone()),
             version: status
                 .and_then(|s| s.node_info.as_ref())

@@ -1,18 +1,18 @@
 //! Requests that check whether the API is available.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
-use engine::{Context as _, Machine, Result};
+use engine::{Context as _, Result};
+use http::header::CONTENT_TYPE;
+use http::{Request, StatusCode};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
-use kube::Config;
-use reqwest::header::CONTENT_TYPE;
-use reqwest::{Client, StatusCode};
 use serde_json::json;
 
-use crate::http_client;
-use crate::kubernetes::connector::parse_kubeconfig;
+use crate::K3sHost;
+use crate::connector::ProbeClient;
 
 /// The maximum number of idle connections that a persistent API probe keeps open: one for each
 /// concurrent health check.
@@ -22,7 +22,7 @@ const PERSISTENT_CONNECTIONS: usize = 2;
 /// host, and verifies TLS with the cluster's CA.
 #[derive(Debug, Clone)]
 pub struct ApiProbe {
-    client: Client,
+    client: Arc<dyn ProbeClient>,
     base: String,
 }
 
@@ -33,12 +33,12 @@ impl ApiProbe {
     /// # Errors
     /// Fails if the kubeconfig is missing or invalid.
     pub async fn new(
-        machine: &Machine,
+        k3s: &K3sHost,
         kubeconfig: &Path,
         base: String,
         timeout: Duration,
     ) -> Result<Self> {
-        Self::load(machine, kubeconfig, base, timeout, 0).await
+        Self::load(k3s, kubeconfig, base, timeout, 0).await
     }
 
     /// Returns a probe like [`Self::new`] that keeps up to two connections open. Such a probe needs
@@ -47,49 +47,36 @@ impl ApiProbe {
     /// # Errors
     /// Fails if the kubeconfig is missing or invalid.
     pub async fn persistent(
-        machine: &Machine,
+        k3s: &K3sHost,
         kubeconfig: &Path,
         base: String,
         timeout: Duration,
     ) -> Result<Self> {
-        Self::load(machine, kubeconfig, base, timeout, PERSISTENT_CONNECTIONS).await
+        Self::load(k3s, kubeconfig, base, timeout, PERSISTENT_CONNECTIONS).await
     }
 
     async fn load(
-        machine: &Machine,
+        k3s: &K3sHost,
         kubeconfig: &Path,
         base: String,
         timeout: Duration,
         idle_connections: usize,
     ) -> Result<Self> {
         let context = format!("cannot use {}", kubeconfig.display());
-        let text = machine.fs.read_to_string(kubeconfig).context(&context)?;
-        let config = parse_kubeconfig(&text).await.context(&context)?;
+        let text = k3s.fs.read_to_string(kubeconfig).context(&context)?;
 
-        Self::from_config(&config, base, timeout, idle_connections).context(&context)
-    }
-
-    fn from_config(
-        config: &Config,
-        base: String,
-        timeout: Duration,
-        idle_connections: usize,
-    ) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
-        Ok(Self {
-            client: http_client::for_api_probe(config, timeout, idle_connections)?,
-            base,
-        })
+        let client = k3s
+            .connector()
+            .api_probe(&text, timeout, idle_connections)
+            .await
+            .context(&context)?;
+        Ok(Self { client, base })
     }
 
     /// Returns true if `GET path` has a complete response with the status 200.
     pub async fn responds_ok(&self, path: &str) -> bool {
-        let request = self.client.get(format!("{}{path}", self.base));
-        let Ok(response) = request.send().await else {
-            return false;
-        };
-        let status = response.status();
-        // A connection is reused only after its body has been read.
-        response.bytes().await.is_ok() && status == StatusCode::OK
+        self.succeeds(Request::get(format!("{}{path}", self.base)).body(Vec::new()))
+            .await
     }
 
     /// Returns true if the API accepts a write. The write renews the Lease of this host's `node`,
@@ -100,21 +87,22 @@ impl ApiProbe {
             self.base
         );
         let renewed = json!({ "spec": { "renewTime": MicroTime(Timestamp::now()) } });
-        let request = self
-            .client
-            .patch(url)
+        let request = Request::patch(url)
             .header(CONTENT_TYPE, "application/merge-patch+json")
-            .body(renewed.to_string());
-        request
-            .send()
-            .await
-            .is_ok_and(|response| response.status() == StatusCode::OK)
+            .body(renewed.to_string().into_bytes());
+        self.succeeds(request).await
+    }
+
+    async fn succeeds(&self, request: http::Result<Request<Vec<u8>>>) -> bool {
+        let Ok(request) = request else {
+            return false;
+        };
+        matches!(self.client.status(request).await, Ok(StatusCode::OK))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -150,10 +138,13 @@ mod tests {
                 tokio::spawn(serve_connection(stream));
             }
         });
-        let mut config = Config::new(base.parse().unwrap());
+        let mut config = kube::Config::new(base.parse().unwrap());
         config.root_cert = Some(Vec::new());
         let timeout = Duration::from_secs(30);
-        let probe = ApiProbe::from_config(&config, base, timeout, idle_connections).unwrap();
+        let client = Arc::new(
+            crate::http_client::for_api_probe(&config, timeout, idle_connections).unwrap(),
+        );
+        let probe = ApiProbe { client, base };
         for (path, expected) in [("/livez", true), ("/readyz", false), ("/livez", true)] {
             assert_eq!(probe.responds_ok(path).await, expected, "{path}");
             // A background task returns the connection to the pool.

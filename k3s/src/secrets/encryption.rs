@@ -154,7 +154,9 @@ pub async fn check_secrets_encryption(k3s: &K3sHost) -> Result<SecretsEncryption
         )
         .hint(format!("upgrade k3s to {MIN_VERSION} or later first")));
     }
-    if !effective_settings(k3s, Role::Server)?.is_true("secrets-encryption") {
+
+    let settings = effective_settings(k3s, Role::Server)?;
+    if !settings.is_true("secrets-encryption") {
         KeptSetting::SecretsEncryption.require_changeable(k3s, Role::Server)?;
     }
     match SecretsEncryption::of_this_server(k3s)? {
@@ -162,11 +164,13 @@ pub async fn check_secrets_encryption(k3s: &K3sHost) -> Result<SecretsEncryption
             "encryption of Secrets was started manually with `k3s secrets-encrypt enable` and is \
              incomplete",
         )
-        .hint(
+        .hint(format!(
             "finish the procedure manually: (1) add --secrets-encryption on all servers, (2) \
-             restart the servers one at a time, (3) run `k3s secrets-encrypt rotate-keys` on one \
-             server, (4) restart all servers again",
-        )),
+             restart the servers one at a time, (3) run `k3s secrets-encrypt rotate-keys --server \
+             https://127.0.0.1:{}` on one server, (4) restart that server, and then the other \
+             servers one at a time",
+            settings.value("https-listen-port").unwrap_or("6443")
+        ))),
         state => Ok(state),
     }
 }

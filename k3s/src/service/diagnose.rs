@@ -5,7 +5,7 @@
 //! permanently rejected node password at the info level. A fatal cause therefore specifies the
 //! kinds of lines in which it counts. The tables were checked against the source of k3s 1.36.3.
 
-use engine::{HostOption, OptionSyntax};
+use engine::{Error, ErrorReason, HostOption, OptionSyntax};
 
 use crate::settings::cgroup_v1::cgroup_v1_hint;
 
@@ -19,6 +19,18 @@ pub struct StartFailure {
     pub fix: String,
     /// True if the cause of the start failure is transient, so a later start of k3s can succeed.
     pub is_transient: bool,
+}
+
+impl StartFailure {
+    /// Returns the error for the failed start of `unit`.
+    pub(crate) fn into_error(self, unit: &str) -> Error {
+        let error =
+            Error::failed(format!("{unit} failed to start: {}", self.message)).hint(self.fix);
+        match self.message {
+            PASSWORD_REJECTED => error.with_reason(ErrorReason::NodePasswordRejected),
+            _ => error,
+        }
+    }
 }
 
 /// The text that an agent node logs at the info level when the node retries the download of its
@@ -48,6 +60,8 @@ const INFO_RETRIES: &[&str] = &[
 ];
 
 const TOKEN_REJECTED: &str = "the server rejected the token";
+const PASSWORD_REJECTED: &str =
+    "a node with this host's name is registered with another k3s node password";
 const NO_RESPONSE: &str = "a server is not responding yet";
 const NEW_TOKEN_HINT: &str = "run `smartup token create` on a server of the cluster that you want \
     to join, and use the new join token";
@@ -102,7 +116,7 @@ fn fatal_causes(
         (
             AGENT_CONFIG,
             "Node password rejected",
-            "a node with this host's name is registered with another k3s node password",
+            PASSWORD_REJECTED,
             NAME_IN_USE_HINT.into(),
         ),
         (

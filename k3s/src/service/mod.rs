@@ -3,6 +3,7 @@
 pub(crate) mod crash_loop;
 pub(crate) mod diagnose;
 pub(crate) mod etcd_join;
+pub(crate) mod lost_writes;
 pub(crate) mod node_health;
 pub(crate) mod ready;
 pub(crate) mod restart;

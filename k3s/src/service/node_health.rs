@@ -9,15 +9,19 @@ use cluster::Role;
 use engine::{Result, UnitUptime};
 use jiff::SignedDuration;
 use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
 use tokio::time::Instant;
 
 use crate::kubernetes::api_error::api_failure;
-use crate::{K3sHost, paths};
+use crate::{K3sHost, effective_settings, paths};
 
 /// The time for which a restarted k3s must stay active. k3s reports readiness before it has started
 /// the kubelet and flannel, and exits within a few seconds if either rejects the configuration.
 pub const MIN_UPTIME: Duration = Duration::from_secs(10);
+
+/// The taint of a node that no cloud controller has initialized yet.
+const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 
 /// Returns a message that describes the missing evidence that this host's k3s is healthy, or `None`
 /// if k3s is healthy.
@@ -28,10 +32,11 @@ pub const MIN_UPTIME: Duration = Duration::from_secs(10);
 pub(crate) async fn missing_evidence(
     k3s: &K3sHost,
     role: Role,
+    node: &Node,
     client: Client,
     planned_at: Option<Instant>,
 ) -> Result<Option<String>> {
-    let Some(uptime) = k3s.systemd.uptime(&paths::unit(k3s, role)).await? else {
+    let Some(uptime) = k3s_uptime(k3s, role, node).await? else {
         return Ok(Some("k3s is not active".into()));
     };
     if is_unproven(uptime, planned_at.map(|at| at.elapsed())) {
@@ -43,6 +48,38 @@ pub(crate) async fn missing_evidence(
         Ok(_) => Some("the kubelet has not renewed its Lease since k3s started".into()),
         Err(error) => Some(error.chain()),
     })
+}
+
+/// Returns the uptime of k3s, or `None` if k3s is not active.
+///
+/// An agent node that waits for an external cloud controller counts as active. k3s reports readiness
+/// only after the controller has initialized the node (`pkg/agent/netpol`), but `apply` installs the
+/// controller after the setup of all hosts.
+async fn k3s_uptime(k3s: &K3sHost, role: Role, node: &Node) -> Result<Option<UnitUptime>> {
+    let unit = paths::unit(k3s, role);
+    let uptime = k3s.systemd.uptime(&unit).await?;
+    if uptime.is_some() || role == Role::Server || !awaits_cloud_controller(k3s, node)? {
+        return Ok(uptime);
+    }
+
+    let starting = k3s.systemd.time_starting(&unit).await?;
+    Ok(starting.map(|time| UnitUptime {
+        since_start: time,
+        since_active: time,
+    }))
+}
+
+fn awaits_cloud_controller(k3s: &K3sHost, node: &Node) -> Result<bool> {
+    let mut taints = node.spec.iter().flat_map(|spec| &spec.taints).flatten();
+    if !taints.any(|taint| taint.key == UNINITIALIZED_TAINT) {
+        return Ok(false);
+    }
+
+    // The embedded controller of k3s uses the same taint, but needs no kubelet argument.
+    let arguments = effective_settings(k3s, Role::Agent)?.values("kubelet-arg");
+    Ok(arguments
+        .iter()
+        .any(|arg| arg.trim_start_matches('-') == "cloud-provider=external"))
 }
 
 fn is_unproven(uptime: UnitUptime, plan_age: Option<Duration>) -> bool {

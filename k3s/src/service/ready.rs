@@ -234,7 +234,7 @@ impl NodeStep {
             let reason = node.reason.as_deref().unwrap_or("no reason reported");
             return Ok(Some(format!("node {name} is not Ready: {reason}")));
         }
-        missing_evidence(&self.k3s, self.role, client, self.planned_at).await
+        missing_evidence(&self.k3s, self.role, &object, client, self.planned_at).await
     }
 }
 

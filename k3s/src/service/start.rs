@@ -8,6 +8,7 @@ use engine::{Host, OnChange, Result, Step, StepState, UnitStep};
 
 use crate::etcd::local_member::{may_stop_failed, may_stop_here};
 use crate::service::etcd_join::wait_for_other_learners;
+use crate::service::lost_writes::ensure_node_password;
 use crate::{JoinTarget, K3sHost, paths};
 
 /// The step that starts or restarts the k3s unit. A running server is restarted only if etcd keeps
@@ -67,6 +68,10 @@ impl Step for StartStep {
             }
         } else if let Some(cluster) = &self.joins {
             wait_for_other_learners(&self.k3s, host, &self.name(), cluster).await?;
+        }
+
+        if !is_running {
+            ensure_node_password(host)?;
         }
         self.unit.apply(host).await
     }

@@ -111,11 +111,7 @@ impl<'a> StartupWatch<'a> {
             None
         };
         match cause {
-            Some(cause) if !cause.is_transient => Err(Error::failed(format!(
-                "{} failed to start: {}",
-                self.unit, cause.message
-            ))
-            .hint(cause.fix)),
+            Some(cause) if !cause.is_transient => Err(cause.into_error(&self.unit)),
             Some(cause) => Ok(format!(" ({}, retrying)", cause.message)),
             None if state.active == "failed" || state.active == "inactive" => {
                 let lines = last_lines(self.host, &self.unit, 15, None)

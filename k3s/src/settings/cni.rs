@@ -16,10 +16,9 @@ const MISSING_CNI: [&str; 2] = ["NetworkPluginNotReady", "cni plugin not initial
 /// The prefix of the annotations that flannel adds to every Node on which it has run.
 const FLANNEL_ANNOTATIONS: &str = "flannel.alpha.coreos.com/";
 
-/// True if a Ready condition with this status and message reports a missing CNI plugin. The status
-/// of a node whose kubelet has stopped becomes `Unknown`, which does not match.
-pub fn reports_missing_cni(status: &str, message: Option<&str>) -> bool {
-    status == "False" && message.is_some_and(|text| MISSING_CNI.iter().any(|m| text.contains(m)))
+/// True if the message of a Ready condition reports a missing CNI plugin.
+pub(crate) fn reports_missing_cni(message: &str) -> bool {
+    MISSING_CNI.iter().any(|part| message.contains(part))
 }
 
 /// True unless the settings of this host show that the cluster uses flannel.
@@ -90,9 +89,16 @@ mod tests {
         let containerd = "container runtime network not ready: NetworkReady=false \
             reason:NetworkPluginNotReady message:Network plugin returns error: cni plugin not \
             initialized";
-        assert!(reports_missing_cni("False", Some(containerd)));
-        assert!(!reports_missing_cni("Unknown", Some(containerd)));
-        assert!(!reports_missing_cni("False", Some("PLEG is not healthy")));
-        assert!(!reports_missing_cni("False", None));
+        let awaits_cni = |status: &str, message: Option<&str>| {
+            let condition =
+                serde_json::json!({"type": "Ready", "status": status, "message": message});
+            let node = serde_json::json!({"status": {"conditions": [condition]}});
+            crate::NodeInfo::from_node(&serde_json::from_value(node).unwrap()).awaits_cni()
+        };
+
+        assert!(awaits_cni("False", Some(containerd)));
+        assert!(!awaits_cni("Unknown", Some(containerd)));
+        assert!(!awaits_cni("False", Some("PLEG is not healthy")));
+        assert!(!awaits_cni("False", None));
     }
 }

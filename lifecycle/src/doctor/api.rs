@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use engine::{Context as _, OptionSyntax, Result};
+use k3s::{NodeInfo, Readiness};
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::{Api, ListParams};
@@ -115,11 +116,7 @@ fn check_clock_offset(offset_ms: Option<i64>) -> DoctorFinding {
 /// The fields of a Node that the checks `nodes` and `node-ip` use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeAddresses {
-    name: String,
-    /// The status of the Ready condition (`True`, `False` or `Unknown`), and the message of that
-    /// condition.
-    ready: (String, Option<String>),
-    cordoned: bool,
+    info: NodeInfo,
     /// The addresses at which other nodes reach the node, each with the field or annotation that
     /// contains the address.
     addresses: Vec<(&'static str, String)>,
@@ -144,12 +141,9 @@ pub async fn list_nodes(client: &Client) -> Result<Vec<NodeAddresses>> {
 
 impl NodeAddresses {
     fn from_object(object: &Node) -> Self {
-        let status = || object.status.iter();
-        let ready = status()
-            .flat_map(|status| status.conditions.iter().flatten())
-            .find(|condition| condition.type_ == "Ready");
-
-        let internal = status()
+        let internal = object
+            .status
+            .iter()
             .flat_map(|status| status.addresses.iter().flatten())
             .filter(|address| address.type_ == "InternalIP")
             .map(|address| ("InternalIP", address.address.clone()));
@@ -166,12 +160,7 @@ impl NodeAddresses {
             );
         }
         Self {
-            name: object.metadata.name.clone().unwrap_or_default(),
-            ready: (
-                ready.map_or("Unknown", |ready| &ready.status).to_owned(),
-                ready.and_then(|ready| ready.message.clone()),
-            ),
-            cordoned: object.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true),
+            info: NodeInfo::from_node(object),
             addresses,
         }
     }
@@ -189,8 +178,8 @@ pub fn check_nodes(
 ) -> Vec<DoctorFinding> {
     let (waiting, failed): (Vec<&NodeAddresses>, Vec<&NodeAddresses>) = nodes
         .iter()
-        .filter(|n| n.ready.0 != "True")
-        .partition(|n| external_cni && k3s::reports_missing_cni(&n.ready.0, n.ready.1.as_deref()));
+        .filter(|n| !n.info.is_ready())
+        .partition(|n| external_cni && n.info.awaits_cni());
     let mut found: Vec<DoctorFinding> = failed.into_iter().map(not_ready).collect();
     if !waiting.is_empty() {
         found.push(missing_cni(&waiting));
@@ -198,19 +187,19 @@ pub fn check_nodes(
     found.extend(
         nodes
             .iter()
-            .filter(|n| n.cordoned && n.ready.0 == "True")
+            .filter(|n| n.info.cordoned && n.info.is_ready())
             .map(|n| {
                 DoctorFinding::warn(
                     NODES,
-                    format!("node {} is cordoned", n.name),
+                    format!("node {} is cordoned", n.info.name),
                     format!(
                         "if the node is not under maintenance, run `kubectl uncordon {}`",
-                        n.name
+                        n.info.name
                     ),
                 )
             }),
     );
-    if !nodes.iter().any(|n| n.name == own) {
+    if !nodes.iter().any(|n| n.info.name == own) {
         found.push(DoctorFinding::fail(
             NODES,
             format!("node {own} is not registered in the cluster"),
@@ -241,7 +230,7 @@ pub fn check_nodes(
             let message = format!(
                 "node {} uses the VIP {vip} as its node address ({field}), which breaks the pod \
                  network on failover",
-                n.name
+                n.info.name
             );
             let hint = format!(
                 "run {} again for the affected host to set a fixed node IP address",
@@ -261,7 +250,7 @@ pub fn check_nodes(
 }
 
 fn missing_cni(nodes: &[&NodeAddresses]) -> DoctorFinding {
-    let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+    let names: Vec<&str> = nodes.iter().map(|node| node.info.name.as_str()).collect();
     DoctorFinding::fail(
         NODES,
         format!(
@@ -275,15 +264,15 @@ fn missing_cni(nodes: &[&NodeAddresses]) -> DoctorFinding {
 }
 
 fn not_ready(node: &NodeAddresses) -> DoctorFinding {
-    let message = match node.ready.0.as_str() {
-        "False" => format!(
+    let message = match node.info.ready {
+        Readiness::NotReady => format!(
             "node {} is NotReady: {}",
-            node.name,
-            node.ready.1.as_deref().unwrap_or("no reason reported")
+            node.info.name,
+            node.info.reason.as_deref().unwrap_or("no reason reported")
         ),
         _ => format!(
             "node {} is NotReady: the kubelet is not posting node status",
-            node.name
+            node.info.name
         ),
     };
     DoctorFinding::fail(
@@ -352,18 +341,17 @@ mod tests {
         node h2 uses the VIP 10.0.0.10 as its node address (flannel.alpha.coreos.com/public-ip), which breaks the pod network on failover
         node h3 uses the VIP 10.0.0.10 as its node address (InternalIP), which breaks the pod network on failover
         ");
-        let cordoned = NodeAddresses {
-            cordoned: true,
-            ..node("h1", "True", "10.0.0.11", "10.0.0.11")
-        };
+        let mut cordoned = node("h1", "True", "10.0.0.11", "10.0.0.11");
+        cordoned.info.cordoned = true;
         insta::assert_snapshot!(problems(&[cordoned]).join("\n"), @"node h1 is cordoned");
     }
 
     #[test]
     fn a_missing_cni_is_reported_once() {
-        let waiting = |name: &str| NodeAddresses {
-            ready: ("False".into(), Some("NetworkPluginNotReady".into())),
-            ..node(name, "False", "10.0.0.11", "")
+        let waiting = |name: &str| {
+            let mut node = node(name, "False", "10.0.0.11", "");
+            node.info.reason = Some("NetworkPluginNotReady".into());
+            node
         };
         let nodes = [
             waiting("h1"),

@@ -35,8 +35,8 @@ pub fn check_certificates(
         let file = c.file.display();
         let (not_before, not_after) = (c.not_before.as_second(), c.not_after.as_second());
         let hint = if c.is_ca {
-            "generate new CA certificates, and load them with `k3s certificate rotate-ca --path \
-             DIR` (https://docs.k3s.io/cli/certificate)"
+            "follow \"Rotate the CA certificates\" in the documentation. After `k3s certificate \
+             rotate-ca` alone, agent nodes cannot restart"
         } else {
             "run `smartup certificates renew -f FILE`, or use --local on this host"
         };
@@ -151,7 +151,9 @@ fn certificate_problem(reason: &CertificateError, address: &str) -> Option<(Stri
         CertificateError::UnknownIssuer | CertificateError::BadSignature => (
             "the API server certificate is not signed by the CA that is stored on this host"
                 .to_owned(),
-            "if the cluster CA was replaced, restart k3s on this host",
+            "move the changed CA files out of server/tls in the k3s data directory, and restart k3s \
+             on this host. k3s restores the files from its datastore. To replace the CA, follow \
+             \"Rotate the CA certificates\" in the documentation",
         ),
         _ => return None,
     })

@@ -15,8 +15,8 @@ const DEFAULT_QUOTA: u64 = 2 * 1024 * MIB;
 /// The size of an etcd database, in percent of the quota, at which the doctor check `etcd-space`
 /// warns.
 const WARNING_PERCENT: u64 = 80;
-/// The database size in bytes below which the check never recommends a defragmentation, because a
-/// defragmentation briefly blocks the member.
+/// The unused space in bytes below which the check never recommends a defragmentation. A restart of
+/// k3s frees no smaller amount (`BootstrapDefragThresholdMegabytes` in k3s's `pkg/etcd/etcd.go`).
 const MIN_DEFRAG_SIZE: u64 = 100 * MIB;
 const MIB: u64 = 1024 * 1024;
 
@@ -198,8 +198,10 @@ fn quota_percent(health: &MemberHealth, quota: u64) -> u128 {
 
 /// Warns about each large etcd database in which less than half of the space is in use.
 fn check_fragmentation(members: &[MemberState]) -> Vec<DoctorFinding> {
-    let fragmented = reachable_members(members)
-        .filter(|(_, h)| h.db_size > MIN_DEFRAG_SIZE && h.db_size_in_use < h.db_size / 2);
+    let fragmented = reachable_members(members).filter(|(_, h)| {
+        h.db_size.saturating_sub(h.db_size_in_use) > MIN_DEFRAG_SIZE
+            && h.db_size_in_use < h.db_size / 2
+    });
     let found: Vec<DoctorFinding> = fragmented
         .map(|(name, h)| {
             let message = format!(
@@ -369,7 +371,11 @@ mod tests {
     fn warns_about_full_and_fragmented_databases() {
         let found = check_etcd(
             &K3sHost::at("/"),
-            &[member(1, 1639, 1600), member(2, 101, 50), member(3, 99, 1)],
+            &[
+                member(1, 1639, 1600),
+                member(2, 151, 50),
+                member(3, 149, 50),
+            ],
             DEFAULT_QUOTA,
         );
         let warnings: Vec<&str> = found
@@ -379,7 +385,7 @@ mod tests {
             .collect();
         insta::assert_snapshot!(warnings.join("\n"), @"
         the database of member h1 uses 1639 MiB of the 2048 MiB quota (80%)
-        the database of member h2 is fragmented: 50 MiB of 101 MiB in use
+        the database of member h2 is fragmented: 50 MiB of 151 MiB in use
         ");
     }
 

@@ -162,6 +162,12 @@ pub const CHECKS: &[DoctorCheck] = &[
             or a NetworkManager setting of smartup at the next boot. Skipped on adopted hosts.",
     },
     DoctorCheck {
+        name: "boot-fallback",
+        scope: CheckScope::Membership,
+        description: "Reports whether the host can boot a new kernel on trial. Warns if GRUB or \
+            systemd-boot has no safe one-time boot, or if a failed kernel is still installed.",
+    },
+    DoctorCheck {
         name: "firewall",
         scope: CheckScope::Host,
         description: "Checks that the firewall of the host is compatible with the `firewall` mode. \
@@ -333,8 +339,8 @@ pub const CHECKS: &[DoctorCheck] = &[
     DoctorCheck {
         name: "etcd-defrag",
         scope: CheckScope::Cluster,
-        description: "Warns if an etcd member needs defragmentation: its database is larger than \
-            100 MiB, and more than half of that space is unused.",
+        description: "Warns if an etcd member needs defragmentation: more than half of its \
+            database is unused, and the unused space exceeds 100 MiB.",
     },
     DoctorCheck {
         name: "same-cluster",

@@ -4,6 +4,7 @@
 //! submodules evaluate the collected data. [`port_probe`] tests the connectivity between hosts.
 
 mod api;
+mod boot_fallback;
 mod certificates;
 mod etcd;
 mod examined_host;
@@ -45,6 +46,7 @@ enum DoctorProbe {
     Files,
     Kernel,
     BootSettings,
+    BootFallback,
     Firewall,
     Rules,
     NodeFilter,
@@ -66,7 +68,7 @@ enum DoctorProbe {
 }
 
 impl DoctorProbe {
-    const ALL: [Self; 27] = [
+    const ALL: [Self; 28] = [
         Self::Host,
         Self::NetworkOverlap,
         Self::Fsync,
@@ -76,6 +78,7 @@ impl DoctorProbe {
         Self::Files,
         Self::Kernel,
         Self::BootSettings,
+        Self::BootFallback,
         Self::Firewall,
         Self::Rules,
         Self::NodeFilter,
@@ -125,6 +128,7 @@ impl DoctorProbe {
             Self::Files => &["files"],
             Self::Kernel => &["kernel"],
             Self::BootSettings => &["boot-settings"],
+            Self::BootFallback => &["boot-fallback"],
             Self::Firewall => &["firewall"],
             Self::Rules => &["firewall-rules"],
             Self::NodeFilter => &["node-filter"],
@@ -211,6 +215,7 @@ impl DoctorProbe {
             | Self::Files
             | Self::Kernel
             | Self::BootSettings
+            | Self::BootFallback
             | Self::Rules
             | Self::NodeFilter
             | Self::HostPorts
@@ -277,6 +282,7 @@ impl DoctorProbe {
                 let settings = KernelSettings::of(&examined.host, examined.member()?)?;
                 Ok(to_findings(settings.boot_findings(k3s).await))
             }
+            Self::BootFallback => Ok(vec![boot_fallback::check_boot_fallback(k3s).await?]),
             Self::Firewall => Ok(to_findings(
                 firewall::preflight(&examined.host, &examined.rules()?).await,
             )),

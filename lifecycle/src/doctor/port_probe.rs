@@ -6,9 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use cluster::{Role, TcpPort};
+use engine::{Machine, Protocol};
 use fleet::protocol::{HostPort, PortProbe, PortProbeResult, Transport};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -52,9 +51,6 @@ pub fn required_ports(role: Role, port: TcpPort, external_cni: bool) -> Vec<Host
 /// 2.1). The timeout also covers the three attempts of 1 s each after which the kernel reports an
 /// unreachable neighbor (`mcast_solicit` and `retrans_time` in arp(7)).
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The number of datagrams that a UDP probe sends to tolerate packet loss. The datagrams are spread
-/// evenly over [`PROBE_TIMEOUT`].
-const UDP_ATTEMPTS: u32 = 5;
 
 /// A set of temporary listeners on this host, which other hosts probe to test connectivity.
 /// Dropping the value closes the ports.
@@ -68,27 +64,23 @@ pub struct OpenPorts {
 impl OpenPorts {
     /// Listens on `ports` at a local `address`. A TCP listener sends `password` to each client. A
     /// UDP listener echoes each datagram that equals `password`.
-    pub async fn open(address: IpAddr, ports: &[HostPort], password: &str) -> Self {
+    pub async fn open(
+        machine: &Machine,
+        address: IpAddr,
+        ports: &[HostPort],
+        password: &str,
+    ) -> Self {
         let mut open = Vec::new();
         let mut listeners = JoinSet::new();
         for port in ports {
             let at = SocketAddr::new(address, port.port);
-            let password = password.as_bytes().to_vec();
-            match port.transport {
-                Transport::Tcp => {
-                    let Ok(listener) = TcpListener::bind(at).await else {
-                        continue;
-                    };
-                    listeners.spawn(serve_tcp(listener, password));
-                }
-                Transport::Udp => {
-                    let Ok(socket) = UdpSocket::bind(at).await else {
-                        continue;
-                    };
-                    listeners.spawn(serve_udp(socket, password));
-                }
+            if let Ok(listener) = machine
+                .serve_password(protocol(port.transport), at, password)
+                .await
+            {
+                listeners.spawn(listener);
+                open.push(*port);
             }
-            open.push(*port);
         }
         Self {
             open,
@@ -97,40 +89,36 @@ impl OpenPorts {
     }
 }
 
-async fn serve_tcp(listener: TcpListener, password: Vec<u8>) {
-    loop {
-        match listener.accept().await {
-            // The write does not block, because the password fits into the socket buffer.
-            Ok((mut stream, _)) => drop(stream.write_all(&password).await),
-            // The process is out of file descriptors. Wait until other connections are closed.
-            Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
-        }
-    }
-}
-
-async fn serve_udp(socket: UdpSocket, password: Vec<u8>) {
-    let mut buffer = [0; 128];
-    loop {
-        match socket.recv_from(&mut buffer).await {
-            Ok((n, from)) if buffer[..n] == password => drop(socket.send_to(&password, from).await),
-            Ok(_) => {}
-            Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
-        }
+fn protocol(transport: Transport) -> Protocol {
+    match transport {
+        Transport::Tcp => Protocol::Tcp,
+        Transport::Udp => Protocol::Udp,
     }
 }
 
 /// Probes all ports concurrently, and returns the results in the same order.
-pub async fn probe_ports(probes: &[PortProbe], password: &str) -> Vec<PortProbeResult> {
+pub async fn probe_ports(
+    machine: &Machine,
+    probes: &[PortProbe],
+    password: &str,
+) -> Vec<PortProbeResult> {
     let all = probes.iter().map(|probe| async {
         let request = async {
-            match probe.transport {
-                Transport::Tcp => try_tcp(probe, password.as_bytes()).await,
-                Transport::Udp => try_udp(probe.at, password.as_bytes()).await,
+            if probe.transport == Transport::Tcp && !probe.smartup {
+                return machine
+                    .connect_tcp(probe.at, PROBE_TIMEOUT)
+                    .await
+                    .map(|()| true);
             }
+            machine
+                .request_password(protocol(probe.transport), probe.at, password)
+                .await
         };
+
         match timeout(PROBE_TIMEOUT, request).await {
             Err(_) => PortProbeResult::TimedOut,
-            Ok(Ok(result)) => result,
+            Ok(Ok(true)) => PortProbeResult::Open,
+            Ok(Ok(false)) => PortProbeResult::UnexpectedPeer,
             Ok(Err(e)) => classify_error(&e),
         }
     });
@@ -146,44 +134,10 @@ fn classify_error(e: &std::io::Error) -> PortProbeResult {
     }
 }
 
-async fn try_tcp(probe: &PortProbe, password: &[u8]) -> std::io::Result<PortProbeResult> {
-    let mut stream = TcpStream::connect(probe.at).await?;
-    if !probe.smartup {
-        return Ok(PortProbeResult::Open);
-    }
-    let mut received = vec![0; password.len()];
-    Ok(match stream.read_exact(&mut received).await {
-        Ok(_) if received == password => PortProbeResult::Open,
-        _ => PortProbeResult::UnexpectedPeer,
-    })
-}
-
-async fn try_udp(at: SocketAddr, password: &[u8]) -> std::io::Result<PortProbeResult> {
-    let any: IpAddr = if at.is_ipv6() {
-        std::net::Ipv6Addr::UNSPECIFIED.into()
-    } else {
-        std::net::Ipv4Addr::UNSPECIFIED.into()
-    };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(at).await?;
-    let mut buffer = [0; 128];
-    for _ in 0..UDP_ATTEMPTS {
-        socket.send(password).await?;
-        if let Ok(received) = timeout(PROBE_TIMEOUT / UDP_ATTEMPTS, socket.recv(&mut buffer)).await
-        {
-            let n = received?;
-            return Ok(if &buffer[..n] == password {
-                PortProbeResult::Open
-            } else {
-                PortProbeResult::UnexpectedPeer
-            });
-        }
-    }
-    Ok(PortProbeResult::TimedOut)
-}
-
 #[cfg(test)]
 mod tests {
+    use tokio::net::{TcpListener, UdpSocket};
+
     use super::*;
 
     fn localhost() -> IpAddr {
@@ -221,20 +175,20 @@ mod tests {
     #[tokio::test]
     async fn a_listener_checks_the_password_and_closes_when_dropped() {
         let requested = [free(Transport::Tcp).await, free(Transport::Udp).await];
-        let ports = OpenPorts::open(localhost(), &requested, "sesame").await;
+        let ports = OpenPorts::open(&Machine::local(), localhost(), &requested, "sesame").await;
         assert_eq!(ports.open, requested);
         let probes = requested.map(at);
         assert_eq!(
-            probe_ports(&probes, "sesame").await,
+            probe_ports(&Machine::local(), &probes, "sesame").await,
             [PortProbeResult::Open, PortProbeResult::Open]
         );
         // A listener ignores a datagram with the password of another run.
         assert_eq!(
-            probe_ports(&probes, "barley").await,
+            probe_ports(&Machine::local(), &probes, "barley").await,
             [PortProbeResult::UnexpectedPeer, PortProbeResult::TimedOut]
         );
         assert!(
-            OpenPorts::open(localhost(), &requested, "sesame")
+            OpenPorts::open(&Machine::local(), localhost(), &requested, "sesame")
                 .await
                 .open
                 .is_empty(),
@@ -243,7 +197,7 @@ mod tests {
         drop(ports);
         // The sockets close when their aborted tasks are next polled.
         let closed = async {
-            while probe_ports(&probes, "sesame").await
+            while probe_ports(&Machine::local(), &probes, "sesame").await
                 != [PortProbeResult::Refused, PortProbeResult::Refused]
             {
                 tokio::task::yield_now().await;
@@ -261,7 +215,7 @@ mod tests {
             ..at(port)
         };
         assert_eq!(
-            probe_ports(&[plain], "sesame").await,
+            probe_ports(&Machine::local(), &[plain], "sesame").await,
             [PortProbeResult::Open]
         );
     }

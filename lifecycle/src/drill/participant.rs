@@ -13,7 +13,7 @@ use fleet::drill::{
     ApiRequestKind, DrillFault, DrillOrder, DrillReply, HostHealth, ParticipantInfo,
 };
 use fleet::protocol::{ToNode, VrrpWire};
-use k3s::{ApiProbe, ClusterLease, K3sHost};
+use k3s::{ApiProbe, K3sHost};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinSet;
@@ -105,7 +105,7 @@ struct DrillParticipant {
     host: Host,
     member: Membership,
     report: ReplyFn,
-    lease: Option<ClusterLease>,
+    lease: Option<crate::disruption::OperationLease>,
     api_probes: Option<JoinSet<()>>,
     /// True if a fault may have been injected and has not been reverted.
     has_fault: bool,
@@ -274,7 +274,7 @@ impl DrillParticipant {
         Ok(survey)
     }
 
-    async fn take_lease(&self, fault: DrillFault) -> Result<ClusterLease> {
+    async fn take_lease(&self, fault: DrillFault) -> Result<crate::disruption::OperationLease> {
         // The local API server stays available during the fault.
         let client = k3s::api_client(
             &self.k3s,

@@ -35,7 +35,7 @@ impl Job for DoctorJob {
                     examined.port(),
                     doctor::uses_external_cni(&examined),
                 );
-                Some(OpenPorts::open(*address, &required, &password).await)
+                Some(OpenPorts::open(&examined.k3s, *address, &required, &password).await)
             }
             _ => None,
         };
@@ -52,7 +52,7 @@ impl Job for DoctorJob {
                     unix_ms: examined.k3s.now().as_millisecond(),
                 }),
                 ToNode::ProbePorts { at } => context.send(FromNode::PortsProbed {
-                    answers: port_probe::probe_ports(&at, &password).await,
+                    answers: port_probe::probe_ports(&examined.k3s, &at, &password).await,
                 }),
                 _ => break,
             }

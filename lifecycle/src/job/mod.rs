@@ -17,6 +17,7 @@ mod restart;
 pub mod secrets;
 mod server;
 pub mod setup;
+pub mod single_host;
 pub mod snapshot;
 pub mod upgrade;
 
@@ -31,7 +32,7 @@ use futures::future::LocalBoxFuture;
 use k3s::K3sHost;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
@@ -65,41 +66,40 @@ pub trait Job: NamedJob + Serialize + DeserializeOwned {
 pub trait NamedJob {
     /// The name of the job in the protocol and in the audit log.
     const NAME: &'static str;
-    /// True if the job implements [`Preview`], so that a dry run must not run the job.
-    const HAS_PREVIEW: bool;
+    /// True if the job implements [`Change`].
+    const IS_CHANGE: bool;
 }
 
-/// A job that changes a host or the cluster, and that a dry run skips.
-pub trait Preview: Job {
-    /// Runs the checks of the job, and returns the changes that the job would make, as one
-    /// imperative line per change. Must not change anything, and takes no lock and no Lease.
-    ///
-    /// # Errors
-    /// Fails if a check of the job fails.
-    fn preview(self, context: &JobContext) -> impl Future<Output = Result<Vec<String>>>;
-}
+/// A job that changes a host or the cluster, and supports a dry run.
+///
+/// A dry run also calls [`Job::run`], which asks [`engine::DryRun`] before each change. The dry run
+/// takes no lock and no Lease, and returns the skipped changes instead of the output.
+pub trait Change: Job {}
 
 /// Names the jobs and generates their dispatcher. A duplicate name is an unreachable pattern.
 macro_rules! jobs {
     (
         plain: $($name:literal => $job:ty,)*
-        previewed: $($change_name:literal => $change:ty,)*
+        changes: $($change_name:literal => $change:ty,)*
     ) => {
         $(impl NamedJob for $job {
             const NAME: &'static str = $name;
-            const HAS_PREVIEW: bool = false;
+            const IS_CHANGE: bool = false;
         })*
         $(impl NamedJob for $change {
             const NAME: &'static str = $change_name;
-            const HAS_PREVIEW: bool = true;
+            const IS_CHANGE: bool = true;
         })*
+        $(impl Change for $change {})*
+
+        /// The names of all jobs that implement [`Change`].
+        pub const CHANGES: &[&str] = &[$($change_name),*];
 
         async fn dispatch(request: &JobRequest, context: &mut JobContext) -> Result<Payload> {
             // The trait object keeps the compiler from merging all jobs into one huge function.
             let job: LocalBoxFuture<'_, _> = match (request.job.as_str(), request.dry_run) {
                 $(($name, false) => execute_request::<$job>(request, context).boxed_local(),)*
-                $(($change_name, false) => execute_request::<$change>(request, context).boxed_local(),)*
-                $(($change_name, true) => preview_request::<$change>(request, context).boxed_local(),)*
+                $(($change_name, _) => execute_request::<$change>(request, context).boxed_local(),)*
                 (other, _) => return Err(engine::Error::invalid(format!("unknown job {other:?}"))),
             };
             job.await
@@ -110,6 +110,7 @@ macro_rules! jobs {
 jobs! {
     plain:
     "setup" => SetupJob,
+    "setup-host" => single_host::SetUpHost,
     "doctor" => DoctorJob,
     "drill" => DrillJob,
     "upgrade" => upgrade::UpgradeK3s,
@@ -136,10 +137,8 @@ jobs! {
     "enable-encryption" => secrets::ChangeEncryption,
     "list-snapshots" => snapshot::ListSnapshots,
     "check-restore" => snapshot::ExamineRestore,
-    "restore-snapshot" => snapshot::RestoreSnapshot,
-    "finish-restore" => snapshot::FinishRestore,
 
-    previewed:
+    changes:
     "restart-k3s" => RestartK3s,
     "reset" => removal::ResetHost,
     "leave" => removal::LeaveCluster,
@@ -152,6 +151,9 @@ jobs! {
     "save-snapshot" => snapshot::SaveSnapshot,
     "upload-snapshot" => snapshot::BackUp,
     "stop-for-restore" => snapshot::StopForRestore,
+    "restore-snapshot" => snapshot::RestoreSnapshot,
+    "delete-node-password" => snapshot::DeleteNodePassword,
+    "finish-restore" => snapshot::FinishRestore,
     "rejoin-cluster" => snapshot::RejoinCluster,
     "install-operator-image" => operator::InstallImage,
     "enable-updates" => operator::EnableUpdates,
@@ -180,7 +182,7 @@ pub async fn execute<J: Job>(
 
 /// Returns the span that attributes log events to the job `name`. The span has the debug level, so
 /// the span does not appear in the default output.
-pub fn job_span(name: &str) -> tracing::Span {
+fn job_span(name: &str) -> tracing::Span {
     tracing::debug_span!("job", name = %name)
 }
 
@@ -191,15 +193,14 @@ async fn identify_host(
     cluster: Option<&ClusterIdentity>,
     runs_in_any_cluster: bool,
 ) -> Result<()> {
-    match Box::pin(k3s.rediscover()).await {
-        Ok(discovered) => *k3s = discovered,
-        Err(error) if runs_in_any_cluster => {
-            tracing::debug!("cannot identify the k3s installation: {}", error.chain());
-        }
-        Err(error) => return Err(error),
+    if runs_in_any_cluster {
+        *k3s = Box::pin(k3s.discovered_or_recorded()).await;
+        return Ok(());
     }
 
-    if let Some(expected) = cluster.filter(|_| !runs_in_any_cluster) {
+    *k3s = Box::pin(k3s.rediscover()).await?;
+
+    if let Some(expected) = cluster {
         // A cluster that smartup did not set up has a CA, but no recorded API address.
         let recorded = Membership::load(k3s)?.map(|membership| membership.api.host());
         expected.check(&ClusterIdentity {
@@ -215,20 +216,16 @@ async fn execute_request<J: Job>(
     context: &mut JobContext,
 ) -> Result<Payload> {
     let job: J = request.input.decode()?;
-    Payload::encode(&execute(job, request.cluster.as_ref(), context).await?)
-}
+    if request.dry_run {
+        context.k3s = context.k3s.for_dry_run();
+    }
 
-async fn preview_request<J: Preview>(
-    request: &JobRequest,
-    context: &mut JobContext,
-) -> Result<Payload> {
-    let job: J = request.input.decode()?;
-    identify_host(&mut context.k3s, request.cluster.as_ref(), false).await?;
-    Payload::encode(
-        &Box::pin(job.preview(context))
-            .instrument(job_span(J::NAME))
-            .await?,
-    )
+    let output = execute(job, request.cluster.as_ref(), context).await?;
+    if request.dry_run {
+        Payload::encode(&context.k3s.dry_run.skipped())
+    } else {
+        Payload::encode(&output)
+    }
 }
 
 /// The environment of a running job: the event reporter, the cancellation token and the channels to
@@ -238,23 +235,12 @@ pub struct JobContext {
     pub(crate) k3s: K3sHost,
     reporter: EventReporter,
     stop: CancellationToken,
-    /// Messages from the workstation. The channel is closed without a transport.
+    /// Messages from the workstation.
     incoming: UnboundedReceiver<ToNode>,
     outgoing: UnboundedSender<FromNode>,
 }
 
 impl JobContext {
-    /// Creates the context for a job that runs without a transport, as in the update agent.
-    pub fn local(k3s: K3sHost, reporter: EventReporter, stop: CancellationToken) -> Self {
-        Self {
-            k3s,
-            reporter,
-            stop,
-            incoming: unbounded_channel().1,
-            outgoing: unbounded_channel().0,
-        }
-    }
-
     /// Creates the context for a job that sends its events to `outgoing`.
     fn connected(
         k3s: K3sHost,

@@ -8,10 +8,8 @@ use operator::auto_updates::{describe_takeover, held_services};
 use serde::{Deserialize, Serialize};
 use updates::api::HostRules;
 
-use super::{DEFAULT_TIMEOUT, Job, JobContext, Preview};
-use crate::operator_image::{
-    IMPORT_TIMEOUT, build_id, check_build, install_operator_image, is_operator_image_missing,
-};
+use super::{Job, JobContext};
+use crate::operator_image::{IMPORT_TIMEOUT, build_id, check_build, install_operator_image};
 use crate::operator_install::{
     self, DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult,
 };
@@ -34,16 +32,6 @@ impl InstallImage {
             runtime,
             build: build_id().to_owned(),
         }
-    }
-}
-
-impl Preview for InstallImage {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        check_build(&self.build)?;
-        let host = context.open_host(DEFAULT_TIMEOUT).await?;
-        let missing = is_operator_image_missing(&context.k3s, &host, self.runtime).await?;
-        let change = missing.then(|| "install the operator image".to_owned());
-        Ok(change.into_iter().collect())
     }
 }
 
@@ -73,18 +61,6 @@ pub struct EnableUpdates {
     /// True if nodes still wait for a CNI plugin. The job then applies the objects, but does not
     /// wait for the operator's pods.
     pub awaits_cni: bool,
-}
-
-impl Preview for EnableUpdates {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        let host = context.open_host(DEFAULT_TIMEOUT).await?;
-        let preview = operator_install::preview_updates(&context.k3s, &host, &self.request).await?;
-        Ok(preview
-            .changes
-            .into_iter()
-            .map(|change| change.description)
-            .collect())
-    }
 }
 
 impl Job for EnableUpdates {
@@ -131,7 +107,7 @@ impl Job for PreviewTakeover {
     type Output = Option<String>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        if held_services(context.k3s.fs.root()).next().is_some() {
+        if !held_services(&context.k3s)?.is_empty() {
             return Ok(None);
         }
         Ok(describe_takeover(&self.host).await)
@@ -147,13 +123,6 @@ pub struct DisableUpdates {
     /// If true, the operator is uninstalled without waiting for the node updates that are in
     /// progress.
     pub now: bool,
-}
-
-impl Preview for DisableUpdates {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        let host = context.open_host(DEFAULT_TIMEOUT).await?;
-        operator_install::preview_disable(&context.k3s, &host, self.manifest.as_deref()).await
-    }
 }
 
 impl Job for DisableUpdates {
@@ -175,13 +144,6 @@ impl Job for DisableUpdates {
 /// description of each change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReleaseHost;
-
-impl Preview for ReleaseHost {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        let held = held_services(context.k3s.fs.root());
-        Ok(held.map(|service| format!("re-enable {service}")).collect())
-    }
-}
 
 impl Job for ReleaseHost {
     type Output = Vec<String>;

@@ -4,7 +4,7 @@ use cluster::Role;
 use engine::{Result, UndoneChange};
 use serde::{Deserialize, Serialize};
 
-use super::{DEFAULT_TIMEOUT, Job, JobContext, Preview};
+use super::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::disruption::admin_client;
 use crate::removal::node::{
     self, Departure, NodeRemoval, POST_DRAIN_TIMEOUT, RemovalForecast, RemovalOptions, RemovalPart,
@@ -34,13 +34,6 @@ impl Job for ResetHost {
     }
 }
 
-impl Preview for ResetHost {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        let host = context.open_host(DEFAULT_TIMEOUT).await?;
-        reset::preview_reset(&context.k3s, &host, self.mode, self.packages).await
-    }
-}
-
 /// A job with which a server removes itself from its cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct LeaveCluster(pub RemovalOptions);
@@ -52,16 +45,7 @@ impl Job for LeaveCluster {
         let mut host = context
             .open_host(self.0.timeout + POST_DRAIN_TIMEOUT)
             .await?;
-        node::leave_cluster(&context.k3s, &mut host, self.0, false).await
-    }
-}
-
-impl Preview for LeaveCluster {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        let mut host = context.open_host(DEFAULT_TIMEOUT).await?;
-        Ok(node::leave_cluster(&context.k3s, &mut host, self.0, true)
-            .await?
-            .changes)
+        node::leave_cluster(&context.k3s, &mut host, self.0).await
     }
 }
 
@@ -89,26 +73,8 @@ impl Job for RemoveNode {
             &self.identifiers,
             self.options,
             self.part,
-            false,
         )
         .await
-    }
-}
-
-impl Preview for RemoveNode {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        let host = context
-            .open_host(self.options.timeout + POST_DRAIN_TIMEOUT)
-            .await?;
-        let removal = node::remove_node(
-            &context.k3s,
-            &host,
-            &self.identifiers,
-            self.options,
-            self.part,
-            true,
-        );
-        Ok(removal.await?.changes)
     }
 }
 

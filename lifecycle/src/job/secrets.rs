@@ -8,7 +8,7 @@ use engine::{HostLock, Result};
 use fleet::protocol::WireSecret;
 use serde::{Deserialize, Serialize};
 
-use super::{DEFAULT_TIMEOUT, Job, JobContext, Preview};
+use super::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::disruption::admin_client;
 use crate::restart::RestartK3s;
 use crate::secrets::certificate_renewal::{self, CertificateSurvey};
@@ -41,7 +41,8 @@ pub struct BeginRotation {
 }
 
 impl Job for BeginRotation {
-    type Output = WireSecret;
+    /// The join token, or `None` in a dry run.
+    type Output = Option<WireSecret>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let token = parse_token(self.token)?;
@@ -52,13 +53,6 @@ impl Job for BeginRotation {
             &self.recipients,
         )
         .await
-    }
-}
-
-impl Preview for BeginRotation {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        token_rotation::check_rotation(&context.k3s, parse_token(self.token)?.as_ref()).await?;
-        Ok(vec!["replace the server token and the agent token".into()])
     }
 }
 
@@ -87,16 +81,6 @@ impl Job for AdoptTokens {
     }
 }
 
-impl Preview for AdoptTokens {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        token_rotation::check_join_token(
-            &context.k3s,
-            &JoinCredentials::parse(&self.join_token.0)?,
-        )?;
-        Ok(vec!["install the new tokens".into()])
-    }
-}
-
 /// A job that creates a join token on a server.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CreateJoinToken {
@@ -107,31 +91,31 @@ pub struct CreateJoinToken {
 }
 
 impl Job for CreateJoinToken {
-    type Output = WireSecret;
+    /// The join token, or `None` in a dry run.
+    type Output = Option<WireSecret>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        let credentials =
-            issue_join_token(&context.k3s, &issuing_server(&context.k3s)?, self.role).await?;
-        admit(&context.k3s, &self.addresses).await?;
-        Ok(WireSecret(credentials.expose()?))
-    }
-}
+        let k3s = &context.k3s;
+        let membership = issuing_server(k3s)?;
 
-impl Preview for CreateJoinToken {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        let membership = issuing_server(&context.k3s)?;
-        let mut changes = Vec::new();
-        if self.role == Role::Server {
-            // A join token for a server contains only existing credentials.
-            issue_join_token(&context.k3s, &membership, self.role).await?;
+        // A join token for a server contains only existing credentials.
+        let token = if self.role == Role::Agent
+            && k3s
+                .dry_run
+                .skips("create a bootstrap token for agent nodes, valid for 24h")
+        {
+            k3s::list_nodes(&admin_client(k3s, None).await?).await?;
+            None
         } else {
-            k3s::list_nodes(&admin_client(&context.k3s, None).await?).await?;
-            changes.push("create a bootstrap token for agent nodes, valid for 24h".to_owned());
-        }
+            Some(WireSecret(
+                issue_join_token(k3s, &membership, self.role)
+                    .await?
+                    .expose()?,
+            ))
+        };
 
-        let addresses = self.addresses.iter();
-        changes.extend(addresses.map(|address| format!("allow {address} to reach etcd for 24h")));
-        Ok(changes)
+        admit(k3s, &self.addresses).await?;
+        Ok(token)
     }
 }
 
@@ -144,13 +128,11 @@ impl Job for RevokeJoinTokens {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let client = admin_client(&context.k3s, None).await?;
-        k3s::revoke_bootstrap_tokens(&client).await.map(drop)
-    }
-}
+        if context.k3s.dry_run.skips("revoke all join tokens") {
+            return Ok(());
+        }
 
-impl Preview for RevokeJoinTokens {
-    async fn preview(self, _: &JobContext) -> Result<Vec<String>> {
-        Ok(vec!["revoke all join tokens".into()])
+        k3s::revoke_bootstrap_tokens(&client).await.map(drop)
     }
 }
 
@@ -163,12 +145,6 @@ impl Job for FinishRotation {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         token_rotation::finish_rotation(&context.k3s)
-    }
-}
-
-impl Preview for FinishRotation {
-    async fn preview(self, _: &JobContext) -> Result<Vec<String>> {
-        Ok(Vec::new())
     }
 }
 
@@ -197,12 +173,6 @@ impl Job for RenewCertificates {
         self.0.run(context).await?;
         certificate_renewal::confirm_renewal(&context.k3s)?;
         SurveyCertificates.run(context).await
-    }
-}
-
-impl Preview for RenewCertificates {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        self.0.preview(context).await
     }
 }
 

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use super::cluster::cluster_nodes;
 use super::describe::api_port;
 use super::{Job, JobContext};
-use crate::disruption::{Disruption, is_disruptive, will_affect};
+use crate::disruption::{Disruption, is_disruptive, report_full_etcd, will_affect};
 use crate::lock::lock_host;
 use crate::membership::{Membership, ca_hash};
 use crate::operator_image::check_build;
@@ -141,51 +141,8 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     .map(drop)
 }
 
-/// The options of `smartup init` and `smartup join`.
-#[derive(Debug)]
-pub struct LocalSetupOptions<'a> {
-    /// If true, the setup only checks each step and reports the planned changes.
-    pub dry_run: bool,
-    /// The preflight checks whose failure does not stop the setup.
-    pub ignore: &'a [PreflightCheck],
-    /// The maximum time to wait for the host to become ready.
-    pub timeout: Duration,
-}
-
-/// Runs the phases of a [`SetupJob`] for a `request` that already contains the placement and the
-/// token. Returns the resolved settings, and the number of changed and unchanged steps.
-///
-/// # Errors
-/// Fails if an input is invalid, or if a preflight check or a step fails.
-pub async fn set_up_locally(
-    mut request: SetupRequest,
-    options: &LocalSetupOptions<'_>,
-    context: &mut JobContext,
-) -> Result<(HostSetup, RunSummary)> {
-    let LocalSetupOptions {
-        dry_run,
-        ignore,
-        timeout,
-    } = *options;
-    let mut host = context.open_host(timeout).await?;
-    let _lock = lock_host(&host, dry_run)?;
-    setup::check_datastore(&context.k3s, &host)?;
-    if request.first && !setup::has_joined(&context.k3s, request.options.role)? {
-        request.etcd = Some(k3s::measure_etcd_timing(&host, &[]).await?);
-    }
-
-    let mut setup = HostSetup::resolve(&context.k3s, &host, request).await?;
-    let parts = check_host(&host, &mut setup, ignore, dry_run).await?;
-    let summary = if dry_run {
-        survey(&host, &parts).await?
-    } else {
-        change_host(&mut host, &mut setup, parts, ignore, None, timeout, context).await?
-    };
-    Ok((setup, summary))
-}
-
 /// Enforces the preflight checks, validates the k3s settings, and returns the steps of the setup.
-async fn check_host(
+pub(super) async fn check_host(
     host: &Host,
     setup: &mut HostSetup,
     ignore: &[PreflightCheck],
@@ -193,11 +150,16 @@ async fn check_host(
 ) -> Result<SetupParts> {
     setup::enforce_preflight(host, &Box::pin(setup.preflight(host)).await?, ignore)?;
     setup.leave_out_flags(host, dry_run).await?;
-    setup.plan_parts(host).await
+
+    let parts = setup.plan_parts(host).await?;
+    if dry_run && setup.membership.role == Role::Server {
+        report_full_etcd(&setup.planned, host, &parts).await?;
+    }
+    Ok(parts)
 }
 
 /// Checks every step, and changes nothing.
-async fn survey(host: &Host, parts: &SetupParts) -> Result<RunSummary> {
+pub(super) async fn survey(host: &Host, parts: &SetupParts) -> Result<RunSummary> {
     let mut run = StepRun::new(host, RunMode::DryRun, parts.total());
     for part in parts.all() {
         run.run_part(part).await?;
@@ -234,7 +196,7 @@ async fn node_impact(host: &Host, parts: &SetupParts, unit: &str) -> Result<Node
 }
 
 /// Runs [`apply`] as a disruption of the cluster, and rolls back after a failure.
-async fn change_host(
+pub(super) async fn change_host(
     host: &mut Host,
     setup: &mut HostSetup,
     parts: SetupParts,
@@ -258,7 +220,7 @@ async fn change_host(
         .create_private_dir_all(Host::STATE)
         .context(format!("cannot create directory {}", Host::STATE))?;
 
-    let disruption = Disruption::begin_setup(k3s, host, &membership, &parts).await?;
+    let mut disruption = Disruption::begin_setup(k3s, host, &membership, &parts).await?;
     let result = match Box::pin(apply(host, setup, parts, ignore, servers, timeout, context)).await
     {
         // An interrupted adoption keeps its changes, so that the next run can resume.
@@ -269,7 +231,7 @@ async fn change_host(
             Err(failed_adoption(error, rollback, &unit))
         }
         result => match change {
-            Some(change) => Box::pin(change.finish(host, result, timeout)).await,
+            Some(change) => Box::pin(change.finish(host, &mut disruption, result, timeout)).await,
             None => result,
         },
     };
@@ -613,8 +575,12 @@ mod tests {
             upgrade_to: None,
         };
         let stop = tokio_util::sync::CancellationToken::new();
-        let mut context =
-            JobContext::local(K3sHost::at("/"), engine::EventReporter::default(), stop);
+        let mut context = JobContext::connected(
+            K3sHost::at("/"),
+            stop,
+            tokio::sync::mpsc::unbounded_channel().1,
+            tokio::sync::mpsc::unbounded_channel().0,
+        );
         let error = Box::pin(job.run(&mut context)).await.unwrap_err();
         assert_eq!(error.kind, engine::ErrorKind::Refused);
         assert!(error.message.contains("0123456789ab"), "{error}");

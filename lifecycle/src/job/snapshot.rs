@@ -1,6 +1,7 @@
 //! Jobs that save, list and restore etcd snapshots.
 
 use std::net::IpAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use cluster::{AgeRecipient, JoinCredentials, NodeName};
@@ -9,7 +10,7 @@ use fleet::protocol::WireSecret;
 use k3s::SnapshotName;
 use serde::{Deserialize, Serialize};
 
-use super::{DEFAULT_TIMEOUT, Job, JobContext, Preview};
+use super::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::snapshot::{self, BackupReport, ListedSnapshot, RestoreResult, RestoreState};
 
 /// The etcd snapshots on a server, with the ID of the server's cluster.
@@ -32,16 +33,11 @@ pub struct SaveSnapshot {
 }
 
 impl Job for SaveSnapshot {
-    type Output = ListedSnapshot;
+    /// `None` in a dry run.
+    type Output = Option<ListedSnapshot>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         snapshot::save_snapshot(&context.k3s, &self.name, &self.recipients).await
-    }
-}
-
-impl Preview for SaveSnapshot {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        snapshot::preview_save(&context.k3s, &self.name)
     }
 }
 
@@ -62,12 +58,6 @@ impl Job for BackUp {
         let backup = Box::pin(snapshot::back_up(&context.k3s, self.if_due));
         let result = context.stop.run_until_cancelled(backup).await;
         result.ok_or_else(|| engine::Error::failed("the backup was interrupted"))?
-    }
-}
-
-impl Preview for BackUp {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        snapshot::preview_backup(&context.k3s, self.if_due).await
     }
 }
 
@@ -128,15 +118,6 @@ impl Job for StopForRestore {
     }
 }
 
-impl Preview for StopForRestore {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        snapshot::server_membership(&context.k3s)?;
-        Ok(vec![
-            "stop k3s until this server rejoins the restored cluster".into(),
-        ])
-    }
-}
-
 /// A job that restores an etcd snapshot on a server, which becomes the only etcd member.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreSnapshot {
@@ -153,7 +134,8 @@ pub struct RestoreSnapshot {
 }
 
 impl Job for RestoreSnapshot {
-    type Output = RestoreResult;
+    /// `None` in a dry run.
+    type Output = Option<RestoreResult>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;
@@ -187,11 +169,29 @@ impl Job for RejoinCluster {
     }
 }
 
-impl Preview for RejoinCluster {
-    async fn preview(self, context: &JobContext) -> Result<Vec<String>> {
-        let host = context.open_host(self.timeout).await?;
-        let token = self.join_token.map(|text| JoinCredentials::parse(&text.0));
-        snapshot::preview_rejoin(&context.k3s, &host, token.transpose()?).await
+/// A job that deletes a k3s node password from the restored cluster, so that the node can register
+/// its current password. The job runs on a server.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DeleteNodePassword {
+    /// The node that was reinstalled after the snapshot.
+    pub node: NodeName,
+}
+
+impl Job for DeleteNodePassword {
+    type Output = ();
+
+    async fn run(self, context: &mut JobContext) -> Result<()> {
+        let client = k3s::api_client(&context.k3s, Path::new(k3s::paths::KUBECONFIG), None).await?;
+        if context
+            .k3s
+            .dry_run
+            .skips(format!("delete the node password Secret of {}", self.node))
+        {
+            return Ok(());
+        }
+
+        k3s::retry_request(|| k3s::delete_node_password(&client, self.node.as_str())).await?;
+        Ok(())
     }
 }
 

@@ -279,7 +279,7 @@ pub fn format_time_left(time: Duration) -> String {
 
 /// Returns a description of each node that is not Ready and of each unhealthy etcd member.
 pub fn cluster_problems(nodes: &[NodeInfo], members: &[MemberState]) -> Vec<String> {
-    let unready = nodes.iter().filter(|n| n.ready != "True");
+    let unready = nodes.iter().filter(|n| !n.is_ready());
     let unready = unready.map(|n| {
         format!(
             "node {} is NotReady: {}",

@@ -4,7 +4,7 @@ use crate::operator_install::choose_manifest;
 use std::time::Duration;
 
 use cluster::json::{lenient, lenient_list, spec_of};
-use engine::{Error, Host, ProbeResult, Result, RunMode};
+use engine::{Error, Host, ProbeResult, Result};
 use k3s::K3sHost;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
@@ -55,7 +55,8 @@ pub async fn disable_updates(
     no_wait: bool,
 ) -> Result<DisableResult> {
     let client = disruption::admin_client(k3s, None).await?;
-    if !no_wait {
+    let dry_run = host.dry_run.is_active();
+    if !no_wait && !dry_run {
         host.deadline = Instant::now() + UPDATE_FINISH_TIMEOUT;
         suspend_and_await_updates(&ApiObjects {
             host,
@@ -76,7 +77,7 @@ pub async fn disable_updates(
         let mut result = DisableResult::default();
         // Custom resources are deleted first, because the controller must still be running to
         // remove its finalizers.
-        for crd in manifest.crds() {
+        for crd in manifest.crds().filter(|_| !dry_run) {
             let api = objects.await_served(crd).await?;
             let found = objects
                 .retry_request(&format!("reading {crd}"), async || {
@@ -103,12 +104,20 @@ pub async fn disable_updates(
         delete_objects(&objects, manifest.crds().collect(), &mut result).await?;
         for namespace in manifest.namespaces() {
             let contents = objects.namespace_contents(&namespace.name).await?;
-            match contents.reason_to_keep() {
+            // In a dry run, the namespace still contains the operator's objects.
+            match contents.reason_to_keep().filter(|_| !dry_run) {
                 None => delete_objects(&objects, vec![namespace], &mut result).await?,
                 Some(reason) => result.kept.push(format!("{namespace} ({reason})")),
             }
         }
-        clean_up_nodes(&objects, RunMode::Apply, &mut result).await?;
+
+        clean_up_nodes(&objects, &mut result).await?;
+        host.dry_run.record(
+            result
+                .deleted
+                .iter()
+                .map(|item| format!("remove the {item}")),
+        );
         Ok(result)
     };
     let result = result.await;
@@ -116,48 +125,28 @@ pub async fn disable_updates(
     result
 }
 
-/// Returns the changes that [`disable_updates`] would make.
-pub(crate) async fn preview_disable(
-    k3s: &K3sHost,
-    host: &Host,
-    custom_manifest: Option<&str>,
-) -> Result<Vec<String>> {
-    let client = disruption::admin_client(k3s, None).await?;
-    let objects = ApiObjects { host, client };
-    let manifest = installed_manifest(&objects, custom_manifest).await?;
-    let old_jobs = objects.other_jobs(names::NAMESPACE, None).await?;
-    let candidates = (manifest.in_deletion_order().chain(&old_jobs))
-        .chain(manifest.crds())
-        .chain(manifest.namespaces());
-    let mut changes = Vec::new();
-    for object in candidates {
-        let Some(api) = objects.object_api(object).await? else {
-            continue;
-        };
-        let read = async || api.get_opt(&object.name).await;
-        let found = objects
-            .retry_request(&format!("reading {object}"), read)
-            .await?;
-        let change = if object.is_crd() {
-            format!("delete {object} and all its custom resources")
-        } else if object.is_namespace() {
-            format!("delete {object}, unless other objects remain in the namespace")
-        } else {
-            format!("delete {object}")
-        };
-        if found.is_some() && !changes.contains(&change) {
-            changes.push(change);
-        }
+/// Records the deletion of `object` in a dry run, if the object exists.
+async fn record_deletion(objects: &ApiObjects<'_>, object: &ManifestObject) -> Result<()> {
+    let Some(api) = objects.object_api(object).await? else {
+        return Ok(());
+    };
+    let read = async || api.get_opt(&object.name).await;
+    let found = objects
+        .retry_request(&format!("reading {object}"), read)
+        .await?;
+
+    let change = if object.is_crd() {
+        format!("delete {object} and all its custom resources")
+    } else if object.is_namespace() {
+        format!("delete {object}, unless other objects remain in the namespace")
+    } else {
+        format!("delete {object}")
+    };
+    let dry_run = &objects.host.dry_run;
+    if found.is_some() && !dry_run.skipped().contains(&change) {
+        dry_run.record([change]);
     }
-    let mut nodes = DisableResult::default();
-    clean_up_nodes(&objects, RunMode::DryRun, &mut nodes).await?;
-    changes.extend(
-        nodes
-            .deleted
-            .iter()
-            .map(|item| format!("remove the {item}")),
-    );
-    Ok(changes)
+    Ok(())
 }
 
 /// Returns the operator manifest whose objects are deleted when the operator is uninstalled.
@@ -191,7 +180,9 @@ async fn delete_objects(
 ) -> Result<()> {
     let mut deleting = Vec::new();
     for object in targets {
-        if objects.delete(object).await? {
+        if objects.host.dry_run.is_active() {
+            record_deletion(objects, object).await?;
+        } else if objects.delete(object).await? {
             deleting.push(object);
         }
     }
@@ -339,12 +330,9 @@ fn active_phase(update: &Value) -> Option<String> {
 }
 
 /// Removes the labels that smartup has set from all nodes, and removes the operator's cordons and
-/// taints. A dry run only records the changes in `result`.
-async fn clean_up_nodes(
-    objects: &ApiObjects<'_>,
-    mode: RunMode,
-    result: &mut DisableResult,
-) -> Result<()> {
+/// taints.
+async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) -> Result<()> {
+    let dry_run = &objects.host.dry_run;
     let api = Api::<Node>::all(objects.client.clone());
     let nodes = objects
         .retry_request("listing the nodes", async || {
@@ -354,7 +342,7 @@ async fn clean_up_nodes(
     for node in &nodes.items {
         let name = node.name_any();
         let UpdateLabels { ours, others } = classify_labels(&node.metadata);
-        if mode == RunMode::Apply && !ours.is_empty() {
+        if !dry_run.is_active() && !ours.is_empty() {
             let removals: Map<String, Value> =
                 ours.iter().map(|l| (l.clone(), Value::Null)).collect();
             let patch = Patch::Merge(json!({ "metadata": { "labels": removals } }));
@@ -373,7 +361,7 @@ async fn clean_up_nodes(
             .get(k3s::CORDON)
             .is_some_and(|reason| reason == operator::UPDATE_CORDON_REASON)
         {
-            if mode == RunMode::Apply {
+            if !dry_run.is_active() {
                 k3s::uncordon_for(
                     &objects.client,
                     &name,
@@ -388,7 +376,7 @@ async fn clean_up_nodes(
         if let Some(uid) = &node.metadata.uid
             && taints.is_some_and(|all| all.iter().any(|t| t.key == names::PENDING_TAINT))
         {
-            if mode == RunMode::Apply {
+            if !dry_run.is_active() {
                 operator::set_pending_taint(&objects.client, &name, uid, false).await?;
             }
             result.deleted.push(format!("taint on node {name}"));
@@ -414,7 +402,12 @@ pub async fn release_host(host: &Host) -> Result<Vec<String>> {
     if !host.facts.root {
         return Err(Error::failed("smartup must run as root").hint("run the command with sudo"));
     }
-    let released = operator::auto_updates::release_services(host.fs.root()).await?;
+    operator::remove_recovery_files(host)?;
+    let released = operator::auto_updates::release_services(host).await?;
+    if let Some(kept) = boot::restore(host).await? {
+        host.reporter.warn(kept, None);
+    }
+
     Ok(released
         .iter()
         .map(|service| format!("override that disabled {service}"))

@@ -15,7 +15,9 @@ use updates::names;
 use super::api::{ApiObjects, Applied};
 use super::deployment_status::{self, DeploymentStatus};
 use super::enable_result::EnableResult;
-use super::installation::{EnableRequest, Installation, windows_patch, with_windows};
+use super::installation::{
+    EnableRequest, Installation, compare_with_cluster, windows_patch, with_windows,
+};
 use super::manifest::{ManifestObject, OperatorManifest};
 use super::plans::{apply_plan_objects, revoke_plans};
 use crate::disruption;
@@ -47,6 +49,15 @@ pub async fn enable_updates(
         client: client.clone(),
     };
     let installation = Installation::prepare(&objects, request).await?;
+    if host.dry_run.is_active() {
+        let changes = compare_with_cluster(&objects, &installation, request)
+            .await?
+            .changes;
+        host.dry_run
+            .record(changes.into_iter().map(|change| change.description));
+        return Ok(EnableResult::default());
+    }
+
     let (manifest, options) = (&installation.manifest, &installation.options);
     let job = manifest.job()?.clone();
     let lease =

@@ -199,6 +199,15 @@ pub async fn preview_updates(
     let client = disruption::admin_client(k3s, None).await?;
     let objects = ApiObjects { host, client };
     let installation = Installation::prepare(&objects, request).await?;
+    compare_with_cluster(&objects, &installation, request).await
+}
+
+/// Returns the differences between `installation` and the cluster, with a server-side dry run.
+pub(super) async fn compare_with_cluster(
+    objects: &ApiObjects<'_>,
+    installation: &Installation,
+    request: &EnableRequest,
+) -> Result<EnablePreview> {
     let (mut changes, mut crds_change) = (Vec::new(), false);
     for object in installation.manifest.in_order() {
         let verb = match objects.dry_run(object).await? {
@@ -223,7 +232,7 @@ pub async fn preview_updates(
         changes.push(StateChange::new(format!("delete {old}")));
     }
     let spec = installation
-        .predict_spec(&objects, request, crds_change)
+        .predict_spec(objects, request, crds_change)
         .await?;
     let current = installation.current_manager.as_ref();
     let current_spec = current.map(spec_of::<Value>);
@@ -242,7 +251,7 @@ pub async fn preview_updates(
     Ok(EnablePreview {
         changes,
         spec,
-        has_custom_operator: has_custom_operator(&objects, &installation.manifest).await?,
+        has_custom_operator: has_custom_operator(objects, &installation.manifest).await?,
     })
 }
 

@@ -11,7 +11,6 @@ mod manifest;
 mod ownership;
 mod plans;
 
-pub(crate) use disable::preview_disable;
 pub use disable::{DISABLE_TIMEOUT, DisableResult, disable_updates, release_host};
 pub use enable::enable_updates;
 pub use enable_result::EnableResult;

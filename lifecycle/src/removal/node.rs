@@ -5,7 +5,7 @@ use std::time::Duration;
 use cluster::Role;
 use engine::{Error, ErrorReason, Host, ProbeResult, Result, RunEvent, UndoneChange};
 use fleet::protocol::WireFailure;
-use k3s::{ClusterLease, DrainOptions, DrainRules, EtcdClient, K3sHost, Quorum};
+use k3s::{DrainOptions, DrainRules, EtcdClient, K3sHost, Quorum};
 use kube::Client;
 use safety::removal::Liveness;
 use serde::{Deserialize, Serialize};
@@ -13,12 +13,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::disruption::{
-    acquire_cluster_lease, acquire_server_lease, admin_client, refuse_during_updates,
-    withdraw_from_api,
+    OperationLease, acquire_cluster_lease, acquire_server_lease, admin_client, withdraw_from_api,
 };
 use crate::lock::lock_host;
 use crate::membership::Membership;
-use crate::removal::reset::{ResetMode, preview_reset, record_removal, undo_changes};
+use crate::removal::reset::{ResetMode, plan_reverts, record_removal, undo_changes};
 use crate::removal::target::{Inventory, Target};
 
 /// The timeout for the steps of a removal that follow the drain.
@@ -39,6 +38,9 @@ pub struct RemovalOptions {
     pub timeout: Duration,
     /// If true, the packages that smartup installed are removed from the host.
     pub packages: bool,
+    /// The role of a host whose join a dry run has skipped. The checks of that dry run count the host
+    /// as a healthy node. A real run ignores the value.
+    pub joining: Option<Role>,
 }
 
 /// The steps of a node removal that [`remove_node`] runs.
@@ -94,8 +96,7 @@ pub struct Departure {
 /// node by any name or address in `identifiers`.
 ///
 /// A full removal drains the node if the node is Ready, removes the etcd member of a server, and
-/// deletes the Node and the node password Secret. `part` selects the steps. A `dry_run` takes no
-/// Lease, and describes the changes instead of making them.
+/// deletes the Node and the node password Secret. `part` selects the steps.
 ///
 /// # Errors
 /// Returns `Refused` if etcd would lose quorum, if another operation is in progress, or if pods
@@ -106,7 +107,6 @@ pub async fn remove_node(
     identifiers: &[String],
     options: RemovalOptions,
     part: RemovalPart,
-    dry_run: bool,
 ) -> Result<NodeRemoval> {
     let client = admin_client(k3s, None).await?;
     let Some(target) = wait_for_target(k3s, host, &client, identifiers, part).await? else {
@@ -122,7 +122,7 @@ pub async fn remove_node(
         .hint("run `smartup leave` to remove this host from the cluster"));
     }
 
-    let mut removal = Removal::begin(k3s, host, client, &target, name, dry_run).await?;
+    let mut removal = Removal::begin(k3s, host, client, &target, name, options.joining).await?;
     let result = async {
         removal.check_quorum().await?;
         if matches!(
@@ -135,7 +135,7 @@ pub async fn remove_node(
             removal.drain(host, options).await?;
         }
 
-        removal.renew_lease().await?;
+        removal.lease.ensure_held().await?;
         removal.remove_member().await?;
         match part {
             RemovalPart::Detach | RemovalPart::DeadMember => Ok(()),
@@ -223,8 +223,9 @@ struct Removal<'a> {
     client: Client,
     target: &'a Target,
     name: &'a str,
-    /// The cluster Lease. `None` in a dry run, in which each step only describes its change.
-    lease: Option<ClusterLease>,
+    lease: OperationLease,
+    /// See [`RemovalOptions::joining`].
+    joining: Option<Role>,
     changes: Vec<String>,
 }
 
@@ -235,18 +236,12 @@ impl<'a> Removal<'a> {
         client: Client,
         target: &'a Target,
         name: &'a str,
-        dry_run: bool,
+        joining: Option<Role>,
     ) -> Result<Self> {
         let operation = format!("removing node {name}");
-        let lease = match (dry_run, &target.member) {
-            (true, None) => None,
-            (true, Some(_)) => refuse_during_updates(&client, Some(name))
-                .await
-                .map(|()| None)?,
-            (false, None) => Some(acquire_cluster_lease(k3s, host, &client, &operation).await?),
-            (false, Some(_)) => {
-                Some(acquire_server_lease(k3s, host, &client, &operation, Some(name)).await?)
-            }
+        let lease = match &target.member {
+            None => acquire_cluster_lease(k3s, host, &client, &operation).await?,
+            Some(_) => acquire_server_lease(k3s, host, &client, &operation, Some(name)).await?,
         };
 
         Ok(Self {
@@ -256,6 +251,7 @@ impl<'a> Removal<'a> {
             name,
             lease,
             changes: Vec::new(),
+            joining: joining.filter(|_| k3s.dry_run.is_active()),
         })
     }
 
@@ -271,7 +267,13 @@ impl<'a> Removal<'a> {
         };
 
         k3s::no_space_error(self.k3s, &members).map_or(Ok(()), Err)?;
-        Quorum::of(&members).may_remove(self.name, voter.is_healthy())
+
+        let mut quorum = Quorum::of(&members);
+        if self.joining == Some(Role::Server) {
+            quorum.voters += 1;
+            quorum.healthy += 1;
+        }
+        quorum.may_remove(self.name, voter.is_healthy())
     }
 
     async fn check_volumes(&self, options: RemovalOptions) -> Result<()> {
@@ -287,23 +289,31 @@ impl<'a> Removal<'a> {
         };
         let name = self.name;
 
-        match (&self.lease, node.is_ready()) {
-            (None, false) => self
-                .changes
-                .push(format!("skip the drain of {name}, which is NotReady")),
-            (None, true) => {
+        match (host.dry_run.is_active(), node.is_ready()) {
+            (true, false) => host
+                .dry_run
+                .record([format!("skip the drain of {name}, which is NotReady")]),
+            (true, true) if self.joining.is_some() => {
+                let waits = forecast_drain(&self.client, name, options.force).await?;
+                host.dry_run.record([if waits.is_empty() {
+                    format!("drain {name}")
+                } else {
+                    format!("drain {name} (currently, {})", waits.join("; "))
+                }]);
+            }
+            (true, true) => {
                 let rules = DrainRules {
                     force: options.force,
                     ..DrainRules::default()
                 };
-                self.changes
-                    .extend(k3s::preview_drain(&self.client, name, &rules).await?);
+                host.dry_run
+                    .record(k3s::preview_drain(&self.client, name, &rules).await?);
             }
-            (Some(_), false) => self.changes.push(format!(
+            (false, false) => self.changes.push(format!(
                 "skipped the drain of {name} because the node is NotReady"
             )),
             // A node stays Ready for some time after k3s has stopped, but its pods never terminate.
-            (Some(_), true) => self.changes.push(tokio::select! {
+            (false, true) => self.changes.push(tokio::select! {
                 biased;
                 drained = drain_node(host, &self.client, name, options) => drained?,
                 () = wait_until_not_ready(&self.client, name) => {
@@ -314,20 +324,15 @@ impl<'a> Removal<'a> {
         Ok(())
     }
 
-    async fn renew_lease(&self) -> Result<()> {
-        match &self.lease {
-            Some(lease) => lease.ensure_held().await,
-            None => Ok(()),
-        }
-    }
-
     async fn remove_member(&mut self) -> Result<()> {
         let Some(member) = &self.target.member else {
             return Ok(());
         };
-        if self.lease.is_none() {
-            self.changes
-                .push(format!("remove etcd member {}", member.name));
+        if self
+            .k3s
+            .dry_run
+            .skips(format!("remove etcd member {}", member.name))
+        {
             return Ok(());
         }
 
@@ -344,10 +349,10 @@ impl<'a> Removal<'a> {
 
     async fn delete_node(&mut self, host: &Host) -> Result<()> {
         let name = self.name;
-        if self.lease.is_none() {
+        if host.dry_run.is_active() {
             let node = self.target.node.as_ref();
-            self.changes
-                .extend(node.map(|_| format!("delete node {name} and its password")));
+            host.dry_run
+                .record(node.map(|_| format!("delete node {name} and its password")));
         } else if !name.is_empty()
             && k3s::delete_node_with_password(host, &self.client, name).await?
         {
@@ -359,10 +364,12 @@ impl<'a> Removal<'a> {
 
     async fn delete_password(&mut self) -> Result<()> {
         let name = self.name;
-        if self.lease.is_none() {
-            self.changes
-                .push(format!("delete the node password Secret of {name}"));
-        } else if k3s::retry_request(|| k3s::delete_node_password(&self.client, name)).await? {
+        if !self
+            .k3s
+            .dry_run
+            .skips(format!("delete the node password Secret of {name}"))
+            && k3s::retry_request(|| k3s::delete_node_password(&self.client, name)).await?
+        {
             self.changes
                 .push(format!("deleted the node password Secret of {name}"));
         }
@@ -371,9 +378,7 @@ impl<'a> Removal<'a> {
 
     /// Releases the Lease, and returns a description of each change.
     async fn end(self) -> Vec<String> {
-        if let Some(lease) = self.lease {
-            lease.release().await;
-        }
+        self.lease.release().await;
         self.changes
     }
 }
@@ -433,15 +438,15 @@ pub async fn leave_cluster(
     k3s: &K3sHost,
     host: &mut Host,
     options: RemovalOptions,
-    dry_run: bool,
 ) -> Result<Departure> {
+    let dry_run = host.dry_run.is_active();
     let lock = lock_host(host, dry_run)?;
     let (membership, name) = leaving_server(k3s)?;
     let (client, target) = find_own_member(k3s, &membership, &name).await?;
-    let reverts = preview_reset(k3s, host, ResetMode::Removed, options.packages).await?;
+    let reverts = plan_reverts(k3s, host, ResetMode::Removed, options.packages)?;
     let routes = k3s::PodRoutes::of(k3s, Some(membership.network()))?;
 
-    let mut removal = Removal::begin(k3s, host, client, &target, &name, dry_run).await?;
+    let mut removal = Removal::begin(k3s, host, client, &target, &name, options.joining).await?;
     let departure = async {
         removal.check_quorum().await?;
         // If the member is already removed, an interrupted earlier run has drained the node.
@@ -451,11 +456,9 @@ pub async fn leave_cluster(
         }
 
         // After the VIP has moved, a request on an open connection hangs until its timeout.
-        removal.renew_lease().await?;
-        if !dry_run {
-            // The etcd member is removed before k3s stops, so the unit would withdraw too late.
-            withdraw_from_api(k3s, host, &membership).await?;
-        }
+        removal.lease.ensure_held().await?;
+        // The etcd member is removed before k3s stops, so the unit would withdraw too late.
+        withdraw_from_api(k3s, host, &membership).await?;
         removal.remove_member().await
     };
     if let Err(e) = departure.await {
@@ -476,14 +479,15 @@ pub async fn leave_cluster(
     }
 
     let deleted = removal.delete_node(host).await;
-    let mut changes = removal.end().await;
+    let changes = removal.end().await;
 
     // The changes are reverted even if deleting the Node failed, because k3s must not start on this
     // host again.
     let reverted = if let Some(lock) = &lock {
         undo_changes(k3s, host, options.packages, &routes, lock).await?
     } else {
-        changes.extend(reverts.iter().map(|change| format!("{name}: {change}")));
+        host.dry_run
+            .record(reverts.iter().map(|change| format!("{name}: {change}")));
         Vec::new()
     };
 

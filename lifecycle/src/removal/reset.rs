@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::disruption::Disruption;
+use crate::lock::lock_for_changes;
 use crate::membership::Membership;
 use crate::secrets::token_rotation;
 
@@ -43,14 +44,25 @@ pub async fn reset_host(
     mode: ResetMode,
     packages: bool,
 ) -> Result<Vec<UndoneChange>> {
-    let lock = HostLock::acquire(host, Path::new(HostLock::PATH))?;
+    let lock = lock_for_changes(host, HostLock::PATH)?;
     check_journal(host)?;
 
     // A damaged membership must not prevent a forced reset.
     let saved = Membership::load(k3s).ok().flatten();
     let routes = PodRoutes::of(k3s, saved.as_ref().map(Membership::network))?;
 
-    if mode == ResetMode::Removed {
+    let undo = async || {
+        let Some(lock) = &lock else {
+            // In a dry run, this call only records the change.
+            boot::restore(host).await?;
+            host.dry_run
+                .record(plan_reverts(k3s, host, mode, packages)?);
+            return Ok(Vec::new());
+        };
+        undo_changes(k3s, host, packages, &routes, lock).await
+    };
+
+    if mode == ResetMode::Removed && !host.dry_run.is_active() {
         record_removal(k3s, host)?;
     }
     let membership = match mode {
@@ -61,20 +73,20 @@ pub async fn reset_host(
         if mode == ResetMode::KeepQuorum {
             check_departure(k3s, host).await?;
         }
-        return undo_changes(k3s, host, packages, &routes, &lock).await;
+        return undo().await;
     };
     let operation = format!("resetting server {}", membership.node_ip);
     let disruption = Disruption::begin_if_running(k3s, host, &membership, &operation).await?;
     let undone = async {
         check_departure(k3s, host).await?;
-        undo_changes(k3s, host, packages, &routes, &lock).await
+        undo().await
     }
     .await;
     disruption.end(host, undone).await
 }
 
-/// Runs the checks of [`reset_host`], and returns the changes that the reset would make.
-pub(crate) async fn preview_reset(
+/// Checks that this host can be reset, and returns the changes that [`undo_changes`] makes.
+pub(crate) fn plan_reverts(
     k3s: &K3sHost,
     host: &Host,
     mode: ResetMode,
@@ -82,9 +94,7 @@ pub(crate) async fn preview_reset(
 ) -> Result<Vec<String>> {
     require_root(host)?;
     check_journal(host)?;
-    if mode == ResetMode::KeepQuorum {
-        check_departure(k3s, host).await?;
-    }
+
     let is_removed = (mode == ResetMode::Removed && Membership::load(k3s)?.is_some())
         || host.fs.exists(removal_marker())?;
     let existing = existing_k3s(k3s, host)?.filter(|_| !is_removed);
@@ -241,6 +251,8 @@ pub(crate) async fn undo_changes(
         k3s::stop_all_units(k3s, host).await?;
     }
 
+    operator::remove_recovery_files(host)?;
+
     // This directory holds the binaries that `smartup apply` uploaded. The current process keeps
     // running even if its own binary is deleted.
     host.fs.remove_tree(Host::BIN_DIR)?;
@@ -363,10 +375,13 @@ async fn undo_journal(
     options: UndoOptions,
 ) -> Result<Vec<UndoneChange>> {
     k3s::restore::remove_rejoin_drop_in(k3s).await?;
-    let undone = engine::undo_all(host, options, async |host, component, data| {
+    let kept_kernel = boot::restore(host).await?;
+
+    let mut undone = engine::undo_all(host, options, async |host, component, data| {
         undo_other(k3s, host, component, data).await
     })
     .await?;
+    undone.extend(kept_kernel.map(UndoneChange::left_in_place));
     remove_runtime_files(host)?;
     Ok(undone)
 }

@@ -66,6 +66,10 @@ pub fn survey_certificates(k3s: &K3sHost) -> Result<CertificateSurvey> {
 
 /// Records that a renewal is in progress until [`confirm_renewal`] succeeds.
 pub(crate) fn begin_renewal(k3s: &K3sHost) -> Result<()> {
+    if k3s.dry_run.is_active() {
+        return Ok(());
+    }
+
     k3s.fs
         .write(RENEWAL_MARKER, "")
         .context(format!("cannot write {RENEWAL_MARKER}"))
@@ -74,6 +78,10 @@ pub(crate) fn begin_renewal(k3s: &K3sHost) -> Result<()> {
 /// Checks that no k3s certificate is still expired after a restart of k3s, and records the
 /// certificates that k3s did not renew.
 pub(crate) fn confirm_renewal(k3s: &K3sHost) -> Result<()> {
+    if k3s.dry_run.is_active() {
+        return Ok(());
+    }
+
     if RenewableCertificates::read(k3s)?.have_expired() {
         let unit = k3s::paths::unit(k3s, Membership::require(k3s)?.role);
         return Err(

@@ -112,7 +112,12 @@ pub async fn issue_join_token(
 /// # Errors
 /// Refuses if this host is not a server. Fails if the API is unavailable or rejects the request.
 pub async fn admit(k3s: &K3sHost, addresses: &[IpAddr]) -> Result<()> {
-    if addresses.is_empty() {
+    k3s.dry_run.record(
+        addresses
+            .iter()
+            .map(|address| format!("allow {address} to reach etcd for 24h")),
+    );
+    if addresses.is_empty() || k3s.dry_run.is_active() {
         return Ok(());
     }
     k3s::admit_servers(&admin_client(k3s, None).await?, addresses).await

@@ -14,6 +14,7 @@ use fleet::protocol::WireSecret;
 use k3s::{K3sHost, KeptSetting};
 use serde::{Deserialize, Serialize};
 
+use crate::lock::lock_for_changes;
 use crate::membership::Membership;
 use crate::secrets::join_token::issue_join_token;
 use crate::setup::generate_token;
@@ -112,7 +113,7 @@ fn require_changeable_tokens(k3s: &K3sHost, role: Role) -> Result<()> {
 
 /// Starts a token rotation on this server, without restarting k3s. `given` is the new server token.
 /// If `given` is `None`, a random token is generated. Returns the join token that passes the new
-/// tokens to the other servers.
+/// tokens to the other servers, or `None` in a dry run.
 ///
 /// The old token is stored with the snapshots, encrypted for `recipients` or for the recipients
 /// that are configured on the host.
@@ -125,10 +126,17 @@ pub async fn begin_rotation(
     host: &Host,
     given: Option<&JoinToken>,
     recipients: &[AgeRecipient],
-) -> Result<WireSecret> {
+) -> Result<Option<WireSecret>> {
     let membership = rotating_server(k3s)?;
-    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
+    let _lock = lock_for_changes(k3s, HostLock::PATH)?;
     let current = token_to_replace(k3s, &membership, given).await?;
+    if k3s
+        .dry_run
+        .skips("replace the server token and the agent token")
+    {
+        return Ok(None);
+    }
+
     let mut pending = PendingTokens::begin(k3s, &current, given)?;
     // A restore since an interrupted run can have brought back an earlier token.
     if !pending.accepted || current.password() != pending.server_token {
@@ -141,7 +149,7 @@ pub async fn begin_rotation(
     join_token.token = JoinToken::parse(&format!("{prefix}{}", pending.server_token))?;
     join_token.agent_token = Some(join_token.token.to_agent_token(&pending.agent_token)?);
     write_tokens(k3s, host, &join_token).await?;
-    Ok(WireSecret(join_token.expose()?))
+    Ok(Some(WireSecret(join_token.expose()?)))
 }
 
 /// Makes the datastore use the `pending` tokens, and records the confirmation of k3s. `current` is
@@ -180,13 +188,6 @@ async fn rotate_datastore(
 
     pending.accepted = true;
     pending.save(k3s)
-}
-
-/// Runs the checks of [`begin_rotation`].
-pub(crate) async fn check_rotation(k3s: &K3sHost, given: Option<&JoinToken>) -> Result<()> {
-    token_to_replace(k3s, &rotating_server(k3s)?, given)
-        .await
-        .map(drop)
 }
 
 /// Returns the membership of this host. Refuses on an agent node.
@@ -237,7 +238,11 @@ pub async fn adopt_join_token(
     recipients: &[AgeRecipient],
 ) -> Result<()> {
     let membership = check_join_token(k3s, join_token)?;
-    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
+    let _lock = lock_for_changes(k3s, HostLock::PATH)?;
+    if k3s.dry_run.skips("install the new tokens") {
+        return Ok(());
+    }
+
     if membership.role == Role::Server
         && let Some(current) = own_token(k3s)?
     {
@@ -247,7 +252,7 @@ pub async fn adopt_join_token(
 }
 
 /// Checks that a join token matches the role and the cluster of this host. Returns the membership.
-pub(crate) fn check_join_token(k3s: &K3sHost, join_token: &JoinCredentials) -> Result<Membership> {
+fn check_join_token(k3s: &K3sHost, join_token: &JoinCredentials) -> Result<Membership> {
     let membership = Membership::require(k3s)?;
     let name = k3s.node_name()?;
     if join_token.role != membership.role {
@@ -268,7 +273,7 @@ pub(crate) fn check_join_token(k3s: &K3sHost, join_token: &JoinCredentials) -> R
     let as_served = [ca.trim_ascii_end(), b"\n"].concat();
     let same_ca = [ca, as_served]
         .iter()
-        .any(|ca| join_token.token.matches_ca(ca) == Some(true));
+        .any(|ca| join_token.token.pinned_ca(ca).is_some());
     if !join_token.api.is_same(&membership.api, membership.port) || !same_ca {
         return Err(Error::invalid(format!(
             "the join token does not belong to the cluster of {name}"
@@ -297,5 +302,9 @@ async fn write_tokens(k3s: &K3sHost, host: &Host, join_token: &JoinCredentials) 
 /// # Errors
 /// Fails if the file cannot be removed.
 pub fn finish_rotation(k3s: &K3sHost) -> Result<()> {
+    if k3s.dry_run.is_active() {
+        return Ok(());
+    }
+
     k3s.fs.remove_file(PendingTokens::path())
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster::PreflightCheck;
-use engine::{Machine, PreflightFinding, is_built_in, swap_sysctl_separators};
+use engine::{Error, Machine, PreflightFinding, Result, is_built_in, swap_sysctl_separators};
 
 const SYSTEMD_SYSCTL: [&str; 2] = [
     "/usr/lib/systemd/systemd-sysctl",
@@ -18,40 +18,29 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns one warning for each override of `sysctls`, `modules` or smartup's NetworkManager
 /// drop-in. Returns a single successful finding if there is no override. `own_file` is the path of
-/// smartup's sysctl file. A binary that is missing or fails yields no warning.
+/// smartup's sysctl file. A configuration that cannot be listed also yields a warning.
 pub(crate) async fn find(
     machine: &Machine,
     own_file: &str,
     sysctls: &[(String, String)],
     modules: &[String],
 ) -> Vec<PreflightFinding> {
-    let (sysctl_config, modprobe_config, network_manager_config) = tokio::join!(
-        async {
-            let mut binaries = SYSTEMD_SYSCTL.into_iter();
-            let binary = binaries.find(|binary| machine.fs.exists(binary).unwrap_or(false))?;
-            output_of(machine, binary, "--cat-config").await
-        },
-        output_of(machine, "modprobe", "--showconfig"),
-        async {
-            if !machine.fs.exists(NETWORK_MANAGER_DROP_IN).unwrap_or(false) {
-                return None;
-            }
-            output_of(machine, "NetworkManager", "--print-config").await
-        }
+    let (sysctl, modprobe, network_manager) = tokio::join!(
+        check_sysctls(machine, own_file, sysctls),
+        check_modules(machine, modules),
+        check_network_manager(machine)
     );
-    let sysctl_config = sysctl_config.unwrap_or_default();
-    let mut found = sysctl_overrides(&files_after(&sysctl_config, own_file), sysctls);
-    let read = |path: &str| machine.fs.read_to_string(path).unwrap_or_default();
-    if is_ufw_enabled(&read(UFW_CONFIG)) {
-        found.extend(sysctl_overrides(&[(UFW_SYSCTL, read(UFW_SYSCTL))], sysctls));
-    }
-    let modprobe_config = modprobe_config.unwrap_or_default();
-    found.extend(modules.iter().filter_map(|module| {
-        module_override(&modprobe_config, module)
-            .filter(|_| !is_built_in(machine, module).unwrap_or(false))
-    }));
-    let network_manager_config = network_manager_config.as_deref();
-    found.extend(network_manager_config.and_then(network_manager_override));
+
+    let results = [
+        sysctl,
+        check_ufw(machine, sysctls),
+        modprobe,
+        network_manager,
+    ];
+    let mut found: Vec<_> = results
+        .into_iter()
+        .flat_map(|result| result.unwrap_or_else(|error| vec![unknown(&error)]))
+        .collect();
     if found.is_empty() {
         found.push(PreflightFinding::ok(
             PreflightCheck::BootSettings,
@@ -61,9 +50,82 @@ pub(crate) async fn find(
     found
 }
 
-async fn output_of(machine: &Machine, binary: &str, flag: &str) -> Option<String> {
-    let output = machine.run(binary, &[flag], COMMAND_TIMEOUT).await.ok()?;
-    output.success().then_some(output.stdout)
+fn unknown(error: &Error) -> PreflightFinding {
+    PreflightFinding::warn(
+        PreflightCheck::BootSettings,
+        format!(
+            "cannot check the host settings for the next boot: {}",
+            error.chain()
+        ),
+        "correct the error, and run the command again",
+    )
+}
+
+async fn check_sysctls(
+    machine: &Machine,
+    own_file: &str,
+    sysctls: &[(String, String)],
+) -> Result<Vec<PreflightFinding>> {
+    for binary in SYSTEMD_SYSCTL {
+        if machine.fs.exists(binary)? {
+            let config = output_of(machine, binary, "--cat-config").await?;
+            return Ok(sysctl_overrides(&files_after(&config, own_file), sysctls));
+        }
+    }
+    Ok(Vec::new())
+}
+
+fn check_ufw(machine: &Machine, sysctls: &[(String, String)]) -> Result<Vec<PreflightFinding>> {
+    if !machine
+        .fs
+        .read_text(UFW_CONFIG)?
+        .is_some_and(|config| is_ufw_enabled(&config))
+    {
+        return Ok(Vec::new());
+    }
+
+    let file = machine
+        .fs
+        .read_text(UFW_SYSCTL)?
+        .map(|text| (UFW_SYSCTL, text));
+    Ok(sysctl_overrides(file.as_slice(), sysctls))
+}
+
+async fn check_modules(machine: &Machine, modules: &[String]) -> Result<Vec<PreflightFinding>> {
+    if machine.which("modprobe").is_none() {
+        return Ok(Vec::new());
+    }
+
+    let config = output_of(machine, "modprobe", "--showconfig").await?;
+    let mut found = Vec::new();
+    for module in modules {
+        if let Some(finding) = module_override(&config, module)
+            && !is_built_in(machine, module)?
+        {
+            found.push(finding);
+        }
+    }
+    Ok(found)
+}
+
+async fn check_network_manager(machine: &Machine) -> Result<Vec<PreflightFinding>> {
+    if !machine.fs.exists(NETWORK_MANAGER_DROP_IN)? || machine.which("NetworkManager").is_none() {
+        return Ok(Vec::new());
+    }
+
+    let config = output_of(machine, "NetworkManager", "--print-config").await?;
+    Ok(network_manager_override(&config).into_iter().collect())
+}
+
+async fn output_of(machine: &Machine, binary: &str, flag: &str) -> Result<String> {
+    let output = machine.run(binary, &[flag], COMMAND_TIMEOUT).await?;
+    if !output.success() {
+        return Err(Error::failed(format!(
+            "`{binary} {flag}` failed: {}",
+            output.stderr.trim()
+        )));
+    }
+    Ok(output.stdout)
 }
 
 /// Returns the keys and values of a sysctl file (sysctl.d(5)). Every key is returned with dots as

@@ -291,7 +291,7 @@ impl HostSetup {
         let (
             k3s_findings,
             version_findings,
-            cgroup_findings,
+            cgroup_finding,
             firewall_findings,
             keepalived_findings,
             cluster_findings,
@@ -327,7 +327,7 @@ impl HostSetup {
             k3s_findings?
                 .into_iter()
                 .chain(version_findings)
-                .chain(cgroup_findings.filter(|_| !kubelet_runs))
+                .chain((!kubelet_runs).then_some(cgroup_finding))
                 .chain(firewall_findings)
                 .chain(keepalived_findings)
                 .chain(cluster_findings),
@@ -654,7 +654,8 @@ fn describe_vrrp_mode(unicast: &[IpAddr]) -> &'static str {
 /// # Errors
 /// Fails if the data directory is unreadable.
 pub fn has_joined(k3s: &K3sHost, role: Role) -> Result<bool> {
-    k3s.fs.exists(k3s::paths::ca(k3s, role))
+    let ca = k3s.fs.read_optional(k3s::paths::ca(k3s, role))?;
+    Ok(ca.is_some_and(|file| !file.content.is_empty()))
 }
 
 /// Checks that a server that has been ready still has its datastore. The check cannot be ignored.

@@ -148,7 +148,10 @@ pub(crate) fn node_address(
         return Err(Error::refused(format!(
             "cannot use the IPv6 VIP {vip}: the k3s setting `node-ip` is not set on this host"
         ))
-        .hint("use an IPv4 VIP, or set `node-ip` in the k3s config and restart k3s"));
+        .hint(
+            "use an IPv4 VIP. If `cluster-cidr` starts with an IPv6 range, you can instead set \
+             `node-ip` in the k3s config to the current addresses of the node, and restart k3s",
+        ));
     }
     let earlier = saved.map(|saved| saved.node_ip);
     Ok(options

@@ -9,6 +9,7 @@ use engine::{
 use k3s::K3sHost;
 use tokio::time::Instant;
 
+use crate::disruption::Disruption;
 use crate::membership::Membership;
 
 /// The minimum time for k3s to recover, because the setup may have failed by a short timeout.
@@ -58,6 +59,7 @@ impl<'a> Reconfiguration<'a> {
     pub(crate) async fn finish<T>(
         self,
         host: &mut Host,
+        disruption: &mut Disruption<'_>,
         result: Result<T>,
         timeout: Duration,
     ) -> Result<T> {
@@ -73,7 +75,7 @@ impl<'a> Reconfiguration<'a> {
 
         let has_timed_out = Instant::now() >= host.deadline;
         host.deadline = Instant::now() + timeout.max(MIN_TIMEOUT);
-        Err(match self.roll_back(host).await {
+        Err(match self.roll_back(host, disruption).await {
             Ok(Reverted::Nothing) => error,
             Ok(Reverted::Files) => self.rolled_back_error(error, has_timed_out),
             Ok(Reverted::FilesAndProcess) => self
@@ -114,7 +116,14 @@ impl<'a> Reconfiguration<'a> {
     }
 
     /// Restores the files and the services.
-    async fn roll_back(&self, host: &Host) -> Result<Reverted> {
+    async fn roll_back(&self, host: &Host, disruption: &mut Disruption<'_>) -> Result<Reverted> {
+        // If the interrupted run made all changes, this run has not needed the Lease so far.
+        if self.is_resumed {
+            disruption
+                .require_lease(self.k3s, host, "rolling back k3s")
+                .await?;
+        }
+
         let Some(previous_pid) = restore_checkpoint(host).await? else {
             return Ok(Reverted::Nothing);
         };

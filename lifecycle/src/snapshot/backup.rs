@@ -23,6 +23,7 @@ use super::sealed_archive::seal_snapshot;
 use super::store::{OpenStore, StoredName, StoredSnapshot};
 use super::{own_token, server_membership};
 use crate::disruption::admin_client;
+use crate::lock::lock_for_changes;
 use crate::membership::Membership;
 
 /// The lock file that prevents concurrent backups. The file is separate from the host lock, so that
@@ -72,14 +73,29 @@ pub async fn back_up(k3s: &K3sHost, only_if_due: bool) -> Result<Option<BackupRe
     let Some((membership, schedule)) = check_backup(k3s, only_if_due).await? else {
         return Ok(None);
     };
-    let _lock = HostLock::acquire(k3s, Path::new(LOCK))?;
+    let _lock = lock_for_changes(k3s, LOCK)?;
     let cluster = cluster_id(k3s, &membership)?;
-    let lineage = ensure_lineage(&config_maps(k3s).await?).await?;
+    let api = config_maps(k3s).await?;
+    let lineage = if k3s.dry_run.is_active() {
+        // Before the first backup there is no lineage, and the empty lineage matches no snapshot.
+        read_lineage(&api).await?.unwrap_or_default()
+    } else {
+        ensure_lineage(&api).await?
+    };
+
     let StoreSurvey {
         due,
         mut newest,
         mut failures,
     } = survey_stores(k3s, &schedule, &cluster, &lineage, only_if_due).await;
+    k3s.dry_run.record(due.iter().map(|DueStore { url, .. }| {
+        format!(
+            "upload a new snapshot to {url}, and delete old snapshots beyond the retention limit"
+        )
+    }));
+    if k3s.dry_run.is_active() {
+        return join_failures(&failures).map(|()| None);
+    }
     if due.is_empty() {
         record_newest(k3s, &schedule, &newest);
         return join_failures(&failures).map(|()| None);
@@ -170,32 +186,6 @@ fn backup_server(nodes: &[NodeInfo]) -> Option<&str> {
         .min()
 }
 
-/// Runs the checks of [`back_up`], and returns the changes that the backup would make.
-pub(crate) async fn preview_backup(k3s: &K3sHost, only_if_due: bool) -> Result<Vec<String>> {
-    let Some((membership, schedule)) = check_backup(k3s, only_if_due).await? else {
-        return Ok(Vec::new());
-    };
-    let cluster = cluster_id(k3s, &membership)?;
-    // Before the first backup there is no lineage, and the empty lineage matches no snapshot.
-    let lineage = read_lineage(&config_maps(k3s).await?).await?;
-    let survey = survey_stores(
-        k3s,
-        &schedule,
-        &cluster,
-        &lineage.unwrap_or_default(),
-        only_if_due,
-    )
-    .await;
-    join_failures(&survey.failures)?;
-    let upload = |target: &DueStore<'_>| {
-        format!(
-            "upload a new snapshot to {}, and delete old snapshots beyond the retention limit",
-            target.url
-        )
-    };
-    Ok(survey.due.iter().map(upload).collect())
-}
-
 /// Records the time up to which all backup targets have snapshots. `newest` contains one time for
 /// each target that is up to date. If any target is not up to date, the recorded time is left
 /// unchanged, so that the backup eventually appears overdue.
@@ -214,7 +204,7 @@ fn record_newest(machine: &Machine, schedule: &SnapshotSchedule, newest: &[Times
 /// Saves a temporary snapshot for a backup. The server token is not stored with the snapshot,
 /// because the snapshot is deleted from the server after the upload.
 async fn take_snapshot(k3s: &K3sHost, membership: &Membership) -> Result<EtcdSnapshot> {
-    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
+    let _lock = lock_for_changes(k3s, HostLock::PATH)?;
     engine::audit_changes(k3s);
     let prefix = PREFIX.parse().map_err(Error::failed)?;
     k3s::save_snapshot(k3s, &prefix, membership.port).await
@@ -494,8 +484,8 @@ async fn seal(
 }
 
 /// Uploads a snapshot, and then deletes the oldest snapshots beyond `keep`. Fails only if the upload
-/// fails. Returns the error of a failed deletion as a value. An unverified snapshot replaces no
-/// other snapshot.
+/// fails. Returns the error of a failed deletion as a value. An unverified snapshot replaces only
+/// other unverified snapshots.
 async fn put_and_prune(
     machine: &Machine,
     store: &DueStore<'_>,
@@ -504,11 +494,16 @@ async fn put_and_prune(
     keep: u16,
 ) -> Result<Option<Error>> {
     store.open.put(machine, name, sealed).await?;
-    if !name.verified {
-        return Ok(None);
-    }
 
-    for old in surplus(&store.listed, keep) {
+    let outdated: Vec<_> = if name.verified {
+        surplus(&store.listed, keep).iter().collect()
+    } else {
+        let unverified = store.listed.iter().rev().filter(|old| !old.name.verified);
+        unverified
+            .skip(usize::from(keep.saturating_sub(1)))
+            .collect()
+    };
+    for old in outdated {
         if let Err(e) = store.open.remove(&old.name).await {
             let description = format!("cannot delete the old snapshot {}", old.name);
             return Ok(Some(e.within(description)));
@@ -744,6 +739,36 @@ mod tests {
         assert_eq!(surplus(&listed, 2), &listed[..1]);
         assert!(surplus(&listed, 3).is_empty());
         assert_eq!(newest_verified(&listed), Some(listed[1].name.taken));
+    }
+
+    #[tokio::test]
+    async fn an_unverified_snapshot_replaces_only_unverified_snapshots() {
+        let archive = tempfile::NamedTempFile::new().unwrap();
+        fs::write(archive.path(), "new").unwrap();
+        let bucket = FakeS3::start();
+        let name = |n| StoredName {
+            verified: n < 2,
+            ..stored(n).name
+        };
+
+        for n in 0..6 {
+            let store = DueStore {
+                url: &bucket.url,
+                open: bucket.open(),
+                listed: (0..n)
+                    .map(|n| StoredSnapshot {
+                        name: name(n),
+                        ..stored(n)
+                    })
+                    .filter(|old| bucket.names().contains(&old.name.to_string()))
+                    .collect(),
+            };
+            let pruned =
+                put_and_prune(&Machine::at("/"), &store, &name(n), archive.path(), 2).await;
+            assert!(pruned.unwrap().is_none());
+        }
+
+        assert_eq!(bucket.names(), [0, 1, 4, 5].map(|n| name(n).to_string()));
     }
 
     #[test]

@@ -24,7 +24,6 @@ use k3s::{EtcdSnapshot, ImageSources, K3sHost, KeptSetting, SnapshotFile, Snapsh
 use kube::Client;
 use safety::restore::OtherMembers;
 
-pub(crate) use backup::preview_backup;
 pub use backup::{BackupReport, back_up, cluster_id, newest_snapshots, start_new_lineage};
 pub use report::{
     FoundSnapshot, ListedSnapshot, MatchingToken, RestoreResult, RestoreState, TokenStorage,
@@ -34,6 +33,7 @@ pub use sealed_archive::OpenedSnapshot;
 pub use token_store::{SnapshotTokensStep, StoredToken};
 
 use crate::disruption::acquire_cluster_lease;
+use crate::lock::lock_for_changes;
 use crate::membership::Membership;
 use crate::secrets::join_token::issue_tokens_for_all_roles;
 use crate::setup::{HostSetup, SetupParts, SetupRequest, VrrpChoice};
@@ -95,7 +95,8 @@ pub(crate) fn own_token(k3s: &K3sHost) -> Result<Option<JoinToken>> {
 }
 
 /// Saves an etcd snapshot, and stores the server token with the snapshot. The token is encrypted
-/// for `recipients`, or for the server's recorded recipients if the list is empty.
+/// for `recipients`, or for the server's recorded recipients if the list is empty. Returns `None`
+/// in a dry run.
 ///
 /// # Errors
 /// Fails if k3s cannot save the snapshot, or if a file cannot be written.
@@ -103,9 +104,9 @@ pub async fn save_snapshot(
     k3s: &K3sHost,
     name: &SnapshotName,
     recipients: &[AgeRecipient],
-) -> Result<ListedSnapshot> {
+) -> Result<Option<ListedSnapshot>> {
     let membership = server_membership(k3s)?;
-    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
+    let _lock = lock_for_changes(k3s, HostLock::PATH)?;
     save_with_token(k3s, &membership, name, recipients).await
 }
 
@@ -119,18 +120,23 @@ pub(crate) async fn save_with_token(
     membership: &Membership,
     name: &SnapshotName,
     recipients: &[AgeRecipient],
-) -> Result<ListedSnapshot> {
+) -> Result<Option<ListedSnapshot>> {
     let token = require_own_token(k3s)?;
+    let directory = k3s::snapshot_directory(k3s)?;
+    let prefix = String::from(name.clone());
+    if k3s.dry_run.skips(format!(
+        "save a snapshot with the prefix {prefix} in {}",
+        directory.display()
+    )) {
+        return Ok(None);
+    }
+
     engine::audit_changes(k3s);
     let snapshot = k3s::save_snapshot(k3s, name, membership.port).await?;
     let recipients = recipients_or_saved(recipients, membership);
     let token = token_store::store_token(k3s, &snapshot.path, &token, recipients)?;
-    token_store::reconcile_tokens(
-        k3s,
-        &k3s::snapshot_directory(k3s)?,
-        &membership.snapshot_recipients,
-    )?;
-    Ok(ListedSnapshot { snapshot, token })
+    token_store::reconcile_tokens(k3s, &directory, &membership.snapshot_recipients)?;
+    Ok(Some(ListedSnapshot { snapshot, token }))
 }
 
 fn require_own_token(k3s: &K3sHost) -> Result<JoinToken> {
@@ -141,17 +147,6 @@ fn require_own_token(k3s: &K3sHost) -> Result<JoinToken> {
         ))
         .hint("wait until k3s is ready (see `smartup status --local`), and try again")
     })
-}
-
-/// Runs the checks of [`save_snapshot`], and returns the change that saving would make.
-pub(crate) fn preview_save(k3s: &K3sHost, name: &SnapshotName) -> Result<Vec<String>> {
-    server_membership(k3s)?;
-    require_own_token(k3s)?;
-    Ok(vec![format!(
-        "save a snapshot with the prefix {} in {}",
-        String::from(name.clone()),
-        k3s::snapshot_directory(k3s)?.display()
-    )])
 }
 
 fn recipients_or_saved<'a>(
@@ -376,10 +371,17 @@ fn find_matching_token(
 /// Refuses if another operation is in progress. Fails if k3s does not stop.
 pub async fn stop_for_restore(k3s: &K3sHost, host: &Host) -> Result<Vec<String>> {
     server_membership(k3s)?;
-    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
+    let _lock = lock_for_changes(k3s, HostLock::PATH)?;
     if let Ok(client) = k3s::api_client(k3s, Path::new(k3s::paths::KUBECONFIG), None).await {
         check_no_other_operation(k3s, host, &client).await?;
     }
+    if k3s
+        .dry_run
+        .skips("stop k3s until this server rejoins the restored cluster")
+    {
+        return Ok(Vec::new());
+    }
+
     let mut plan = StepPlan::default();
     plan.push(WriteMarkerStep(RestoreMarker::begin_now(
         k3s,
@@ -446,7 +448,8 @@ fn rejoin_request(membership: &Membership, first: bool, token: Option<JoinToken>
 }
 
 /// Restores this server from a snapshot as a cluster with one member. All other servers must have
-/// been stopped. `servers` contains the addresses of the servers that rejoin afterwards.
+/// been stopped. `servers` contains the addresses of the servers that rejoin afterwards. Returns
+/// `None` in a dry run.
 ///
 /// # Errors
 /// Refuses if another server still serves the cluster, or if no server token matches the snapshot.
@@ -457,10 +460,10 @@ pub async fn restore_snapshot(
     snapshot: &str,
     token: Option<JoinToken>,
     servers: &[IpAddr],
-) -> Result<RestoreResult> {
+) -> Result<Option<RestoreResult>> {
     let membership = server_membership(k3s)?;
     refuse_witness(&membership)?;
-    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
+    let _lock = lock_for_changes(k3s, HostLock::PATH)?;
     let state = examine_restore(k3s, host, snapshot, token.as_ref()).await?;
     if let Some(found) = &state.found {
         found.check_settings(&state)?;
@@ -486,6 +489,17 @@ pub async fn restore_snapshot(
         snapshot: found.path.clone(),
     };
     let is_restored = state.marker.as_ref().is_some_and(|m| m.stage == restored);
+    let path = found.path.display();
+    let change = if is_restored {
+        format!("resume the interrupted restore (etcd is already restored from {path})")
+    } else {
+        format!("stop k3s, archive the old etcd data, restore {path}, and start k3s")
+    };
+    // A dry run has not stopped the other servers, so the next check does not apply.
+    if k3s.dry_run.skips(change) {
+        return Ok(None);
+    }
+
     if !is_restored {
         other_servers::require_stopped(k3s, host, &membership, servers).await?;
     }
@@ -517,7 +531,7 @@ pub async fn restore_snapshot(
     start_new_lineage(k3s).await?;
 
     let name = k3s.node_name()?;
-    Ok(RestoreResult {
+    Ok(Some(RestoreResult {
         changes: vec![if is_restored {
             format!(
                 "{name}: resumed and completed the interrupted restore from {}",
@@ -528,7 +542,7 @@ pub async fn restore_snapshot(
         }],
         old_data_dirs: old_data(k3s, started_at)?,
         join_tokens: issue_tokens_for_all_roles(k3s, &setup.membership, servers).await?,
-    })
+    }))
 }
 
 /// Refuses a restore on a witness, which cannot serve the Kubernetes API.
@@ -630,19 +644,31 @@ pub async fn rejoin_cluster(
     credentials: Option<JoinCredentials>,
     finish: bool,
 ) -> Result<Vec<String>> {
+    const RESTART: &str = "restart k3s and join the restored cluster";
+
     let membership = own_membership(k3s)?;
-    let _lock = HostLock::acquire(k3s, Path::new(HostLock::PATH))?;
+    let _lock = lock_for_changes(k3s, HostLock::PATH)?;
     let name = k3s.node_name()?;
     let setup = rejoin_setup(k3s, host, &membership, credentials).await?;
     if membership.role == Role::Agent {
+        if k3s.dry_run.skips(RESTART) {
+            return Ok(Vec::new());
+        }
+
         if k3s.is_adopted() && !accepts_own_agent_token(k3s, &setup).await? {
             let plan = k3s::token_step(k3s, Role::Agent, setup.k3s.token.clone(), None);
             run_plans(host, &[&plan]).await?;
         }
         engine::mark_changed(k3s, &k3s::paths::unit(k3s, Role::Agent))?;
-        return run_setup(host, &setup)
-            .await
-            .map(|()| vec![format!("{name}: restarted k3s")]);
+        return match run_setup(host, &setup).await {
+            Ok(()) => Ok(vec![format!("{name}: restarted k3s")]),
+            Err(error) if error.is(ErrorReason::NodePasswordRejected) => Err(error.hint(format!(
+                "if this host was reinstalled after the snapshot, run `kubectl -n kube-system \
+                 delete secret {name}.node-password.k3s` on a server. Then run `smartup snapshot \
+                 rejoin` on this host"
+            ))),
+            Err(error) => Err(error),
+        };
     }
 
     let marker = stopped_marker(k3s, &name)?;
@@ -673,7 +699,16 @@ pub async fn rejoin_cluster(
             k3s: k3s.clone(),
             identity,
         });
-        run_plans(host, &[&before]).await?;
+        if !k3s
+            .dry_run
+            .skips(format!("move the etcd data to {}", directory.display()))
+        {
+            run_plans(host, &[&before]).await?;
+        }
+    }
+
+    if k3s.dry_run.skips(RESTART) {
+        return Ok(Vec::new());
     }
 
     write_rejoin_drop_in(k3s, &membership.api_url()).await?;
@@ -736,32 +771,6 @@ async fn accepts_own_agent_token(k3s: &K3sHost, setup: &HostSetup) -> Result<boo
     }
 }
 
-/// Runs the checks of [`rejoin_cluster`], and returns the changes that rejoining would make.
-pub(crate) async fn preview_rejoin(
-    k3s: &K3sHost,
-    host: &Host,
-    credentials: Option<JoinCredentials>,
-) -> Result<Vec<String>> {
-    let membership = own_membership(k3s)?;
-    let setup = rejoin_setup(k3s, host, &membership, credentials).await?;
-    let mut changes = Vec::new();
-    if membership.role == Role::Server {
-        let marker = stopped_marker(k3s, &k3s.node_name()?)?;
-        if marker.stage == RestoreStage::Stopped && !is_still_member(k3s, host, &setup).await? {
-            setup
-                .k3s
-                .join_target()
-                .query_cluster(k3s, Role::Server)
-                .await?;
-            k3s::check_etcd_access(k3s, &setup.k3s).await?;
-            let directory = ArchiveDataStep::archive_directory(k3s, marker.started_at);
-            changes.push(format!("move the etcd data to {}", directory.display()));
-        }
-    }
-    changes.push("restart k3s and join the restored cluster".into());
-    Ok(changes)
-}
-
 /// Returns the setup with which this host rejoins the restored cluster. Fails if the host has no
 /// token for that cluster.
 async fn rejoin_setup(
@@ -822,6 +831,15 @@ pub async fn finish_restore(
     host: &Host,
     stale_nodes: &[NodeName],
 ) -> Result<Vec<String>> {
+    k3s.dry_run.record(
+        stale_nodes
+            .iter()
+            .map(|name| format!("delete node {name}, because its host is not set up")),
+    );
+    if k3s.dry_run.is_active() {
+        return Ok(Vec::new());
+    }
+
     let mut changes = Vec::new();
     if !stale_nodes.is_empty() {
         let client = k3s::api_client(k3s, Path::new(k3s::paths::KUBECONFIG), None).await?;

@@ -90,7 +90,7 @@ impl UpgradeDrain {
         let nodes = k3s::list_nodes(client).await?;
         Ok(nodes
             .iter()
-            .any(|n| n.name != self.node && n.ready == "True" && !n.cordoned))
+            .any(|n| n.name != self.node && n.is_ready() && !n.cordoned))
     }
 }
 

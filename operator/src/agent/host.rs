@@ -8,20 +8,23 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use engine::{Context as _, ErrorKind, FileSystem, ImageTool, Machine, Result, Systemd};
-use jiff::SignedDuration;
+use jiff::{SignedDuration, Timestamp};
 use k3s::K3sHost;
+use updates::api::HostRules;
 use updates::{BootId, ServiceName, TransactionId};
 
 use super::next_step::{TaskState, TaskUnitSnapshot, TaskUnitState};
 use super::services::{ServiceState, stopped_services};
 use super::state_dir::{ServicesBefore, StateDir};
-use super::task::{HostTask, TaskLog, TaskUnit};
+use super::task::{HostTask, TaskKind, TaskLog, TaskUnit, host_uptime};
 use super::vip::ServerAddress;
 
 /// The `/proc` directory of the host's init process, as seen from a pod with `hostPID`.
 const INIT_PROC_DIRECTORY: &str = "/proc/1";
 /// The interval at which the task units are polled while a task runs.
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time for which a terminating pod waits for its last task. The task continues afterwards.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state of a task unit with its task and log. The owned form of [`TaskUnitSnapshot`].
 #[derive(Debug)]
@@ -103,9 +106,8 @@ impl HostHandle {
         Path::new(INIT_PROC_DIRECTORY).join("root")
     }
 
-    /// Returns true if the host uses an image-based OS that keeps the previous system for a
-    /// rollback.
-    pub(super) fn can_roll_back() -> Result<bool> {
+    /// Returns true if the host uses an image-based OS, on which smartup installs no packages.
+    pub(super) fn is_image_based() -> Result<bool> {
         Ok(ImageTool::detect(&Machine::at(Self::root_path()))?.is_some())
     }
 
@@ -136,6 +138,8 @@ impl HostHandle {
         if self.state_dir.is_vip_released() {
             self.start_keepalived().await?;
         }
+        self.restore_boot().await?;
+
         for (unit, active) in TaskUnit::ALL.into_iter().zip(
             self.systemd
                 .active_states(&TaskUnit::ALL.map(TaskUnit::unit_name))
@@ -156,6 +160,37 @@ impl HostHandle {
             self.systemd.reset_failed(unit.unit_name()).await?;
         }
         self.state_dir.clear()
+    }
+
+    /// Ends a trial boot and any override of the default kernel. `helm uninstall` and `kubectl
+    /// delete` run no other cleanup on the host.
+    async fn restore_boot(&self) -> Result<()> {
+        let machine = self.k3s();
+        boot::disarm(&machine).await?;
+
+        let ([update, check], _) = self.observe_tasks(&[]).await?;
+        if matches!(boot::state(&machine)?, boot::State::Unprotected)
+            || update.as_snapshot().is_running()
+        {
+            return Ok(());
+        }
+
+        let task = HostTask {
+            at: Timestamp::now(),
+            boot: Self::boot_id()?,
+            uptime: host_uptime(),
+            transaction: None,
+            phase: None,
+            phase_since: None,
+            rules: HostRules::default(),
+            progress_timeout: None,
+            action: TaskKind::RestoreBoot,
+        };
+        self.start_task(TaskUnit::Update, task).await?;
+
+        let finished = self.wait_for_task_change([true, check.as_snapshot().is_running()]);
+        let _ = tokio::time::timeout(RESTORE_TIMEOUT, finished).await;
+        Ok(())
     }
 
     /// Reads the state of both task units and of the critical services.
@@ -273,21 +308,9 @@ impl HostHandle {
     pub(super) async fn start_task(&self, unit: TaskUnit, task: HostTask) -> Result<()> {
         // Reset the unit, so that an earlier failure is not attributed to the new task.
         self.systemd.reset_failed(unit.unit_name()).await?;
-        self.state_dir.create_directories()?;
-        let (path_in_pod, path_on_host) = self.state_dir.binary_paths();
-        let current_binary =
-            std::env::current_exe().context("cannot determine the path of the smartup binary")?;
-        if !FileSystem::local().same_content(&current_binary, &path_in_pod)? {
-            let copied = FileSystem::local().replace_file(&path_in_pod, 0o700, |file| {
-                std::io::copy(&mut fs::File::open(&current_binary)?, file).map(drop)
-            });
-            copied.context(format!(
-                "cannot copy the smartup binary to {} on the host",
-                path_on_host.display()
-            ))?;
-        }
+        let path_on_host = self.install_binary()?;
         self.state_dir.write_task(unit, &task)?;
-        let path_on_host = path_on_host.display().to_string();
+
         // Run the binary through `env`, because SELinux only allows systemd to execute binaries in
         // system directories.
         let argv = [
@@ -305,6 +328,24 @@ impl HostHandle {
         self.systemd
             .run_transient(unit.unit_name(), description, &argv)
             .await
+    }
+
+    /// Copies the smartup binary to the host if necessary, and returns the path on the host.
+    pub(super) fn install_binary(&self) -> Result<String> {
+        self.state_dir.create_directories()?;
+        let (path_in_pod, path_on_host) = self.state_dir.binary_paths();
+        let current_binary =
+            std::env::current_exe().context("cannot determine the path of the smartup binary")?;
+        if !FileSystem::local().same_content(&current_binary, &path_in_pod)? {
+            let copied = FileSystem::local().replace_file(&path_in_pod, 0o700, |file| {
+                std::io::copy(&mut fs::File::open(&current_binary)?, file).map(drop)
+            });
+            copied.context(format!(
+                "cannot copy the smartup binary to {} on the host",
+                path_on_host.display()
+            ))?;
+        }
+        Ok(path_on_host.display().to_string())
     }
 
     /// Stops a task unit and all its processes.

@@ -5,9 +5,13 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use engine::{Context as _, Error, Result};
+use engine::{Context as _, Error, Machine, Result};
 use updates::HostCommand;
+
+/// The timeout for a reboot command. A successful reboot stops the caller before the timeout.
+pub(super) const REBOOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The directory on the host with the administrator's executables that settings such as
 /// `rebootCommand` and `sentinelCommand` name.
@@ -62,6 +66,25 @@ fn find_in(top: &Path, directory: &Path, command: &HostCommand, root_uid: u32) -
         )));
     }
     Ok(path)
+}
+
+/// Runs a host command, and fails unless the command exits with 0 within `timeout`.
+pub(super) async fn run_host_command(command: &HostCommand, timeout: Duration) -> Result<()> {
+    let binary = find_host_command(command)?;
+    let out = Machine::local()
+        .run_hook(&binary.to_string_lossy(), timeout)
+        .await?;
+    if out.success() {
+        return Ok(());
+    }
+    let exit_status = out.code.map_or_else(
+        || "was killed by a signal".to_owned(),
+        |code| format!("exited with code {code}"),
+    );
+    Err(Error::failed(format!(
+        "host command {command} {exit_status}: {}",
+        out.last_lines(3)
+    )))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ mod outdated_services;
 mod pacing;
 mod packet_filters;
 mod processes;
+mod recovery;
 mod report;
 mod restart_policy;
 mod services;
@@ -49,6 +50,7 @@ use self::next_step::{
     report_shutdown, report_stuck,
 };
 use self::pacing::{Pause, ReconcileEffect, ReconcileSummary};
+use self::recovery::{RecoveryState, guard_link};
 use self::report::{FoundListings, HostObservation, ReportInput, status_due, status_with_report};
 use self::services::{ServiceState, critical_services, failed_services};
 use self::state_dir::{ServicesBefore, StateDir};
@@ -65,6 +67,7 @@ use crate::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry, time
 use crate::{AGENTS, PodContext};
 
 pub use self::history::{StoredHistory, UpdateRecord};
+pub use self::recovery::{LocalRollback, remove_recovery_files, run_guard};
 pub use self::task::TaskUnit;
 pub use self::task_runner::{K3sTask, run_task};
 pub use self::update_check::check_packages;
@@ -107,6 +110,7 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
         reboot: None,
         stuck: None,
         last_action: None,
+        contact_checked: None,
     };
     let mut object: Option<NodeUpdate> = None;
     // True if the watch has reported that the NodeUpdate does not exist.
@@ -144,6 +148,7 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
         }
         pause = Pause::fixed(HEARTBEAT_INTERVAL);
         let Some(node_update) = &object else { continue };
+        agent.signal_contact(node_update).await;
         let span = tracing::debug_span!("reconcile", node = %pod.node);
         let status = match agent.reconcile(node_update).instrument(span.clone()).await {
             Ok(result) => {
@@ -234,7 +239,7 @@ async fn hold_auto_updates(hold: &mut AutoUpdateHold<'_>) {
 
 /// Re-enables the host's automatic updates if smartup disabled them. Errors are logged.
 async fn release_auto_updates(root: &Path) {
-    match auto_updates::release_services(root).await {
+    match auto_updates::release_services(&engine::Machine::at(root)).await {
         Ok(released) if released.is_empty() => {}
         Ok(released) => tracing::info!(
             "re-enabled the host's automatic updates: {}",
@@ -249,16 +254,17 @@ async fn release_auto_updates(root: &Path) {
 
 /// Cleans up the host and re-enables its automatic updates after smart updates were disabled.
 async fn release_host(root: &Path) -> Result<()> {
+    let unguarded = remove_recovery_files(&engine::Machine::at(root));
     let cleanup = match HostHandle::connect().await {
         Ok(host) => host.clean_up().await,
         Err(e) => Err(e),
     };
-    let released = auto_updates::release_services(root).await?;
+    let released = auto_updates::release_services(&engine::Machine::at(root)).await?;
     tracing::info!(
         "re-enabled the host's automatic updates, because smart updates are disabled: [{}]",
         released.join(", ")
     );
-    cleanup
+    unguarded.and(cleanup)
 }
 
 /// Returns true if smart updates are being disabled, and false if only this pod terminates, e.g.
@@ -322,6 +328,7 @@ struct HostReading {
     /// True if the update agent stopped keepalived to release the VIP.
     vip_released: bool,
     reboot_inhibitor: Option<String>,
+    recovery: RecoveryState,
 }
 
 impl HostReading {
@@ -382,6 +389,7 @@ impl HostReading {
             vip_location,
             vip_released,
             reboot_inhibitor,
+            recovery: RecoveryState::read(&host.k3s())?,
         })
     }
 
@@ -411,6 +419,8 @@ impl HostReading {
             vip_location: self.vip_location,
             vip_released: self.vip_released,
             stopped_services: &self.stopped,
+            trial: self.recovery.trial.as_ref().map(|trial| trial.state),
+            holds_kernel: self.recovery.holds_kernel,
         }
     }
 
@@ -466,6 +476,8 @@ struct NodeAgent {
     /// The host action that succeeded in the update agent's previous reconciliation, or `None` if
     /// no action succeeded.
     last_action: Option<HostAction>,
+    /// The time at which the update agent last queried the API for the host guard.
+    contact_checked: Option<Instant>,
 }
 
 impl NodeAgent {
@@ -478,6 +490,24 @@ impl NodeAgent {
             }
             _ => tokio::time::sleep(pause.timeout).await,
         }
+    }
+
+    /// Notifies the host guard if the API responds. An idle watch does not prove a connection.
+    async fn signal_contact(&mut self, object: &NodeUpdate) {
+        let is_due = self
+            .contact_checked
+            .is_none_or(|at| at.elapsed() >= guard_link::CONTACT_INTERVAL);
+        let root = HostHandle::root_path();
+        if !is_due || object.spec.transaction.is_none() || !guard_link::is_armed(&root) {
+            return;
+        }
+
+        if let Ok(current) = self.api.get(&self.pod.node).await
+            && let Err(e) = guard_link::record_contact(&root, &current)
+        {
+            tracing::warn!("cannot notify the host guard: {}", e.chain());
+        }
+        self.contact_checked = Some(Instant::now());
     }
 
     /// Observes the host, runs the next step, and returns the status to report.
@@ -494,9 +524,14 @@ impl NodeAgent {
         if let Some(t) = &object.spec.transaction
             && t.phase == Phase::Finalizing
             && t.host_modified
-            && !t.packages.is_empty()
+            && (!t.packages.is_empty() || t.rollback.is_some())
         {
             self.checks.expire_listing(&t.id);
+        }
+
+        let trial = reading.recovery.trial.as_ref().map(|trial| trial.state);
+        if let Err(e) = guard_link::sync_guard(&host, object, trial).await {
+            tracing::warn!("cannot configure the host guard: {}", e.chain());
         }
 
         let step = next(&reading.observed(object, &self.checks));
@@ -509,6 +544,7 @@ impl NodeAgent {
         let mut status = self.due_report(object, &reading, report.as_ref())?;
         if let Some(status) = &mut status {
             history::record_result(&HostHandle::root_path(), object, &mut status.history);
+            history::apply_rollbacks(&mut status.history, &status.rollbacks);
         }
         self.host = done.is_ok().then_some(host);
         let pause = Pause::after(ReconcileSummary {
@@ -580,12 +616,11 @@ impl NodeAgent {
         let transaction = object.spec.transaction.as_ref();
         let [update, _] = reading.tasks();
         let observation = HostObservation {
-            kernel: rustix::system::uname()
-                .release()
-                .to_string_lossy()
-                .into_owned(),
+            kernel: reading.k3s.kernel_release(),
             storage_services: reading.storage_services.clone(),
-            can_roll_back: HostHandle::can_roll_back()?,
+            is_image_based: HostHandle::is_image_based()?,
+            trial: reading.recovery.trial.clone(),
+            rollbacks: reading.recovery.rollbacks.clone(),
             has_vip: reading.has_vip(object)?,
             api_endpoint: reading.api_endpoint.clone(),
             certificates_expire_at: k3s::vital_certificates_expiry(&reading.k3s),
@@ -697,12 +732,15 @@ impl NodeAgent {
             return status_with_report(object, &report, now);
         }
 
-        if transaction.phase == Phase::Installing {
+        if matches!(transaction.phase, Phase::Installing | Phase::RollingBack) {
             // The running installation may have made the host's D-Bus unavailable. Report nothing,
             // so that the controller only sees a lack of progress.
             if task.is_some_and(|task| {
                 task.transaction.as_ref() == Some(&transaction.id)
-                    && matches!(task.action, TaskKind::Install { .. })
+                    && matches!(
+                        task.action,
+                        TaskKind::Install { .. } | TaskKind::RollBack { .. }
+                    )
             }) {
                 return None;
             }
@@ -796,6 +834,7 @@ impl NodeAgent {
         self.found = Some(FoundListings {
             check,
             fix: result.fix,
+            recovery: result.recovery,
             packages,
             patches,
         });
@@ -806,10 +845,18 @@ impl NodeAgent {
         }
     }
 
-    /// Records the reboot requirement from the last installation, unless a newer result is known.
+    /// Records the reboot requirement from the last update task, unless a newer result is known.
     fn record_reboot_need(&mut self, update: &TaskUnitSnapshot<'_>, boot: &BootId) {
-        let Some((task, TaskState::Ended(TaskResult::Done(TaskOutput::Installed { reboot })))) =
-            update.state()
+        let Some((
+            task,
+            TaskState::Ended(TaskResult::Done(
+                TaskOutput::RebootChecked { reboot }
+                | TaskOutput::Downloaded {
+                    reboot: Some(reboot),
+                    ..
+                },
+            )),
+        )) = update.state()
         else {
             return;
         };
@@ -840,7 +887,12 @@ impl NodeAgent {
             return Ok(false);
         }
         // A check would replace the repository metadata that the download uses.
-        if update.running_download().is_some() {
+        // The result of a check also depends on the default kernel.
+        let settles = update.is_running()
+            && update.task.is_some_and(|task| {
+                matches!(task.action, TaskKind::SettleBoot | TaskKind::RestoreBoot)
+            });
+        if settles || update.running_download().is_some() {
             return Ok(false);
         }
         let installed = listing_outdated_at(update);
@@ -876,7 +928,6 @@ impl NodeAgent {
         let action = TaskKind::Check {
             listing,
             fix: fix.filter(|_| listing),
-            rules: Box::new(spec.host.clone()),
         };
         tracing::info!(listing, "checking for updates");
         let task = HostTask {
@@ -884,7 +935,9 @@ impl NodeAgent {
             boot: HostHandle::boot_id()?,
             uptime: host_uptime(),
             transaction: None,
-            phase: None,
+            phase,
+            phase_since: None,
+            rules: spec.host.clone(),
             progress_timeout: None,
             action,
         };
@@ -892,15 +945,7 @@ impl NodeAgent {
             // The next reconciliation retries the check. Keep the known listing, and report why the
             // listing could not be refreshed.
             if listing {
-                let result = CheckResult {
-                    replaced_updater: None,
-                    packages: Some(Err(shorten_text(&e.chain()))),
-                    unreachable: Vec::new(),
-                    patches: None,
-                    certificates: None,
-                    fix: None,
-                    reboot: RebootNeed::default(),
-                };
+                let result = CheckResult::from_failure(&shorten_text(&e.chain()));
                 self.report_check(host, object, spec.check.clone(), result, now)?;
             }
             return Err(e);
@@ -940,6 +985,7 @@ impl NodeAgent {
                 progress_timeout,
             } => {
                 history::record_request(&HostHandle::root_path(), object, &action);
+                let phase_since = transaction.map(|t| t.since.0);
                 let (transaction, phase) = requested_work(object).unzip();
                 host.start_task(
                     unit,
@@ -949,6 +995,8 @@ impl NodeAgent {
                         uptime: host_uptime(),
                         transaction,
                         phase: phase.flatten(),
+                        phase_since,
+                        rules: object.spec.host.clone(),
                         progress_timeout,
                         action,
                     },
@@ -956,6 +1004,7 @@ impl NodeAgent {
                 .await
             }
             HostAction::Stop(unit) => host.stop_task(unit).await,
+            HostAction::StopTrialTimer => boot::disarm(&host.k3s()).await,
             HostAction::ReleaseVip => host.stop_keepalived().await,
             HostAction::RejoinVrrp => host.start_keepalived().await,
         }

@@ -2,12 +2,15 @@
 //! the state on disk, so any process can be killed at any time.
 
 mod download;
+mod recovery;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use updates::api::{DownloadRequest, HostRules, Outcome, Part, Phase, UpdateTransaction};
+use updates::api::{
+    DownloadRequest, HostRules, Outcome, Part, Phase, TrialState, UpdateTransaction,
+};
 use updates::{BootId, HostCommand, K3sUpdate, TransactionId};
 
 use self::download::{DownloadState, download_ahead, download_state, has_abandoned_download};
@@ -99,7 +102,7 @@ impl<'a> TaskUnitSnapshot<'a> {
         )
     }
 
-    fn is_hanging(&self, task: &HostTask, uptime: SignedDuration) -> bool {
+    pub(super) fn is_hanging(&self, task: &HostTask, uptime: SignedDuration) -> bool {
         task.progress_timeout.is_some_and(|progress_timeout| {
             self.time_without_progress(task, uptime) > progress_timeout
         })
@@ -130,6 +133,10 @@ pub(super) struct Observed<'a> {
     pub listing_stale: bool,
     /// The packages that the transaction has skipped, according to the stored progress.
     pub skipped: &'a [updates::PackageName],
+    /// The state of the trial boot, or `None` if the host has no trial.
+    pub trial: Option<TrialState>,
+    /// True if smartup overrides the default kernel of the boot loader.
+    pub holds_kernel: bool,
 }
 
 /// An action that the update agent performs on the host.
@@ -149,6 +156,8 @@ pub(super) enum HostAction {
     ReleaseVip,
     /// Starts keepalived, so that this host can hold the VIP again.
     RejoinVrrp,
+    /// Stops the timer that would end a trial boot with a reboot.
+    StopTrialTimer,
 }
 
 impl HostAction {
@@ -161,6 +170,7 @@ impl HostAction {
             Self::Stop(_) => "stop task",
             Self::ReleaseVip => "release the VIP",
             Self::RejoinVrrp => "restart keepalived",
+            Self::StopTrialTimer => "stop the timer of the trial boot",
         }
     }
 
@@ -172,6 +182,7 @@ impl HostAction {
             Self::StartTask {
                 action: TaskKind::Install { .. }
                     | TaskKind::Command { .. }
+                    | TaskKind::RollBack { .. }
                     | TaskKind::Reboot { .. },
                 ..
             } | Self::ReleaseVip
@@ -214,6 +225,7 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
                 | Phase::PreparingDrain
                 | Phase::Draining
                 | Phase::Installing
+                | Phase::RollingBack
                 | Phase::Rebooting
         )
     );
@@ -223,18 +235,27 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
             report: None,
         };
     }
+    if recovery::must_stop_timer(observed) {
+        return action_only(Some(HostAction::StopTrialTimer));
+    }
     if has_abandoned_download(observed) {
         return action_only(Some(HostAction::Stop(TaskUnit::Update)));
     }
     let Some(transaction) = observed.transaction else {
         return action_only(match observed.download {
             Some(request) => download_ahead(observed, request),
-            None => abandoned_task_action(observed),
+            None => abandoned_task_action(observed)
+                .or_else(|| recovery::settle_abandoned_trial(observed)),
         });
     };
     let is_early_phase = !matches!(
         transaction.phase,
-        Phase::Verifying | Phase::Recovering | Phase::Broken | Phase::Finalizing
+        Phase::Verifying
+            | Phase::Confirming
+            | Phase::RollingBack
+            | Phase::Recovering
+            | Phase::Broken
+            | Phase::Finalizing
     );
     let view = TransactionView {
         observed,
@@ -246,9 +267,12 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
     {
         return action_only(Some(HostAction::RecordServices));
     }
+    if let Some(step) = view.settle_boot() {
+        return step;
+    }
+
     match transaction.phase {
-        // The report shows the controller that the inhibitor locks in the status are current.
-        Phase::Checking if transaction.is_for_reboot() => view.report(Outcome::Done, None),
+        Phase::Checking if transaction.is_for_reboot() => view.check_reboot(),
         Phase::Checking | Phase::Draining => AgentStep::default(),
         // The Jobs of the upgrade Plan perform these phases.
         Phase::Downloading | Phase::Installing if transaction.plan.is_some() => {
@@ -263,6 +287,8 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
         }
         Phase::Installing => view.on_installing(),
         Phase::Rebooting => view.on_rebooting(),
+        Phase::Confirming => view.report(Outcome::Done, None),
+        Phase::RollingBack => view.on_rolling_back(),
         Phase::Verifying | Phase::Broken => view.on_verifying(),
         // Wait for a fresh listing. Otherwise, the controller would immediately request the updates
         // that were just installed.
@@ -418,6 +444,14 @@ impl<'a> TransactionView<'a> {
             .filter(|(task, _)| task.phase.is_some())
     }
 
+    /// Returns true if the task was created in this boot, and since the current phase last started.
+    fn is_current(&self, task: &HostTask) -> bool {
+        task.transaction.as_ref() == Some(&self.transaction.id)
+            && task.phase == Some(self.transaction.phase)
+            && task.phase_since == Some(self.transaction.since.0)
+            && task.boot == *self.observed.boot
+    }
+
     fn report(&self, outcome: Outcome, message: Option<String>) -> AgentStep {
         progress_report(outcome, message, None, self.observed.now)
     }
@@ -450,8 +484,8 @@ impl<'a> TransactionView<'a> {
 
     fn start_task(&self, message: &str, action: TaskKind) -> AgentStep {
         let progress_timeout = match action {
-            TaskKind::Install { .. } | TaskKind::Command { .. } => self.progress_timeout(),
-            _ => None,
+            TaskKind::Download { .. } | TaskKind::Reboot { .. } => None,
+            _ => self.progress_timeout(),
         };
         if let Some(work) = other_work(self.observed) {
             return AgentStep {
@@ -525,13 +559,8 @@ impl<'a> TransactionView<'a> {
             None => progress_report(Outcome::Done, None, done, self.observed.now),
             Some(items) => {
                 let part = items.part_kind();
-                let next = self.start_task(
-                    "starting the installation",
-                    TaskKind::Install {
-                        items,
-                        rules: Box::new(self.observed.rules.clone()),
-                    },
-                );
+                let next =
+                    self.start_task("starting the installation", TaskKind::Install { items });
                 // Report the part only when its task starts. A part that is still waiting cannot
                 // hang.
                 let part =
@@ -736,7 +765,7 @@ impl<'a> TransactionView<'a> {
                 ..
             },
             state,
-        )) = own_task.filter(|(task, _)| task.boot == *self.observed.boot)
+        )) = own_task.filter(|(task, _)| self.is_current(task))
         else {
             return self.start_reboot_task(requesting);
         };
@@ -773,7 +802,7 @@ impl<'a> TransactionView<'a> {
             message,
             TaskKind::Reboot {
                 command: self.observed.rules.reboot_command.clone(),
-                rolls_back: self.transaction.rolled_back,
+                target: recovery::boot_target(self.transaction),
             },
         )
     }
@@ -824,6 +853,9 @@ impl<'a> TransactionView<'a> {
                 (TaskKind::Recover { .. }, TaskState::Running) => {
                     return self.keep_running("repairing the interrupted installation");
                 }
+                (TaskKind::RollBack { .. }, TaskState::Running) => {
+                    return self.keep_running("waiting for the rollback to finish");
+                }
                 (TaskKind::Command { .. }, TaskState::Running) => {
                     return self.keep_running("waiting for the requested host command to finish");
                 }
@@ -856,7 +888,21 @@ impl<'a> TransactionView<'a> {
                 }
                 _ => {}
             }
+
+            // The controller rolls back a failed installation if the next check finds damage.
+            let has_failed = matches!(
+                (&task.action, state),
+                (TaskKind::Recover { .. }, _)
+                    | (
+                        TaskKind::Install { .. },
+                        TaskState::Ended(TaskResult::Failed(_))
+                    )
+            );
+            if has_failed && self.observed.listing_stale {
+                return self.keep_running("checking the packages after the failed installation");
+            }
         }
+
         if !self.observed.stopped_services.is_empty() {
             return self.keep_running(format!(
                 "waiting for these services to start again after the update: {}",
@@ -880,10 +926,7 @@ impl<'a> TransactionView<'a> {
             return self.report(Outcome::Done, warning);
         };
         let gate_task = self.observed.check.state().filter(|(task, _)| {
-            matches!(task.action, TaskKind::Gate { .. })
-                && task.transaction.as_ref() == Some(&self.transaction.id)
-                && task.phase == Some(self.transaction.phase)
-                && task.boot == *self.observed.boot
+            matches!(task.action, TaskKind::Gate { .. }) && self.is_current(task)
         });
         match gate_task {
             Some((_, TaskState::Ended(TaskResult::Done(_)))) => self.report(Outcome::Done, warning),
@@ -944,11 +987,16 @@ impl<'a> TransactionView<'a> {
 }
 
 /// Returns the start time of the last task if that task has ended and requires a new listing: an
-/// installation, a repair, or a download that skipped builds, which may have been replaced.
+/// installation, a repair, a rollback, a change of the default kernel, or a download that skipped
+/// builds, which may have been replaced.
 pub(super) fn listing_outdated_at(update: &TaskUnitSnapshot<'_>) -> Option<Timestamp> {
     let (task, state) = update.state()?;
     let is_outdated = match task.action {
-        TaskKind::Install { .. } | TaskKind::Recover { .. } => state != TaskState::Running,
+        TaskKind::Install { .. }
+        | TaskKind::Recover { .. }
+        | TaskKind::RollBack { .. }
+        | TaskKind::SettleBoot
+        | TaskKind::RestoreBoot => state != TaskState::Running,
         _ => matches!(state, TaskState::Ended(result) if result.has_skipped_packages()),
     };
     is_outdated.then_some(task.at)

@@ -151,15 +151,19 @@ pub(super) fn with_outdated_services(
     }
 }
 
+/// Restarts the services that still use files that an installation or a rollback replaced.
+pub(super) async fn restart_outdated_services(rules: &HostRules) -> Result<()> {
+    let systemd = Machine::local().systemd;
+    let outdated = OutdatedServices::find(&systemd, rules).await?;
+    restart_services(&systemd, &outdated.restartable).await
+}
+
 /// Restarts the given services if they are running, and waits for the restarts to finish.
 ///
 /// # Errors
 /// Fails if systemd does not respond or rejects a restart, or if a restart takes longer than three
 /// minutes. A rejected restart does not prevent the other restarts.
-pub(super) async fn restart_services(
-    systemd: &Systemd,
-    services: &BTreeSet<ServiceName>,
-) -> Result<()> {
+async fn restart_services(systemd: &Systemd, services: &BTreeSet<ServiceName>) -> Result<()> {
     let mut refused = Vec::new();
     for service in services {
         tracing::info!(%service, "restarting a service that uses outdated binaries or libraries");

@@ -70,10 +70,11 @@ impl Pause {
                 SHORT_INTERVAL
             }
             // The watch reports the next phase, and a broken node waits for an administrator.
-            (
-                ReconcileEffect::Idle,
-                None | Some(Phase::Checking | Phase::Draining | Phase::Broken),
-            ) if !has_task && !summary.awaits_check => HEARTBEAT_INTERVAL,
+            (ReconcileEffect::Idle, None | Some(Phase::Checking | Phase::Broken))
+                if !has_task && !summary.awaits_check =>
+            {
+                HEARTBEAT_INTERVAL
+            }
             _ => BUSY_INTERVAL,
         };
         Self {
@@ -106,7 +107,9 @@ mod tests {
             (Stalled, None, BUSY_INTERVAL),
             (Stalled, Some(Phase::ReleasingVip), BUSY_INTERVAL),
             (Idle, None, HEARTBEAT_INTERVAL),
-            (Idle, Some(Phase::Draining), HEARTBEAT_INTERVAL),
+            (Idle, Some(Phase::Checking), HEARTBEAT_INTERVAL),
+            // The host guard needs a signal during a long drain.
+            (Idle, Some(Phase::Draining), BUSY_INTERVAL),
             (Idle, Some(Phase::Rebooting), BUSY_INTERVAL),
             (Idle, Some(Phase::ReleasingVip), SHORT_INTERVAL),
             (Idle, Some(Phase::Verifying), SHORT_INTERVAL),

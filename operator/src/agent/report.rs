@@ -4,13 +4,14 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
 use updates::api::{
-    AgentProgress, DownloadProgress, FixLookup, MAX_HISTORY_LEN, NodeUpdate, NodeUpdateStatus,
-    Outcome, Part, Phase, RebootNeed, StoredSnapshots, UpdateListing, UpdateRun, UpdateTransaction,
+    AgentProgress, BootStatus, DownloadProgress, FixLookup, MAX_HISTORY_LEN, NodeUpdate,
+    NodeUpdateStatus, Outcome, Part, Phase, RebootNeed, RollbackRecord, StoredSnapshots, Trial,
+    UpdateListing, UpdateRun, UpdateTransaction,
 };
 use updates::{BootId, PackageName, PatchName, ServiceName};
 
 use super::next_step::ProgressReport;
-use super::task::{TaskOutput, shorten_text};
+use super::task::{RecoveryOutlook, TaskOutput, shorten_text};
 
 /// The maximum interval between reports of an unchanged status. The interval is long enough for
 /// thousands of nodes. It still allows several reports within the day after which an update agent
@@ -24,8 +25,9 @@ const PROGRESS_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
 pub(super) struct HostObservation {
     pub kernel: String,
     pub storage_services: Vec<String>,
-    /// True if the host can roll back to the system from before the last update.
-    pub can_roll_back: bool,
+    pub is_image_based: bool,
+    pub trial: Option<Trial>,
+    pub rollbacks: Vec<RollbackRecord>,
     pub boot: BootId,
     pub has_vip: bool,
     pub api_endpoint: Option<String>,
@@ -46,6 +48,7 @@ pub(super) struct FoundListings {
     pub packages: Option<UpdateListing<PackageName>>,
     pub patches: Option<UpdateListing<PatchName>>,
     pub fix: Option<FixLookup>,
+    pub recovery: Option<RecoveryOutlook>,
 }
 
 /// The new information to merge into the `NodeUpdate` status.
@@ -111,7 +114,8 @@ pub(super) fn status_due(
     status
         .storage_services
         .clone_from(&input.observation.storage_services);
-    status.can_roll_back = input.observation.can_roll_back;
+    status.reboot_only = input.observation.is_image_based;
+    report_recovery(&mut status, input);
     status.boot_id = Some(input.observation.boot.clone());
     status.has_vip = input.observation.has_vip;
     status
@@ -136,14 +140,37 @@ pub(super) fn status_due(
     if let Some(transaction) = transaction.filter(|t| t.phase == Phase::Finalizing) {
         record_run(transaction, &mut status, now);
     }
+
+    // The serialized forms are compared, because the API stores times without fractions of a second.
     let is_current = before.is_some_and(|b| {
-        NodeUpdateStatus {
+        let current = NodeUpdateStatus {
             reported_at: b.reported_at.clone(),
             ..status.clone()
-        } == *b
+        };
+        let forms = (serde_json::to_vec(&current), serde_json::to_vec(b));
+        matches!(forms, (Ok(current), Ok(stored)) if current == stored)
             && is_fresh(b, interval, now)
     });
     (!is_current).then_some(status)
+}
+
+/// Adds the trial boot and the rollbacks to the status.
+fn report_recovery(status: &mut NodeUpdateStatus, input: ReportInput<'_>) {
+    if let Some(outlook) = input.listings.and_then(|found| found.recovery.as_ref()) {
+        status.rollback_forecast.clone_from(&outlook.forecast);
+        status.boot = Some(BootStatus {
+            no_fallback: outlook.no_fallback.clone(),
+            trial: None,
+        });
+    }
+
+    let HostObservation {
+        trial, rollbacks, ..
+    } = input.observation;
+    if trial.is_some() || status.boot.is_some() {
+        status.boot.get_or_insert_default().trial.clone_from(trial);
+    }
+    status.rollbacks.clone_from(rollbacks);
 }
 
 /// Returns true if a status was reported less than `interval` ago.
@@ -225,8 +252,8 @@ fn transaction_progress(
             at: b.at.clone(),
             ..current.clone()
         } == **b;
-        let is_installing =
-            transaction.phase == Phase::Installing && report.outcome == Outcome::Running;
+        let is_installing = matches!(transaction.phase, Phase::Installing | Phase::RollingBack)
+            && report.outcome == Outcome::Running;
         is_unchanged && (!is_installing || report.at.duration_since(b.at.0) < PROGRESS_INTERVAL)
     });
     Some(reusable.cloned().unwrap_or(current))
@@ -237,6 +264,7 @@ fn transaction_progress(
 fn record_run(transaction: &UpdateTransaction, status: &mut NodeUpdateStatus, now: Timestamp) {
     let mut runs = status.history.iter_mut();
     if let Some(run) = runs.find(|run| run.transaction == transaction.id) {
+        run.rollback.clone_from(&transaction.rollback);
         if run.failure.is_none() && transaction.failure.is_some() {
             run.failure.clone_from(&transaction.failure);
             let succeeded = runs.find(|run| run.failure.is_none());
@@ -277,7 +305,9 @@ mod tests {
         HostObservation {
             kernel: kernel.into(),
             storage_services: vec![],
-            can_roll_back: false,
+            is_image_based: false,
+            trial: None,
+            rollbacks: Vec::new(),
             certificates_expire_at: None,
             snapshots: None,
             boot: format!("00000000-0000-0000-0000-0000000000{boot:02}")
@@ -320,7 +350,9 @@ mod tests {
             host_modified: true,
             rebooted: false,
             kernel: None,
-            rolled_back: false,
+            limits: None,
+            rollback: None,
+            fault_observed: false,
             overwritten_metadata: Vec::new(),
             remaining_pods: None,
             reboot_was_blocked: false,
@@ -389,6 +421,24 @@ mod tests {
             .check,
             "a"
         );
+    }
+
+    #[test]
+    fn a_time_that_the_api_has_truncated_is_not_a_change() {
+        let (mut object, host) = (object(None), observation("6.1", 1));
+        let listing = r#"{"checkedAt": "2026-01-02T03:04:05.678Z", "available": []}"#;
+        let found = FoundListings {
+            packages: serde_json::from_str(listing).unwrap(),
+            ..FoundListings::default()
+        };
+        let input = ReportInput {
+            listings: Some(&found),
+            ..minimal_input(&host)
+        };
+
+        let stored = serde_json::to_vec(&status_due(&object, input, at(0))).unwrap();
+        object.status = serde_json::from_slice(&stored).unwrap();
+        assert_eq!(status_due(&object, input, at(1)), None);
     }
 
     #[test]
@@ -492,6 +542,7 @@ mod tests {
         };
         let left_out: Vec<PackageName> = vec!["vim=9".parse().unwrap()];
         let found = TaskOutput::Downloaded {
+            reboot: None,
             left_out: left_out.clone(),
             message: None,
             drain_first: true,

@@ -86,7 +86,7 @@ impl StateDir {
 
     /// Reads a JSON state file. A file that cannot be parsed is renamed to `*.corrupt` and treated
     /// as missing.
-    fn read_or_quarantine<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
+    pub(super) fn read_or_quarantine<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
         match self.read_json(name) {
             Err(e) if e.kind == ErrorKind::Invalid => {
                 tracing::warn!("ignoring a corrupt state file: {}", e.chain());
@@ -101,9 +101,21 @@ impl StateDir {
         }
     }
 
-    fn write_json<T: Serialize>(&self, name: &str, value: &T) -> Result<()> {
+    /// Replaces a JSON file in the persistent state directory.
+    pub(super) fn write_json<T: Serialize>(&self, name: &str, value: &T) -> Result<()> {
         self.create_directories()?;
         write_file(&self.persistent_directory().join(name), value)
+    }
+
+    /// Reads a JSON file that lasts until the next boot.
+    pub(super) fn read_volatile<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
+        read_file(&self.volatile_directory().join(name))
+    }
+
+    /// Replaces a JSON file that lasts until the next boot.
+    pub(super) fn write_volatile<T: Serialize>(&self, name: &str, value: &T) -> Result<()> {
+        self.create_directories()?;
+        write_file(&self.volatile_directory().join(name), value)
     }
 
     /// Returns the last task that was written for a task unit.
@@ -266,7 +278,9 @@ mod tests {
     use updates::FoundUpdate;
     use updates::api::{HostRules, Phase, RebootNeed, SecurityFix, Tristate};
 
-    use super::super::task::{CheckResult, InstallItems, TaskKind, TaskOutput, TaskResult};
+    use super::super::task::{
+        BootTarget, CheckResult, InstallItems, TaskKind, TaskOutput, TaskResult,
+    };
     use super::*;
 
     fn task(action: TaskKind) -> HostTask {
@@ -283,6 +297,8 @@ mod tests {
             uptime,
             transaction: Some("0123456789abcdef".parse().unwrap()),
             phase,
+            phase_since: Some(at),
+            rules: HostRules::default(),
             progress_timeout,
             action,
         }
@@ -322,15 +338,10 @@ mod tests {
             removed: packages.clone(),
         };
         let command: updates::HostCommand = "gate".parse().unwrap();
-        let rules = HostRules {
-            health_check_command: Some(command.clone()),
-            ..HostRules::default()
-        };
         for action in [
             TaskKind::Check {
                 listing: true,
                 fix: None,
-                rules: Box::new(rules.clone()),
             },
             TaskKind::Gate {
                 command: command.clone(),
@@ -340,11 +351,9 @@ mod tests {
             },
             TaskKind::Install {
                 items: InstallItems::Patches(patches.clone()),
-                rules: Box::new(rules.clone()),
             },
             TaskKind::Install {
                 items: InstallItems::Packages(packages.clone()),
-                rules: Box::new(rules),
             },
             TaskKind::Recover {
                 interrupted: Some(transaction.clone()),
@@ -352,7 +361,7 @@ mod tests {
             },
             TaskKind::Reboot {
                 command: Some(command),
-                rolls_back: true,
+                target: BootTarget::Previous,
             },
         ] {
             let task = task(action);
@@ -379,13 +388,14 @@ mod tests {
             Some(TaskResult::Failed("why".into())),
             Some(TaskResult::Refused("why".into())),
             Some(TaskResult::Done(TaskOutput::Nothing {})),
-            Some(TaskResult::Done(TaskOutput::Installed {
+            Some(TaskResult::Done(TaskOutput::RebootChecked {
                 reboot: reboot.clone(),
             })),
             Some(TaskResult::Done(TaskOutput::Downloaded {
                 left_out: packages.iter().cloned().collect(),
                 message: None,
                 drain_first: true,
+                reboot: None,
             })),
             Some(TaskResult::Done(TaskOutput::Checked(Box::new(
                 CheckResult {
@@ -394,6 +404,7 @@ mod tests {
                     packages: Some(Ok(found)),
                     patches: Some(Err("no".into())),
                     certificates: None,
+                    recovery: None,
                     fix: None,
                     reboot: reboot.clone(),
                 },
@@ -405,6 +416,7 @@ mod tests {
                     packages: None,
                     patches: Some(Ok(patches)),
                     certificates: None,
+                    recovery: None,
                     fix: None,
                     reboot,
                 },
@@ -456,7 +468,7 @@ mod tests {
         // The corrupt files do not block the next task.
         let task = task(TaskKind::Reboot {
             command: None,
-            rolls_back: false,
+            target: BootTarget::Default,
         });
         state_dir.write_task(TaskUnit::Update, &task).unwrap();
         assert_eq!(

@@ -11,7 +11,8 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use updates::HostCommand;
 use updates::api::{
-    FixBuilds, FixLookup, FixRequest, HostRules, NodeUpdateSpec, Part, Phase, RebootNeed, Tristate,
+    FixBuilds, FixLookup, FixRequest, HostRules, NodeUpdateSpec, Part, Phase, RebootNeed,
+    RollbackForecast, RollbackTarget, Tristate,
 };
 use updates::{BootId, FoundUpdate, K3sUpdate, PackageName, PatchName, TransactionId};
 
@@ -57,11 +58,7 @@ impl TaskUnit {
 pub(super) enum TaskKind {
     /// A task that checks whether the host needs a reboot. The task also lists the available
     /// updates if `listing` is true.
-    Check {
-        listing: bool,
-        fix: Option<FixTask>,
-        rules: Box<HostRules>,
-    },
+    Check { listing: bool, fix: Option<FixTask> },
     /// A task that runs a hook command, such as the health check that must pass before the node is
     /// uncordoned.
     Gate { command: HostCommand },
@@ -70,10 +67,7 @@ pub(super) enum TaskKind {
     /// A task that downloads the given packages without installing the packages.
     Download { packages: BTreeSet<PackageName> },
     /// A task that installs only the given live patches, packages or k3s update.
-    Install {
-        items: InstallItems,
-        rules: Box<HostRules>,
-    },
+    Install { items: InstallItems },
     /// A task that repairs the host after an interrupted installation.
     Recover {
         interrupted: Option<packages::PackageTransaction>,
@@ -81,13 +75,35 @@ pub(super) enum TaskKind {
         #[serde(default)]
         k3s: Option<K3sUpdate>,
     },
-    /// A task that reboots the host with `command`, or through systemd if `command` is `None`. If
-    /// `rolls_back` is true, the host boots into the system from before the last update.
+    /// A task that reboots the host with `command`, or through systemd if `command` is `None`.
     Reboot {
         command: Option<HostCommand>,
-        #[serde(default)]
-        rolls_back: bool,
+        target: BootTarget,
     },
+    /// A task that checks whether the host needs a reboot, and whether the host can boot.
+    CheckReboot,
+    /// A task that restores the packages from before an update. Packages that migrate data are
+    /// downgraded only if `is_manual` is true.
+    RollBack {
+        target: RollbackTarget,
+        is_manual: bool,
+    },
+    /// A task that selects the default kernel at the end of an update.
+    SettleBoot,
+    /// A task that restores the host's own boot configuration, because no trial will follow.
+    RestoreBoot,
+}
+
+/// The kernel that a reboot starts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) enum BootTarget {
+    /// The default kernel of the boot loader.
+    Default,
+    /// A new kernel, which boots on trial if the host supports a trial.
+    New { kernel: String, trial_seconds: u32 },
+    /// The kernel from before a failed update. Such a reboot cannot be deferred.
+    Previous,
 }
 
 impl TaskKind {
@@ -101,6 +117,9 @@ impl TaskKind {
             Self::Install { .. } => "install",
             Self::Recover { .. } => "repair",
             Self::Reboot { .. } => "reboot",
+            Self::CheckReboot => "check the reboot",
+            Self::RollBack { .. } => "roll back",
+            Self::SettleBoot | Self::RestoreBoot => "select the default kernel",
         }
     }
 }
@@ -183,9 +202,13 @@ pub(super) struct HostTask {
     /// The ID of the transaction or of the download request that the task belongs to. `None` for an
     /// update check.
     pub transaction: Option<TransactionId>,
-    /// The phase of the transaction in which the task was created. `None` for an update check, or
-    /// for a download ahead of an update.
+    /// The phase of the transaction in which the task was created. `None` if the node was idle.
     pub phase: Option<Phase>,
+    /// The start of that phase, which distinguishes the repetitions of a phase after a rollback.
+    pub phase_since: Option<Timestamp>,
+    /// The settings of the update agent when the task was created.
+    #[serde(default)]
+    pub rules: HostRules,
     /// The time without progress after which the task counts as hung. `None` means no timeout.
     pub progress_timeout: Option<SignedDuration>,
     /// The action that the host task performs, such as an update check, an installation or a
@@ -243,9 +266,11 @@ pub(super) enum TaskOutput {
         /// True if the installation of the downloaded updates disrupts the services that run the
         /// pods, so the node must be drained first.
         drain_first: bool,
+        /// The result of the reboot check. `None` for a download ahead of an update.
+        reboot: Option<RebootNeed>,
     },
-    /// The output of an installation, which reports whether the host now needs a reboot.
-    Installed { reboot: RebootNeed },
+    /// The output of an installation, a rollback or a reboot check.
+    RebootChecked { reboot: RebootNeed },
     /// The output of a reboot task that did not reboot the host because of an inhibitor lock.
     RebootInhibited { reason: String },
     /// The output of any task that returns no data.
@@ -273,8 +298,20 @@ pub(super) struct CheckResult {
     pub certificates: Option<FoundUpdate<PackageName>>,
     /// The result of the [`FixTask`], if the check had such a task.
     pub fix: Option<FixLookup>,
+    /// The host's means of recovery from a bad update. `None` if the check did not list updates.
+    pub recovery: Option<RecoveryOutlook>,
     /// Whether the host needs a reboot, and why.
     pub reboot: RebootNeed,
+}
+
+/// The means by which a host could recover from its available updates.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct RecoveryOutlook {
+    /// The reason why a new kernel would boot without a trial.
+    pub no_fallback: Option<String>,
+    /// Whether the packages could be rolled back. `None` if the answer is unknown.
+    pub forecast: Option<RollbackForecast>,
 }
 
 impl CheckResult {
@@ -287,6 +324,7 @@ impl CheckResult {
             patches: None,
             certificates: None,
             fix: None,
+            recovery: None,
             reboot: RebootNeed::default(),
         }
     }

@@ -17,20 +17,23 @@ use packages::{
     HostAccess, PackageManager, ReadyKernel, RebootSentinel, RebootStatus, ResolvedUpdate,
     needs_reboot, reboot_blocker,
 };
-use updates::api::{HostRules, Phase, RebootNeed};
-use updates::{FoundUpdate, HostCommand, K3sUpdate, PackageName, PatchName};
+use updates::api::{HostRules, Phase, RebootNeed, RollbackTrigger};
+use updates::{FoundUpdate, HostCommand, K3sUpdate, PackageName, PatchName, TransactionId};
 
 use super::history;
-use super::host_command::find_host_command;
-use super::outdated_services::{OutdatedServices, restart_services, with_outdated_services};
+use super::host_command::{REBOOT_TIMEOUT, find_host_command, run_host_command};
+use super::outdated_services::{
+    OutdatedServices, restart_outdated_services, with_outdated_services,
+};
 use super::packet_filters::request_reboot_for_filters;
 use super::processes::process_ids;
+use super::recovery::{kernel, rollback};
 use super::state_dir::StateDir;
 use super::task::{
-    CheckResult, HostTask, InstallItems, TaskKind, TaskLog, TaskOutput, TaskResult, TaskUnit,
-    host_uptime, reboot_need, shorten_text,
+    BootTarget, CheckResult, HostTask, InstallItems, RecoveryOutlook, TaskKind, TaskLog,
+    TaskOutput, TaskResult, TaskUnit, host_uptime, reboot_need, shorten_text,
 };
-use super::update_check::find_packages;
+use super::update_check::{find_packages, query_upgrades};
 
 /// The interval between two checks for task progress, and for inhibitor locks.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -43,8 +46,6 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const REBOOT_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for systemd to move processes out of the task runner's unit.
 const SCOPE_MOVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for a reboot command. A successful reboot stops the task runner before the timeout.
-const REBOOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The time after which an inhibitor lock defers a reboot. The value is below one minute, which is
 /// the shortest `timeouts.reboot`.
 const INHIBITOR_TIMEOUT: Duration = Duration::from_secs(30);
@@ -85,7 +86,7 @@ pub async fn run_task(
     }
     let runner = TaskRunner {
         k3s: k3s.clone(),
-        host: HostAccess::this_host(),
+        host: HostAccess::this_host().skipping_boot_checks(&task.rules.skip_boot_checks),
         state_dir: state_dir.clone(),
         unit,
         at: task.at,
@@ -93,7 +94,7 @@ pub async fn run_task(
     };
     history::record_old_k3s(&task).await;
     let outcome = tokio::select! {
-        outcome = runner.execute(&task) => outcome,
+        outcome = Box::pin(runner.execute(&task)) => outcome,
         never = runner.signal_progress() => match never {},
     };
     let started_log = state_dir.read_log(unit)?.filter(|j| j.task == task.at);
@@ -130,7 +131,10 @@ pub async fn run_task(
 
     if matches!(
         task.action,
-        TaskKind::Install { .. } | TaskKind::Recover { .. } | TaskKind::Reboot { .. }
+        TaskKind::Install { .. }
+            | TaskKind::Recover { .. }
+            | TaskKind::Reboot { .. }
+            | TaskKind::RollBack { .. }
     ) && let Err(e) = keep_daemons().await
     {
         tracing::warn!(
@@ -239,13 +243,24 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
     }
 
     async fn execute(&self, task: &HostTask) -> Result<TaskResult> {
+        let rules = &task.rules;
+        // The host guard and an administrator can roll back outside the update unit.
+        let _lock = match self.unit {
+            TaskUnit::Update => Some(rollback::wait_for_lock(&self.k3s).await?),
+            TaskUnit::Check => None,
+        };
+
         let output = match &task.action {
-            TaskKind::Check {
-                listing,
-                rules,
-                fix,
-            } => {
+            TaskKind::Check { listing, fix } => {
                 self.record_start(None)?;
+                // An administrator may have booted or removed the kernel that caused a protection.
+                if task.phase.is_none()
+                    && let Some(_lock) = rollback::try_lock(&self.k3s)?
+                    && let Err(e) = rollback::release_kernels(&self.k3s, &self.host).await
+                {
+                    tracing::warn!("cannot restore the default kernel: {}", e.chain());
+                }
+
                 let mut result = self.check_updates(*listing, rules).await;
                 if let Some(fix) = fix {
                     result.fix = Some(fix_lookup::run(&self.host, fix, &result).await);
@@ -254,34 +269,36 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             }
             TaskKind::Gate { command } => {
                 self.record_start(None)?;
-                self.run_command(command, HOOK_TIMEOUT).await
+                run_host_command(command, HOOK_TIMEOUT).await?;
+                Ok(TaskOutput::Nothing {})
             }
             TaskKind::Command { command } => {
                 self.record_start(None)?;
-                self.run_command(command, COMMAND_TIMEOUT).await
+                run_host_command(command, COMMAND_TIMEOUT).await?;
+                Ok(TaskOutput::Nothing {})
             }
             TaskKind::Download { packages } => {
                 let log = self.state_dir.read_log(self.unit)?;
                 let previous = log.and_then(|log| log.result);
                 let check_space = needs_space_check(task.phase, previous.as_ref());
                 self.record_start(None)?;
-                self.download_all(packages, check_space).await
+                self.download_all(task, packages, check_space).await
             }
             TaskKind::Install {
                 items: InstallItems::Patches(patches),
-                rules,
             } => self.install_patches(patches, rules).await,
             TaskKind::Install {
                 items: InstallItems::Packages(packages),
-                rules,
-            } => self.install_packages(packages, rules).await,
+            } => {
+                self.install_packages(task.transaction.as_ref(), packages, rules)
+                    .await
+            }
             TaskKind::Install {
                 items: InstallItems::K3s(update),
-                rules,
             } => {
                 self.record_start(None)?;
                 (self.change_k3s)(K3sTask::Update(update.clone())).await?;
-                Ok(TaskOutput::Installed {
+                Ok(TaskOutput::RebootChecked {
                     reboot: self.reboot_need(rules).await,
                 })
             }
@@ -297,20 +314,51 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                 }
                 Ok(TaskOutput::Nothing {})
             }
-            TaskKind::Reboot {
-                command,
-                rolls_back,
-            } => {
+            TaskKind::CheckReboot => {
                 self.record_start(None)?;
-                return self.reboot(command.as_ref(), *rolls_back).await;
+                Ok(TaskOutput::RebootChecked {
+                    reboot: self.reboot_need(rules).await,
+                })
+            }
+            TaskKind::RollBack { target, is_manual } => {
+                self.record_start(None)?;
+                let trigger = RollbackTrigger::Controller;
+                rollback::roll_back(&self.host, rules, &target.transaction, trigger, *is_manual)
+                    .await?;
+                Ok(TaskOutput::RebootChecked {
+                    reboot: self.reboot_need(rules).await,
+                })
+            }
+            TaskKind::SettleBoot => {
+                self.record_start(None)?;
+                boot::confirm(&self.k3s).await?;
+                rollback::release_kernels(&self.k3s, &self.host).await?;
+                Ok(TaskOutput::Nothing {})
+            }
+            TaskKind::RestoreBoot => {
+                self.record_start(None)?;
+                if let Some(notice) = boot::restore(&self.k3s).await? {
+                    tracing::warn!("{notice}");
+                }
+                Ok(TaskOutput::Nothing {})
+            }
+            TaskKind::Reboot { command, target } => {
+                self.record_start(None)?;
+                return self.reboot(command.as_ref(), target, rules).await;
             }
         };
         output.map(TaskResult::Done)
     }
 
     /// Reboots the host, or returns `Refused` if the host might not boot again. A rollback skips that
-    /// check, because the previous system has already booted. Inhibitor locks always apply.
-    async fn reboot(&self, command: Option<&HostCommand>, rolls_back: bool) -> Result<TaskResult> {
+    /// check, because the controller has already decided. Inhibitor locks always apply.
+    async fn reboot(
+        &self,
+        command: Option<&HostCommand>,
+        target: &BootTarget,
+        rules: &HostRules,
+    ) -> Result<TaskResult> {
+        let rolls_back = *target == BootTarget::Previous;
         let systemd = Machine::local().systemd;
         let inhibited = |reason: String| {
             let reason = shorten_text(&reason);
@@ -325,14 +373,12 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             return inhibited(reason);
         }
 
-        if rolls_back {
-            PackageManager::detect(&self.host)?
-                .roll_back(&self.host)
-                .await?;
-        }
         if !rolls_back && let Some(blocker) = self.find_reboot_blocker().await {
             tracing::error!("refusing to reboot the host: {blocker}");
             return Ok(TaskResult::Refused(shorten_text(&blocker)));
+        }
+        if let Err(e) = kernel::select(&self.k3s, rules, target).await {
+            return Ok(TaskResult::Refused(shorten_text(&e.chain_with_hint())));
         }
         rustix::fs::sync();
 
@@ -341,7 +387,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             return inhibited(reason);
         }
         if let Some(command) = command {
-            self.run_command(command, REBOOT_TIMEOUT).await?;
+            run_host_command(command, REBOOT_TIMEOUT).await?;
         } else {
             systemd.reboot().await?;
         }
@@ -366,33 +412,25 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         }
     }
 
-    async fn run_command(&self, command: &HostCommand, timeout: Duration) -> Result<TaskOutput> {
-        let binary = find_host_command(command)?;
-        let out = Machine::local()
-            .run_hook(&binary.to_string_lossy(), timeout)
-            .await?;
-        if out.success() {
-            return Ok(TaskOutput::Nothing {});
-        }
-        let exit_status = out.code.map_or_else(
-            || "was killed by a signal".to_owned(),
-            |code| format!("exited with code {code}"),
-        );
-        Err(Error::failed(format!(
-            "host command {command} {exit_status}: {}",
-            out.last_lines(3)
-        )))
-    }
-
     async fn check_updates(&self, listing: bool, rules: &HostRules) -> CheckResult {
-        let mut unreachable = Vec::new();
+        let (mut unreachable, mut forecast) = (Vec::new(), None);
         let (packages, patches) = if listing {
             let packages = match PackageManager::detect(&self.host) {
-                Ok(manager) => Some(
-                    find_packages(&self.host, manager, &rules.packages, &mut unreachable)
-                        .await
-                        .map_err(|e| shorten_text(&e.chain())),
-                ),
+                Ok(manager) => match query_upgrades(&self.host, manager, &rules.packages).await {
+                    Ok(available) => {
+                        forecast = Some(
+                            packages::rollback::forecast(&self.host, manager, &available).await,
+                        );
+                        Some(Ok(find_packages(
+                            &self.host,
+                            manager,
+                            available,
+                            &mut unreachable,
+                        )
+                        .await))
+                    }
+                    Err(e) => Some(Err(shorten_text(&e.chain()))),
+                },
                 Err(_) => None,
             };
             let patches = match ReadyKernel::detect(&self.host) {
@@ -412,7 +450,17 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         } else {
             None
         };
+        let recovery = if listing {
+            Some(RecoveryOutlook {
+                no_fallback: kernel::no_fallback(&self.k3s, rules).await,
+                forecast,
+            })
+        } else {
+            None
+        };
+
         CheckResult {
+            recovery,
             replaced_updater: replaced_updater.as_deref().map(shorten_text),
             packages,
             unreachable,
@@ -466,6 +514,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
 
     async fn download_all(
         &self,
+        task: &HostTask,
         requested: &BTreeSet<PackageName>,
         check_space: bool,
     ) -> Result<TaskOutput> {
@@ -487,6 +536,8 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                     transaction,
                     excluded,
                 }) => {
+                    packages::rollback::fetch(&self.host, manager, &transaction).await;
+
                     let installed = manager.installed(&self.host).await?;
                     skipped = left_out(&packages, &transaction.packages().collect(), &installed);
                     reasons.extend(
@@ -524,7 +575,12 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         for reason in &reasons {
             tracing::warn!("skipping {reason}");
         }
+        let reboot = match task.phase {
+            Some(_) => Some(self.reboot_need(&task.rules).await),
+            None => None,
+        };
         Ok(TaskOutput::Downloaded {
+            reboot,
             left_out: skipped,
             message: (!reasons.is_empty())
                 .then(|| shorten_text(&format!("skipped {}", reasons.join("; ")))),
@@ -534,6 +590,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
 
     async fn install_packages(
         &self,
+        id: Option<&TransactionId>,
         allowed: &BTreeSet<PackageName>,
         rules: &HostRules,
     ) -> Result<TaskOutput> {
@@ -543,6 +600,13 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             .resolve_allowed(&self.host, allowed)
             .await?
             .transaction;
+
+        kernel::protect(&self.k3s, rules).await?;
+        if let Some(id) = id
+            && let Err(e) = packages::rollback::prepare(&self.host, manager, id, &transaction).await
+        {
+            tracing::warn!("cannot prepare a rollback: {}", e.chain());
+        }
 
         self.record_start(Some(transaction.clone()))?;
         if let Err(e) = manager.install(&self.host, &transaction).await {
@@ -564,7 +628,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         if let Err(e) = restart_outdated_services(rules).await {
             tracing::warn!("cannot restart all outdated services: {}", e.chain());
         }
-        Ok(TaskOutput::Installed {
+        Ok(TaskOutput::RebootChecked {
             reboot: self.reboot_need(rules).await,
         })
     }
@@ -582,7 +646,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         if let Some(newest) = patches.last() {
             live.install(&self.host, *newest).await?;
         }
-        Ok(TaskOutput::Installed {
+        Ok(TaskOutput::RebootChecked {
             reboot: self.reboot_need(rules).await,
         })
     }
@@ -629,13 +693,6 @@ fn certificate_renewal(k3s: &K3sHost) -> Option<FoundUpdate<PackageName>> {
 
 async fn find_outdated_services(rules: &HostRules) -> Result<OutdatedServices> {
     OutdatedServices::find(&Machine::local().systemd, rules).await
-}
-
-/// Restarts the services that still use files that an installation replaced.
-async fn restart_outdated_services(rules: &HostRules) -> Result<()> {
-    let systemd = Machine::local().systemd;
-    let outdated = OutdatedServices::find(&systemd, rules).await?;
-    restart_services(&systemd, &outdated.restartable).await
 }
 
 /// Returns the requested packages that are neither in `installs` nor already installed. A request

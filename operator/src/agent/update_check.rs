@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use engine::resolve_in;
 use jiff::{SignedDuration, Timestamp};
-use packages::{HostAccess, PackageManager, PackageUpgrade, REBOOT_SENTINELS};
+use packages::{AvailableUpgrades, HostAccess, PackageManager, PackageUpgrade, REBOOT_SENTINELS};
 use updates::api::{HostRules, K3sRequest, PackageSelection, Phase, UpdateListing};
 use updates::{FoundUpdate, HostPath, K3sUpdate, PackageName, TransactionId};
 
@@ -42,9 +42,9 @@ const DATABASES: [&str; 11] = [
     "sys/kernel/livepatch",
 ];
 
-/// The boot directory, whose modification triggers a new reboot check. The modification time
-/// changes when an initrd is created, which can unblock a reboot.
-const BOOT: &str = "/boot";
+/// The paths whose modification triggers a new reboot check, because the modification can block or
+/// unblock a reboot. For example, the modification time of `/boot` changes with a new initrd.
+const BOOT_PATHS: [&str; 3] = ["/boot", "/etc/fstab", "/etc/crypttab"];
 
 /// A fingerprint of the host that changes when an update check would return a different result.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -63,7 +63,7 @@ impl HostFingerprint {
                 .collect(),
             sentinels: REBOOT_SENTINELS
                 .into_iter()
-                .chain([BOOT])
+                .chain(BOOT_PATHS)
                 .chain(custom_sentinel)
                 .map(|path| modified_at(&resolve_in(root, Path::new(path))))
                 .collect(),
@@ -172,6 +172,7 @@ pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Op
     if last.check != check
         || changed
         || last.rules.packages != rules.packages
+        || last.rules.trial_boot != rules.trial_boot
         || since(listed) >= LISTING_INTERVAL
         || (history.failed && since(listed) >= RECHECK_INTERVAL)
     {
@@ -218,16 +219,25 @@ pub(super) fn failed_listing<T: Clone>(
     }
 }
 
+/// Refreshes the repository metadata, and returns the upgrades that the package manager offers.
+pub(super) async fn query_upgrades(
+    host: &HostAccess,
+    manager: PackageManager,
+    selection: &PackageSelection,
+) -> engine::Result<AvailableUpgrades> {
+    let seen = StateDir::in_root(Path::new("/")).first_seen()?;
+    manager
+        .available(host, selection, &seen.known_fixes())
+        .await
+}
+
 /// Returns the package builds that a host lacks. Adds unreachable repositories to `unreachable`.
 pub(super) async fn find_packages(
     host: &HostAccess,
     manager: PackageManager,
-    selection: &PackageSelection,
+    available: AvailableUpgrades,
     unreachable: &mut Vec<String>,
-) -> engine::Result<Vec<FoundUpdate<PackageName>>> {
-    let seen = StateDir::in_root(Path::new("/")).first_seen()?;
-    let known_fixes = seen.known_fixes();
-    let available = manager.available(host, selection, &known_fixes).await?;
+) -> Vec<FoundUpdate<PackageName>> {
     let failed = available.unreachable.iter();
     unreachable.extend(failed.map(|repository| shorten_text(&repository.to_string())));
 
@@ -251,7 +261,7 @@ pub(super) async fn find_packages(
             unreachable.push(shorten_text(&e.chain()));
         }
     }
-    Ok(found)
+    found
 }
 
 fn found_update(upgrade: PackageUpgrade) -> FoundUpdate<PackageName> {
@@ -284,7 +294,8 @@ pub async fn check_packages(
 ) -> engine::Result<UpdateListing<PackageName>> {
     let manager = PackageManager::detect(host)?;
     let mut unreachable = Vec::new();
-    let found = find_packages(host, manager, selection, &mut unreachable).await?;
+    let available = query_upgrades(host, manager, selection).await?;
+    let found = find_packages(host, manager, available, &mut unreachable).await;
 
     let mut seen = StateDir::in_root(Path::new("/")).first_seen()?;
     Ok(UpdateListing {

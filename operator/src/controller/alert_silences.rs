@@ -109,6 +109,8 @@ fn is_disruptive(phase: Phase) -> bool {
             | Phase::Installing
             | Phase::Rebooting
             | Phase::Verifying
+            | Phase::Confirming
+            | Phase::RollingBack
     )
 }
 

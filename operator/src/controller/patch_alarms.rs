@@ -71,7 +71,6 @@ fn stop_cause(node: &NodeAssessment) -> Option<(&Reason, SignedDuration)> {
                 Reason::ManuallySuspended
                     | Reason::ClusterSuspended
                     | Reason::StorageNode
-                    | Reason::ImageBasedUpdatesDisabled
                     | Reason::NotApproved
             );
             (!is_expected && !reason.blocks_one_package()).then_some((reason, GRACE_PERIOD))

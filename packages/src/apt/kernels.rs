@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use engine::Result;
+use engine::{Machine, Result};
 
 use crate::HostAccess;
 use crate::apt::removal_command;
@@ -28,8 +28,21 @@ pub(crate) struct OldKernelPackage {
     pub release: String,
 }
 
+impl OldKernelPackage {
+    /// Also true for the headers that all flavors share, such as `6.1.0-9-common` and `6.8.0-31`.
+    fn belongs_to(&self, kernel: &str) -> bool {
+        let version = self
+            .release
+            .trim_end_matches("-unsigned")
+            .trim_end_matches("-common");
+        kernel
+            .strip_prefix(version)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
+    }
+}
+
 /// Returns the kernel packages that `apt-get autoremove` would remove, except for the packages of
-/// the running kernel.
+/// the running, the confirmed and the pinned kernel.
 pub(crate) async fn old_kernels(
     host: &HostAccess,
     running: &str,
@@ -38,12 +51,17 @@ pub(crate) async fn old_kernels(
         .run_command(&removal_command(&["-s", "autoremove"], []))
         .await?;
     check_output("list unused kernels", &out)?;
-    Ok(parse_old_kernels(&out.stdout, running))
+
+    let mut old = parse_old_kernels(&out.stdout, running);
+    for kept in boot::kept_kernels(&Machine::at(host.host_path("/")))? {
+        old.retain(|package| !package.belongs_to(&kept));
+    }
+    Ok(old)
 }
 
 /// Returns the names of the packages that an apt simulation would remove. Each removal is a line
 /// such as `Remv linux-image-6.1.0-9-amd64 [6.1.27-1]`.
-fn removed_names(simulated: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn removed_names(simulated: &str) -> impl Iterator<Item = &str> {
     let lines = simulated
         .lines()
         .filter_map(|line| line.strip_prefix("Remv "));

@@ -9,7 +9,7 @@ pub(crate) mod refresh;
 mod requirements;
 mod versions;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use engine::{CommandOutput, Error, Result};
 use updates::PackageName;
@@ -76,7 +76,7 @@ fn version_arguments(requested: &BTreeSet<PackageName>) -> Vec<String> {
 }
 
 /// Runs `command` with `arguments`, and returns stdout. `action` completes the error "cannot …".
-async fn query(
+pub(crate) async fn query(
     host: &HostAccess,
     action: &str,
     command: &[&str],
@@ -181,7 +181,7 @@ pub(crate) async fn new_dependencies(
 
 /// Summarizes why apt rejected a transaction: unmet dependencies, forbidden removals and error
 /// messages.
-fn rejection_reason(stdout: &str, stderr: &str) -> String {
+pub(crate) fn rejection_reason(stdout: &str, stderr: &str) -> String {
     let removed = stdout
         .lines()
         .skip_while(|line| !line.ends_with("will be REMOVED:"))
@@ -223,6 +223,39 @@ pub(crate) async fn download_size(
         .fold(0, u64::saturating_add))
 }
 
+/// Returns the download size in bytes of each of the installed `builds` that a repository offers.
+pub(crate) async fn offered_sizes(
+    host: &HostAccess,
+    builds: &BTreeSet<PackageName>,
+) -> Result<BTreeMap<PackageName, u64>> {
+    let action = "look up the installed versions";
+    let records = query(
+        host,
+        action,
+        &["apt-cache", "show"],
+        version_arguments(builds),
+    )
+    .await?;
+
+    // A record from dpkg's database has no size.
+    let found = control::Build::parse_all(&records, &native_architecture(host).await?);
+    Ok(found
+        .iter()
+        .filter_map(|build| Some((build.to_string().parse().ok()?, build.size?)))
+        .collect())
+}
+
+pub(crate) async fn native_architecture(host: &HostAccess) -> Result<String> {
+    let output = query(
+        host,
+        "determine the architecture",
+        &["dpkg"],
+        ["--print-architecture"],
+    )
+    .await?;
+    Ok(output.trim().to_owned())
+}
+
 /// Returns the builds of a transaction that apt must still fetch into its cache.
 pub(crate) async fn uncached_builds(
     host: &HostAccess,
@@ -238,7 +271,7 @@ pub(crate) async fn uncached_builds(
 
     // apt does not cache the files of a local repository.
     let remote = out.stdout.lines().filter(|l| !l.starts_with("'file:"));
-    let files: std::collections::BTreeMap<_, _> = remote.filter_map(parse_download_size).collect();
+    let files: BTreeMap<_, _> = remote.filter_map(parse_download_size).collect();
     let builds = transaction.packages();
     let missing = builds.filter(|p| files.contains_key(&format!("{}={}", p.name(), p.version())));
     Ok(missing.cloned().collect())
@@ -267,7 +300,7 @@ pub(crate) async fn install_transaction(
 /// Runs the installation command `argv`, which names the builds in `requested`. Despite `Mark-Auto`,
 /// apt marks a named build as manually installed if the build is already unpacked. Afterwards, this
 /// function marks each package as automatic, unless the package was manual before.
-async fn run_keeping_marks(
+pub(crate) async fn run_keeping_marks(
     host: &HostAccess,
     argv: &[String],
     requested: &[String],
@@ -289,7 +322,7 @@ async fn run_keeping_marks(
 }
 
 /// Returns the name part of `name=version`, including any `:ARCH` suffix.
-fn without_version(text: &str) -> String {
+pub(crate) fn without_version(text: &str) -> String {
     text.split_once('=')
         .map_or(text, |(name, _)| name)
         .to_owned()
@@ -429,7 +462,7 @@ async fn cached_files(host: &HostAccess, builds: &[String]) -> Result<Vec<String
 
 /// Converts a file name such as `vim_2%3a9.0-1_amd64.deb` to the name that apt uses for the build.
 /// `native` is the architecture of the host.
-fn build_of_file(file: &str, native: &str) -> Option<String> {
+pub(crate) fn build_of_file(file: &str, native: &str) -> Option<String> {
     let (name, rest) = file.strip_suffix(".deb")?.split_once('_')?;
     let (version, arch) = rest.split_once('_')?;
     let version = version.replace("%3a", ":");

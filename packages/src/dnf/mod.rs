@@ -56,6 +56,9 @@ fn upgrade_command(
     packages: &BTreeSet<PackageName>,
 ) -> Vec<String> {
     let mut argv = vec![binary_name(manager, host)];
+    if needs_idle_kernel(host) {
+        argv.push("--setopt=installonly_limit=0");
+    }
     if manager == PackageManager::Yum {
         argv.push("update");
     } else {
@@ -76,6 +79,14 @@ fn upgrade_command(
                 .map(|package| package_argument(manager, package)),
         )
         .collect()
+}
+
+/// Returns true if the confirmed or the pinned kernel may differ from the running kernel. dnf
+/// spares only the running kernel when it removes the oldest kernels.
+fn needs_idle_kernel(host: &HostAccess) -> bool {
+    let machine = engine::Machine::at(host.host_path("/"));
+    let running = machine.kernel_release();
+    !boot::kept_kernels(&machine).is_ok_and(|kept| kept.iter().all(|kernel| *kernel == running))
 }
 
 /// Formats a build as a command line argument for dnf or yum.
@@ -379,6 +390,31 @@ pub(crate) async fn download_packages(
         return Err(command_error("verify the downloaded packages", &out));
     }
     Ok(())
+}
+
+/// Builds the command that downloads installed builds into `directory`. The caller adds the builds.
+pub(crate) fn redownload_command(
+    manager: PackageManager,
+    host: &HostAccess,
+    directory: &str,
+) -> Result<Vec<String>> {
+    // A refresh could invalidate the update that was just downloaded.
+    let mut argv = words(&[
+        binary_name(manager, host),
+        "-y",
+        SKIP_UNREACHABLE,
+        "--setopt=*.metadata_expire=-1",
+    ]);
+    argv.extend(metadata_option(manager));
+    argv.extend(local_key_options(host)?);
+
+    // dnf 4 needs a plugin for `download`.
+    argv.extend(match manager {
+        PackageManager::Dnf5 => words(&["download"]),
+        _ => words(&["reinstall", "--downloadonly"]),
+    });
+    argv.push(format!("--destdir={directory}"));
+    Ok(argv)
 }
 
 pub(crate) async fn install_transaction(

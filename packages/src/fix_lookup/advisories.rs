@@ -18,9 +18,7 @@ pub(super) async fn look_up(
     installed: &BTreeSet<PackageName>,
 ) -> Result<FixBuilds> {
     let mut fixed = match manager {
-        PackageManager::Zypper | PackageManager::TransactionalUpdate => {
-            zypper_builds(host, cve, installed).await?
-        }
+        PackageManager::Zypper => zypper_builds(host, cve, installed).await?,
         _ => dnf_builds(manager, host, cve).await?,
     };
     // The newest advisory counts, because an earlier fix may have been incomplete.

@@ -42,12 +42,12 @@ impl PackageManager {
             Self::Apt => {
                 targets.extend(changelogs::look_up(host, &request.cves, &listed, &sources).await?);
             }
-            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper | Self::TransactionalUpdate => {
+            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => {
                 for cve in &request.cves {
                     targets.push(advisories::look_up(self, host, cve, &installed).await?);
                 }
             }
-            Self::Pacman | Self::Image(_) => {
+            Self::Pacman => {
                 return Err(Error::failed(
                     "the package manager of the host has no CVE data; use --package",
                 ));

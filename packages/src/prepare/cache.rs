@@ -1,21 +1,22 @@
-//! Bounds the package cache. The only cache is the download directory of the package manager, so
-//! no package is stored twice.
+//! Bounds the package cache. The download directory of the package manager shares one limit with
+//! the [`store`], which has priority.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use engine::{FileSystem, Result};
 use updates::PackageName;
 
+use super::store;
 use crate::host_access::list_directory;
 use crate::output::{check_output, command_error};
-use crate::{HostAccess, PackageManager, PackageTransaction};
+use crate::{HostAccess, PackageManager, PackageTransaction, apt, rpm};
 
 /// Maximum size in bytes of the cached packages that no pending update needs. The old and the new
 /// packages of a typical update fit, including a kernel of about 100 MiB.
-pub(super) const CACHE_LIMIT: u64 = 512 << 20;
+pub(crate) const CACHE_LIMIT: u64 = 512 << 20;
 /// Levels of subdirectories in the cache of an rpm-based package manager. yum has the most:
 /// `ARCH/RELEASE/REPOSITORY/packages`.
 const RPM_CACHE_DEPTH: u8 = 4;
@@ -36,6 +37,8 @@ struct CachedFile {
     path: PathBuf,
     build: Build,
     bytes: u64,
+    /// The device and the inode.
+    inode: (u64, u64),
     /// The inode change time in seconds. apt copies the modification time from the server.
     stored_at: i64,
 }
@@ -49,8 +52,14 @@ pub(super) async fn trim_cache(
     state: TransactionState,
     limit: u64,
 ) {
-    let trimmed = list_cache(manager, host).await.and_then(|files| {
-        surplus_files(files, transaction, state, limit)
+    let trimmed = list_cache(manager, host).await.and_then(|mut files| {
+        let stored = store::inodes(host)?;
+        for link in files.iter_mut().filter(|f| stored.contains_key(&f.inode)) {
+            link.bytes = 0;
+        }
+
+        let room = limit.saturating_sub(stored.values().sum());
+        surplus_files(files, transaction, state, room)
             .iter()
             .try_for_each(|file| FileSystem::local().remove_file(&file.path))
     });
@@ -91,6 +100,58 @@ fn surplus_files(
     files
 }
 
+/// Returns the files of the deb or rpm `builds` that the package manager has downloaded completely.
+pub(crate) async fn cached_paths(
+    manager: PackageManager,
+    host: &HostAccess,
+    builds: &BTreeSet<PackageName>,
+) -> Result<BTreeMap<PackageName, PathBuf>> {
+    if builds.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+
+    let mut files = list_cache(manager, host).await?;
+    files.retain(|file| !file.path.parent().is_some_and(|p| p.ends_with("partial")));
+    match_files(manager, host, files, builds).await
+}
+
+/// Returns the files of the deb or rpm `builds` below a directory on the host.
+pub(crate) async fn paths_in(
+    manager: PackageManager,
+    host: &HostAccess,
+    directory: &str,
+    builds: &BTreeSet<PackageName>,
+) -> Result<BTreeMap<PackageName, PathBuf>> {
+    let files = package_files(&host.host_path(directory), RPM_CACHE_DEPTH);
+    match_files(manager, host, files, builds).await
+}
+
+async fn match_files(
+    manager: PackageManager,
+    host: &HostAccess,
+    files: Vec<CachedFile>,
+    builds: &BTreeSet<PackageName>,
+) -> Result<BTreeMap<PackageName, PathBuf>> {
+    let native = match manager {
+        PackageManager::Apt => Some(apt::native_architecture(host).await?),
+        _ => None,
+    };
+
+    let identify = |file: CachedFile| {
+        let name = file.path.file_name()?.to_str()?;
+        let build = match &native {
+            Some(native) => builds.get(
+                &apt::build_of_file(name, native)?
+                    .parse::<PackageName>()
+                    .ok()?,
+            ),
+            None => builds.iter().find(|build| rpm::file_name(build) == name),
+        };
+        Some((build?.clone(), file.path))
+    };
+    Ok(files.into_iter().filter_map(identify).collect())
+}
+
 async fn list_cache(manager: PackageManager, host: &HostAccess) -> Result<Vec<CachedFile>> {
     const ACTION: &str = "locate the package cache";
     let list = |directory: &str, depth| package_files(&host.host_path(directory), depth);
@@ -115,10 +176,7 @@ async fn list_cache(manager: PackageManager, host: &HostAccess) -> Result<Vec<Ca
         PackageManager::Dnf4 => list("/var/cache/dnf", RPM_CACHE_DEPTH),
         PackageManager::Dnf5 => list("/var/cache/libdnf5", RPM_CACHE_DEPTH),
         PackageManager::Yum => list("/var/cache/yum", RPM_CACHE_DEPTH),
-        PackageManager::Zypper | PackageManager::TransactionalUpdate => {
-            list("/var/cache/zypp/packages", RPM_CACHE_DEPTH)
-        }
-        PackageManager::Image(_) => Vec::new(),
+        PackageManager::Zypper => list("/var/cache/zypp/packages", RPM_CACHE_DEPTH),
     })
 }
 
@@ -141,6 +199,7 @@ fn package_files(directory: &Path, depth: u8) -> Vec<CachedFile> {
                 path: entry.path(),
                 build,
                 bytes: metadata.len(),
+                inode: (metadata.dev(), metadata.ino()),
                 stored_at: metadata.ctime(),
             }));
         }
@@ -198,6 +257,7 @@ mod tests {
                     path: id.into(),
                     build: parse_file_name(&fill(file, id)).unwrap(),
                     bytes: 10,
+                    inode: (0, 0),
                     stored_at,
                 });
                 let surplus = surplus_files(files.collect(), &transaction, state, limit);

@@ -44,7 +44,6 @@ impl PackageManager {
             Self::Apt => &APT_LOCKS,
             Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => &RPM_LOCKS,
             Self::Pacman => &[PACMAN_LOCK],
-            Self::TransactionalUpdate | Self::Image(_) => &[],
         };
         wait_for_locks(host, locks, LOCK_TIMEOUT).await
     }

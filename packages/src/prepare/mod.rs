@@ -1,9 +1,10 @@
 //! Prepares an installation. A package that cannot be resolved or downloaded blocks only itself and
 //! the packages that depend on it.
 
-mod cache;
+pub(crate) mod cache;
 pub(crate) mod first_cause;
 pub(crate) mod locks;
+pub(crate) mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -82,7 +83,8 @@ impl PackageManager {
         .await;
     }
 
-    /// Trims the cache before a download. If the space is insufficient, empties the cache.
+    /// Trims the cache before a download. If the space is insufficient, empties the cache. The
+    /// files for rollbacks remain, because a bad update can be the cause of a full disk.
     async fn make_room(self, host: &HostAccess, transaction: &PackageTransaction) -> Result<()> {
         let check_with = async |limit| {
             trim_cache(self, host, transaction, TransactionState::Pending, limit).await;
@@ -100,11 +102,8 @@ impl PackageManager {
             Self::Dnf4 | Self::Dnf5 | Self::Yum => {
                 dnf::refresh_repositories(self, host).await.map(drop)
             }
-            Self::Zypper | Self::TransactionalUpdate => {
-                zypper::refresh_repositories(host).await.map(drop)
-            }
+            Self::Zypper => zypper::refresh_repositories(host).await.map(drop),
             Self::Pacman => pacman::refresh_repositories(host).await,
-            Self::Image(_) => Ok(()),
         }
     }
 

@@ -6,17 +6,24 @@ use std::path::{Path, PathBuf};
 
 use engine::Result;
 
-use crate::boot_space::{BOOT, DEPTH};
 use crate::host_access::list_directory;
-use crate::reboot::kernel::{MODULES, RunningKernel, changed_at, newest_since_boot};
+use crate::manager::is_image_based;
+use crate::reboot::boot_checks;
+use crate::reboot::kernel::{
+    MODULES, RunningKernel, changed_at, intended_kernel, newest_since_boot,
+};
 use crate::{HostAccess, PackageManager};
+
+const BOOT: &str = "/boot";
+/// The deepest layout in `/boot` is `ID/RELEASE/initrd` (kernel-install(8)).
+const DEPTH: u8 = 3;
 
 /// The resolution of modification times on a FAT file system, in seconds. FAT rounds the times
 /// down.
 const FAT_TIME_RESOLUTION_SECONDS: i64 = 2;
 
-/// Returns why the host must not reboot: an unclean package database, or a new kernel without an
-/// initrd. Returns `None` if nothing blocks a reboot.
+/// Returns why the host must not reboot: an unclean package database, a new kernel without an
+/// initrd, or the finding of a boot check. Returns `None` if nothing blocks a reboot.
 ///
 /// Hosts with an image or with transactional-update have no blocker, because their tools activate
 /// only complete updates. If `manager` is `None`, only the initrd is checked.
@@ -28,7 +35,7 @@ pub async fn reboot_blocker(
     manager: Option<PackageManager>,
 ) -> Result<Option<String>> {
     let unclean = match manager {
-        Some(PackageManager::TransactionalUpdate | PackageManager::Image(_)) => return Ok(None),
+        None if is_image_based(host)? => return Ok(None),
         Some(manager) => manager.unclean_packages(host).await?,
         None => Vec::new(),
     };
@@ -39,11 +46,16 @@ pub async fn reboot_blocker(
         )));
     }
 
-    let Some(release) = newest_since_boot(host, &RunningKernel::detect()?) else {
-        return Ok(None);
-    };
-    Ok(lacks_initrd(host, &release)?
-        .then(|| format!("the new kernel {release} has no initrd in {BOOT}")))
+    if let Some(release) = newest_since_boot(host, &RunningKernel::detect()?)
+        && lacks_initrd(host, &release)?
+    {
+        return Ok(Some(format!(
+            "the new kernel {release} has no initrd in {BOOT}"
+        )));
+    }
+
+    let kernel = intended_kernel(host, manager)?;
+    Ok(boot_checks::before_reboot(host, kernel.as_deref()).await)
 }
 
 /// Returns true if the host uses initrds, but has no usable initrd for this kernel release. A host
@@ -112,7 +124,6 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use super::*;
-    use crate::ImageUpdater;
     use crate::host_access::tests::scripted;
 
     fn write(root: &Path, path: &str, content: &str) {
@@ -182,8 +193,9 @@ mod tests {
             fs::create_dir_all(root.path().join(modules)).unwrap();
         }
         assert!(blocker(None).await.unwrap().contains("6.10"));
-        let image = PackageManager::Image(ImageUpdater::Bootc);
-        assert_eq!(blocker(Some(image)).await, None);
+        write(root.path(), "run/ostree-booted", "");
+        assert_eq!(blocker(None).await, None);
+        fs::remove_file(root.path().join("run/ostree-booted")).unwrap();
         write(root.path(), "boot/initrd.img-6.10", "x");
         assert_eq!(blocker(None).await, None);
     }

@@ -6,7 +6,8 @@ use std::fs;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
-use engine::{Context as _, Result};
+use boot::{Kernels, flavor, supersedes};
+use engine::{Context as _, Machine, Result};
 use jiff::{SignedDuration, Timestamp};
 use uapi_version::strverscmp;
 
@@ -59,7 +60,8 @@ pub(crate) enum KernelStatus {
 /// Compares the running kernel with the installed kernels.
 ///
 /// Only kernels that were installed since the boot count. The boot loader already preferred the
-/// running kernel to all other kernels, and would do so again after a reboot.
+/// running kernel to all other kernels, and would do so again after a reboot. See
+/// [`boot_candidates`] for the exceptions.
 pub(crate) fn kernel_status(host: &HostAccess, running: &RunningKernel) -> KernelStatus {
     let installed = installed_kernels(host);
     if installed.is_empty() {
@@ -104,19 +106,10 @@ fn successor(
 
     // If a host has several flavors, such as `amd64` and `cloud-amd64`, the boot loader has already
     // preferred the running flavor.
-    installed_since_boot(host, running)
+    boot_candidates(host, running)
         .filter(|release| strverscmp(release, &running.release) == Ordering::Greater)
         .filter(|release| flavor(release) == flavor(&running.release))
         .max_by(|a, b| strverscmp(a, b))
-}
-
-/// Returns the letters that distinguish kernels such as `amd64` and `cloud-amd64`. Debian's release
-/// markers `+deb13` and `+bpo` are part of the version.
-fn flavor(release: &str) -> String {
-    release
-        .split(|c: char| !c.is_ascii_alphabetic())
-        .filter(|word| !matches!(*word, "deb" | "bpo"))
-        .collect()
 }
 
 /// Returns the release and the installation time of the newest kernel of the running flavor, if that
@@ -135,21 +128,42 @@ pub(super) fn unused_kernel(
         })
 }
 
-/// Returns the highest release among the kernels that were installed since the boot.
+/// Returns the highest release among the [`boot_candidates`].
 pub(crate) fn newest_since_boot(host: &HostAccess, running: &RunningKernel) -> Option<String> {
-    installed_since_boot(host, running).max_by(|a, b| strverscmp(a, b))
+    boot_candidates(host, running).max_by(|a, b| strverscmp(a, b))
 }
 
-fn installed_since_boot(
-    host: &HostAccess,
-    running: &RunningKernel,
-) -> impl Iterator<Item = String> {
+/// Returns the kernels that a reboot by smartup could start: those that were installed since the
+/// boot or still wait for their trial, unless they have failed or another kernel is pinned.
+fn boot_candidates(host: &HostAccess, running: &RunningKernel) -> impl Iterator<Item = String> {
+    // An unreadable boot configuration must not hide a new kernel.
+    let Kernels {
+        confirmed,
+        rejected,
+        pinned,
+    } = boot::kernels(&Machine::at(host.host_path("/"))).unwrap_or_else(|e| {
+        tracing::warn!("{}", e.chain());
+        Kernels::default()
+    });
+    let awaits_trial = move |release: &str| {
+        confirmed
+            .as_deref()
+            .is_some_and(|good| supersedes(release, good))
+    };
+
     // An installation time in the future comes from a clock that was wrong.
     let since_boot = running.booted..=Timestamp::now();
     installed_kernels(host)
         .into_iter()
-        .filter(move |(_, at)| since_boot.contains(at))
+        .filter(move |(release, at)| since_boot.contains(at) || awaits_trial(release))
         .map(|(release, _)| release)
+        // Trying an older kernel next would replace the record of the failed kernel.
+        .filter(move |release| {
+            rejected
+                .as_ref()
+                .is_none_or(|bad| strverscmp(release, bad).is_gt())
+        })
+        .filter(move |release| pinned.as_ref().is_none_or(|pin| pin == release))
 }
 
 /// Returns the release and the installation time of each installed kernel. Skips module directories
@@ -275,6 +289,36 @@ mod tests {
             install(&host, release);
         }
         assert_eq!(intended(PackageManager::Apt).unwrap(), "6.1.0-18-amd64");
+    }
+
+    #[test]
+    fn a_pinned_kernel_is_kept_and_prevents_a_useless_reboot() {
+        let root = tempfile::tempdir().unwrap();
+        let host = HostAccess::through_prefix([], root.path());
+        let kernel = running(Timestamp::now() - SignedDuration::from_hours(1));
+        let write = |path: &str, text: &str| {
+            fs::create_dir_all(host.host_path(path).parent().unwrap()).unwrap();
+            fs::write(host.host_path(path), text).unwrap();
+        };
+        for release in ["6.1.0-9-amd64", "6.1.0-10-amd64"] {
+            install(&host, release);
+            write(
+                &format!("/boot/loader/entries/{release}.conf"),
+                &format!("linux /vmlinuz-{release}"),
+            );
+        }
+        write("/proc/cmdline", "BOOT_IMAGE=/vmlinuz");
+
+        write("/boot/grub2/grub.cfg", "set default=0\nblscfg");
+        assert_eq!(successor(&host, None, &kernel).unwrap(), "6.1.0-10-amd64");
+
+        write("/boot/grub2/grub.cfg", "set default=6.1.0-9-amd64\nblscfg");
+        assert_eq!(kernel_status(&host, &kernel), KernelStatus::Current);
+        assert_eq!(
+            boot::kept_kernels(&Machine::at(root.path())).unwrap(),
+            ["6.1.0-9-amd64"]
+        );
+        assert!(unused_kernel(&host, &kernel).is_some());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Detects whether a host requires a reboot.
 
 pub(crate) mod blocker;
+pub(crate) mod boot_checks;
 pub(crate) mod kernel;
 pub(crate) mod not_running;
 
@@ -12,6 +13,7 @@ use engine::{CommandOutput, Context as _, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::dnf::{SKIP_UNREACHABLE, binary_name, run_query};
+use crate::manager::is_image_based;
 use crate::reboot::kernel::{KernelStatus, RunningKernel, kernel_status};
 use crate::{HostAccess, PackageManager};
 
@@ -175,12 +177,10 @@ async fn by_manager(
 ) -> Result<Option<RebootStatus>> {
     let status = match manager {
         // These hosts have no tool to query. Debian packages create `/run/reboot-required` instead.
-        Some(PackageManager::Apt | PackageManager::Pacman) | None => return Ok(None),
-        // These tools create a sentinel file if the next boot starts a different system. The caller
+        // Image tools create a sentinel file if the next boot starts a different system. The caller
         // has already checked that file.
-        Some(PackageManager::TransactionalUpdate | PackageManager::Image(_)) => {
-            return Ok(Some(RebootStatus::No));
-        }
+        None if is_image_based(host)? => return Ok(Some(RebootStatus::No)),
+        Some(PackageManager::Apt | PackageManager::Pacman) | None => return Ok(None),
         Some(manager @ PackageManager::Dnf4) => {
             let dnf = binary_name(manager, host);
             let argv = [dnf, "-C", "-q", "needs-restarting", "-r"];

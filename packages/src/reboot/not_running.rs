@@ -28,15 +28,10 @@ pub async fn updates_not_running(
     services: &ReplacedFiles,
 ) -> Result<Vec<FoundUpdate<PackageName>>> {
     let running = RunningKernel::detect()?;
-    // On an image-based host, an update stays available until the host has booted the update.
-    let is_image = matches!(
-        manager,
-        PackageManager::Image(_) | PackageManager::TransactionalUpdate
-    );
     let is_current = services.is_empty()
         && !host.host_path(REBOOT_REQUIRED).exists()
         && unused_kernel(host, &running).is_none();
-    if is_image || is_current {
+    if is_current {
         return Ok(Vec::new());
     }
 
@@ -112,7 +107,12 @@ impl InstalledPackages<'_> {
             None => format!("kernel={}", release.replace('_', ".")).parse()?,
         };
 
-        let remedy = if installed_at < running.booted {
+        let kernels = boot::kernels(&engine::Machine::at(self.host.host_path("/")));
+        let kernels = kernels.unwrap_or_default();
+        let remedy = if kernels.rejected.as_deref() == Some(release) {
+            "The new kernel did not pass its trial boot or was rolled back, so smartup does not \
+             boot it again. Wait for a later kernel, or remove the package"
+        } else if installed_at < running.booted && kernels.confirmed.is_none() {
             "The last boot did not start the new kernel. Correct the default entry of the boot \
              loader, and reboot the host"
         } else {
@@ -241,6 +241,33 @@ mod tests {
 
         let new = running("5.14-10.el9");
         assert_eq!(packages.not_running(&new, &none).await.unwrap(), []);
+    }
+
+    #[tokio::test]
+    async fn never_advises_to_make_an_unconfirmed_kernel_the_default() {
+        let root = tempfile::tempdir().unwrap();
+        let host = scripted(root.path(), &[("dpkg-query", "exit 1")]);
+        let packages = packages(&host, PackageManager::Apt, "bash=5");
+        let write = |path: &str, text: &str| {
+            fs::create_dir_all(host.host_path(path).parent().unwrap()).unwrap();
+            fs::write(host.host_path(path), text).unwrap();
+        };
+        write("/proc/sys/kernel/random/boot_id", "b");
+        write("/proc/cmdline", "");
+
+        for (rejected, advice) in [(None, "requires a reboot"), (Some("6.2"), "a later kernel")] {
+            let record = serde_json::json!({
+                "confirmed": "6.1", "confirmedIn": "b", "rejected": rejected,
+                "ownDefault": { "value": "", "overrides": [] }
+            });
+            write("/var/lib/smartup/boot/state.json", &record.to_string());
+
+            let found = packages
+                .kernel("6.2", Timestamp::UNIX_EPOCH, &running("6.1"))
+                .await;
+            let (_, message) = found.unwrap().blocked.unwrap();
+            assert!(message.contains(advice), "{message}");
+        }
     }
 
     #[tokio::test]

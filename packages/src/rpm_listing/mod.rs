@@ -10,7 +10,7 @@ mod selection;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use engine::Result;
 use updates::api::{PackageSelection, SecurityFix};
@@ -31,10 +31,7 @@ use crate::{
 const MAX_DEPENDENCY_DEPTH: usize = 5;
 
 fn uses_zypper(manager: PackageManager) -> bool {
-    matches!(
-        manager,
-        PackageManager::Zypper | PackageManager::TransactionalUpdate
-    )
+    manager == PackageManager::Zypper
 }
 
 /// Refreshes the repositories, and lists the updates that the host lacks.
@@ -125,15 +122,22 @@ pub(crate) async fn download_size(
     host: &HostAccess,
     transaction: &PackageTransaction,
 ) -> Result<u64> {
-    let names = transaction
-        .packages()
-        .map(|p| p.name().to_owned())
-        .collect();
-    let builds = providers(manager, host, &AutomaticPolicy::default(), &names).await?;
-    let sizes = transaction
-        .packages()
-        .filter_map(|p| builds.get(p)?.download);
-    Ok(sizes.fold(0, u64::saturating_add))
+    let sizes = offered_sizes(manager, host, &transaction.packages().cloned().collect()).await?;
+    Ok(sizes.into_values().fold(0, u64::saturating_add))
+}
+
+/// Returns the download size in bytes of each of the `builds` that a repository offers.
+pub(crate) async fn offered_sizes(
+    manager: PackageManager,
+    host: &HostAccess,
+    builds: &BTreeSet<PackageName>,
+) -> Result<BTreeMap<PackageName, u64>> {
+    let names = builds.iter().map(|p| p.name().to_owned()).collect();
+    let offered = providers(manager, host, &AutomaticPolicy::default(), &names).await?;
+    Ok(builds
+        .iter()
+        .filter_map(|p| Some((p.clone(), offered.get(p)?.download?)))
+        .collect())
 }
 
 async fn installed_builds(host: &HostAccess) -> Result<Builds> {

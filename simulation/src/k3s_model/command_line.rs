@@ -16,7 +16,7 @@ const SERVER_FLAGS: &str = "cluster-init tls-san https-listen-port agent-token a
 
 /// The flags of the embedded components. k3s passes these flags on without checking them.
 const COMPONENT_FLAGS: [(&str, &str); 2] = [
-    ("kubelet", "max-pods v fail-cgroupv1"),
+    ("kubelet", "max-pods v fail-cgroupv1 cloud-provider"),
     ("kube-apiserver", "event-ttl v"),
 ];
 
@@ -66,6 +66,11 @@ impl State {
     ) -> Result<String, String> {
         match args {
             ["etcd-snapshot", "save", flags @ ..] => self.save_snapshot(host, flags),
+            ["secrets-encrypt", "rotate-keys", "--server", url]
+                if *url == format!("https://127.0.0.1:{}", crate::API_PORT) =>
+            {
+                self.activate_encryption(host)
+            }
             ["--version"] => Ok(format!(
                 "k3s version {version} (00000000)\ngo version go1.26\n"
             )),

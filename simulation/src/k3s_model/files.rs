@@ -112,11 +112,28 @@ impl State {
         if process.role == Role::Server {
             disk.write(k3s::paths::KUBECONFIG, kubeconfig);
             self.write_bootstrap_files(host, cluster);
-            if process.settings.is_true("secrets-encryption") {
+            let has_config = disk.exists(format!("{DATA}/server/cred/encryption-config.json"));
+            if process.settings.is_true("secrets-encryption")
+                && (!has_config || data.has_encryption_key)
+            {
                 write("server/cred/encryption-config.json", ENCRYPTION_CONFIG);
                 write("server/cred/encryption-state.json", "start-0");
             }
         }
+    }
+
+    /// Makes a server encrypt Secrets, and saves its key for the next start of the other servers
+    /// (pkg/server/handlers/secrets-encrypt.go).
+    pub(super) fn activate_encryption(&mut self, host: HostId) -> Result<String, String> {
+        let (cluster, _) = self.running_member(host).ok_or("connection refused")?;
+        let process = self.hosts[host].k3s.clone().unwrap();
+        if !process.settings.is_true("secrets-encryption") {
+            return Err("secrets encryption is not enabled".into());
+        }
+
+        self.clusters[cluster].has_encryption_key = true;
+        self.write_node_files(host, cluster, &process);
+        Ok(String::new())
     }
 
     /// Writes the CAs and the tokens of `cluster` to the data directory of a server.

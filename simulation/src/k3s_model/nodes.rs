@@ -14,6 +14,7 @@ const ETCD_ROLE: &str = "node-role.kubernetes.io/etcd";
 const MEMBER_NAME: &str = "etcd.k3s.cattle.io/node-name";
 const MEMBER_ADDRESS: &str = "etcd.k3s.cattle.io/node-address";
 const REMOVED_MEMBER: &str = "etcd.k3s.cattle.io/removed-node-name";
+const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 
 /// The seconds between two renewals of the Lease of a node.
 const HEARTBEAT_INTERVAL: i64 = 10;
@@ -28,6 +29,13 @@ impl State {
     /// Returns a Node of the newest cluster.
     pub fn node(&self, name: &str) -> Option<&Value> {
         self.clusters.last()?.objects.get(&format!("{NODES}{name}"))
+    }
+
+    /// Returns true if the Node waits for a cloud controller, which delays the readiness of an
+    /// agent node (pkg/agent/netpol).
+    pub(super) fn is_uninitialized(&self, name: &str) -> bool {
+        self.node(name)
+            .is_some_and(|node| node["spec"]["taints"][0]["key"] == UNINITIALIZED)
     }
 
     /// Returns false if another installation has registered the node name (pkg/nodepassword).
@@ -57,8 +65,14 @@ impl State {
         let (name, address) = (&process.node_name, self.hosts[host].address);
         let path = format!("{NODES}{name}");
         let existing = self.clusters[cluster].objects.get(&path).cloned();
+        let arguments = process.settings.values("kubelet-arg");
+        let spec = if arguments.iter().any(|arg| arg == "cloud-provider=external") {
+            json!({ "taints": [{ "key": UNINITIALIZED, "effect": "NoSchedule" }] })
+        } else {
+            json!({})
+        };
         let mut node = existing.unwrap_or_else(
-            || json!({ "metadata": { "creationTimestamp": self.now }, "spec": {} }),
+            || json!({ "metadata": { "creationTimestamp": self.now }, "spec": spec }),
         );
 
         let reported = json!({

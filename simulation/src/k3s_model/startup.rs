@@ -185,6 +185,10 @@ impl State {
                 .configured_token(host, process, "agent-token")
                 .unwrap_or(token);
             self.clusters[cluster].agent_token = password(&agent_token).into();
+            self.clusters[cluster]
+                .etcd
+                .free_space
+                .retain(|&server, bytes| server != host || *bytes < 100 << 20);
             process.member = Some(member);
             cluster
         } else {
@@ -374,10 +378,16 @@ impl State {
         }
         check_component_flags(&process.settings).map_err(Blocked::Fatal)?;
         if !self.verify_node_password(host, cluster, &process.node_name) {
+            let line = "level=info msg=\"Waiting to retrieve agent configuration; server is not \
+                        ready: Node password rejected\"";
+            self.log_line(host, &process.unit, line);
             return Err(Blocked::Waiting);
         }
 
         self.register_node(host, cluster, process);
+        if process.role == Role::Agent && self.is_uninitialized(&process.node_name) {
+            return Err(Blocked::Waiting);
+        }
         self.notify_ready(host, &process.unit);
         process.ready = true;
         Ok(())

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
-use engine::{Access, FileSystem, Machine};
+use engine::{Access, FileSystem, Machine, Protocol};
 
 use crate::{HostId, Layer, State, VIP, World};
 pub(crate) use units::tick;
@@ -45,10 +45,12 @@ const BASE_FILES: [(&str, &str); 7] = [
     ),
 ];
 
-/// The state of systemd on a host.
+/// The state of systemd and of the sockets on a host.
 #[derive(Clone, Default)]
 pub struct MachineState {
     units: BTreeMap<String, units::Unit>,
+    /// The password of each temporary listener, until the listener is dropped.
+    listeners: BTreeMap<(Protocol, u16), Weak<str>>,
     /// The messages that smartup has sent to the systemd journal, oldest first.
     pub audit_log: Vec<String>,
 }

@@ -3,10 +3,11 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use async_trait::async_trait;
-use engine::Os;
 use engine::platform::{PacketFilter, PacketWork};
+use engine::{Os, PortServer, Protocol};
 
 use super::{Process, SMARTUP};
 use crate::{API_PORT, Layer};
@@ -72,6 +73,47 @@ impl Os for Process {
         is_listening
             .then_some(())
             .ok_or(io::ErrorKind::ConnectionRefused.into())
+    }
+
+    async fn serve_password(
+        &self,
+        protocol: Protocol,
+        address: SocketAddr,
+        password: &str,
+    ) -> io::Result<PortServer> {
+        self.world
+            .query(self.host, Layer::Os, format!("listen {address}"))?;
+
+        let password = Arc::<str>::from(password);
+        let listeners = &mut self.world.state().hosts[self.host].machine.listeners;
+        listeners.insert((protocol, address.port()), Arc::downgrade(&password));
+        Ok(Box::pin(async move {
+            let _open = password;
+            std::future::pending::<()>().await;
+        }))
+    }
+
+    async fn request_password(
+        &self,
+        protocol: Protocol,
+        address: SocketAddr,
+        password: &str,
+    ) -> io::Result<bool> {
+        self.world
+            .query(self.host, Layer::Os, format!("connect {address}"))?;
+
+        let state = self.world.state();
+        let peer = state
+            .host_at(self.host, address.ip())
+            .ok_or(io::ErrorKind::HostUnreachable)?;
+        let listener = state.hosts[peer]
+            .machine
+            .listeners
+            .get(&(protocol, address.port()));
+        let served = listener
+            .and_then(std::sync::Weak::upgrade)
+            .ok_or(io::ErrorKind::ConnectionRefused)?;
+        Ok(*served == *password)
     }
 
     async fn with_packet_socket(

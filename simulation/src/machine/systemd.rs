@@ -85,6 +85,15 @@ impl ServiceManager for Process {
         }))
     }
 
+    async fn time_starting(&self, name: &str) -> Result<Option<std::time::Duration>> {
+        let mut state = self.query(&format!("time starting {name}"))?;
+        let now = state.now;
+        let unit = state.unit(self.host, name);
+
+        let is_starting = unit.phase.states().1 == "start";
+        Ok(is_starting.then(|| now.duration_since(unit.started_at).unsigned_abs()))
+    }
+
     async fn unit_command(&self, unit: &str) -> Result<Option<UnitCommand>> {
         let mut state = self.query(&format!("command {unit}"))?;
         let is_masked = state.unit(self.host, unit).is_masked;

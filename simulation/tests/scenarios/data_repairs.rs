@@ -57,7 +57,7 @@ fn hosts_without_a_token_rejoin_with_a_join_token() {
                 addresses: Vec::new(),
             };
             let job = RejoinCluster {
-                join_token: Some(server.call(&server.spec, &create).await?),
+                join_token: server.call(&server.spec, &create).await?,
                 finish: true,
                 timeout: Duration::from_secs(60),
             };

@@ -36,7 +36,7 @@ pub(crate) fn failure(result: Result<()>, text: &str) -> String {
 
 /// Executes the command in `report` that starts with `prefix`. A placeholder for a node is s3.
 #[track_caller]
-fn follow(world: &World, host: HostId, report: &str, prefix: &str) {
+pub(crate) fn follow(world: &World, host: HostId, report: &str, prefix: &str) {
     assert_contains(report, &format!("`{prefix}"));
     let command = report.split('`').find(|text| text.starts_with(prefix));
     let command = command.unwrap().replace("HOST", "s3").replace("NODE", "s3");
@@ -487,4 +487,38 @@ fn doctor_reloads_and_restarts_a_changed_unit() {
     world.wait(30);
     assert_passes(&world, S2, "units");
     assert_healthy(&world, &NODES);
+}
+
+#[test]
+fn doctor_reports_a_failed_port_probe_between_new_hosts() {
+    let world = World::empty();
+    world.fail(S1, Layer::Os, "connect 10.79.0.12:2380");
+
+    let hosts = world.hosts().unwrap();
+    let mut found = in_real_time(examine_cluster(&hosts, &["connectivity".to_owned()])).unwrap();
+    found.retain(|host| host.finding.verdict != DoctorVerdict::Ok);
+
+    assert_eq!(found.len(), 1);
+    assert_contains(&found[0].finding.message, "2380");
+}
+
+#[test]
+fn the_api_probe_detects_a_stopped_server() {
+    let world = World::cluster();
+    let probe = async |w: &World| {
+        let url = format!("https://10.79.0.12:{}", simulation::API_PORT);
+        let timeout = std::time::Duration::from_secs(1);
+        let probe = k3s::ApiProbe::new(
+            &w.k3s(S1).await?,
+            k3s::paths::KUBECONFIG.as_ref(),
+            url,
+            timeout,
+        )
+        .await?;
+        Ok(probe.responds_ok("/readyz").await)
+    };
+    assert!(world.run(probe).unwrap());
+
+    stop(&world, &[S2]);
+    assert!(!world.run(probe).unwrap());
 }

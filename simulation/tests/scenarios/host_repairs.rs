@@ -164,3 +164,73 @@ fn the_markers_of_a_restore_are_deleted_after_all_nodes_have_rejoined() {
     world.run(World::apply).unwrap();
     assert_restored(&world);
 }
+
+#[test]
+fn a_host_is_set_up_after_a_reboot_with_other_cgroups() {
+    const CONTROLLERS: &str = "/sys/fs/cgroup/cgroup.controllers";
+
+    for (file, parameter) in [
+        (CONTROLLERS, "cgroup_enable=memory"),
+        (
+            "/sys/fs/cgroup/memory/tasks",
+            "systemd.unified_cgroup_hierarchy=1",
+        ),
+    ] {
+        let world = single_server();
+        let disk = world.disk(S1);
+        let controllers = disk.read(CONTROLLERS).unwrap();
+        disk.remove(CONTROLLERS);
+        disk.write(file, "");
+        failure(world.run(World::apply), parameter);
+
+        // The model has no kernel, so the test applies the effect of the parameter.
+        world.power_off(S1);
+        disk.remove("/sys/fs/cgroup/memory");
+        disk.write(CONTROLLERS, controllers);
+        world.power_on(S1);
+
+        world.run(World::apply).unwrap();
+        assert_healthy(&world, &[S1]);
+    }
+}
+
+#[test]
+fn a_restart_of_each_server_defragments_etcd() {
+    let world = World::cluster();
+    world.state().cluster_mut().etcd.free_space = SERVERS.map(|server| (server, 500 << 20)).into();
+
+    for server in SERVERS {
+        assert_contains(
+            &doctor(&world, S1, "etcd-defrag"),
+            "restart k3s on one server at a time",
+        );
+        world
+            .execute(server, "systemctl restart k3s-server")
+            .unwrap();
+        world.wait(30);
+    }
+    assert_passes(&world, S1, "etcd-defrag");
+}
+
+#[test]
+fn agents_do_not_wait_for_an_external_cloud_controller() {
+    let world = World::empty();
+    world.edit_config(|yaml| format!("{yaml}k3sArgs: [--kubelet-arg=cloud-provider=external]\n"));
+
+    // The second run is the one that corrects a wrong manifest of the controller.
+    for _ in 0..2 {
+        world.run(World::apply).unwrap();
+        assert!(!world.state().hosts[A1].k3s.as_ref().unwrap().ready);
+    }
+
+    for agent in ["a1", "a2"] {
+        let path = format!("/api/v1/nodes/{agent}");
+        world
+            .state()
+            .cluster_mut()
+            .objects
+            .change(&path, |node| node["spec"] = serde_json::json!({}));
+    }
+    world.wait(10);
+    assert_apply_repairs(&world);
+}

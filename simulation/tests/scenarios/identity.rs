@@ -2,14 +2,12 @@
 
 use cluster::{ApiAddress, HostOptions, HostPayload, K3sConfig, K3sSource, Role};
 use control::hosts::deployment::Goal;
-use engine::{Error, ErrorKind, EventReporter, Result, RunMode};
-use lifecycle::job::JobContext;
-use lifecycle::job::setup::{LocalSetupOptions, set_up_locally};
+use engine::{Error, ErrorKind, Result, RunMode};
+use lifecycle::job::single_host::SetUpHost;
 use lifecycle::setup::{SetupRequest, VrrpChoice};
 use simulation::{
     A1, DATA, HostId, K3S_VERSION, Layer, NODES, S1, S2, S3, State, Sweep, VIP, World, k3s_binary,
 };
-use tokio_util::sync::CancellationToken;
 
 pub(crate) const PINNED_NAME: &str = "/etc/rancher/k3s/config.yaml.d/zz-smartup-name.yaml";
 const FIRST_ERROR: &str = "failed to start the first time";
@@ -100,20 +98,9 @@ pub(crate) async fn set_up(
     };
     edit(&mut request);
 
-    let options = LocalSetupOptions {
-        dry_run: false,
-        ignore: &[],
-        timeout: std::time::Duration::from_secs(120),
-    };
-
-    let mut context = JobContext::local(
-        world.k3s(host).await?,
-        EventReporter::default(),
-        CancellationToken::new(),
-    );
-    Box::pin(set_up_locally(request, &options, &mut context))
-        .await
-        .map(drop)
+    let job = SetUpHost::new(request, &[], std::time::Duration::from_secs(120), false);
+    let local = world.local(host).await?;
+    local.perform(&local.spec, &job).await.map(drop)
 }
 
 #[test]
@@ -460,4 +447,77 @@ fn the_hint_for_init_on_a_joined_server_leaves_the_cluster() {
     world.execute(S2, "smartup leave").unwrap();
     assert_eq!(world.state().cluster().members.len(), 2);
     assert!(!world.disk(S2).exists(k3s::paths::env(Role::Server)));
+}
+
+#[test]
+fn files_that_are_empty_on_purpose_are_kept() {
+    let world = World::cluster();
+    let disk = world.disk(S2);
+    world
+        .execute(S2, "systemctl stop k3s-server.service")
+        .unwrap();
+    let markers = [
+        "server/tls/dynamic-cert-regenerate",
+        "agent/containerd/io.containerd.snapshotter.v1.overlayfs/snapshots/9/fs/pause",
+    ]
+    .map(|file| format!("{DATA}/{file}"));
+    for file in &markers {
+        disk.write(file, "");
+    }
+
+    world.run(World::apply).unwrap();
+
+    for file in &markers {
+        assert!(disk.exists(file), "{file}");
+    }
+}
+
+#[test]
+fn a_second_run_replaces_files_that_a_power_cut_has_emptied() {
+    let world = World::cluster();
+    let disk = world.disk(A1);
+    let password = disk.read("/etc/rancher/node/password").unwrap();
+    // The simulated k3s writes passwords in another format.
+    assert!(password.trim().bytes().all(|byte| byte.is_ascii_hexdigit()));
+
+    world
+        .execute(A1, "systemctl stop k3s-agent.service")
+        .unwrap();
+    let emptied = [
+        "agent/server-ca.crt",
+        "agent/containerd/io.containerd.snapshotter.v1.overlayfs/snapshots/1/fs/pause",
+        "data/0123/bin/k3s",
+    ]
+    .map(|file| format!("{DATA}/{file}"));
+    for file in &emptied {
+        disk.write_executable(file, "");
+    }
+    world.run(World::apply).unwrap();
+
+    is_only_cluster(&world.state()).unwrap();
+    for file in &emptied {
+        assert_ne!(disk.read(file).as_deref(), Some(""), "{file}");
+    }
+    assert_eq!(disk.read("/etc/rancher/node/password"), Some(password));
+}
+
+#[test]
+fn the_repair_of_emptied_files_takes_the_lease_before_k3s_stops() {
+    let world = World::empty();
+    let init = async |w: &World| init_with(w, K3sConfig::default()).await;
+    world.run(init).unwrap();
+
+    let pause = "agent/containerd/io.containerd.snapshotter.v1.overlayfs/snapshots/1/fs/pause";
+    world
+        .disk(S1)
+        .write_executable(format!("{DATA}/{pause}"), "");
+    let changes = world.changes_of(init);
+
+    let first = |text| {
+        changes
+            .iter()
+            .position(|change| change.contains(text))
+            .expect(text)
+    };
+    assert!(first("/leases") < first("stop k3s"), "{changes:?}");
 }

@@ -6,6 +6,8 @@ mod apply;
 mod contract;
 mod data_repairs;
 mod diagnosis;
+mod dry_runs;
+mod encryption;
 mod health;
 mod host_repairs;
 mod identity;

@@ -307,10 +307,13 @@ fn a_running_or_dead_server_is_replaced() {
     };
 
     for world in [World::cluster(), cluster_without_power(S3)] {
-        let planned = world
-            .run(async |w| replace(w, RunMode::DryRun).await)
-            .unwrap();
-        assert!(planned.concat().contains("remove node s3"), "{planned:?}");
+        world.assert_changes_nothing(async |w| {
+            let planned = replace(w, RunMode::DryRun).await?.join("\n");
+            for change in ["remove etcd member s3", "delete node s3"] {
+                assert!(planned.contains(change), "{planned}");
+            }
+            Ok(())
+        });
         assert!(world.state().node("s4").is_none());
 
         world

@@ -29,7 +29,11 @@ pub(crate) fn damaged_cluster(host: HostId) -> World {
         local.call(&local.spec, &job).await
     });
     let disk = world.disk(host);
-    std::fs::copy(disk.path(saved.unwrap().snapshot.path), disk.path(SNAPSHOT)).unwrap();
+    std::fs::copy(
+        disk.path(saved.unwrap().unwrap().snapshot.path),
+        disk.path(SNAPSHOT),
+    )
+    .unwrap();
 
     world
         .state()
@@ -318,4 +322,41 @@ fn a_dry_run_and_a_declined_restore_change_nothing() {
         restore_on(&world.hosts_in(RunMode::DryRun)?, &[]).await
     });
     assert_eq!(changes, [""; 0]);
+}
+
+/// Returns a damaged cluster in which a1 was reinstalled after the snapshot.
+fn cluster_with_reinstalled_agent() -> World {
+    let world = damaged_cluster(S1);
+    world.reinstall(A1);
+    world.wait(60);
+    world.run(World::apply).unwrap();
+    world
+}
+
+#[test]
+fn only_a_reinstalled_agent_gets_a_new_node_password() {
+    let world = cluster_with_reinstalled_agent();
+
+    let mut changes = world.changes_of(restore);
+    changes.retain(|change| change.contains(".node-password.k3s"));
+    assert!(
+        matches!(&changes[..], [only] if only.contains("secrets/a1")),
+        "{changes:?}"
+    );
+    check_restored(&world.state(), &NODES).unwrap();
+}
+
+#[test]
+fn a_rejected_node_password_is_deleted_before_a_manual_rejoin() {
+    let world = cluster_with_reinstalled_agent();
+    world.fail(
+        S1,
+        Layer::Api,
+        "DELETE /api/v1/namespaces/kube-system/secrets/a1",
+    );
+    crate::diagnosis::failure(world.run(restore), "`smartup snapshot rejoin`");
+
+    let error = world.execute(A1, "smartup snapshot rejoin").unwrap_err();
+    world.follow_hint(A1, &error);
+    check_restored(&world.state(), &NODES).unwrap();
 }

@@ -169,6 +169,38 @@ fn a_node_that_stays_unhealthy_after_a_rollback_is_marked_as_rolled_back() {
 }
 
 #[test]
+fn a_resumed_rollback_takes_the_lease_before_the_restart() {
+    let world = World::empty();
+    let mut config = K3sConfig::default();
+    world
+        .run(async |w| init_with(w, config.clone()).await)
+        .unwrap();
+    config.append("kubelet-arg", &["max-pods=50".to_owned()]);
+    let init = async |w: &World| init_with(w, config.clone()).await;
+
+    // A run that is killed during its final checks leaves only the checkpoint.
+    world.interrupt_at(S1, Layer::Systemd, "restart");
+    world.run(init).unwrap_err();
+    let checkpoint = world.disk(S1).read(CHECKPOINT).unwrap();
+    world.run(init).unwrap();
+    world.disk(S1).write(CHECKPOINT, checkpoint);
+
+    world.fail(S1, Layer::Api, "GET /api/v1/nodes/s1");
+    let changes = world.changes_of(async |w| {
+        init(w).await.unwrap_err();
+        Ok(())
+    });
+
+    let first = |text| {
+        changes
+            .iter()
+            .position(|change| change.contains(text))
+            .expect(text)
+    };
+    assert!(first("/leases") < first("restart k3s"), "{changes:?}");
+}
+
+#[test]
 fn a_failure_before_the_restart_restarts_nothing() {
     let world = cluster_with("agent", &format!("{TYPO}, env: {{STAGE: first}}"));
     world.fail(A1, Layer::File, "write /etc/systemd/system");

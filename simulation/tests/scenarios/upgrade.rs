@@ -27,9 +27,9 @@ pub(crate) async fn upgrade(world: &World) -> Result<()> {
     upgrade_on(&hosts, OfferedReleases::of_config(&hosts).await?).await
 }
 
-async fn upgrade_on(hosts: &dyn HostSet, releases: OfferedReleases) -> Result<()> {
+pub(crate) async fn upgrade_on(hosts: &dyn HostSet, releases: OfferedReleases) -> Result<()> {
     let upgrade = ClusterUpgrade {
-        dry_run: false,
+        dry_run: hosts.is_dry_run(),
         drain: true,
         health_checks: true,
         timeout: None,

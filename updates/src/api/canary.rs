@@ -160,7 +160,7 @@ pub struct StoppedUpdate {
     /// Failure of the update.
     pub failure: UpdateFailure,
     /// True if an administrator has released the versions. The entry then remains only until the
-    /// failed update ends.
+    /// node no longer reports the failure.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub retried: bool,
 }

@@ -21,6 +21,8 @@ choice! {
         NotInstalled = "NotInstalled",
         /// The installation removed the old build without a successor of the same name.
         Removed = "Removed",
+        /// A rollback has undone the change.
+        RolledBack = "RolledBack",
     }
 }
 

@@ -15,8 +15,8 @@ use super::reason::{Reason, State};
 use super::resource_check::ResourceCheck;
 use super::schema;
 use super::settings::{
-    AlertSilences, Approval, BlockingAlerts, CrashBans, DrainSettings, ExperimentalFeatures,
-    HostRules, NodeMetadata, NotifySettings, PhaseTimeouts, Reboots, SecurityDelays, StageDelays,
+    AlertSilences, Approval, BlockingAlerts, CrashBans, DrainSettings, HostRules, NodeMetadata,
+    NotifySettings, PhaseTimeouts, Reboots, SecurityDelays, StageDelays,
 };
 use crate::values::k3s_release;
 use crate::{
@@ -255,9 +255,6 @@ pub struct UpdateManagerSpec {
     /// Labels and annotations to set on a node after a successful update.
     #[serde(default, skip_serializing_if = "NodeMetadata::is_empty")]
     pub node_metadata_after: NodeMetadata,
-    /// Opt-ins for features that are not tested on real hosts.
-    #[serde(default, skip_serializing_if = "ExperimentalFeatures::is_default")]
-    pub experimental: ExperimentalFeatures,
 }
 
 impl UpdateManagerSpec {
@@ -332,7 +329,6 @@ impl Default for UpdateManagerSpec {
             node_metadata_before: NodeMetadata::default(),
             node_metadata_during: NodeMetadata::default(),
             node_metadata_after: NodeMetadata::default(),
-            experimental: ExperimentalFeatures::default(),
         }
     }
 }

@@ -10,6 +10,7 @@ mod listing;
 mod manager;
 mod node_update;
 mod reason;
+mod recovery;
 mod resource_check;
 mod rollout_status;
 pub(crate) mod schema;
@@ -18,6 +19,7 @@ mod settings;
 mod tests;
 mod transaction;
 
+pub use crate::node_request::RollbackTarget;
 pub use canary::{CanaryStatus, DeferredReboot, StoppedUpdate, Version};
 pub use change::{ChangeOutcome, VersionChange};
 pub use condition::{
@@ -37,12 +39,16 @@ pub use node_update::{
     StoredSnapshots,
 };
 pub use reason::{Reason, State};
+pub use recovery::{
+    BootStatus, HostLimits, RecordState, Rollback, RollbackForecast, RollbackOutcome,
+    RollbackRecord, RollbackTrigger, Rollbacks, Trial, TrialBoots, TrialState,
+};
 pub use resource_check::ResourceCheck;
 pub use rollout_status::{ClusterReport, PublishedRolloutStatus};
 pub use settings::{
-    AlertSilences, Approval, BlockingAlerts, CrashBans, DrainSettings, ExperimentalFeatures,
-    HostRules, Installer, NodeMetadata, Notice, NotifySettings, PackageSelection, PhaseTimeouts,
-    Reboots, SecurityDelays, ServiceRestarts, StageDelays,
+    AlertSilences, Approval, BlockingAlerts, BootCheck, CrashBans, DrainSettings, HostRules,
+    Installer, NodeMetadata, Notice, NotifySettings, PackageSelection, PhaseTimeouts, Reboots,
+    SecurityDelays, ServiceRestarts, StageDelays,
 };
 pub use transaction::{
     AgentProgress, MetadataKind, Outcome, OverwrittenMetadata, Part, Phase, RebootNeed, Tristate,

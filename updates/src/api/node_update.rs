@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::download::{DownloadProgress, DownloadRequest};
 use super::fix::{FixLookup, FixRequest};
 use super::listing::UpdateListing;
+use super::recovery::{BootStatus, RollbackForecast, RollbackRecord};
 use super::schema;
 use super::settings::HostRules;
 use super::transaction::{
@@ -212,10 +213,22 @@ pub struct NodeUpdateStatus {
     /// Virtuozzo Storage services on the host, e.g. `vstorage-mdsd.service`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub storage_services: Vec<String>,
-    /// True if the host is image-based (bootc, rpm-ostree or transactional-update). Such a host can
-    /// roll back to the OS image or snapshot from before its last update.
+    /// True if the host is image-based. The host's own updater installs its OS updates, and the
+    /// operator only coordinates the reboots.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub can_roll_back: bool,
+    pub reboot_only: bool,
+    /// Protection against a kernel that does not boot. Unset until the host is inspected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "BootStatus")]
+    pub boot: Option<BootStatus>,
+    /// The latest updates that a rollback can undo or has undone, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 10))]
+    pub rollbacks: Vec<RollbackRecord>,
+    /// Whether the available package updates can be rolled back. Unset if that is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "RollbackForecast")]
+    pub rollback_forecast: Option<RollbackForecast>,
     /// Current boot ID of the host, from `/proc/sys/kernel/random/boot_id`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "BootId")]
@@ -277,7 +290,10 @@ impl NodeUpdateStatus {
             patches: None,
             fix: None,
             storage_services: Vec::new(),
-            can_roll_back: false,
+            reboot_only: false,
+            boot: None,
+            rollbacks: Vec::new(),
+            rollback_forecast: None,
             boot_id: None,
             reboot: RebootNeed::default(),
             reboot_inhibitor: None,

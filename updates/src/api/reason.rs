@@ -102,8 +102,6 @@ words! {
         ClusterSuspended,
         /// Updates are suspended on storage nodes.
         StorageNode,
-        /// The host is image-based, and spec.experimental.imageBasedUpdates is not true.
-        ImageBasedUpdatesDisabled,
         /// The node's stage label is not fast, slow, stable or auto.
         InvalidStage,
         /// The spec is invalid.
@@ -225,6 +223,10 @@ words! {
         RebootFailed,
         /// The node failed its health checks after the update.
         HealthCheckFailed,
+        /// The host or an administrator rolled the update back.
+        RolledBack,
+        /// The requested rollback failed.
+        RollbackFailed,
     }
 }
 

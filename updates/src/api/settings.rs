@@ -6,6 +6,7 @@ use jiff::SignedDuration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::recovery::{HostLimits, Rollbacks, TrialBoots};
 use crate::values::string_enum::choice;
 use crate::{
     AlertLabel, AlertPattern, HostCommand, HostPath, LabelValue, MetadataKey, NamePattern,
@@ -224,6 +225,23 @@ impl PackageSelection {
     }
 }
 
+choice! {
+    /// Check that a host can boot without a person at its console.
+    BootCheck, "boot check", "Check that a host can boot." {
+        /// The required devices in `/etc/fstab` exist.
+        #[default]
+        Fstab = "fstab",
+        /// No required volume in `/etc/crypttab` needs a passphrase.
+        Crypttab = "crypttab",
+        /// The new kernel has the DKMS modules of the running kernel.
+        Dkms = "dkms",
+        /// The disks that the `grub-pc` package installs GRUB to exist.
+        GrubDevice = "grubDevice",
+        /// `/boot` and the EFI system partition have enough free space.
+        Space = "space",
+    }
+}
+
 /// Settings for the update agent on each host.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default)]
@@ -286,6 +304,20 @@ pub struct HostRules {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub excluded_services: Vec<NamePattern>,
+    /// Boot checks whose findings block neither an installation nor a reboot. By default, all
+    /// checks apply.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 5))]
+    pub skip_boot_checks: Vec<BootCheck>,
+    /// Policy for booting a new kernel once, so that the host returns to its previous kernel unless
+    /// the node passes its checks. `auto` uses a trial with the boot loader setups that smartup is
+    /// tested with. `always` uses a trial if the boot loader has a safe one-time boot. `never`
+    /// disables trials. Defaults to `auto`.
+    pub trial_boot: TrialBoots,
+    /// Policy for an update that leaves its node unhealthy or without the Kubernetes API. With
+    /// `automatic`, the previous packages are restored once. With `manual`, the node stays `Broken`
+    /// until you repair it or run `smartup updates rollback`. Defaults to `automatic`.
+    pub rollback: Rollbacks,
 }
 
 impl HostRules {
@@ -397,6 +429,20 @@ pub struct PhaseTimeouts {
     pub retry: WindowDuration,
 }
 
+impl PhaseTimeouts {
+    /// Returns the limits that a host enforces without the controller. The controller has decided
+    /// on a trial boot before the timer on the host expires.
+    pub(crate) fn host_limits(&self, only_server: bool) -> HostLimits {
+        let seconds =
+            |span: WindowDuration| u32::try_from(span.get().as_secs()).unwrap_or(u32::MAX);
+        HostLimits {
+            trial_seconds: seconds(self.reboot).saturating_add(seconds(self.verify)),
+            guard_seconds: seconds(self.verify),
+            only_server,
+        }
+    }
+}
+
 impl Default for PhaseTimeouts {
     fn default() -> Self {
         Self {
@@ -494,23 +540,6 @@ impl NotifySettings {
     /// enables all events.
     pub fn is_enabled_for(&self, notice: Notice) -> bool {
         self.events.is_empty() || self.events.contains(&notice)
-    }
-}
-
-/// Opt-ins for features that are not tested on real hosts.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ExperimentalFeatures {
-    /// If true, the operator updates hosts that use bootc, rpm-ostree or transactional-update. If
-    /// false, the nodes on such hosts are suspended, and their own automatic updates stay enabled.
-    /// Defaults to false.
-    pub image_based_updates: bool,
-}
-
-impl ExperimentalFeatures {
-    /// Returns true if no experimental feature is enabled.
-    pub(super) fn is_default(&self) -> bool {
-        *self == Self::default()
     }
 }
 

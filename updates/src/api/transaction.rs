@@ -8,9 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use super::Reason;
 use super::change::VersionChange;
+use super::recovery::{HostLimits, Rollback, RollbackOutcome};
 use super::schema;
 use super::settings::Reboots;
 use crate::health::Baseline;
+use crate::node_request::RollbackTarget;
 use crate::upgrade_plan::PlanRun;
 use crate::values::string_enum::choice;
 use crate::{BootId, MetadataKey, NodeRequest, PackageName, PatchName, ServiceName, TransactionId};
@@ -54,10 +56,16 @@ choice! {
         /// controller checks the alerts and compares the node with the baseline. The phase changes
         /// to `Broken` after `timeouts.verify`.
         Verifying = "Verifying",
+        /// The node has passed its checks during a trial boot, and the update agent stops the timer
+        /// that would reboot the host. The phase changes to `Broken` after `timeouts.verify`.
+        Confirming = "Confirming",
         /// The controller uncordons the node, the post-update hooks run, and the controller waits
         /// for the workloads of the baseline. The phase changes to `Broken` after
         /// `timeouts.workloads`.
         Recovering = "Recovering",
+        /// The update agent restores the previous packages and the previous default kernel. The
+        /// rollback fails after `timeouts.install` without progress.
+        RollingBack = "RollingBack",
         /// The node or its workloads did not recover in time, and the health checks continue. The
         /// node keeps the update slot and any cordon. This phase has no timeout and
         /// lasts until the node is healthy or deleted.
@@ -150,6 +158,7 @@ pub struct UpdateTransaction {
     /// Current phase of the update. `ReleasingVip` moves the VIP to another server.
     /// `PreparingDrain` runs the pre-drain hooks. `Broken` means that the node did not recover in
     /// time and needs attention. `Recovering` uncordons the node and waits for the workloads.
+    /// `Confirming` stops the timer of a trial boot. `RollingBack` restores the previous packages.
     pub phase: Phase,
     /// Time when the current phase started.
     #[schemars(schema_with = "schema::time_schema")]
@@ -172,9 +181,19 @@ pub struct UpdateTransaction {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 64))]
     pub kernel: Option<String>,
-    /// True if the host is being rolled back to the OS image or snapshot from before this update.
+    /// Time limits that the host enforces without the controller.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "HostLimits")]
+    pub limits: Option<HostLimits>,
+    /// Rollback of this update, or the rollback that `request` specifies. Unset if the update needs
+    /// no rollback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Rollback")]
+    pub rollback: Option<Rollback>,
+    /// True if the controller has observed the node failing with this update. The versions are then
+    /// banned if the node is healthy without them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub rolled_back: bool,
+    pub fault_observed: bool,
     /// State of the node and its workloads before the first disruption. Everything that worked in
     /// this state must work again before the update succeeds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -191,7 +210,7 @@ pub struct UpdateTransaction {
     /// controller restores these values when it uncordons the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overwritten_metadata: Vec<OverwrittenMetadata>,
-    /// Pods that were still on the node when `drain.forceReboot` continued the update.
+    /// Pods that were still on the node when `drain.forceReboot` or a rollback ended the drain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub remaining_pods: Option<String>,
@@ -202,13 +221,39 @@ pub struct UpdateTransaction {
 
 impl UpdateTransaction {
     /// Returns true if the transaction only reboots the host, without packages, live patches, an
-    /// upgrade Plan or a command.
+    /// upgrade Plan, a command or a requested rollback.
     pub fn is_reboot_only(&self) -> bool {
         let command = self.request.as_ref().and_then(|r| r.command.as_ref());
         self.packages.is_empty()
             && self.patches.is_empty()
             && self.plan.is_none()
             && command.is_none()
+            && !self.is_requested_rollback()
+    }
+
+    /// Returns true if the transaction was started to roll back an earlier update.
+    pub fn is_requested_rollback(&self) -> bool {
+        self.request.as_ref().is_some_and(|r| r.rollback.is_some())
+    }
+
+    /// Returns the administrator's request for a rollback, which can also arrive while the
+    /// transaction is `Broken`. Returns `None` for an automatic rollback.
+    pub fn rollback_request(&self) -> Option<&NodeRequest> {
+        self.rollback.as_ref()?.request.as_ref()
+    }
+
+    /// Returns the result of the rollback so far, or `None` if there is no rollback.
+    pub fn rollback_outcome(&self) -> Option<RollbackOutcome> {
+        self.rollback.as_ref().map(|rollback| rollback.outcome)
+    }
+
+    /// Returns the update that the `RollingBack` phase undoes. Defaults to this transaction.
+    pub fn rollback_target(&self) -> RollbackTarget {
+        let requested = self.rollback_request().and_then(|r| r.rollback.clone());
+        requested.unwrap_or_else(|| RollbackTarget {
+            transaction: self.id.clone(),
+            package: None,
+        })
     }
 
     /// Returns true if the transaction reboots the host regardless of any installation.
@@ -231,7 +276,7 @@ impl UpdateTransaction {
     pub fn skips_drain(&self) -> bool {
         let plan = self.plan.as_ref().is_some_and(|run| run.drain.is_none());
         let request = self.request.as_ref().is_some_and(|r| !r.drains());
-        plan || request
+        (plan || request) && self.rollback.is_none()
     }
 
     /// Returns a human-readable description of the upgrade Plan or the request that this
@@ -382,6 +427,10 @@ pub struct UpdateRun {
     pub requested_at: Option<Time>,
     /// True if the host was rebooted.
     pub rebooted: bool,
+    /// Result of the rollback. Unset if the update needed no rollback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Rollback")]
+    pub rollback: Option<Rollback>,
     /// Reason why the update failed or was aborted. Unset if the update succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<UpdateFailure>,
@@ -405,6 +454,7 @@ impl UpdateRun {
                 .as_ref()
                 .map(|request| request.at.clone()),
             rebooted: transaction.rebooted,
+            rollback: transaction.rollback.clone(),
             failure: transaction.failure.clone(),
         }
     }
@@ -420,10 +470,12 @@ impl UpdateRun {
     }
 
     /// Returns true if this entry in the node's update history is the result of `request`, a
-    /// requested command or reboot.
+    /// requested command, reboot or rollback.
     pub fn is_result_of(&self, request: &NodeRequest) -> bool {
-        self.requested_at.as_ref() == Some(&request.at)
-            && self.operation == Some(request.describe())
+        let of_rollback = self.rollback.as_ref().and_then(|r| r.request.as_ref());
+        of_rollback == Some(request)
+            || self.requested_at.as_ref() == Some(&request.at)
+                && self.operation == Some(request.describe())
     }
 }
 

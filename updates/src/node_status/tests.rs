@@ -302,9 +302,9 @@ fn detects_storage_nodes_by_service_or_label_unless_disabled() {
 }
 
 #[test]
-fn image_based_hosts_keep_their_own_updater_without_the_opt_in() {
+fn image_based_hosts_keep_their_own_updater() {
     let hosts = [
-        host("image", &[], json!({ "canRollBack": true })),
+        host("image", &[], json!({ "rebootOnly": true })),
         host("plain", &[], json!({})),
     ];
     let nodes = nodes(&hosts);
@@ -320,12 +320,7 @@ fn image_based_hosts_keep_their_own_updater_without_the_opt_in() {
         nodes.iter().map(of_node).collect::<Vec<_>>()
     };
     let managed = (vec![], Installer::Smartup);
-    let suspended = (vec![Reason::ImageBasedUpdatesDisabled], Installer::Host);
-    assert_eq!(observe(json!({})), [suspended, managed.clone()]);
-    assert_eq!(
-        observe(json!({ "experimental": { "imageBasedUpdates": true } })),
-        [managed.clone(), managed]
-    );
+    assert_eq!(observe(json!({})), [(vec![], Installer::Host), managed]);
 }
 
 #[test]

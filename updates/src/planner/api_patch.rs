@@ -221,6 +221,7 @@ mod tests {
             .map(|i| i.parse::<UpdateItem>().unwrap())
             .to_vec();
         let attribution = CrashAttribution {
+            cause: crate::planner::BanCause::Crash,
             bans: items,
             holds: vec![],
             node: "h1".into(),
@@ -302,6 +303,7 @@ mod tests {
         });
         let items = vec!["bash-5-1.noarch".parse::<UpdateItem>().unwrap()];
         let attribution = CrashAttribution {
+            cause: crate::planner::BanCause::Crash,
             bans: items,
             holds: vec![],
             node: "h1".into(),

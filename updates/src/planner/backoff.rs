@@ -34,6 +34,7 @@ pub(super) fn is_harmful(reason: &Reason) -> bool {
             | Reason::Hung
             | Reason::RebootFailed
             | Reason::HealthCheckFailed
+            | Reason::RolledBack
     )
 }
 
@@ -361,6 +362,7 @@ mod tests {
         let delay_hours = |runs: &[(u32, bool, bool)]| {
             let run =
                 |(age, (packages, rebooted, failed)): (usize, &(u32, bool, bool))| UpdateRun {
+                    rollback: None,
                     transaction: "0123456789abcdef".parse().unwrap(),
                     started_at: Time(at(100 - i64::try_from(age).unwrap())),
                     finished_at: Time(at(0)),

@@ -106,9 +106,12 @@ impl PlanContext<'_, '_> {
     /// Returns the reason why alerts, a cluster operation or etcd quorum prevent the update of a
     /// node from starting, or `None` if none of them applies.
     pub(super) fn cluster_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
-        self.alert_hold()
-            .or_else(|| self.operation_hold(node))
-            .or_else(|| self.quorum_hold(node))
+        self.alert_hold().or_else(|| self.server_hold(node))
+    }
+
+    /// Returns the reason why a cluster operation or etcd quorum prevents the update of a server.
+    pub(super) fn server_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
+        self.operation_hold(node).or_else(|| self.quorum_hold(node))
     }
 }
 

@@ -14,7 +14,7 @@ use super::permission::{Choice, Permission};
 use super::plan::WaitReason;
 use super::selection;
 use crate::api::{
-    AvailableUpdate, NodeUpdateStatus, Phase, Reason, Reboots, Tristate, UpdateBackoff,
+    AvailableUpdate, NodeUpdateStatus, Phase, Reason, Reboots, Rollback, Tristate, UpdateBackoff,
     UpdateListing, UpdateTransaction,
 };
 use crate::upgrade_plan::PlanRun;
@@ -291,9 +291,19 @@ pub(super) fn request_transaction(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     request: &NodeRequest,
+    scope: NodeScope<'_>,
     now: Timestamp,
 ) -> UpdateTransaction {
+    let rollback = request.rollback.as_ref().map(|_| Rollback {
+        request: Some(request.clone()),
+        ..Rollback::default()
+    });
+
     UpdateTransaction {
+        reboot: rollback
+            .as_ref()
+            .map_or(Reboots::Never, |_| scope.group.reboot),
+        rollback,
         request: Some(request.clone()),
         drain_first: request.drains(),
         ..new_transaction(node, status, Vec::new(), Vec::new(), now)
@@ -324,7 +334,9 @@ fn new_transaction(
         reboot_was_blocked: status.reboot.blocked_by.is_some(),
         rebooted: false,
         kernel: None,
-        rolled_back: false,
+        limits: None,
+        rollback: None,
+        fault_observed: false,
         baseline: None,
         recovering: false,
         waiting_for: None,

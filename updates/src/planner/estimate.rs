@@ -84,6 +84,7 @@ mod tests {
     fn estimate_ignores_one_outlier() {
         let estimate = |took: &[i64]| {
             let run = |took: &i64| UpdateRun {
+                rollback: None,
                 transaction: "0123456789abcdef".parse().unwrap(),
                 started_at: Time(Timestamp::UNIX_EPOCH),
                 finished_at: Time(Timestamp::UNIX_EPOCH + minutes(*took)),

@@ -326,7 +326,7 @@ impl<'a> GroupObservation<'a> {
             installed: transaction.failure.is_none()
                 && matches!(
                     transaction.phase,
-                    Phase::Verifying | Phase::Recovering | Phase::Finalizing
+                    Phase::Verifying | Phase::Confirming | Phase::Recovering | Phase::Finalizing
                 ),
             upstream_state: None,
         };

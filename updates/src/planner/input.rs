@@ -75,6 +75,9 @@ pub struct NodeInput<'a> {
     /// controller's complete view of the cluster. `None` if the controller observes the node for
     /// the first time.
     pub quiet_since: Option<Timestamp>,
+    /// Time since which the controller has observed the node's update without an interruption.
+    /// `None` if the controller observes the update for the first time.
+    pub watched_since: Option<Timestamp>,
 }
 
 impl<'a> NodeInput<'a> {

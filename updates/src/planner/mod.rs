@@ -36,7 +36,7 @@ pub use self::input::{
     AlertState, DrainObservation, JobObservation, JobState, NodeCordon, NodeInput, OperationState,
     PlanInput, PodBlocker, SlotLease,
 };
-pub use self::plan::{CrashAttribution, NextStep, PlanAction, UpdatePlan, WaitReason};
+pub use self::plan::{BanCause, CrashAttribution, NextStep, PlanAction, UpdatePlan, WaitReason};
 pub use self::quorum_hold::{EtcdState, EtcdVoter};
 use crate::api::{Phase, Reason, UpdateManagerSpec};
 
@@ -49,6 +49,7 @@ fn is_down(phase: Phase) -> bool {
             | Phase::Draining
             | Phase::Installing
             | Phase::Rebooting
+            | Phase::RollingBack
     )
 }
 

@@ -1,20 +1,23 @@
 //! State machine that determines the next step of a node with an update in progress.
 
 mod health_gate;
+mod recovery;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::context::{FreeSlots, PlanContext};
 use super::input::{DrainObservation, JobState, NodeCordon, NodeInput, PodBlocker, SlotLease};
-use super::plan::{CrashAttribution, NextStep, PlanAction, WaitReason};
+use super::plan::{BanCause, CrashAttribution, NextStep, PlanAction, WaitReason};
 use super::{backoff, eligibility};
 use crate::api::{
-    AgentProgress, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots, Tristate,
-    UpdateFailure, UpdateTransaction,
+    AgentProgress, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots, RollbackOutcome,
+    Tristate, UpdateFailure, UpdateTransaction,
 };
 use crate::builds::crash_hold::{self, HoldVerdict, ObservedCrash};
-use crate::{CronJobName, NodeRequest, PackageName, PatchName, UpdateItem, WindowDuration};
+use crate::{
+    CronJobName, NodeRequest, PackageName, PatchName, UpdateImpact, UpdateItem, WindowDuration,
+};
 
 /// Time that the update agent has to record a finished update in the node's history.
 const HISTORY_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
@@ -50,7 +53,10 @@ pub(super) fn next<'i>(
             );
         }
     }
-    match update.attribute_crash() {
+    match update
+        .attribute_crash()
+        .or_else(|| update.bans_after_rollback())
+    {
         // Without a valid spec, the existing bans are unknown, so the attribution is withheld.
         Some(attribution) => (
             update.keep_waiting(),
@@ -102,6 +108,7 @@ pub(super) fn prune_holds(ctx: &PlanContext<'_, '_>) -> Option<CrashAttribution>
         !hold.packages.is_empty() || !hold.patches.is_empty()
     });
     (remaining != holds).then(|| CrashAttribution {
+        cause: BanCause::Crash,
         bans: Vec::new(),
         holds: remaining,
         node: first.node.clone(),
@@ -133,18 +140,23 @@ fn belongs_to_part(package: &PackageName, part: Option<Part>) -> bool {
 
 /// Returns the transaction after moving to `phase` now, with the deadline of that phase.
 pub(super) fn enter_phase(
+    node: &NodeInput<'_>,
     transaction: UpdateTransaction,
     phase: Phase,
     ctx: &PlanContext<'_, '_>,
 ) -> UpdateTransaction {
     let deadline = phase_timeout(&transaction, phase, ctx)
         .and_then(|timeout| ctx.now.checked_add(timeout).ok());
+    let api_servers = ctx.input.nodes.iter().filter(|node| node.runs_api());
+    let only_server = node.runs_api() && api_servers.count() == 1;
+
     UpdateTransaction {
         phase,
         since: Time(ctx.now),
         deadline: deadline.map(Time),
         recovering: transaction.recovering || phase == Phase::Recovering,
         waiting_for: None,
+        limits: Some(ctx.spec.timeouts.host_limits(only_server)),
         ..transaction
     }
 }
@@ -167,6 +179,14 @@ fn phase_timeout(
         Phase::Checking => timeouts.check,
         Phase::Downloading => timeouts.download,
         Phase::ReleasingVip | Phase::PreparingDrain => timeouts.pre_drain,
+        // The node stays faulty during this drain, which the fault itself can block.
+        Phase::Draining
+            if recovery::is_repair(transaction)
+                && transaction.rollback_outcome() == Some(RollbackOutcome::Pending) =>
+        {
+            let timeout = timeouts.drain.get().min(timeouts.pre_drain.get());
+            return Some(timeout.saturating_add(delay_of(delays.drain_delay)));
+        }
         // The delays are added so that the pods get the full drain timeout.
         Phase::Draining => {
             return Some(
@@ -177,9 +197,9 @@ fn phase_timeout(
                     .saturating_add(delay_of(delays.reboot_delay)),
             );
         }
-        Phase::Installing => timeouts.install,
+        Phase::Installing | Phase::RollingBack => timeouts.install,
         Phase::Rebooting => timeouts.reboot,
-        Phase::Verifying => timeouts.verify,
+        Phase::Verifying | Phase::Confirming => timeouts.verify,
         Phase::Recovering => {
             return Some(
                 timeouts
@@ -247,7 +267,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         if let Some((reason, message)) = self.cancel_reason() {
             return self.abort_update(reason, &message);
         }
-        if let Some(step) = self.reject_wrong_kernel() {
+        if let Some(step) = self
+            .interrupt_for_rollback()
+            .or_else(|| self.reject_wrong_kernel())
+        {
             return step;
         }
         match self.transaction.phase {
@@ -258,6 +281,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             Phase::Draining => self.on_draining(),
             Phase::Installing => self.on_installing(),
             Phase::Rebooting => self.on_rebooting(),
+            Phase::Confirming => self.on_confirming(),
+            Phase::RollingBack => self.on_rolling_back(),
             Phase::Recovering => self.on_recovering(),
             Phase::Broken if self.transaction.recovering => self.on_recovering(),
             Phase::Verifying | Phase::Broken => self.verify_node(),
@@ -266,7 +291,9 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     }
 
     fn on_checking(&self) -> NextStep {
+        // The reboot blockers in the status are current only after the update agent has reported.
         if self.transaction.is_reboot_only()
+            && self.agent_outcome() == Outcome::Done
             && let Some(refusal) = self.refuse_reboot()
         {
             return refusal;
@@ -279,7 +306,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         if !self.node.ready {
             return self.abort_update(Reason::NodeNotReady, "the node is not ready");
         }
-        if let Some((reason, message)) = self.ctx.cluster_hold(self.node) {
+        if let Some((reason, message)) = self
+            .alert_hold()
+            .or_else(|| self.ctx.server_hold(self.node))
+        {
             return self.abort_update(reason, &message);
         }
 
@@ -325,11 +355,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     }
 
     /// Returns the step that defers the update if the update may reboot the host, and the host
-    /// reports an inhibitor lock. A rollback is never deferred.
+    /// reports an inhibitor lock. A rollback checks the locks only before its reboot.
     fn defer_for_inhibitor(&self) -> Option<NextStep> {
         let t = self.transaction;
         let inhibitor = self.status?.reboot_inhibitor.as_ref()?;
-        if t.rolled_back || (t.reboot == Reboots::Never && !t.is_for_reboot()) {
+        if t.rollback.is_some() || (t.reboot == Reboots::Never && !t.is_for_reboot()) {
             return None;
         }
 
@@ -373,13 +403,17 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 if let Some((reason, message)) = self.ctx.alert_hold() {
                     return self.abort_update(reason, &message);
                 }
-                let drain_first =
-                    self.transaction.drain_first || self.progress.is_some_and(|p| p.drain_first);
+
+                let t = self.transaction;
+                let is_blocked = self.status.is_some_and(|s| s.reboot.blocked_by.is_some());
+                let drain_first = (t.drain_first || self.progress.is_some_and(|p| p.drain_first))
+                    && !(is_blocked && drains_only_for_kernel(t));
                 if drain_first && let Some(deferral) = self.defer_for_inhibitor() {
                     return deferral;
                 }
                 self.begin_disruption(UpdateTransaction {
                     drain_first,
+                    reboot_was_blocked: t.reboot_was_blocked || is_blocked,
                     ..self.transaction.clone()
                 })
             }
@@ -494,6 +528,13 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 NextStep::Act(PlanAction::Cordon)
             };
         }
+        if recovery::is_repair(self.transaction)
+            && !self.node.ready
+            && self.transaction.rollback_outcome() == Some(RollbackOutcome::Pending)
+        {
+            return self.pass_obstacle(Reason::DrainFailed, "the node is not ready");
+        }
+
         let delays = &self.ctx.spec.drain;
         if let Some(until) = self.pending_until(self.transaction.since.0, delays.drain_delay) {
             return wait_until(until);
@@ -525,10 +566,13 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
     /// Returns the next step after the drain has finished or was skipped.
     fn after_drain(&self, transaction: UpdateTransaction) -> NextStep {
-        if self.must_release_vip() {
+        // A repair attempts to move the VIP only once.
+        if self.must_release_vip() && !recovery::is_repair(&transaction) {
             // The VIP moved to this server during the drain, or the status was outdated in
             // `Checking`, which does not wait for a report from the update agent.
             self.begin_disruption(self.transaction.clone())
+        } else if transaction.rollback.is_some() {
+            self.after_rollback_drain(transaction)
         } else if transaction.is_reboot_only() || transaction.host_modified {
             self.begin_reboot(transaction)
         } else {
@@ -638,7 +682,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
         let message = self.status?.wrong_kernel(t.kernel.as_deref())?;
         let phase = match t.phase {
-            Phase::Rebooting => Phase::Verifying,
+            Phase::Rebooting | Phase::Confirming => Phase::Verifying,
             phase => phase,
         };
         Some(self.fail_with(Reason::RebootFailed, &message, phase))
@@ -654,6 +698,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
         match self.agent_outcome() {
             _ if self.has_new_boot_id() => self.move_to(self.transaction.clone(), Phase::Verifying),
+            Outcome::Failed | Outcome::Crashed if self.transaction.rollback.is_some() => self
+                .abandon_reboot(
+                    Reason::RebootFailed,
+                    &self.agent_message("the command failed"),
+                ),
             Outcome::Failed | Outcome::Crashed => self.fail_with(
                 Reason::RebootFailed,
                 &self.agent_message("the host did not reboot"),
@@ -663,43 +712,13 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         }
     }
 
-    /// Returns true if the host must roll back to its previous system. That is the case if the host
-    /// did not become healthy after the reboot, and no alert suggests another cause.
-    fn rolls_back(&self) -> bool {
-        let t = self.transaction;
-        t.phase == Phase::Verifying
-            && self.is_past_deadline()
-            && t.host_modified
-            && t.rebooted
-            && !t.rolled_back
-            && self.status.is_some_and(|s| s.can_roll_back)
-            && self.node_failure().is_some()
-            && self.ctx.alert_hold().is_none()
-    }
-
-    fn roll_back(&self) -> NextStep {
-        let message = self.node_failure().unwrap_or_default();
-        let failure = UpdateFailure {
-            reason: Reason::HealthCheckFailed,
-            message: truncate_message(&format!("{message}; rolling back the host")),
-            at: Time(self.ctx.now),
-        };
-        let transaction = UpdateTransaction {
-            rolled_back: true,
-            failure: Some(failure),
-            ..self.transaction.clone()
-        };
-        self.enter_disruptive_phase(transaction, Phase::Rebooting)
-    }
-
     /// Returns an OS package that the host lacks after an apparently successful update. For
-    /// example, an administrator has downgraded the package, or the host has booted its old image.
+    /// example, an administrator has downgraded the package.
     fn missing_package(&self) -> Option<PackageName> {
         let (t, status) = (self.transaction, self.status?);
-        let awaits_new_image = status.can_roll_back && !t.rebooted;
         let has_succeeded = t.host_modified && t.failure.is_none();
         // In `Finalizing`, the update agent reports `Done` only with a new listing.
-        if !has_succeeded || awaits_new_image || self.agent_outcome() != Outcome::Done {
+        if !has_succeeded || self.agent_outcome() != Outcome::Done {
             return None;
         }
 
@@ -792,7 +811,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         let spec = self.ctx.spec;
         let installs = !transaction.packages.is_empty() || !transaction.patches.is_empty();
         let has_hook = spec.host.pre_drain_command.is_some() || spec.pre_drain_job.is_some();
-        let phase = if installs && !transaction.drain_first && !transaction.host_modified {
+        let is_repair = recovery::is_repair(&transaction);
+        let phase = if is_repair && self.node.cordon == NodeCordon::Ours {
+            // The pre-drain hooks of the earlier drain are still in effect.
+            Phase::Draining
+        } else if installs && !is_repair && !transaction.drain_first && !transaction.host_modified {
             Phase::Installing
         } else if has_hook && !transaction.skips_drain() {
             Phase::PreparingDrain
@@ -836,6 +859,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// Enters a phase that disrupts the node. If the node has no update slot or etcd quorum is at
     /// risk, waits until the deadline of the current phase and then aborts the update.
     fn enter_disruptive_phase(&self, transaction: UpdateTransaction, phase: Phase) -> NextStep {
+        // Only the reboot of a repair can make the node less available than it already is.
+        if recovery::is_repair(&transaction) && phase != Phase::Rebooting {
+            return self.move_to(transaction, phase);
+        }
+
         let hold = if self.is_locked() {
             self.ctx.quorum_hold(self.node)
         } else {
@@ -855,7 +883,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             .status
             .and_then(|s| s.boot_id.clone())
             .or(transaction.boot_id);
-        let host_modified = transaction.host_modified || phase == Phase::Installing;
+        let host_modified =
+            transaction.host_modified || matches!(phase, Phase::Installing | Phase::RollingBack);
         let rebooted = transaction.rebooted || phase == Phase::Rebooting;
         self.move_to(
             UpdateTransaction {
@@ -870,6 +899,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
     fn move_to(&self, transaction: UpdateTransaction, phase: Phase) -> NextStep {
         NextStep::Act(PlanAction::SetTransaction(Box::new(enter_phase(
+            self.node,
             transaction,
             phase,
             self.ctx,
@@ -877,32 +907,43 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     }
 
     fn fail_with(&self, reason: Reason, message: &str, phase: Phase) -> NextStep {
+        self.move_to(self.failed(reason, message), phase)
+    }
+
+    /// Returns the transaction with a failure.
+    fn failed(&self, reason: Reason, message: &str) -> UpdateTransaction {
         // The first failure is kept, because the first failure is the root cause. A deferred drain
-        // or reboot causes no harm, and must not hide the harm of the installation before it.
-        let first =
-            self.transaction.failure.clone().filter(|first| {
-                !(backoff::is_blocker(&first.reason) && backoff::is_harmful(&reason))
+        // or reboot causes no harm, and must not hide the harm of the installation before it. A
+        // host that was cut off only appeared not to start the installation.
+        let is_superseded = |first: &Reason| {
+            backoff::is_blocker(first) && backoff::is_harmful(&reason)
+                || *first == Reason::HostProblem && reason == Reason::RolledBack
+        };
+
+        let mut t = self.transaction.clone();
+        if t.failure.as_ref().is_none_or(|f| is_superseded(&f.reason)) {
+            t.failure = Some(UpdateFailure {
+                reason,
+                message: truncate_message(message),
+                at: Time(self.ctx.now),
             });
-        let failure = first.unwrap_or(UpdateFailure {
-            reason,
-            message: truncate_message(message),
-            at: Time(self.ctx.now),
-        });
-        self.move_to(
-            UpdateTransaction {
-                failure: Some(failure),
-                ..self.transaction.clone()
-            },
-            phase,
-        )
+        }
+        t
     }
 
     /// Returns the step that aborts the update of the node. A host that was already modified is
     /// verified before the update is finalized.
     fn abort_update(&self, reason: Reason, message: &str) -> NextStep {
-        self.fail_with(
-            reason,
-            message,
+        if recovery::is_repair(self.transaction) {
+            return self.pass_obstacle(reason, message);
+        }
+
+        let mut t = self.failed(reason, message);
+        if t.rollback.is_some() {
+            t = recovery::with_outcome(t, RollbackOutcome::Failed, Some(message));
+        }
+        self.move_to(
+            t,
             if self.transaction.host_modified {
                 Phase::Verifying
             } else if self.transaction.baseline.is_some() && self.node.cordon != NodeCordon::No {
@@ -912,6 +953,13 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 Phase::Finalizing
             },
         )
+    }
+
+    /// Returns the reason why alerts hold the update. A requested rollback ignores alerts, which
+    /// may fire until every node is rolled back.
+    fn alert_hold(&self) -> Option<(Reason, String)> {
+        let hold = self.ctx.alert_hold();
+        hold.filter(|_| self.transaction.rollback_request().is_none())
     }
 
     fn keep_waiting(&self) -> NextStep {
@@ -979,6 +1027,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 | Phase::PreparingDrain
                 | Phase::Draining
         ) && !self.transaction.host_modified
+            && !recovery::is_repair(self.transaction)
     }
 
     /// Returns true if the node was drained before the installation and is still cordoned.
@@ -1024,7 +1073,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// update may continue.
     fn cancel_reason(&self) -> Option<(Reason, String)> {
         match self.ctx.input.spec {
-            _ if !self.is_untouched() => None,
+            _ if !self.is_untouched() || self.transaction.is_requested_rollback() => None,
             None => Some((
                 Reason::InvalidSpec,
                 "the UpdateManager spec is invalid".into(),
@@ -1061,14 +1110,12 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         if t.plan.is_some() || t.request.is_some() {
             return None;
         }
-        let installing = t.phase == Phase::Installing;
-        let rolls_back = self.rolls_back();
-        if !rolls_back && (!installing || self.has_host_problem()) {
+        if t.phase != Phase::Installing || self.has_host_problem() {
             return None;
         }
         let tried = self.installable_packages();
         let (holds, name) = (self.ctx.input.holds, self.node.name());
-        let outcome = if rolls_back || self.is_hanging() {
+        let outcome = if self.is_hanging() {
             Outcome::Crashed
         } else {
             self.agent_outcome()
@@ -1076,6 +1123,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         let attribution = match outcome {
             Outcome::Crashed => self.bans_and_holds_after_crash(&tried),
             Outcome::Done if !tried.is_empty() => CrashAttribution {
+                cause: BanCause::Crash,
                 bans: Vec::new(),
                 holds: crash_hold::after_success(holds, name, &tried),
                 node: name.to_owned(),
@@ -1089,13 +1137,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// Returns the bans and holds that follow from a crash during the installation of `tried`.
     fn bans_and_holds_after_crash(&self, tried: &[PackageName]) -> CrashAttribution {
         let (t, rules, name) = (self.transaction, self.ctx.rules, self.node.name());
-        // A rollback is attributed to the packages only, because a host keeps no live patches after
-        // a rollback.
-        let part = if self.rolls_back() {
-            Some(Part::Packages)
-        } else {
-            self.progress.and_then(|p| p.part)
-        };
+        let part = self.progress.and_then(|p| p.part);
         // The parts run in order, so the live patches are not at fault if a later part has started.
         let patches: Vec<PatchName> = if part.is_some_and(|part| part > Part::Patches) {
             Vec::new()
@@ -1135,16 +1177,23 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         let patches = patches.into_iter().map(UpdateItem::Patch);
         let packages = packages.into_iter().filter(|p| !banned(p));
         CrashAttribution {
+            cause: BanCause::Crash,
             bans: patches.chain(packages.map(UpdateItem::Package)).collect(),
             holds,
             node: name.to_owned(),
-            message: self.agent_message(if self.rolls_back() {
-                "the node failed its health checks after the update"
-            } else {
-                "the host crashed or hung during the installation"
-            }),
+            message: self.agent_message("the host crashed or hung during the installation"),
         }
     }
+}
+
+/// Returns true if no package except a kernel requires a drain. A new kernel affects no pod until
+/// the reboot, so a host that cannot reboot needs no drain.
+fn drains_only_for_kernel(t: &UpdateTransaction) -> bool {
+    let mut impacts = t
+        .packages
+        .iter()
+        .filter_map(|p| UpdateImpact::of_package(p.name()));
+    t.packages.iter().any(recovery::is_kernel) && impacts.all(|i| i == UpdateImpact::Kernel)
 }
 
 /// Returns a step that leaves the updating node unchanged until the given time.

@@ -117,10 +117,21 @@ pub enum PlanAction {
     },
 }
 
-/// Changes to bans and crash holds, usually as the result of a crash during an update.
+/// Event that leads to an automatic ban.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BanCause {
+    /// Hosts crashed or hung during the installation.
+    Crash,
+    /// A node failed with the update, and was healthy after the rollback.
+    Rollback,
+}
+
+/// Changes to bans and crash holds, usually as the result of a crash or a rollback.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CrashAttribution {
-    /// Packages and live patches to ban for all nodes because of a crash.
+    /// Event that leads to `bans`.
+    pub cause: BanCause,
+    /// Packages and live patches to ban for all nodes.
     pub bans: Vec<UpdateItem>,
     /// Complete new list of crash holds for the `UpdateManager` status.
     pub holds: Vec<CrashHold>,

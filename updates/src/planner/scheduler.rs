@@ -191,7 +191,7 @@ pub(super) fn schedule_updates<'a>(
             task,
             requested,
             is_fix,
-            hold: start_hold(node, requested, fleet, ctx).or(wave_hold),
+            hold: start_hold(node, task, requested, fleet, ctx).or(wave_hold),
             order_hold: None,
             may_download: task.is_none()
                 && !is_wave_held
@@ -339,8 +339,14 @@ fn due_work<'a>(
     ctx: &PlanContext<'_, '_>,
 ) -> Result<(&'a NodeUpdateStatus, Option<NodeTask<'a>>), Option<WaitReason>> {
     let wait = |reason| Err(Some(WaitReason::for_reason(reason)));
+    let request = node
+        .request
+        .filter(|r| node.status().is_some_and(|s| is_open(r, s, ctx)));
+
+    // An administrator typically suspends updates first, and then rolls back.
+    let is_rollback = ctx.input.spec.is_some() && request.is_some_and(|r| r.rollback.is_some());
     let holds = hold_reasons(ctx.input.spec, &node.node, ctx.now);
-    if let Some(reason) = holds.into_iter().next() {
+    if let Some(reason) = holds.into_iter().next().filter(|_| !is_rollback) {
         let end = hold_end(ctx.input.spec, &node.node, ctx.now);
         return Err(Some(WaitReason::until(reason, end)));
     }
@@ -357,7 +363,6 @@ fn due_work<'a>(
         Some(Eligibility::Current) => Some(None),
         None => return wait(Reason::NotReported),
     };
-    let request = node.request.filter(|r| is_open(r, status, ctx));
     let plan = node
         .plan
         .filter(|plan| !ctx.rules.is_stopped(&Version::of_plan(&plan.run)));
@@ -400,6 +405,7 @@ fn due_work<'a>(
 /// is the cluster-wide estimate of the update duration if `fitWindow` is set.
 fn start_hold(
     node: &NodeInput<'_>,
+    task: Option<NodeTask<'_>>,
     requested: bool,
     fleet: Option<SignedDuration>,
     ctx: &PlanContext<'_, '_>,
@@ -419,7 +425,12 @@ fn start_hold(
         }
         WindowGate::Always => {}
     }
-    let (reason, _) = ctx.cluster_hold(node)?;
+
+    let (reason, _) = match task {
+        // The update that is rolled back may be the cause of the alerts.
+        Some(NodeTask::Request(request)) if request.rollback.is_some() => ctx.server_hold(node),
+        _ => ctx.cluster_hold(node),
+    }?;
     Some(WaitReason::for_reason(reason))
 }
 
@@ -605,7 +616,7 @@ impl<'i> StartBudget<'i> {
                 let scope = ctx.rules.node_scope(node);
                 let transaction = match task {
                     Some(NodeTask::Request(request)) => {
-                        eligibility::request_transaction(node, status, request, ctx.now)
+                        eligibility::request_transaction(node, status, request, scope, ctx.now)
                     }
                     Some(NodeTask::Plan(plan)) => {
                         eligibility::plan_transaction(node, status, &plan.run, ctx.now)
@@ -614,7 +625,12 @@ impl<'i> StartBudget<'i> {
                 };
                 NextStep::Act(PlanAction::Start {
                     slot,
-                    transaction: Box::new(phases::enter_phase(transaction, Phase::Checking, ctx)),
+                    transaction: Box::new(phases::enter_phase(
+                        node,
+                        transaction,
+                        Phase::Checking,
+                        ctx,
+                    )),
                 })
             } else if let Some(step) = &candidate.download_step {
                 step.clone()

@@ -65,6 +65,7 @@ impl SimulatedNode {
             job: None,
             request: None,
             plan: None,
+            watched_since: None,
             quiet_since: None,
         }
     }
@@ -598,6 +599,7 @@ fn simulate_host(
     }
     match transaction.phase {
         Phase::ReleasingVip => status.has_vip = false,
+        Phase::Confirming => status.boot = None,
         Phase::Installing => {
             if let Some(listing) = &mut status.packages {
                 remove_installed(&mut listing.available, &transaction.packages);

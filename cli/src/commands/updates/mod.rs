@@ -8,6 +8,7 @@ mod nodes;
 mod plan;
 mod report;
 mod retry;
+mod rollback;
 mod run;
 mod share;
 mod status;
@@ -76,7 +77,8 @@ Examples:
     Window(Box<windows::WindowCommand>),
     /// Prevent specific package versions or live patches from being installed
     ///
-    /// A ban does not roll back nodes that have already installed the update.
+    /// A ban does not roll back nodes that have already installed the update. For those nodes, run
+    /// `smartup updates rollback`.
     #[command(after_help = "\
 Examples:
   # Ban a version of a Debian package
@@ -150,8 +152,8 @@ Examples:
     /// Show the updates that are planned for the next seven days
     ///
     /// Shows when each node would be updated, which packages would be installed, and whether the
-    /// node would be drained or rebooted. The times are estimates. A failed update or an unhealthy
-    /// cluster can delay the remaining updates.
+    /// node would be drained or rebooted. Also shows whether the node could undo a bad update. The
+    /// times are estimates. A failed update or an unhealthy cluster can delay the remaining updates.
     #[command(after_help = "\
 Examples:
   # Show the plan
@@ -241,6 +243,28 @@ Examples:
   smartup updates ban bash=5.2.15-2+b8
   smartup updates retry")]
     Retry(WithDryRun<retry::RetryCommand>),
+    /// Restore the package versions from before an update
+    ///
+    /// Bans the versions of the latest update of each NODE. The operator then drains one node at a
+    /// time, restores the previous packages, reboots the host if required, and checks the node. The
+    /// command also works on a Broken node, outside maintenance windows, and while updates are
+    /// suspended.
+    ///
+    /// If you run the command on NODE itself and that host has no access to the Kubernetes API, the
+    /// command acts like --offline. An agent node has no access unless you pass a kubeconfig.
+    ///
+    /// A rollback cannot undo the effects of package scripts, such as the migration of a database.
+    #[command(after_help = "\
+Examples:
+  # Preview the rollback of the latest update of a node
+  smartup updates rollback node2 --dry-run
+
+  # Roll back all nodes that have installed a version
+  smartup updates rollback --package bash=5.2.15-2+b8
+
+  # Roll back this host without the Kubernetes API
+  sudo smartup updates rollback --offline")]
+    Rollback(WithDryRun<rollback::RollbackCommand>),
     /// Send a test notification to the webhook
     ///
     /// The operator sends the notification with the URL, template and CAs of real notifications.
@@ -319,6 +343,7 @@ impl UpdatesCommand {
             UpdatesAction::Report(c) => return c.command.run(&c.target).await,
             UpdatesAction::TestNotification(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Retry(c) => c.command.run(&c.api.into_target()).await,
+            UpdatesAction::Rollback(c) => return Box::pin(c.command.run(machine, c.api)).await,
             UpdatesAction::Run(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Share(c) => c.command.run(&c.api.into_target()).await,
         }

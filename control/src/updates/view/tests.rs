@@ -24,11 +24,39 @@ fn report(minutes: i64, errors: &[&str]) -> NodeReport {
         outdated_services: Vec::new(),
         reboot_unknown: None,
         reboot_blocker: None,
+        reboot_only: false,
+        trial: None,
+        rollback: None,
         phase: None,
         deferral: None,
         failure: None,
         waiting_for: None,
     }
+}
+
+#[test]
+fn describes_rollbacks_trials_and_image_hosts() {
+    let at = now().timestamp();
+    let history = json!([{ "finishedAt": at, "rollback": { "outcome": "Succeeded" } }]);
+    let broken = json!({ "phase": "Broken", "rollback": { "outcome": "Ineffective", "message": "network/dns" } });
+    let boot = json!({ "trial": { "kernel": "6.2", "state": "BootFailed" } });
+    let updates = json!([
+        { "metadata": { "name": "n1" }, "spec": { "transaction": broken }, "status": { "reportedAt": at, "history": history } },
+        { "metadata": { "name": "n2" }, "status": { "reportedAt": at, "history": history, "boot": boot } },
+        { "metadata": { "name": "n3" }, "status": { "reportedAt": at, "rebootOnly": true } },
+    ]);
+
+    let reports = read_reports(serde_json::from_value(updates).unwrap());
+    let lines = [
+        describe_progress(&CanaryStatus::default(), &reports),
+        describe_host_needs(&reports),
+    ];
+    insta::assert_snapshot!(lines.concat().join("\n"), @"
+    On n1: the rollback did not help: network/dns
+    On n2: kernel 6.2 failed to boot, so the previous kernel is running
+    On n2: an update was rolled back
+    On n3: reboot only: an image-based host installs updates with its own tool
+    ");
 }
 
 #[test]

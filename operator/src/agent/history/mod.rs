@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use engine::{Context as _, Result};
 use packages::{HostAccess, PackageManager};
-use updates::api::{NodeUpdate, Phase, UpdateRun};
+use updates::api::{NodeUpdate, Phase, RecordState, RollbackRecord, UpdateRun};
 use updates::{K3sUpdate, PackageName, TransactionId};
 
 pub use self::record::UpdateRecord;
-use self::record::{limit_changes, settle};
+use self::record::{limit_changes, mark_rolled_back, settle};
 pub use self::store::StoredHistory;
 use self::store::edit_record;
 use super::task::{HostTask, InstallItems, TaskKind, TaskLog};
@@ -61,6 +61,28 @@ pub(super) fn record_result(root: &Path, object: &NodeUpdate, history: &mut [Upd
             *record = UpdateRecord::Finished(Box::new(run.clone()));
         }));
         limit_changes(history);
+    }
+}
+
+/// Records on this host that a rollback has undone the packages of an update.
+pub(super) fn record_rollback(id: &TransactionId) {
+    log_failure(edit_record(Path::new("/"), id, |record, _| {
+        mark_rolled_back(record.changes_mut());
+    }));
+}
+
+/// Marks the changes in `history` that a later rollback has undone.
+pub(super) fn apply_rollbacks(history: &mut [UpdateRun], rollbacks: &[RollbackRecord]) {
+    for record in rollbacks
+        .iter()
+        .filter(|r| r.state == RecordState::Restored)
+    {
+        if let Some(run) = history
+            .iter_mut()
+            .find(|run| run.transaction == record.transaction)
+        {
+            mark_rolled_back(&mut run.changes);
+        }
     }
 }
 

@@ -154,6 +154,16 @@ pub(super) fn settle(change: &mut VersionChange, is_installed: bool, now: Timest
     }
 }
 
+/// Marks the changes of OS packages as undone. A rollback does not change k3s.
+pub(super) fn mark_rolled_back(changes: &mut [VersionChange]) {
+    for change in changes {
+        let is_k3s = change.to.as_ref().is_some_and(PackageName::is_k3s_update);
+        if !is_k3s && change.outcome != ChangeOutcome::NotInstalled {
+            change.outcome = ChangeOutcome::RolledBack;
+        }
+    }
+}
+
 /// Limits the changes in `history`, which starts with the newest update. Within an update, security
 /// fixes take precedence.
 pub(super) fn limit_changes(history: &mut [UpdateRun]) {

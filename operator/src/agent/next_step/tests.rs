@@ -1,9 +1,12 @@
+mod recovery;
+
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use proptest::prelude::*;
 use updates::api::{RebootNeed, Reboots};
 use updates::{HostCommand, PackageName};
 
 use super::*;
+use crate::agent::task::BootTarget;
 
 const TIMEOUT: SignedDuration = SignedDuration::from_mins(30);
 
@@ -39,7 +42,9 @@ fn transaction(phase: Phase) -> UpdateTransaction {
         host_modified: false,
         rebooted: false,
         kernel: None,
-        rolled_back: false,
+        limits: None,
+        rollback: None,
+        fault_observed: false,
         overwritten_metadata: Vec::new(),
         remaining_pods: None,
         reboot_was_blocked: false,
@@ -158,6 +163,8 @@ impl World {
             stopped_services: &[],
             listing_stale: false,
             skipped: &[],
+            trial: None,
+            holds_kernel: false,
         })
     }
 
@@ -202,6 +209,8 @@ impl World {
                     uptime: self.uptime,
                     transaction,
                     phase,
+                    phase_since: Some(at(0)),
+                    rules: HostRules::default(),
                     progress_timeout,
                     action,
                 });
@@ -242,13 +251,14 @@ impl World {
                 let found = match &task.action {
                     TaskKind::Reboot { .. } => return self.power_cut(),
                     TaskKind::Download { .. } => TaskOutput::Downloaded {
+                        reboot: None,
                         left_out: vec![],
                         message: None,
                         drain_first: false,
                     },
                     TaskKind::Install { items, .. } => {
                         self.ended.push(items.part_kind());
-                        TaskOutput::Installed {
+                        TaskOutput::RebootChecked {
                             reboot: RebootNeed::default(),
                         }
                     }
@@ -399,6 +409,7 @@ struct Scenario {
     skipped: Vec<PackageName>,
     gate: Option<(HostTask, TaskLog)>,
     check_unit: TaskUnitState,
+    trial: Option<TrialState>,
 }
 
 impl Scenario {
@@ -420,6 +431,7 @@ impl Scenario {
             skipped: vec![],
             gate: None,
             check_unit: TaskUnitState::Inactive,
+            trial: None,
         }
     }
 
@@ -432,6 +444,8 @@ impl Scenario {
             uptime: uptime(1),
             transaction,
             phase,
+            phase_since: Some(at(0)),
+            rules: HostRules::default(),
             progress_timeout: Some(TIMEOUT),
             action,
         });
@@ -482,6 +496,8 @@ impl Scenario {
             stopped_services: &self.stopped_services,
             listing_stale: self.listing_stale,
             skipped: &self.skipped,
+            trial: self.trial,
+            holds_kernel: self.trial.is_some(),
         })
     }
 
@@ -499,7 +515,6 @@ fn install() -> TaskKind {
                 .into_iter()
                 .collect(),
         ),
-        rules: Box::new(HostRules::default()),
     }
 }
 
@@ -545,7 +560,7 @@ fn k3s_is_installed_last_and_a_failed_k3s_update_counts_as_a_crash() {
     let renewal = "k3s-certificates=2027.03.01".parse().unwrap();
     scenario.transaction.packages.splice(0..0, [k3s, renewal]);
     let reboot = RebootNeed::default();
-    let scenario = scenario.ended(Some(TaskResult::Done(TaskOutput::Installed { reboot })));
+    let scenario = scenario.ended(Some(TaskResult::Done(TaskOutput::RebootChecked { reboot })));
     let Some(HostAction::StartTask { action, .. }) = scenario.next(2).action else {
         panic!("{:?}", scenario.next(2))
     };
@@ -730,7 +745,6 @@ fn a_refused_installation_is_skipped_without_failing_the_update() {
     // The packages are still installed after the live patches were refused.
     let patches = TaskKind::Install {
         items: InstallItems::Patches(transaction(Phase::Installing).patches.into_iter().collect()),
-        rules: Box::new(HostRules::default()),
     };
     let scenario = Scenario::of(Phase::Installing)
         .task(patches)
@@ -768,7 +782,7 @@ fn the_reboot_is_retried_if_the_host_stays_up() {
         unit: TaskUnit::Update,
         action: TaskKind::Reboot {
             command: None,
-            rolls_back: false,
+            target: BootTarget::Default,
         },
         progress_timeout: None,
     });
@@ -777,7 +791,7 @@ fn the_reboot_is_retried_if_the_host_stays_up() {
     scenario = Scenario::of(Phase::Rebooting)
         .task(TaskKind::Reboot {
             command: None,
-            rolls_back: false,
+            target: BootTarget::Default,
         })
         .ended(Some(TaskResult::Done(TaskOutput::Nothing {})));
     assert_eq!(scenario.next(2).action, None);
@@ -797,7 +811,7 @@ fn waits_for_a_scheduled_reboot_without_rerunning_the_command() {
     let command: HostCommand = "in-five-minutes".parse().unwrap();
     let action = || TaskKind::Reboot {
         command: Some(command.clone()),
-        rolls_back: false,
+        target: BootTarget::Default,
     };
     let mut scenario = Scenario::of(Phase::Rebooting)
         .task(action())
@@ -928,6 +942,8 @@ fn verification_requires_running_services_and_a_passing_health_check() {
         uptime: uptime(1),
         transaction,
         phase,
+        phase_since: Some(at(0)),
+        rules: HostRules::default(),
         progress_timeout: None,
         action,
     };
@@ -952,6 +968,11 @@ fn verification_requires_running_services_and_a_passing_health_check() {
         },
     ));
     scenario.transaction.since = Time(at(500));
+    assert!(
+        scenario.next(2).action.is_some(),
+        "a health check from before a rollback does not count"
+    );
+    scenario.gate.as_mut().unwrap().0.phase_since = Some(at(500));
     assert_eq!(
         scenario.reported(2).0,
         Outcome::Done,
@@ -1019,6 +1040,7 @@ fn releases_the_vip_and_rejoins_vrrp() {
                 | Phase::PreparingDrain
                 | Phase::Draining
                 | Phase::Installing
+                | Phase::RollingBack
                 | Phase::Rebooting
         );
         assert_eq!(
@@ -1107,7 +1129,7 @@ fn a_refused_reboot_fails_at_once_and_is_not_awaited() {
     let mut scenario = Scenario::of(Phase::Rebooting)
         .task(TaskKind::Reboot {
             command: None,
-            rolls_back: false,
+            target: BootTarget::Default,
         })
         .ended(Some(TaskResult::Refused("no initrd".into())));
     for minutes in [1, 20] {
@@ -1195,6 +1217,7 @@ fn the_task_files_alone_determine_the_state_of_a_download() {
     let skipped: Vec<PackageName> = vec!["vim=9".parse().unwrap()];
     let mut done =
         downloading_ahead(Inactive).ended(Some(TaskResult::Done(TaskOutput::Downloaded {
+            reboot: None,
             left_out: skipped.clone(),
             message: Some("not found".into()),
             drain_first: false,
@@ -1249,7 +1272,7 @@ fn a_download_with_another_id_is_stopped() {
 fn plain_reboot() -> TaskKind {
     TaskKind::Reboot {
         command: None,
-        rolls_back: false,
+        target: BootTarget::Default,
     }
 }
 

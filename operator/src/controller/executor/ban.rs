@@ -114,6 +114,7 @@ mod tests {
             .map(|i| i.parse::<UpdateItem>().unwrap())
             .to_vec();
         CrashAttribution {
+            cause: updates::planner::BanCause::Crash,
             bans,
             holds: Vec::new(),
             node: "h1".into(),

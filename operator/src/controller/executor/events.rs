@@ -2,9 +2,10 @@
 
 use jiff::{SignedDuration, Timestamp};
 use updates::api::{
-    NodeUpdateSpec, Notice, Phase, Reason, StoppedUpdate, UpdateFailure, UpdateTransaction,
+    NodeUpdateSpec, Notice, Phase, Reason, RollbackOutcome, StoppedUpdate, UpdateFailure,
+    UpdateTransaction,
 };
-use updates::planner::{CrashAttribution, JobState};
+use updates::planner::{BanCause, CrashAttribution, JobState};
 
 /// An event in the update of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,6 +122,35 @@ pub(super) fn update_failed(
     ))
 }
 
+/// Returns the event for the start or the result of a rollback during this phase change. The event
+/// includes a failure of the update during the same change.
+pub(super) fn rollback_changed(
+    node: &str,
+    before: &UpdateTransaction,
+    after: &UpdateTransaction,
+) -> Option<UpdateEvent> {
+    use RollbackOutcome::{Failed, Impossible, Ineffective, Pending, Restored, Succeeded};
+
+    let rollback = after.rollback.as_ref()?;
+    let (reason, text) = match (before.rollback_outcome(), rollback.outcome) {
+        (Some(old), new) if old == new => return None,
+        (Some(Pending), Restored) => return None,
+        (_, Pending | Restored) => ("RollbackStarted", "rolling back".to_owned()),
+        (_, Succeeded) => ("RolledBack", rollback.describe()),
+        (_, Ineffective | Failed | Impossible) => ("RollbackFailed", rollback.describe()),
+    };
+
+    if let Some(mut event) = update_failed(node, before, after) {
+        event.note = format!("{}; {text}", event.note);
+        return Some(event);
+    }
+
+    // The recipients of a failure also need to know how the failure ended.
+    let notice = after.failure.as_ref().map(|_| Notice::Failed);
+    let text = format!("{text} ({})", describe_work(after));
+    Some(update_event(node, after, reason, text, notice))
+}
+
 /// Returns the event for an update whose health checks give no evidence: a probe already fails in
 /// the baseline, or a result is still unknown at the timeout.
 pub(super) fn health_unknown(
@@ -198,8 +228,11 @@ pub(super) fn drain_incomplete(
         .remaining_pods
         .as_ref()
         .filter(|_| before.remaining_pods.is_none())?;
-    let text =
-        format!("continuing after an incomplete drain, because drain.forceReboot is set: {pods}");
+    let cause = match after.rollback {
+        Some(_) => "the node needs a rollback",
+        None => "drain.forceReboot is set",
+    };
+    let text = format!("continuing after an incomplete drain, because {cause}: {pods}");
     Some(update_event(node, after, "DrainIncomplete", text, None))
 }
 
@@ -278,12 +311,17 @@ pub(super) fn update_succeeded(
     ))
 }
 
-/// Describes the items that were banned after a crash. Returns `None` if no items were banned.
+/// Describes the items that were banned automatically. Returns `None` if no items were banned.
 pub(super) fn describe_bans(attribution: &CrashAttribution) -> Option<String> {
     let bans: Vec<_> = attribution.bans.iter().map(ToString::to_string).collect();
+    let cause = match attribution.cause {
+        BanCause::Crash => "crash",
+        BanCause::Rollback => "rollback",
+    };
+
     (!bans.is_empty()).then(|| {
         format!(
-            "banned after a crash of node {}: {} ({})",
+            "banned after a {cause} of node {}: {} ({})",
             attribution.node,
             bans.join(", "),
             attribution.message
@@ -314,6 +352,31 @@ mod tests {
             .unwrap()
             .extend(more.as_object().unwrap().clone());
         serde_json::from_value(value).unwrap()
+    }
+
+    #[test]
+    fn reports_the_start_and_the_result_of_a_rollback_once() {
+        let failure = json!({ "reason": "HealthCheckFailed", "message": "dns", "at": "2026-11-21T12:05:00Z" });
+        let with = |outcome: &str| {
+            transaction(
+                &json!({ "hostModified": true, "failure": failure, "rollback": { "outcome": outcome } }),
+            )
+        };
+
+        let first = rollback_changed("h1", &transaction(&json!({})), &with("Pending")).unwrap();
+        assert_eq!(first.reason, "UpdateFailed");
+        assert!(first.note.ends_with("dns; rolling back"), "{}", first.note);
+
+        for (before, after, reason) in [
+            ("Impossible", "Pending", Some("RollbackStarted")),
+            ("Pending", "Pending", None),
+            ("Pending", "Restored", None),
+            ("Restored", "Succeeded", Some("RolledBack")),
+            ("Restored", "Ineffective", Some("RollbackFailed")),
+        ] {
+            let event = rollback_changed("h1", &with(before), &with(after));
+            assert_eq!(event.map(|event| event.reason), reason);
+        }
     }
 
     #[test]

@@ -30,7 +30,12 @@ pub(super) async fn run_job(
     template: &CronJobName,
 ) -> kube::Result<JobObservation> {
     let at = Timestamp::now();
-    let name = job_name(&transaction.id, transaction.phase);
+    let mut name = job_name(&transaction.id, transaction.phase);
+    if transaction.rollback.is_some() {
+        // A rollback runs the hooks again, possibly more than once.
+        name = format!("{name}-{}", transaction.since.0.as_second());
+    }
+
     let jobs = Api::<Job>::namespaced(client.clone(), names::NAMESPACE);
     let build = async || {
         let templates = Api::<CronJob>::namespaced(client.clone(), names::NAMESPACE);

@@ -315,6 +315,7 @@ fn input_nodes<'c>(
         request: node.request.as_ref(),
         plan: plans.get(name.as_str()),
         quiet_since: executor.stalls.silent_since(name, instant, now),
+        watched_since: executor.stalls.watched_since(name, instant, now),
     };
     cluster.nodes.iter().map(node).collect()
 }
@@ -1019,7 +1020,8 @@ impl NodeTransition<'_> {
         if is_draining {
             refused = self.apply_metadata_during(client, &after).await?;
         }
-        Ok(events::update_failed(node, before, &after)
+        Ok(events::rollback_changed(node, before, &after)
+            .or_else(|| events::update_failed(node, before, &after))
             .or_else(|| events::health_unknown(node, before, &after))
             .or_else(|| events::drain_incomplete(node, before, &after))
             .or_else(|| refused.map(|error| events::metadata_rejected(node, &after, &error))))
@@ -1090,7 +1092,9 @@ impl NodeTransition<'_> {
                 .labels
                 .insert(node_label(&run.name), Some(run.hash.clone()));
         }
-        if transaction.request.is_some() && self.request == transaction.request.as_ref() {
+
+        let finished = [transaction.request.as_ref(), transaction.rollback_request()];
+        if self.request.is_some() && finished.contains(&self.request) {
             let removal = (names::REQUEST_ANNOTATION.to_owned(), None);
             metadata.annotations.extend([removal]);
         }

@@ -19,6 +19,7 @@ struct SeenProgress {
     ready: bool,
     progress: Option<AgentProgress>,
     since: Instant,
+    first_seen: Instant,
 }
 
 impl StallDetector {
@@ -43,6 +44,7 @@ impl StallDetector {
                     ready,
                     progress,
                     since: previous.map_or(now, |b| b.since),
+                    first_seen: self.0.get(name).map_or(now, |b| b.first_seen),
                 },
             )
         });
@@ -58,10 +60,24 @@ impl StallDetector {
         now: Instant,
         wall: Timestamp,
     ) -> Option<Timestamp> {
-        let silent = now.saturating_duration_since(self.0.get(node)?.since);
-        wall.checked_sub(SignedDuration::try_from(silent).ok()?)
-            .ok()
+        wall_time(self.0.get(node)?.since, now, wall)
     }
+
+    /// Returns the time since which the update of `node` has been tracked, if it is being tracked.
+    pub(super) fn watched_since(
+        &self,
+        node: &str,
+        now: Instant,
+        wall: Timestamp,
+    ) -> Option<Timestamp> {
+        wall_time(self.0.get(node)?.first_seen, now, wall)
+    }
+}
+
+/// Converts `at` to the wall clock, on which `now` is `wall`.
+fn wall_time(at: Instant, now: Instant, wall: Timestamp) -> Option<Timestamp> {
+    let elapsed = SignedDuration::try_from(now.saturating_duration_since(at)).ok()?;
+    wall.checked_sub(elapsed).ok()
 }
 
 #[cfg(test)]

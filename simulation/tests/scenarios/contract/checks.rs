@@ -67,6 +67,7 @@ async fn check_systemd(k3s: &K3sHost) -> Result<()> {
     assert_eq!(systemd.unit_state(UNIT).await?.pid, pid);
     assert_eq!(systemd.unit_of_process(pid).await?.unwrap(), UNIT);
     assert!(systemd.uptime(UNIT).await?.is_some());
+    assert!(systemd.time_starting(UNIT).await?.is_none());
 
     // A changed unit file takes effect only after a reload. systemd compares modification times.
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -109,8 +110,8 @@ async fn check_commands(k3s: &K3sHost) -> Result<()> {
     let ca = k3s.fs.read(paths::server_ca(k3s)).context("no CA")?;
     let server_token = JoinToken::parse(&k3s.fs.read_text(paths::node_token(k3s))?.unwrap())?;
     let join_token = k3s::create_bootstrap_token(k3s).await?.unwrap();
-    assert_eq!(server_token.matches_ca(&ca), Some(true));
-    assert_eq!(join_token.matches_ca(&ca), Some(true));
+    assert!(server_token.pinned_ca(&ca).is_some());
+    assert!(join_token.pinned_ca(&ca).is_some());
     assert!(join_token.bootstrap_id().is_some());
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Finds the pending reboots that must not happen, or that other nodes must not wait for.
 
 use super::versions;
-use crate::api::{CanaryStatus, DeferredReboot, Version};
+use crate::api::{CanaryStatus, DeferredReboot, RecordState, StoppedUpdate, Version};
 use crate::planner::input::NodeInput;
 
 /// Returns true if a reboot of `node` would activate a stopped version.
@@ -9,7 +9,7 @@ pub(in crate::planner) fn is_stopped(node: &NodeInput<'_>, results: &CanaryStatu
     results.active_stops().any(|stop| {
         let kernel = versions::pending_kernel(node);
         // The failed update itself may have installed the kernel.
-        if stop.node == node.name() && kernel.is_some() {
+        if stop.node == node.name() && kernel.is_some() && !is_undone(node, stop) {
             return true;
         }
 
@@ -26,6 +26,12 @@ pub(in crate::planner) fn is_stopped(node: &NodeInput<'_>, results: &CanaryStatu
             .chain(kernel.map(Version::of_kernel))
             .any(|version| stop.versions.contains(&version))
     })
+}
+
+/// Returns true if a rollback has removed the packages of a failed update from `node`.
+fn is_undone(node: &NodeInput<'_>, stop: &StoppedUpdate) -> bool {
+    let mut records = node.status().into_iter().flat_map(|s| &s.rollbacks);
+    records.any(|r| r.transaction == stop.transaction && r.state == RecordState::Restored)
 }
 
 /// Returns true if the host of a canary cannot reboot, or if its reboot was deferred again.

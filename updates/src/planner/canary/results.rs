@@ -10,8 +10,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::versions;
 use crate::api::{
-    CanaryStatus, DeferredReboot, Phase, Reason, Reboots, StoppedUpdate, Tristate, UpdateFailure,
-    UpdateTransaction, Version,
+    CanaryStatus, DeferredReboot, Phase, Reason, Reboots, RollbackRecord, RollbackTrigger,
+    StoppedUpdate, Tristate, UpdateFailure, UpdateTransaction, Version,
 };
 use crate::planner::backoff;
 use crate::planner::context::PlanContext;
@@ -32,6 +32,7 @@ pub(in crate::planner) fn with_failures(input: &PlanInput<'_>, now: Timestamp) -
         if let Some(transaction) = node.transaction() {
             record_failure(&mut results, node, transaction, input.nodes);
         }
+        record_local_rollbacks(&mut results, node, input, now);
     }
     revoke_proofs(&mut results);
     results
@@ -90,7 +91,9 @@ fn blames_versions(node: &NodeInput<'_>, t: &UpdateTransaction, reason: &Reason)
     match reason {
         _ if !t.host_modified && !t.rebooted => false,
         // A host that refused to reboot has not tried the versions.
-        Reason::RebootFailed => t.phase == Phase::Broken || has_rebooted(node, t),
+        Reason::RebootFailed => {
+            t.phase == Phase::Broken || t.rollback.is_some() || has_rebooted(node, t)
+        }
         Reason::NodeNotReady | Reason::PlanFailed | Reason::HostProblem => true,
         reason => backoff::is_harmful(reason),
     }
@@ -195,6 +198,47 @@ fn record_manual_reboot(results: &mut CanaryStatus, node: &NodeInput<'_>, now: T
     }
 }
 
+/// Returns the rollbacks that an administrator has started on the host, without the API.
+fn local_rollbacks<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = &'a RollbackRecord> + use<'a> {
+    let records = node.status().into_iter().flat_map(|s| &s.rollbacks);
+    records.filter(|record| record.trigger == Some(RollbackTrigger::Local))
+}
+
+/// Stops the versions that were rolled back on the host. A node's report is not enough for a ban.
+fn record_local_rollbacks(
+    results: &mut CanaryStatus,
+    node: &NodeInput<'_>,
+    input: &PlanInput<'_>,
+    now: Timestamp,
+) {
+    for record in local_rollbacks(node) {
+        let mut stops = results.stopped.iter();
+        let is_recorded =
+            stops.any(|stop| stop.node == node.name() && stop.transaction == record.transaction);
+        let Some(spec) = input.spec.filter(|_| !is_recorded) else {
+            continue;
+        };
+
+        let bans = spec.blocked_packages();
+        let packages = record.packages.iter();
+        let packages = packages.filter(|p| !p.is_k3s_update() && !bans.includes(p));
+        let versions: BTreeSet<_> = packages.cloned().map(Version::Package).collect();
+        if !versions.is_empty() {
+            results.stopped.push(StoppedUpdate {
+                node: node.name().to_owned(),
+                transaction: record.transaction.clone(),
+                versions,
+                failure: UpdateFailure {
+                    reason: Reason::RolledBack,
+                    message: "an administrator rolled back on the host".into(),
+                    at: Time(now),
+                },
+                retried: false,
+            });
+        }
+    }
+}
+
 fn record_completion(results: &mut CanaryStatus, node: &NodeInput<'_>, t: &UpdateTransaction) {
     let is_own = |name: &str, id| name == node.name() && id == &t.id;
     let mut stops = results.stopped.iter();
@@ -206,6 +250,7 @@ fn record_completion(results: &mut CanaryStatus, node: &NodeInput<'_>, t: &Updat
     };
 
     let is_installed = t.host_modified
+        && t.rollback.is_none()
         && t.failure.as_ref().is_none_or(|failure| {
             failure.reason == Reason::RebootFailed || !backoff::is_failure(&failure.reason)
         });
@@ -225,7 +270,7 @@ fn record_completion(results: &mut CanaryStatus, node: &NodeInput<'_>, t: &Updat
         results.awaiting_reboot.extend(deferred);
     } else if t.failure.is_none() {
         results.proven.extend(versions::attempted(node, t));
-        if t.rebooted {
+        if t.rebooted && t.rollback.is_none() {
             let deferred = take_deferred(results, node);
             results.proven.extend(deferred);
         }
@@ -259,11 +304,13 @@ fn prune_stops(stops: &mut Vec<StoppedUpdate>, ctx: &PlanContext<'_, '_>) {
                 .any(|plan| version.is_replaced_by(&plan.run)),
         });
 
-        // Without its entry, a failed update that is still in progress would stop again.
+        // Without its entry, a failure that the node still reports would stop the versions again.
         let node = ctx.nodes.get(stop.node.as_str());
         let transaction = node.and_then(|node| node.transaction());
         let is_in_progress = transaction.is_some_and(|t| t.id == stop.transaction);
-        !stop.versions.is_empty() && (!stop.retried || is_in_progress)
+        let mut rollbacks = node.into_iter().flat_map(|node| local_rollbacks(node));
+        let is_reported = is_in_progress || rollbacks.any(|r| r.transaction == stop.transaction);
+        !stop.versions.is_empty() && (!stop.retried || is_reported)
     });
 
     // At the limit, the stops that protect another node remain. A node therefore cannot displace

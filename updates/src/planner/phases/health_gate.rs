@@ -2,8 +2,8 @@
 
 use jiff::SignedDuration;
 
-use super::{ActiveUpdate, HISTORY_TIMEOUT, settle_time, truncate_message, wait_until};
-use crate::api::{Outcome, Phase, Reason, UpdateTransaction};
+use super::{ActiveUpdate, HISTORY_TIMEOUT, recovery, settle_time, truncate_message, wait_until};
+use crate::api::{Outcome, Phase, Reason, RollbackOutcome, UpdateTransaction};
 use crate::health::Verdict;
 use crate::planner::input::{AlertState, JobState, NodeCordon};
 use crate::planner::plan::{NextStep, PlanAction};
@@ -52,7 +52,16 @@ impl ActiveUpdate<'_, '_> {
         if self.is_past_deadline() {
             let message =
                 self.with_failed_checks("timed out waiting for the host to return from the reboot");
-            return self.fail_with(Reason::RebootFailed, &message, Phase::Broken);
+            let mut t = self.failed(Reason::RebootFailed, &message);
+
+            if self.has_watched(self.ctx.spec.timeouts.reboot.get() / 2) {
+                if t.rollback.is_some() {
+                    t = recovery::with_outcome(t, RollbackOutcome::Ineffective, Some(&message));
+                } else {
+                    t.fault_observed = true;
+                }
+            }
+            return self.move_to(t, Phase::Broken);
         }
         self.await_agent(self.time_in_phase())
     }
@@ -88,15 +97,10 @@ impl ActiveUpdate<'_, '_> {
     /// Returns the next step before the uncordon. A recorded failure is never cleared, because an
     /// administrator may have repaired the node.
     pub(super) fn verify_node(&self) -> NextStep {
-        let t = self.transaction;
-        if self.rolls_back() {
-            return self.roll_back();
-        }
-
         let other_problem = self.host_problem();
-        let other_problem = other_problem.or_else(|| Some(self.ctx.alert_hold()?.1));
+        let other_problem = other_problem.or_else(|| Some(self.alert_hold()?.1));
         if self.node.health == Some(&Verdict::Passed) && other_problem.is_none() {
-            return self.move_to(t.clone(), Phase::Recovering);
+            return self.after_verification();
         }
 
         self.after_timeout(self.node_failure()).unwrap_or_else(|| {
@@ -137,6 +141,10 @@ impl ActiveUpdate<'_, '_> {
                     Ok(until) if self.ctx.now < until => {
                         self.report_wait("the end of settleTime", wait_until(until))
                     }
+                    _ if t.rollback_outcome() == Some(RollbackOutcome::Restored) => {
+                        let t = recovery::with_outcome(t.clone(), RollbackOutcome::Succeeded, None);
+                        self.move_to(t, Phase::Finalizing)
+                    }
                     _ => self.move_to(t.clone(), Phase::Finalizing),
                 };
             }
@@ -148,9 +156,9 @@ impl ActiveUpdate<'_, '_> {
     }
 
     /// Returns the evidence that the node is unhealthy, or `None` if there is no evidence yet.
-    pub(super) fn node_failure(&self) -> Option<String> {
+    fn node_failure(&self) -> Option<String> {
         let is_firing = matches!(self.ctx.input.alerts, AlertState::Firing(_));
-        let alerts = self.ctx.alert_hold().filter(|_| is_firing);
+        let alerts = self.alert_hold().filter(|_| is_firing);
 
         match self.node.health? {
             Verdict::Waiting(_) => None,
@@ -161,10 +169,17 @@ impl ActiveUpdate<'_, '_> {
         }
     }
 
-    /// Returns the step into `Broken`, or the step that records a later failure in that phase.
+    /// Returns the step into a rollback or into `Broken`, or the step that records a later failure.
     /// Without a `failure`, the health is unknown. The node then needs attention, but the update
     /// has not failed.
     fn after_timeout(&self, failure: Option<String>) -> Option<NextStep> {
+        if let Some(step) = failure
+            .as_ref()
+            .and_then(|checks| self.recover_from(checks))
+        {
+            return Some(step);
+        }
+
         let t = self.transaction;
         let is_undecided = t.phase == Phase::Broken
             && t.failure
@@ -184,12 +199,14 @@ impl ActiveUpdate<'_, '_> {
     }
 
     /// Returns the reason why the host has not passed the checks of its update agent.
-    fn host_problem(&self) -> Option<String> {
+    pub(super) fn host_problem(&self) -> Option<String> {
         let t = self.transaction;
         // A healthy host that failed to reboot is unchanged, so the update can end.
         let reason = t.failure.as_ref().map(|failure| &failure.reason);
-        let has_booted =
-            !t.rebooted || self.has_new_boot_id() || reason == Some(&Reason::RebootFailed);
+        let has_booted = !t.rebooted
+            || self.has_new_boot_id()
+            || reason == Some(&Reason::RebootFailed)
+            || t.rollback_outcome() == Some(RollbackOutcome::Failed);
 
         if !self.node.ready {
             Some("the node is not ready".into())

@@ -4,6 +4,7 @@ mod canaries;
 mod disruption;
 mod downloads;
 mod health_gate;
+mod recovery;
 mod requested_fixes;
 
 use std::collections::BTreeMap;
@@ -46,6 +47,8 @@ struct Host {
     /// Number of minutes since the controller last observed a change on the test node, or `None` if
     /// the controller observes the node for the first time.
     quiet: Option<i64>,
+    /// Number of minutes for which the controller has observed the update.
+    watched: i64,
 }
 
 /// Returns a test node whose update agent reports the given status fields.
@@ -78,6 +81,7 @@ fn host(name: &'static str, status: &Value) -> Host {
         plan: None,
         request: None,
         quiet: Some(0),
+        watched: 60,
     }
 }
 
@@ -246,6 +250,7 @@ fn with_stored_plan<T>(
         job: h.job.as_ref(),
         request: h.request.as_ref(),
         plan: h.plan.as_ref(),
+        watched_since: Some(now() - SignedDuration::from_mins(h.watched)),
         quiet_since: h
             .quiet
             .map(|minutes| now() - SignedDuration::from_mins(minutes)),
@@ -1034,7 +1039,7 @@ fn pods_avoid_nodes_that_wait_for_their_drain() {
     let taints = json!({ "drain": { "preferNoScheduleTaint": true } });
     let nodes = || {
         let reboot = json!({ "reboot": { "needed": "yes" } });
-        [
+        vec![
             host("h1", &lacks(&["linux-image"])),
             host("h2", &lacks(&["linux-image"])),
             host("h3", &lacks(&["bash"])),
@@ -1051,89 +1056,6 @@ fn pods_avoid_nodes_that_wait_for_their_drain() {
     h1 starts in 0: ["linux-image-1-1.noarch"]; h2 Queued, avoided by pods; h3 Queued; h4 Queued, avoided by pods; h5 rests
     h1 WindowClosed; h2 WindowClosed; h3 WindowClosed; h4 WindowClosed; h5 rests
     h1 starts in 0: ["linux-image-1-1.noarch"]; h2 Queued; h3 Queued; h4 Queued; h5 rests
-    "#);
-}
-
-#[test]
-fn an_image_based_host_is_updated_only_with_the_opt_in() {
-    let mut status = lacks(&["image"]);
-    status["canRollBack"] = json!(true);
-    let opt_in = json!({ "experimental": { "imageBasedUpdates": true } });
-    let all = [json!({}), opt_in].map(|spec| decided(&spec, &[host("h1", &status)]));
-    insta::assert_snapshot!(all.join("\n"), @r#"
-    h1 ImageBasedUpdatesDisabled
-    h1 starts in 0: ["image-1-1.noarch"]
-    "#);
-}
-
-/// Returns a test host that did not become healthy in time after a reboot into a new image.
-fn unhealthy_host(
-    name: &'static str,
-    can_roll_back: bool,
-    rolled_back: bool,
-    outcome: &str,
-) -> Host {
-    let ago = |minutes| now() - SignedDuration::from_mins(minutes);
-    let more = json!({
-        "since": ago(21), "deadline": ago(1), "hostModified": true, "rebooted": true, "rolledBack": rolled_back,
-        "bootId": "00000000-0000-0000-0000-000000000001",
-        "failure": rolled_back.then(|| json!({ "reason": "HealthCheckFailed", "message": "", "at": ago(30) })),
-    });
-    let mut status = lacks(&[]);
-    status["canRollBack"] = json!(can_roll_back);
-    host(name, &status)
-        .in_phase("Verifying", &["image"], &more)
-        .reports(
-            outcome,
-            &json!({ "message": "not running as before: ssh.service" }),
-        )
-}
-
-#[test]
-fn an_image_is_banned_only_after_a_second_node_becomes_unhealthy() {
-    let mut holds = Vec::new();
-    let mut decide =
-        |hosts: &[Host]| decided_during(&AlertState::Quiet, Some(&mut holds), &json!({}), hosts);
-    let h1 = [unhealthy_host("h1", true, false, "Running")];
-    insta::assert_snapshot!([decide(&h1), decide(&h1)].join("\n"), @r#"
-    h1 Updating; learns: bans []; holds ["h1 1"]
-    h1 goes to Rebooting Some(HealthCheckFailed)
-    "#);
-    for hold in &mut holds {
-        hold.at.0 -= SignedDuration::from_hours(1);
-    }
-    let both = [
-        host("h1", &lacks(&["image"])),
-        unhealthy_host("h2", true, false, "Running"),
-    ];
-    let decision = decided_during(&AlertState::Quiet, Some(&mut holds), &json!({}), &both);
-    insta::assert_snapshot!(decision, @r#"h1 HeldAfterCrash; h2 Updating; learns: bans ["image-1-1.noarch"]; holds []"#);
-}
-
-#[test]
-fn an_unhealthy_host_rolls_back_once_and_its_image_is_banned() {
-    let decide = |can_roll_back: bool, banned: bool, rolled_back: bool, outcome: &str| {
-        let h1 = unhealthy_host("h1", can_roll_back, rolled_back, outcome);
-        let bans = if banned {
-            vec![package("image")]
-        } else {
-            vec![]
-        };
-        decided(&json!({ "bannedPackages": bans }), &[h1])
-    };
-    let all = [
-        decide(false, false, false, "Running"),
-        decide(true, false, false, "Running"),
-        decide(true, true, false, "Running"),
-        decide(true, true, true, "Running"),
-        decide(true, true, true, "Done"),
-    ];
-    insta::assert_snapshot!(all.join("\n"), @r#"
-    h1 goes to Broken Some(HealthCheckFailed)
-    h1 Updating; learns: bans ["image-1-1.noarch"]
-    h1 goes to Rebooting Some(HealthCheckFailed)
-    h1 goes to Broken Some(HealthCheckFailed)
-    h1 goes to Recovering Some(HealthCheckFailed)
     "#);
 }
 

@@ -578,6 +578,7 @@ impl Fleet {
             32 | 33 if self.scenario.plans => {
                 let reboot = self.dice.one_in(2);
                 let request = NodeRequest {
+                    rollback: None,
                     at: Time(self.now),
                     command: (!reboot).then(|| "tidy".parse().unwrap()),
                     drain: false,
@@ -706,6 +707,7 @@ impl Fleet {
                     .plan
                     .as_ref()
                     .filter(|plan| !is_deferred(h, plan, self.now)),
+                watched_since: None,
                 quiet_since: self.seen.get(name).map(|seen| seen.since),
             })
             .collect();
@@ -1128,7 +1130,7 @@ impl Fleet {
             Phase::Installing if slow => progress.part = Some(Part::Packages),
             _ if slow => {}
             Phase::Checking if transaction.is_for_reboot() => progress.outcome = Outcome::Done,
-            Phase::Checking | Phase::Draining => return,
+            Phase::Checking | Phase::Draining | Phase::Confirming | Phase::RollingBack => return,
             Phase::Downloading if fails => progress.outcome = Outcome::Failed,
             Phase::Downloading => {
                 progress.skipped_packages =

@@ -39,7 +39,7 @@ pub fn measure(binary: &Binary) -> Result<CheckTimes> {
     let state = root.join("var/lib/smartup/updates");
     let task = json!({
         "at": "2027-01-01T00:00:00Z", "boot": "00000000-0000-0000-0000-000000000001", "uptime": "PT1S",
-        "action": { "kind": "check", "listing": true, "rules": {} },
+        "action": { "kind": "check", "listing": true },
     });
     fs::create_dir_all(&state)?;
     fs::write(state.join("check-task.json"), task.to_string())?;

@@ -482,15 +482,12 @@ fn history(id: &str, failure: &Value) -> Value {
 
 #[test]
 fn a_package_that_is_expected_in_the_listing_is_no_failure() {
-    let mut image = lacks(&["a"]);
-    image["canRollBack"] = json!(true);
     let renewal = "k3s-certificates=2027.03.01";
     let mut k3s = lacks(&["a"]);
     k3s["packages"]["available"][0]["name"] = json!(renewal);
     let listed = || ending(&lacks(&["a"]), &["a", "b"], json!({ "deadline": now() }));
 
     for h1 in [
-        ending(&image, &["a"], json!({})),
         ending(&k3s, &[], json!({ "packages": [renewal] })),
         listed().reports("Done", &json!({ "skippedPackages": [package("a")] })),
         listed().reports("Running", &json!({})),

@@ -1,0 +1,29 @@
+//! Checks that a host can boot without a person at its console. A fallback kernel does not help
+//! against these problems, because most of them affect every kernel.
+//!
+//! Each check returns its findings, and fails if the host cannot be examined. No check changes the
+//! host.
+
+mod crypttab;
+mod device;
+mod dkms;
+mod fstab;
+mod grub_device;
+mod space;
+#[cfg(test)]
+mod tests;
+
+pub use crypttab::locked_volumes;
+pub use dkms::{missing_dkms_modules, missing_headers};
+pub use fstab::missing_devices;
+pub use grub_device::missing_grub_devices;
+pub use space::{BootFiles, missing_space};
+
+/// A problem that can prevent a host from booting.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finding {
+    /// What is wrong, as a clause without a period.
+    pub problem: String,
+    /// What the administrator can do on the host, as an imperative clause.
+    pub remedy: String,
+}

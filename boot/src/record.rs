@@ -1,0 +1,172 @@
+//! The durable record of smartup's override, and the state that follows from the record.
+
+use engine::{Context as _, Machine, Result};
+use serde::{Deserialize, Serialize};
+
+const DIRECTORY: &str = "/var/lib/smartup/boot";
+pub(crate) const RECORD: &str = "/var/lib/smartup/boot/state.json";
+/// Exists if the latest trial has reached userspace.
+pub(crate) const STARTED: &str = "/var/lib/smartup/boot/started";
+/// Exists if the timer must not reboot the host during this boot.
+pub(crate) const DISARMED: &str = "/run/smartup-trial-disarmed";
+
+/// The protection of a host against an unconfirmed kernel.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum State {
+    /// The host's own boot configuration applies.
+    Unprotected,
+    /// The last confirmed kernel is the default.
+    Protected,
+    /// The last confirmed kernel is the default, and another kernel has or had a trial.
+    Trial {
+        /// The release of the kernel on trial.
+        kernel: String,
+        /// The progress of the trial.
+        stage: Stage,
+    },
+}
+
+/// The progress of a trial boot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    /// The next boot starts the kernel.
+    Armed,
+    /// The kernel and the timer are running.
+    Running,
+    /// The kernel is running, and the timer is stopped.
+    Disarmed,
+    /// The host has fallen back before the kernel reached userspace.
+    BootFailed,
+    /// The host has fallen back without evidence against the kernel.
+    Unconfirmed,
+}
+
+/// Exists for as long as smartup may have changed the boot configuration.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Record {
+    /// The release of the kernel that boots by default.
+    pub confirmed: String,
+    /// The ID of the boot during which `confirmed` was chosen.
+    pub confirmed_in: String,
+    /// The release of a kernel that has failed its trial, or was rolled back.
+    pub rejected: Option<String>,
+    pub trial: Option<Trial>,
+    pub own_default: crate::loader::OwnDefault,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Trial {
+    pub kernel: String,
+    /// The ID of the boot before the trial, which also identifies the trial.
+    pub armed_in: String,
+    /// True if the boot loader has certainly been told to start the trial.
+    pub is_selected: bool,
+}
+
+impl Trial {
+    /// Returns the kernel parameter that only this trial has.
+    pub fn parameter(&self) -> String {
+        format!("smartup.trial={}", self.armed_in)
+    }
+}
+
+impl Record {
+    pub fn load(machine: &Machine) -> Result<Option<Self>> {
+        let text = machine.fs.read_text(RECORD)?;
+        text.map(|text| serde_json::from_str(&text))
+            .transpose()
+            .context(format!("cannot parse {RECORD}"))
+    }
+
+    pub fn save(&self, machine: &Machine) -> Result<()> {
+        let json = serde_json::to_vec(self).context(format!("cannot serialize {RECORD}"))?;
+        let fs = &machine.fs;
+
+        fs.create_private_dir_all(DIRECTORY)
+            .and_then(|()| fs.sync_parent(DIRECTORY))
+            .context(format!("cannot create {DIRECTORY}"))?;
+        fs.write_atomically(RECORD, &json, 0o600)
+    }
+
+    pub fn remove(machine: &Machine) -> Result<()> {
+        machine.fs.remove_file(RECORD)?;
+        machine.fs.remove_file(STARTED)?;
+        machine.fs.remove_empty_directory(DIRECTORY)
+    }
+
+    /// Returns `None` if no trial has started or will start.
+    pub fn stage(&self, machine: &Machine) -> Result<Option<Stage>> {
+        let Some(trial) = &self.trial else {
+            return Ok(None);
+        };
+        let fs = &machine.fs;
+        let parameters = fs
+            .read_to_string("/proc/cmdline")
+            .context("cannot read /proc/cmdline")?;
+
+        Ok(if parameters.contains(&trial.parameter()) {
+            Some(if fs.exists(DISARMED)? {
+                Stage::Disarmed
+            } else {
+                Stage::Running
+            })
+        } else if trial.armed_in == boot_id(machine)? {
+            trial.is_selected.then_some(Stage::Armed)
+        } else if machine.kernel_release() == trial.kernel {
+            // The administrator has selected the kernel's ordinary entry.
+            None
+        } else if fs.exists(STARTED)? || crate::loader::has_skipped_trial(machine)? {
+            Some(Stage::Unconfirmed)
+        } else {
+            trial.is_selected.then_some(Stage::BootFailed)
+        })
+    }
+
+    /// Returns the record with the conclusions from the boots since the record was written.
+    pub fn current(mut self, machine: &Machine) -> Result<Self> {
+        match self.stage(machine)? {
+            Some(Stage::Running | Stage::Disarmed | Stage::Armed) => return Ok(self),
+            Some(Stage::BootFailed | Stage::Unconfirmed) => {
+                self.rejected = self.trial.as_ref().map(|trial| trial.kernel.clone());
+            }
+            None => {}
+        }
+
+        // Outside a trial, only the administrator can start another kernel than the default.
+        if self.confirmed_in != boot_id(machine)? && self.confirmed != machine.kernel_release() {
+            self.accept_running_kernel(machine)?;
+        }
+        Ok(self)
+    }
+
+    pub fn accept_running_kernel(&mut self, machine: &Machine) -> Result<()> {
+        self.confirmed = machine.kernel_release();
+        self.confirmed_in = boot_id(machine)?;
+        self.rejected.take_if(|kernel| *kernel == self.confirmed);
+        self.trial = None;
+        Ok(())
+    }
+}
+
+pub(crate) fn boot_id(machine: &Machine) -> Result<String> {
+    let id = machine.fs.read_to_string("/proc/sys/kernel/random/boot_id");
+    Ok(id.context("cannot read the boot ID")?.trim().to_owned())
+}
+
+/// Returns the state of the host. A fallback is reported until the next [`crate::protect`], or
+/// until [`crate::release`] finds that the failed kernel is removed.
+///
+/// # Errors
+/// Fails if the record or the identity of the current boot cannot be read.
+pub fn state(machine: &Machine) -> Result<State> {
+    let Some(record) = Record::load(machine)? else {
+        return Ok(State::Unprotected);
+    };
+
+    Ok(match (record.stage(machine)?, record.trial) {
+        (Some(stage), Some(Trial { kernel, .. })) => State::Trial { kernel, stage },
+        _ => State::Protected,
+    })
+}

@@ -1,0 +1,242 @@
+//! Runs sequences of operations and reboots with each boot loader.
+
+mod host;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use engine::{Access, Machine};
+
+use crate::record::STARTED;
+use crate::*;
+use host::{CONFIG, CUSTOM, LATER, NEW, OLD, TestHost};
+
+const LOADERS: [Loader; 3] = [Loader::Grub, Loader::GrubBls, Loader::SystemdBoot];
+const LIMIT: Duration = Duration::from_secs(600);
+const TIMER: &str = "/etc/systemd/system/sysinit.target.wants/smartup-trial-boot.timer";
+
+async fn updated(loader: Loader) -> (Arc<TestHost>, Machine) {
+    let (host, machine) = TestHost::start(loader);
+    protect(&machine).await.unwrap();
+    host.install(&[NEW, OLD]);
+    (host, machine)
+}
+
+async fn on_trial(loader: Loader) -> (Arc<TestHost>, Machine) {
+    let (host, machine) = updated(loader).await;
+    arm(&machine, NEW, LIMIT).await.unwrap();
+    assert_eq!(stage(&machine), Some(Stage::Armed));
+    assert_eq!(host.reboot(), NEW);
+    (host, machine)
+}
+
+fn stage(machine: &Machine) -> Option<Stage> {
+    match state(machine).unwrap() {
+        State::Trial { stage, .. } => Some(stage),
+        _ => None,
+    }
+}
+
+/// Returns a machine that can make only `limit` changes to files.
+fn interrupted(machine: &Machine, limit: usize) -> Machine {
+    let (mut machine, count) = (machine.clone(), AtomicUsize::new(0));
+    machine.fs = machine.fs.with_interceptor(Arc::new(move |access, _| {
+        if access == Access::Change && count.fetch_add(1, Ordering::Relaxed) >= limit {
+            return Err(std::io::Error::other("power cut"));
+        }
+        Ok(())
+    }));
+    machine
+}
+
+#[tokio::test]
+async fn a_new_kernel_never_boots_without_its_timer_after_an_interruption() {
+    for loader in LOADERS {
+        for limit in 0.. {
+            let (host, machine) = updated(loader).await;
+            let cut = interrupted(&machine, limit);
+            let is_done = arm(&cut, NEW, LIMIT).await.is_ok() && release(&cut).await.is_ok();
+
+            if host.reboot() == NEW {
+                assert_eq!(stage(&machine), Some(Stage::Running));
+                assert!(host.read(TIMER).contains("OnBootSec=600"));
+                assert_eq!(host.reboot(), OLD);
+            } else {
+                assert_eq!(state(&machine).unwrap(), State::Protected);
+            }
+            if is_done {
+                break;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_confirmation_leaves_nothing_behind_also_if_it_is_repeated() {
+    for loader in LOADERS {
+        for limit in 0.. {
+            let (host, machine) = on_trial(loader).await;
+            let is_done = confirm(&interrupted(&machine, limit)).await.is_ok();
+            confirm(&machine).await.unwrap();
+
+            assert_eq!(state(&machine).unwrap(), State::Unprotected);
+            assert_eq!(host.read(TIMER) + &host.read(CUSTOM), "");
+            host.install(&[LATER, NEW, OLD]);
+            assert_eq!(host.reboot(), LATER);
+            if is_done {
+                break;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_failed_kernel_is_held_back_until_it_is_removed() {
+    for loader in LOADERS {
+        let (host, machine) = on_trial(loader).await;
+        assert_eq!(host.reboot(), OLD);
+        release(&machine).await.unwrap();
+        assert_eq!(stage(&machine), Some(Stage::BootFailed));
+
+        protect(&machine).await.unwrap();
+        assert!(restore(&machine).await.unwrap().is_some());
+        assert_eq!(kernels(&machine).unwrap().rejected.unwrap(), NEW);
+        assert_eq!(host.reboot(), OLD);
+
+        host.install(&[OLD]);
+        release(&machine).await.unwrap();
+        assert_eq!(state(&machine).unwrap(), State::Unprotected);
+        assert_eq!(host.read("/etc/kernel/postinst.d/zzz-smartup"), "");
+    }
+}
+
+#[tokio::test]
+async fn an_unconfirmed_kernel_is_accepted_after_a_manual_boot() {
+    for loader in LOADERS {
+        let (host, machine) = on_trial(loader).await;
+        host.write(STARTED, "");
+        disarm(&machine).await.unwrap();
+        release(&machine).await.unwrap();
+        assert_eq!(stage(&machine), Some(Stage::Disarmed));
+        assert_eq!(kept_kernels(&machine).unwrap(), [OLD]);
+
+        assert_eq!(host.reboot(), OLD);
+        assert_eq!(stage(&machine), Some(Stage::Unconfirmed));
+
+        host.boot(NEW, "");
+        release(&machine).await.unwrap();
+        assert_eq!(host.reboot(), NEW);
+    }
+}
+
+#[tokio::test]
+async fn a_reverted_kernel_is_not_confirmed() {
+    for loader in LOADERS {
+        let (host, machine) = on_trial(loader).await;
+        revert(&machine, OLD).await.unwrap();
+        confirm(&machine).await.unwrap();
+        assert_eq!(host.reboot(), OLD);
+    }
+}
+
+#[tokio::test]
+async fn a_restored_host_boots_an_untried_kernel_only_if_it_is_complete() {
+    for loader in LOADERS {
+        let (host, machine) = updated(loader).await;
+        host.write(&format!("/boot/vmlinuz-{LATER}"), "");
+        assert!(arm(&machine, LATER, LIMIT).await.is_err());
+        assert!(restore(&machine).await.unwrap().is_some());
+        assert_eq!(host.reboot(), OLD);
+
+        host.install(&[LATER, NEW, OLD]);
+        assert_eq!(restore(&machine).await.unwrap(), None);
+        assert_eq!(host.reboot(), LATER);
+    }
+}
+
+#[tokio::test]
+async fn the_settings_of_the_administrator_survive() {
+    for (loader, name, value, pinned) in [
+        (Loader::Grub, "saved_entry", "1>1", Some(OLD)),
+        (Loader::Grub, "saved_entry", "1>0", None),
+        (Loader::Grub, "saved_entry", "removed", None),
+        (
+            Loader::Grub,
+            "saved_entry",
+            "Advanced>Linux 6.1.0-9-amd64",
+            Some(OLD),
+        ),
+        (
+            Loader::Grub,
+            "saved_entry",
+            "more>gnulinux-6.1.0-9-amd64-advanced",
+            Some(OLD),
+        ),
+        (
+            Loader::GrubBls,
+            "saved_entry",
+            "os-6.1.0-9-amd64",
+            Some(OLD),
+        ),
+        (Loader::GrubBls, "saved_entry", "os-6.1.0-10-amd64", None),
+        (
+            Loader::SystemdBoot,
+            "LoaderEntryDefault",
+            "os-6.1.0-9-amd64.conf",
+            Some(OLD),
+        ),
+        (
+            Loader::SystemdBoot,
+            "LoaderEntryDefault",
+            "*-9-*",
+            Some(OLD),
+        ),
+        (Loader::SystemdBoot, "LoaderEntryDefault", "os-*", None),
+    ] {
+        let (host, machine) = TestHost::start(loader);
+        host.set(name, value);
+        host.write(CUSTOM, "set timeout=3\n");
+        protect(&machine).await.unwrap();
+        host.install(&[NEW, OLD]);
+        assert_eq!(
+            kernels(&machine).unwrap().pinned.as_deref(),
+            pinned,
+            "{value}"
+        );
+
+        restore(&machine).await.unwrap();
+        assert_eq!(host.get(name), value);
+        assert_eq!(host.read(CUSTOM), "set timeout=3\n");
+    }
+}
+
+#[tokio::test]
+async fn unsafe_and_untested_setups_have_no_fallback() {
+    for (path, old, new, reason) in [
+        ("/probe/--target=abstraction", "", "lvm", "LVM"),
+        (
+            "/probe/--target=abstraction",
+            "",
+            "diskfilter mdraid1x",
+            "RAID",
+        ),
+        ("/probe/--target=fs", "ext2", "btrfs", "btrfs"),
+        ("/proc/cmdline", "BOOT_IMAGE", "", "not started by GRUB"),
+        (CONFIG, "source", "#", "custom.cfg"),
+        (CONFIG, "source", "set superusers=root\nsource", "password"),
+        (CONFIG, "source", "set partuuid=1\nsource", "not tested"),
+        (CONFIG, OLD, "linux", "no separate entry"),
+    ] {
+        let (host, machine) = TestHost::start(Loader::Grub);
+        assert_eq!(inspect(&machine).await.unwrap().no_fallback(true), None);
+
+        host.write(path, &host.read(path).replace(old, new));
+        let setup = inspect(&machine).await.unwrap();
+        assert!(
+            setup.no_fallback(false).unwrap().contains(reason),
+            "{setup:?}"
+        );
+        assert_eq!(setup.no_fallback(true).is_none(), reason == "not tested");
+    }
+}

@@ -1,0 +1,311 @@
+//! The operations that change which kernel boots next.
+
+use std::path::Path;
+use std::time::Duration;
+
+use engine::{Context as _, Error, Machine, Result};
+use templates::boot::KernelHook;
+
+use crate::kernel::{flavor, supersedes};
+use crate::loader::{Menu, OwnDefault, quote};
+use crate::record::{DISARMED, RECORD, Record, STARTED, Stage, Trial, boot_id};
+use crate::setup::read_menu;
+use crate::units;
+
+/// The hooks for Debian's kernel packages and for kernel-install(8).
+const KERNEL_HOOKS: [&str; 2] = [
+    "/etc/kernel/postinst.d/zzz-smartup",
+    "/etc/kernel/install.d/99-smartup.install",
+];
+
+/// Keeps the running kernel as the default, whichever kernels are installed later. During a trial
+/// and after [`revert`], the previous kernel stays the default instead.
+///
+/// # Errors
+/// Fails if the kernel has no boot entry, or if the boot configuration cannot be changed.
+pub async fn protect(machine: &Machine) -> Result<()> {
+    let mut boot = Override::begin(machine)?.ok_or_else(no_loader)?;
+    if !boot.is_on_trial() {
+        boot.forget_trial().await?;
+    }
+    boot.apply().await
+}
+
+/// Makes the next boot, and only that boot, start `kernel`. The host returns to the confirmed kernel
+/// after a panic, or `timeout` after the start of `kernel` unless [`disarm`] is called.
+///
+/// # Errors
+/// Fails if either kernel has no complete boot entry, or if the boot configuration cannot be
+/// changed. The caller must not reboot then.
+pub async fn arm(machine: &Machine, kernel: &str, timeout: Duration) -> Result<()> {
+    let mut boot = Override::begin(machine)?.ok_or_else(no_loader)?;
+    boot.forget_trial().await?;
+    boot.apply().await?;
+    boot.menu
+        .check_complete(machine, kernel, &boot.record.confirmed)?;
+
+    let mut trial = Trial {
+        kernel: kernel.to_owned(),
+        armed_in: boot_id(machine)?,
+        is_selected: false,
+    };
+    machine.fs.remove_file(STARTED)?;
+    boot.record.rejected.take_if(|rejected| rejected == kernel);
+    boot.record.trial = Some(trial.clone());
+    boot.record.save(machine)?;
+
+    units::install(machine, &trial, timeout)?;
+    boot.menu
+        .boot_once(machine, &boot.record.confirmed, kernel, &trial.parameter())
+        .await?;
+
+    trial.is_selected = true;
+    boot.record.trial = Some(trial);
+    boot.record.save(machine)
+}
+
+/// Stops the timer if a trial is running. The previous kernel stays the default. Runs no command,
+/// and therefore also works from a pod.
+///
+/// # Errors
+/// Fails if the timer can still reboot the host.
+pub async fn disarm(machine: &Machine) -> Result<()> {
+    let Some(record) = Record::load(machine)? else {
+        return Ok(());
+    };
+    if record.stage(machine)? != Some(Stage::Running) {
+        return Ok(());
+    }
+
+    // The file alone prevents the reboot, also if systemd starts the timer again.
+    machine.fs.write_atomically(DISARMED, b"", 0o644)?;
+    if let Err(e) = machine.systemd.stop_unit(units::TIMER).await {
+        tracing::debug!("{}", e.chain());
+    }
+    Ok(())
+}
+
+/// Accepts the kernel that is running on trial, and then acts like [`release`].
+///
+/// # Errors
+/// Fails if the boot configuration cannot be read or changed.
+pub async fn confirm(machine: &Machine) -> Result<()> {
+    disarm(machine).await?;
+
+    if let Some(mut boot) = Override::load(machine)?.filter(Override::is_on_trial) {
+        // After `revert`, the running kernel must not become the default again.
+        if boot.record.rejected != Some(machine.kernel_release()) {
+            boot.record.accept_running_kernel(machine)?;
+        }
+        boot.record.trial = None;
+        boot.record.save(machine)?;
+    }
+    release(machine).await
+}
+
+/// Makes `kernel` the default instead of the running kernel, which is about to be rolled back. Needs
+/// no one-time boot. Does nothing on a host without a supported boot loader.
+///
+/// # Errors
+/// Fails if `kernel` has no boot entry, or if the boot configuration cannot be changed.
+pub async fn revert(machine: &Machine, kernel: &str) -> Result<()> {
+    let Some(mut boot) = Override::begin(machine)?.filter(|boot| boot.menu.can_override()) else {
+        return Ok(());
+    };
+    if boot.stage == Some(Stage::Armed) {
+        boot.forget_trial().await?;
+    }
+
+    if machine.kernel_release() != kernel {
+        boot.record.rejected = Some(machine.kernel_release());
+    }
+    kernel.clone_into(&mut boot.record.confirmed);
+    boot.record.confirmed_in = boot_id(machine)?;
+    boot.apply().await
+}
+
+/// Removes the override unless an untried or failed kernel would become the default. Cancels a
+/// trial that has not started, and leaves a running trial alone.
+///
+/// # Errors
+/// Fails if the boot configuration cannot be read or changed.
+pub async fn release(machine: &Machine) -> Result<()> {
+    let Some(mut boot) = Override::load(machine)?.filter(|boot| !boot.is_on_trial()) else {
+        return Ok(());
+    };
+
+    let unconfirmed = boot.unconfirmed_kernels()?;
+    boot.record
+        .rejected
+        .take_if(|kernel| !unconfirmed.contains(kernel));
+    let has_fallen_back = matches!(boot.stage, Some(Stage::BootFailed | Stage::Unconfirmed));
+    if !has_fallen_back || boot.record.rejected.is_none() {
+        boot.forget_trial().await?;
+    }
+
+    if unconfirmed.is_empty() {
+        boot.remove().await
+    } else {
+        boot.apply().await
+    }
+}
+
+/// Restores the host's own boot configuration, because smartup will run no further trial.
+///
+/// If the newest kernel has failed or is incomplete, the confirmed kernel stays the default until a
+/// later kernel is installed. The result is then a message for the administrator.
+///
+/// # Errors
+/// Fails if the boot configuration cannot be read or changed.
+pub async fn restore(machine: &Machine) -> Result<Option<String>> {
+    if !machine.fs.exists(RECORD)? || machine.dry_run.skips("restore the boot configuration") {
+        return Ok(None);
+    }
+
+    confirm(machine).await?;
+    let Some(boot) = Override::load(machine)? else {
+        return Ok(None);
+    };
+
+    let Record {
+        confirmed,
+        rejected,
+        ..
+    } = &boot.record;
+    let failed = boot.unconfirmed_kernels()?.pop().filter(|newest| {
+        rejected.as_ref() == Some(newest)
+            || boot
+                .menu
+                .check_complete(machine, newest, confirmed)
+                .is_err()
+    });
+    let Some(failed) = failed else {
+        return boot.remove().await.map(|()| None);
+    };
+
+    let hook = KernelHook {
+        failed: &quote(&failed),
+        undo: &boot.menu.undo_command(),
+        files: &format!("{RECORD} {STARTED} {}", KERNEL_HOOKS.join(" ")),
+    };
+    let hook = hook.render().context("cannot generate the kernel hook")?;
+    for path in KERNEL_HOOKS {
+        units::create_file(machine, Path::new(path), &hook, 0o755)?;
+    }
+    Ok(Some(format!(
+        "kernel {confirmed} stays the default until a kernel after the failed {failed} is installed"
+    )))
+}
+
+fn no_loader() -> Error {
+    Error::failed(
+        "cannot select a kernel, because the host was not started by GRUB or systemd-boot",
+    )
+    .hint("set `trialBoot: never` to update the host without a fallback")
+}
+
+/// smartup's override of the default entry, during one operation.
+struct Override<'a> {
+    machine: &'a Machine,
+    menu: Menu,
+    record: Record,
+    stage: Option<Stage>,
+}
+
+impl<'a> Override<'a> {
+    /// Returns the existing override.
+    fn load(machine: &'a Machine) -> Result<Option<Self>> {
+        if machine.fs.exists(RECORD)? {
+            Self::begin(machine)
+        } else {
+            Ok(None)
+        }
+    }
+
+    /// Returns the existing override, or an unsaved override for the running kernel. Returns `None`
+    /// without a supported boot loader.
+    fn begin(machine: &'a Machine) -> Result<Option<Self>> {
+        let record = Record::load(machine)?;
+        let Some(menu) = read_menu(machine, record.as_ref())? else {
+            return Ok(None);
+        };
+
+        let record = match record {
+            Some(record) => record.current(machine)?,
+            None => Record {
+                confirmed: machine.kernel_release(),
+                confirmed_in: boot_id(machine)?,
+                rejected: None,
+                trial: None,
+                own_default: OwnDefault::default(),
+            },
+        };
+        let stage = record.stage(machine)?;
+        Ok(Some(Self {
+            machine,
+            menu,
+            record,
+            stage,
+        }))
+    }
+
+    fn is_on_trial(&self) -> bool {
+        matches!(self.stage, Some(Stage::Running | Stage::Disarmed))
+    }
+
+    /// Returns the kernels that the override keeps from booting, oldest first. The administrator's
+    /// choice of an older kernel or of another flavor takes precedence over the override.
+    fn unconfirmed_kernels(&self) -> Result<Vec<String>> {
+        let confirmed = &self.record.confirmed;
+        let follows_updates = self.menu.pinned().is_none()
+            && self.menu.default.as_deref().map(flavor) == Some(flavor(confirmed));
+        if !follows_updates || self.menu.entry(confirmed).is_err() {
+            return Ok(Vec::new());
+        }
+
+        let mut kernels = self.menu.installed_kernels(self.machine)?;
+        kernels.retain(|kernel| supersedes(kernel, confirmed));
+        Ok(kernels)
+    }
+
+    /// Cancels a trial. A reboot at any point neither counts as a failure of the kernel, nor starts
+    /// a timer that the record does not explain.
+    async fn forget_trial(&mut self) -> Result<()> {
+        if let Some(trial) = &mut self.record.trial {
+            trial.is_selected = false;
+            self.record.save(self.machine)?;
+            self.menu.cancel_boot_once(self.machine).await?;
+        }
+        self.record.trial = None;
+        Ok(())
+    }
+
+    /// Saves the record, and makes the confirmed kernel the default.
+    async fn apply(&mut self) -> Result<()> {
+        let entry = self.menu.entry(&self.record.confirmed)?;
+        self.record.own_default = self.menu.own_default(entry);
+        self.record.save(self.machine)?;
+
+        // The removal of the one-time entry destroys the evidence that GRUB has skipped the trial.
+        if self.stage == Some(Stage::Unconfirmed) {
+            self.machine.fs.write_atomically(STARTED, b"", 0o600)?;
+        }
+        self.menu.set_default(self.machine, Some(entry)).await?;
+        self.remove_files()
+    }
+
+    async fn remove(&self) -> Result<()> {
+        self.menu.set_default(self.machine, None).await?;
+        self.remove_files()?;
+        Record::remove(self.machine)
+    }
+
+    fn remove_files(&self) -> Result<()> {
+        if !self.is_on_trial() {
+            units::remove(self.machine)?;
+        }
+        KERNEL_HOOKS
+            .iter()
+            .try_for_each(|path| self.machine.fs.remove_file(path))
+    }
+}

@@ -1,0 +1,172 @@
+//! Predicts whether each node can recover from its planned updates.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+use updates::PackageName;
+use updates::api::{NodeUpdateStatus, RollbackForecast, Rollbacks};
+use updates::planner::simulation::{PlannedUpdate, SimulatedNode};
+
+use crate::console::shorten_names;
+
+/// The ways in which a node can undo its planned updates.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct NodeRecovery {
+    node: String,
+    /// `None` if no package is planned.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    package_rollback: Option<Recovery>,
+    kernel_fallback: Recovery,
+}
+
+/// Whether a change can be undone. Each text is a reason.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase", tag = "status", content = "reason")]
+enum Recovery {
+    Automatic,
+    Manual(String),
+    Unavailable(String),
+    Unknown,
+}
+
+impl Recovery {
+    fn of_packages(
+        planned: &BTreeSet<&str>,
+        forecast: Option<&RollbackForecast>,
+        policy: Rollbacks,
+    ) -> Self {
+        let Some(forecast) = forecast else {
+            return Self::Unknown;
+        };
+        let planned_among = |names: &[String]| {
+            let names = names.iter().map(String::as_str);
+            let names: Vec<_> = names.filter(|name| planned.contains(name)).collect();
+            (!names.is_empty()).then(|| shorten_names(&names))
+        };
+
+        if let Some(reason) = &forecast.unsupported {
+            Self::Unavailable(reason.clone())
+        } else if let Some(names) = planned_among(&forecast.missing) {
+            Self::Unavailable(format!(
+                "no cache or repository has the installed version of {names}"
+            ))
+        } else if let Some(names) = planned_among(&forecast.manual) {
+            Self::Manual(format!("{names} may migrate data"))
+        } else if policy == Rollbacks::Manual {
+            Self::Manual("spec.host.rollback is manual".into())
+        } else {
+            Self::Automatic
+        }
+    }
+
+    fn of_kernel(status: &NodeUpdateStatus) -> Self {
+        match &status.boot {
+            Some(boot) => boot
+                .no_fallback
+                .clone()
+                .map_or(Self::Automatic, Self::Unavailable),
+            None => Self::Unknown,
+        }
+    }
+
+    fn describe(&self, subject: &str) -> String {
+        match self {
+            Self::Automatic => format!("automatic {subject}"),
+            Self::Manual(reason) => format!("only manual {subject}: {reason}"),
+            Self::Unavailable(reason) => format!("no {subject}: {reason}"),
+            Self::Unknown => format!("{subject} is unknown until a check for updates succeeds"),
+        }
+    }
+}
+
+/// Returns the prediction for each node that has a planned update.
+pub(super) fn predict_recovery(
+    nodes: &[SimulatedNode],
+    updates: &[PlannedUpdate],
+    policy: Rollbacks,
+) -> Vec<NodeRecovery> {
+    let mut planned = BTreeMap::<_, BTreeSet<_>>::new();
+    for update in updates {
+        let names = update.packages.iter().map(PackageName::name);
+        planned.entry(&update.node).or_default().extend(names);
+    }
+
+    let predict = |node: &SimulatedNode| {
+        let packages = planned.get(&node.name)?;
+        let status = node.update.as_ref()?.status.as_ref()?;
+        let forecast = status.rollback_forecast.as_ref();
+
+        Some(NodeRecovery {
+            node: node.name.clone(),
+            package_rollback: (!packages.is_empty())
+                .then(|| Recovery::of_packages(packages, forecast, policy)),
+            kernel_fallback: Recovery::of_kernel(status),
+        })
+    };
+    nodes.iter().filter_map(predict).collect()
+}
+
+/// Formats the section of the plan, with one line for all nodes that share a prediction.
+pub(super) fn format_recovery(nodes: &[NodeRecovery]) -> Option<String> {
+    let mut groups = BTreeMap::<_, Vec<&str>>::new();
+    for node in nodes {
+        let packages = node
+            .package_rollback
+            .iter()
+            .map(|r| r.describe("package rollback"));
+        for text in packages.chain([node.kernel_fallback.describe("kernel fallback")]) {
+            groups
+                .entry(text.replace(char::is_control, " "))
+                .or_default()
+                .push(&node.node);
+        }
+    }
+
+    let lines: Vec<_> = groups
+        .iter()
+        .map(|(text, nodes)| format!("  {}: {text}", shorten_names(nodes)))
+        .collect();
+    (!lines.is_empty()).then(|| format!("\nRecovery from a bad update:\n{}", lines.join("\n")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_planned_packages_limit_the_rollback() {
+        let forecast = RollbackForecast {
+            missing: vec!["curl".into()],
+            manual: vec!["mariadb-server".into()],
+            ..RollbackForecast::default()
+        };
+        let nodes = [
+            ("h1", "bash", Some(&forecast), Rollbacks::Automatic),
+            ("h2", "curl", Some(&forecast), Rollbacks::Manual),
+            (
+                "h3",
+                "mariadb-server",
+                Some(&forecast),
+                Rollbacks::Automatic,
+            ),
+            ("h4", "bash", Some(&forecast), Rollbacks::Manual),
+            ("h5", "bash", None, Rollbacks::Automatic),
+        ]
+        .map(|(node, package, forecast, policy)| NodeRecovery {
+            node: node.into(),
+            package_rollback: Some(Recovery::of_packages(&[package].into(), forecast, policy)),
+            kernel_fallback: Recovery::Unavailable("/boot is on LVM".into()),
+        });
+
+        insta::assert_snapshot!(format_recovery(&nodes).unwrap().trim(), @"
+        Recovery from a bad update:
+          h1: automatic package rollback
+          h1, h2, h3, h4, h5: no kernel fallback: /boot is on LVM
+          h2: no package rollback: no cache or repository has the installed version of curl
+          h3: only manual package rollback: mariadb-server may migrate data
+          h4: only manual package rollback: spec.host.rollback is manual
+          h5: package rollback is unknown until a check for updates succeeds
+        ");
+    }
+}

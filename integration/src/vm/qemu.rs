@@ -1,0 +1,75 @@
+//! The command line of QEMU.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::sync::LazyLock;
+
+use anyhow::{Context as _, Result};
+
+use crate::recipe;
+use crate::util::run::run;
+
+/// The file name of the VM's disk.
+pub(super) const DISK: &str = "disk.raw";
+/// The file name of the log of the VM's serial console.
+pub(super) const CONSOLE: &str = "console.log";
+
+const MACHINE: &str =
+    "qemu-system-x86_64 -machine q35,sata=off,smbus=off -m 3G -nodefaults -display none";
+const KVM: &str = "-accel kvm -cpu host -smp 2";
+/// A second CPU and vector instructions make the emulation more expensive.
+const EMULATION: &str = "-accel tcg -cpu qemu64,-svm -smp 1";
+
+/// The firmware that starts the boot loader of a VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Firmware {
+    /// A legacy BIOS.
+    Bios,
+    /// UEFI without Secure Boot. The EFI variables survive a power cut.
+    Uefi,
+}
+
+/// Returns the command line that starts the VM in `directory` in the background, on the network
+/// device `tap`.
+pub(super) fn command_line(directory: &Path, tap: &str, firmware: Firmware) -> Result<Vec<String>> {
+    static HAS_KVM: LazyLock<bool> = LazyLock::new(|| boots_with_kvm().unwrap_or(false));
+    let cpu = if *HAS_KVM { KVM } else { EMULATION };
+    let line = format!(
+        "{MACHINE} {cpu} -daemonize -device virtio-rng-pci \
+         -netdev tap,id=lab,ifname={tap},script=no,downscript=no \
+         -device virtio-net-pci,netdev=lab,mac=02:79:00:00:02:01,romfile="
+    );
+    let mut line: Vec<_> = line.split(' ').map(str::to_owned).collect();
+
+    // The machine's page cache survives a power cut of the VM, so QEMU does not have to sync.
+    let file = |name| directory.join(name).display().to_string();
+    let mut drives = vec![format!("if=virtio,cache=unsafe,file={}", file(DISK))];
+    if firmware == Firmware::Uefi {
+        let variables = file("efi-variables");
+        if !fs::exists(&variables)? {
+            fs::copy("/usr/share/OVMF/OVMF_VARS_4M.fd", &variables)
+                .context("cannot copy the UEFI firmware; hint: integration/setup vm")?;
+        }
+        drives.push("if=pflash,readonly=on,file=/usr/share/OVMF/OVMF_CODE_4M.fd".to_owned());
+        drives.push(format!("if=pflash,file={variables}"));
+    }
+
+    for drive in drives {
+        line.extend(["-drive".to_owned(), format!("format=raw,{drive}")]);
+    }
+    line.extend(["-serial".to_owned(), format!("file:{}", file(CONSOLE))]);
+    Ok(line)
+}
+
+/// Returns whether a kernel starts with KVM within 10 s. Inside another VM, `/dev/kvm` can exist
+/// although no guest runs.
+fn boots_with_kvm() -> Result<bool> {
+    let console = run(Command::new("timeout")
+        .args(format!("--foreground 10 {MACHINE} {KVM} -no-reboot -serial stdio").split(' '))
+        .args(["-append", "console=ttyS0 panic=-1", "-kernel"])
+        .arg(recipe::VM.tree()?.join("vmlinuz")))?;
+
+    // Without a disk, the kernel ends when it looks for its root file system.
+    Ok(console.contains("Unable to mount root fs"))
+}

@@ -1,0 +1,212 @@
+//! Trial boots with each real boot loader, without a cluster.
+
+use anyhow::{Result, ensure};
+use integration::{Firmware, Lab, LabSpec, Vm};
+
+const INSTALL: &str = "apt-get -qq -y --no-install-recommends install";
+
+/// Configures kernel-install(8) with the kernel parameters of GRUB's menu.
+const KERNEL_INSTALL: &str = r"
+    sed -n '/^\slinux\s/{s/.* root=/root=/p;q}' /boot/grub/grub.cfg > /etc/kernel/cmdline
+    echo layout=bls > /etc/kernel/install.conf";
+
+struct TestVm {
+    vm: Vm,
+    firmware: Firmware,
+    old: String,
+    new: String,
+    _lab: Lab,
+}
+
+impl TestVm {
+    /// Boots a VM whose disk `setup` has prepared.
+    fn start(setup: &str) -> Result<Self> {
+        let lab = Lab::up(&LabSpec::hosts(0).without_k3s().without_smartup())?;
+        let vm = Vm::create(&lab)?;
+        let [old, new] = Vm::kernels()?;
+
+        let tool = std::fs::read(env!("CARGO_BIN_EXE_boot-tool"))?;
+        vm.in_disk_with("install /dev/stdin /usr/local/bin/boot-tool", &tool)?;
+        vm.in_disk(&format!(
+            "publish-kernel good; apt-get -qq update; old={old}\n{setup}"
+        ))?;
+
+        let firmware = Firmware::Bios;
+        vm.start(firmware)?;
+        vm.wait_ready()?;
+        Ok(Self {
+            vm,
+            firmware,
+            old,
+            new,
+            _lab: lab,
+        })
+    }
+
+    /// Creates the EFI system partition, runs `setup`, and boots with UEFI. The script runs in the
+    /// VM, because the kernel of the machine may lack FAT.
+    fn switch_to_uefi(&mut self, setup: &str) -> Result<()> {
+        let script = format!(
+            "mkfs.vfat /dev/vda4; mkdir /boot/efi
+            echo '/dev/vda4 /boot/efi vfat umask=077 0 0' >> /etc/fstab
+            mount /boot/efi; {setup}; sync"
+        );
+
+        self.firmware = Firmware::Uefi;
+        self.cycle(&script, &self.old, "Unprotected")
+    }
+
+    fn expect(&self, script: &str, text: &str) -> Result<()> {
+        let output = self.vm.sh(script)?;
+        ensure!(
+            output.contains(text),
+            "`{script}` printed {output:?}, not {text:?}"
+        );
+        Ok(())
+    }
+
+    /// Runs `script`, and cuts the power at once. Checks the kernel and the state after the boot.
+    fn cycle(&self, script: &str, kernel: &str, state: &str) -> Result<()> {
+        self.vm.sh(script)?;
+        self.vm.power_cut()?;
+
+        self.vm.start(self.firmware)?;
+        self.vm.wait_ready()?;
+        self.expect("uname -r", kernel)?;
+        self.expect("boot-tool state", state)
+    }
+
+    /// Installs the new kernel, and checks that the old kernel stays the default.
+    fn install_kernel(&self) -> Result<()> {
+        let script = format!(
+            "boot-tool protect; {INSTALL} linux-image-cloud-amd64; boot-tool release; sync"
+        );
+        self.cycle(&script, &self.old, "Protected")
+    }
+
+    fn arm(&self, seconds: u32) -> String {
+        format!("boot-tool arm {} {seconds}", self.new)
+    }
+
+    /// Checks that only a confirmed kernel boots a second time.
+    fn fall_back_and_confirm(&self) -> Result<()> {
+        self.install_kernel()?;
+
+        self.cycle(&self.arm(3600), &self.new, "Running")?;
+        self.cycle(
+            "systemctl is-active smartup-trial-boot.timer",
+            &self.old,
+            "Unconfirmed",
+        )?;
+
+        self.cycle(&self.arm(3600), &self.new, "Running")?;
+        let confirm = "boot-tool confirm; ! systemctl is-active smartup-trial-boot.timer";
+        self.cycle(confirm, &self.new, "Unprotected")?;
+        self.vm
+            .sh("! find /boot /etc/systemd /etc/kernel | grep -E 'smartup|custom.cfg'")
+            .map(drop)
+    }
+
+    fn expect_fallback(&self) -> Result<()> {
+        self.expect(r#"echo "[$(boot-tool no-fallback)]""#, "[]")
+    }
+}
+
+#[test]
+fn grub_with_uefi() -> Result<()> {
+    let setup = format!(
+        "{INSTALL} dosfstools grub-efi-amd64-bin
+        printf 'GRUB_DEFAULT=saved\\nGRUB_SAVEDEFAULT=true\\n' >> /etc/default/grub
+        update-grub"
+    );
+    let mut test = TestVm::start(&setup)?;
+    test.switch_to_uefi("grub-install --target=x86_64-efi --removable --no-nvram")?;
+
+    test.expect_fallback()?;
+    test.fall_back_and_confirm()
+}
+
+#[test]
+fn systemd_boot() -> Result<()> {
+    let setup = format!(
+        "{KERNEL_INSTALL}
+        echo 3 > /etc/kernel/tries
+        {INSTALL} dosfstools systemd-boot"
+    );
+    let mut test = TestVm::start(&setup)?;
+    test.switch_to_uefi(
+        "bootctl install --no-variables; old=$(uname -r)
+        kernel-install add $old /boot/vmlinuz-$old /boot/initrd.img-$old",
+    )?;
+
+    test.expect_fallback()?;
+    test.fall_back_and_confirm()
+}
+
+/// Uses upstream's `blscfg` command, which is derived from RHEL's.
+#[test]
+fn grub_with_bls_entries() -> Result<()> {
+    let setup = format!(
+        r#"{KERNEL_INSTALL}
+        echo "grub-pc grub-pc/install_devices multiselect $DISK" | debconf-set-selections
+        dpkg --force-confold -i /srv/grub-bls/*.deb
+        printf '#!/bin/sh\necho blscfg\n' > /etc/grub.d/10_linux
+        update-grub
+
+        echo BOOT_ROOT=/boot >> /etc/kernel/install.conf
+        hook=/etc/kernel/postinst.d/zz-bls
+        printf '#!/bin/sh\nkernel-install add $1 /boot/vmlinuz-$1 /boot/initrd.img-$1\n' > $hook
+        chmod +x $hook
+        $hook $old"#
+    );
+    let test = TestVm::start(&setup)?;
+
+    test.expect("boot-tool no-fallback", "trialBoot: always")?;
+    test.fall_back_and_confirm()
+}
+
+#[test]
+fn grub_survives_faults_and_detects_unsafe_setups() -> Result<()> {
+    let test = TestVm::start(&format!("{INSTALL} lvm2"))?;
+    let (old, new, arm) = (&test.old, &test.new, test.arm(3600));
+    test.expect_fallback()?;
+    test.install_kernel()?;
+
+    // GRUB cannot load the kernel.
+    test.cycle(
+        &format!("{arm}; mv /boot/vmlinuz-{new} /boot/moved; sync"),
+        old,
+        "BootFailed",
+    )?;
+    test.vm.sh(&format!("mv /boot/moved /boot/vmlinuz-{new}"))?;
+
+    // The trial ends in emergency mode, which only the timer can leave.
+    let emergency = "sed -i 's/panic=10/& systemd.mask=ssh.service systemd.mount-extra=none:\\/mnt:none/' /boot/grub/custom.cfg";
+    test.cycle(
+        &format!("{}; {emergency}; sync", test.arm(90)),
+        old,
+        "Unconfirmed",
+    )?;
+    ensure!(test.vm.console()?.contains("emergency.target"));
+
+    // GRUB does not clear the one-time entry.
+    let unwritable = "sed -i 's/save_env next_entry/true &/' /boot/grub/grub.cfg";
+    test.cycle(&format!("{unwritable}; {arm}"), old, "Unconfirmed")?;
+
+    // Without smartup, only a later kernel ends the override.
+    test.expect("boot-tool restore", "stays the default")?;
+    test.vm.sh(&format!(
+        "/etc/kernel/postinst.d/zzz-smartup {new}; test -s /boot/grub/custom.cfg
+        /etc/kernel/postinst.d/zzz-smartup 99.0; test ! -s /boot/grub/custom.cfg"
+    ))?;
+
+    test.vm.sh(
+        "vgcreate lab /dev/vda4; lvcreate -L 16M -n grub lab; mkfs.ext4 -q /dev/lab/grub
+        cp /boot/grub/grub.cfg /tmp; mount /dev/lab/grub /boot/grub; cp /tmp/grub.cfg /boot/grub",
+    )?;
+    test.expect("boot-tool no-fallback", "is on LVM")?;
+
+    test.vm
+        .sh(r#"sed -i 's/default="0"/default="1>2"/' /boot/grub/grub.cfg"#)?;
+    test.expect("boot-tool no-fallback", &format!("pins kernel {old}"))
+}

@@ -1,0 +1,169 @@
+//! The job of `smartup init` and `smartup join`.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use cluster::{
+    ApiAddress, AuthPass, EtcdTiming, HostOptions, HostPayload, JoinToken, K3sSource, K3sVersion,
+    NodeName, PreflightCheck, Role,
+};
+use engine::{Result, RunSummary};
+use fleet::protocol::{VrrpWire, WireSecret};
+use k3s::ImageSources;
+use serde::{Deserialize, Serialize};
+
+use super::setup::{change_host, check_host, survey};
+use super::{Job, JobContext};
+use crate::lock::lock_host;
+use crate::setup::{self, HostSetup, SetupRequest, VrrpChoice};
+use crate::snapshot::parse_token;
+
+/// A job that runs the phases of a setup without an orchestrator, because the request already
+/// contains the placement and the token.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SetUpHost {
+    options: HostOptions,
+    /// The path of a [`K3sSource::File`] on the host. `options` cannot carry that source.
+    k3s_binary: Option<PathBuf>,
+    first: bool,
+    token: Option<WireSecret>,
+    agent_token: Option<WireSecret>,
+    vrrp: Vrrp,
+    etcd: Option<EtcdTiming>,
+    cluster_k3s: Option<K3sVersion>,
+    ignore: Vec<PreflightCheck>,
+    timeout: Duration,
+    dry_run: bool,
+}
+
+/// The serializable form of [`VrrpChoice`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+enum Vrrp {
+    Cluster(VrrpWire),
+    Own(Option<WireSecret>, Vec<IpAddr>),
+}
+
+/// The result of [`SetUpHost`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SetupResult {
+    /// The name of the node.
+    pub node: NodeName,
+    /// The role of the node.
+    pub role: Role,
+    /// True if this server created the cluster.
+    pub first: bool,
+    /// The API address of the cluster.
+    pub api: ApiAddress,
+    /// The URL at which nodes join.
+    pub url: String,
+    /// The numbers of changed and unchanged steps.
+    pub steps: RunSummary,
+}
+
+impl SetUpHost {
+    /// Creates the job, without the parts of `request` that only cluster.yaml can set, such as images.
+    /// A failure of the preflight checks in `ignore` does not stop the setup.
+    pub fn new(
+        request: SetupRequest,
+        ignore: &[PreflightCheck],
+        timeout: Duration,
+        dry_run: bool,
+    ) -> Self {
+        let secret = |token: JoinToken| WireSecret(token.expose().to_owned());
+
+        let mut options = request.options;
+        let mut k3s_binary = None;
+        match std::mem::take(&mut options.k3s) {
+            K3sSource::File(path) => k3s_binary = Some(path),
+            source => options.k3s = source,
+        }
+
+        Self {
+            options,
+            k3s_binary,
+            first: request.first,
+            token: request.token.map(secret),
+            agent_token: request.agent_token.map(secret),
+            vrrp: match request.vrrp {
+                VrrpChoice::Cluster(settings) => Vrrp::Cluster(VrrpWire::from_settings(&settings)),
+                VrrpChoice::Own { auth, unicast } => Vrrp::Own(
+                    auth.map(|pass| WireSecret(pass.expose().to_owned())),
+                    unicast,
+                ),
+            },
+            etcd: request.etcd,
+            cluster_k3s: request.cluster_k3s,
+            ignore: ignore.to_vec(),
+            timeout,
+            dry_run,
+        }
+    }
+
+    fn into_request(self) -> Result<SetupRequest> {
+        Ok(SetupRequest {
+            options: HostOptions {
+                k3s: self.k3s_binary.map_or(self.options.k3s, K3sSource::File),
+                ..self.options
+            },
+            first: self.first,
+            token: parse_token(self.token)?,
+            agent_token: parse_token(self.agent_token)?,
+            vrrp: match self.vrrp {
+                Vrrp::Cluster(wire) => VrrpChoice::Cluster(wire.to_settings()?),
+                Vrrp::Own(auth, unicast) => VrrpChoice::Own {
+                    auth: auth.map(|pass| AuthPass::parse(&pass.0)).transpose()?,
+                    unicast,
+                },
+            },
+            etcd: self.etcd,
+            cluster_k3s: self.cluster_k3s,
+            snapshot_schedule: None,
+            images: ImageSources::default(),
+            payload: HostPayload::default(),
+            adds_vip_san: false,
+            declarative: false,
+        })
+    }
+}
+
+impl Job for SetUpHost {
+    type Output = SetupResult;
+
+    async fn run(self, context: &mut JobContext) -> Result<SetupResult> {
+        let mut host = context.open_host(self.timeout).await?;
+        let _lock = lock_host(&host, self.dry_run)?;
+        setup::check_datastore(&context.k3s, &host)?;
+
+        let mut request = self.clone().into_request()?;
+        if request.first && !setup::has_joined(&context.k3s, request.options.role)? {
+            request.etcd = Some(k3s::measure_etcd_timing(&host, &[]).await?);
+        }
+
+        let mut setup = HostSetup::resolve(&context.k3s, &host, request).await?;
+        let parts = check_host(&host, &mut setup, &self.ignore, self.dry_run).await?;
+        let steps = if self.dry_run {
+            survey(&host, &parts).await?
+        } else {
+            change_host(
+                &mut host,
+                &mut setup,
+                parts,
+                &self.ignore,
+                None,
+                self.timeout,
+                context,
+            )
+            .await?
+        };
+
+        Ok(SetupResult {
+            node: setup.planned.node_name()?,
+            role: setup.membership.role,
+            first: setup.membership.first,
+            url: setup.k3s.join_url(),
+            api: setup.membership.api,
+            steps,
+        })
+    }
+}

@@ -1,0 +1,412 @@
+//! The host guard, a systemd service that rolls back an update that disconnects the node.
+//!
+//! The guard needs neither k3s nor the network. The rollback runs in the guard's own process,
+//! because the update may also have broken D-Bus.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use cluster::Role;
+use engine::{Error, Result};
+use jiff::SignedDuration;
+use k3s::K3sHost;
+use k8s_openapi::api::core::v1::Node;
+use kube::Api;
+use packages::{HostAccess, PackageManager, reboot_blocker};
+use updates::TransactionId;
+use updates::api::{RecordState, RollbackTrigger, TrialState};
+
+use super::guard_link::{CONTACT_INTERVAL, Contact, GuardOrders};
+use super::{kernel, rollback};
+use crate::agent::host::HostHandle;
+use crate::agent::host_command::{REBOOT_TIMEOUT, run_host_command};
+use crate::agent::state_dir::StateDir;
+use crate::agent::task::{TaskUnit, host_uptime};
+
+/// The state of the node, as the kubelet's credentials show it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NodeState {
+    Unknown,
+    Cordoned,
+    Schedulable,
+}
+
+/// The facts from which the guard decides. All durations are uptimes of the host.
+#[derive(Debug, Clone)]
+struct Situation {
+    uptime: SignedDuration,
+    /// The start of the guard, or the last time at which the host was being changed.
+    idle_since: SignedDuration,
+    /// `None` if the update agent has not reached the API in this boot.
+    contact: Option<Contact>,
+    node: NodeState,
+    /// The last state of the node that was not `Unknown`.
+    last_known_node: NodeState,
+    is_server: bool,
+    trial: Option<TrialState>,
+    rollback: RecordState,
+    /// True if the host has not rebooted since the packages were restored.
+    restored_in_this_boot: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum GuardAction {
+    StopTrialTimer,
+    /// Records whether the only server's API has failed to start with the kernel on trial.
+    RecordApiFailure(bool),
+    RollBack(RollbackTrigger),
+    Reboot,
+}
+
+fn next_action(orders: &GuardOrders, now: &Situation) -> Option<GuardAction> {
+    let limits = orders.limits;
+    let has_waited = |since: SignedDuration, seconds: u32| {
+        now.uptime.saturating_sub(since.max(now.idle_since))
+            >= SignedDuration::from_secs(seconds.into())
+    };
+
+    // The timer of the trial returns the host to the previous kernel first.
+    if now.trial == Some(TrialState::Running) {
+        if now.node == NodeState::Schedulable {
+            return Some(GuardAction::StopTrialTimer);
+        }
+        let never_started = now.last_known_node == NodeState::Unknown && now.contact.is_none();
+        let has_failed = limits.only_server
+            && never_started
+            && has_waited(now.idle_since, limits.trial_seconds / 2);
+        return Some(GuardAction::RecordApiFailure(has_failed));
+    }
+
+    let is_lost = |last: fn(&Contact) -> SignedDuration| match &now.contact {
+        Some(contact) => has_waited(last(contact), limits.guard_seconds),
+        None if now.restored_in_this_boot => has_waited(now.idle_since, limits.guard_seconds),
+        // k3s and the update agent need additional time to start after a boot.
+        None => has_waited(now.idle_since, limits.trial_seconds),
+    };
+    let is_api_lost = is_lost(|contact| contact.api);
+    let trigger = if limits.only_server && is_api_lost && now.node == NodeState::Unknown {
+        RollbackTrigger::ApiFailed
+    } else {
+        RollbackTrigger::ConnectionLost
+    };
+
+    // Only the controller knows whether etcd tolerates the reboot of a server that still works.
+    let may_hold_quorum = now.is_server && !limits.only_server && now.node != NodeState::Unknown;
+    let may_reboot =
+        orders.may_reboot && now.last_known_node != NodeState::Schedulable && !may_hold_quorum;
+
+    match now.rollback {
+        // No process holds the lock, so the rollback was interrupted.
+        RecordState::Running => Some(GuardAction::RollBack(trigger)),
+        RecordState::Available if is_lost(Contact::last_complete) => {
+            Some(GuardAction::RollBack(trigger))
+        }
+        RecordState::Restored if now.restored_in_this_boot && is_api_lost && may_reboot => {
+            Some(GuardAction::Reboot)
+        }
+        _ => None,
+    }
+}
+
+/// Runs the host guard on this host, until the update agent removes the guard.
+///
+/// # Errors
+/// Fails if the instructions of the update agent cannot be read. Other errors are retried.
+pub async fn run_guard() -> Result<()> {
+    let mut guard = Guard {
+        k3s: K3sHost::local_or_recorded().await,
+        state_dir: StateDir::in_root(Path::new("/")),
+        idle_since: host_uptime(),
+        last_known_node: NodeState::Unknown,
+        has_requested_reboot: false,
+        resumed: None,
+    };
+
+    while let Some(orders) = GuardOrders::read(&guard.state_dir)? {
+        if let Err(e) = Box::pin(guard.watch(&orders)).await {
+            tracing::error!("{}", e.chain_with_hint());
+        }
+        tokio::time::sleep(CONTACT_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Returns when the commands of `host` have made no progress for `timeout`.
+async fn detect_hang(host: &HostAccess, timeout: Duration) -> Error {
+    let (mut before, mut advanced) = (host.progress_mark(), Instant::now());
+    while advanced.elapsed() < timeout {
+        tokio::time::sleep(CONTACT_INTERVAL).await;
+        let mark = host.progress_mark();
+        if mark.has_advanced_since(&before) {
+            advanced = Instant::now();
+        }
+        before = mark;
+    }
+
+    Error::failed("the rollback stopped making progress")
+        .hint("resume the rollback with `smartup updates rollback`")
+}
+
+struct Guard {
+    k3s: K3sHost,
+    state_dir: StateDir,
+    idle_since: SignedDuration,
+    last_known_node: NodeState,
+    has_requested_reboot: bool,
+    /// The update whose interrupted rollback this process has already resumed once.
+    resumed: Option<TransactionId>,
+}
+
+impl Guard {
+    /// Observes the host once, and acts if necessary.
+    async fn watch(&mut self, orders: &GuardOrders) -> Result<()> {
+        let query = tokio::time::timeout(CONTACT_INTERVAL, self.query_node(&orders.node));
+        let node = query.await.ok().flatten().unwrap_or(NodeState::Unknown);
+        if node != NodeState::Unknown {
+            self.last_known_node = node;
+        }
+
+        let Some(_lock) = rollback::try_lock(&self.k3s)? else {
+            self.idle_since = host_uptime();
+            return self.stop_hung_task().await;
+        };
+        // The query can take seconds.
+        if GuardOrders::read(&self.state_dir)?.as_ref() != Some(orders) {
+            return Ok(());
+        }
+
+        let host = HostAccess::this_host().skipping_boot_checks(&orders.rules.skip_boot_checks);
+        let now = self.observe(orders, node)?;
+        let result = match (next_action(orders, &now), &orders.update) {
+            (Some(GuardAction::StopTrialTimer), _) => {
+                tracing::warn!(
+                    "stopping the timer of the trial boot, because the node is schedulable"
+                );
+                boot::disarm(&self.k3s).await
+            }
+            (Some(GuardAction::RecordApiFailure(has_failed)), _) => {
+                return kernel::record_api_failure(&self.k3s, has_failed);
+            }
+            (Some(GuardAction::RollBack(trigger)), Some(update))
+                if self.resumed != orders.update =>
+            {
+                if now.rollback == RecordState::Running {
+                    self.resumed = Some(update.clone());
+                }
+
+                tracing::warn!("rolling back update {update} without the controller");
+
+                let timeout = Duration::from_secs(orders.limits.trial_seconds.into());
+                tokio::select! {
+                    result = rollback::roll_back(&host, &orders.rules, update, trigger, false) => result,
+                    error = detect_hang(&host, timeout) => Err(error),
+                }
+            }
+            (Some(GuardAction::Reboot), _) if !self.has_requested_reboot => {
+                self.reboot(&host, orders).await
+            }
+            _ => return Ok(()),
+        };
+
+        self.idle_since = host_uptime();
+        result
+    }
+
+    fn observe(&self, orders: &GuardOrders, node: NodeState) -> Result<Situation> {
+        let boot = HostHandle::boot_id()?;
+        let records = rollback::records(Path::new("/"))?;
+        let record = records
+            .iter()
+            .find(|record| Some(&record.transaction) == orders.update.as_ref());
+
+        Ok(Situation {
+            uptime: host_uptime(),
+            idle_since: self.idle_since,
+            contact: Contact::read(&self.state_dir)?,
+            node,
+            last_known_node: self.last_known_node,
+            is_server: self
+                .k3s
+                .installation()
+                .is_none_or(|k3s| k3s.role == Role::Server),
+            trial: kernel::trial(&self.k3s)?.map(|trial| trial.state),
+            rollback: record.map_or(RecordState::Unavailable, |record| record.state),
+            restored_in_this_boot: record.is_some_and(|record| record.boot_id == Some(boot)),
+        })
+    }
+
+    async fn query_node(&self, name: &str) -> Option<NodeState> {
+        let kubeconfig = k3s::paths::kubelet_kubeconfig(&self.k3s);
+        let client = k3s::api_client(&self.k3s, &kubeconfig, None).await.ok()?;
+        let node = Api::<Node>::all(client).get(name).await.ok()?;
+
+        Some(match node.spec?.unschedulable {
+            Some(true) => NodeState::Cordoned,
+            _ => NodeState::Schedulable,
+        })
+    }
+
+    /// Stops a hung installation, in case the installation has also stopped the update agent.
+    async fn stop_hung_task(&self) -> Result<()> {
+        let host = HostHandle::connect().await?;
+        let ([update, _], _) = host.observe_tasks(&[]).await?;
+        let update = update.as_snapshot();
+
+        if update.is_running()
+            && update
+                .task
+                .is_some_and(|task| update.is_hanging(task, host_uptime()))
+        {
+            host.stop_task(TaskUnit::Update).await?;
+        }
+        Ok(())
+    }
+
+    async fn reboot(&mut self, host: &HostAccess, orders: &GuardOrders) -> Result<()> {
+        let blocker = reboot_blocker(host, PackageManager::detect(host).ok()).await?;
+        if let Some(reason) = blocker.or(self.k3s.systemd.reboot_inhibitor().await) {
+            return Err(Error::refused(format!(
+                "cannot reboot the host after the rollback: {reason}"
+            )));
+        }
+
+        tracing::warn!("rebooting, because the API is still unreachable after the rollback");
+        match &orders.rules.reboot_command {
+            Some(command) => run_host_command(command, REBOOT_TIMEOUT).await?,
+            None => self.k3s.systemd.reboot().await?,
+        }
+        self.has_requested_reboot = true;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use updates::api::{HostLimits, HostRules};
+
+    use super::GuardAction::{Reboot, RecordApiFailure, RollBack, StopTrialTimer};
+    use super::*;
+
+    const LOST: Option<GuardAction> = Some(RollBack(RollbackTrigger::ConnectionLost));
+
+    fn minute(number: i64) -> SignedDuration {
+        SignedDuration::from_mins(number)
+    }
+
+    fn contact(api: i64, controller_due: i64) -> Contact {
+        Contact {
+            api: minute(api),
+            controller_due: Some(minute(controller_due)),
+            deadline: None,
+        }
+    }
+
+    /// Returns the action at minute 20 for a drained agent node that lost the API at minute 10.
+    fn action(change: impl FnOnce(&mut GuardOrders, &mut Situation)) -> Option<GuardAction> {
+        let mut orders = GuardOrders {
+            node: "a1".into(),
+            update: "0123456789abcdef".parse().ok(),
+            may_reboot: true,
+            limits: HostLimits {
+                trial_seconds: 1800,
+                guard_seconds: 600,
+                only_server: false,
+            },
+            rules: HostRules::default(),
+        };
+        let mut now = Situation {
+            uptime: minute(20),
+            idle_since: minute(0),
+            contact: Some(contact(10, 30)),
+            node: NodeState::Unknown,
+            last_known_node: NodeState::Unknown,
+            is_server: false,
+            trial: None,
+            rollback: RecordState::Available,
+            restored_in_this_boot: false,
+        };
+
+        change(&mut orders, &mut now);
+        next_action(&orders, &now)
+    }
+
+    #[test]
+    fn only_a_lasting_outage_starts_a_rollback() {
+        assert_eq!(action(|_, _| {}), LOST);
+        assert_eq!(action(|_, now| now.uptime = minute(19)), None);
+        assert_eq!(action(|_, now| now.idle_since = minute(11)), None);
+        assert_eq!(action(|_, now| now.contact = None), None);
+        assert_eq!(
+            action(|_, now| (now.contact, now.uptime) = (None, minute(30))),
+            LOST
+        );
+
+        for state in [
+            RecordState::ManualOnly,
+            RecordState::Unavailable,
+            RecordState::Failed,
+        ] {
+            assert_eq!(action(|_, now| now.rollback = state), None);
+        }
+    }
+
+    #[test]
+    fn an_interrupted_rollback_resumes_immediately() {
+        assert_eq!(
+            action(|_, now| (now.rollback, now.contact) = (RecordState::Running, None)),
+            LOST
+        );
+    }
+
+    #[test]
+    fn an_unavailable_controller_is_no_evidence_against_the_update() {
+        let on_only_server = |last| {
+            action(|orders, now| (orders.limits.only_server, now.contact) = (true, Some(last)))
+        };
+        assert_eq!(on_only_server(contact(20, 10)), LOST);
+        assert_eq!(
+            on_only_server(contact(10, 30)),
+            Some(RollBack(RollbackTrigger::ApiFailed))
+        );
+    }
+
+    #[test]
+    fn only_a_drained_and_disconnected_host_reboots_and_only_once() {
+        let restored = |change: fn(&mut GuardOrders, &mut Situation)| {
+            action(|orders, now| {
+                (now.rollback, now.restored_in_this_boot) = (RecordState::Restored, true);
+                change(orders, now);
+            })
+        };
+
+        assert_eq!(restored(|_, _| {}), Some(Reboot));
+        assert_eq!(restored(|orders, _| orders.may_reboot = false), None);
+        assert_eq!(restored(|_, now| now.restored_in_this_boot = false), None);
+        assert_eq!(restored(|_, now| now.contact = Some(contact(20, 1))), None);
+        assert_eq!(
+            restored(|_, now| now.last_known_node = NodeState::Schedulable),
+            None
+        );
+        assert_eq!(
+            restored(|_, now| (now.is_server, now.node) = (true, NodeState::Cordoned)),
+            None
+        );
+    }
+
+    #[test]
+    fn a_trial_is_left_to_its_timer_unless_the_node_is_schedulable() {
+        for (only_server, node, expected) in [
+            (false, NodeState::Unknown, RecordApiFailure(false)),
+            (true, NodeState::Unknown, RecordApiFailure(true)),
+            (true, NodeState::Cordoned, RecordApiFailure(false)),
+            (false, NodeState::Schedulable, StopTrialTimer),
+        ] {
+            let found = action(|orders, now| {
+                orders.limits.only_server = only_server;
+                (now.trial, now.contact) = (Some(TrialState::Running), None);
+                (now.node, now.last_known_node) = (node, node);
+            });
+            assert_eq!(found, Some(expected));
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The rollback that an administrator runs on the host, without the Kubernetes API.
+
+use std::path::Path;
+use std::time::Duration;
+
+use engine::{Error, Machine, Result};
+use packages::{HostAccess, PackageManager, RebootStatus, needs_reboot};
+use updates::api::{RecordState, RollbackRecord, RollbackTrigger};
+use updates::{BannedPackages, PackageName};
+
+use super::rollback;
+use crate::agent::outdated_services::{OutdatedServices, with_outdated_services};
+use crate::agent::state_dir::StateDir;
+use crate::agent::task::TaskUnit;
+
+/// The time to wait for the lock, which an idle host guard holds only briefly.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A planned rollback of an update of this host.
+#[derive(Debug)]
+pub struct LocalRollback {
+    record: RollbackRecord,
+    changes: Vec<String>,
+}
+
+impl LocalRollback {
+    /// Plans the rollback of the update that installed `package`, or of the latest update. Changes
+    /// nothing.
+    ///
+    /// # Errors
+    /// Returns `Refused` if the host has no such update, or cannot restore the previous packages.
+    pub async fn find(package: Option<&PackageName>) -> Result<Self> {
+        let record = select(rollback::records(Path::new("/"))?, package)?;
+
+        let host = HostAccess::this_host();
+        let manager = PackageManager::detect(&host)?;
+        let plan = Box::pin(packages::rollback::plan(
+            &host,
+            manager,
+            &record.transaction,
+        ))
+        .await?;
+        Ok(Self {
+            record,
+            changes: plan.lines(),
+        })
+    }
+
+    /// Returns a description of each package change.
+    pub fn changes(&self) -> Vec<String> {
+        self.changes.clone()
+    }
+
+    /// Returns the package versions that the rollback removes.
+    pub fn packages(&self) -> Vec<PackageName> {
+        self.record.packages.clone()
+    }
+
+    /// Restores the packages without a drain. Returns the reason if the host needs a reboot.
+    ///
+    /// # Errors
+    /// Returns `Refused` while an update task or another rollback runs, and `Failed` if the package
+    /// manager fails.
+    pub async fn execute(&self) -> Result<Option<String>> {
+        let (machine, host) = (Machine::local(), HostAccess::this_host());
+        let lock = tokio::time::timeout(LOCK_TIMEOUT, rollback::wait_for_lock(&machine));
+        let _lock = lock.await.map_err(|_| {
+            Error::refused("an update task or a rollback is in progress on this host")
+                .hint("follow the progress with `journalctl -f -u smartup-update -u smartup-guard`")
+        })??;
+
+        // The last check has the latest settings that the host has received.
+        let last_check = StateDir::in_root(Path::new("/")).read_task(TaskUnit::Check)?;
+        let rules = last_check.map(|task| task.rules).unwrap_or_default();
+        let update = &self.record.transaction;
+        rollback::roll_back(&host, &rules, update, RollbackTrigger::Local, true).await?;
+
+        let reboot = needs_reboot(&host, PackageManager::detect(&host).ok(), None).await;
+        let reboot = reboot.unwrap_or_else(|e| RebootStatus::Unknown(e.chain()));
+        let outdated = OutdatedServices::find(&machine.systemd, &rules).await;
+        Ok(match with_outdated_services(reboot, &outdated) {
+            RebootStatus::Yes(reason) => Some(reason),
+            RebootStatus::No => None,
+            RebootStatus::Unknown(reason) => {
+                tracing::warn!("cannot determine whether the host needs a reboot: {reason}");
+                None
+            }
+        })
+    }
+}
+
+/// Selects the update to undo from `records`, which start with the newest update.
+fn select(records: Vec<RollbackRecord>, package: Option<&PackageName>) -> Result<RollbackRecord> {
+    let named: BannedPackages<'_> = package.into_iter().collect();
+    let found = records
+        .into_iter()
+        .find(|record| package.is_none() || record.packages.iter().any(|p| named.includes(p)));
+    let message = match (found, package) {
+        (Some(record), _) if record.state != RecordState::Restored => return Ok(record),
+        (Some(record), _) => format!("update {} is already rolled back", record.transaction),
+        (None, Some(package)) => format!("no recent update of this host installed {package}"),
+        (None, None) => "this host has no update to roll back".to_owned(),
+    };
+    Err(Error::refused(message).hint("list the updates with `smartup updates history`"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_command_does_not_undo_an_earlier_update() {
+        let record = |package: &str, state| RollbackRecord {
+            transaction: "0123456789abcdef".parse().unwrap(),
+            packages: vec![package.parse().unwrap()],
+            state,
+            message: None,
+            trigger: None,
+            boot_id: None,
+        };
+        let earlier = record("bash:i386=5", RecordState::Available);
+        let records = vec![record("vim=9", RecordState::Restored), earlier.clone()];
+
+        assert!(select(records.clone(), None).is_err());
+        let short_name = "bash=5".parse().unwrap();
+        assert_eq!(select(records.clone(), Some(&short_name)).unwrap(), earlier);
+        assert_eq!(select(records, earlier.packages.first()).unwrap(), earlier);
+    }
+}

@@ -1,0 +1,64 @@
+//! The host's part in the recovery from a bad update: trial boots, rollbacks and the host guard.
+
+mod guard;
+pub(super) mod guard_link;
+pub(super) mod kernel;
+mod local;
+pub(super) mod rollback;
+
+use engine::{Machine, Result};
+use updates::api::{RollbackRecord, Trial};
+
+pub use self::guard::run_guard;
+
+pub use self::local::LocalRollback;
+
+/// The parent of the directory with the previous packages.
+const CACHE_DIRECTORY: &str = "/var/cache/smartup";
+
+/// The state of the trial boot and of the rollbacks, according to the files on the host.
+pub(super) struct RecoveryState {
+    pub trial: Option<Trial>,
+    /// True if smartup overrides the default kernel of the boot loader.
+    pub holds_kernel: bool,
+    pub rollbacks: Vec<RollbackRecord>,
+}
+
+impl RecoveryState {
+    pub(super) fn read(machine: &Machine) -> Result<Self> {
+        Ok(Self {
+            trial: kernel::trial(machine)?,
+            holds_kernel: !matches!(boot::state(machine)?, boot::State::Unprotected),
+            rollbacks: rollback::records(machine.fs.root()).unwrap_or_else(|e| {
+                // An impossible rollback must not block an update.
+                tracing::warn!("cannot offer a rollback: {}", e.chain());
+                Vec::new()
+            }),
+        })
+    }
+}
+
+/// Removes the host guard and the data for rollbacks. An update task or a rollback that is in
+/// progress keeps the data.
+///
+/// # Errors
+/// Fails if a file cannot be removed.
+pub fn remove_recovery_files(machine: &Machine) -> Result<()> {
+    let mut has_files = machine.fs.exists(guard_link::UNIT_FILE)?;
+    for directory in packages::rollback::DIRECTORIES {
+        has_files |= machine.fs.exists(directory)?;
+    }
+    if !has_files || machine.dry_run.skips("delete the packages for rollbacks") {
+        return Ok(());
+    }
+
+    guard_link::remove_guard(machine)?;
+
+    if let Some(_lock) = rollback::try_lock(machine)? {
+        for directory in packages::rollback::DIRECTORIES {
+            machine.fs.remove_tree(directory)?;
+        }
+        machine.fs.remove_empty_directory(CACHE_DIRECTORY)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,111 @@
+//! The rollback that the controller, the host guard and an administrator share.
+
+use std::path::Path;
+use std::time::Duration;
+
+use engine::{Context as _, ErrorKind, HostLock, Machine, Result};
+use packages::{HostAccess, PackageManager};
+use updates::TransactionId;
+use updates::api::{HostRules, RollbackRecord, RollbackTrigger};
+
+use crate::agent::history;
+use crate::agent::outdated_services::restart_outdated_services;
+use crate::agent::packet_filters::request_reboot_for_filters;
+use crate::agent::state_dir::StateDir;
+
+const LOCK_DIRECTORY: &str = "/run/smartup";
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Acquires the lock that serializes update tasks and rollbacks. Returns `None` if the lock is held.
+pub(in crate::agent) fn try_lock(machine: &Machine) -> Result<Option<HostLock>> {
+    machine
+        .fs
+        .create_dir_all(LOCK_DIRECTORY)
+        .context(format!("cannot create directory {LOCK_DIRECTORY}"))?;
+
+    match HostLock::acquire(machine, &Path::new(LOCK_DIRECTORY).join("update.lock")) {
+        Err(e) if e.kind == ErrorKind::Refused => Ok(None),
+        lock => lock.map(Some),
+    }
+}
+
+/// Waits for the lock of [`try_lock`], without a timeout.
+pub(in crate::agent) async fn wait_for_lock(machine: &Machine) -> Result<HostLock> {
+    loop {
+        if let Some(lock) = try_lock(machine)? {
+            return Ok(lock);
+        }
+        tokio::time::sleep(LOCK_RETRY_INTERVAL).await;
+    }
+}
+
+/// Returns the rollback records of the host at `root`, newest first.
+pub(super) fn records(root: &Path) -> Result<Vec<RollbackRecord>> {
+    let mut records = packages::rollback::records(&HostAccess::through_prefix([], root))?;
+    records.reverse();
+    Ok(records)
+}
+
+/// Restores the packages from before `update` on this host, and restarts the affected services. The
+/// caller must hold the lock of [`try_lock`].
+pub(in crate::agent) async fn roll_back(
+    host: &HostAccess,
+    rules: &HostRules,
+    update: &TransactionId,
+    trigger: RollbackTrigger,
+    is_manual: bool,
+) -> Result<()> {
+    let (machine, manager) = (Machine::local(), PackageManager::detect(host)?);
+    // The timer of a trial boot must not interrupt the package manager.
+    boot::disarm(&machine).await?;
+
+    let undone = Box::pin(packages::rollback::execute(
+        host, manager, update, trigger, is_manual,
+    ))
+    .await?;
+    history::record_rollback(update);
+
+    // The health checks decide whether these failures matter.
+    for result in [
+        request_reboot_for_filters(host, &undone).await,
+        restart_outdated_services(rules).await,
+        start_stopped_services(&machine, update).await,
+    ] {
+        if let Err(e) = result {
+            tracing::warn!(
+                "cannot restart all services after the rollback: {}",
+                e.chain()
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Starts the critical services that ran before `update`. Package scripts often restart only a
+/// running service, and systemd refuses to start a service that has reached its start limit.
+async fn start_stopped_services(machine: &Machine, update: &TransactionId) -> Result<()> {
+    let state_dir = StateDir::in_root(machine.fs.root());
+    let before = state_dir
+        .services_before()?
+        .filter(|before| before.transaction == *update);
+
+    let mut result = Ok(());
+    for service in before.iter().flat_map(|before| &before.services) {
+        let unit = service.as_str();
+        let is_released = unit == keepalived::paths::UNIT && state_dir.is_vip_released();
+        if !is_released && !machine.systemd.is_running(unit).await? {
+            machine.systemd.reset_failed(unit).await?;
+            result = result.and(machine.systemd.start_unit(unit).await);
+        }
+    }
+    result
+}
+
+/// Removes a rolled-back kernel that no longer runs, and ends an unneeded override of the default
+/// kernel. The caller must hold the lock of [`try_lock`].
+pub(in crate::agent) async fn release_kernels(machine: &Machine, host: &HostAccess) -> Result<()> {
+    if let Ok(manager) = PackageManager::detect(host) {
+        Box::pin(packages::rollback::finish(host, manager)).await;
+    }
+    boot::release(machine).await
+}

@@ -1,0 +1,424 @@
+//! Rolls back an update with the original files of the previous packages.
+//!
+//! [`fetch`] obtains the files during the download, and [`prepare`] records the update before the
+//! installation. [`plan`] and [`execute`] need no network. A rollback covers a whole update, except
+//! for the packages that have been changed again since.
+
+mod conffiles;
+mod download;
+mod record;
+mod rules;
+#[cfg(test)]
+mod tests;
+mod with_apt;
+mod with_rpm;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use engine::{Context as _, Error, Machine, Result};
+use updates::api::{RecordState, RollbackForecast, RollbackRecord, RollbackTrigger};
+use updates::{PackageName, TransactionId};
+
+use self::record::{Record, Records};
+use self::rules::{is_part_of_kernel, migrates_data, previous_builds};
+use crate::prepare::cache::{CACHE_LIMIT, cached_paths};
+use crate::prepare::store;
+use crate::reboot::kernel::RunningKernel;
+use crate::{AvailableUpgrades, HostAccess, PackageManager, PackageTransaction, request_reboot};
+
+/// The directories on the host that contain the records and the package files.
+pub const DIRECTORIES: [&str; 2] = [record::DIRECTORY, store::DIRECTORY];
+
+/// Maximum time by which the download of the previous packages delays an update.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+
+/// The changes that roll back an update.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Plan {
+    /// The previous builds to install, and the added packages to remove.
+    pub changes: PackageTransaction,
+    /// The reason why only an administrator may start the rollback, if any.
+    pub manual_only: Option<String>,
+    /// The added packages that a running or protected kernel needs. [`finish`] removes them.
+    deferred: BTreeSet<PackageName>,
+}
+
+impl Plan {
+    /// Returns one line per package, e.g. `downgrade bash=5.2-2 to 5.2-1`, followed by any warning.
+    pub fn lines(&self) -> Vec<String> {
+        let restored = self.changes.changes.iter().map(|c| match &c.from {
+            Some(from) if *from != c.to => format!("downgrade {from} to {}", c.to.version()),
+            _ => format!("reinstall {}", c.to),
+        });
+        let removed = self.changes.removed.iter().chain(&self.deferred);
+        restored
+            .chain(removed.map(|p| format!("remove {p}")))
+            .chain(self.manual_only.iter().map(|r| format!("warning: {r}")))
+            .collect()
+    }
+
+    /// Returns true if the update added the kernel with the given `uname -r`.
+    fn removes_kernel(&self, release: &str) -> bool {
+        let mut removed = self.changes.removed.iter().chain(&self.deferred);
+        removed.any(|package| is_part_of_kernel(package, release))
+    }
+}
+
+/// Predicts which of the `available` upgrades cannot be rolled back. Uses the metadata of the last
+/// refresh, and changes nothing. A failed query is reported in `unsupported`.
+pub async fn forecast(
+    host: &HostAccess,
+    manager: PackageManager,
+    available: &AvailableUpgrades,
+) -> RollbackForecast {
+    let replaced = available
+        .upgrades
+        .iter()
+        .filter_map(|u| u.installed.clone());
+    let previous: BTreeSet<_> = replaced
+        .filter(|p| manager == PackageManager::Apt || !rules::is_rpm_kernel(p))
+        .collect();
+
+    match unobtainable(host, manager, &previous).await {
+        Ok(missing) => RollbackForecast {
+            unsupported: None,
+            missing: rules::names(&missing),
+            manual: rules::names(previous.iter().filter(|p| migrates_data(p))),
+        },
+        Err(e) => RollbackForecast {
+            unsupported: Some(record::shorten(&e.chain())),
+            ..RollbackForecast::default()
+        },
+    }
+}
+
+/// Returns the builds that neither the host nor a repository has, or that exceed the cache limit.
+async fn unobtainable(
+    host: &HostAccess,
+    manager: PackageManager,
+    builds: &BTreeSet<PackageName>,
+) -> Result<BTreeSet<PackageName>> {
+    require_support(manager)?;
+
+    let mut sizes = store::sizes(host, builds)?;
+    for (build, path) in cached_paths(manager, host, builds).await? {
+        sizes.extend(store::file_size(&path)?.map(|size| (build, size)));
+    }
+    let absent = builds - &sizes.keys().cloned().collect();
+    sizes.extend(download::offered_sizes(host, manager, &absent).await?);
+
+    Ok(builds - &store::within_limit([sizes], CACHE_LIMIT))
+}
+
+/// Keeps or downloads the files of the builds that `transaction` will replace. A download ends
+/// after 5 minutes. A failure is only logged, because it must not block the update.
+pub async fn fetch(host: &HostAccess, manager: PackageManager, transaction: &PackageTransaction) {
+    if require_support(manager).is_err() || transaction.is_empty() {
+        return;
+    }
+
+    let fetched = async {
+        let previous = previous_builds(transaction);
+        let downloaded = download::obtain(host, manager, &previous, FETCH_TIMEOUT).await;
+        trim_store(host, manager, &Records::read(host)?, transaction).await?;
+        downloaded
+    };
+    if let Err(e) = fetched.await {
+        tracing::warn!("cannot prepare a rollback: {}", e.chain());
+    }
+}
+
+/// Records `transaction` durably before its installation, and keeps its new package files for the
+/// rollback of the next update. A second call with the same `id` extends the record.
+///
+/// # Errors
+/// Fails if the package database cannot be queried, or if a file cannot be written.
+pub async fn prepare(
+    host: &HostAccess,
+    manager: PackageManager,
+    id: &TransactionId,
+    transaction: &PackageTransaction,
+) -> Result<()> {
+    if transaction.is_empty() {
+        return Ok(());
+    }
+
+    let mut records = Records::read(host)?;
+    let mut record = match records.find(id) {
+        Ok(record) => record.clone(),
+        Err(_) => new_record(host, manager, id).await?,
+    };
+    record.extend(transaction);
+    records.save(host, &record)?;
+    if require_support(manager).is_err() {
+        return Ok(());
+    }
+
+    let new = transaction
+        .changes
+        .iter()
+        .filter(|c| !rules::adds_kernel(c));
+    let new = new.map(|change| change.to.clone()).collect();
+    download::keep_cached(host, manager, &new).await?;
+    trim_store(host, manager, &records, transaction).await
+}
+
+async fn new_record(
+    host: &HostAccess,
+    manager: PackageManager,
+    id: &TransactionId,
+) -> Result<Record> {
+    let mut record = Record::new(id.clone(), RunningKernel::detect()?.release);
+    if manager == PackageManager::Apt {
+        record.conffiles = conffiles::existing(host).await?;
+    }
+    if let Err(e) = require_support(manager) {
+        record.state = RecordState::Unavailable;
+        record.message = Some(e.chain());
+    }
+    Ok(record)
+}
+
+/// Limits the store. The rollback of `pending` has priority, followed by earlier and future updates.
+async fn trim_store(
+    host: &HostAccess,
+    manager: PackageManager,
+    records: &Records,
+    pending: &PackageTransaction,
+) -> Result<()> {
+    let mut current = manager.installed(host).await?;
+    current.extend(pending.packages().cloned());
+
+    let mut groups = vec![previous_builds(pending)];
+    groups.extend(records.needed_builds());
+    // The next update is more likely to need a rollback than the third most recent update.
+    groups.insert(groups.len().min(3), current);
+    store::trim(host, &groups, CACHE_LIMIT)
+}
+
+/// Returns the last five updates, starting with the oldest. Only reads files.
+///
+/// # Errors
+/// Fails if the records or the package files cannot be read.
+pub fn records(host: &HostAccess) -> Result<Vec<RollbackRecord>> {
+    Records::read(host)?.statuses(host)
+}
+
+/// Returns the changes that roll back the update `id`. Does not change the host.
+///
+/// # Errors
+/// Returns `Refused` if the record or a package file is missing, or if the rollback would break
+/// another package. Returns `Failed` if the package database cannot be queried.
+pub async fn plan(host: &HostAccess, manager: PackageManager, id: &TransactionId) -> Result<Plan> {
+    require_support(manager)?;
+    let records = Records::read(host)?;
+    let record = records.find(id)?;
+
+    let present = present_builds(host, manager).await?;
+    let changes = rules::reverse(&record.transaction, &present);
+    let manual_only = rules::manual_only(&changes);
+    if changes.is_empty()
+        && record.trigger.is_none()
+        && !previous_builds(&record.transaction).is_empty()
+    {
+        return Err(Error::refused(
+            "all packages of the update have been changed since",
+        ));
+    }
+    if let Some(reason) = record::missing_files(host, &changes.wanted)? {
+        return Err(Error::refused(reason));
+    }
+
+    let deferred = kernels_in_use(host, &changes.removed)?;
+    let mut plan = Plan {
+        changes,
+        manual_only,
+        deferred,
+    };
+    plan.changes.removed = &plan.changes.removed - &plan.deferred;
+    if plan.removes_kernel(&RunningKernel::detect()?.release)
+        && !present.iter().any(|p| is_part_of_kernel(p, &record.kernel))
+    {
+        return Err(Error::refused(format!(
+            "the previous kernel {} is no longer installed",
+            record.kernel
+        )));
+    }
+
+    match check(host, manager, &plan.changes).await {
+        // The remaining kernel can depend on other added packages.
+        Err(_) if !plan.deferred.is_empty() => {
+            plan.deferred.append(&mut plan.changes.removed);
+            check(host, manager, &plan.changes).await?;
+        }
+        checked => checked?,
+    }
+    Ok(plan)
+}
+
+/// Rolls back the update `id`, and returns the changes. Resumes an interrupted or failed rollback,
+/// and does nothing after a complete rollback. If the update added the running kernel, selects the
+/// previous kernel and requests a reboot.
+///
+/// # Errors
+/// Returns `Refused` like [`plan`], and if a package migrates data while `is_manual` is false.
+/// Returns `Failed` if the package manager or a package script fails.
+pub async fn execute(
+    host: &HostAccess,
+    manager: PackageManager,
+    id: &TransactionId,
+    trigger: RollbackTrigger,
+    is_manual: bool,
+) -> Result<PackageTransaction> {
+    let mut records = Records::read(host)?;
+    let mut record = records.find(id)?.clone();
+    if record.state == RecordState::Restored {
+        return Ok(PackageTransaction::default());
+    }
+
+    let is_resumed = record.trigger.is_some();
+    let is_approved = is_manual || record.state == RecordState::Running;
+    let result = async {
+        record.admit_attempt(trigger)?;
+        manager.wait_until_idle(host).await?;
+        let plan = plan(host, manager, id).await?;
+        if let Some(reason) = plan.manual_only.as_ref().filter(|_| !is_approved) {
+            return Err(Error::refused(reason.clone()));
+        }
+
+        record.start(trigger, plan.deferred.clone());
+        records.save(host, &record)?;
+
+        leave_kernel(host, &plan, &record.kernel).await?;
+        apply(host, manager, &record, &plan.changes, is_resumed).await?;
+        record.boot_id = Some(boot_id(host)?);
+        Ok(plan.changes)
+    }
+    .await;
+
+    // After a refusal, the rollback remains available for another attempt.
+    if record.state == RecordState::Running {
+        record.end(result.as_ref().err());
+        records.save(host, &record)?;
+    }
+    result
+}
+
+/// Removes the kernels that were still in use during their rollback. A failure is only logged.
+pub async fn finish(host: &HostAccess, manager: PackageManager) {
+    if let Err(e) = remove_deferred(host, manager).await {
+        tracing::warn!("cannot remove a rolled-back kernel: {}", e.chain());
+    }
+}
+
+async fn remove_deferred(host: &HostAccess, manager: PackageManager) -> Result<()> {
+    let mut records = Records::read(host)?;
+    for mut record in records.with_deferred_packages() {
+        if !kernels_in_use(host, &record.deferred)?.is_empty() {
+            continue;
+        }
+
+        let changes = PackageTransaction {
+            removed: &record.deferred & &present_builds(host, manager).await?,
+            ..PackageTransaction::default()
+        };
+        check(host, manager, &changes).await?;
+        apply(host, manager, &record, &changes, false).await?;
+
+        record.deferred.clear();
+        records.save(host, &record)?;
+    }
+    Ok(())
+}
+
+/// Returns the `packages` that belong to the running, the confirmed or the pinned kernel.
+fn kernels_in_use(
+    host: &HostAccess,
+    packages: &BTreeSet<PackageName>,
+) -> Result<BTreeSet<PackageName>> {
+    let mut releases = boot::kept_kernels(&Machine::at(host.host_path("/")))?;
+    releases.push(RunningKernel::detect()?.release);
+
+    let in_use = |p: &&PackageName| releases.iter().any(|release| is_part_of_kernel(p, release));
+    Ok(packages.iter().filter(in_use).cloned().collect())
+}
+
+/// Makes the next boot start the `previous` kernel, if `plan` rolls back the running kernel.
+async fn leave_kernel(host: &HostAccess, plan: &Plan, previous: &str) -> Result<()> {
+    let running = RunningKernel::detect()?.release;
+    let kernel = plan
+        .deferred
+        .iter()
+        .find(|p| is_part_of_kernel(p, &running));
+    if let Some(kernel) = kernel.filter(|_| running != previous) {
+        boot::revert(&Machine::at(host.host_path("/")), previous).await?;
+        request_reboot(host, kernel.name())?;
+    }
+    Ok(())
+}
+
+/// Returns the builds that are at least partially installed.
+async fn present_builds(
+    host: &HostAccess,
+    manager: PackageManager,
+) -> Result<BTreeSet<PackageName>> {
+    match manager {
+        PackageManager::Apt => Ok(with_apt::states(host).await?.into_keys().collect()),
+        _ => manager.installed(host).await,
+    }
+}
+
+async fn check(
+    host: &HostAccess,
+    manager: PackageManager,
+    changes: &PackageTransaction,
+) -> Result<()> {
+    match manager {
+        PackageManager::Apt => with_apt::check(host, changes).await,
+        _ => with_rpm::check(host, changes).await,
+    }
+}
+
+/// Makes the changes durably, and verifies the result.
+async fn apply(
+    host: &HostAccess,
+    manager: PackageManager,
+    record: &Record,
+    changes: &PackageTransaction,
+    is_resumed: bool,
+) -> Result<()> {
+    match manager {
+        PackageManager::Apt => with_apt::apply(host, changes, record, is_resumed).await?,
+        _ => with_rpm::apply(host, changes).await?,
+    }
+
+    // rpm and package scripts do not sync their files. A plain `sync` would also wait for network
+    // volumes. The exit code is ignored, because a host can lack /boot.
+    host.run_command(&["sync", "-f", "/usr", "/etc", "/var/lib", "/opt", "/boot"])
+        .await?;
+
+    let missing = &changes.wanted - &manager.installed(host).await?;
+    let remaining = &rules::outgoing_builds(changes) & &present_builds(host, manager).await?;
+    let wrong = rules::names(missing.union(&remaining));
+    if wrong.is_empty() {
+        return Ok(());
+    }
+    Err(Error::failed(format!(
+        "the package manager reported success, but did not roll back {}",
+        wrong.join(", ")
+    )))
+}
+
+fn boot_id(host: &HostAccess) -> Result<updates::BootId> {
+    let path = host.host_path("/proc/sys/kernel/random/boot_id");
+    let text = std::fs::read_to_string(path).context("cannot read the boot ID")?;
+    text.trim().parse().context("cannot parse the boot ID")
+}
+
+fn require_support(manager: PackageManager) -> Result<()> {
+    if matches!(manager, PackageManager::Pacman | PackageManager::Yum) {
+        return Err(Error::refused("rollbacks require apt, dnf or zypper"));
+    }
+    Ok(())
+}

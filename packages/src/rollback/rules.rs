@@ -1,0 +1,142 @@
+//! Pure rules that determine the packages of a rollback.
+
+use std::collections::BTreeSet;
+
+use updates::{PackageName, UpdateImpact, matches_wildcard};
+
+use crate::{PackageChange, PackageTransaction};
+
+/// Names of servers that can convert their data to a format that older versions cannot read, in
+/// Debian, Fedora, SUSE and the vendors' repositories.
+const DATA_SERVERS: &str = "\
+    389-ds 389-ds-base cassandra ceph-mds ceph-mon ceph-osd clickhouse-server cockroach* consul \
+    couchdb elasticsearch etcd etcd-server firebird*-server forgejo *ipa-server gitea gitlab \
+    gitlab-ce gitlab-ee glusterfs-server grafana grafana-enterprise influxdb influxdb2 influxdb3* \
+    jenkins kafka confluent-kafka mariadb mariadb*-server* minio mongodb mongodb*-server* \
+    mssql-server *mysql*-server* neo4j nomad openbao openldap-servers openldap2 opensearch \
+    percona-*-server* postgresql postgresql*-server prometheus rabbitmq-server redis redis-server \
+    samba-ad-dc scylla-server slapd timescaledb* valkey valkey-server vault victoria-metrics \
+    zabbix-server* zookeeper keydb-server percona-postgresql-1* percona-postgresql-2* \
+    postgrespro*-server redis6 redis7 redis-stack-server vstorage-*-server";
+
+/// Returns true if a downgrade can leave the package unable to read its data.
+pub(super) fn migrates_data(package: &PackageName) -> bool {
+    let name = package.name().to_ascii_lowercase();
+    // Debian names the server and its extensions after the major version.
+    let is_postgresql = name
+        .strip_prefix("postgresql-")
+        .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
+    is_postgresql
+        || DATA_SERVERS
+            .split(' ')
+            .any(|pattern| matches_wildcard(pattern, &name))
+}
+
+/// Returns the reason why the `changes` of a rollback need an administrator, if any.
+pub(super) fn manual_only(changes: &PackageTransaction) -> Option<String> {
+    let servers = names(outgoing_builds(changes).iter().filter(|p| migrates_data(p)));
+    (!servers.is_empty()).then(|| {
+        format!(
+            "{} may have migrated data; back up the data, and run `smartup updates rollback`",
+            servers.join(", ")
+        )
+    })
+}
+
+/// Returns the sorted names of the builds, without duplicates.
+pub(super) fn names<'a>(builds: impl IntoIterator<Item = &'a PackageName>) -> Vec<String> {
+    let names: BTreeSet<_> = builds.into_iter().map(PackageName::name).collect();
+    names.into_iter().map(str::to_owned).collect()
+}
+
+/// Returns the builds that `changes` replaces or removes.
+pub(super) fn outgoing_builds(changes: &PackageTransaction) -> BTreeSet<PackageName> {
+    let replaced = changes
+        .changes
+        .iter()
+        .filter_map(|c| c.from.as_ref().filter(|from| **from != c.to));
+    replaced.chain(&changes.removed).cloned().collect()
+}
+
+/// Returns the builds that a rollback of `update` installs. Omits the oldest kernel, which dnf
+/// removes to make room for a new kernel.
+pub(super) fn previous_builds(update: &PackageTransaction) -> BTreeSet<PackageName> {
+    let mut builds = outgoing_builds(update);
+    builds.retain(|old| {
+        !update.removed.contains(old)
+            || !(is_rpm_kernel(old) || update.packages().any(|new| new.is_same_package(old)))
+    });
+    builds
+}
+
+/// Returns the changes that undo `update` on a host with the `present` builds. A package that has a
+/// third version or was removed is omitted. A package that has its previous version is included,
+/// because an interrupted installation or rollback can have left the package incomplete.
+pub(super) fn reverse(
+    update: &PackageTransaction,
+    present: &BTreeSet<PackageName>,
+) -> PackageTransaction {
+    let mut undo = PackageTransaction::default();
+    for PackageChange { from, to } in &update.changes {
+        let current = present.get(to).or_else(|| present.get(from.as_ref()?));
+        match (from, current) {
+            (Some(old), Some(current)) => {
+                undo.changes.insert(PackageChange {
+                    from: Some(current.clone()),
+                    to: old.clone(),
+                });
+            }
+            (None, Some(added)) => {
+                undo.removed.insert(added.clone());
+            }
+            (_, None) => {}
+        }
+    }
+
+    for old in &previous_builds(update) & &update.removed {
+        if !present.iter().any(|p| p.is_same_package(&old) && *p != old) {
+            undo.changes.insert(PackageChange {
+                from: None,
+                to: old,
+            });
+        }
+    }
+    undo.wanted = undo.packages().cloned().collect();
+    undo
+}
+
+/// Returns true if `change` installs a kernel next to the existing kernels.
+pub(super) fn adds_kernel(change: &PackageChange) -> bool {
+    change.from.is_none()
+        && UpdateImpact::of_package(change.to.name()) == Some(UpdateImpact::Kernel)
+}
+
+/// Returns true if rpm installs a new build of `package` next to the existing builds.
+pub(super) fn is_rpm_kernel(package: &PackageName) -> bool {
+    let name = package.name();
+    name.starts_with("kernel")
+        && (name.contains("-modules")
+            || name.ends_with("-devel")
+            || UpdateImpact::of_package(name) == Some(UpdateImpact::Kernel))
+}
+
+/// Returns true if `package` has the image or the modules of the kernel with the given `uname -r`.
+pub(super) fn is_part_of_kernel(package: &PackageName, release: &str) -> bool {
+    let name = package.name();
+    if name.starts_with("linux-headers-") || name.starts_with("linux-tools-") {
+        return false;
+    }
+    if !name.starts_with("kernel") {
+        return format!("{name}-").contains(&format!("-{release}-"));
+    }
+
+    // RHEL appends the architecture to the version. SUSE replaces the last number with the flavor.
+    let version = package.version();
+    let version = version
+        .split_once(':')
+        .map_or(version.as_str(), |(_, rest)| rest);
+    release.starts_with(&format!("{version}."))
+        || version
+            .rsplit_once('.')
+            .is_some_and(|(stem, _)| release.starts_with(&format!("{stem}-")))
+}

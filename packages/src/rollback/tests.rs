@@ -1,0 +1,167 @@
+use super::*;
+use crate::PackageChange;
+use crate::host_access::tests::scripted;
+use crate::transaction::tests::format_transaction;
+
+fn builds(text: &str) -> BTreeSet<PackageName> {
+    text.split_whitespace()
+        .map(|b| b.parse().unwrap())
+        .collect()
+}
+
+/// Parses changes of the forms `OLD>NEW`, `>ADDED` and `REMOVED>`.
+fn update(text: &str) -> PackageTransaction {
+    let mut update = PackageTransaction::default();
+    for (from, to) in text.split(' ').map(|c| c.split_once('>').unwrap()) {
+        match to.parse() {
+            Ok(to) => update.changes.insert(PackageChange {
+                from: from.parse().ok(),
+                to,
+            }),
+            Err(_) => update.removed.insert(from.parse().unwrap()),
+        };
+    }
+    update
+}
+
+#[test]
+fn leaves_packages_that_were_changed_since() {
+    let update = update("aa=1>aa=2 bb=1>bb=2 cc=1>cc=2 dd=1>dd=2 >ee=1 >ff=1");
+    let undo = rules::reverse(&update, &builds("aa=2 bb=1 cc=3 ee=1 ff=2"));
+    assert_eq!(
+        format_transaction(&undo),
+        "aa=2 -> aa=1\nbb=1 -> bb=1\n- ee=1"
+    );
+}
+
+#[test]
+fn restores_an_obsoleted_package_but_not_the_oldest_kernel() {
+    let update = update("old-1-1.noarch> kernel-1-1.x86_64> >kernel-3-1.x86_64");
+    let undo = rules::reverse(&update, &builds("kernel-2-1.x86_64 kernel-3-1.x86_64"));
+    assert_eq!(
+        format_transaction(&undo),
+        "+ old-1-1.noarch\n- kernel-3-1.x86_64"
+    );
+}
+
+#[test]
+fn recognizes_the_packages_of_a_kernel() {
+    for (package, release) in [
+        ("linux-image-6.1.0-N-amd64-unsigned=1", "6.1.0-N-amd64"),
+        ("linux-modules-extra-6.8.0-N-generic=1", "6.8.0-N-generic"),
+        ("kernel-core-5.14.0-N.el9.x86_64", "5.14.0-N.el9.x86_64"),
+        (
+            "kernel-default-6.4.0-150600.N.1.x86_64",
+            "6.4.0-150600.N-default",
+        ),
+    ] {
+        let package = package.replace('N', "2").parse().unwrap();
+        assert!(is_part_of_kernel(&package, &release.replace('N', "2")));
+        assert!(!is_part_of_kernel(&package, &release.replace('N', "21")));
+    }
+}
+
+#[test]
+fn distinguishes_database_servers_from_their_clients() {
+    let servers = builds(
+        "postgresql-17=1 postgresql16-server-1-1.x86_64 MariaDB-server-1-1.x86_64 mysql-server-8.0=1",
+    );
+    assert!(servers.iter().all(migrates_data));
+
+    let variants = builds("percona-postgresql-17=1 redis7-1-1.x86_64 postgrespro-std-16-server=1");
+    assert!(variants.iter().all(migrates_data));
+
+    let others =
+        builds("postgresql-client-17=1 libmariadb3=1 mysql-common=1 prometheus-node-exporter=1");
+    assert!(!others.iter().any(migrates_data));
+}
+
+#[test]
+fn a_resumed_installation_keeps_the_original_builds() {
+    let mut record = Record::new("0".repeat(16).parse().unwrap(), String::new());
+    record.extend(&update("aa=1>aa=2 bb=1>bb=2"));
+    record.extend(&update("bb=2>bb=2"));
+    assert_eq!(record.transaction, update("aa=1>aa=2 bb=1>bb=2"));
+}
+
+#[test]
+fn the_status_follows_the_store_and_later_updates() {
+    use RecordState::{Available, ManualOnly, Unavailable};
+
+    let root = tempfile::tempdir().unwrap();
+    let host = scripted(root.path(), &[]);
+    let file = root.path().join("file");
+    std::fs::write(&file, "0123456789").unwrap();
+    for build in builds("aa=2 bb=1 slapd=1") {
+        store::add(&host, &build, &file).unwrap();
+    }
+
+    let mut all = Records::default();
+    for (id, text) in [
+        ("1", "aa=1>aa=2 bb=1>bb=2"),
+        ("2", "aa=2>aa=3"),
+        ("3", "slapd=1>slapd=2"),
+    ] {
+        let mut record = Record::new(id.repeat(16).parse().unwrap(), String::new());
+        record.extend(&update(text));
+        all.save(&host, &record).unwrap();
+    }
+    let states = || {
+        records(&host)
+            .unwrap()
+            .iter()
+            .map(|r| r.state)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(states(), [Available, Available, ManualOnly]);
+
+    store::trim(&host, &all.needed_builds().collect::<Vec<_>>(), 29).unwrap();
+    assert_eq!(states(), [Unavailable, Available, ManualOnly]);
+}
+
+#[test]
+fn a_rollback_that_crashes_the_host_is_not_resumed_forever() {
+    let trigger = RollbackTrigger::ConnectionLost;
+    let mut record = Record::new("0".repeat(16).parse().unwrap(), String::new());
+    for _ in 0..4 {
+        record.admit_attempt(trigger).unwrap();
+        record.state = RecordState::Running;
+    }
+
+    let refusal = record.admit_attempt(trigger).unwrap_err();
+    record.end(Some(&refusal));
+    assert!(record.admit_attempt(RollbackTrigger::Controller).is_err());
+    assert!(record.admit_attempt(RollbackTrigger::Local).is_ok());
+}
+
+#[test]
+fn the_plan_warns_about_migrated_data() {
+    let changes = update("slapd=2>slapd=1");
+    let plan = Plan {
+        manual_only: rules::manual_only(&changes),
+        changes,
+        deferred: BTreeSet::new(),
+    };
+    assert!(plan.lines()[1].starts_with("warning: slapd may have migrated data"));
+}
+
+#[tokio::test]
+async fn does_not_purge_a_package_whose_script_deletes_files() {
+    let query = r"case $2 in
+        -f) for p in data plain unit unknown; do printf '%s\n /etc/%s 00\n' $p $p; done ;;
+        data|unit) echo /$2.postrm ;;
+        unknown) exit 2 ;;
+        esac";
+    let scripts = [
+        ("dpkg-query", query),
+        ("md5sum", "echo 00"),
+        ("data.postrm", "rm -r lab-data"),
+        ("unit.postrm", "dpkg-maintscript-helper rm_conffile lab"),
+    ];
+    let root = tempfile::tempdir().unwrap();
+    let host = scripted(root.path(), &scripts);
+
+    let added = builds("data=1 plain=1 unit=1 unknown=1");
+    let names = conffiles::purgeable(&host, &added, &conffiles::Owners::new()).await;
+    assert_eq!(Vec::from_iter(names.unwrap()), ["plain", "unit"]);
+}

@@ -1,0 +1,209 @@
+//! Installs stored packages with apt-get(8) and dpkg(1), without any repository.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use engine::{Error, Result};
+use updates::PackageName;
+
+use super::conffiles;
+use super::record::Record;
+use super::rules::{migrates_data, outgoing_builds};
+use crate::apt::kernels::removed_names;
+use crate::apt::{
+    native_architecture, query, rejection_reason, removal_command, run_keeping_marks,
+    without_version,
+};
+use crate::output::check_output;
+use crate::prepare::store;
+use crate::{HostAccess, PackageTransaction};
+
+const ACTION: &str = "roll back the packages";
+/// The arguments of apt-get that hide all repositories, and leave the cached metadata unchanged.
+const OFFLINE_INSTALL: [&str; 8] = [
+    "-oDir::Etc::SourceList=/dev/null",
+    "-oDir::Etc::SourceParts=/dev/null",
+    "-oDir::Cache::pkgcache=",
+    "-oDir::Cache::srcpkgcache=",
+    "-oAPT::Default-Release=",
+    "-oAPT::Get::Purge=false",
+    "--allow-downgrades",
+    "--fix-broken",
+];
+
+pub(super) struct State {
+    is_held: bool,
+    /// True if dpkg was interrupted while it changed the files. apt then refuses every command.
+    is_torn: bool,
+}
+
+/// Returns the state of each build that has files on the host, by the name that apt uses.
+pub(super) async fn states(host: &HostAccess) -> Result<BTreeMap<PackageName, State>> {
+    let native = format!(":{}=", native_architecture(host).await?);
+    let format = ["${binary:Package}=${Version} ${Status}\\n"];
+    let output = query(
+        host,
+        "list installed packages",
+        &["dpkg-query", "-W", "-f"],
+        format,
+    )
+    .await?;
+
+    let parse = |line: &str| {
+        let (build, status) = line.split_once(' ')?;
+        let state = State {
+            is_held: status.starts_with("hold "),
+            is_torn: status.contains("reinstreq") || status.ends_with("half-installed"),
+        };
+        Some((build.replace(&native, "=").parse().ok()?, state))
+    };
+    let present = output
+        .lines()
+        .filter(|line| !line.ends_with("not-installed") && !line.ends_with("config-files"));
+    Ok(present.filter_map(parse).collect())
+}
+
+/// Refuses `changes` if they affect a held package, or if apt would change any other package.
+pub(super) async fn check(host: &HostAccess, changes: &PackageTransaction) -> Result<()> {
+    let states = states(host).await?;
+    for build in outgoing_builds(changes) {
+        if states.get(&build).is_some_and(|state| state.is_held) {
+            let name = apt_name(&build);
+            return Err(Error::refused(format!(
+                "{name} is held; run `apt-mark unhold {name}`"
+            )));
+        }
+    }
+
+    // `apply` runs the simulation after it has repaired such packages.
+    if states.values().any(|state| state.is_torn) {
+        return Ok(());
+    }
+    simulate(host, changes).await
+}
+
+async fn simulate(host: &HostAccess, changes: &PackageTransaction) -> Result<()> {
+    let argv = install_command(&["-s", "install"], changes);
+    let out = host.run_command(&argv).await?;
+    if !out.success() {
+        let reason = rejection_reason(&out.stdout, &out.stderr);
+        return Err(Error::refused(format!(
+            "apt rejects the rollback: {reason}"
+        )));
+    }
+
+    let expected: BTreeSet<_> = changes.removed.iter().map(apt_name).collect();
+    let others: Vec<_> = removed_names(&out.stdout)
+        .filter(|name| !expected.contains(*name))
+        .collect();
+    if others.is_empty() {
+        return Ok(());
+    }
+    Err(Error::refused(format!(
+        "other packages need the new versions: {}",
+        others.join(", ")
+    )))
+}
+
+/// Makes the `changes` that roll back the update in `record`.
+pub(super) async fn apply(
+    host: &HostAccess,
+    changes: &PackageTransaction,
+    record: &Record,
+    is_resumed: bool,
+) -> Result<()> {
+    let before = &record.conffiles;
+    conffiles::restore_retired(host, &changes.wanted, before)?;
+    let changes = &repair_torn_packages(host, changes).await?;
+    simulate(host, changes).await?;
+
+    let argv = install_command(&["install"], changes);
+    let builds: Vec<_> = changes.packages().map(ToString::to_string).collect();
+    let out = run_keeping_marks(host, &argv, &builds).await?;
+    check_output(ACTION, &out)?;
+
+    purge_added_packages(host, record).await?;
+
+    // If the update has moved a file to another package, dpkg can skip the file in the old owner,
+    // and then delete the file with the new owner. An interrupted attempt may have done the same.
+    let mut incomplete = conffiles::delete_added(host, &changes.wanted, before).await?;
+    if is_resumed
+        || out
+            .stdout
+            .contains("Replaced by files in installed package")
+    {
+        incomplete.clone_from(&changes.wanted);
+    }
+    if !incomplete.is_empty() {
+        let reinstall = ["dpkg", "--force-confdef,confold", "--install"];
+        query(host, ACTION, &reinstall, incomplete.iter().map(store::path)).await?;
+    }
+    Ok(())
+}
+
+/// Deletes the configuration files of the packages that the update has added and the rollback has
+/// removed. Skips a package with an edited file, and a database, whose purge deletes the data.
+async fn purge_added_packages(host: &HostAccess, record: &Record) -> Result<()> {
+    let present = states(host).await?;
+    let added = record
+        .transaction
+        .changes
+        .iter()
+        .filter(|c| c.from.is_none());
+    let mut removed: BTreeSet<_> = added.map(|change| change.to.clone()).collect();
+    removed
+        .retain(|build| !migrates_data(build) && !present.keys().any(|p| p.name() == build.name()));
+
+    let names = conffiles::purgeable(host, &removed, &record.conffiles).await?;
+    if !names.is_empty() {
+        query(host, ACTION, &["dpkg", "--purge"], names).await?;
+    }
+    Ok(())
+}
+
+/// Makes apt usable after an interruption, and returns the remaining changes. `dpkg --configure -a`
+/// is unsuitable, because that command would run the scripts of the bad versions again.
+async fn repair_torn_packages(
+    host: &HostAccess,
+    changes: &PackageTransaction,
+) -> Result<PackageTransaction> {
+    // Without input, this command only merges dpkg's journal into the database.
+    query(host, ACTION, &["dpkg"], ["--set-selections"]).await?;
+    let states = states(host).await?;
+    let is_torn = |build: &PackageName| states.get(build).is_some_and(|state| state.is_torn);
+
+    let mut remaining = changes.clone();
+    for build in changes.removed.iter().filter(|build| is_torn(build)) {
+        let remove = ["dpkg", "--force-depends,remove-reinstreq", "--remove"];
+        query(host, ACTION, &remove, [apt_name(build)]).await?;
+        remaining.removed.remove(build);
+    }
+
+    for change in changes
+        .changes
+        .iter()
+        .filter(|c| c.from.as_ref().is_some_and(is_torn))
+    {
+        let unpack = ["dpkg", "--force-depends,breaks,conflicts", "--unpack"];
+        query(host, ACTION, &unpack, [store::path(&change.to)]).await?;
+    }
+    Ok(remaining)
+}
+
+/// Builds the apt-get command. The suffix `-` removes a package.
+fn install_command(command: &[&str], changes: &PackageTransaction) -> Vec<String> {
+    let mut argv = removal_command(&OFFLINE_INSTALL, command.iter().copied());
+    argv.extend(changes.packages().map(store::path));
+    // With only files as arguments, apt first attempts a repair without the files.
+    argv.extend(changes.packages().map(ToString::to_string));
+    argv.extend(
+        changes
+            .removed
+            .iter()
+            .map(|build| format!("{}-", apt_name(build))),
+    );
+    argv
+}
+
+fn apt_name(build: &PackageName) -> String {
+    without_version(&build.to_string())
+}
