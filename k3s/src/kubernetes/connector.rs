@@ -58,14 +58,23 @@ pub(crate) async fn parse_kubeconfig(text: &str) -> Result<Config, BoxError> {
 ///
 /// Use this function instead of `Client::try_from`, which cannot resolve a DNS name in a statically
 /// linked binary. For a name, the client tries every address, does not retry requests, and has a
-/// connect timeout of 10 s instead of the timeout in `config`.
+/// connect timeout of 10 s instead of the timeout in `config`. A client with a read timeout does not
+/// retry requests either.
 ///
 /// # Errors
 /// Fails if the certificates or the credentials in `config` are invalid.
 pub fn client_builder(config: Config) -> kube::Result<ClientBuilder<ApiService>> {
-    if has_ip_address(&config) {
+    // kube's own client counts the idle time of a pooled connection against the read timeout.
+    let suits_kube = config.read_timeout.is_none() || config.proxy_url.is_some();
+    if has_ip_address(&config) && suits_kube {
         return ClientBuilder::try_from(config).map(log_writes);
     }
+    if has_ip_address(&config) {
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        return build(&config, tcp, config.connect_timeout);
+    }
+
     let resolver = NameResolver::default();
     let mut tcp = HttpConnector::new_with_resolver(tower::service_fn(move |name: Name| {
         let resolver = resolver.clone();
@@ -161,6 +170,7 @@ where
         TimeoutConnector::new(config.rustls_https_connector_with_connector(connector)?);
     connector.set_connect_timeout(connect_timeout);
     connector.set_read_timeout(config.read_timeout);
+    connector.set_reset_reader_on_write(true);
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
         .option_layer(config.auth_layer()?)
@@ -203,6 +213,34 @@ mod tests {
     async fn a_lost_handshake_delays_the_connection_only_briefly() {
         let elapsed = connect_time([60_000, 1, 1, 1]).await;
         assert!((500..510).contains(&elapsed.as_millis()), "{elapsed:?}");
+    }
+
+    #[tokio::test]
+    async fn the_idle_time_of_a_connection_does_not_shorten_the_read_timeout() {
+        const PAUSE: Duration = Duration::from_secs(2);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let (reader, mut writer) = stream.split();
+            let mut lines = BufReader::new(reader).lines();
+            for delay in [Duration::ZERO, PAUSE] {
+                while !lines.next_line().await.unwrap().unwrap().is_empty() {}
+                tokio::time::sleep(delay).await;
+                let response = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
+                writer.write_all(response).await.unwrap();
+            }
+        });
+        let mut config = Config::new(url.parse().unwrap());
+        config.root_cert = Some(Vec::new());
+        config.read_timeout = Some(PAUSE * 19 / 10);
+        let client = client_builder(config).unwrap().build();
+
+        for idle in [Duration::ZERO, PAUSE] {
+            tokio::time::sleep(idle).await;
+            let request = Request::get("/readyz").body(Vec::new()).unwrap();
+            assert_eq!(client.request_text(request).await.unwrap(), "ok");
+        }
     }
 
     #[tokio::test]
