@@ -11,12 +11,13 @@
 //!                    ←              Ready       identifies the host. VipChanged follows whenever
 //!                                               the host gains or loses the VIP
 //!   any DrillOrder   →
-//!                    ←              the reply, and ApiProbed for each request to the API
+//!                    ←              the reply, and ApiProbed or ServiceProbed for each probe
 //!   (the end)        →              the host reverts the injected fault and releases
 //!                                   the lease
 //!                    ←              Done
 //! ```
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -106,6 +107,13 @@ pub enum DrillOrder {
         /// True to start probing the Kubernetes API during the drill, false to stop probing.
         on: bool,
     },
+    /// Starts or stops probing each [`ProbedService`] through its cluster IP.
+    ProbeServices {
+        /// True to start probing the Services during the drill, false to stop probing.
+        on: bool,
+    },
+    /// Requests the pods and the API server of a server that receive no traffic from Services.
+    ListUnready,
     /// Arms the automatic recovery from a fault, and then injects the fault.
     InjectFault {
         /// The fault that the failover drill injects on the host.
@@ -145,6 +153,22 @@ pub enum DrillReply {
         /// clock. `None` if the request failed or timed out.
         responded_us: Option<i64>,
     },
+    /// A request to a Service has succeeded, failed or timed out.
+    ServiceProbed {
+        /// The Service to which the request was sent.
+        service: ProbedService,
+        /// The time at which the request to the Service was sent, in microseconds on the host's
+        /// monotonic clock.
+        sent_us: i64,
+        /// The reason why the request to the Service failed, or `None` if the request succeeded.
+        error: Option<String>,
+    },
+    /// The reply to [`DrillOrder::ListUnready`].
+    UnreadyListed {
+        /// A user-facing name for each unready pod or API server, or the reason why the query
+        /// failed.
+        names: Result<BTreeSet<String>, String>,
+    },
     /// The reply to [`DrillOrder::CheckHost`].
     HostChecked(HostHealth),
     /// The reply to [`DrillOrder::CheckCluster`].
@@ -172,6 +196,16 @@ pub enum ApiRequestKind {
     Version,
     /// A write request, which requires etcd to have a leader.
     Write,
+}
+
+/// A Service that every cluster has, and that a drill probes to show what applications notice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ProbedService {
+    /// The Service `kube-system/kube-dns`, which provides the cluster DNS.
+    Dns,
+    /// The Service `default/kubernetes`, through which pods reach the Kubernetes API.
+    Api,
 }
 
 /// The identity of a host that participates in a failover drill.

@@ -24,7 +24,8 @@ use crate::signals::stop_on_signal;
 /// smartup injects one fault at a time on the server that currently holds the virtual IP (VIP). If
 /// the cluster has an endpoint, the target is the first server in cluster.yaml that is not a
 /// witness. Meanwhile, another host probes the Kubernetes API through the VIP or the endpoint.
-/// Expect a short API outage for each fault.
+/// The other servers and one agent node also probe the cluster DNS and the `kubernetes` Service,
+/// which applications use. Expect a short API outage for each fault.
 ///
 /// Before each fault, the cluster must be healthy, and etcd must be able to keep quorum without the
 /// target server. Otherwise, smartup stops with exit code 4. The server reverts each fault within

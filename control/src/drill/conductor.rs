@@ -1,13 +1,16 @@
 //! Runs a drill. Keeps a session open to every participating host, collects the hosts'
 //! observations, and injects one fault at a time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use cluster::Role;
 use cluster::file::HostSpec;
 use engine::{Error, EventReporter, Result, RunEvent};
-use fleet::drill::{ApiRequestKind, DrillFault, DrillJob, DrillOrder, DrillReply, ParticipantInfo};
+use fleet::drill::{
+    ApiRequestKind, DrillFault, DrillJob, DrillOrder, DrillReply, ParticipantInfo, ProbedService,
+};
 use fleet::protocol::{FromNode, ToNode};
 use fleet::transport::SessionInput;
 use lifecycle::drill::{LINK_DOWN_DURATION, MAX_FAULT_DURATION, VIP_POLL_INTERVAL};
@@ -21,6 +24,7 @@ use super::outage::{
     ApiProbe, HolderChange, is_api_stable, measure_outage, split_brain_time, to_ms, worst_outage,
 };
 use super::report::{FaultReport, VipTransition};
+use super::service_outage::{ServiceProbe, ServiceReport, measure_service};
 use crate::hosts::clock::ClockOffset;
 use crate::hosts::remote::RemoteHosts;
 
@@ -63,6 +67,9 @@ const RECOVERY_STABLE_PERIOD: Duration = Duration::from_secs(5);
 /// The interval between health checks and between reconnection attempts while a drill waits for the
 /// cluster to recover from a fault.
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum time that a drill waits for the endpoints of a recovered server. The kubelet restores
+/// withdrawn pods within 20s.
+const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(45);
 /// The time in microseconds after which an API probe without a response counts as failed. The
 /// result of a more recent probe may still be unknown.
 const PROBE_TIMEOUT_US: i64 = 1_000_000;
@@ -136,11 +143,12 @@ impl<'a> PeerLink<'a> {
     }
 }
 
-/// The API probes and the VIP changes that were recorded for the current fault.
+/// The probes and the VIP changes that were recorded for the current fault.
 #[derive(Default)]
 struct DrillRecord {
     version: BTreeMap<usize, Vec<ApiProbe>>,
     writes: BTreeMap<usize, Vec<ApiProbe>>,
+    services: BTreeMap<(ProbedService, usize), Vec<ServiceProbe>>,
     changes: Vec<HolderChange>,
     /// True if the connection to a server was lost while the server held the VIP.
     vip_holder_lost: bool,
@@ -297,9 +305,11 @@ impl<'a> DrillSession<'a> {
         let (target, lease_holder) = self.acquire_lease(fault).await?;
         let name = self.links[target].name();
         let probers = self.choose_probers(target);
+        let unready_before = self.list_unready(target).await?.ok();
         self.read_clocks().await?;
         self.record = DrillRecord::default();
         self.set_probers(probers.clone());
+        self.probe_services(target, true);
         self.report_waiting(
             fault.name(),
             &format!("probing the API before the fault on {name}"),
@@ -328,6 +338,7 @@ impl<'a> DrillSession<'a> {
         let started_at = self.inject_fault(fault, target).await?;
         self.wait_for_stable_api(&probers, started_at, MIN_FAULT_DURATION, MAX_REVERT_DELAY)
             .await?;
+        let reverted_at = self.elapsed_us();
         if fault != DrillFault::Reboot {
             self.report_waiting(fault.name(), &format!("reverting the fault on {name}"));
             // An unreachable host reverts the fault automatically.
@@ -354,6 +365,20 @@ impl<'a> DrillSession<'a> {
             .await?;
         let until = self.elapsed_us() - PROBE_TIMEOUT_US;
         self.set_probers(Vec::new());
+        self.probe_services(target, false);
+
+        let ended_at = match fault {
+            DrillFault::LinkDown => started_at + to_us(LINK_DOWN_DURATION),
+            DrillFault::Reboot => until,
+            DrillFault::StopKeepalived | DrillFault::KillK3s | DrillFault::FreezeK3s => reverted_at,
+        };
+        let period = started_at..ended_at;
+        let report = self.summarize_fault(fault, target, &period, until, recovered_at, problems);
+        if recovered_at.is_some() {
+            self.wait_for_endpoints(fault, target, unready_before.as_ref())
+                .await?;
+        }
+
         // The release can fail harmlessly if the server has already lost the Lease.
         let _ = self
             .execute_order(
@@ -363,7 +388,81 @@ impl<'a> DrillSession<'a> {
                 &DrillReply::LeaseReleased,
             )
             .await?;
-        Ok(self.summarize_fault(fault, target, started_at, until, recovered_at, problems))
+        Ok(report)
+    }
+
+    /// Waits until the pods and the API server of `target` receive traffic again, so that the next
+    /// fault does not remove the remaining endpoints of a Service. Ignores the names that are known
+    /// to have been unready before the fault. Only warns after [`ENDPOINTS_TIMEOUT`], because an
+    /// application can be unready for other reasons.
+    async fn wait_for_endpoints(
+        &mut self,
+        fault: DrillFault,
+        target: usize,
+        unready_before: Option<&BTreeSet<String>>,
+    ) -> Result<()> {
+        let deadline = Instant::now() + ENDPOINTS_TIMEOUT;
+        let name = self.links[target].name();
+        let mut last_reported = String::new();
+        loop {
+            let is_new = |name: &String| unready_before.is_none_or(|all| !all.contains(name));
+            let problem = match self.list_unready(target).await? {
+                Ok(unready) => match unready.into_iter().find(is_new) {
+                    Some(first) => format!("{name}: {first} receives no traffic yet"),
+                    None => return Ok(()),
+                },
+                Err(reason) => format!("{name}: {reason}"),
+            };
+
+            if Instant::now() >= deadline {
+                let hint = "check the pods with `kubectl get pods -A -o wide`";
+                self.reporter.warn(problem, Some(hint.to_owned()));
+                return Ok(());
+            }
+            if problem != last_reported {
+                self.report_waiting(fault.name(), &problem);
+                last_reported = problem;
+            }
+            self.record_for(RECOVERY_POLL_INTERVAL).await?;
+        }
+    }
+
+    /// Returns the names of the pods and the API server on `server` that receive no traffic from
+    /// Services, or the reason why the names are unknown.
+    async fn list_unready(&mut self, server: usize) -> Result<Result<BTreeSet<String>, String>> {
+        let pick = |reply| match reply {
+            DrillReply::UnreadyListed { names } => Some(names),
+            _ => None,
+        };
+        let reply = self
+            .query_host(server, DrillOrder::ListUnready, HEALTH_CHECK_TIMEOUT, pick)
+            .await?;
+        Ok(reply.unwrap_or_else(|e| Err(e.chain())))
+    }
+
+    /// Starts or stops probing the Services from all hosts except `target`. A single host would
+    /// miss failures, because a host with a local DNS replica does not use the other replicas.
+    fn probe_services(&self, target: usize, on: bool) {
+        for host in (0..self.links.len()).filter(|n| *n != target) {
+            self.send_order(host, DrillOrder::ProbeServices { on });
+        }
+    }
+
+    /// Measures the effect on `service` of a fault that was active on `target` during `period`.
+    fn summarize_service(
+        &self,
+        service: ProbedService,
+        target: usize,
+        period: &Range<i64>,
+    ) -> ServiceReport {
+        let hosts: Vec<(String, &[ServiceProbe])> = (0..self.links.len())
+            .filter(|n| *n != target)
+            .map(|n| {
+                let probes = self.record.services.get(&(service, n));
+                (self.links[n].name(), probes.map_or(&[][..], Vec::as_slice))
+            })
+            .collect();
+        measure_service(&hosts, period)
     }
 
     /// Returns true if the host with the index `host` is the target of the next fault.
@@ -589,12 +688,13 @@ impl<'a> DrillSession<'a> {
         Ok(find_fault_target(&servers, &survey, self.fixed_target))
     }
 
-    /// Builds the report for a fault from the recorded API probes and VIP changes.
+    /// Builds the report for a fault from the recorded probes and VIP changes. The fault was
+    /// active during `period`.
     fn summarize_fault(
         &self,
         fault: DrillFault,
         target: usize,
-        started_at: i64,
+        period: &Range<i64>,
         until: i64,
         recovered_at: Option<i64>,
         problems: Vec<String>,
@@ -604,7 +704,9 @@ impl<'a> DrillSession<'a> {
             writes,
             changes,
             vip_holder_lost,
+            ..
         } = &self.record;
+        let started_at = period.start;
         let outage_of = |all: &BTreeMap<usize, Vec<ApiProbe>>| {
             let outages: Vec<_> = all
                 .iter()
@@ -631,6 +733,8 @@ impl<'a> DrillSession<'a> {
             probed_from: api_outage.map(|(host, _)| self.links[host].name()),
             api_downtime: api_outage.map(|(_, a)| a),
             write_downtime: write_outage.map(|(_, a)| a),
+            dns: self.summarize_service(ProbedService::Dns, target, period),
+            api_service: self.summarize_service(ProbedService::Api, target, period),
             split_brain_ms: (has_vip && !vip_holder_lost)
                 .then(|| to_ms(split_brain_time(target, &changes, until))),
             split_brain_error_ms: to_ms(tick + errors.iter().rev().take(2).sum::<i64>()),
@@ -865,6 +969,16 @@ impl<'a> DrillSession<'a> {
                             &mut self.record.writes
                         };
                         list.entry(host).or_default().push(probe);
+                        continue;
+                    }
+                    DrillReply::ServiceProbed {
+                        service,
+                        sent_us,
+                        error,
+                    } => {
+                        let sent_at = link.clock.to_local(sent_us);
+                        let list = self.record.services.entry((service, host)).or_default();
+                        list.push(ServiceProbe { sent_at, error });
                         continue;
                     }
                     reply => {

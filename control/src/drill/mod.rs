@@ -4,10 +4,11 @@
 //!
 //! [`conductor`] communicates with the hosts, which run `lifecycle::drill`. `cluster_health`
 //! checks whether the cluster can tolerate a fault. [`outage`] computes the downtime from the
-//! observations.
+//! observations, and [`service_outage`] computes what applications notice.
 
 mod cluster_health;
 pub mod conductor;
 pub mod faults;
 pub mod outage;
 pub mod report;
+pub mod service_outage;

@@ -46,7 +46,7 @@ pub struct OutageTime {
 
 /// The period before a fault, in microseconds, in which a request can still fail because of the
 /// fault.
-const IN_FLIGHT_MARGIN_US: i64 = 200_000;
+pub(super) const IN_FLIGHT_MARGIN_US: i64 = 200_000;
 
 /// A period in which the API did not respond.
 struct ResponseGap {

@@ -7,6 +7,10 @@ use lifecycle::format_table;
 use serde::Serialize;
 
 use super::outage::OutageTime;
+use super::service_outage::ServiceReport;
+
+/// The note that keeps a reader from taking the effect of a milder fault for that of a dead node.
+const DEAD_NODE_NOTE: &str = "Only the fault link-down shows how a dead node affects applications.";
 
 /// The result of an injected fault. Times are in milliseconds, relative to the start of the fault.
 #[derive(Debug, Clone, Serialize)]
@@ -28,6 +32,10 @@ pub struct FaultReport {
     /// The time during which writes to the Kubernetes API failed, because the API was unavailable
     /// or etcd had no leader. `None` if no host reported a write probe.
     pub write_downtime: Option<OutageTime>,
+    /// The failed lookups through the Service `kube-dns`.
+    pub dns: ServiceReport,
+    /// The failed requests through the Service `kubernetes`, which pods use to reach the API.
+    pub api_service: ServiceReport,
     /// The time during which several servers held the VIP, in milliseconds. `None` without a VIP,
     /// or if a server that held the VIP could not be observed until the end.
     pub split_brain_ms: Option<i64>,
@@ -99,6 +107,10 @@ impl FaultReport {
         }
         cells.push(("API downtime", describe_outage(self.api_downtime)));
         cells.push(("write downtime", describe_outage(self.write_downtime)));
+        cells.extend(
+            self.services()
+                .map(|(title, report)| (title, describe_service(report))),
+        );
         if self.has_vip {
             let split_brain = match self.split_brain_ms {
                 None => "unknown".to_owned(),
@@ -113,6 +125,28 @@ impl FaultReport {
         };
         cells.push(("recovery", recovery));
         cells
+    }
+
+    /// Returns the report for each Service, with the title of its column.
+    fn services(&self) -> [(&'static str, &ServiceReport); 2] {
+        [("DNS", &self.dns), ("API Service", &self.api_service)]
+    }
+
+    /// Returns the lines with the facts about the Services that the table omits.
+    fn service_notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        for (title, report) in self.services() {
+            let reasons = report.not_measured.iter();
+            notes.extend(reasons.map(|reason| format!("  {title} not measured from {reason}")));
+
+            if let Some(outage) = report.outage.as_ref().filter(|o| o.failed_after_fault > 0) {
+                let count = outage.failed_after_fault;
+                notes.push(format!(
+                    "  {title} requests that failed after the fault: {count}"
+                ));
+            }
+        }
+        notes
     }
 
     /// Describes how the VIP moved during the fault.
@@ -164,9 +198,31 @@ pub fn format_reports(all: &[FaultReport]) -> String {
             .map(|h| format!(" The API was probed from {h}."))
             .unwrap_or_default();
         text.push(format!("{}: {summary}.{from}", r.fault));
+        text.extend(r.service_notes());
         text.extend(r.problems.iter().map(|t| format!("  unhealthy: {t}")));
     }
+    if all.iter().any(|r| r.fault != DrillFault::LinkDown) {
+        text.push(format!("\n{DEAD_NODE_NOTE}"));
+    }
     text.join("\n")
+}
+
+/// Formats the outage of a Service with the share of the requests that failed during the outage,
+/// for example `3.20 s (31%)`.
+fn describe_service(report: &ServiceReport) -> String {
+    let Some(outage) = &report.outage else {
+        return "not measured".to_owned();
+    };
+    if outage.failed == 0 {
+        return "none".to_owned();
+    }
+
+    let bound = if outage.lower_bound { "at least " } else { "" };
+    let percent = (100 * outage.failed / outage.requests.max(1)).max(1);
+    format!(
+        "{bound}{} s ({percent}%)",
+        format_seconds(outage.duration_ms)
+    )
 }
 
 fn describe_outage(outage: Option<OutageTime>) -> String {
@@ -202,6 +258,21 @@ fn format_seconds(ms: i64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::drill::service_outage::ServiceOutage;
+
+    fn service_report(duration_ms: i64, failed: usize, lower_bound: bool) -> ServiceReport {
+        ServiceReport {
+            outage: Some(ServiceOutage {
+                duration_ms,
+                lower_bound,
+                requests: 16,
+                failed,
+                failed_after_fault: usize::from(lower_bound),
+                ..ServiceOutage::default()
+            }),
+            not_measured: Vec::new(),
+        }
+    }
 
     fn sample_report(fault: DrillFault) -> FaultReport {
         let outage = |longest_ms, count, recovered| {
@@ -225,6 +296,8 @@ mod tests {
             probed_from: Some("h4".into()),
             api_downtime: outage(104, 1, true),
             write_downtime: outage(0, 0, true),
+            dns: service_report(0, 0, false),
+            api_service: service_report(3200, 5, false),
             split_brain_ms: Some(0),
             split_brain_error_ms: 7,
             transitions: vec![transition(12, "h1", false), transition(96, "h2", true)],
@@ -244,6 +317,11 @@ mod tests {
                 recovered: false,
             }),
             write_downtime: None,
+            dns: ServiceReport {
+                outage: None,
+                not_measured: vec!["h2: before the fault, timed out".into()],
+            },
+            api_service: service_report(8000, 16, true),
             probed_from: None,
             split_brain_ms: Some(40),
             transitions: Vec::new(),
@@ -264,15 +342,19 @@ mod tests {
             [true, false]
         );
         insta::assert_snapshot!(format_reports(&[sample_report(DrillFault::StopKeepalived), bad, unknown]), @"
-        FAULT             VIP BEFORE   VIP AFTER   API DOWNTIME                              WRITE DOWNTIME   SPLIT BRAIN    RECOVERY
-        stop-keepalived   h1           h2          0.10 ±0.02 s                              none             none           9 s
-        freeze-k3s        h1           h1          25.00 ±0.02 s, 2 outages, NOT RECOVERED   unknown          0.04 ±0.01 s   NOT RECOVERED
-        reboot            h1           h1          0.10 ±0.02 s                              none             unknown        9 s
+        FAULT             VIP BEFORE   VIP AFTER   API DOWNTIME                              WRITE DOWNTIME   DNS            API SERVICE              SPLIT BRAIN    RECOVERY
+        stop-keepalived   h1           h2          0.10 ±0.02 s                              none             none           3.20 s (31%)             none           9 s
+        freeze-k3s        h1           h1          25.00 ±0.02 s, 2 outages, NOT RECOVERED   unknown          not measured   at least 8.00 s (100%)   0.04 ±0.01 s   NOT RECOVERED
+        reboot            h1           h1          0.10 ±0.02 s                              none             none           3.20 s (31%)             unknown        9 s
 
         stop-keepalived: h1 released the VIP after 0.01 s, h2 acquired the VIP after 0.10 s. The API was probed from h4.
         freeze-k3s: no VIP failover was observed.
+          DNS not measured from h2: before the fault, timed out
+          API Service requests that failed after the fault: 1
           unhealthy: h1: k3s-server.service is failed (failed)
         reboot: no VIP failover was observed. h1 was unreachable for part of the test. The API was probed from h4.
+
+        Only the fault link-down shows how a dead node affects applications.
         ");
     }
 
@@ -287,10 +369,12 @@ mod tests {
         let data = serde_json::to_value(&report).unwrap();
         assert_eq!(data.get("split_brain_ms"), Some(&serde_json::Value::Null));
         insta::assert_snapshot!(format_reports(&[report]), @"
-        FAULT      SERVER   API DOWNTIME   WRITE DOWNTIME   RECOVERY
-        kill-k3s   h1       0.10 ±0.02 s   none             9 s
+        FAULT      SERVER   API DOWNTIME   WRITE DOWNTIME   DNS    API SERVICE    RECOVERY
+        kill-k3s   h1       0.10 ±0.02 s   none             none   3.20 s (31%)   9 s
 
         kill-k3s: the fault was injected on h1. The API was probed from h4.
+
+        Only the fault link-down shows how a dead node affects applications.
         ");
     }
 
@@ -336,6 +420,7 @@ mod tests {
         let data = serde_json::to_value(sample_report(DrillFault::StopKeepalived)).unwrap();
         assert_eq!(data["fault"], "stop-keepalived");
         assert_eq!(data["api_downtime"]["longest_ms"], 104);
+        assert_eq!(data["api_service"]["outage"]["duration_ms"], 3200);
         assert_eq!(data["transitions"][1]["host"], "h2");
         assert!(data.get("problems").is_none());
     }

@@ -45,7 +45,9 @@ pub fn doctor_and_drill(control: &Control<'_>, nodes: &Nodes<'_>) -> Result<()> 
     let drill = control.run("drill", &["--faults", "kill-k3s", "--yes", "-o", "json"])?;
     let results: Vec<Value> = serde_json::from_str(&drill.checked()?)?;
     ensure!(
-        results.len() == 1 && results[0]["split_brain_ms"].is_null(),
+        results.len() == 1
+            && results[0]["split_brain_ms"].is_null()
+            && results[0]["api_service"]["outage"].is_object(),
         "{results:#?}"
     );
     nodes.wait_until_healthy()

@@ -1,4 +1,5 @@
-//! The host side of a failover drill: watches for the VIP, probes the API, and injects faults.
+//! The host side of a failover drill: watches for the VIP, probes the API and Services, and injects
+//! faults.
 //!
 //! [`participate_in_drill`] follows the orders of the conductor, which runs on the workstation. A server
 //! reverts its fault by itself, even if the connection to the conductor is lost.
@@ -6,6 +7,7 @@
 mod fault;
 mod pace;
 mod participant;
+mod services;
 mod survey;
 
 pub use fault::{LINK_DOWN_DURATION, MAX_FAULT_DURATION};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use cluster::Role;
 use engine::{Context as _, Error, EventReporter, Host, HostLock, Machine, Result, UndoTimer};
 use fleet::drill::{
-    ApiRequestKind, DrillFault, DrillOrder, DrillReply, HostHealth, ParticipantInfo,
+    ApiRequestKind, DrillFault, DrillOrder, DrillReply, HostHealth, ParticipantInfo, ProbedService,
 };
 use fleet::protocol::{ToNode, VrrpWire};
 use k3s::{ApiProbe, K3sHost};
@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::fault::{self, UNDO_UNIT};
 use super::pace::Pace;
+use super::services;
 use crate::disruption::acquire_server_lease;
 use crate::doctor::on_link_vip;
 use crate::health;
@@ -31,7 +32,10 @@ use crate::membership::Membership;
 const READ_INTERVAL: Duration = Duration::from_millis(20);
 /// The shortest interval between two write requests with which a drill probes the API.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
-/// The time after which an API request counts as failed. The timeout is below the 1 s after which
+/// The interval between two requests to a Service. All hosts except the target of the fault send
+/// these requests, so a shorter interval could overload a slow server.
+const SERVICE_INTERVAL: Duration = Duration::from_millis(200);
+/// The time after which a request counts as failed. The timeout is below the 1 s after which
 /// TCP retries a connection attempt (RFC 6298, 2.1).
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(900);
 /// The interval at which a server checks its addresses for the VIP during a drill.
@@ -81,6 +85,7 @@ pub async fn participate_in_drill(
         report,
         lease: None,
         api_probes: None,
+        service_probes: None,
         has_fault: false,
     };
     let result = tokio::select! {
@@ -107,6 +112,7 @@ struct DrillParticipant {
     report: ReplyFn,
     lease: Option<crate::disruption::OperationLease>,
     api_probes: Option<JoinSet<()>>,
+    service_probes: Option<JoinSet<()>>,
     /// True if a fault may have been injected and has not been reverted.
     has_fault: bool,
 }
@@ -154,6 +160,15 @@ impl DrillParticipant {
                 };
                 return Ok(None);
             }
+            DrillOrder::ProbeServices { on } => {
+                self.service_probes = on.then(|| self.start_service_probes());
+                return Ok(None);
+            }
+            DrillOrder::ListUnready => DrillReply::UnreadyListed {
+                names: services::list_unready(&self.k3s, self.member.node_ip)
+                    .await
+                    .map_err(|e| e.chain()),
+            },
             DrillOrder::InjectFault { fault } => {
                 self.has_fault = true;
                 DrillReply::FaultInjected {
@@ -338,6 +353,16 @@ impl DrillParticipant {
         Ok(probes)
     }
 
+    /// Probes the Services until the result is dropped.
+    fn start_service_probes(&self) -> JoinSet<()> {
+        let mut probes = JoinSet::new();
+        for service in [ProbedService::Dns, ProbedService::Api] {
+            let (k3s, report) = (self.k3s.clone(), self.report.clone());
+            probes.spawn(probe_service(k3s, self.member.role, service, report));
+        }
+        probes
+    }
+
     /// Reverts the fault immediately by stopping the undo unit.
     async fn undo_fault(&mut self) -> Result<()> {
         UndoTimer::named(&self.host, UNDO_UNIT).stop().await?;
@@ -345,9 +370,10 @@ impl DrillParticipant {
         Ok(())
     }
 
-    /// Stops the API probes, reverts any fault, and releases the Lease.
+    /// Stops the probes, reverts any fault, and releases the Lease.
     async fn finish_drill(mut self) -> Result<()> {
         self.api_probes = None;
+        self.service_probes = None;
         let restored = if self.has_fault {
             self.undo_fault().await
         } else {
@@ -383,6 +409,36 @@ async fn send_requests<F>(
             });
         });
         tokio::time::sleep(pace.interval()).await;
+        while in_flight.try_join_next().is_some() {}
+    }
+}
+
+/// Sends requests to `service` and reports the result of each one, until the future is dropped. A
+/// Service that cannot be found is reported as a single failed request.
+async fn probe_service(k3s: K3sHost, role: Role, service: ProbedService, report: ReplyFn) {
+    let report = move |sent_us, result: Result<()>| {
+        report(DrillReply::ServiceProbed {
+            service,
+            sent_us,
+            error: result.err().map(|e| e.chain()),
+        });
+    };
+
+    let started_us = monotonic_us();
+    let client = match services::ServiceClient::new(&k3s, role, service, REQUEST_TIMEOUT).await {
+        Ok(client) => client,
+        Err(e) => return report(started_us, Err(e)),
+    };
+
+    let mut in_flight = JoinSet::new();
+    loop {
+        let (client, report) = (client.clone(), report.clone());
+        in_flight.spawn(async move {
+            let sent_us = monotonic_us();
+            let result = client.request().await;
+            report(sent_us, result);
+        });
+        tokio::time::sleep(SERVICE_INTERVAL).await;
         while in_flight.try_join_next().is_some() {}
     }
 }
