@@ -234,11 +234,12 @@ mod tests {
             let pod = &workload["spec"]["template"]["spec"];
             let mut tolerations = pod["tolerations"].as_array().unwrap().clone();
             if kind == "Deployment" {
-                // No Helm value can remove this toleration.
+                // No Helm value can remove these tolerations.
                 assert_eq!(
                     tolerations.remove(0)["key"],
                     "node.kubernetes.io/unschedulable"
                 );
+                assert_eq!(tolerations.remove(0)["key"], names::PENDING_TAINT);
             }
             assert_eq!(json!(tolerations), values[key]["tolerations"], "{kind}");
             let resources = &pod["containers"][0]["resources"];
@@ -299,6 +300,8 @@ mod tests {
           pods: list
           pods/eviction: create
           poddisruptionbudgets: list
+          pods/status: patch
+          persistentvolumeclaims: get
           daemonsets,deployments,replicasets,statefulsets: get
           csinodes: get
           networkpolicies: list
@@ -581,6 +584,38 @@ mod tests {
         let mut annotated = unlabeled.clone();
         annotated["metadata"]["annotations"] = json!({ "flannel.alpha.coreos.com/x": "" });
         assert!(is_admitted(&unlabeled, &annotated));
+    }
+
+    #[test]
+    fn the_controller_can_only_release_and_withdraw_a_pod() {
+        let user = format!(
+            "system:serviceaccount:{}:smartup-controller",
+            names::NAMESPACE
+        );
+        let request = json!({ "userInfo": { "username": user } });
+        let before = json!({
+            "metadata": { "labels": { "app": "web", "pod-template-hash": "abc" } },
+            "status": { "phase": "Running", "podIP": "10.42.0.5" },
+        });
+        let is_admitted = |patch: &Value| {
+            let mut after = before.clone();
+            fake_api::apply_merge_patch(&mut after, patch);
+            admitted("smartup-controller", &request, [&before, &after]).unwrap()
+        };
+
+        assert!(is_admitted(&json!({
+            "metadata": { "labels": { "pod-template-hash": null }, "annotations": { "smartup/released-from": "web-abc" } },
+            "status": { "conditions": [{ "type": "Ready", "status": "False" }] },
+        })));
+        for patch in [
+            json!({ "metadata": { "labels": { "app": null } } }),
+            json!({ "metadata": { "annotations": { "a": "b" } } }),
+            json!({ "metadata": { "finalizers": ["a/b"] } }),
+            json!({ "status": { "phase": "Failed" } }),
+            json!({ "status": { "podIP": "10.42.0.6" } }),
+        ] {
+            assert!(!is_admitted(&patch), "{patch}");
+        }
     }
 
     #[test]

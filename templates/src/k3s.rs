@@ -1,4 +1,4 @@
-//! Templates of the k3s unit, and of the drop-ins for that unit and for NetworkManager.
+//! Templates of the k3s unit, and of the drop-ins for that unit, the kubelet and NetworkManager.
 
 use serde::Serialize;
 
@@ -39,6 +39,21 @@ impl NetworkManagerDropIn {
         render_template(
             "k3s/networkmanager.conf",
             include_str!("../k3s/networkmanager.conf.tera"),
+            self,
+        )
+    }
+}
+
+/// The kubelet drop-in that enables the graceful node shutdown. The template has no variables.
+#[derive(Debug, Serialize)]
+pub struct KubeletShutdown {}
+
+impl KubeletShutdown {
+    /// Renders the drop-in for the kubelet.
+    pub fn render(&self) -> Result<String, RenderError> {
+        render_template(
+            "k3s/kubelet-shutdown.conf",
+            include_str!("../k3s/kubelet-shutdown.conf.tera"),
             self,
         )
     }

@@ -37,7 +37,7 @@ const INHIBITOR_TIMEOUT: Duration = Duration::from_secs(25);
 
 impl Systemd {
     /// Starts a reboot that stops all services in order, like `systemctl reboot`. Does not wait for
-    /// the reboot.
+    /// the reboot. logind first waits for the holders of delay locks, such as the kubelet.
     ///
     /// # Errors
     /// Fails if systemd rejects the request, or if logind may have rejected the request because of
@@ -58,8 +58,18 @@ impl Systemd {
             )));
         }
 
-        // The host may have no logind. `Manager.Reboot` is unsuitable, because that method does not
-        // stop any services (org.freedesktop.systemd1(5)).
+        // The host may have no logind.
+        self.reboot_without_logind().await
+    }
+
+    /// Starts a reboot that stops all services in order, but ignores all inhibitor locks and does
+    /// not notify their holders. Does not wait for the reboot.
+    ///
+    /// # Errors
+    /// Fails if systemd rejects the request.
+    pub async fn reboot_without_logind(&self) -> Result<()> {
+        // `Manager.Reboot` is unsuitable, because that method does not stop any services
+        // (org.freedesktop.systemd1(5)).
         self.manager()
             .await?
             .start_unit("reboot.target", "replace-irreversibly")

@@ -191,7 +191,8 @@ fn values_are_rendered(host: &Host) -> Result<()> {
         let mut tolerations = vec![expected["tolerations"][0].clone()];
         if kind == "Deployment" {
             let cordon = json!({ "key": "node.kubernetes.io/unschedulable", "operator": "Exists", "effect": "NoSchedule" });
-            tolerations.insert(0, cordon);
+            let pending = json!({ "key": "maintenance.virtuozzo.io/update-pending", "operator": "Exists", "effect": "PreferNoSchedule" });
+            tolerations = [vec![cordon, pending], tolerations].concat();
         }
         ensure!(
             pod["imagePullSecrets"] == values["imagePullSecrets"]

@@ -150,7 +150,8 @@ fn simulate_agents(h1: &Host, updates: &[Value]) -> Result<()> {
             }
             _ => {}
         }
-        status["progress"] = json!({ "transaction": transaction["id"], "phase": phase, "outcome": "Done", "at": at });
+        // A host without a trial boot requires a drain before the installation of a kernel.
+        status["progress"] = json!({ "transaction": transaction["id"], "phase": phase, "outcome": "Done", "at": at, "drainFirst": true });
         write_status(h1, update, &status)?;
     }
     Ok(())
@@ -304,7 +305,7 @@ fn rollout_handles_pdb_cordon_and_controller_kill() -> Result<()> {
         h1,
         &json!({
             "approval": "manual", "reboot": "never", "nodeMetadataAfter": { "labels": { "patched": "yes" } }, "timeouts": { "drain": "0h01m" },
-            "nodeMetadataDuring": { "labels": { "away": "yes" } }, "drain": { "preferNoScheduleTaint": true },
+            "nodeMetadataDuring": { "labels": { "away": "yes" } },
         }),
     )?;
 

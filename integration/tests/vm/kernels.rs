@@ -1,7 +1,8 @@
 //! Kernel updates of a cluster node. No scenario helps the node after its update has started.
 
 use anyhow::{Result, ensure};
-use integration::until;
+use integration::clock::now;
+use integration::{Vm, until};
 use serde_json::json;
 
 use crate::common::agent_driver::stop_controller;
@@ -120,7 +121,10 @@ fn expect_fallback(node: &Node<'_>, bad: &str) -> Result<()> {
 
 pub fn good_kernel_stays_the_default(node: &Node<'_>) -> Result<()> {
     let good = node.publish("good")?;
-    let run = node.wait_for_result(&node.start_update(&good)?)?;
+    let id = node.start_update(&good)?;
+    measure_cordon(node)?;
+
+    let run = node.wait_for_result(&id)?;
     ensure!(
         run["failure"].is_null() && run["rebooted"] == true,
         "{run:#}"
@@ -133,4 +137,28 @@ pub fn good_kernel_stays_the_default(node: &Node<'_>) -> Result<()> {
     node.vm.sh("grep -v smartup.trial /proc/cmdline")?;
     node.wait_for_agent()?;
     node.ensure_healthy_on(&node.new)
+}
+
+/// Prints for how long the current update cordons the VM. Fails unless the installation precedes
+/// the cordon.
+fn measure_cordon(node: &Node<'_>) -> Result<()> {
+    let wait_for_cordon = |is_cordoned: bool| {
+        until("the cordon changes", TIMEOUT, || {
+            std::thread::sleep(POLL_INTERVAL / 2);
+            let object = node.admin.get(&format!("node {}", Vm::NAME))?;
+            Ok(((object["spec"]["unschedulable"] == true) == is_cordoned).then(now))
+        })
+    };
+
+    let start = wait_for_cordon(true)?;
+    let transaction = node.update()?["spec"]["transaction"].take();
+    let cordoned = wait_for_cordon(false)?.saturating_sub(start);
+    eprintln!("  cordoned for {} s", cordoned.as_secs());
+
+    // The controller records the kernel when the installation has finished.
+    ensure!(
+        transaction["drainFirst"] == false && transaction["kernel"] == node.new,
+        "the cordon preceded the installation: {transaction:#}"
+    );
+    Ok(())
 }

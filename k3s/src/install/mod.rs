@@ -6,6 +6,7 @@ pub(crate) mod certificate_step;
 pub(crate) mod cgroups;
 pub(crate) mod datastore;
 pub(crate) mod discovery;
+pub(crate) mod graceful_shutdown;
 pub(crate) mod images;
 pub(crate) mod installation;
 pub(crate) mod preflight;

@@ -7,7 +7,7 @@ use cluster::{ContainerRuntime, K3sConfig, K3sSource, K3sValue, NodeService, Rol
 
 use engine::{
     FileStep, Host, OnChange, ReloadUnitStep, RestoreFileStep, Result, Step, StepPlan, StepState,
-    SymlinkStep, UnitStep,
+    SymlinkStep, UndoRecord, UnitStep,
 };
 use tokio::time::Instant;
 
@@ -16,6 +16,7 @@ use crate::install::binary::{BinaryStep, binary_path};
 use crate::install::datastore::{
     DataGuardStep, IncompleteDatastoreStep, examine_datastore, owns_data,
 };
+use crate::install::graceful_shutdown::GracefulShutdownStep;
 use crate::install::images::ImagesStep;
 use crate::install::unit::{VendorUnit, find_vendor_unit};
 use crate::service::etcd_join::EtcdVoteStep;
@@ -227,6 +228,13 @@ async fn managed_steps(
         });
     }
     steps.data.push(DataStep { k3s: k3s.clone() });
+    if !settings.adopts {
+        steps.data.push(GracefulShutdownStep {
+            k3s: k3s.clone(),
+            unit,
+            kubelet_args: config.effective.values("kubelet-arg"),
+        });
+    }
 
     let env = env_step(k3s, settings, config.flags.clone(), vendor.as_ref());
     steps.start.push(env);
@@ -290,7 +298,7 @@ struct DataStep {
 }
 
 /// Paths that k3s and its containers leave behind, from the innermost to the outermost.
-const CREATED_BY_K3S: [&str; 15] = [
+const CREATED_BY_K3S: [&str; 16] = [
     "/etc/rancher/k3s/k3s.yaml",
     "/etc/rancher/k3s",
     "/etc/rancher/node",
@@ -306,7 +314,10 @@ const CREATED_BY_K3S: [&str; 15] = [
     "/run/flannel",
     "/opt/cni",
     "/usr/libexec/kubernetes",
+    "/etc/systemd/logind.conf.d/99-kubelet.conf",
 ];
+/// The directory that the kubelet creates for its logind drop-in. A reset keeps other drop-ins.
+const LOGIND_DROP_INS: &str = "/etc/systemd/logind.conf.d";
 
 #[async_trait(?Send)]
 impl Step for DataStep {
@@ -329,6 +340,11 @@ impl Step for DataStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
+        if !host.fs.exists(LOGIND_DROP_INS)? {
+            let path = LOGIND_DROP_INS.into();
+            host.journal.record(UndoRecord::Directory { path })?;
+        }
+
         let record = crate::removal::remove::SetupRecord::observe(&self.k3s, &CREATED_BY_K3S)?;
         host.journal.record(record.to_undo()?)
     }

@@ -189,7 +189,10 @@ fn own_pods<'a>(job: &Job, pods: &'a [Pod]) -> Vec<&'a Pod> {
 }
 
 fn is_alive(pod: &Pod) -> bool {
+    // The pods that a graceful node shutdown has stopped or rejected remain in the API.
+    let reason = pod.status.as_ref().and_then(|s| s.reason.as_deref());
     pod.metadata.deletion_timestamp.is_none()
+        && !matches!(reason, Some("Terminated" | "NodeShutdown"))
 }
 
 fn uses_any_image(pod: &Pod, images: &BTreeSet<String>) -> bool {

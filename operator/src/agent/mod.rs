@@ -78,6 +78,10 @@ const DISABLED_CHECK_ATTEMPTS: u8 = 5;
 /// The delay before the update agent retries a failed reconciliation, and the base of the backoff
 /// after a failed status write.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The interval between requests to an unreachable API while a node may be waiting for its uncordon.
+const QUICK_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The time after its start for which the update agent retries the API without a backoff.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the update agent, which reconciles the host with its `NodeUpdate` until `stop` is
 /// cancelled.
@@ -100,6 +104,8 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
     let watched = Api::<NodeUpdate>::namespaced(clients.watch_client, names::NAMESPACE);
     let client = clients.request_client;
     let api = Api::<NodeUpdate>::namespaced(client.clone(), names::NAMESPACE);
+    stop.run_until_cancelled(wait_for_api(&api, &pod.node))
+        .await;
     let mut changes = std::pin::pin!(watcher::watch_object(watched, &pod.node).default_backoff());
     let mut agent = NodeAgent {
         api: api.clone(),
@@ -171,7 +177,8 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
             failures = 0;
             heartbeat.set_ready();
         } else {
-            pause = Pause::fixed(retry_pause(failures));
+            let is_updating = node_update.spec.transaction.is_some();
+            pause = Pause::fixed(retry_pause(failures, is_updating));
             failures += 1;
         }
     }
@@ -182,11 +189,26 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
     }
 }
 
+/// Waits until the API responds, for up to [`STARTUP_TIMEOUT`]. After a boot, the pod can start
+/// before kube-proxy has created its rules, and the backoff of a watch would prolong the cordon.
+async fn wait_for_api(api: &Api<NodeUpdate>, node: &str) {
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
+    while api.get_opt(node).await.is_err() && Instant::now() < deadline {
+        tokio::time::sleep(QUICK_RETRY_DELAY).await;
+    }
+}
+
 /// Returns the delay before retrying a failed status write, given the number of earlier consecutive
 /// failures. The delay doubles up to 80 seconds, plus up to 100% of jitter. The jitter keeps
 /// thousands of update agents from overloading an API server that has just recovered.
-fn retry_pause(failures: u32) -> Duration {
-    let pause = exponential_delay(RETRY_DELAY, RETRY_DELAY * 16, failures.saturating_add(1));
+/// The few nodes that are being updated start with a shorter delay.
+fn retry_pause(failures: u32, is_updating: bool) -> Duration {
+    let first = if is_updating {
+        QUICK_RETRY_DELAY
+    } else {
+        RETRY_DELAY
+    };
+    let pause = exponential_delay(first, RETRY_DELAY * 16, failures.saturating_add(1));
     // The random seed of the standard library's hash maps is sufficient for jitter.
     let jitter = RandomState::new().hash_one(failures) % 1000;
     pause + pause * u32::try_from(jitter).unwrap_or_default() / 1000

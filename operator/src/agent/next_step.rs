@@ -803,6 +803,10 @@ impl<'a> TransactionView<'a> {
             TaskKind::Reboot {
                 command: self.observed.rules.reboot_command.clone(),
                 target: recovery::boot_target(self.transaction),
+                // A graceful shutdown ends the operator's pods for good. An admission webhook that
+                // waits for the uncordon could then reject their replacements forever.
+                keeps_pods: self.transaction.keeps_pods
+                    || self.transaction.limits.is_some_and(|l| l.only_server),
             },
         )
     }

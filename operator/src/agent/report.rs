@@ -358,6 +358,7 @@ mod tests {
             reboot_was_blocked: false,
             baseline: None,
             recovering: false,
+            keeps_pods: false,
             waiting_for: None,
             failure: None,
         }

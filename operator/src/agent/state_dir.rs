@@ -362,6 +362,7 @@ mod tests {
             TaskKind::Reboot {
                 command: Some(command),
                 target: BootTarget::Previous,
+                keeps_pods: false,
             },
         ] {
             let task = task(action);
@@ -469,6 +470,7 @@ mod tests {
         let task = task(TaskKind::Reboot {
             command: None,
             target: BootTarget::Default,
+            keeps_pods: false,
         });
         state_dir.write_task(TaskUnit::Update, &task).unwrap();
         assert_eq!(

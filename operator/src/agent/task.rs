@@ -79,6 +79,10 @@ pub(super) enum TaskKind {
     Reboot {
         command: Option<HostCommand>,
         target: BootTarget,
+        /// True if the reboot bypasses the kubelet's graceful shutdown, so that the kubelet restarts
+        /// the same pods after the boot. Has no effect on `command`.
+        #[serde(default)]
+        keeps_pods: bool,
     },
     /// A task that checks whether the host needs a reboot, and whether the host can boot.
     CheckReboot,

@@ -342,9 +342,15 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                 }
                 Ok(TaskOutput::Nothing {})
             }
-            TaskKind::Reboot { command, target } => {
+            TaskKind::Reboot {
+                command,
+                target,
+                keeps_pods,
+            } => {
                 self.record_start(None)?;
-                return self.reboot(command.as_ref(), target, rules).await;
+                return self
+                    .reboot(command.as_ref(), target, *keeps_pods, rules)
+                    .await;
             }
         };
         output.map(TaskResult::Done)
@@ -356,6 +362,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         &self,
         command: Option<&HostCommand>,
         target: &BootTarget,
+        keeps_pods: bool,
         rules: &HostRules,
     ) -> Result<TaskResult> {
         let rolls_back = *target == BootTarget::Previous;
@@ -388,6 +395,8 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         }
         if let Some(command) = command {
             run_host_command(command, REBOOT_TIMEOUT).await?;
+        } else if keeps_pods {
+            systemd.reboot_without_logind().await?;
         } else {
             systemd.reboot().await?;
         }
@@ -545,7 +554,8 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                             .iter()
                             .map(|e| format!("{}: {}", e.package, e.reason)),
                     );
-                    drain_first = !transaction.impact().is_empty();
+                    drain_first =
+                        kernel::requires_drain(&self.k3s, &task.rules, &transaction).await;
                 }
                 Err(e) => {
                     skipped.extend(packages.iter().cloned());

@@ -23,6 +23,7 @@ use updates::health::{
 
 pub use self::network_probe::{ProbeRequest, run_probe};
 use self::probe_pods::Prober;
+pub(crate) use queries::workloads;
 
 /// The timeout for all queries of one snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,6 +31,9 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// comparison, up to [`MAX_INTERVAL`], because a node can stay broken for days.
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum interval between two snapshots after the uncordon, per workload. A workload costs up
+/// to two requests, so the workloads of a node cause about 20 requests per second.
+const INTERVAL_PER_WORKLOAD: Duration = Duration::from_millis(100);
 /// The gap between two snapshots after which a comparison starts again.
 const MAX_GAP: Duration = Duration::from_secs(60);
 
@@ -86,7 +90,13 @@ impl HealthGate {
     ) -> Verdict {
         self.enter(Some(scope));
         if let Some(last) = &self.progress {
-            let interval = (last.started_at.elapsed() / 120).clamp(MIN_INTERVAL, MAX_INTERVAL);
+            let workloads = match scope {
+                Scope::Node => 0,
+                Scope::Workloads => u32::try_from(baseline.workloads.len()).unwrap_or(u32::MAX),
+            };
+            let interval = (last.started_at.elapsed() / 120)
+                .max(INTERVAL_PER_WORKLOAD.saturating_mul(workloads))
+                .clamp(MIN_INTERVAL, MAX_INTERVAL);
             if last.observed_at.elapsed() < interval {
                 return last.verdict.clone();
             }
@@ -147,9 +157,6 @@ impl HealthGate {
     ) -> kube::Result<Snapshot> {
         let client = &self.client;
         let node = Api::<Node>::all(client.clone()).get(&self.node).await?;
-        let csi = Api::<CSINode>::all(client.clone())
-            .get_opt(&self.node)
-            .await?;
 
         let mut excluded = spec.excluded_checks.iter();
         let skips_probes = excluded.any(|pattern| pattern.matches(Probe::PodStart.as_str()))
@@ -160,6 +167,18 @@ impl HealthGate {
             None => self.prober.baseline_results(&node).await?,
         };
 
+        // No baseline is recorded while the probes run, so the other results would be discarded.
+        if baseline.is_none() && probes.is_none() {
+            return Ok(Snapshot::default());
+        }
+
+        let csi = Api::<CSINode>::all(client.clone())
+            .get_opt(&self.node)
+            .await?;
+        let (network_policies, workloads) = tokio::try_join!(
+            queries::network_policies(client),
+            queries::workloads(client, &self.node, baseline),
+        )?;
         let resources = if self.scope == Some(Scope::Node) {
             Vec::new()
         } else {
@@ -172,8 +191,8 @@ impl HealthGate {
             has_hooks: spec.post_update_job.is_some()
                 || spec.host.post_update_command.is_some()
                 || !spec.node_metadata_during.is_empty(),
-            network_policies: queries::network_policies(client).await?,
-            workloads: queries::workloads(client, &self.node, baseline).await?,
+            network_policies,
+            workloads,
             resources,
         })
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -42,7 +43,7 @@ struct OwnerStatus {
 
 /// Returns the workloads of `baseline` that still exist. Without a baseline, returns the workloads
 /// that have a pod on `node`. The operator is not a workload, because it reports for itself.
-pub(super) async fn workloads(
+pub(crate) async fn workloads(
     client: &Client,
     node: &str,
     baseline: Option<&Baseline>,
@@ -163,10 +164,15 @@ async fn list_pods(
 
 /// Returns a digest of the `NetworkPolicies` in the namespaces of the probe pods and their targets.
 pub(super) async fn network_policies(client: &Client) -> kube::Result<String> {
-    let mut specs = Vec::new();
-    for namespace in [names::PROBE_NAMESPACE, names::NAMESPACE, "kube-system"] {
+    let namespaces = [names::PROBE_NAMESPACE, names::NAMESPACE, "kube-system"];
+    // In a busy cluster, a consistent list can wait 100 ms for the watch cache of the API server.
+    let lists = namespaces.map(|namespace| {
         let api = Api::<NetworkPolicy>::namespaced(client.clone(), namespace);
-        let policies = api.list(&ListParams::default()).await?;
+        async move { api.list(&ListParams::default()).await }
+    });
+
+    let mut specs = Vec::new();
+    for (namespace, policies) in namespaces.into_iter().zip(try_join_all(lists).await?) {
         specs.extend(policies.into_iter().map(|policy| (namespace, policy.spec)));
     }
     Ok(digest(&json!(specs)))

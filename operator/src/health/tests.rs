@@ -139,3 +139,33 @@ async fn every_failed_request_is_unknown() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn workloads_are_queried_after_the_probes_and_at_a_limited_rate() {
+    let api = FakeApi::default();
+    api.put("/api/v1/nodes/h1", json!({ "metadata": { "uid": "u" } }));
+    api.fail("GET", "/apis/storage.k8s.io/v1/csinodes/h1", 404);
+    for name in (0..30).map(|n| format!("db{n}")) {
+        let pod = owned_pod(&name, ("example.com/v1", "Database", &name), "Always");
+        api.put(&format!("/api/v1/namespaces/shop/pods/{name}"), pod);
+    }
+    let snapshots = || {
+        let requests = api.requests();
+        requests.iter().filter(|r| *r == "GET /api/v1/pods").count()
+    };
+    let spec = UpdateManagerSpec::default();
+    let new_gate = || HealthGate::new(api.client(), "h1", Some("image".into()));
+
+    probes_have_state(&api, json!({ "running": {} }));
+    assert!(new_gate().record_baseline(&spec).await.is_err());
+    assert_eq!(snapshots(), 0);
+
+    probes_report_dns(&api, &json!("Passed"));
+    let mut gate = new_gate();
+    let baseline = gate.record_baseline(&spec).await.unwrap();
+    for _ in 0..10 {
+        gate.compare(&spec, &baseline, Scope::Workloads).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(snapshots(), 1 + 4, "the baseline, and a snapshot every 3 s");
+}

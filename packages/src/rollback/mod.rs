@@ -27,6 +27,8 @@ use crate::prepare::store;
 use crate::reboot::kernel::RunningKernel;
 use crate::{AvailableUpgrades, HostAccess, PackageManager, PackageTransaction, request_reboot};
 
+pub use self::rules::only_adds_kernel;
+
 /// The directories on the host that contain the records and the package files.
 pub const DIRECTORIES: [&str; 2] = [record::DIRECTORY, store::DIRECTORY];
 

@@ -19,6 +19,9 @@ const DATA_SERVERS: &str = "\
     zabbix-server* zookeeper keydb-server percona-postgresql-1* percona-postgresql-2* \
     postgrespro*-server redis6 redis7 redis-stack-server vstorage-*-server";
 
+/// Parts of the names of packages that can build or replace modules of the running kernel.
+const DRIVER_PACKAGES: [&str; 4] = ["dkms", "kmod-", "-kmp-", "nvidia"];
+
 /// Returns true if a downgrade can leave the package unable to read its data.
 pub(super) fn migrates_data(package: &PackageName) -> bool {
     let name = package.name().to_ascii_lowercase();
@@ -118,6 +121,37 @@ pub(super) fn is_rpm_kernel(package: &PackageName) -> bool {
         && (name.contains("-modules")
             || name.ends_with("-devel")
             || UpdateImpact::of_package(name) == Some(UpdateImpact::Kernel))
+}
+
+/// Returns true if the only impact of `update` is a kernel that is installed next to the running
+/// kernel. `release` is the `uname -r` of the running kernel, whose image and modules must not change.
+pub fn only_adds_kernel(update: &PackageTransaction, release: &str) -> bool {
+    let is_kernel =
+        |p: &PackageName| UpdateImpact::of_package(p.name()) == Some(UpdateImpact::Kernel);
+    // Debian and Ubuntu put the release in the name of every package that has a kernel's files.
+    let names_release = |p: &PackageName| {
+        let stems = [
+            "linux-image-",
+            "linux-modules-",
+            "linux-generic",
+            "linux-virtual",
+        ];
+        stems.iter().any(|stem| p.name().starts_with(stem))
+    };
+    let mut replaced = update.changes.iter().filter_map(|c| c.from.as_ref());
+
+    let outgoing = outgoing_builds(update);
+    let touches_running = update.packages().chain(&outgoing).any(|package| {
+        is_part_of_kernel(package, release)
+            || DRIVER_PACKAGES
+                .iter()
+                .any(|part| package.name().contains(part))
+    });
+
+    update.impact() == BTreeSet::from([UpdateImpact::Kernel])
+        && update.changes.iter().any(adds_kernel)
+        && replaced.all(|old| !is_kernel(old) || names_release(old))
+        && !touches_running
 }
 
 /// Returns true if `package` has the image or the modules of the kernel with the given `uname -r`.

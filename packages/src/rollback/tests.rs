@@ -45,6 +45,32 @@ fn restores_an_obsoleted_package_but_not_the_oldest_kernel() {
 }
 
 #[test]
+fn only_an_additional_kernel_leaves_the_running_kernel_alone() {
+    let debian = |changes: &str| only_adds_kernel(&update(changes), "6.1.0-1-amd64");
+    let new = "linux-image-amd64=1>linux-image-amd64=2 >linux-image-6.1.0-2-amd64=2";
+    assert!(debian(new));
+    assert!(debian(&format!("{new} bash=1>bash=2")));
+    for other in [
+        "linux-image-6.1.0-1-amd64=1>linux-image-6.1.0-1-amd64=2",
+        "linux-image-6.1.0-1-amd64=1>",
+        ">linux-modules-extra-6.1.0-1-amd64=1",
+        "raspberrypi-kernel=1>raspberrypi-kernel=2",
+        "zfs-dkms=1>zfs-dkms=2",
+        "runc=1>runc=2",
+    ] {
+        assert!(!debian(&format!("{new} {other}")), "{other}");
+    }
+    assert!(!debian("linux=1>linux=2"));
+    assert!(!debian(
+        "linux-image-current-arm=1>linux-image-current-arm=2"
+    ));
+
+    let rhel = update("kernel-core-5.14.0-1.el9.x86_64> >kernel-core-5.14.0-3.el9.x86_64");
+    assert!(only_adds_kernel(&rhel, "5.14.0-2.el9.x86_64"));
+    assert!(!only_adds_kernel(&rhel, "5.14.0-1.el9.x86_64"));
+}
+
+#[test]
 fn recognizes_the_packages_of_a_kernel() {
     for (package, release) in [
         ("linux-image-6.1.0-N-amd64-unsigned=1", "6.1.0-N-amd64"),

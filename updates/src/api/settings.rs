@@ -375,8 +375,8 @@ pub struct DrainSettings {
     /// Defaults to false.
     pub force_reboot: bool,
     /// If true, nodes that are queued for a drain get the `PreferNoSchedule` taint
-    /// `maintenance.virtuozzo.io/update-pending`, so that evicted pods avoid those nodes. Defaults
-    /// to false.
+    /// `maintenance.virtuozzo.io/update-pending` during a rollout, so that evicted pods avoid those
+    /// nodes. Defaults to true.
     pub prefer_no_schedule_taint: bool,
 }
 
@@ -393,7 +393,7 @@ impl Default for DrainSettings {
             drain_delay: None,
             reboot_delay: None,
             force_reboot: false,
-            prefer_no_schedule_taint: false,
+            prefer_no_schedule_taint: true,
         }
     }
 }

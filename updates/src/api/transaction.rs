@@ -202,6 +202,9 @@ pub struct UpdateTransaction {
     /// True if the update has reached the `Recovering` phase.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub recovering: bool,
+    /// True if the reboot skips the graceful node shutdown, because the API did not admit new pods.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_pods: bool,
     /// Checks or pods that the current phase is waiting for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]

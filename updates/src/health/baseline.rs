@@ -128,6 +128,19 @@ impl Baseline {
             workloads: workloads.filter_map(WorkloadBaseline::record).collect(),
         })
     }
+
+    /// Adds the workloads that have arrived on the node or were redeployed since the baseline was
+    /// recorded. The other workloads keep their earlier state, which an installation cannot have
+    /// affected.
+    pub fn add_workloads(&mut self, workloads: &[Workload]) {
+        for current in workloads.iter().filter_map(WorkloadBaseline::record) {
+            match self.workloads.iter_mut().find(|w| w.owner == current.owner) {
+                Some(known) if known.revision == current.revision => {}
+                Some(known) => *known = current,
+                None => self.workloads.push(current),
+            }
+        }
+    }
 }
 
 impl WorkloadBaseline {

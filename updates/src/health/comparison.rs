@@ -114,6 +114,7 @@ impl Comparison {
             let finding = self.history.check_recovered(before, now, elapsed);
             let needs_node = snapshot.node.cordoned && workloads::has_unscheduled_pod(before, now);
             findings.extend(match finding {
+                Some(_) if needs_node && workloads::is_serving_dns(now) => None,
                 Some(_) if needs_node => Some(Finding::unknown(
                     &now.name,
                     "a pod cannot be scheduled; uncordon the node",
@@ -137,8 +138,9 @@ fn before_uncordon(baseline: &Baseline, snapshot: &Snapshot, elapsed: Duration) 
 
     // A pod that can only return to this node may provide DNS, an admission webhook, or a service
     // that a DaemonSet needs. All checks run again after the uncordon.
-    let has_stranded_pod =
-        workloads().any(|(before, now)| workloads::has_unscheduled_pod(before, now));
+    let has_stranded_pod = workloads().any(|(before, now)| {
+        workloads::has_unscheduled_pod(before, now) && !workloads::is_serving_dns(now)
+    });
     if snapshot.node.cordoned && has_stranded_pod {
         findings.retain(|finding| finding.severity != Severity::Unknown);
     }

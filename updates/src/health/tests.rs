@@ -207,6 +207,29 @@ fn checks_that_may_need_an_unscheduled_pod_are_repeated_after_the_uncordon() {
 }
 
 #[test]
+fn a_spare_dns_replica_neither_blocks_an_update_nor_excuses_a_fault() {
+    let pods = vec![
+        pod("dns-a", Placement::Local, 0),
+        pod("dns-b", Placement::Remote, 0),
+    ];
+    let mut before = healthy();
+    before.workloads[0] = workload("Deployment", "coredns", pods);
+    before.workloads[0].name.namespace = "kube-system".into();
+
+    let drained = |s: &mut Snapshot, _| {
+        s.node.cordoned = true;
+        s.workloads[0].pods[0] = unready("dns-c", Placement::Unscheduled, 20);
+    };
+    assert!(outcome(&before, Scope::Workloads, drained).starts_with("Passed"));
+
+    let with_broken_daemon_set = |s: &mut Snapshot, second| {
+        drained(s, second);
+        s.workloads[1].pods[0].unready = Some("broken".into());
+    };
+    assert!(outcome(&before, Scope::Node, with_broken_daemon_set).starts_with("Failed"));
+}
+
+#[test]
 fn an_unknown_result_neither_passes_nor_fails() {
     let forbid = |s: &mut Snapshot, _| {
         s.resources = vec![ResourceFinding::Unknown {

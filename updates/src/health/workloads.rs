@@ -131,6 +131,14 @@ pub(super) fn has_unscheduled_pod(before: &WorkloadBaseline, now: &Workload) -> 
     pods.any(|pod| pod.placement == Placement::Unscheduled && is_replacement(pod, before))
 }
 
+/// Returns true if the workload is the cluster DNS and has a ready pod. k3s spreads these pods
+/// evenly, so the replica of a cordoned node can stay Pending although DNS works.
+pub(super) fn is_serving_dns(workload: &Workload) -> bool {
+    let name = &workload.name;
+    (name.kind == "Deployment" && name.namespace == "kube-system" && name.name == "coredns")
+        && workload.pods.iter().any(|pod| pod.unready.is_none())
+}
+
 fn is_replacement(pod: &PodState, before: &WorkloadBaseline) -> bool {
     pod.created > before.newest_pod.0
 }

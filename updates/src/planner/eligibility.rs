@@ -339,6 +339,7 @@ fn new_transaction(
         fault_observed: false,
         baseline: None,
         recovering: false,
+        keeps_pods: false,
         waiting_for: None,
         overwritten_metadata: Vec::new(),
         remaining_pods: None,

@@ -406,11 +406,15 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
                 let t = self.transaction;
                 let is_blocked = self.status.is_some_and(|s| s.reboot.blocked_by.is_some());
-                let drain_first = (t.drain_first || self.progress.is_some_and(|p| p.drain_first))
+                let host_requires_drain = self.progress.is_some_and(|p| p.drain_first);
+                let drains = (t.drain_first || host_requires_drain)
                     && !(is_blocked && drains_only_for_kernel(t));
-                if drain_first && let Some(deferral) = self.defer_for_inhibitor() {
+                if drains && let Some(deferral) = self.defer_for_inhibitor() {
                     return deferral;
                 }
+
+                // Only the host knows whether a kernel leaves the running kernel alone.
+                let drain_first = drains && (host_requires_drain || !drains_only_for_kernel(t));
                 self.begin_disruption(UpdateTransaction {
                     drain_first,
                     reboot_was_blocked: t.reboot_was_blocked || is_blocked,
@@ -633,9 +637,9 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             Outcome::Done if self.wants_reboot() && self.is_drained() => {
                 self.begin_reboot(self.transaction.clone())
             }
-            Outcome::Done if self.wants_reboot() => self
-                .refuse_reboot()
-                .unwrap_or_else(|| self.begin_disruption(self.transaction.clone())),
+            Outcome::Done if self.wants_reboot() => self.refuse_reboot().unwrap_or_else(|| {
+                self.begin_disruption(self.with_pending_kernel(self.transaction.clone()))
+            }),
             Outcome::Done => self.move_to(self.transaction.clone(), Phase::Verifying),
             _ if self.has_host_problem() => self.fail_with(
                 Reason::HostProblem,
@@ -676,7 +680,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// An administrator can boot the old kernel in any phase after the reboot.
     fn reject_wrong_kernel(&self) -> Option<NextStep> {
         let t = self.transaction;
-        if t.failure.is_some() || !self.has_new_boot_id() {
+        // After a power cut between the installation and the trial, the old kernel is expected.
+        if t.failure.is_some() || self.awaits_kernel_reboot() || !self.has_new_boot_id() {
             return None;
         }
 
@@ -829,12 +834,20 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// reports a reboot blocker. A rollback does not use this function, because a rollback boots
     /// the previous system.
     fn begin_reboot(&self, transaction: UpdateTransaction) -> NextStep {
-        let transaction = UpdateTransaction {
-            kernel: self.status.and_then(|s| s.reboot.kernel.clone()),
-            ..transaction
-        };
+        let transaction = self.with_pending_kernel(transaction);
         self.refuse_reboot()
             .unwrap_or_else(|| self.enter_disruptive_phase(transaction, Phase::Rebooting))
+    }
+
+    /// Returns the transaction with the kernel that its reboot must start. A host that has restarted
+    /// during the drain has not checked its kernels again, so the earlier result then remains.
+    fn with_pending_kernel(&self, mut transaction: UpdateTransaction) -> UpdateTransaction {
+        if let Some(reboot) = self.status.map(|status| &status.reboot)
+            && (reboot.kernel.is_some() || reboot.needed != Tristate::Unknown)
+        {
+            transaction.kernel.clone_from(&reboot.kernel);
+        }
+        transaction
     }
 
     /// Returns the step that aborts the update because of a reboot blocker or a stopped version, or
@@ -1069,10 +1082,25 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             .filter(|observation| observation.at >= self.transaction.since.0)
     }
 
+    /// Returns true between the installation of a kernel and its reboot.
+    fn awaits_kernel_reboot(&self) -> bool {
+        let t = self.transaction;
+        let precedes_reboot = matches!(
+            t.phase,
+            Phase::ReleasingVip | Phase::PreparingDrain | Phase::Draining
+        );
+        precedes_reboot && t.kernel.is_some() && t.rollback.is_none()
+    }
+
     /// Returns the reason to abort an update that has not modified the host yet, or `None` if the
     /// update may continue.
     fn cancel_reason(&self) -> Option<(Reason, String)> {
         match self.ctx.input.spec {
+            Some(spec) if spec.suspend && spec.abort_on_suspend && self.awaits_kernel_reboot() => {
+                let message = "updates are suspended with abortOnSuspend, and the host has not \
+                               booted the new kernel";
+                Some((Reason::ClusterSuspended, message.into()))
+            }
             _ if !self.is_untouched() || self.transaction.is_requested_rollback() => None,
             None => Some((
                 Reason::InvalidSpec,
@@ -1187,7 +1215,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 }
 
 /// Returns true if no package except a kernel requires a drain. A new kernel affects no pod until
-/// the reboot, so a host that cannot reboot needs no drain.
+/// the reboot, unless that kernel replaces the files of the running kernel.
 fn drains_only_for_kernel(t: &UpdateTransaction) -> bool {
     let mut impacts = t
         .packages

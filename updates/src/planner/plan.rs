@@ -24,7 +24,7 @@ pub struct UpdatePlan<'a> {
     /// New rollout status of the groups and clusters, to be written to the `UpdateManager` status.
     pub standings: RolloutStatuses,
     /// Queued nodes that will be drained for their update, and that new pods should avoid until
-    /// then. Empty unless `drain.preferNoScheduleTaint` is set.
+    /// then. Empty if no rollout is in progress, or if `drain.preferNoScheduleTaint` is false.
     pub awaiting_drain: BTreeSet<&'a str>,
 }
 

@@ -24,6 +24,9 @@ use crate::{NodeRequest, WindowGate};
 
 /// Time after which a request for an immediate update expires.
 const REQUEST_TTL: SignedDuration = SignedDuration::from_hours(1);
+/// Time after an update attempt during which a rollout still counts as in progress. The time covers
+/// a download, or an alert that a reboot caused, so that the taints stay between two updates.
+const ROLLOUT_IDLE_TIMEOUT: SignedDuration = SignedDuration::from_mins(10);
 
 /// Result of the scheduler. `nodes` contains the next step of each node, in the order of the input.
 pub(super) struct ScheduleResult<'a> {
@@ -100,12 +103,6 @@ impl<'a> UpdateCandidate<'a, '_> {
         self.node.server && self.status.has_vip
     }
 
-    /// Returns true if the node is queued for updates that require a drain.
-    fn will_drain(&self, ctx: &PlanContext<'_, '_>) -> bool {
-        self.task.is_none()
-            && eligibility::will_drain(self.status, ctx.rules.node_scope(self.node), ctx.rules)
-    }
-
     /// Returns the sort key: requested updates first, then the nodes with the oldest last attempt,
     /// then by name. Sorting by the last attempt prevents a node that never installs anything from
     /// starving the nodes behind it.
@@ -163,6 +160,7 @@ pub(super) fn schedule_updates<'a>(
 
     let mut next = Vec::with_capacity(nodes.len());
     let mut candidates = Vec::new();
+    let mut queued = Vec::new();
     for (at, (node, eligibility)) in nodes.iter().zip(eligibilities).enumerate() {
         if let Some(done) = in_progress.get(node.name()) {
             next.push(done.clone());
@@ -171,6 +169,9 @@ pub(super) fn schedule_updates<'a>(
         let (status, task) = match due_work(node, eligibility, ctx) {
             Ok(work) => work,
             Err(reason) => {
+                if reason.as_ref().map(|wait| &wait.reason) == Some(&Reason::UpstreamUnhealthy) {
+                    queued.push((node, None));
+                }
                 let obstacle = reason.map_or(NextStep::UpToDate, NextStep::Wait);
                 next.push(download::withdraw_request(node).unwrap_or(obstacle));
                 continue;
@@ -214,6 +215,12 @@ pub(super) fn schedule_updates<'a>(
             *step = download_step.unwrap_or_else(|| NextStep::Wait(hold.clone()));
         }
     }
+    let is_queued = |candidate: &&UpdateCandidate<'_, '_>| {
+        let hold = candidate.hold.as_ref().map(|hold| &hold.reason);
+        !matches!(hold, Some(Reason::WindowClosed | Reason::WindowTooShort))
+    };
+    let due = candidates.iter().filter(is_queued);
+    queued.extend(due.map(|candidate| (candidate.node, candidate.task)));
     // Nodes that still download remain candidates, so that the VIP holder waits for other servers.
     candidates.retain(|candidate| candidate.hold.is_none());
     let mut budget = StartBudget::new(ctx, in_progress, canaries);
@@ -222,24 +229,45 @@ pub(super) fn schedule_updates<'a>(
             *slot = scheduled;
         }
     }
-    let awaiting_drain = if ctx.spec.drain.prefer_no_schedule_taint {
-        candidates
-            .iter()
-            .filter(|candidate| {
-                let step = next.get(candidate.at);
-                !matches!(step, Some(NextStep::Act(PlanAction::Start { .. })))
-            })
-            .filter(|candidate| candidate.will_drain(ctx))
-            .map(|candidate| candidate.node.name())
-            .collect()
-    } else {
-        BTreeSet::new()
-    };
+    let awaiting_drain = nodes_awaiting_drain(queued, &next, ctx);
     ScheduleResult {
         nodes: next,
         standings,
         awaiting_drain,
     }
+}
+
+/// Returns the `queued` nodes whose work requires a drain, if a rollout is in progress.
+///
+/// `queued` includes the nodes that wait for the health of the cluster, because any reboot can
+/// cause such a wait. Otherwise, each update could rewrite the taints of all nodes. `queued` also
+/// includes the nodes that start now, which would otherwise attract pods that tolerate the cordon.
+fn nodes_awaiting_drain<'a>(
+    queued: Vec<(&NodeInput<'a>, Option<NodeTask<'_>>)>,
+    next: &[NextStep],
+    ctx: &PlanContext<'_, '_>,
+) -> BTreeSet<&'a str> {
+    let is_start = |step: &NextStep| matches!(step, NextStep::Act(PlanAction::Start { .. }));
+    let is_active = |node: &NodeInput<'_>| {
+        let finished = node.status().and_then(NodeUpdateStatus::last_attempt_at);
+        let retry = node.spec().and_then(|spec| spec.retry.as_ref());
+        let mut attempts = finished.into_iter().chain(retry.map(|r| r.failure.at.0));
+        node.transaction().is_some_and(|t| t.phase != Phase::Broken)
+            || attempts.any(|at| ctx.now.duration_since(at).abs() < ROLLOUT_IDLE_TIMEOUT)
+    };
+    let is_in_progress = next.iter().any(is_start) || ctx.input.nodes.iter().any(is_active);
+    if !ctx.spec.drain.prefer_no_schedule_taint || !is_in_progress {
+        return BTreeSet::new();
+    }
+
+    let drained = queued.into_iter().filter(|(node, task)| match task {
+        Some(NodeTask::Request(request)) => request.drains(),
+        Some(NodeTask::Plan(plan)) => plan.run.drain.is_some(),
+        None => node.status().is_some_and(|status| {
+            eligibility::will_drain(status, ctx.rules.node_scope(node), ctx.rules)
+        }),
+    });
+    drained.map(|(node, _)| node.name()).collect()
 }
 
 /// Sets the `order_hold` of each candidate, and returns the gate for the starts of this pass. Plans

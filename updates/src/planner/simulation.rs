@@ -676,7 +676,7 @@ fn agent_progress(
         part: None,
         skipped_packages: Vec::new(),
         patches_skipped: false,
-        drain_first: false,
+        drain_first: transaction.drain_first,
     }
 }
 

@@ -1,8 +1,10 @@
 //! Finds the `PodDisruptionBudget` that blocks the eviction of a pod. Only [`list_budgets`] does
 //! I/O.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
+use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind, ListParams};
@@ -63,6 +65,11 @@ impl DisruptionBudget {
         covered
     }
 
+    /// Returns true if the PDB allows an eviction once an additional pod is ready.
+    pub(super) fn is_satisfied(&self) -> bool {
+        self.healthy >= self.needed
+    }
+
     fn covers(&self, pod: &Pod) -> bool {
         let labels = pod.labels();
         self.namespace == pod.namespace().unwrap_or_default()
@@ -102,21 +109,41 @@ pub(super) fn blocking_budgets<'a>(
     }
 }
 
-/// Lists all PDBs in the API version that the server supports: `policy/v1` since Kubernetes 1.21,
-/// or `policy/v1beta1` before 1.25.
-pub(super) async fn list_budgets(client: &Client) -> kube::Result<Vec<DisruptionBudget>> {
-    match list_in_version(client, "v1").await {
+/// Lists the PDBs in the namespaces of `pods`. A list of all PDBs would grow with the cluster.
+pub(super) async fn list_budgets(
+    client: &Client,
+    pods: &[&Pod],
+) -> kube::Result<Vec<DisruptionBudget>> {
+    let namespaces: BTreeSet<_> = pods.iter().filter_map(|pod| pod.namespace()).collect();
+    let lists: Vec<_> = namespaces
+        .iter()
+        .map(|namespace| list_in_namespace(client, namespace))
+        .collect();
+    Ok(try_join_all(lists).await?.concat())
+}
+
+/// Lists PDBs in the API version that the server supports: `policy/v1` since Kubernetes 1.21, or
+/// `policy/v1beta1` before 1.25.
+async fn list_in_namespace(
+    client: &Client,
+    namespace: &str,
+) -> kube::Result<Vec<DisruptionBudget>> {
+    match list_in_version(client, namespace, "v1").await {
         Err(kube::Error::Api(status)) if status.code == 404 => {
-            list_in_version(client, "v1beta1").await
+            list_in_version(client, namespace, "v1beta1").await
         }
         other => other,
     }
 }
 
-async fn list_in_version(client: &Client, version: &str) -> kube::Result<Vec<DisruptionBudget>> {
+async fn list_in_version(
+    client: &Client,
+    namespace: &str,
+    version: &str,
+) -> kube::Result<Vec<DisruptionBudget>> {
     let kind = GroupVersionKind::gvk("policy", version, "PodDisruptionBudget");
     let resource = ApiResource::from_gvk_with_plural(&kind, "poddisruptionbudgets");
-    let found = Api::<DynamicObject>::all_with(client.clone(), &resource)
+    let found = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &resource)
         .list(&ListParams::default())
         .await?;
     // The fields that are read here are the same in both API versions.
@@ -200,13 +227,16 @@ mod tests {
                 json!({ "spec": { "selector": { "matchLabels": { "app": "web" } } } }),
             );
             api.put("/apis/policy/v1/namespaces/n/others/x", json!({}));
+            api.put(&path("web").replace("/n/", "/unrelated/"), json!({}));
             let absent = if version == "v1" {
-                "/apis/policy/v1beta1/poddisruptionbudgets"
+                "/apis/policy/v1beta1/namespaces/n/poddisruptionbudgets"
             } else {
-                "/apis/policy/v1/poddisruptionbudgets"
+                "/apis/policy/v1/namespaces/n/poddisruptionbudgets"
             };
             api.fail("GET", absent, 404);
-            let budgets = list_budgets(&api.client()).await.unwrap();
+            let budgets = list_budgets(&api.client(), &[&web(), &web()])
+                .await
+                .unwrap();
             assert_eq!(budgets.len(), 2);
             assert_eq!(blocking_budgets(&web(), &budgets).len(), found, "{version}");
         }

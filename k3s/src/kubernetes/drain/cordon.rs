@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
 
+use super::surge::restore_pods;
 use crate::kubernetes::node_patch::patch_node;
 
 /// The annotation on a node that smartup has cordoned. The value is the reason for the cordon.
@@ -83,6 +84,9 @@ pub async fn uncordon_node(client: &Client, node: &str) -> Result<Option<CordonO
 /// operation keeps its cordon. If `uid` is set, only the node with that UID is changed. Returns the
 /// owner of the remaining cordon, or `None` if the node does not exist.
 ///
+/// Pods that an unfinished drain has released are returned to their `ReplicaSet` first. The node is
+/// uncordoned even if that step fails.
+///
 /// # Errors
 /// Fails if the API is unavailable for several seconds or rejects the request.
 pub async fn uncordon_for(
@@ -91,22 +95,26 @@ pub async fn uncordon_for(
     uid: Option<&str>,
     reason: &str,
 ) -> Result<Option<CordonOwner>> {
-    uncordon_if(client, node, uid, |found| found == reason).await
+    let restored = restore_pods(client, node).await;
+    let owner = uncordon_if(client, node, uid, |found| found == reason).await?;
+    restored.map(|()| owner)
 }
 
 /// Uncordons a node at an administrator's request, regardless of the owner of the cordon. Returns
-/// true if the node was cordoned.
+/// true if the node was cordoned. Released pods are handled as in [`uncordon_for`].
 ///
 /// # Errors
 /// Fails if the node does not exist, if the API is unavailable for several seconds, or if the API
 /// rejects the request.
 pub async fn lift_cordon(client: &Client, node: &str) -> Result<bool> {
+    let restored = restore_pods(client, node).await;
     let was_cordoned = std::cell::Cell::new(false);
     let found = patch_node(client, node, None, "uncordon", |found| {
         was_cordoned.set(CordonOwner::of_node(found) != CordonOwner::None);
         was_cordoned.get().then(uncordon_patch)
     })
     .await?;
+    restored?;
     found
         .map(|_| was_cordoned.get())
         .ok_or_else(|| unknown_node(node))

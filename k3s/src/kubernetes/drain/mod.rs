@@ -4,6 +4,7 @@
 mod budget;
 mod cordon;
 mod pod_filter;
+mod surge;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,15 +21,16 @@ use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::kubernetes::api_error::{describe_api_error, is_transient};
+use crate::kubernetes::api_error::{api_failure, describe_api_error, is_transient};
 use budget::DisruptionBudget;
 use pod_filter::{DrainBlocker, DrainPlan};
+use surge::{Surge, SurgeStep, Surges};
 
 pub use cordon::{
     CORDON, CordonOwner, cordon_node, is_cordoned, is_cordoned_for, lift_cordon, release_cordon,
     uncordon_for, uncordon_node,
 };
-pub use pod_filter::{DrainRules, PodName, SkipReason, is_probe_pod};
+pub use pod_filter::{DrainRules, PodName, SkipReason, is_probe_pod, tolerates};
 
 /// The options for [`drain_node`].
 #[derive(Debug, Clone)]
@@ -64,6 +66,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_CONCURRENT_EVICTIONS: usize = 8;
 /// The maximum number of pods that an error or progress message of a drain lists.
 const MAX_LISTED_PODS: usize = 5;
+/// The number of Nodes per response. The first page usually has a node for every replacement.
+const NODE_PAGE_SIZE: u32 = 50;
 
 /// Cordons a node, evicts its pods, and waits until the pods have terminated. Calls `report` with a
 /// progress message whenever the progress changes.
@@ -73,7 +77,8 @@ const MAX_LISTED_PODS: usize = 5;
 /// eviction that a `PodDisruptionBudget` blocks is retried with backoff until the timeout.
 ///
 /// After the cordon, the drain waits for running Jobs ([`DrainRules::job_timeout`]), and then for
-/// blocked evictions ([`DrainRules::blocked_first`]).
+/// blocked evictions ([`DrainRules::blocked_first`]). A pod whose Deployment has the annotation
+/// `smartup/surge` is evicted after its replacement is ready ([`DrainRules::surge_timeout`]).
 ///
 /// If the drain fails or is cancelled, smartup's cordon is removed, including a cordon from an
 /// earlier run. A cordon from another client is kept. If the process exits during the drain, the
@@ -138,6 +143,13 @@ pub async fn drain_node(
             skipped,
         }),
         Err(mut e) => {
+            let is_released = |pod: &Pod| pod_filter::released_from(pod).is_some();
+            if (session.surges.has_released || pods.iter().any(is_released))
+                && let Err(restore_error) = surge::restore_pods(client, node).await
+            {
+                e.message = format!("{}; {}", e.message, restore_error.message);
+            }
+
             // The cordon request may or may not have succeeded. Uncordoning is safe in both cases,
             // because only smartup's own cordon is removed.
             if let Err(uncordon_error) = uncordon_node(client, node).await {
@@ -168,7 +180,16 @@ pub async fn preview_drain(client: &Client, node: &str, rules: &DrainRules) -> R
     let obstacles = session.require_drainable(&plan).await?;
 
     for pod in &plan.evict {
-        changes.push(format!("evict pod {}", PodName::of_pod(pod)));
+        let name = PodName::of_pod(pod);
+        let surge = Surge::of_pod(client, pod).await;
+        let surge = surge.map_err(|e| api_failure(&format!("cannot check pod {name}"), &e))?;
+        changes.push(match surge {
+            Surge::Off => format!("evict pod {name}"),
+            Surge::On => format!("start a replacement for pod {name}, then evict the pod"),
+            Surge::Unsupported(reason) => {
+                format!("evict pod {name} without a ready replacement: {reason}")
+            }
+        });
     }
     changes.extend(obstacles.waits().map(|wait| format!("wait: {wait}")));
     Ok(changes)
@@ -291,6 +312,7 @@ pub struct DrainSession {
     job_deadline: Instant,
     /// The pods that must be evicted before all others. `None` until the evictions start.
     first: Option<BTreeSet<PodName>>,
+    surges: Surges,
 }
 
 /// The retry state of a rejected eviction that may succeed later.
@@ -323,6 +345,9 @@ pub struct DrainProgress {
     pub awaited: Vec<String>,
     /// One message for each running Job that this round interrupted.
     pub evicted_jobs: Vec<String>,
+    /// One message for each pod that is evicted without a ready replacement, although its
+    /// Deployment has the annotation `smartup/surge`. Only one round reports each pod.
+    pub not_replaced: Vec<String>,
 }
 
 impl DrainProgress {
@@ -373,6 +398,7 @@ impl DrainSession {
             budgets: Vec::new(),
             job_deadline: Instant::now() + rules.job_timeout,
             first: None,
+            surges: Surges::new(client, rules.surge_timeout),
         }
     }
 
@@ -408,12 +434,15 @@ impl DrainSession {
             return Ok(found);
         }
 
-        let budgets = self.visible_budgets().await?;
+        let budgets = self.visible_budgets(&plan.evict).await?;
         let irreplaceable = self.irreplaceable_pods(&plan.evict, &budgets).await?;
 
         for (pod, reason) in self.rejected_evictions(&plan.evict).await? {
             let name = PodName::of_pod(pod);
-            if !irreplaceable.contains_key(&name) {
+            let blocking = budget::blocking_budgets(pod, &budgets);
+            let is_resolved_by_surge = matches!(blocking[..], [one] if one.is_satisfied())
+                && Surge::of_pod(&self.client, pod).await? == Surge::On;
+            if !irreplaceable.contains_key(&name) && !is_resolved_by_surge {
                 let message = describe_blocking_budgets(pod, &budgets);
                 found
                     .rejected
@@ -430,28 +459,34 @@ impl DrainSession {
         pods: &[&Pod],
         budgets: &[DisruptionBudget],
     ) -> kube::Result<BTreeMap<PodName, String>> {
-        let mut found = BTreeMap::new();
-        if budgets.iter().all(|b| b.pods_to_replace(pods).is_empty()) {
-            return Ok(found);
+        let mut unplaced = Vec::new();
+        for budget in budgets {
+            let replaced = budget.pods_to_replace(pods);
+            unplaced.extend(replaced.into_iter().map(|pod| (budget, pod)));
         }
 
         let nodes = Api::<Node>::all(self.client.clone());
-        let mut others = nodes.list(&ListParams::default()).await?.items;
-        others.retain(|node| node.name_any() != self.node);
+        let mut params = ListParams::default().limit(NODE_PAGE_SIZE);
+        while !unplaced.is_empty() {
+            let page = nodes.list(&params).await?;
+            for node in page.iter().filter(|node| node.name_any() != self.node) {
+                unplaced.retain(|(_, pod)| !pod_filter::may_run_on(pod, node));
+            }
 
-        for budget in budgets {
-            for pod in budget.pods_to_replace(pods) {
-                if !others.iter().any(|node| pod_filter::may_run_on(pod, node)) {
-                    let name = PodName::of_pod(pod);
-                    let message = format!(
-                        "{budget} requires a replacement for {name}, but no other node can run \
-                         the pod"
-                    );
-                    found.insert(name, message);
-                }
+            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+            if params.continue_token.is_none() {
+                break;
             }
         }
-        Ok(found)
+
+        let found = unplaced.into_iter().map(|(budget, pod)| {
+            let name = PodName::of_pod(pod);
+            let message = format!(
+                "{budget} requires a replacement for {name}, but no other node can run the pod"
+            );
+            (name, message)
+        });
+        Ok(found.collect())
     }
 
     /// Sends dry-run evictions, and returns each rejected pod with the reason. Fails if the API is
@@ -511,15 +546,15 @@ impl DrainSession {
         let mut first: Vec<_> = rejected.into_iter().map(|(pod, _)| pod).collect();
 
         if first.len() < checked.len() && !self.rules.disable_eviction {
-            for budget in self.visible_budgets().await? {
+            for budget in self.visible_budgets(&checked).await? {
                 first.extend(budget.pods_to_replace(&checked));
             }
         }
         Ok(first.into_iter().map(PodName::of_pod).collect())
     }
 
-    async fn visible_budgets(&self) -> kube::Result<Vec<DisruptionBudget>> {
-        match budget::list_budgets(&self.client).await {
+    async fn visible_budgets(&self, pods: &[&Pod]) -> kube::Result<Vec<DisruptionBudget>> {
+        match budget::list_budgets(&self.client, pods).await {
             // An agent node drains itself as the kubelet, which must not list PDBs. The dry runs
             // still find the blocked evictions.
             Err(kube::Error::Api(status)) if status.code == 403 => Ok(Vec::new()),
@@ -539,6 +574,28 @@ impl DrainSession {
         let lowest = pods.iter().map(rank).min();
         pods.retain(|pod| Some(rank(pod)) == lowest);
         pods
+    }
+
+    /// Returns the `pods` that do not wait for a replacement, and adds the others to `progress`.
+    async fn replace_pods<'p>(
+        &mut self,
+        pods: Vec<&'p Pod>,
+        progress: &mut DrainProgress,
+    ) -> Vec<&'p Pod> {
+        let mut evictable = Vec::new();
+        for pod in pods {
+            match self.surges.advance(pod).await {
+                SurgeStep::Wait(reason) => progress.awaited.push(reason),
+                SurgeStep::Evict => evictable.push(pod),
+                SurgeStep::Skip(reason) => {
+                    let name = PodName::of_pod(pod);
+                    let message = format!("evicting {name} without a ready replacement: {reason}");
+                    progress.not_replaced.push(message);
+                    evictable.push(pod);
+                }
+            }
+        }
+        evictable
     }
 
     /// Evicts the pods that can be evicted now, and returns the remaining work. An unavailable API
@@ -593,7 +650,7 @@ impl DrainSession {
         let mut last_message = String::new();
         loop {
             let progress = self.advance().await?;
-            for message in &progress.evicted_jobs {
+            for message in progress.evicted_jobs.iter().chain(&progress.not_replaced) {
                 report(message);
             }
             if progress.is_done() {
@@ -644,10 +701,10 @@ impl DrainSession {
             }
         }
 
-        let (mut refused, due): (Vec<_>, Vec<_>) = self
-            .next_batch(plan.evict)
-            .into_iter()
-            .partition(|pod| self.awaits_retry(pod));
+        let batch = self.next_batch(plan.evict);
+        let batch = self.replace_pods(batch, &mut progress).await;
+        let (mut refused, due): (Vec<_>, Vec<_>) =
+            batch.into_iter().partition(|pod| self.awaits_retry(pod));
         let responses = evict_pods(&self.client, due, &self.rules, EvictionMode::Real).await;
         let before = refused.len();
         for (pod, response) in responses {
@@ -691,7 +748,8 @@ impl DrainSession {
         if refused.len() > before {
             // Refresh the budgets so that the status matches the new rejections. If the list fails,
             // the API's error messages are shown instead.
-            self.budgets = budget::list_budgets(&self.client).await.unwrap_or_default();
+            let budgets = budget::list_budgets(&self.client, &refused).await;
+            self.budgets = budgets.unwrap_or_default();
         }
         for pod in refused {
             if let Some(budget_blocked) = describe_blocking_budgets(pod, &self.budgets) {
@@ -856,5 +914,7 @@ fn retry_delay(attempts: u32, retry_after: u32) -> Duration {
     backoff.max(Duration::from_secs(retry_after.min(60).into()))
 }
 
+#[cfg(test)]
+mod surge_tests;
 #[cfg(test)]
 mod tests;

@@ -8,6 +8,10 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use kube::ResourceExt as _;
 
+/// The annotation on a pod that a drain has released from its `ReplicaSet`, so that the replacement
+/// starts first. The value is the name of the `ReplicaSet`.
+pub(super) const RELEASED_FROM: &str = "smartup/released-from";
+
 /// The namespace and name of a pod, displayed as `namespace/name`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PodName {
@@ -93,6 +97,9 @@ pub struct DrainRules {
     /// The maximum time to wait for running Jobs before the first eviction. Defaults to 5 minutes,
     /// which lets short Jobs finish without using up a maintenance window.
     pub job_timeout: Duration,
+    /// The maximum time to wait for the replacement of a pod whose Deployment has the annotation
+    /// `smartup/surge`. Defaults to 150 seconds, a quarter of the default drain timeout.
+    pub surge_timeout: Duration,
 }
 
 impl Default for DrainRules {
@@ -109,16 +116,19 @@ impl Default for DrainRules {
             last: Vec::new(),
             blocked_first: true,
             job_timeout: Duration::from_secs(300),
+            surge_timeout: Duration::from_secs(150),
         }
     }
 }
 
 impl DrainRules {
-    /// Limits the wait for Jobs to half of the drain's `timeout`, so that time remains for the
-    /// evictions. `elapsed` is the time for which a resumed drain has already run.
+    /// Limits the wait for Jobs to half of the drain's `timeout`, and the wait for replacements to
+    /// a quarter, so that time remains for the evictions. `elapsed` is the time for which a resumed
+    /// drain has already run.
     #[must_use]
     pub fn within(mut self, timeout: Duration, elapsed: Duration) -> Self {
         self.job_timeout = self.job_timeout.min(timeout / 2).saturating_sub(elapsed);
+        self.surge_timeout = timeout / 4;
         self
     }
 }
@@ -204,7 +214,7 @@ impl<'a> DrainPlan<'a> {
 }
 
 fn drain_blocker(pod: &Pod, rules: &DrainRules) -> Option<DrainBlocker> {
-    if controller_kind(pod).is_none() && !rules.force {
+    if controller_kind(pod).is_none() && released_from(pod).is_none() && !rules.force {
         Some(DrainBlocker::Unmanaged)
     } else if loses_data(pod) && !rules.delete_empty_dir_data {
         Some(DrainBlocker::EmptyDir)
@@ -257,6 +267,14 @@ fn controller_kind(pod: &Pod) -> Option<&str> {
         .into_iter()
         .find(|o| o.controller == Some(true))
         .map(|o| o.kind.as_str())
+}
+
+/// Returns the name of the `ReplicaSet` from which a drain has released `pod`.
+pub(super) fn released_from(pod: &Pod) -> Option<&str> {
+    // Anyone who can create a pod can set the annotation.
+    let name = pod.annotations().get(RELEASED_FROM)?;
+    let is_valid = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c);
+    (name.contains('-') && name.chars().all(is_valid)).then_some(name)
 }
 
 fn has_label(pod: &Pod, key: &str, value: &str) -> bool {
@@ -334,7 +352,8 @@ fn tolerates_a_cordon(t: &Toleration) -> bool {
     tolerates(t, &cordon)
 }
 
-fn tolerates(t: &Toleration, taint: &Taint) -> bool {
+/// Returns true if the toleration `t` matches `taint`.
+pub fn tolerates(t: &Toleration, taint: &Taint) -> bool {
     let [key, value, effect, taint_value] =
         [&t.key, &t.value, &t.effect, &taint.value].map(|s| s.as_deref().unwrap_or_default());
     let matches = match t.operator.as_deref() {

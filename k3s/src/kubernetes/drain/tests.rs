@@ -182,7 +182,7 @@ async fn retries_a_blocked_eviction_with_backoff() {
     let budgets = api
         .requests()
         .iter()
-        .filter(|a| *a == "GET /apis/policy/v1/poddisruptionbudgets")
+        .filter(|a| *a == "GET /apis/policy/v1/namespaces/default/poddisruptionbudgets")
         .count();
     assert_eq!(
         budgets,
@@ -212,9 +212,9 @@ async fn a_timeout_names_the_blocking_budget_and_uncordons_the_node() {
         let api = api();
         budget(&api, version, "web");
         let absent = if version == "v1" {
-            "/apis/policy/v1beta1/poddisruptionbudgets"
+            "/apis/policy/v1beta1/namespaces/default/poddisruptionbudgets"
         } else {
-            "/apis/policy/v1/poddisruptionbudgets"
+            "/apis/policy/v1/namespaces/default/poddisruptionbudgets"
         };
         api.fail("GET", absent, 404);
         kubelet(&api, u32::MAX, 1);
@@ -762,6 +762,26 @@ async fn a_pinned_pod_is_irreplaceable_unless_it_may_serve_other_pods() {
         let found = find_obstacles(&api.client(), "h1", &DrainRules::default()).await;
         assert_eq!(found.unwrap().irreplaceable.len(), count, "{owner} {disk}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn nodes_are_listed_only_until_every_replacement_has_a_node() {
+    let api = replicas(|p| p["spec"]["nodeSelector"] = json!({ "disk": "ssd" }));
+    let mut disks = ["hdd", "ssd", "ssd"].into_iter();
+    api.on(move |_, request| {
+        let disk = (request.path == "/api/v1/nodes").then(|| disks.next())??;
+        let node = json!({ "metadata": { "name": disk, "labels": { "disk": disk } } });
+        Some((
+            200,
+            json!({ "metadata": { "continue": "next" }, "items": [node] }),
+        ))
+    });
+
+    let found = find_obstacles(&api.client(), "h1", &DrainRules::default()).await;
+    assert!(found.unwrap().irreplaceable.is_empty());
+    let requests = api.requests();
+    let pages = requests.iter().filter(|r| *r == "GET /api/v1/nodes");
+    assert_eq!(pages.count(), 2);
 }
 
 #[tokio::test(start_paused = true)]

@@ -50,6 +50,7 @@ fn transaction(phase: Phase) -> UpdateTransaction {
         reboot_was_blocked: false,
         baseline: None,
         recovering: false,
+        keeps_pods: false,
         waiting_for: None,
         failure: None,
     }
@@ -783,6 +784,7 @@ fn the_reboot_is_retried_if_the_host_stays_up() {
         action: TaskKind::Reboot {
             command: None,
             target: BootTarget::Default,
+            keeps_pods: false,
         },
         progress_timeout: None,
     });
@@ -792,6 +794,7 @@ fn the_reboot_is_retried_if_the_host_stays_up() {
         .task(TaskKind::Reboot {
             command: None,
             target: BootTarget::Default,
+            keeps_pods: false,
         })
         .ended(Some(TaskResult::Done(TaskOutput::Nothing {})));
     assert_eq!(scenario.next(2).action, None);
@@ -812,6 +815,7 @@ fn waits_for_a_scheduled_reboot_without_rerunning_the_command() {
     let action = || TaskKind::Reboot {
         command: Some(command.clone()),
         target: BootTarget::Default,
+        keeps_pods: false,
     };
     let mut scenario = Scenario::of(Phase::Rebooting)
         .task(action())
@@ -1130,6 +1134,7 @@ fn a_refused_reboot_fails_at_once_and_is_not_awaited() {
         .task(TaskKind::Reboot {
             command: None,
             target: BootTarget::Default,
+            keeps_pods: false,
         })
         .ended(Some(TaskResult::Refused("no initrd".into())));
     for minutes in [1, 20] {
@@ -1273,6 +1278,7 @@ fn plain_reboot() -> TaskKind {
     TaskKind::Reboot {
         command: None,
         target: BootTarget::Default,
+        keeps_pods: false,
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use boot::{Stage, State};
 use engine::{Machine, Result};
+use packages::PackageTransaction;
 use updates::api::{HostRules, Trial, TrialBoots, TrialState};
 
 use crate::agent::state_dir::StateDir;
@@ -52,6 +53,20 @@ pub(in crate::agent) async fn no_fallback(machine: &Machine, rules: &HostRules) 
         Err(e) => format!("cannot inspect the boot loader: {}", e.chain()),
     };
     Some(shorten_text(&reason))
+}
+
+/// Returns true if the node must be drained before `transaction` is installed. An additional kernel
+/// needs no drain if [`protect`] keeps that kernel from booting until its trial.
+pub(in crate::agent) async fn requires_drain(
+    machine: &Machine,
+    rules: &HostRules,
+    transaction: &PackageTransaction,
+) -> bool {
+    if packages::rollback::only_adds_kernel(transaction, &machine.kernel_release()) {
+        no_fallback(machine, rules).await.is_some()
+    } else {
+        !transaction.impact().is_empty()
+    }
 }
 
 /// Keeps the running kernel as the default during an installation.

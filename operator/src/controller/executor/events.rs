@@ -246,6 +246,17 @@ pub(super) fn jobs_evicted(
         .then(|| update_event(node, transaction, "JobEvicted", messages.join("; "), None))
 }
 
+/// Returns the event for the pods that a drain evicts without the requested replacement, or `None`
+/// without `messages`.
+pub(super) fn surge_skipped(
+    node: &str,
+    transaction: &UpdateTransaction,
+    messages: &[String],
+) -> Option<UpdateEvent> {
+    (!messages.is_empty())
+        .then(|| update_event(node, transaction, "SurgeSkipped", messages.join("; "), None))
+}
+
 /// Returns the event for a failed `postUpdateJob`. Returns `None` if the Job has not failed. Also
 /// returns `None` for a `preDrainJob`, whose failure aborts the update.
 pub(super) fn post_update_job_failed(

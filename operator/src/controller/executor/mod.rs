@@ -18,6 +18,7 @@ mod metadata_changes;
 mod notifier;
 mod notify;
 mod notify_url;
+mod phase_entry;
 mod plan_jobs;
 mod slot_leases;
 mod stall_detector;
@@ -347,7 +348,7 @@ fn is_undrained(cluster: &ObservedCluster, name: &str) -> bool {
                 | Phase::ReleasingVip
                 | Phase::PreparingDrain
                 | Phase::Draining
-        )
+        ) || (t.phase == Phase::Installing && !t.drain_first)
     })
 }
 
@@ -543,8 +544,13 @@ impl Executor {
         }
         // Even if the crash attribution could not be written, updates in progress on other nodes
         // continue. The planner starts no new update in that case.
+        let mut slots = slots.to_vec();
         for number in &decided.unlock {
-            executed.keep_failure(api_writes::release_slot(client, *number).await);
+            let released = executed.keep_failure(api_writes::release_slot(client, *number).await);
+            // A large rollout releases a slot in most passes, which must not prevent new starts.
+            if released == Some(WriteResult::Written) {
+                slots.retain(|slot| slot.number != *number);
+            }
             beat();
         }
         let taints = decided.taints.iter().filter_map(|(name, pending)| {
@@ -563,7 +569,7 @@ impl Executor {
             executed.keep_failure(written);
         }
         let taken = self
-            .take_slots(cluster, slots, decided, now, &mut executed)
+            .take_slots(cluster, &slots, decided, now, &mut executed)
             .await;
         let empty = UpdateManagerSpec::default();
         let spec = spec_of(cluster).unwrap_or(&empty);
@@ -975,8 +981,10 @@ impl NodeTransition<'_> {
         };
         let at = Timestamp::now();
         let round = session.advance().await;
-        let jobs = round.as_ref().map_or(&[][..], |round| &round.evicted_jobs);
-        let event = events::jobs_evicted(self.node.node, transaction, jobs);
+        let event = round.as_ref().ok().and_then(|round| {
+            events::jobs_evicted(self.node.node, transaction, &round.evicted_jobs)
+                .or_else(|| events::surge_skipped(self.node.node, transaction, &round.not_replaced))
+        });
         Ok((drain_check::observation_after(round, at), session, event))
     }
 
@@ -987,6 +995,10 @@ impl NodeTransition<'_> {
         after: &UpdateTransaction,
     ) -> Result<Option<UpdateEvent>> {
         let (node, mut after) = (self.node.node, after.clone());
+        if after.phase != before.phase {
+            phase_entry::observe(client, node, &mut after, self.now).await?;
+        }
+
         let is_draining = matches!(after.phase, Phase::PreparingDrain | Phase::Draining);
         if is_draining && after.overwritten_metadata.is_empty() {
             let metadata = &self.spec.node_metadata_during;

@@ -285,6 +285,27 @@ async fn updates_start_in_batches_with_one_lease_list_request() {
 }
 
 #[tokio::test]
+async fn an_update_starts_in_a_pass_that_releases_another_slot() {
+    let (api, cluster) = cluster(&[("done", None), ("next", None)], &json!({}));
+    let slot = UpdateSlot {
+        number: 0,
+        node: "done".into(),
+        uid: "uid-done".into(),
+    };
+    let mut executor = new_executor(&api);
+    slot_leases::take_slot(&api.client(), &slot, now())
+        .await
+        .unwrap();
+
+    let mut decisions = decisions([("next".to_owned(), start(1))]);
+    decisions.unlock = vec![0];
+    executor
+        .execute_decisions(&cluster, &[slot], &decisions, now(), || {})
+        .await;
+    assert_eq!(phase(&api, "next"), "Checking");
+}
+
+#[tokio::test]
 async fn no_update_starts_if_another_controller_acquires_a_slot() {
     let (api, cluster) = cluster(&[("h1", None), ("h2", None)], &json!({}));
     let decisions = decisions([("h1".to_owned(), start(0)), ("h2".to_owned(), start(1))]);

@@ -169,7 +169,8 @@ fn record_host_problem(results: &mut CanaryStatus, problem: StoppedUpdate) {
 }
 
 /// Handles a canary that rebooted outside an update. No check has run, so the reboot proves
-/// nothing. If the old kernel is running, the versions are stopped.
+/// nothing. If the old kernel is running, the versions are stopped, unless the new kernel still
+/// waits for its trial boot.
 fn record_manual_reboot(results: &mut CanaryStatus, node: &NodeInput<'_>, now: Timestamp) {
     let Some(status) = node.status().filter(|status| status.boot_id.is_some()) else {
         return;
@@ -178,8 +179,13 @@ fn record_manual_reboot(results: &mut CanaryStatus, node: &NodeInput<'_>, now: T
         return;
     }
 
+    let has_fallback = status.boot.iter().any(|boot| boot.no_fallback.is_none());
     let rebooted = results.awaiting_reboot.extract_if(.., |deferred| {
-        deferred.node == node.name() && status.boot_id.as_ref() != Some(&deferred.boot_id)
+        let awaits_trial =
+            has_fallback && status.wrong_kernel(deferred.kernel.as_deref()).is_some();
+        deferred.node == node.name()
+            && status.boot_id.as_ref() != Some(&deferred.boot_id)
+            && !awaits_trial
     });
     for deferred in rebooted {
         if let Some(message) = status.wrong_kernel(deferred.kernel.as_deref()) {

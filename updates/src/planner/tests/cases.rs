@@ -4,6 +4,7 @@ mod canaries;
 mod disruption;
 mod downloads;
 mod health_gate;
+mod pending_taints;
 mod recovery;
 mod requested_fixes;
 
@@ -292,17 +293,10 @@ fn describe_plan(decision: UpdatePlan<'_>, holds: Option<&mut Vec<CrashHold>>) -
         NextStep::Wait(wait) => wait.reason.to_string(),
         NextStep::UpToDate => "rests".into(),
     };
-    let avoided = |name: &&str| {
-        if decision.awaiting_drain.contains(*name) {
-            ", avoided by pods"
-        } else {
-            ""
-        }
-    };
     let mut lines: Vec<_> = decision
         .nodes
         .iter()
-        .map(|(name, n)| format!("{name} {}{}", next(n), avoided(name)))
+        .map(|(name, n)| format!("{name} {}", next(n)))
         .collect();
     if let Some(attribution) = decision.attribution {
         let bans: Vec<_> = attribution.bans.iter().map(ToString::to_string).collect();
@@ -1032,31 +1026,6 @@ fn continues_after_a_drain_timeout_only_with_force_reboot() {
     h1 Evict
     h1 goes to Installing None
     ");
-}
-
-#[test]
-fn pods_avoid_nodes_that_wait_for_their_drain() {
-    let taints = json!({ "drain": { "preferNoScheduleTaint": true } });
-    let nodes = || {
-        let reboot = json!({ "reboot": { "needed": "yes" } });
-        vec![
-            host("h1", &lacks(&["linux-image"])),
-            host("h2", &lacks(&["linux-image"])),
-            host("h3", &lacks(&["bash"])),
-            host("h4", &reboot),
-            host("h5", &lacks(&[])),
-        ]
-    };
-    let closed = json!({
-        "drain": { "preferNoScheduleTaint": true },
-        "maintenanceWindows": [{ "schedule": "0 1 * * *", "duration": "1h" }],
-    });
-    let all = [taints, closed, json!({})].map(|spec| decided(&spec, &nodes()));
-    insta::assert_snapshot!(all.join("\n"), @r#"
-    h1 starts in 0: ["linux-image-1-1.noarch"]; h2 Queued, avoided by pods; h3 Queued; h4 Queued, avoided by pods; h5 rests
-    h1 WindowClosed; h2 WindowClosed; h3 WindowClosed; h4 WindowClosed; h5 rests
-    h1 starts in 0: ["linux-image-1-1.noarch"]; h2 Queued; h3 Queued; h4 Queued; h5 rests
-    "#);
 }
 
 #[test]

@@ -59,11 +59,28 @@ fn a_kernel_becomes_the_default_only_after_the_workloads_have_recovered() {
 }
 
 #[test]
+fn the_only_server_keeps_its_pods_across_a_reboot() {
+    let mut scenario = Scenario::of(Phase::Rebooting);
+    scenario.transaction.limits = Some(HostLimits {
+        only_server: true,
+        ..LIMITS
+    });
+    assert!(matches!(
+        started_task(&scenario),
+        Some(TaskKind::Reboot {
+            keeps_pods: true,
+            ..
+        })
+    ));
+}
+
+#[test]
 fn the_reboot_of_a_rollback_is_not_a_trial() {
     let reboot = |target| {
         Some(TaskKind::Reboot {
             command: None,
             target,
+            keeps_pods: false,
         })
     };
     let mut scenario = Scenario::of(Phase::Rebooting);

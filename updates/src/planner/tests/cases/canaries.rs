@@ -638,3 +638,19 @@ fn only_the_stop_delays_the_failed_node() {
     assert_eq!(cluster.pass(&after("InstallFailed", &["a"])), "starts");
     assert_eq!(cluster.pass(&after("HostProblem", &["b"])), "RetryLater");
 }
+
+#[test]
+fn power_cut_before_a_trial_boot_stops_no_version() {
+    for (boot, is_stopped) in [(json!({}), false), (json!({ "noFallback": "LVM" }), true)] {
+        let mut cluster = Cluster::new();
+        let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
+        let blocked = json!({ "failure": failure("PodDisruptionBudget") });
+        cluster.pass(&[ending(&pending, &["a"], blocked), idle("h2")]);
+        assert_eq!(cluster.stored.canary.awaiting_reboot.len(), 1);
+
+        let restarted = host("h1", &json!({ "bootId": NEW_BOOT, "boot": boot }));
+        cluster.pass(&[restarted, idle("h2")]);
+        assert_eq!(cluster.stopped().is_empty(), !is_stopped);
+        assert_eq!(cluster.stored.canary.awaiting_reboot.is_empty(), is_stopped);
+    }
+}

@@ -1,6 +1,7 @@
 //! The steps before an installation or a reboot: the VIP, the hooks and reboot blockers.
 
 use super::*;
+use crate::api::{Phase, UpdateTransaction};
 
 /// Returns the test server `s1`, which is updating the package `a` and is in `phase`.
 fn updating_server(phase: &str, has_vip: bool, transaction: &Value) -> Host {
@@ -270,5 +271,104 @@ fn a_deferred_reboot_does_not_hide_a_failed_health_check() {
     assert_eq!(
         decided(&json!({}), &[h1.reports("Done", &json!({}))]),
         "h1 goes to Broken Some(HealthCheckFailed)"
+    );
+}
+
+/// Returns the transaction that the planner writes next for `host`.
+fn next_transaction(host: Host) -> UpdateTransaction {
+    let spec = UpdateManagerSpec::default();
+    with_plan(
+        &AlertState::Quiet,
+        &OperationState::Idle,
+        &[],
+        &spec,
+        &[host],
+        |plan| match plan.nodes.into_iter().next().unwrap().1 {
+            NextStep::Act(PlanAction::SetTransaction(transaction)) => *transaction,
+            other => panic!("{other:?}"),
+        },
+    )
+}
+
+#[test]
+fn kernel_is_installed_before_the_drain_only_if_the_host_allows_it() {
+    for (other, host_requires_drain, phase) in [
+        ("a", false, Phase::Installing),
+        ("a", true, Phase::Draining),
+        ("runc", false, Phase::Draining),
+    ] {
+        let packages = ["kernel", other];
+        let h1 = host("h1", &lacks(&packages))
+            .in_phase("Downloading", &packages, &json!({ "drainFirst": true }))
+            .reports("Done", &json!({ "drainFirst": host_requires_drain }));
+
+        let next = next_transaction(h1);
+        assert_eq!(next.phase, phase, "{other} {host_requires_drain}");
+        assert_eq!(next.drain_first, phase == Phase::Draining);
+    }
+}
+
+#[test]
+fn inhibitor_lock_defers_a_kernel_before_its_installation() {
+    let mut status = lacks(&["kernel"]);
+    status["rebootInhibitor"] = json!("backup");
+    let h1 = host("h1", &status)
+        .in_phase("Downloading", &["kernel"], &json!({ "drainFirst": true }))
+        .reports("Done", &json!({}));
+    assert_eq!(
+        decided(&json!({}), &[h1]),
+        "h1 goes to Finalizing Some(RebootInhibited)"
+    );
+}
+
+#[test]
+fn installed_kernel_gets_its_trial_after_a_power_cut_during_the_drain() {
+    let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
+    let installed = host("h1", &pending)
+        .in_phase("Installing", &["kernel"], &json!({ "hostModified": true }))
+        .reports("Done", &json!({}));
+    let draining = next_transaction(installed);
+    assert_eq!(draining.phase, Phase::Draining);
+
+    let mut restarted = host(
+        "h1",
+        &json!({ "bootId": "00000000-0000-0000-0000-000000000002" }),
+    );
+    restarted.update.spec.transaction = Some(draining);
+    restarted.locked = true;
+    let next = next_transaction(drained(restarted));
+    assert_eq!((next.phase, next.failure), (Phase::Rebooting, None));
+    assert_eq!(next.kernel.as_deref(), Some("6.2"));
+}
+
+#[test]
+fn installed_kernel_gets_its_trial_after_a_blocked_drain() {
+    let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
+    let late = json!({ "hostModified": true, "kernel": "6.2", "deadline": now() });
+    let mut blocked = drained(host("h1", &pending).in_phase("Draining", &["kernel"], &late));
+    blocked.drain_observation = Some(DrainObservation {
+        at: now(),
+        blockers: vec![PodBlocker::Budget("web".into())],
+        left: 1,
+    });
+    assert_eq!(
+        decided(&json!({}), &[blocked]),
+        "h1 goes to Verifying Some(PodDisruptionBudget)"
+    );
+
+    let reboot_only = host("h1", &pending).in_phase("Draining", &[], &json!({}));
+    let next = next_transaction(drained(reboot_only));
+    assert_eq!(next.phase, Phase::Rebooting);
+    assert_eq!(next.kernel.as_deref(), Some("6.2"));
+}
+
+#[test]
+fn emergency_stop_aborts_the_drain_for_an_installed_kernel() {
+    let installed = json!({ "hostModified": true, "kernel": "6.2" });
+    let h1 = host("h1", &json!({})).in_phase("Draining", &["kernel"], &installed);
+    let halted = json!({ "suspend": true, "abortOnSuspend": true });
+    assert_eq!(
+        decided(&halted, &[drained(h1)]),
+        "h1 goes to Verifying Some(ClusterSuspended)"
     );
 }

@@ -292,17 +292,6 @@ fn server_with_the_vip_waits_for_a_server_that_still_downloads() {
 }
 
 #[test]
-fn pods_avoid_a_node_that_downloads_before_its_drain() {
-    let spec = json!({ "drain": { "preferNoScheduleTaint": true } });
-    let h1 = host("h1", &lacks(&["frr"]));
-    let h2 = host("h2", &lacks(&["frr"])).downloading(&["frr"], 5);
-    assert_eq!(
-        next_steps(&spec, &[h1, h2]),
-        "h1 downloads frr, avoided by pods; h2 Downloading, avoided by pods"
-    );
-}
-
-#[test]
 fn excluded_packages_are_neither_downloaded_nor_installed() {
     let excluding = |pattern: &str| json!({ "excludedPackages": [pattern] });
     let hosts = [host("h1", &lacks(&["a", "nvidia-driver"]))];
