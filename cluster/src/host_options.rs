@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    AgeRecipient, AllowedPort, ApiAddress, ClusterSpec, Cni, ContainerRuntime, DnsName,
-    FirewallMode, HostSpec, InterfaceName, K3sConfig, K3sSource, Role, TcpPort,
+    AgeRecipient, AllowedPort, ApiAddress, AvailabilityOptions, ClusterSpec, Cni, ContainerRuntime,
+    DnsName, FirewallMode, HostSpec, InterfaceName, K3sConfig, K3sSource, Role, TcpPort,
 };
 
 /// The options that smartup passes unchanged to the setup of a host. The options contain no
@@ -53,6 +53,8 @@ pub struct HostOptions {
     /// True if a new cluster encrypts Secrets in etcd. If `None`, the k3s flags decide, and
     /// encryption is enabled by default. A joining host uses the setting of the cluster.
     pub secrets_encryption: Option<bool>,
+    /// The cluster-wide availability settings, which a server stores in the cluster.
+    pub availability: AvailabilityOptions,
     /// The age recipients for which a server encrypts the tokens that are saved with snapshots. If
     /// the list is empty, the tokens are not encrypted.
     pub snapshot_recipients: Vec<AgeRecipient>,
@@ -78,6 +80,7 @@ impl HostOptions {
             cni: None,
             k3s_config: K3sConfig::default(),
             secrets_encryption: None,
+            availability: AvailabilityOptions::default(),
             snapshot_recipients: Vec::new(),
         }
     }
@@ -101,6 +104,7 @@ impl HostOptions {
             cni: None,
             k3s_config: host.k3s_config.clone(),
             secrets_encryption: cluster.secrets_encryption,
+            availability: cluster.availability,
             snapshot_recipients: cluster.snapshot_recipients.clone(),
         }
     }

@@ -2,6 +2,7 @@
 //! I/O.
 
 mod age_recipient;
+mod availability;
 mod check;
 mod cluster_name;
 pub mod file;
@@ -24,6 +25,7 @@ mod text;
 mod timeout;
 
 pub use age_recipient::AgeRecipient;
+pub use availability::AvailabilityOptions;
 pub use check::PreflightCheck;
 pub use cluster_name::ClusterName;
 pub use file::{ClusterSpec, HostSpec, RegistriesConfig};

@@ -681,6 +681,7 @@ mod tests {
             "k3s": k3s, "images": images, "registries": "mirrors: {}",
             "firewall": "auto", "firewall_allow": allow, "cni": "cilium",
             "k3s_config": config, "payload": payload, "secrets_encryption": null,
+            "availability": { "scale_dns": true, "withdraw_dead_nodes": null },
             "snapshot_recipients": [recipient], "snapshot_schedule": null,
             "ignore": ["clock-offset"], "timeout_s": 600
         });

@@ -66,7 +66,13 @@ impl K3sHost {
             Err(error) => error,
         };
         tracing::warn!("cannot identify the k3s installation: {}", error.chain());
+        self.with_recorded_installation()
+    }
 
+    /// Returns this host with the installation that the last setup recorded, if any. Sends no
+    /// request to systemd.
+    #[must_use]
+    pub fn with_recorded_installation(&self) -> Self {
         match Installation::recorded(self) {
             Ok(Some(record)) if record.origin == Origin::Adopted => self.with_installation(record),
             Ok(Some(record)) => self.with_installation(Installation {

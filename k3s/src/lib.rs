@@ -73,12 +73,12 @@ pub use kubernetes::delete_node::{
 pub use kubernetes::drain::{
     CORDON, CordonOwner, DrainObstacles, DrainOptions, DrainProgress, DrainResult, DrainRules,
     DrainSession, PodName, SkipReason, cordon_node, drain_node, find_obstacles, is_cordoned,
-    is_cordoned_for, is_probe_pod, lift_cordon, preview_drain, release_cordon, uncordon_for,
-    uncordon_node,
+    is_cordoned_for, is_probe_pod, lift_cordon, preview_drain, release_cordon, tolerates,
+    uncordon_for, uncordon_node,
 };
 pub use kubernetes::joining_servers::{admit_servers, watch_joining_servers};
 pub use kubernetes::lease::{ClusterLease, LeaseHolder, OperationWatch};
-pub use kubernetes::node_addresses::{list_node_addresses, watch_node_addresses};
+pub use kubernetes::node_addresses::{list_node_addresses, node_addresses, watch_nodes};
 pub use kubernetes::node_attributes::{changes_of_a_new_node, set_attributes};
 pub use kubernetes::node_info::{NodeInfo, Readiness, list_nodes};
 pub use kubernetes::node_patch::patch_node;

@@ -6,6 +6,7 @@
 
 pub mod age;
 mod apply_status;
+pub mod availability;
 mod binary_copy;
 pub mod disruption;
 pub mod doctor;

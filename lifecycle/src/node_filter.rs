@@ -16,6 +16,7 @@ use k3s::K3sHost;
 use k3s::restore::{RestoreMarker, RestoreStage};
 use tokio::sync::watch;
 
+use crate::availability::{self, Nodes};
 use crate::binary_copy::BinaryCopyStep;
 use crate::error_log::ErrorLog;
 use crate::health;
@@ -31,8 +32,9 @@ const FILTER_INTERVAL: Duration = Duration::from_secs(2);
 /// The shortest time between two checks for lost hostPort rules.
 const HOST_PORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Returns the plan that installs nftables, and the plan that starts the node filter. The second
-/// plan requires a running API. The plans are the same in every firewall mode.
+/// Returns the plan that installs nftables, and the plan that starts the node filter and installs
+/// the handover of a server. The second plan requires a running API. The plans are the same in
+/// every firewall mode.
 ///
 /// # Errors
 /// Fails if the path of the running binary is unknown.
@@ -49,6 +51,9 @@ pub fn node_filter_plan(k3s: &K3sHost, membership: &Membership) -> Result<(StepP
         wait: true,
     });
     filter.push(NodeFilter::rules_step());
+    if membership.runs_api() {
+        filter.append(availability::handover::plan(BINARY_PATH, &k3s_unit)?);
+    }
     Ok((package, filter))
 }
 
@@ -103,7 +108,8 @@ impl ClusterAddresses {
 }
 
 /// Maintains the node filter and the hostPort rules of this host. On a server with keepalived, also
-/// checks the API server. Logs errors, and runs until the process is stopped.
+/// checks the API server. On a server, also scales the cluster DNS and withdraws dead nodes. Logs
+/// errors, and runs until the process is stopped.
 ///
 /// # Errors
 /// Refuses to start if smartup has not set up this host.
@@ -115,8 +121,10 @@ pub async fn follow_nodes(k3s: &K3sHost) -> Result<()> {
         tokio::spawn(health::report_to_keepalived(k3s.clone(), node_ip, port));
     }
     let (sender, receiver) = watch::channel(ClusterAddresses::default());
+    let (node_sender, nodes) = watch::channel(None);
     tokio::join!(
-        Box::pin(watch_nodes(k3s, &sender)),
+        Box::pin(watch_nodes(k3s, &sender, &node_sender)),
+        Box::pin(availability::run(k3s, &membership, nodes)),
         Box::pin(watch_admissions(k3s, membership.role, &sender)),
         Box::pin(enforce_filter(k3s, receiver)),
         Box::pin(restore_host_ports(k3s)),
@@ -124,10 +132,14 @@ pub async fn follow_nodes(k3s: &K3sHost) -> Result<()> {
     Ok(())
 }
 
-async fn watch_nodes(k3s: &K3sHost, addresses: &watch::Sender<ClusterAddresses>) {
+async fn watch_nodes(
+    k3s: &K3sHost,
+    addresses: &watch::Sender<ClusterAddresses>,
+    objects: &watch::Sender<Option<Nodes>>,
+) {
     let mut errors = ErrorLog::default();
     loop {
-        errors.record(watch_nodes_once(k3s, addresses).await.err());
+        errors.record(watch_nodes_once(k3s, addresses, objects).await.err());
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
@@ -135,11 +147,18 @@ async fn watch_nodes(k3s: &K3sHost, addresses: &watch::Sender<ClusterAddresses>)
 async fn watch_nodes_once(
     k3s: &K3sHost,
     addresses: &watch::Sender<ClusterAddresses>,
+    objects: &watch::Sender<Option<Nodes>>,
 ) -> Result<()> {
     let kubeconfig = k3s::paths::agent_kubeconfig(k3s);
-    let mut changes = pin!(k3s::watch_node_addresses(k3s, &kubeconfig).await?);
+    let mut changes = pin!(k3s::watch_nodes(k3s, &kubeconfig).await?);
     let mut last = None;
-    while let Some(nodes) = changes.next().await {
+    while let Some(all) = changes.next().await {
+        let nodes = all.iter().flat_map(|node| k3s::node_addresses(node));
+        let nodes: BTreeSet<IpAddr> = nodes.collect();
+        if objects.borrow().as_ref() != Some(&all) {
+            objects.send_replace(Some(all));
+        }
+
         if last.as_ref() == Some(&nodes) {
             continue;
         }

@@ -236,8 +236,10 @@ impl EtcdEndpoint for Endpoint {
         let (method, MemberId(id)) = match change {
             EtcdChange::Promote(id) => ("promote", id),
             EtcdChange::Remove(id) => ("remove", id),
-            // All simulated releases of k3s have the same etcd version.
-            EtcdChange::EnableDowngrade(_) | EtcdChange::CancelDowngrade => {
+            // All simulated releases of k3s have the same etcd version, and no daemon runs.
+            EtcdChange::EnableDowngrade(_)
+            | EtcdChange::CancelDowngrade
+            | EtcdChange::DeleteKey(_) => {
                 let reason = self.world.state().unmodeled(format!("etcd {change:?}"));
                 return Err(EtcdError::Refused { url, reason });
             }

@@ -1,4 +1,4 @@
-//! The systemd files of the health endpoint for load balancers.
+//! The systemd files of the health endpoint for load balancers, and of the handover of a server.
 
 use serde::Serialize;
 
@@ -44,6 +44,22 @@ impl WithdrawalDropIn<'_> {
     }
 }
 
+/// The template context of the systemd drop-in with which a server hands over its work to the other
+/// servers whenever k3s is stopped.
+#[derive(Debug, Serialize)]
+pub struct HandoverDropIn<'a> {
+    /// The path of the smartup binary that performs the handover.
+    pub binary: &'a str,
+}
+
+impl HandoverDropIn<'_> {
+    /// Renders the drop-in for the k3s unit.
+    pub fn render(&self) -> Result<String, RenderError> {
+        let text = include_str!("../health/handover.conf.tera");
+        render_template("health/handover.conf", text, self)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -61,5 +77,9 @@ mod tests {
             delay_seconds: 5,
         };
         insta::assert_snapshot!("k3s_drop_in", drop_in.render().unwrap());
+        let handover = HandoverDropIn {
+            binary: "/usr/local/sbin/smartup-node-filter",
+        };
+        insta::assert_snapshot!("handover", handover.render().unwrap());
     }
 }

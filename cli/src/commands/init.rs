@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{ArgGroup, Args};
-use cluster::{AuthPass, DnsName, Endpoint, JoinToken, Role, TcpPort, Vip};
+use cluster::{AuthPass, AvailabilityOptions, DnsName, Endpoint, JoinToken, Role, TcpPort, Vip};
 use control::config::input::read_secret;
 use engine::{Error, Machine, Result};
 use lifecycle::setup::VrrpChoice;
@@ -69,6 +69,14 @@ pub struct InitCommand {
     /// Store Secrets unencrypted in etcd and in etcd snapshots
     #[arg(long)]
     no_secrets_encryption: bool,
+    /// Run several CoreDNS replicas on different nodes [default: true in a new cluster, otherwise
+    /// the current value]
+    #[arg(long, value_name = "BOOL")]
+    scale_dns: Option<bool>,
+    /// Remove the pods of an unreachable node from their Services within seconds [default: false in a
+    /// new cluster, otherwise the current value]
+    #[arg(long, value_name = "BOOL")]
+    withdraw_dead_nodes: Option<bool>,
     #[command(flatten)]
     host: HostArgs,
 }
@@ -94,6 +102,10 @@ impl InitCommand {
                 .setup_request(Role::Server, true, api, self.port, token, vrrp)?;
         request.options.dns_name = self.dns_name;
         request.options.secrets_encryption = self.no_secrets_encryption.then_some(false);
+        request.options.availability = AvailabilityOptions {
+            scale_dns: self.scale_dns,
+            withdraw_dead_nodes: self.withdraw_dead_nodes,
+        };
         Box::pin(local_run::run_setup(machine, request, &self.host, verbose)).await
     }
 }

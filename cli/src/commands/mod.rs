@@ -15,6 +15,7 @@ mod doctor;
 mod drain;
 mod drill;
 mod enable_updates;
+mod handover;
 mod health;
 mod help;
 mod image;
@@ -165,6 +166,8 @@ Examples:
     #[command(hide = true)]
     Health(health::HealthCommand),
     #[command(hide = true)]
+    Handover(handover::HandoverCommand),
+    #[command(hide = true)]
     Man(man::ManCommand),
 }
 
@@ -179,6 +182,7 @@ impl Command {
             Self::Node(_) => Some("smartup node"),
             Self::NodeFilter(_) => Some("smartup node-filter"),
             Self::Health(_) => Some("smartup health"),
+            Self::Handover(_) => Some("smartup handover"),
             Self::Operator(c) if c.runs_operator() => Some("the operator"),
             _ => None,
         }
@@ -231,6 +235,7 @@ pub async fn run_command(machine: &Machine, cli: Cli) -> Result<ExitCode> {
         Command::Node(c) => c.run(machine).map(Ok).boxed_local(),
         Command::NodeFilter(c) => c.run().boxed_local(),
         Command::Health(c) => c.run().boxed_local(),
+        Command::Handover(c) => c.run().boxed_local(),
         Command::Man(c) => return c.run(),
     };
     command.await

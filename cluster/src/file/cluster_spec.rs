@@ -19,8 +19,8 @@ use super::tree::{self, YamlNode};
 use super::updates::{UpdatesRules, UpdatesTable, read_updates};
 use super::value::{ConfigValue, scalar_values};
 use crate::{
-    AgeRecipient, ApiAddress, ClusterName, DnsName, ManifestSpec, Role, SnapshotSchedule, SshHost,
-    TcpPort, Vip,
+    AgeRecipient, ApiAddress, AvailabilityOptions, ClusterName, DnsName, ManifestSpec, Role,
+    SnapshotSchedule, SshHost, TcpPort, Vip,
 };
 
 const EXAMPLE_HINT: &str = "run `smartup config example` to print an example config";
@@ -43,6 +43,8 @@ config_keys! {
         /// Encrypts Secrets at rest in etcd and in etcd snapshots. Enabled by default in new clusters.
         /// Set to true to enable encryption in an existing cluster.
         secrets_encryption: Option<bool> = optional("secretsEncryption"),
+        /// Settings that keep applications available when a node fails.
+        availability: AvailabilityOptions = optional("availability"),
         /// Settings for etcd snapshots and scheduled backups.
         snapshots: Snapshots = optional("snapshots"),
         // `UpdatesRules::key_schema` provides the description and the schema of this key.
@@ -78,6 +80,33 @@ impl ConfigValue for VrrpKeys {
 
     fn schema() -> Value {
         mapping_schema::<Self>()
+    }
+}
+
+config_keys! {
+    /// The keys of `availability`.
+    struct AvailabilityKeys {
+        /// Runs several CoreDNS replicas on different nodes, so that cluster DNS survives a failure or
+        /// a drain. Defaults to true, or to false in an adopted cluster.
+        scale_dns: Option<bool> = optional("scaleDns"),
+        /// Removes the pods of an unreachable node from their Services within seconds. Defaults to
+        /// false.
+        withdraw_dead_nodes: Option<bool> = optional("withdrawDeadNodes"),
+    }
+}
+
+impl ConfigValue for AvailabilityOptions {
+    fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
+        let keys: AvailabilityKeys =
+            read_mapping(reader, node, key, "`availability: {scaleDns: true}`")?;
+        Some(Self {
+            scale_dns: keys.scale_dns,
+            withdraw_dead_nodes: keys.withdraw_dead_nodes,
+        })
+    }
+
+    fn schema() -> Value {
+        mapping_schema::<AvailabilityKeys>()
     }
 }
 
@@ -147,6 +176,8 @@ pub struct ClusterSpec {
     /// True if Secrets are encrypted in etcd. If `None`, a new cluster enables encryption, and an
     /// existing cluster keeps its setting.
     pub secrets_encryption: Option<bool>,
+    /// The cluster-wide availability settings.
+    pub availability: AvailabilityOptions,
     /// The age public keys for encrypting the server tokens that are saved with etcd snapshots. If
     /// the list is empty, the tokens are not encrypted.
     pub snapshot_recipients: Vec<AgeRecipient>,
@@ -311,6 +342,7 @@ fn read_root(
         token_file: keys.token_file,
         auth_pass_file: keys.vrrp.auth_pass_file.map(|f| f.value),
         secrets_encryption: keys.secrets_encryption,
+        availability: keys.availability,
         snapshot_recipients: keys.snapshots.recipients,
         snapshot_schedule: keys.snapshots.schedule,
         updates,

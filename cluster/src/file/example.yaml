@@ -48,6 +48,11 @@ k3s:
 # Encrypts Secrets at rest. Enabled by default in new clusters. Set to true to enable encryption in an existing cluster.
 # secretsEncryption: true
 
+# Keeps applications available when a node fails.
+# availability:
+#   scaleDns: true          # Runs several CoreDNS replicas on different nodes. The default, except in an adopted cluster.
+#   withdrawDeadNodes: true # Removes the pods of an unreachable node from their Services within seconds. Off by default.
+
 # Scheduled etcd backups. Each snapshot is restore-tested, encrypted and uploaded to every backup target.
 # snapshots:
 #   recipients: [age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y]   # Public keys from age-keygen.

@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    AgeRecipient, AllowedFrom, AllowedPort, ApiAddress, BackupTarget, BackupUrl, ClusterName,
-    ContainerRuntime, FirewallMode, FirewallSettings, K3sArg, K3sConfig, K3sSource, NodeAttributes,
-    PreflightCheck, Role, SnapshotSchedule, TcpPort, Timeout,
+    AgeRecipient, AllowedFrom, AllowedPort, ApiAddress, AvailabilityOptions, BackupTarget,
+    BackupUrl, ClusterName, ContainerRuntime, FirewallMode, FirewallSettings, K3sArg, K3sConfig,
+    K3sSource, NodeAttributes, PreflightCheck, Role, SnapshotSchedule, TcpPort, Timeout,
 };
 
 fn parse(text: &str) -> Result<ClusterSpec, FileProblems> {
@@ -67,6 +67,7 @@ port: 6443
 tokenFile: secrets/token
 vrrp: {authPassFile: pass, unicast: true}
 secretsEncryption: true
+availability: {scaleDns: true, withdrawDeadNodes: false}
 snapshots:
   recipients: [age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y]
   every: 6h
@@ -302,6 +303,7 @@ fn the_example_and_its_commented_keys_are_valid() {
     assert_eq!(
         top_level,
         [
+            "availability",
             "dnsName",
             "endpoint",
             "env",
@@ -353,7 +355,7 @@ fn variables_are_expanded_only_in_values() {
     f:3:1: unknown key '${USER}' in the config
        3 | ${USER}: x
          | ^^^^^^^
-           hint: valid keys: apiVersion, name, vip, endpoint, dnsName, port, tokenFile, vrrp, secretsEncryption, snapshots, updates, manifests, k3s, interface, runtime, firewall, images, registries, k3sArgs, env, files, labels, taints, ignore, timeout, ssh, roles, hosts
+           hint: valid keys: apiVersion, name, vip, endpoint, dnsName, port, tokenFile, vrrp, secretsEncryption, availability, snapshots, updates, manifests, k3s, interface, runtime, firewall, images, registries, k3sArgs, env, files, labels, taints, ignore, timeout, ssh, roles, hosts
     f:4:12: invalid variable reference '${A:-b}': expected ${NAME}
        4 | tokenFile: ${A:-b}
          |            ^^^^^^^
@@ -1003,6 +1005,7 @@ fn render(cluster: &ClusterSpec) -> String {
         "tokenFile": cluster.token_file,
         "vrrp": { "authPassFile": cluster.auth_pass_file, "unicast": !cluster.unicast.is_empty() },
         "secretsEncryption": cluster.secrets_encryption,
+        "availability": { "scaleDns": cluster.availability.scale_dns, "withdrawDeadNodes": cluster.availability.withdraw_dead_nodes },
         "snapshots": snapshots,
         "hosts": hosts,
     });
@@ -1151,7 +1154,7 @@ prop_compose! {
         port in prop::option::of(parsed((1u16..).prop_map(|p| p.to_string()))),
         token_file in prop::option::of(file_name()),
         auth_pass_file in prop::option::of(file_name()),
-        secrets_encryption in any::<Option<bool>>(),
+        (secrets_encryption, scale_dns, withdraw_dead_nodes) in any::<(Option<bool>, Option<bool>, Option<bool>)>(),
         keys in prop::collection::vec(any::<[u8; 32]>(), 0..3),
         targets in prop::collection::vec(store(), 0..3),
         (hours, keep) in (1u32..168, 1u16..),
@@ -1167,7 +1170,8 @@ prop_compose! {
         let snapshot_schedule = (!targets.is_empty() && !snapshot_recipients.is_empty()).then(|| SnapshotSchedule {
             every: format!("{hours}h").parse().unwrap(), keep, recipients: snapshot_recipients.clone(), targets,
         });
-        ClusterSpec { name, updates: None, manifests: vec![], api: ApiAddress::Vip(vip), dns_name, port, token_file, auth_pass_file, secrets_encryption, snapshot_recipients, snapshot_schedule, unicast, ssh: SshSpec::default(), hosts }
+        let availability = AvailabilityOptions { scale_dns, withdraw_dead_nodes };
+        ClusterSpec { name, updates: None, manifests: vec![], api: ApiAddress::Vip(vip), dns_name, port, token_file, auth_pass_file, secrets_encryption, availability, snapshot_recipients, snapshot_schedule, unicast, ssh: SshSpec::default(), hosts }
     }
 }
 

@@ -1,4 +1,4 @@
-# The cluster DNS. As in k3s, there is a single replica without a PodDisruptionBudget. manifests.rs replaces the variables.
+# The cluster DNS. As in k3s, `replicas` is unset, so a restart keeps the current number. manifests.rs replaces the variables.
 apiVersion: v1
 kind: Service
 metadata: {name: kube-dns, namespace: kube-system, labels: {k8s-app: kube-dns}}
@@ -55,6 +55,10 @@ spec:
       dnsPolicy: Default
       priorityClassName: system-cluster-critical
       serviceAccountName: coredns
+      nodeSelector: {kubernetes.io/os: linux}
+      topologySpreadConstraints:
+      - {topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: DoNotSchedule, labelSelector: {matchLabels: {k8s-app: kube-dns}}}
+      - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway, labelSelector: {matchLabels: {k8s-app: kube-dns}}}
       tolerations:
       - {key: CriticalAddonsOnly, operator: Exists}
       - {key: node-role.kubernetes.io/control-plane, operator: Exists, effect: NoSchedule}

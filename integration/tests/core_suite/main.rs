@@ -6,6 +6,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod availability;
 mod bootstrap;
 mod declared_updates;
 mod load_balancer;
@@ -119,6 +120,10 @@ fn life_cycle(site: Site) -> Result<()> {
         bootstrap::apply_again(&control, &nodes)
     })?;
     stage("power cut", || failover(&lab, &nodes.servers, &[h4]))?;
+    if site == Site::Vip {
+        stage("planned stop", || availability::planned_stop(&nodes))?;
+        stage("silent node", || availability::silent_node(&nodes))?;
+    }
     if site == Site::Endpoint {
         stage("doctor and drill", || {
             load_balancer::doctor_and_drill(&control, &nodes)

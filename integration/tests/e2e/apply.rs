@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec};
 use serde_json::Value;
 
+use crate::cluster_dns::wait_for_scaled_dns;
 use crate::common;
 use crate::common::{
     Before, Control, VIP, arguments, events, host_at, host_error, k3s_arguments,
@@ -164,6 +165,8 @@ fn full_cluster_lifecycle() -> Result<()> {
         check_no_secrets_on_disk(&secrets, host)?;
     }
 
+    // The first pod on a node creates directories, which would count as changes of `apply`.
+    wait_for_scaled_dns(h1)?;
     check_idempotent(&control, &all)?;
     check_status(&control, &secrets)?;
     check_rolling_flag_change(&lab, &control, top, &listed, &servers)?;

@@ -7,10 +7,14 @@ use serde_json::Value;
 
 use crate::common::{Before, VIP, init, k3s_arguments, smartup, smartup_ok, status};
 
+/// The arguments of the interrupted runs. Without `--scale-dns`, the step "availability settings"
+/// disappears once the cluster is created, so a late kill could make the test miss that step.
+const INIT: [&str; 6] = ["init", "--vip", VIP, "--scale-dns=true", "--events", "json"];
+
 /// Runs `init`, and kills the process at the first event that matches `should_kill`. Returns
 /// whether the process was killed.
 fn killed_at(host: &Host, should_kill: impl Fn(&Value) -> bool) -> Result<bool> {
-    let mut run = host.spawn(smartup_command(&["init", "--vip", VIP, "--events", "json"]))?;
+    let mut run = host.spawn(smartup_command(&INIT))?;
     while let Some(line) = run.line()? {
         let event: Value =
             serde_json::from_str(&line).with_context(|| format!("not an event: {line}"))?;
@@ -30,7 +34,7 @@ fn converges_after_a_kill_at_every_step() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1))?;
     let h1 = lab.host("h1")?;
     let before = Before::of(h1)?;
-    let dry = smartup_ok(h1, &["init", "--vip", VIP, "--dry-run", "--events", "json"])?;
+    let dry = smartup_ok(h1, &[&INIT[..], &["--dry-run"]].concat())?;
     let steps: Vec<String> = dry
         .lines()
         .map(serde_json::from_str::<Value>)
@@ -54,6 +58,13 @@ fn converges_after_a_kill_at_every_step() -> Result<()> {
     init(h1)?;
     let report = status(h1)?;
     ensure!(report["api"]["reachable"] == true, "{report:#}");
+    // The resumed runs must still select the defaults of a new cluster.
+    let path = "/api/v1/namespaces/kube-system/configmaps/smartup-availability";
+    let settings: Value = serde_json::from_str(&h1.run(["k3s", "kubectl", "get", "--raw", path])?)?;
+    ensure!(
+        settings["data"]["enabledByDefault"] == "true",
+        "{settings:#}"
+    );
     let dry = smartup(h1, &["init", "--vip", VIP, "--dry-run", "--exit-code"])?;
     ensure!(dry.code == 0, "{}{}", dry.stdout, dry.stderr);
     smartup_ok(h1, &["reset", "--yes"])?;

@@ -378,7 +378,14 @@ fn each_fault_is_found_by_its_check() -> Result<()> {
         .filter(|(v, ..)| v == "fail")
         .map(|(_, check, ..)| check.as_str())
         .collect();
-    let expected = BTreeSet::from(["units", "nodes", "node-ip", "system-pods", "etcd-members"]);
+    let expected = BTreeSet::from([
+        "units",
+        "nodes",
+        "node-ip",
+        "system-pods",
+        "redundancy",
+        "etcd-members",
+    ]);
     // These checks also fail if the server knows no other etcd member to query.
     let optional = ["etcd-space", "etcd-defrag"];
     ensure!(

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, Outcome, Running, until};
 use serde_json::Value;
 
+use crate::cluster_dns::wait_for_scaled_dns;
 use crate::common::reader::PageReader;
 use crate::common::{
     CLUSTER, Control, WAIT_TIMEOUT, cluster, vip_holders, wait_for_healthy_cluster, yaml,
@@ -185,6 +186,7 @@ fn faults_are_measured() -> Result<()> {
     ))?;
     fixture.agent.run(["systemctl", "start", "k3s-agent"])?;
     fixture.wait_until_healthy()?;
+    wait_for_scaled_dns(fixture.servers[0])?;
 
     // Run the standard faults. The agent node probes the API.
     let before: Vec<(&Host, String)> = fixture
@@ -234,6 +236,12 @@ fn faults_are_measured() -> Result<()> {
         // Every fault causes much less than 15 s of downtime, even on a busy machine.
         ensure!(longest > 0 && longest < 15_000, "{r:#}");
         ensure!(number(&r["recovery_ms"])? > longest, "{r:#}");
+        // Both Services are measured, and a silent API server fails some requests.
+        number(&r["dns"]["outage"]["duration_ms"])?;
+        let failed = number(&r["api_service"]["outage"]["failed"])?;
+        if r["fault"] == "freeze-k3s" || r["fault"] == "link-down" {
+            ensure!(failed > 0, "{r:#}");
+        }
         let transitions = r["transitions"]
             .as_array()
             .context("the transitions are missing")?;

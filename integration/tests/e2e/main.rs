@@ -17,6 +17,7 @@ mod apply_watch;
 mod apt_listing;
 mod bad_updates;
 mod certificates;
+mod cluster_dns;
 mod contract;
 mod crash;
 mod crash_bans;

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, until};
 use serde_json::{Value, json};
 
+use crate::cluster_dns::wait_for_scaled_dns;
 use crate::common;
 use crate::common::{
     CLUSTER, Control, FILE, Updater, WAIT_TIMEOUT, cluster, follow, remaining_events, smartup,
@@ -187,6 +188,8 @@ fn enables_and_disables_operators_cleanly() -> Result<()> {
         ["h1", "h2", "h3", "h4"].map(|h| lab.host(h).expect("there are five hosts"));
     let control = Control::on(&lab, "h5", &yaml("", &CLUSTER))?;
     h1.run(["k3s", "kubectl", "label", "node", "h4", "mine=1"])?;
+    // Scaling the cluster DNS creates a ReplicaSet and a PDB.
+    wait_for_scaled_dns(h1)?;
     let before = objects(h1)?;
     ensure!(
         before.len() > 50 && before.iter().any(|o| o.starts_with("ClusterRole ")),

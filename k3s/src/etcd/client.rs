@@ -323,6 +323,27 @@ impl EtcdClient {
         }
     }
 
+    /// Deletes the key with which the API server at `address` registers itself as an endpoint of
+    /// the `kubernetes` Service. A running API server creates the key again within 10 s
+    /// (`pkg/controlplane/reconcilers/lease.go` in Kubernetes).
+    ///
+    /// # Errors
+    /// Fails if no member with a quorum responds.
+    pub async fn deregister_api_server(&self, address: IpAddr) -> Result<(), EtcdError> {
+        let change = EtcdChange::DeleteKey(format!("/registry/masterleases/{address}"));
+
+        let local = self.endpoint(&self.local, REQUEST_TIMEOUT);
+        let mut result = local.change(change.clone()).await;
+        for url in &self.others {
+            if result.is_ok() {
+                break;
+            }
+            let other = self.endpoint(url, REQUEST_TIMEOUT);
+            result = other.change(change.clone()).await;
+        }
+        result
+    }
+
     /// Reads a range of keys and their values from the etcd member on this server, sorted by key.
     pub(crate) async fn read_range(&self, range: proto::Range) -> Result<proto::Values, EtcdError> {
         self.endpoint(&self.local, CHANGE_TIMEOUT)

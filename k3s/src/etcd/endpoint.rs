@@ -35,6 +35,8 @@ pub enum EtcdChange {
     EnableDowngrade(String),
     /// Lets the cluster version follow the versions of the members again.
     CancelDowngrade,
+    /// Deletes a single key. A missing key is not an error.
+    DeleteKey(String),
 }
 
 /// The response of an etcd member to a status request.

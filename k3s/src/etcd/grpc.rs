@@ -67,6 +67,10 @@ impl EtcdEndpoint for GrpcEndpoint {
             EtcdChange::CancelDowngrade => {
                 downgrade(proto::Downgrade::CANCEL, String::new()).await?
             }
+            EtcdChange::DeleteKey(key) => {
+                let message = proto::DeleteRange { key: key.into() };
+                self.call("/etcdserverpb.KV/DeleteRange", message).await?
+            }
         };
         Ok(())
     }

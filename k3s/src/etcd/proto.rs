@@ -14,6 +14,12 @@ pub struct Range {
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
+pub struct DeleteRange {
+    #[prost(bytes = "vec", tag = "1")]
+    pub key: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
 pub struct Values {
     #[prost(message, repeated, tag = "2")]
     pub values: Vec<KeyValue>,

@@ -1,12 +1,12 @@
-//! The source IP addresses of the cluster's nodes.
+//! The source IP addresses of the cluster's nodes, and the watch of the Nodes on each host.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
+use std::sync::Arc;
 
 use engine::{Context as _, Result};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, NodeCondition, NodeStatus};
 use kube::Api;
 use kube::api::ListParams;
 use kube::runtime::watcher::{self, Event};
@@ -25,21 +25,22 @@ const FLANNEL_ANNOTATIONS: [&str; 2] = [
     "flannel.alpha.coreos.com/public-ipv6",
 ];
 
-/// Returns a stream that yields the addresses of all nodes each time a Node changes. The stream
-/// ends at the first API error, because the kubeconfig may have a new certificate or belong to
-/// another cluster by then.
+/// Returns a stream that yields all Nodes, sorted by name, each time a Node changes. The Nodes have
+/// only their addresses, roles, operating system, taints, cordon and readiness. The stream ends at
+/// the first API error, because the kubeconfig may have a new certificate or belong to another
+/// cluster by then.
 ///
 /// # Errors
 /// Fails if the kubeconfig is missing or invalid.
-pub async fn watch_node_addresses(
+pub async fn watch_nodes(
     k3s: &K3sHost,
     kubeconfig: &Path,
-) -> Result<impl Stream<Item = BTreeSet<IpAddr>> + use<>> {
+) -> Result<impl Stream<Item = Vec<Arc<Node>>> + use<>> {
     let client = watch_client(k3s, kubeconfig).await?;
     let (nodes, writer) = reflector::store::<Node>();
     let config = watcher::Config::default().timeout(WATCH_TIMEOUT_SECONDS);
     let watch = watcher::watcher(Api::<Node>::all(client), config)
-        .modify(keep_addresses)
+        .modify(keep_essentials)
         .reflect(writer)
         .inspect_err(|e| tracing::warn!("cannot watch the nodes: {e}"))
         .take_while(|event| std::future::ready(event.is_ok()));
@@ -48,8 +49,11 @@ pub async fn watch_node_addresses(
             event,
             Ok(Event::InitDone | Event::Apply(_) | Event::Delete(_))
         );
-        let state = is_complete.then(|| nodes.state());
-        let current = state.map(|all| all.iter().flat_map(|node| node_addresses(node)).collect());
+        let current = is_complete.then(|| {
+            let mut all = nodes.state();
+            all.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
+            all
+        });
         std::future::ready(current)
     }))
 }
@@ -66,19 +70,40 @@ pub async fn list_node_addresses(k3s: &K3sHost, kubeconfig: &Path) -> Result<Vec
     Ok(nodes.items.iter().map(node_addresses).collect())
 }
 
-/// Removes the labels, the spec, the managed fields and all status fields except the addresses from
-/// a Node, so that thousands of cached Nodes fit in memory.
-fn keep_addresses(node: &mut Node) {
-    node.metadata.managed_fields = None;
-    node.metadata.labels = None;
-    node.spec = None;
-    if let Some(status) = node.status.take() {
-        node.status.get_or_insert_default().addresses = status.addresses;
+/// Removes the fields that [`watch_nodes`] does not provide. Thousands of such Nodes fit in memory,
+/// and a heartbeat of the kubelet does not change them.
+fn keep_essentials(node: &mut Node) {
+    let metadata = &mut node.metadata;
+    metadata.managed_fields = None;
+    metadata.resource_version = None;
+    if let Some(labels) = &mut metadata.labels {
+        labels.retain(|key, _| {
+            key == "kubernetes.io/os" || key.starts_with("node-role.kubernetes.io/")
+        });
     }
+    if let Some(annotations) = &mut metadata.annotations {
+        annotations.retain(|key, _| FLANNEL_ANNOTATIONS.contains(&key.as_str()));
+    }
+
+    node.status = node.status.take().map(|status| {
+        let conditions = status.conditions.into_iter().flatten();
+        let ready = conditions
+            .filter(|condition| condition.type_ == "Ready")
+            .map(|condition| NodeCondition {
+                type_: condition.type_,
+                status: condition.status,
+                ..NodeCondition::default()
+            });
+        NodeStatus {
+            addresses: status.addresses,
+            conditions: Some(ready.collect()),
+            ..NodeStatus::default()
+        }
+    });
 }
 
 /// Returns the IP addresses that the kubelet and flannel report for a node.
-pub(crate) fn node_addresses(node: &Node) -> Vec<IpAddr> {
+pub fn node_addresses(node: &Node) -> Vec<IpAddr> {
     let status = node
         .status
         .iter()
@@ -119,7 +144,7 @@ mod tests {
         let addresses: [IpAddr; 3] =
             ["10.0.0.11", "fd00::11", "203.0.113.7"].map(|a| a.parse().unwrap());
         assert_eq!(node_addresses(&node), addresses);
-        keep_addresses(&mut node);
+        keep_essentials(&mut node);
         assert_eq!(node_addresses(&node), addresses);
         assert_eq!(node.status.unwrap().capacity, None);
     }

@@ -323,6 +323,13 @@ pub const CHECKS: &[DoctorCheck] = &[
             Skipped on agent nodes and etcd-only servers.",
     },
     DoctorCheck {
+        name: "redundancy",
+        scope: CheckScope::Cluster,
+        description: "Warns if CoreDNS or Traefik has one replica although several nodes could \
+            run its pods, or if all CoreDNS pods run on one node. To scale CoreDNS, set \
+            `availability.scaleDns` in cluster.yaml. Skipped on agent nodes and etcd-only servers.",
+    },
+    DoctorCheck {
         name: "etcd-members",
         scope: CheckScope::Cluster,
         description: "Checks that every etcd member is healthy and responds within 4 seconds. \

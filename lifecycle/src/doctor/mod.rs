@@ -13,6 +13,7 @@ mod identity;
 mod live_state;
 mod local;
 pub mod port_probe;
+mod redundancy;
 mod snapshots;
 mod system_pods;
 mod vrrp;
@@ -145,7 +146,7 @@ impl DoctorProbe {
             Self::ApiCertificate => &["api-certificate"],
             Self::Api => &["api", "clock-offset"],
             Self::Nodes => &["nodes", "node-ip"],
-            Self::SystemPods => &["system-pods"],
+            Self::SystemPods => &["system-pods", "redundancy"],
             Self::Etcd => &["etcd-members", "etcd-space", "etcd-defrag"],
         }
     }
@@ -577,8 +578,8 @@ async fn node_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     ))
 }
 
-/// Checks that the pods in `kube-system` can start, and that their addresses are in the networks of
-/// the cluster.
+/// Checks that the pods in `kube-system` can start, that their addresses are in the networks of the
+/// cluster, and that the essential pods are redundant.
 async fn system_pod_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let client = k3s::api_client(&examined.k3s, &examined.kubeconfig()?, None).await?;
     let pods = system_pods::list_pods(&client).await?;
@@ -591,6 +592,11 @@ async fn system_pod_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
     let mut found = system_pods::check_pods(&pods, &nodes, now);
     let networks = examined.networks()?;
     found.extend(system_pods::check_pod_addresses(&pods, &networks));
+
+    match redundancy::Components::read(&client).await {
+        Ok(components) => found.extend(components.check(&pods)),
+        Err(e) => found.push(DoctorFinding::unknown("redundancy", e.chain(), e.hint)),
+    }
     Ok(found)
 }
 

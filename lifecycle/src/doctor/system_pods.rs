@@ -7,8 +7,9 @@ use ipnet::IpNet;
 use jiff::{SignedDuration, Timestamp};
 use k3s::NodeInfo;
 use k8s_openapi::api::core::v1::Pod;
-use kube::Client;
 use kube::api::{Api, ListParams};
+use kube::{Client, ResourceExt as _};
+use updates::health::is_pod_ready;
 
 use super::finding::DoctorFinding;
 
@@ -49,6 +50,7 @@ pub(super) fn check_pods(pods: &[Pod], nodes: &[NodeInfo], now: Timestamp) -> Ve
         pods.iter().partition(|pod| awaits_cni(pod, nodes));
     let mut found: Vec<DoctorFinding> = checked
         .into_iter()
+        .filter(|pod| !is_spare_dns_pod(pod, pods))
         .filter_map(|pod| {
             let problem = start_problem(pod, now)?;
             let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -96,6 +98,20 @@ pub(super) fn check_pod_addresses(pods: &[Pod], networks: &[IpNet]) -> Option<Do
              `{port: 10250/tcp, from: anywhere}` to `firewall.allow`",
         ))
     })
+}
+
+/// Returns true for a pod of the cluster DNS that is not terminating.
+pub(super) fn is_dns_pod(pod: &Pod) -> bool {
+    pod.labels().get("k8s-app").is_some_and(|v| v == "kube-dns")
+        && pod.metadata.deletion_timestamp.is_none()
+}
+
+/// Returns true for an unscheduled DNS pod while another DNS pod is ready. k3s spreads these pods
+/// evenly, so the replica of a cordoned or failed node stays Pending until the node returns.
+fn is_spare_dns_pod(pod: &Pod, pods: &[Pod]) -> bool {
+    is_dns_pod(pod)
+        && pod.spec.as_ref().is_some_and(|s| s.node_name.is_none())
+        && pods.iter().any(|p| is_dns_pod(p) && is_pod_ready(p))
 }
 
 /// True if the pod needs the pod network, and its node has no CNI plugin. An unscheduled pod waits
@@ -177,6 +193,21 @@ mod tests {
         let now = format!("2026-01-01T00:{minutes:02}:00Z").parse().unwrap();
         let pods: [Pod; 1] = [serde_json::from_value(pod).unwrap()];
         check_pods(&pods, &[], now)[0].verdict == DoctorVerdict::Fail
+    }
+
+    #[test]
+    fn a_dns_pod_may_wait_for_its_node_while_another_is_ready() {
+        let now: Timestamp = "2026-01-01T00:30:00Z".parse().unwrap();
+        for (ready, verdict) in [("True", DoctorVerdict::Ok), ("False", DoctorVerdict::Fail)] {
+            let mut pods = [pod("Pending", None), pod("Running", None)];
+            pods[0]["spec"] = json!({ "containers": [] });
+            pods[1]["status"]["conditions"] = json!([{ "type": "Ready", "status": ready }]);
+            let pods: [Pod; 2] = pods.map(|mut pod| {
+                pod["metadata"]["labels"] = json!({ "k8s-app": "kube-dns" });
+                serde_json::from_value(pod).unwrap()
+            });
+            assert_eq!(check_pods(&pods, &[], now)[0].verdict, verdict);
+        }
     }
 
     #[test]

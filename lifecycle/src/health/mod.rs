@@ -28,7 +28,7 @@ use self::paths::stop_marker;
 pub use self::probe::probe;
 use self::state::{ENDPOINT_UNREADY_TIMEOUT, Health};
 pub use self::steps::plan;
-pub(crate) use self::steps::verification_plan;
+pub(crate) use self::steps::{LoadDropInStep, verification_plan};
 pub(crate) use self::vip::report_to_keepalived;
 use crate::membership::Membership;
 

@@ -72,9 +72,9 @@ pub(crate) fn verification_plan(k3s: &K3sHost, membership: &Membership) -> StepP
 
 /// A step that makes systemd load a drop-in, so that the drop-in applies to the next stop of a
 /// running unit.
-struct LoadDropInStep {
-    unit: String,
-    path: PathBuf,
+pub(crate) struct LoadDropInStep {
+    pub(crate) unit: String,
+    pub(crate) path: PathBuf,
 }
 
 #[async_trait(?Send)]

@@ -26,6 +26,7 @@ use fleet::snapshot::ScheduleWire;
 use k3s::{ClusterNetwork, ClusterPreflight, ImageSources, K3sFlags, K3sHost};
 use operator::image::ImageStep;
 
+use crate::availability::settings::{SettingsRequest, SettingsStep};
 use crate::health;
 use crate::membership::Membership;
 use crate::node_filter::node_filter_plan;
@@ -155,6 +156,8 @@ pub struct HostSetup {
     keepalived: Option<keepalived::KeepalivedSettings>,
     snapshot_schedule: Option<ScheduleWire>,
     payload: HostPayload,
+    /// The change of the availability settings, or `None` if this setup leaves the settings alone.
+    availability: Option<SettingsRequest>,
     /// The CNI plugin that the host, the options or the join token name. The membership records the
     /// plugin only if the cluster does not use flannel.
     cni: Option<Cni>,
@@ -535,6 +538,13 @@ impl HostSetup {
         } else {
             start.append(k3s.start);
             start.append(vip_start);
+        }
+        // The data guard marks the creation of the cluster as complete, so this step must be earlier.
+        if let Some(request) = self.availability {
+            api.push(SettingsStep {
+                k3s: self.planned.clone(),
+                request,
+            });
         }
         api.append(k3s.data_guard);
         api.append(health::verification_plan(&self.planned, &self.membership));

@@ -6,6 +6,7 @@ use cluster::{
 };
 use engine::{Error, ErrorReason, Host, Result};
 use ipnet::IpNet;
+use k3s::restore::RestoreMarker;
 use k3s::{AGENT_TOKEN, EnvFile, Installation, K3sHost, K3sSettings, Origin};
 use keepalived::KeepalivedSettings;
 
@@ -17,6 +18,7 @@ use super::planned_membership::PlannedMembership;
 use super::{
     HostSetup, SetupRequest, VrrpChoice, existing_vrrp_settings, generate_token, has_joined,
 };
+use crate::availability::settings::SettingsRequest;
 use crate::membership::{Membership, node_addresses};
 
 impl HostSetup {
@@ -69,6 +71,7 @@ impl HostSetup {
         }
         membership.cluster_settings = cluster_settings;
         let cluster_network = k3s.cluster_network(&k3s.predict(&planned)?);
+        let availability = inputs.availability(&membership)?;
         let mut setup = Self {
             membership,
             k3s,
@@ -79,6 +82,7 @@ impl HostSetup {
             keepalived: host_network.into_keepalived_settings(&planned),
             snapshot_schedule: request.snapshot_schedule,
             payload: request.payload,
+            availability,
             cni: k3s::installed_cni(&planned)
                 .or(request.options.cni)
                 .or(saved.and_then(|saved| saved.cni)),
@@ -261,6 +265,32 @@ impl SetupInputs<'_> {
             vrrp: network.vrrp.as_ref(),
         }
         .decide()
+    }
+
+    /// Returns the change of the availability settings. Returns `None` during an adoption, on a host
+    /// without an API server, and if the request leaves the settings alone.
+    fn availability(&self, membership: &Membership) -> Result<Option<SettingsRequest>> {
+        if self.request.options.adopts || !membership.runs_api() {
+            return Ok(None);
+        }
+
+        let request = SettingsRequest {
+            options: self.request.options.availability,
+            declarative: self.request.declarative,
+            creates_cluster: self.creates_cluster()?,
+        };
+        Ok((request != SettingsRequest::default()).then_some(request))
+    }
+
+    /// Returns true if this setup creates a cluster, or resumes an interrupted creation. The first
+    /// server of an adopted or restored cluster has not created that cluster.
+    fn creates_cluster(&self) -> Result<bool> {
+        if !self.request.first || self.adopted || RestoreMarker::load(self.planned)?.is_some() {
+            return Ok(false);
+        }
+
+        let datastore = k3s::examine_datastore(self.planned, self.host)?;
+        Ok(!has_joined(self.planned, Role::Server)? || (datastore.is_own && !datastore.was_ready))
     }
 
     /// Returns the k3s settings for this host. `config` contains the user's k3s settings. An

@@ -1,0 +1,100 @@
+//! Keeps applications available when a node stops. The code runs on the servers, and does not
+//! depend on the operator.
+
+mod api_endpoints;
+mod dead_nodes;
+pub(crate) mod dns;
+mod endpoint_slice;
+pub mod handover;
+pub(crate) mod settings;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::Role;
+use engine::Result;
+use k3s::K3sHost;
+use k8s_openapi::api::core::v1::Node;
+use kube::Client;
+use tokio::sync::watch;
+
+use self::settings::AvailabilitySettings;
+use crate::error_log::ErrorLog;
+use crate::membership::Membership;
+
+/// The interval at which a server reads the settings and checks the cluster DNS.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(15);
+/// The shortest time between two checks of the cluster DNS, and the delay after a failed check.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// All Nodes of the cluster, as [`k3s::watch_nodes`] provides them.
+pub(crate) type Nodes = Vec<Arc<Node>>;
+
+/// Scales the cluster DNS and withdraws dead nodes, as far as the settings of the cluster allow.
+/// `nodes` is `None` until the API has responded. Returns immediately on an agent node. On a
+/// server, logs errors and never returns.
+pub(crate) async fn run(
+    k3s: &K3sHost,
+    membership: &Membership,
+    nodes: watch::Receiver<Option<Nodes>>,
+) {
+    if membership.role == Role::Agent {
+        return;
+    }
+
+    // A witness has no API server of its own.
+    let api_url = (!membership.runs_api()).then(|| membership.api_url());
+    let (monitored, receiver) = watch::channel(Nodes::new());
+    tokio::join!(
+        dead_nodes::run(k3s, api_url.as_deref(), membership.node_ip, receiver),
+        follow_settings(k3s, api_url.as_deref(), nodes, monitored),
+    );
+}
+
+/// Reconciles whenever the nodes change, and at least every [`RESYNC_INTERVAL`]. Never returns.
+async fn follow_settings(
+    k3s: &K3sHost,
+    api_url: Option<&str>,
+    mut nodes: watch::Receiver<Option<Nodes>>,
+    monitored: watch::Sender<Nodes>,
+) {
+    let mut errors = ErrorLog::default();
+    loop {
+        let current = nodes.borrow_and_update().clone();
+        let outcome = match current {
+            Some(current) => reconcile(k3s, api_url, current, &monitored).await,
+            None => Ok(true),
+        };
+        let is_settled = matches!(outcome, Ok(true));
+        errors.record(outcome.err());
+
+        tokio::time::sleep(RETRY_DELAY).await;
+        if is_settled {
+            _ = tokio::time::timeout(RESYNC_INTERVAL, nodes.changed()).await;
+        }
+    }
+}
+
+/// Applies the current settings. Returns true if the cluster DNS needs no further change.
+async fn reconcile(
+    k3s: &K3sHost,
+    api_url: Option<&str>,
+    nodes: Nodes,
+    monitored: &watch::Sender<Nodes>,
+) -> Result<bool> {
+    let client = admin_client(k3s, api_url).await?;
+    let settings = AvailabilitySettings::read(&client).await?;
+
+    monitored.send_replace(if settings.withdraw_dead_nodes {
+        nodes.clone()
+    } else {
+        Nodes::new()
+    });
+    dns::reconcile(&client, &nodes, settings.scale_dns).await
+}
+
+/// Returns a client with the administrator's credentials. `url` replaces the local API server.
+async fn admin_client(k3s: &K3sHost, url: Option<&str>) -> Result<Client> {
+    k3s::api_client(k3s, Path::new(k3s::paths::KUBECONFIG), url).await
+}
