@@ -1,4 +1,4 @@
-//! A client that sends HTTP requests to an application and records which requests failed.
+//! Records which requests to an application failed. The client is the probe or a pod.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -7,11 +7,11 @@ use std::ops::Range;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 
-use crate::Probe;
 use crate::clock::now;
 use crate::outage::Request;
+use crate::{Host, Probe};
 
 /// The default time between the starts of two HTTP requests from the probe to an application.
 pub const INTERVAL: Duration = Duration::from_millis(100);
@@ -21,6 +21,52 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The recorded HTTP requests, grouped by destination address.
 pub type Requests = BTreeMap<SocketAddr, Vec<Request>>;
+
+/// The file on each host to which the client pods (`kubernetes/coredns/client.go`) append their
+/// results.
+pub const POD_LOG: &str = "/var/log/lab-client.log";
+
+/// A finished request of a client pod.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodRequest {
+    /// The name of the client's node.
+    pub node: String,
+    /// The name that the client's arguments give to the destination.
+    pub check: String,
+    /// The time at which the client sent the request, according to [`crate::clock`].
+    pub sent_at: Duration,
+    /// The reason why the request failed, or `None` if the request succeeded.
+    pub error: Option<String>,
+}
+
+/// Returns the finished requests that client pods on `host` sent at or after `since`.
+///
+/// # Errors
+/// Fails if [`POD_LOG`] is unreadable or contains an invalid line.
+pub fn from_pods(host: &Host, since: Duration) -> Result<Vec<PodRequest>> {
+    let (node, filter) = (host.name(), format!("$2 >= {}", since.as_millis()));
+    let log = host.run(["awk", &filter, POD_LOG])?;
+    log.lines()
+        .map(|line| {
+            parse_pod_request(node, line)
+                .with_context(|| format!("{node}: invalid line in {POD_LOG}: {line}"))
+        })
+        .collect()
+}
+
+fn parse_pod_request(node: &str, line: &str) -> Option<PodRequest> {
+    let (check, time, error) = match line.splitn(4, ' ').collect::<Vec<_>>()[..] {
+        [check, time, "true"] => (check, time, None),
+        [check, time, "false", error] => (check, time, Some(error.to_owned())),
+        _ => return None,
+    };
+    Some(PodRequest {
+        node: node.to_owned(),
+        check: check.to_owned(),
+        sent_at: Duration::from_millis(time.parse().ok()?),
+        error,
+    })
+}
 
 /// Sends `GET /` to `address` over a new connection from the calling thread's network.
 ///
@@ -124,6 +170,14 @@ mod tests {
         let cordon = Duration::from_secs(2)..Duration::from_secs(4);
         let period = out_of_service(&requests, &cordon, Duration::from_secs(3));
         period.start.as_secs()..period.end.as_secs()
+    }
+
+    #[test]
+    fn a_line_of_a_client_pod_must_be_complete() {
+        let error = |line| parse_pod_request("h1", line).map(|request| request.error);
+        assert_eq!(error("dns 5 true"), Some(None));
+        assert_eq!(error("dns 5 false no route"), Some(Some("no route".into())));
+        assert_eq!(error("dns 5 tr"), None);
     }
 
     #[test]

@@ -3,16 +3,15 @@
 use std::fmt;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use integration::clock::now;
 use integration::outage::{Request, longest_pause};
+use integration::requests::{POD_LOG, from_pods};
 use integration::{Host, until};
 
 use super::WAIT_TIMEOUT;
 use super::updating::{Admin, text};
 
-/// The file on each host to which the client pods append their results.
-const LOG: &str = "/var/log/lab-client.log";
 /// The period without failures that starts and ends a measurement. The period is longer than the
 /// clients' timeout of 2 s.
 const STABLE_PERIOD: Duration = Duration::from_secs(4);
@@ -37,7 +36,17 @@ pub fn wait_for_dns(admin: &Admin<'_>, nodes: &[&Host]) -> Result<()> {
     }
 
     until("CoreDNS is ready", WAIT_TIMEOUT, || {
-        Ok((deployment()?["status"]["readyReplicas"] == 1).then_some(()))
+        let found = deployment()?;
+        let (status, replicas) = (&found["status"], &found["spec"]["replicas"]);
+        // smartup adds a preStop hook to several replicas, which replaces all pods.
+        let container = &found["spec"]["template"]["spec"]["containers"][0];
+        let is_scaled = found["metadata"]["annotations"]["smartup/replicas"].is_string();
+        let awaits_hook = is_scaled && *replicas != 1 && container["lifecycle"].is_null();
+
+        let counts = ["replicas", "updatedReplicas", "readyReplicas"];
+        let is_ready = status["observedGeneration"] == found["metadata"]["generation"]
+            && counts.iter().all(|count| status[count] == *replicas);
+        Ok((is_ready && !awaits_hook).then_some(()))
     })
 }
 
@@ -54,7 +63,7 @@ impl<'a> PodClients<'a> {
     pub fn start(admin: &'a Admin<'a>, nodes: &'a [&'a Host]) -> Result<Self> {
         wait_for_dns(admin, nodes)?;
         for host in nodes {
-            host.write(LOG, 0o644, "")?;
+            host.write(POD_LOG, 0o644, "")?;
         }
 
         admin.deploy(include_str!("../../fixtures/clients.yaml"))?;
@@ -107,17 +116,15 @@ impl PodRequests {
     fn read(nodes: &[&Host], since: Duration) -> Result<Self> {
         let (mut dns, mut service, end) = (Vec::new(), Vec::new(), now());
         for host in nodes {
-            for line in host.read(LOG)?.lines() {
-                let (requests, time, result) = match line.split(' ').collect::<Vec<_>>()[..] {
-                    ["dns", time, result] => (&mut dns, time, result),
-                    ["service", time, result] => (&mut service, time, result),
-                    _ => bail!("{}: invalid line in {LOG}: {line}", host.name()),
+            for request in from_pods(host, since)? {
+                let requests = match request.check.as_str() {
+                    "dns" => &mut dns,
+                    _ => &mut service,
                 };
-
-                let (sent_at, succeeded) = (Duration::from_millis(time.parse()?), result.parse()?);
-                if sent_at >= since {
-                    requests.push(Request { sent_at, succeeded });
-                }
+                requests.push(Request {
+                    sent_at: request.sent_at,
+                    succeeded: request.error.is_none(),
+                });
             }
         }
 
@@ -129,8 +136,7 @@ impl PodRequests {
         })
     }
 
-    /// Fails if too many requests to the Service failed. DNS lookups have no limit, because k3s
-    /// runs a single DNS pod, whose eviction interrupts DNS.
+    /// Fails if too many requests to the Service failed. DNS lookups are only reported.
     pub fn ensure_service_available(&self) -> Result<()> {
         let limit = self.service.len() * MAX_FAILED_PERCENT / 100;
         ensure!(failed(&self.service) <= limit, "{self}");

@@ -40,8 +40,12 @@ pub struct Binary {
 }
 
 impl Binary {
-    /// Reads the smartup binary that `make` built.
+    /// Reads the smartup binary in `$SMARTUP_LAB_BIN`, or by default the binary that `make` built.
     pub fn find() -> Result<Self> {
+        if let Some(path) = std::env::var_os("SMARTUP_LAB_BIN").filter(|path| !path.is_empty()) {
+            return Self::read(Path::new(&path));
+        }
+
         Self::read(&release_binary(&target_directory()?))
             .context("the release binary is missing; hint: run `make`")
     }

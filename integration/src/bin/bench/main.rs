@@ -1,6 +1,7 @@
 //! `bench` compares smartup with an older build and with other tools on lab hosts. See
 //! `docs/development/performance.md`.
 
+mod applications;
 mod apply;
 mod binary;
 mod build_cost;
@@ -9,6 +10,7 @@ mod compared;
 mod control;
 mod crowd;
 mod election;
+mod fleet;
 mod idle;
 mod init;
 mod local;
@@ -93,6 +95,10 @@ struct Cli {
     /// kube-vip binary for the failover benchmark. Without this flag, kube-vip is not measured
     #[arg(long, value_name = "PATH")]
     kube_vip: Option<PathBuf>,
+    #[command(flatten)]
+    fleet: fleet::FleetArgs,
+    #[command(flatten)]
+    applications: applications::Flags,
     /// Print the results as Markdown
     #[arg(long)]
     markdown: bool,
@@ -135,6 +141,12 @@ enum Part {
     Upgrade,
     /// The controller and `updates status` with 5,000 nodes
     Updates,
+    /// Complete rollout with health checks on 100 and 1,000 simulated nodes
+    Fleet,
+    /// Outages of DNS and Services after a power cut, a stop of k3s and a rolling reboot
+    Applications,
+    /// Failed requests caused by wrong verdicts about dead nodes, on a busy machine
+    FalseAlarms,
 }
 
 /// The binaries that the benchmarks run. All binaries are read before the first benchmark, so that
@@ -163,6 +175,9 @@ struct Results {
     applies: Vec<apply::ApplyResults>,
     upgrades: Vec<upgrade::UpgradeResults>,
     updates: Vec<maintenance::Updates>,
+    fleets: fleet::Rollouts,
+    applications: applications::results::ApplicationResults,
+    false_alarms: applications::false_alarms::FalseAlarms,
 }
 
 fn main() -> ExitCode {
@@ -239,6 +254,16 @@ impl Results {
             }
             Part::Upgrade => self.upgrades.push(upgrade::measure(current)?),
             Part::Updates => self.updates.push(maintenance::measure(current)?),
+            Part::Applications => {
+                applications::measure(current, &cli.applications, &mut self.applications)?;
+            }
+            Part::FalseAlarms => self.false_alarms.measure(current, &cli.applications)?,
+            Part::Fleet => {
+                // The build benchmark creates an older baseline than this benchmark needs.
+                let baseline = binaries.baseline.as_ref();
+                let builds = ComparedBinaries { baseline, current };
+                fleet::measure(builds, &cli.fleet, &mut self.fleets)?;
+            }
         }
         Ok(())
     }
@@ -262,6 +287,7 @@ impl Results {
             Part::Failover => vip::results::targets(&self.failovers),
             Part::Rollout => rollout::targets(&self.rollouts),
             Part::Crowd => crowd::targets(&self.crowds),
+            Part::Fleet => fleet::targets(&self.fleets),
             Part::Check => unattended_upgrades::targets(&self.checks),
             _ => Vec::new(),
         }
@@ -274,6 +300,9 @@ impl Results {
             Part::Failover => vip::results::tables(&self.failovers),
             Part::Rollout => vec![rollout::table(&self.rollouts)],
             Part::Crowd => vec![crowd::table(&self.crowds)],
+            Part::Fleet => vec![fleet::table(&self.fleets)],
+            Part::Applications => self.applications.tables(),
+            Part::FalseAlarms => vec![self.false_alarms.table()],
             Part::Stability => vec![stability::table(&self.stability)],
             Part::Election if !self.elections.iter().any(Vec::is_empty) => {
                 vec![election::table(&self.elections)]

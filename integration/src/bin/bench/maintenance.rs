@@ -27,7 +27,8 @@ const ARGUMENTS: [&str; 4] = [
     "--k3s-arg=--kube-apiserver-arg=audit-policy-file=/etc/audit.yaml",
     "--k3s-arg=--kube-apiserver-arg=audit-log-path=/var/log/audit.log",
 ];
-const AUDIT: &str = "
+/// An audit policy that logs each request of the operator once.
+pub const AUDIT: &str = "
 apiVersion: audit.k8s.io/v1
 kind: Policy
 omitStages: [RequestReceived, ResponseStarted]

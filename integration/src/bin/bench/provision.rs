@@ -9,7 +9,7 @@ use crate::control::Control;
 
 /// The etcd election timeout of the benchmark clusters, in milliseconds. A fixed timeout keeps
 /// clusters comparable. By default, smartup measures the disks to choose the timeout.
-const ELECTION_TIMEOUT_MS: u32 = 1000;
+pub const ELECTION_TIMEOUT_MS: u32 = 1000;
 
 /// Boots `hosts` hosts, and creates a cluster of three servers and any number of agent nodes.
 pub fn create(binary: &Binary, hosts: u8) -> Result<Lab> {

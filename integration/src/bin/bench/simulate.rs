@@ -24,7 +24,7 @@ use updates::names;
 
 /// The maximum number of concurrent API requests. The limit keeps thousands of simulated update
 /// agents from overloading the small machine.
-const CONCURRENCY: usize = 48;
+pub const CONCURRENCY: usize = 48;
 /// The number of package updates that each simulated node reports as available.
 const UPDATES_PER_NODE: usize = 80;
 /// The number of distinct package updates across all simulated nodes.
@@ -124,11 +124,13 @@ struct PackageStatus {
     number_of_packages_to_update: Option<u32>,
 }
 
-fn kind(group: &str, kind: &str) -> ApiResource {
+/// Returns the API resource of `kind` in version v1 of `group`.
+pub fn kind(group: &str, kind: &str) -> ApiResource {
     ApiResource::from_gvk(&GroupVersionKind::gvk(group, "v1", kind))
 }
 
-fn name(n: usize) -> String {
+/// Returns the name of the simulated node `n`.
+pub fn name(n: usize) -> String {
     format!("node{n:05}.example.local")
 }
 
@@ -144,7 +146,7 @@ fn boot_id(n: usize) -> String {
 }
 
 /// Calls `request`, and retries if no response arrives. Does not retry if the API returns an error.
-async fn with_retries<T>(request: impl AsyncFn() -> kube::Result<T>) -> Result<T> {
+pub async fn with_retries<T>(request: impl AsyncFn() -> kube::Result<T>) -> Result<T> {
     let mut attempts = 1;
     loop {
         match request().await {
@@ -159,7 +161,8 @@ async fn with_retries<T>(request: impl AsyncFn() -> kube::Result<T>) -> Result<T
     }
 }
 
-fn package(n: usize) -> String {
+/// Returns the name of the simulated package update `n`.
+pub fn package(n: usize) -> String {
     format!(
         "library{n:03}-common-{}.{}.{}-{}.el9.x86_64",
         n % 7,

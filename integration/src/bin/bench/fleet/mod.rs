@@ -1,0 +1,217 @@
+//! Measures a complete rollout with health checks in a large fleet. The API server and the
+//! controller are real, and the nodes and their pods are simulated.
+
+mod agent;
+mod objects;
+mod server;
+mod simulator;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow};
+use clap::{Args, value_parser};
+use integration::report::{Table, row};
+use integration::{Lab, LabSpec};
+use kube::Client;
+
+use self::objects::PODS_PER_NODE;
+use self::server::{Memory, Server};
+use self::simulator::Simulator;
+use crate::binary::Binary;
+use crate::cluster::median_of;
+use crate::compared::{Build, Compared, ComparedBinaries};
+use crate::target::{Limit, Target, Unit};
+
+/// The highest `maxUnavailable`. A smaller fleet updates half of its nodes at a time.
+const MAX_UNAVAILABLE: u16 = 100;
+
+/// The flags of the fleet benchmark.
+#[derive(Debug, Args)]
+#[group(skip)]
+pub struct FleetArgs {
+    /// Numbers of simulated nodes in the fleet benchmark (comma-separated)
+    #[arg(
+        long,
+        value_name = "N",
+        value_delimiter = ',',
+        default_value = "100,1000",
+        value_parser = value_parser!(u16).range(2..=5000)
+    )]
+    nodes: Vec<u16>,
+    /// Number of Deployment pods among the 30 pods of a node in the fleet benchmark. The other pods
+    /// stay on the node during a drain
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 25,
+        value_parser = value_parser!(u8).range(1..30)
+    )]
+    evicted_pods: u8,
+    /// Maximum number of nodes that get an update in the fleet benchmark [default: all nodes]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..))]
+    updated_nodes: Option<u16>,
+}
+
+/// The results of the fleet benchmark, by number of nodes.
+pub type Rollouts = BTreeMap<u16, Compared<Rollout>>;
+
+/// The measurements of one rollout.
+#[derive(Debug)]
+pub struct Rollout {
+    nodes: u16,
+    updated_nodes: u16,
+    duration: Duration,
+    memory: Memory,
+    /// The number of the controller's API requests, by verb and resource.
+    requests: BTreeMap<String, u32>,
+    /// The median duration of `smartup updates status`.
+    status: Duration,
+}
+
+impl Rollout {
+    fn requests_per_node(&self) -> f64 {
+        f64::from(self.requests.values().sum::<u32>()) / f64::from(self.updated_nodes)
+    }
+}
+
+/// Runs a rollout for each size and build. Creating the pods is slow, so all rollouts share a
+/// cluster that grows from the smallest to the largest size.
+pub fn measure(
+    builds: ComparedBinaries<'_>,
+    args: &FleetArgs,
+    results: &mut Rollouts,
+) -> Result<()> {
+    let spec = LabSpec::hosts(1).with_fastest_kubernetes();
+    let lab = Lab::up(&spec.without_smartup())?;
+    let server = Server::start(lab.host("h1")?)?;
+
+    let mut sizes = args.nodes.clone();
+    sizes.sort_unstable();
+    let measure_sizes = || -> Result<()> {
+        lab.probe().enter_network()?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .context("cannot start tokio")?;
+        let client = runtime.block_on(server.client())?;
+
+        let mut existing = 0;
+        for nodes in sizes {
+            let added = std::mem::replace(&mut existing, nodes)..nodes;
+            runtime.block_on(simulator::add_nodes(&client, added, args.evicted_pods))?;
+
+            results
+                .entry(nodes)
+                .or_default()
+                .measure(builds, |binary| {
+                    let rollout = runtime.block_on(roll_out(&server, &client, binary, nodes, args));
+                    let rollout = rollout.with_context(|| server.controller_log());
+                    let removed = server.remove_operator();
+                    rollout.and_then(|rollout| removed.map(|()| rollout))
+                })?;
+        }
+        Ok(())
+    };
+
+    // Only this thread enters the lab's network.
+    std::thread::scope(|scope| scope.spawn(measure_sizes).join())
+        .map_err(|_| anyhow!("the node simulator panicked"))?
+}
+
+async fn roll_out(
+    server: &Server<'_>,
+    client: &Client,
+    binary: &Binary,
+    nodes: u16,
+    args: &FleetArgs,
+) -> Result<Rollout> {
+    let updated_nodes = args.updated_nodes.map_or(nodes, |limit| limit.min(nodes));
+    server.install_operator(binary, MAX_UNAVAILABLE.min(nodes / 2))?;
+
+    let mut memory = Memory::default();
+    let mut sample = || server.sample_memory(&mut memory);
+    let mut simulator = Simulator::new(client, nodes, updated_nodes);
+    simulator
+        .run_until(Simulator::is_ready, &mut sample)
+        .await?;
+
+    let (offset, start) = (server.audit_log_size()?, Instant::now());
+    server.resume_updates()?;
+    simulator
+        .run_until(Simulator::is_updated, &mut sample)
+        .await?;
+    let duration = start.elapsed();
+    sample()?;
+
+    Ok(Rollout {
+        nodes,
+        updated_nodes,
+        duration,
+        memory,
+        requests: server.requests_since(offset)?,
+        status: median_of(3, || server.time_status())?,
+    })
+}
+
+/// Returns the targets for the memory at each size, and for the requests of the largest fleet.
+pub fn targets(results: &Rollouts) -> Vec<Target> {
+    let memory = |(nodes, rollouts): (&u16, &Compared<Rollout>)| {
+        Target::of(
+            &format!("Peak memory of the controller with {nodes} nodes"),
+            Unit::Mebibytes,
+            Limit::TimesBaseline(1.5),
+            rollouts,
+            |rollout| rollout.memory.resident,
+        )
+    };
+    let mut targets: Vec<_> = results.iter().map(memory).collect();
+
+    let mut sizes = results.iter();
+    if let (Some((_, smallest)), Some((nodes, largest))) = (sizes.next(), sizes.next_back()) {
+        let limit = Limit::Times {
+            factor: 1.0,
+            name: "the smallest fleet",
+            value: smallest.median(Build::Current, |rollout| Some(rollout.requests_per_node())),
+        };
+        targets.push(Target::of(
+            &format!("API requests per updated node with {nodes} nodes"),
+            Unit::Count,
+            limit,
+            largest,
+            Rollout::requests_per_node,
+        ));
+    }
+    targets
+}
+
+/// Returns the report table with one row for each rollout.
+pub fn table(results: &Rollouts) -> Table {
+    let cells = |rollout: &Rollout| {
+        [
+            rollout.nodes.to_string(),
+            (usize::from(rollout.nodes) * PODS_PER_NODE).to_string(),
+            rollout.updated_nodes.to_string(),
+            Unit::Mebibytes.format(Some(rollout.memory.resident)),
+            Unit::Mebibytes.format(Some(rollout.memory.anonymous)),
+            Unit::Count.format(Some(rollout.requests_per_node())),
+            format!("{} s", rollout.duration.as_secs()),
+            Unit::Seconds.format(Some(rollout.status.as_secs_f64())),
+        ]
+    };
+    Table {
+        title: "Rollout on simulated nodes",
+        head: row([
+            "Build",
+            "Nodes",
+            "Pods",
+            "Updated nodes",
+            "Peak memory",
+            "Anonymous memory",
+            "Requests per updated node",
+            "Duration",
+            "`updates status`",
+        ]),
+        rows: results.values().flat_map(|runs| runs.rows(cells)).collect(),
+    }
+}
