@@ -1,12 +1,13 @@
 //! Hands over the work of a server at every planned stop of k3s, including a reboot. k3s closes etcd
 //! first, so its components can neither deregister the API server nor release their Leases.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use engine::{Context as _, Error, FileStep, Result, RetryPolicy, StepPlan};
 use jiff::{SignedDuration, Timestamp};
-use k3s::{K3sHost, api_failure};
+use k3s::{EtcdClient, K3sHost, api_failure};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
@@ -132,13 +133,25 @@ async fn release_through(k3s: &K3sHost, server: SocketAddr, stop: &PlannedStop) 
     let client = admin_client(k3s, Some(&format!("https://{server}"))).await?;
     read_promptly(&client).await?;
 
-    // The API server may have registered itself again just before it stopped.
     let hostname = k3s.hostname();
     let (released, withdrawn) = tokio::join!(
         release_leases(&client, &hostname, k3s.now()),
-        withdraw(k3s, &client, stop),
+        withdraw_after_stop(k3s, &client, stop),
     );
-    released.and(withdrawn).map(drop)
+    released.and(withdrawn)
+}
+
+/// Undoes a registration that the API server has made just before it stopped. Such a registration
+/// can exist only in etcd, until another API server copies the address to the Service.
+async fn withdraw_after_stop(k3s: &K3sHost, client: &Client, stop: &PlannedStop) -> Result<()> {
+    let etcd = EtcdClient::connect_local(k3s)?;
+    let etcd = etcd.with_fallback_servers(stop.others.iter().map(SocketAddr::ip));
+    let addresses: BTreeSet<IpAddr> = stop.addresses.iter().copied().collect();
+    for address in addresses {
+        etcd.deregister_api_server(address).await?;
+    }
+
+    withdraw(k3s, client, stop).await.map(drop)
 }
 
 /// Reads the endpoints. Fails early without an etcd quorum, for example while all servers stop.
