@@ -25,7 +25,7 @@ const K3S_FLAGS: &str = "--cluster-init --disable-agent --disable-scheduler \
 /// The flags for the components that the k3s stand-in does not have.
 const REAL_K3S_FLAGS: &str =
     "--disable-cloud-controller --disable-helm-controller --egress-selector-mode=disabled";
-/// An awk program that counts the entries of an audit log by verb and resource.
+/// An awk script that counts the entries of an audit log by verb and resource.
 const COUNT_REQUESTS: &str = r#"
     function field(name) {
         if (!match($0, "\"" name "\":\"[a-z]+")) return ""
