@@ -6,6 +6,7 @@
 
 mod agreement;
 mod liveness;
+mod notice;
 mod prober;
 mod selection;
 mod withdrawal;
@@ -14,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use cluster::Role;
 use engine::{Context as _, Result};
 use k3s::{K3sHost, NodeInfo, api_failure};
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -24,6 +26,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::agreement::{Report, Reports};
+use self::notice::Notice;
 use self::prober::{Observation, Prober};
 use self::withdrawal::Withdrawal;
 use super::Nodes;
@@ -37,8 +40,11 @@ const REPORTS: &str = "smartup-silent-nodes";
 /// The time between two reports of a server.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// The time between two reports while nothing is left to withdraw. The other servers still need the
-/// report, and another pod can get a replacement.
+/// report.
 const SETTLED_INTERVAL: Duration = Duration::from_millis(800);
+/// The time between two checks of a node that has nothing left to withdraw, because another pod can
+/// get a replacement. Each check lists Services, and every rebooting node is such a node.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout for a report. etcd loses a write that was sent to a dead leader, so the write is
 /// repeated early.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -89,9 +95,12 @@ struct Incident {
 /// withdrawn twice.
 #[derive(Default)]
 struct Withdrawn {
+    notice: Notice,
     /// The UIDs of the pods.
     pods: BTreeSet<String>,
     api_server: bool,
+    /// The time of the last check that found nothing to withdraw.
+    settled_at: Option<Instant>,
 }
 
 impl Observer<'_> {
@@ -145,23 +154,45 @@ impl Observer<'_> {
         let summaries: Vec<NodeInfo> = nodes.iter().map(|node| NodeInfo::from_node(node)).collect();
         let verdict = incident.reports.verdict(&own, &summaries, Instant::now());
 
+        let needs_notice = |name: &str| {
+            let mut nodes = summaries.iter();
+            nodes.any(|node| node.name == name && (node.role == Role::Agent || node.witness))
+        };
+
         let mut is_settled = verdict.dead == own.silent;
         incident
             .withdrawn
             .retain(|node, _| own.silent.contains(node));
         for node in &verdict.dead {
+            let withdrawn = incident.withdrawn.entry(node.clone()).or_default();
+            let is_recent = |at: Instant| at.elapsed() < RECHECK_INTERVAL;
+            if withdrawn.settled_at.is_some_and(is_recent) {
+                continue;
+            }
+
+            let settings = AvailabilitySettings::read(&client).await?;
+            if !settings.withdraw_dead_nodes {
+                break;
+            }
+
             let withdrawal = Withdrawal {
                 client: &client,
                 node,
                 doubtful: &verdict.doubtful,
                 now: self.k3s.now(),
             };
-            let withdrawn = incident.withdrawn.entry(node.clone()).or_default();
+            if needs_notice(node) && !withdrawn.notice.give(&withdrawal).await {
+                is_settled = false;
+                continue;
+            }
+
             let has_withdrawn = self.withdraw(&withdrawal, &nodes, withdrawn).await;
             let context = format!("cannot withdraw the endpoints of node {node}");
             if has_withdrawn.map_err(|error| error.within(context))? {
                 tracing::warn!("withdrew the endpoints of node {node}, which does not respond");
                 is_settled = false;
+            } else {
+                withdrawn.settled_at = Some(Instant::now());
             }
         }
 
@@ -177,13 +208,6 @@ impl Observer<'_> {
         withdrawn: &mut Withdrawn,
     ) -> Result<bool> {
         let client = withdrawal.client;
-        if !AvailabilitySettings::read(client)
-            .await?
-            .withdraw_dead_nodes
-        {
-            return Ok(false);
-        }
-
         let dead = addresses_of(nodes, &[withdrawal.node.to_owned()].into());
         let doubtful = addresses_of(nodes, withdrawal.doubtful);
         let api_server = async {

@@ -80,12 +80,18 @@ impl NamespaceServices {
         let Some(service) = self.service_of(slice) else {
             return false;
         };
-        // These clients use only the endpoints on one node, or a single pod's own DNS record.
+
+        // These clients use only the endpoints on one node.
         let policies = [
             &service.internal_traffic_policy,
             &service.external_traffic_policy,
         ];
-        if policies.iter().any(|p| p.as_deref() == Some("Local")) || endpoint.hostname.is_some() {
+        if policies.iter().any(|p| p.as_deref() == Some("Local")) {
+            return false;
+        }
+
+        // These clients find the pod in the DNS. A notice does not reach the node's CoreDNS.
+        if service.cluster_ip.as_deref() == Some("None") || endpoint.hostname.is_some() {
             return false;
         }
 
@@ -212,6 +218,7 @@ pub(super) mod tests {
             &both,
             &json!({"externalTrafficPolicy": "Local"})
         ));
+        assert!(!withdraws(&both, &json!({"clusterIP": "None"})));
         both[1]["endpoints"][0]["hostname"] = json!("db-0");
         assert!(!withdraws(&both, &json!({})));
     }

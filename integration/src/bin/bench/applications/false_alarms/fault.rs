@@ -44,14 +44,14 @@ pub const FAULTS: [Fault; 12] = [
     Fault(Kind::ProbesBlocked, 20),
     Fault(Kind::K3sStopped, 0),
     Fault(Kind::Loss(10), 20),
-    Fault(Kind::FromPeer, 1),
+    Fault(Kind::Outbound, 20),
     Fault(Kind::Inbound, 10),
     Fault(Kind::Outbound, 1),
     Fault(Kind::Loss(40), 20),
     Fault(Kind::K3sStopped, 20),
     Fault(Kind::FromPeer, 20),
     Fault(Kind::Inbound, 1),
-    Fault(Kind::Outbound, 15),
+    Fault(Kind::FromPeer, 1),
     Fault(Kind::Loss(25), 20),
 ];
 

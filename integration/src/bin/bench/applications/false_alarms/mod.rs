@@ -210,6 +210,9 @@ fn print_progress(
             );
         }
     }
+    for (_, problem) in evidence.lost_local_pods(&requests) {
+        eprintln!("  {problem}");
+    }
     ensure!(problems.is_empty(), "{}", problems.join("; "));
     Ok(())
 }
@@ -251,7 +254,10 @@ fn find_violations(evidence: &Evidence, requests: &[PodRequest], start: Duration
             let problem = format!("{} failed on {}: {error}", request.check, request.node);
             (request.sent_at, problem)
         });
-    let problems = evidence.harmful_withdrawals().into_iter().chain(unexcused);
+    let harmful = evidence.harmful_withdrawals().into_iter();
+    let problems = harmful
+        .chain(evidence.lost_local_pods(requests))
+        .chain(unexcused);
     let mut violations: Vec<String> = problems
         .map(|(at, problem)| {
             let fault = evidence.fault_before(at).map(|(injection, _)| injection);

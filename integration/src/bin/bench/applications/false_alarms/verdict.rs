@@ -4,7 +4,8 @@
 //! if a pod of its Service was withdrawn at that time. A suspect request is excused only if the
 //! fault separated the client from a pod of the Service, because plain k3s sends requests to that
 //! pod too. A refused connection is never excused, because kube-proxy refuses the connections to a
-//! Service without endpoints, and no fault does.
+//! Service without endpoints, and no fault does. The client on a withdrawn node must also keep
+//! reaching its local pod.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,7 +18,7 @@ use super::fault::Injection;
 use crate::applications::history::{
     Event, application, elements, is_ready, overlap, periods, ready_condition, service, text,
 };
-use crate::applications::scene::{CLIENT_TIMEOUT, KUBERNETES, node_of};
+use crate::applications::scene::{CLIENT_TIMEOUT, DNS, KUBERNETES, node_of};
 
 /// The time that kube-proxy on a busy node can need to apply a change of the endpoints.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(5);
@@ -25,6 +26,12 @@ const PROPAGATION_DELAY: Duration = Duration::from_secs(5);
 const ARP_DELAY: Duration = Duration::from_secs(3);
 /// The time after the end of a fault within which every withdrawal must be undone.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of consecutive failures that shows that a client has lost its local pod. Plain k3s
+/// sends one in three requests to that pod, so chance explains such a series with a probability of
+/// 0.000005.
+const MAX_FAILURES: usize = 30;
+/// The same number for the cluster DNS, whose local pod receives all requests.
+const MAX_DNS_FAILURES: usize = 4;
 
 /// The period in which smartup kept a pod out of its Service.
 #[derive(Debug)]
@@ -150,6 +157,40 @@ impl Evidence {
         })
     }
 
+    /// Describes each withdrawal during which the client on the withdrawn node stopped reaching its
+    /// local pod, with its start time.
+    pub fn lost_local_pods(&self, requests: &[PodRequest]) -> Vec<(Duration, String)> {
+        let lost = self.withdrawals.iter().filter(|withdrawal| {
+            let mut local: Vec<&PodRequest> = requests
+                .iter()
+                .filter(|sent| sent.node == withdrawal.node && sent.check == withdrawal.service)
+                .filter(|sent| withdrawal.period.contains(&sent.sent_at))
+                .collect();
+            local.sort_by_key(|sent| sent.sent_at);
+
+            let is_dns = withdrawal.service == DNS;
+            let limit = if is_dns {
+                MAX_DNS_FAILURES
+            } else {
+                MAX_FAILURES
+            };
+            let mut series = local.split(|sent| sent.error.is_none());
+            series.any(|failures| failures.len() >= limit)
+        });
+
+        lost.map(
+            |Withdrawal {
+                 service,
+                 node,
+                 period,
+             }| {
+                let problem = format!("the client on {node} lost its local pod of {service}");
+                (period.start, problem)
+            },
+        )
+        .collect()
+    }
+
     /// Describes each withdrawal that emptied a Service or lasted too long, with its start time.
     pub fn harmful_withdrawals(&self) -> Vec<(Duration, String)> {
         let mut harmful = Vec::new();
@@ -249,6 +290,25 @@ mod tests {
     fn a_failure_without_a_withdrawal_is_not_suspect() {
         assert_eq!(cause(Kind::Inbound, "h2", 100, "timeout"), Cause::Fault);
         assert_eq!(cause(Kind::Inbound, "h2", 140, "timeout"), Cause::Other);
+    }
+
+    #[test]
+    fn the_withdrawn_node_must_keep_reaching_its_local_pod() {
+        let lost = |node: &str, success_interval: u32| {
+            let request = |number: u32| PodRequest {
+                node: node.to_owned(),
+                check: "web".to_owned(),
+                sent_at: Duration::from_secs(105) + Duration::from_millis(250) * number,
+                error: (!number.is_multiple_of(success_interval)).then(|| "timeout".to_owned()),
+            };
+            let requests: Vec<PodRequest> = (1..50).map(request).collect();
+            let evidence = evidence(Kind::Outbound, &["h1", "h2"], 130);
+            evidence.lost_local_pods(&requests).len()
+        };
+
+        assert_eq!(lost("h1", 3), 0);
+        assert_eq!(lost("h1", 100), 1);
+        assert_eq!(lost("h2", 100), 0);
     }
 
     #[test]
