@@ -102,12 +102,22 @@ impl EtcdClient {
     /// # Errors
     /// Fails if no server returns the member list.
     pub async fn list_members(&self) -> Result<Vec<Member>, EtcdError> {
-        let mut result = self.members_at(&self.local).await;
+        let list = |url: String| async move { self.members_at(&url).await };
+        self.first_success(list).await
+    }
+
+    /// Calls `request` with the URL of the local member, and then with the URL of each other server,
+    /// until a request succeeds. Returns the last error if all requests fail.
+    async fn first_success<T, F>(&self, request: impl Fn(String) -> F) -> Result<T, EtcdError>
+    where
+        F: Future<Output = Result<T, EtcdError>>,
+    {
+        let mut result = request(self.local.clone()).await;
         for url in &self.others {
             if result.is_ok() {
                 break;
             }
-            result = self.members_at(url).await;
+            result = request(url.clone()).await;
         }
         result
     }
@@ -330,18 +340,11 @@ impl EtcdClient {
     /// # Errors
     /// Fails if no member with a quorum responds.
     pub async fn deregister_api_server(&self, address: IpAddr) -> Result<(), EtcdError> {
-        let change = EtcdChange::DeleteKey(format!("/registry/masterleases/{address}"));
-
-        let local = self.endpoint(&self.local, REQUEST_TIMEOUT);
-        let mut result = local.change(change.clone()).await;
-        for url in &self.others {
-            if result.is_ok() {
-                break;
-            }
-            let other = self.endpoint(url, REQUEST_TIMEOUT);
-            result = other.change(change.clone()).await;
-        }
-        result
+        let delete = |url: String| async move {
+            let change = EtcdChange::DeleteKey(format!("/registry/masterleases/{address}"));
+            self.endpoint(&url, REQUEST_TIMEOUT).change(change).await
+        };
+        self.first_success(delete).await
     }
 
     /// Reads a range of keys and their values from the etcd member on this server, sorted by key.
