@@ -54,9 +54,7 @@ impl ApiEndpoints {
         }
 
         // Otherwise, the other API servers would restore the endpoint from etcd.
-        let etcd = EtcdClient::connect_local(k3s)?;
-        let etcd = etcd.with_fallback_servers(others.iter().map(SocketAddr::ip));
-        etcd.deregister_api_server(address).await?;
+        deregister(k3s, address, &others).await?;
 
         let mut remaining = self.0.endpoints().to_vec();
         remaining.retain(|endpoint| address_of(endpoint) != Some(address));
@@ -67,6 +65,18 @@ impl ApiEndpoints {
     fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.0.endpoints().iter().filter_map(address_of)
     }
+}
+
+/// Deletes the registration of the API server at `address` from etcd. Uses the etcd members on the
+/// hosts of `others` if the local member does not respond.
+pub(super) async fn deregister(
+    k3s: &K3sHost,
+    address: IpAddr,
+    others: &[SocketAddr],
+) -> Result<()> {
+    let etcd = EtcdClient::connect_local(k3s)?;
+    let etcd = etcd.with_fallback_servers(others.iter().map(SocketAddr::ip));
+    Ok(etcd.deregister_api_server(address).await?)
 }
 
 fn address_of(endpoint: &Endpoint) -> Option<IpAddr> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use engine::{Context as _, Error, FileStep, Result, RetryPolicy, StepPlan};
 use jiff::{SignedDuration, Timestamp};
-use k3s::{EtcdClient, K3sHost, api_failure};
+use k3s::{K3sHost, api_failure};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
@@ -18,7 +18,7 @@ use templates::health::HandoverDropIn;
 use tokio::time::{sleep, timeout};
 
 use super::admin_client;
-use super::api_endpoints::ApiEndpoints;
+use super::api_endpoints::{ApiEndpoints, deregister};
 use crate::health::LoadDropInStep;
 
 /// The file in which [`before_stop`] leaves a [`PlannedStop`] for [`after_stop`].
@@ -144,11 +144,9 @@ async fn release_through(k3s: &K3sHost, server: SocketAddr, stop: &PlannedStop) 
 /// Undoes a registration that the API server has made just before it stopped. Such a registration
 /// can exist only in etcd, until another API server copies the address to the Service.
 async fn withdraw_after_stop(k3s: &K3sHost, client: &Client, stop: &PlannedStop) -> Result<()> {
-    let etcd = EtcdClient::connect_local(k3s)?;
-    let etcd = etcd.with_fallback_servers(stop.others.iter().map(SocketAddr::ip));
     let addresses: BTreeSet<IpAddr> = stop.addresses.iter().copied().collect();
     for address in addresses {
-        etcd.deregister_api_server(address).await?;
+        deregister(k3s, address, &stop.others).await?;
     }
 
     withdraw(k3s, client, stop).await.map(drop)
