@@ -23,6 +23,7 @@ use updates::health::{
 
 pub use self::network_probe::{ProbeRequest, run_probe};
 use self::probe_pods::Prober;
+pub(crate) use probe_pods::{container_security_context, pod_security_context};
 pub(crate) use queries::workloads;
 
 /// The timeout for all queries of one snapshot.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use kube::{Client, ResourceExt as _};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 use updates::health::{Probe, ProbeResult, ProbeResults};
 use updates::names;
@@ -289,11 +289,7 @@ fn probe_pod(observed: &Node, host: &AgentPod, request: &ProbeRequest) -> kube::
             "terminationGracePeriodSeconds": 1,
             "tolerations": [{ "operator": "Exists" }],
             "imagePullSecrets": host.pull_secrets,
-            "securityContext": {
-                "runAsNonRoot": true,
-                "runAsUser": 65534,
-                "seccompProfile": { "type": "RuntimeDefault" },
-            },
+            "securityContext": pod_security_context(),
             "containers": [{
                 "name": "probe",
                 "image": host.image,
@@ -304,13 +300,27 @@ fn probe_pod(observed: &Node, host: &AgentPod, request: &ProbeRequest) -> kube::
                     "requests": { "cpu": "0", "memory": "0" },
                     "limits": { "cpu": "1", "memory": "256Mi" },
                 },
-                "securityContext": {
-                    "allowPrivilegeEscalation": false,
-                    "readOnlyRootFilesystem": true,
-                    "capabilities": { "drop": ["ALL"] },
-                },
+                "securityContext": container_security_context(),
             }],
         },
     });
     serde_json::from_value(pod).map_err(kube::Error::SerdeError)
+}
+
+/// Returns the security context of a probe pod, for the Pod Security Standard `restricted`.
+pub(crate) fn pod_security_context() -> Value {
+    json!({
+        "runAsNonRoot": true,
+        "runAsUser": 65534,
+        "seccompProfile": { "type": "RuntimeDefault" },
+    })
+}
+
+/// Returns the security context of the container in a probe pod.
+pub(crate) fn container_security_context() -> Value {
+    json!({
+        "allowPrivilegeEscalation": false,
+        "readOnlyRootFilesystem": true,
+        "capabilities": { "drop": ["ALL"] },
+    })
 }

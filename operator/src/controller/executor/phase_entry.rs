@@ -9,6 +9,8 @@ use serde_json::json;
 use updates::api::{Phase, UpdateTransaction};
 use updates::names;
 
+use crate::health::{container_security_context, pod_security_context};
+
 /// The age from which a baseline can lack the workloads that a drain evicts, for example after the
 /// installation of a kernel.
 const MAX_BASELINE_AGE: SignedDuration = SignedDuration::from_secs(30);
@@ -46,19 +48,12 @@ async fn admits_pods(client: &Client) -> bool {
         "metadata": { "generateName": "smartup-probe-" },
         "spec": {
             "automountServiceAccountToken": false,
-            "securityContext": {
-                "runAsNonRoot": true,
-                "seccompProfile": { "type": "RuntimeDefault" },
-            },
+            "securityContext": pod_security_context(),
             "containers": [{
                 "name": "probe",
                 "image": "smartup:dry-run",
                 "resources": { "limits": { "cpu": "1m", "memory": "16Mi" } },
-                "securityContext": {
-                    "allowPrivilegeEscalation": false,
-                    "readOnlyRootFilesystem": true,
-                    "capabilities": { "drop": ["ALL"] },
-                },
+                "securityContext": container_security_context(),
             }],
         },
     });
