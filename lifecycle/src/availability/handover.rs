@@ -45,6 +45,8 @@ const LEADER_LEASES: [&str; 5] = [
 /// The facts that the handover needs after the local API server has stopped.
 #[derive(Serialize, Deserialize)]
 struct PlannedStop {
+    /// The name of this server's Node.
+    name: String,
     /// The addresses of this server.
     addresses: Vec<IpAddr>,
     /// The API servers on the other hosts.
@@ -90,7 +92,11 @@ async fn withdraw_before_stop(k3s: &K3sHost) -> Result<()> {
     if others.is_empty() {
         return Ok(());
     }
-    let stop = PlannedStop { addresses, others };
+    let stop = PlannedStop {
+        name,
+        addresses,
+        others,
+    };
     let context = format!("cannot write {RECORD}");
     let record = serde_json::to_vec(&stop).context(&context)?;
     k3s.fs.write(RECORD, record).context(context)?;
@@ -134,8 +140,10 @@ async fn release_through(k3s: &K3sHost, server: SocketAddr, stop: &PlannedStop) 
     read_promptly(&client).await?;
 
     let hostname = k3s.hostname();
+    // Servers that share a hostname need other node names, and their clocks can differ.
+    let now = stop.name.eq_ignore_ascii_case(&hostname).then(|| k3s.now());
     let (released, withdrawn) = tokio::join!(
-        release_leases(&client, &hostname, k3s.now()),
+        release_leases(&client, &hostname, now),
         withdraw_after_stop(k3s, &client, stop),
     );
     released.and(withdrawn)
@@ -168,8 +176,10 @@ async fn withdraw(k3s: &K3sHost, client: &Client, stop: &PlannedStop) -> Result<
     retries.run(attempt, |_| true).await
 }
 
-/// Releases the leader Leases that the stopped k3s on `hostname` has left behind.
-async fn release_leases(client: &Client, hostname: &str, now: Timestamp) -> Result<()> {
+/// Releases the leader Leases that the stopped k3s on `hostname` has left behind. `now` is `None`
+/// if the renewal times may come from another clock. Each release then waits for the whole
+/// [`RENEWAL_TIMEOUT`].
+async fn release_leases(client: &Client, hostname: &str, now: Option<Timestamp>) -> Result<()> {
     let api = Api::<Lease>::namespaced(client.clone(), "kube-system");
     let releases = LEADER_LEASES.map(async |name| {
         let outcome = release_lease(&api, name, hostname, now).await;
@@ -183,7 +193,7 @@ async fn release_lease(
     api: &Api<Lease>,
     name: &str,
     hostname: &str,
-    now: Timestamp,
+    now: Option<Timestamp>,
 ) -> kube::Result<()> {
     let Some(lease) = api.get_opt(name).await? else {
         return Ok(());
@@ -196,7 +206,9 @@ async fn release_lease(
     }
 
     // Another server can have the same hostname. Its next renewal makes the release fail.
-    let age = spec.renew_time.map(|time| now.duration_since(time.0));
+    let age = now
+        .zip(spec.renew_time)
+        .map(|(now, time)| now.duration_since(time.0));
     let age = age.unwrap_or_default();
     let age = age.clamp(SignedDuration::ZERO, RENEWAL_TIMEOUT);
     sleep((RENEWAL_TIMEOUT - age).unsigned_abs()).await;
@@ -247,7 +259,9 @@ mod tests {
         hold(&api, "kube-controller-manager", "h10_0b7c", 50);
         hold(&api, "a-pod-on-the-host-network", "h1_0b7c", 50);
 
-        release_leases(&api.client(), "h1", now()).await.unwrap();
+        release_leases(&api.client(), "h1", Some(now()))
+            .await
+            .unwrap();
 
         assert_eq!(holder(&api, "kube-scheduler"), "");
         assert_eq!(holder(&api, "k3s"), "");
@@ -256,17 +270,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_running_server_with_the_same_hostname_keeps_its_lease() {
-        let api = FakeApi::default();
-        hold(&api, "kube-scheduler", "localhost_0b7c", 59);
-        let renew = async {
-            sleep(Duration::from_secs(1)).await;
-            hold(&api, "kube-scheduler", "localhost_0b7c", 59);
-        };
+        // In the second case, the clock of the other server is almost a minute behind.
+        for (now, second) in [(Some(now()), 59), (None, 1)] {
+            let api = FakeApi::default();
+            hold(&api, "kube-scheduler", "localhost_0b7c", second);
+            let renew = async {
+                sleep(Duration::from_secs(1)).await;
+                hold(&api, "kube-scheduler", "localhost_0b7c", second);
+            };
 
-        let client = api.client();
-        let (outcome, ()) = tokio::join!(release_leases(&client, "localhost", now()), renew);
+            let client = api.client();
+            let (outcome, ()) = tokio::join!(release_leases(&client, "localhost", now), renew);
 
-        outcome.unwrap();
-        assert_eq!(holder(&api, "kube-scheduler"), "localhost_0b7c");
+            outcome.unwrap();
+            assert_eq!(holder(&api, "kube-scheduler"), "localhost_0b7c");
+        }
     }
 }
