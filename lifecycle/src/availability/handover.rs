@@ -251,6 +251,27 @@ mod tests {
         api.get(&format!("{LEASES}/{name}")).unwrap()["spec"]["holderIdentity"].clone()
     }
 
+    #[tokio::test]
+    async fn a_stopped_server_is_deregistered_even_if_the_service_does_not_list_it() {
+        let api = FakeApi::default();
+        let endpoints = json!([{"addresses": ["10.0.0.12"]}]);
+        api.put(
+            "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes",
+            json!({"addressType": "IPv4", "endpoints": endpoints, "ports": [{"port": 6443}]}),
+        );
+        let stop = PlannedStop {
+            name: "h1".into(),
+            addresses: vec!["10.0.0.11".parse().unwrap()],
+            others: vec!["10.0.0.12:6443".parse().unwrap()],
+        };
+
+        // This host has no etcd credentials, so an attempt to deregister the server is an error.
+        let (k3s, client) = (K3sHost::at("/nonexistent"), api.client());
+        assert!(!withdraw(&k3s, &client, &stop).await.unwrap());
+        let error = withdraw_after_stop(&k3s, &client, &stop).await.unwrap_err();
+        assert!(error.message.contains("tls/etcd"), "{}", error.message);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn releases_only_the_leader_leases_of_this_host() {
         let api = FakeApi::default();
