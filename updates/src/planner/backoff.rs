@@ -50,6 +50,7 @@ pub(super) fn is_blocker(reason: &Reason) -> bool {
             | Reason::RebootInhibited
             | Reason::RebootBlocked
             | Reason::VersionStopped
+            | Reason::SpecChanged
             | Reason::QuorumAtRisk
             | Reason::QuorumUnknown
             | Reason::TooManyUnavailable

@@ -155,6 +155,7 @@ pub(super) fn eligibility_of(
             Some(Permission::Stopped) => {
                 Eligibility::NotYet(WaitReason::for_reason(Reason::VersionStopped))
             }
+            Some(Permission::Banned) => Eligibility::NotYet(WaitReason::for_reason(Reason::Banned)),
             Some(Permission::Soaking(until)) => wait_for_groups(scope, Some(until)),
             Some(Permission::WaitingForUpstream) => wait_for_groups(scope, None),
             Some(_) => Eligibility::NotYet(WaitReason::for_reason(Reason::NotApproved)),

@@ -34,6 +34,8 @@ pub(super) struct UpdateFilter<'a> {
     proven: &'a BTreeSet<Version>,
     /// Names of the nodes whose reboot would activate a stopped version.
     stopped_reboots: HashSet<&'a str>,
+    /// Names of the nodes whose reboot would start a banned kernel.
+    banned_reboots: HashSet<&'a str>,
     /// Rules for each node group, in the order of the spec.
     groups: Vec<GroupRules<'a>>,
     /// Update rules for the nodes that belong to no node group.
@@ -58,6 +60,8 @@ pub(super) struct NodeScope<'h> {
     holds: &'h [&'h CrashHold],
     /// True if a reboot would activate a stopped version.
     pub(super) is_reboot_stopped: bool,
+    /// True if a reboot would start a banned kernel.
+    pub(super) is_reboot_banned: bool,
     /// Time when a user requested an immediate update of the node, or `None` if there is no
     /// request.
     requested: Option<Timestamp>,
@@ -90,6 +94,7 @@ impl NodeScope<'_> {
 fn canary_holds<'a>(
     input: &PlanInput<'_>,
     canary: &'a CanaryStatus,
+    bans: &BannedPackages<'_>,
     now: Timestamp,
 ) -> HashMap<&'a Version, Permission> {
     let is_available = |node: &NodeInput<'_>| {
@@ -105,6 +110,7 @@ fn canary_holds<'a>(
                 && is_available(node)
                 && !reboots::is_stalled(node, deferred)
                 && !reboots::is_stopped(node, canary)
+                && !reboots::is_banned(node, canary, bans)
         })
     });
 
@@ -134,13 +140,13 @@ impl<'a> UpdateFilter<'a> {
             patches: spec.approved_patches.iter().copied().collect(),
             boots: spec.approved_reboots.iter().collect(),
         };
+        let bans = spec.blocked_packages();
         Self {
             spec,
-            bans: spec.blocked_packages(),
             patch_bans: spec.banned_patches.iter().copied().collect(),
             holds: by_node,
             approved,
-            canary_holds: canary_holds(input, canary, now),
+            canary_holds: canary_holds(input, canary, &bans, now),
             proven: &canary.proven,
             stopped_reboots: input
                 .nodes
@@ -148,6 +154,13 @@ impl<'a> UpdateFilter<'a> {
                 .filter(|node| reboots::is_stopped(node, canary))
                 .map(NodeInput::name)
                 .collect(),
+            banned_reboots: input
+                .nodes
+                .iter()
+                .filter(|node| reboots::is_banned(node, canary, &bans))
+                .map(NodeInput::name)
+                .collect(),
+            bans,
             groups: spec
                 .groups
                 .iter()
@@ -175,6 +188,7 @@ impl<'a> UpdateFilter<'a> {
             group: self.groups.get(group).unwrap_or(&self.ungrouped),
             holds: self.holds.get(node.name()).map_or(&[], Vec::as_slice),
             is_reboot_stopped: self.stopped_reboots.contains(node.name()),
+            is_reboot_banned: self.banned_reboots.contains(node.name()),
             requested: node.run_requested,
             fix: RequestedFix::of(node, self.now).unwrap_or_default(),
             choices: self.choices.get(node.name()),
@@ -365,6 +379,9 @@ impl<'a> UpdateFilter<'a> {
     pub(super) fn reboot_refusal(&self, boot: &BootId, node: NodeScope<'_>) -> Option<Permission> {
         if node.is_reboot_stopped {
             return Some(Permission::Stopped);
+        }
+        if node.is_reboot_banned {
+            return Some(Permission::Banned);
         }
 
         (node.is_manual() && !self.approved.boots.contains(boot))

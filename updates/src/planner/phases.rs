@@ -26,6 +26,9 @@ const MAX_LISTED_PODS: usize = 3;
 /// Failure message for an update in which the host skipped all packages, if the update agent
 /// reports no reason.
 pub(super) const SKIPPED_MESSAGE: &str = "the host skipped all due updates";
+/// Failure message for an update whose kernel was banned between the installation and the reboot.
+const BANNED_KERNEL_MESSAGE: &str =
+    "the reboot would start a kernel that is now banned or excluded";
 /// Maximum length of a failure message in a `NodeUpdate`, in characters.
 const MAX_MESSAGE_CHARS: usize = 1024;
 
@@ -850,12 +853,16 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         transaction
     }
 
-    /// Returns the step that aborts the update because of a reboot blocker or a stopped version, or
-    /// `None` if the host may reboot. A blocker that appears with an installation counts as a failed
-    /// installation, so that the same update reaches no other node.
+    /// Returns the step that aborts the update because of a reboot blocker, a banned kernel or a
+    /// stopped version, or `None` if the host may reboot. A blocker that appears with an installation
+    /// counts as a failed installation, so that the same update reaches no other node.
     fn refuse_reboot(&self) -> Option<NextStep> {
         let t = self.transaction;
         let Some(blocker) = &self.status?.reboot.blocked_by else {
+            if self.would_boot_banned_kernel() {
+                return Some(self.abort_update(Reason::SpecChanged, BANNED_KERNEL_MESSAGE));
+            }
+
             let message = "the reboot would activate a version that a failure has stopped";
             return (t.request.is_none() && self.ctx.rules.node_scope(self.node).is_reboot_stopped)
                 .then(|| self.abort_update(Reason::VersionStopped, message));
@@ -1092,14 +1099,22 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         precedes_reboot && t.kernel.is_some() && t.rollback.is_none()
     }
 
-    /// Returns the reason to abort an update that has not modified the host yet, or `None` if the
-    /// update may continue.
+    /// Returns true if an automatic reboot would start a kernel that is banned or excluded.
+    fn would_boot_banned_kernel(&self) -> bool {
+        self.transaction.request.is_none() && self.ctx.rules.node_scope(self.node).is_reboot_banned
+    }
+
+    /// Returns the reason to abort an update that has not modified the host or booted its kernel
+    /// yet, or `None` if the update may continue.
     fn cancel_reason(&self) -> Option<(Reason, String)> {
         match self.ctx.input.spec {
             Some(spec) if spec.suspend && spec.abort_on_suspend && self.awaits_kernel_reboot() => {
                 let message = "updates are suspended with abortOnSuspend, and the host has not \
                                booted the new kernel";
                 Some((Reason::ClusterSuspended, message.into()))
+            }
+            _ if self.awaits_kernel_reboot() && self.would_boot_banned_kernel() => {
+                Some((Reason::SpecChanged, BANNED_KERNEL_MESSAGE.into()))
             }
             _ if !self.is_untouched() || self.transaction.is_requested_rollback() => None,
             None => Some((

@@ -296,10 +296,12 @@ impl Assessor<'_> {
             .node
             .status()
             .is_some_and(|report| wants_reboot(report, self.scope));
-        if cause == BlockCause::NotRunning && reboots {
-            self.due_status()
-        } else {
+        if cause != BlockCause::NotRunning || !reboots {
             cause.into()
+        } else if self.scope.is_reboot_banned {
+            self.permission_status(Permission::Banned)
+        } else {
+            self.due_status()
         }
     }
 

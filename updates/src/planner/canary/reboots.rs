@@ -1,6 +1,7 @@
 //! Finds the pending reboots that must not happen, or that other nodes must not wait for.
 
 use super::versions;
+use crate::BannedPackages;
 use crate::api::{CanaryStatus, DeferredReboot, RecordState, StoppedUpdate, Version};
 use crate::planner::input::NodeInput;
 
@@ -26,6 +27,26 @@ pub(in crate::planner) fn is_stopped(node: &NodeInput<'_>, results: &CanaryStatu
             .chain(kernel.map(Version::of_kernel))
             .any(|version| stop.versions.contains(&version))
     })
+}
+
+/// Returns true if a reboot of `node` would start a kernel that was banned after its installation.
+pub(in crate::planner) fn is_banned(
+    node: &NodeInput<'_>,
+    results: &CanaryStatus,
+    bans: &BannedPackages<'_>,
+) -> bool {
+    let transaction = node.transaction().filter(|t| t.host_modified);
+    let recorded = transaction.and_then(|t| t.kernel.as_deref());
+    let Some(kernel) = versions::pending_kernel(node).or(recorded) else {
+        return false;
+    };
+
+    let deferred = results.awaiting_reboot.iter();
+    deferred
+        .filter(|d| d.node == node.name() && d.kernel.as_deref() == Some(kernel))
+        .flat_map(|d| d.versions.iter().cloned())
+        .chain(transaction.into_iter().flat_map(versions::of_transaction))
+        .any(|version| versions::is_banned_kernel(&version, bans))
 }
 
 /// Returns true if a rollback has removed the packages of a failed update from `node`.

@@ -266,10 +266,17 @@ fn record_completion(results: &mut CanaryStatus, node: &NodeInput<'_>, t: &Updat
         && !has_rebooted(node, t);
 
     if is_installed && awaits_reboot {
+        let attempted = versions::attempted(node, t);
+        let mut earlier = take_deferred(results, node);
+        // The reboot starts only the latest kernel.
+        if attempted.iter().any(versions::is_kernel) {
+            earlier.retain(|version| !versions::is_kernel(version));
+        }
+
         let deferred = status.boot_id.clone().map(|boot_id| DeferredReboot {
             node: node.name().to_owned(),
             transaction: t.id.clone(),
-            versions: &versions::attempted(node, t) | &take_deferred(results, node),
+            versions: &attempted | &earlier,
             boot_id,
             kernel: status.reboot.kernel.clone(),
         });
@@ -345,7 +352,9 @@ fn prune_host_problems(problems: &mut Vec<StoppedUpdate>, ctx: &PlanContext<'_, 
 }
 
 /// Removes the deferred reboots that will not happen, or whose versions another node has proven.
+/// A banned kernel remains, because its entry prevents the reboot.
 fn prune_reboots(results: &mut CanaryStatus, ctx: &PlanContext<'_, '_>) {
+    let bans = ctx.spec.blocked_packages();
     let mut room = MAX_VERSIONS;
     results.awaiting_reboot.retain_mut(|deferred| {
         let will_reboot = ctx.nodes.get(deferred.node.as_str()).is_some_and(|node| {
@@ -355,7 +364,9 @@ fn prune_reboots(results: &mut CanaryStatus, ctx: &PlanContext<'_, '_>) {
             let is_allowed = ctx.rules.node_scope(node).group.reboot != Reboots::Never;
             node.transaction().is_some() || is_needed && is_allowed
         });
-        deferred.versions.retain(|v| !results.proven.contains(v));
+        deferred
+            .versions
+            .retain(|v| !results.proven.contains(v) || versions::is_banned_kernel(v, &bans));
         will_reboot && fit_versions(&mut deferred.versions, &mut room)
     });
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::api::{UpdateTransaction, Version};
 use crate::planner::input::NodeInput;
-use crate::{K3sUpdate, PackageName};
+use crate::{BannedPackages, K3sUpdate, PackageName, UpdateImpact};
 
 /// Returns the version of a package, or `None` for a certificate renewal. A renewal installs
 /// nothing, and a stopped renewal would let the certificates of other nodes expire.
@@ -52,6 +52,16 @@ pub(super) fn outstanding<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = Vers
         .chain(node.plan.map(|plan| Version::of_plan(&plan.run)))
         .chain(node.request.map(Version::of_request))
         .chain(node.transaction().into_iter().flat_map(of_transaction))
+}
+
+/// Returns true if a version is a package that contains a kernel.
+pub(super) fn is_kernel(version: &Version) -> bool {
+    matches!(version, Version::Package(p) if UpdateImpact::of_package(p.name()) == Some(UpdateImpact::Kernel))
+}
+
+/// Returns true if a version is a kernel package that is banned or excluded.
+pub(super) fn is_banned_kernel(version: &Version, bans: &BannedPackages<'_>) -> bool {
+    is_kernel(version) && matches!(version, Version::Package(p) if bans.includes(p))
 }
 
 /// Returns the release of the new kernel that the next boot of a node starts.

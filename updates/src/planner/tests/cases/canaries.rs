@@ -589,6 +589,32 @@ fn a_failed_kernel_stops_automatic_reboots() {
 }
 
 #[test]
+fn a_banned_kernel_prevents_automatic_reboots_until_a_newer_kernel_is_installed() {
+    let pending = |kernel: &str| json!({ "reboot": { "needed": "yes", "kernel": kernel } });
+    for is_proven in [false, true] {
+        let mut cluster = Cluster::new();
+        let banned = package("kernel");
+        cluster.spec.banned_packages.push(banned.parse().unwrap());
+        if is_proven {
+            cluster.stored.canary.proven.insert(banned.parse().unwrap());
+        }
+
+        let aborted = json!({ "failure": failure("SpecChanged") });
+        cluster.pass(&[ending(&pending("6.2"), &["a", "kernel"], aborted)]);
+        assert_eq!(
+            cluster.pass(&[host("h1", &pending("6.2")), idle("h2")]),
+            "Banned, starts"
+        );
+
+        let id = "1111111111111111";
+        let deferred = json!({ "id": id, "failure": failure("DrainFailed") });
+        let h1 = ending(&pending("6.3"), &["kernel-rt"], deferred);
+        cluster.pass(&[h1.reports("Done", &json!({ "transaction": id }))]);
+        assert_eq!(cluster.pass(&[host("h1", &pending("6.3"))]), "starts");
+    }
+}
+
+#[test]
 fn a_host_problem_on_a_second_node_stops_the_common_versions() {
     let mut cluster = Cluster::new();
     for id in ["1111111111111111", "2222222222222222"] {

@@ -363,6 +363,27 @@ fn installed_kernel_gets_its_trial_after_a_blocked_drain() {
 }
 
 #[test]
+fn update_does_not_boot_a_kernel_that_was_banned_after_its_installation() {
+    let step = |phase: &str, banned: &str, transaction: &Value| {
+        let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
+        let h1 = host("h1", &pending).in_phase(phase, &["a", "kernel"], transaction);
+        let spec = json!({ "bannedPackages": [package(banned)] });
+        decided(&spec, &[drained(h1.reports("Done", &json!({})))])
+    };
+    let installed = json!({ "hostModified": true, "kernel": "6.2" });
+    let drained_first = json!({ "hostModified": true, "drainFirst": true });
+
+    let aborted = "h1 goes to Verifying Some(SpecChanged)";
+    assert_eq!(step("PreparingDrain", "kernel", &installed), aborted);
+    assert_eq!(step("Draining", "kernel", &installed), aborted);
+    assert_eq!(step("Installing", "kernel", &drained_first), aborted);
+    assert_eq!(
+        step("Draining", "a", &installed),
+        "h1 goes to Rebooting None"
+    );
+}
+
+#[test]
 fn emergency_stop_aborts_the_drain_for_an_installed_kernel() {
     let installed = json!({ "hostModified": true, "kernel": "6.2" });
     let h1 = host("h1", &json!({})).in_phase("Draining", &["kernel"], &installed);
