@@ -42,6 +42,8 @@ struct Round {
     pods: Vec<(Probe, String)>,
     results: ProbeResults,
     was_dns_down: bool,
+    /// The peer whose probe waits for the update agent of the observed node to become ready.
+    waiting_peer: Option<AgentPod>,
 }
 
 impl Prober {
@@ -91,6 +93,7 @@ impl Prober {
         }
 
         if let Some(round) = &mut self.running {
+            round.start_waiting_peer(&self.client, node).await?;
             round.collect_results().await?;
         }
         if let Some(round) = self.running.take_if(|round| round.pods.is_empty()) {
@@ -114,7 +117,8 @@ impl Prober {
     }
 
     async fn start_round(&self, node: &Node) -> kube::Result<Round> {
-        let (agent, peers) = probe_targets::agents(&self.client, &node.name_any()).await?;
+        let agent = probe_targets::local_agent(&self.client, &node.name_any()).await?;
+        let peers = probe_targets::peers(&self.client, &node.name_any()).await?;
         let namespace = if agent.is_some() {
             names::PROBE_NAMESPACE
         } else {
@@ -126,6 +130,7 @@ impl Prober {
             pods: Vec::new(),
             results: ProbeResults::new(),
             was_dns_down: probe_targets::is_dns_down(&self.client).await?,
+            waiting_peer: None,
         };
 
         let fallback = self.fallback_image.clone().map(|image| AgentPod {
@@ -167,7 +172,8 @@ impl Prober {
                 let pod = probe_pod(node, peer, &ProbeRequest::Inbound(address))?;
                 round.create(Probe::Inbound, &pod).await;
             }
-            (Some(_), None) => {
+            (Some((peer, _)), None) => {
+                round.waiting_peer = Some(peer.clone());
                 let unknown = ProbeResult::Unknown("the update agent pod is not ready".into());
                 round.results.insert(Probe::Inbound, unknown);
             }
@@ -187,6 +193,22 @@ impl Round {
                 self.results.insert(probe, unknown);
             }
         }
+    }
+
+    /// Starts the probe from another node if the update agent has become ready. After a reboot, a
+    /// round starts shortly before that time, and would otherwise have to be repeated.
+    async fn start_waiting_peer(&mut self, client: &Client, node: &Node) -> kube::Result<()> {
+        let Some(peer) = &self.waiting_peer else {
+            return Ok(());
+        };
+
+        let agent = probe_targets::local_agent(client, &node.name_any()).await?;
+        if let Some(address) = agent.and_then(|agent| agent.address) {
+            let pod = probe_pod(node, peer, &ProbeRequest::Inbound(address))?;
+            self.waiting_peer = None;
+            self.create(Probe::Inbound, &pod).await;
+        }
+        Ok(())
     }
 
     /// Records the results of the pods that have finished or timed out, and deletes those pods.

@@ -12,9 +12,12 @@ use updates::names;
 const MAX_PEERS: usize = 3;
 /// The number of update agents per response.
 const PAGE_SIZE: u32 = 20;
+/// The label selector for the pods of the update agents.
+const LABELS: &str = "app.kubernetes.io/name=smartup-operator,app.kubernetes.io/component=agent";
 
 /// The pod of an update agent. Update agents use the pod network and run on every node, so they
 /// provide both the targets and the image for the probes.
+#[derive(Clone)]
 pub(super) struct AgentPod {
     pub(super) node: String,
     pub(super) image: String,
@@ -37,24 +40,27 @@ impl AgentPod {
     }
 }
 
-/// Returns the update agent of `node`, if any, and up to three update agents of other nodes.
-/// The other update agents are ready, unless none is.
-pub(super) async fn agents(
-    client: &Client,
-    node: &str,
-) -> kube::Result<(Option<AgentPod>, Vec<AgentPod>)> {
+/// Returns the update agent of `node`, if any.
+pub(super) async fn local_agent(client: &Client, node: &str) -> kube::Result<Option<AgentPod>> {
     let api = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE);
-    let labels = "app.kubernetes.io/name=smartup-operator,app.kubernetes.io/component=agent";
-    let all = ListParams::default().labels(labels);
+    let on_node = ListParams::default()
+        .labels(LABELS)
+        .fields(&format!("spec.nodeName={node}"));
 
-    let on_node = all.clone().fields(&format!("spec.nodeName={node}"));
-    let local = api.list(&on_node).await?;
-    let local = local
+    let pods = api.list(&on_node).await?;
+    Ok(pods
         .iter()
         .filter_map(AgentPod::of)
-        .max_by_key(|agent| agent.address);
+        .max_by_key(|agent| agent.address))
+}
 
-    let (mut params, mut peers) = (all.limit(PAGE_SIZE), Vec::<AgentPod>::new());
+/// Returns up to three update agents of other nodes than `node`. These update agents are ready,
+/// unless none is.
+pub(super) async fn peers(client: &Client, node: &str) -> kube::Result<Vec<AgentPod>> {
+    let api = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE);
+    let mut params = ListParams::default().labels(LABELS).limit(PAGE_SIZE);
+
+    let mut peers = Vec::<AgentPod>::new();
     loop {
         let page = api.list(&params).await?;
         let agents = page.iter().filter_map(AgentPod::of);
@@ -65,7 +71,7 @@ pub(super) async fn agents(
 
         params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if params.continue_token.is_none() || is_any_ready && peers.len() == MAX_PEERS {
-            return Ok((local, peers));
+            return Ok(peers);
         }
     }
 }

@@ -169,3 +169,43 @@ async fn workloads_are_queried_after_the_probes_and_at_a_limited_rate() {
     }
     assert_eq!(snapshots(), 1 + 4, "the baseline, and a snapshot every 3 s");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_running_round_probes_an_update_agent_that_becomes_ready() {
+    const AGENTS: &str = "/api/v1/namespaces/vz-maintenance-operator/pods";
+
+    let api = FakeApi::default();
+    api.on(|objects, request| {
+        if request.method == "POST" {
+            let node = request.body["spec"]["nodeName"].as_str()?;
+            let path = format!("{}/{node}", request.path);
+            return Some((201, objects.put(&path, request.body.clone())));
+        }
+
+        // The fake API does not support a selector with two labels.
+        let is_local = request.query.contains("spec.nodeName");
+        let node = if is_local { "h1" } else { "h2" };
+        let agent = objects.get(&format!("{}/{node}", request.path))?;
+        (request.path == AGENTS).then(|| (200, json!({ "metadata": {}, "items": [agent] })))
+    });
+    let put_agent = |node: &str, ready: &str| {
+        let pod = json!({
+            "spec": { "nodeName": node, "containers": [{ "name": "agent", "image": "image" }] },
+            "status": { "podIP": "10.42.0.2", "conditions": [{ "type": "Ready", "status": ready }] },
+        });
+        api.put(&format!("{AGENTS}/{node}"), pod);
+    };
+    put_agent("h2", "True");
+
+    let node = json!({ "metadata": { "name": "h1", "uid": "u" } });
+    let node: Node = serde_json::from_value(node).unwrap();
+    let mut prober = Prober::new(api.client(), None);
+    for (ready, pods) in [("False", 1), ("True", 2), ("True", 2)] {
+        put_agent("h1", ready);
+        assert!(prober.latest_results(&node).await.unwrap().is_none());
+
+        let requests = api.requests();
+        let created = requests.iter().filter(|r| r.starts_with("POST "));
+        assert_eq!(created.count(), pods);
+    }
+}
