@@ -659,7 +659,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 &self.agent_message("the host crashed during the installation"),
                 Phase::Verifying,
             ),
-            Outcome::Running if !self.is_silent() => self.await_installation(),
+            Outcome::Running if !self.is_silent() => self.await_agent(),
             // The installation may have cut the network, even if the host later reports a success.
             Outcome::Running if !self.node.ready && self.has_started_install() => self.fail_with(
                 Reason::NodeNotReady,

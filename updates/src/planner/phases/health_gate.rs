@@ -63,18 +63,17 @@ impl ActiveUpdate<'_, '_> {
             }
             return self.move_to(t, Phase::Broken);
         }
-        self.await_agent(self.time_in_phase())
+        self.await_agent()
     }
 
-    /// Returns the next step while the update agent has not reported the end of the installation.
-    pub(super) fn await_installation(&self) -> NextStep {
-        let since = self.node.quiet_since.unwrap_or(self.ctx.now);
-        self.await_agent(self.ctx.now.duration_since(since).min(self.time_in_phase()))
-    }
-
+    /// Returns the next step while the update agent has not reported the end of the phase.
+    ///
     /// An update can break the pod or the network of the update agent. Only the checks can then
-    /// name the cause.
-    fn await_agent(&self, silence: SignedDuration) -> NextStep {
+    /// name the cause. The silence restarts when the node becomes ready, so that no probe pod delays
+    /// the start of the update agent after a boot.
+    pub(super) fn await_agent(&self) -> NextStep {
+        let since = self.node.quiet_since.unwrap_or(self.ctx.now);
+        let silence = self.ctx.now.duration_since(since).min(self.time_in_phase());
         if !self.node.ready || silence < SILENT_AGENT_DELAY {
             return self.keep_waiting();
         }

@@ -119,13 +119,14 @@ fn the_checks_continue_during_the_settle_time() {
 #[test]
 fn a_ready_node_with_a_silent_update_agent_is_checked() {
     for phase in ["Installing", "Rebooting"] {
-        let h1 =
-            host("h1", &lacks(&["a"])).in_phase(phase, &["a"], &json!({ "hostModified": true }));
-        let h1 = Host {
-            health: None,
-            quiet: Some(2),
-            ..h1
-        };
-        assert_eq!(decided(&json!({}), &[h1]), "h1 CheckHealth", "{phase}");
+        for (minutes, expected) in [(0, "h1 Updating"), (2, "h1 CheckHealth")] {
+            let fields = json!({ "hostModified": true });
+            let h1 = Host {
+                health: None,
+                quiet: Some(minutes),
+                ..host("h1", &lacks(&["a"])).in_phase(phase, &["a"], &fields)
+            };
+            assert_eq!(decided(&json!({}), &[h1]), expected, "{phase}");
+        }
     }
 }
