@@ -917,6 +917,12 @@ impl NodeAgent {
         if settles || update.running_download().is_some() {
             return Ok(false);
         }
+        if let Some(transaction) = &spec.transaction
+            && update_check::delays_uncordon(transaction, host_uptime())
+        {
+            return Ok(false);
+        }
+
         let installed = listing_outdated_at(update);
         let fingerprint = HostFingerprint::of_host(&HostHandle::root_path(), &spec.host);
         let phase = spec.transaction.as_ref().map(|t| t.phase);

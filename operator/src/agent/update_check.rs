@@ -6,7 +6,9 @@ use std::time::SystemTime;
 use engine::resolve_in;
 use jiff::{SignedDuration, Timestamp};
 use packages::{AvailableUpgrades, HostAccess, PackageManager, PackageUpgrade, REBOOT_SENTINELS};
-use updates::api::{HostRules, K3sRequest, PackageSelection, Phase, UpdateListing};
+use updates::api::{
+    HostRules, K3sRequest, PackageSelection, Phase, UpdateListing, UpdateTransaction,
+};
 use updates::{FoundUpdate, HostPath, K3sUpdate, PackageName, TransactionId};
 
 use super::outdated_services::replaced_files;
@@ -181,6 +183,18 @@ pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Op
     let is_sentinel_due = rules.sentinel_command.is_some() && since(last.at) >= RECHECK_INTERVAL;
     (is_sentinel_due || last.rules != *rules || last.fingerprint.sentinels != fingerprint.sentinels)
         .then_some(false)
+}
+
+/// Returns true if a check would only delay the uncordon of a host that has just booted. A rollback
+/// needs the reboot blockers, so a check waits for at most half of the phase's timeout.
+pub(super) fn delays_uncordon(transaction: &UpdateTransaction, uptime: SignedDuration) -> bool {
+    let (since, deadline) = (transaction.since.0, transaction.deadline.as_ref());
+
+    transaction.phase == Phase::Verifying
+        && transaction.rebooted
+        && transaction.failure.is_none()
+        && transaction.rollback.is_none()
+        && deadline.is_some_and(|at| uptime < at.0.duration_since(since) / 2)
 }
 
 /// Adds the pending k3s updates to the packages that a check found. The k3s updates are the
@@ -576,6 +590,25 @@ mod tests {
                 "{phase}"
             );
         }
+    }
+
+    #[test]
+    fn a_check_after_a_reboot_waits_unless_the_update_is_late_or_has_failed() {
+        let waits = |phase: &str, reason: Option<&str>, minutes| {
+            let failure =
+                reason.map(|r| serde_json::json!({ "reason": r, "message": "m", "at": at(0) }));
+            let transaction = serde_json::json!({
+                "id": "0123456789abcdef", "reboot": "when-needed", "startedAt": at(0), "rebooted": true,
+                "phase": phase, "since": at(0), "deadline": at(20), "failure": failure,
+            });
+            let transaction: UpdateTransaction = serde_json::from_value(transaction).unwrap();
+            delays_uncordon(&transaction, SignedDuration::from_mins(minutes))
+        };
+
+        assert!(waits("Verifying", None, 9));
+        assert!(!waits("Verifying", None, 10));
+        assert!(!waits("Verifying", Some("RebootFailed"), 1));
+        assert!(!waits("Recovering", None, 1));
     }
 
     #[test]
