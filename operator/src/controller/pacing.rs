@@ -49,7 +49,7 @@ pub(super) struct PassSummary {
     pub(super) finished_at: Timestamp,
     /// True if the planner decided on any action in the reconcile pass.
     pub(super) acted: bool,
-    /// True if a check of pods or a drain has a result that the planner has not seen yet.
+    /// True if a check of pods, a drain or a health check has a result that is new to the planner.
     pub(super) has_pod_result: bool,
     /// True if the planner would repeat an action of this pass while one of the watches lags.
     pub(super) needs_watch_sync: bool,

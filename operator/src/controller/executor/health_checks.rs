@@ -52,14 +52,16 @@ impl HealthChecks {
         }
     }
 
-    /// Observes each node once. Calls `beat` after each node.
+    /// Observes each node once. Calls `beat` after each node. Returns true if more nodes pass their
+    /// checks than before.
     pub(super) async fn observe(
         &mut self,
         client: &Client,
         spec: &UpdateManagerSpec,
         nodes: Vec<(&str, &UpdateTransaction)>,
         beat: impl Fn(),
-    ) {
+    ) -> bool {
+        let passed_before = self.count_passed();
         let checks = nodes.into_iter().map(|(node, transaction)| {
             let gate = match self.0.remove(node) {
                 Some(check) => check.gate,
@@ -71,6 +73,12 @@ impl HealthChecks {
         let checks = futures::stream::iter(checks).buffer_unordered(super::MAX_CONCURRENT_NODES);
         let checks: Vec<_> = checks.inspect(|_| beat()).collect().await;
         self.0.extend(checks);
+        self.count_passed() > passed_before
+    }
+
+    fn count_passed(&self) -> usize {
+        let has_passed = |check: &&NodeCheck| check.verdict == Some(Verdict::Passed);
+        self.0.values().filter(has_passed).count()
     }
 }
 
@@ -97,5 +105,35 @@ async fn observe_node(
         at: Instant::now(),
         baseline,
         verdict,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fake_api::FakeApi;
+    use jiff::Timestamp;
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_passed_check_is_new_only_once() {
+        let api = FakeApi::default();
+        api.put("/api/v1/nodes/h1", json!({ "metadata": { "uid": "u" } }));
+        api.fail("GET", "/apis/storage.k8s.io/v1/csinodes/h1", 404);
+
+        let start = Timestamp::UNIX_EPOCH;
+        let transaction = json!({
+            "id": "0123456789abcdef", "reboot": "when-needed", "phase": "Verifying", "since": start, "startedAt": start,
+            "baseline": Baseline::empty(start),
+        });
+        let transaction: UpdateTransaction = serde_json::from_value(transaction).unwrap();
+
+        let (client, spec) = (api.client(), UpdateManagerSpec::default());
+        let mut checks = HealthChecks::default();
+        for is_new in [true, false] {
+            let nodes = vec![("h1", &transaction)];
+            assert_eq!(checks.observe(&client, &spec, nodes, || ()).await, is_new);
+        }
     }
 }

@@ -219,7 +219,7 @@ pub(super) struct ExecutionResult {
     pub(super) banned: Option<String>,
     /// The packages and live patches whose expired crash bans this pass removed.
     pub(super) unbanned: Vec<UpdateItem>,
-    /// True if a check of pods or a drain has a result that the planner has not seen yet.
+    /// True if a check of pods, a drain or a health check has a result that is new to the planner.
     pub(super) has_pod_result: bool,
     /// The first error from executing the planner's decisions in this pass. `None` if no error
     /// occurred.
@@ -634,7 +634,7 @@ impl Executor {
         }
 
         let checked = decided.health_checks(cluster);
-        self.health.observe(client, spec, checked, &beat).await;
+        executed.has_pod_result |= self.health.observe(client, spec, checked, &beat).await;
         executed
     }
 
