@@ -6,6 +6,9 @@
 //!
 //! All writes use the subresource `pods/status`, which accepts labels and annotations. The
 //! permission to patch `pods` would also allow changing the image of a privileged pod.
+//!
+//! A released pod has no `activeDeadlineSeconds`. The API never allows removing that field, so the
+//! kubelet would also stop a pod that an aborted drain has restored, regardless of any PDB.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
