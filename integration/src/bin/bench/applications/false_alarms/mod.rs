@@ -15,7 +15,9 @@ use integration::{Host, until};
 
 use super::Flags;
 use super::history::evictions;
-use super::scene::{CLIENT_TIMEOUT, KUBERNETES, PODS, SLICES, Scene, Side, WAIT_TIMEOUT, requests};
+use super::scene::{
+    CLIENT_TIMEOUT, KUBERNETES, NODES, PODS, SLICES, Scene, Side, WAIT_TIMEOUT, requests,
+};
 use crate::binary::Binary;
 use fault::{FAULTS, Injection, Kind};
 use verdict::{Cause, Evidence};
@@ -49,9 +51,14 @@ impl FalseAlarms {
         scene.wait_until_stable()?;
         let hosts: Vec<&Host> = scene.lab.hosts().iter().collect();
         let (pods, slices) = (scene.record(PODS)?, scene.record(SLICES)?);
+        let nodes = scene.record(NODES)?;
+        let evidence_of =
+            |faults| Evidence::new(faults, &nodes.events(), &pods.events(), &slices.events());
+
+        // At the normal priority, the loops starve k3s on a small machine, and few faults run.
         let busy_loops = hosts
             .iter()
-            .map(|host| host.spawn(["sh", "-c", "while :; do :; done"]))
+            .map(|host| host.spawn(["nice", "sh", "-c", "while :; do :; done"]))
             .collect::<Result<Vec<_>>>()?;
 
         let start = now();
@@ -72,14 +79,14 @@ impl FalseAlarms {
             warn(scene.wait_until_healthy(RECOVERY_TIMEOUT));
 
             faults.push((injection, period.clone()));
-            let evidence = Evidence::new(faults.clone(), &pods.events(), &slices.events());
+            let evidence = evidence_of(faults.clone());
             warn(print_progress(&hosts, &evidence, start, period.start));
         }
 
         drop(busy_loops);
         warn(scene.wait_until_healthy(WAIT_TIMEOUT));
         std::thread::sleep(CLIENT_TIMEOUT);
-        let evidence = Evidence::new(faults, &pods.events(), &slices.events());
+        let evidence = evidence_of(faults);
         let (requests, mut violations) = read_requests(&hosts, start);
         self.0.extend(rows(&evidence, &requests));
 

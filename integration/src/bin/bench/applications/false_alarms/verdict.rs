@@ -24,7 +24,8 @@ use crate::applications::scene::{CLIENT_TIMEOUT, DNS, KUBERNETES, node_of};
 const PROPAGATION_DELAY: Duration = Duration::from_secs(5);
 /// The time that ARP can need to recover after a network fault.
 const ARP_DELAY: Duration = Duration::from_secs(3);
-/// The time after the end of a fault within which every withdrawal must be undone.
+/// The time within which every withdrawal must be undone, after the fault has ended and the node is
+/// ready. A partitioned server exits when it loses a Lease, and only its kubelet can restore its pods.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of consecutive failures that shows that a client has lost its local pod. Plain k3s
 /// sends one in three requests to that pod, so chance explains such a series with a probability of
@@ -68,12 +69,15 @@ pub struct Evidence {
     placements: BTreeSet<(String, String)>,
     /// The periods in which a Service had no ready endpoint.
     empty_services: Vec<(String, Range<Duration>)>,
+    /// The periods in which a node was not ready, with the name of the node.
+    unready_nodes: Vec<(String, Range<Duration>)>,
 }
 
 impl Evidence {
-    /// Extracts the evidence from the recorded changes of the pods and of their endpoints.
+    /// Extracts the evidence from the recorded changes of the nodes, pods and endpoints.
     pub fn new(
         faults: Vec<(Injection, Range<Duration>)>,
+        nodes: &[Event],
         pods: &[Event],
         slices: &[Event],
     ) -> Self {
@@ -121,6 +125,10 @@ impl Evidence {
             empty_services: periods(slices, |slice| {
                 let is_empty = !elements(&slice["endpoints"]).iter().any(is_ready);
                 Vec::from_iter(is_empty.then(|| service(slice).to_owned()))
+            }),
+            unready_nodes: periods(nodes, |node| {
+                let is_unready = ready_condition(node)["status"] != "True";
+                Vec::from_iter(is_unready.then(|| name(&node["metadata"])))
             }),
         }
     }
@@ -210,7 +218,13 @@ impl Evidence {
 
             let fault = self.fault_before(period.start);
             let fault_end = fault.map_or(period.start, |(_, fault)| fault.end.max(period.start));
-            if period.end > fault_end + UNDO_TIMEOUT {
+            let outages = self.unready_nodes.iter();
+            let recovered_at = outages
+                .filter(|(name, outage)| name == node && outage.start <= fault_end + UNDO_TIMEOUT)
+                .map(|(_, outage)| outage.end)
+                .filter(|end| *end != Duration::MAX)
+                .fold(fault_end, Duration::max);
+            if period.end > recovered_at + UNDO_TIMEOUT {
                 let problem = format!("{subject} was not undone within {UNDO_TIMEOUT:?}");
                 harmful.push((period.start, problem));
             }
@@ -260,7 +274,7 @@ mod tests {
             peer: "h2".to_owned(),
         };
         let period = Duration::from_secs(100)..Duration::from_secs(120);
-        Evidence::new(vec![(injection, period)], &pods, &slices)
+        Evidence::new(vec![(injection, period)], &[], &pods, &slices)
     }
 
     fn cause(kind: Kind, node: &str, second: u64, error: &str) -> Cause {
@@ -320,5 +334,19 @@ mod tests {
         assert_eq!(harmful(&["h1", "h2"], 180), 0);
         assert_eq!(harmful(&["h1", "h2"], 181), 1);
         assert_eq!(harmful(&["h1"], 130), 1);
+    }
+
+    #[test]
+    fn a_withdrawal_can_last_until_its_node_is_ready() {
+        let harmful = |node: &str, end: Duration| {
+            let mut evidence = evidence(Kind::Inbound, &["h1", "h2"], 250);
+            evidence.unready_nodes = vec![(node.to_owned(), Duration::from_secs(150)..end)];
+            evidence.harmful_withdrawals().len()
+        };
+
+        assert_eq!(harmful("h1", Duration::from_secs(190)), 0);
+        assert_eq!(harmful("h1", Duration::from_secs(189)), 1);
+        assert_eq!(harmful("h1", Duration::MAX), 1);
+        assert_eq!(harmful("h2", Duration::from_secs(190)), 1);
     }
 }
