@@ -73,7 +73,7 @@ pub struct InitCommand {
     /// the current value]
     #[arg(long, value_name = "BOOL")]
     scale_dns: Option<bool>,
-    /// Remove the pods of an unreachable node from their Services within seconds [default: false in a
+    /// Remove the pods of an unreachable node from their Services within seconds [default: true in a
     /// new cluster, otherwise the current value]
     #[arg(long, value_name = "BOOL")]
     withdraw_dead_nodes: Option<bool>,

@@ -90,7 +90,7 @@ config_keys! {
         /// a drain. Defaults to true, or to false in an adopted cluster.
         scale_dns: Option<bool> = optional("scaleDns"),
         /// Removes the pods of an unreachable node from their Services within seconds. Defaults to
-        /// false.
+        /// true, or to false in an adopted cluster.
         withdraw_dead_nodes: Option<bool> = optional("withdrawDeadNodes"),
     }
 }

@@ -48,10 +48,10 @@ k3s:
 # Encrypts Secrets at rest. Enabled by default in new clusters. Set to true to enable encryption in an existing cluster.
 # secretsEncryption: true
 
-# Keeps applications available when a node fails.
+# Keeps applications available when a node fails. Both settings are the default, except in an adopted cluster.
 # availability:
-#   scaleDns: true          # Runs several CoreDNS replicas on different nodes. The default, except in an adopted cluster.
-#   withdrawDeadNodes: true # Removes the pods of an unreachable node from their Services within seconds. Off by default.
+#   scaleDns: true          # Runs several CoreDNS replicas on different nodes.
+#   withdrawDeadNodes: true # Removes the pods of an unreachable node from their Services within seconds.
 
 # Scheduled etcd backups. Each snapshot is restore-tested, encrypted and uploaded to every backup target.
 # snapshots:

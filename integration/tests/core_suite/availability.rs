@@ -71,7 +71,6 @@ pub fn silent_node(nodes: &Nodes<'_>) -> Result<()> {
         })
     };
     let names = all_replicas()?;
-    set_withdrawal(nodes, true)?;
     for server in nodes.servers {
         let replies = || -> Result<u64> {
             let count = server.sh("awk '/^Icmp: [0-9]/ { print $11 }' /proc/net/snmp")?;
@@ -103,16 +102,5 @@ pub fn silent_node(nodes: &Nodes<'_>) -> Result<()> {
 
     silent.heal()?;
     all_replicas()?;
-    set_withdrawal(nodes, false)?;
     nodes.wait_until_healthy()
-}
-
-fn set_withdrawal(nodes: &Nodes<'_>, is_enabled: bool) -> Result<()> {
-    let patch = format!(r#"{{"data": {{"withdrawDeadNodes": "{is_enabled}"}}}}"#);
-    let command = format!(
-        "k3s kubectl --cache-dir /tmp/kubectl -n kube-system patch configmap smartup-availability -p '{patch}'"
-    );
-    until("the setting is stored", WAIT_TIMEOUT, || {
-        nodes.servers[0].sh(&command).map(|_| Some(()))
-    })
 }

@@ -65,7 +65,10 @@ fn objects(host: &Host) -> Result<BTreeSet<String>> {
         "k3s kubectl get -A --no-headers -o {columns} $({kinds} | paste -sd,)"
     ))?;
     let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
-    Ok(listed.lines().map(words).collect())
+
+    // The servers create this ConfigMap when a node first stops responding.
+    let is_stable = |line: &&str| !line.contains("smartup-silent-nodes");
+    Ok(listed.lines().filter(is_stable).map(words).collect())
 }
 
 fn get(host: &Host, resource: &str) -> Result<Value> {

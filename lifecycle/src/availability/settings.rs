@@ -14,7 +14,7 @@ const NAMESPACE: &str = "kube-system";
 const CONFIG_MAP: &str = "smartup-availability";
 const SCALE_DNS: &str = "scaleDns";
 const WITHDRAW_DEAD_NODES: &str = "withdrawDeadNodes";
-/// The key whose value applies if cluster.yaml omits `scaleDns`. Only the server that creates
+/// The key whose value applies if cluster.yaml omits a setting. Only the server that creates
 /// the cluster sets the key, so the default does not depend on which server runs a later setup.
 const DEFAULT: &str = "enabledByDefault";
 
@@ -71,7 +71,7 @@ pub(crate) struct SettingsRequest {
     pub(crate) options: AvailabilityOptions,
     /// True if an omitted option selects the default of the cluster instead of the current value.
     pub(crate) declarative: bool,
-    /// True if this setup creates the cluster, which enables `scaleDns` by default.
+    /// True if this setup creates the cluster, which enables both settings by default.
     pub(crate) creates_cluster: bool,
 }
 
@@ -79,15 +79,15 @@ impl SettingsRequest {
     /// Returns the keys whose values must change, with their new values.
     fn changes(self, stored: &Data) -> Data {
         let default = self.creates_cluster || value(stored, DEFAULT) == "true";
-        let desired = |key: &'static str, option: Option<bool>, default: bool| {
+        let desired = |key: &'static str, option: Option<bool>| {
             let keeps_value = !self.declarative && stored.contains_key(key);
             Some((key, option.or((!keeps_value).then_some(default))?))
         };
 
         [
             self.creates_cluster.then_some((DEFAULT, true)),
-            desired(SCALE_DNS, self.options.scale_dns, default),
-            desired(WITHDRAW_DEAD_NODES, self.options.withdraw_dead_nodes, false),
+            desired(SCALE_DNS, self.options.scale_dns),
+            desired(WITHDRAW_DEAD_NODES, self.options.withdraw_dead_nodes),
         ]
         .into_iter()
         .flatten()
@@ -215,10 +215,10 @@ mod tests {
         let api = FakeApi::default();
         let mut init = request(Some(false), false);
         init.creates_cluster = true;
-        init.options.withdraw_dead_nodes = Some(true);
-        assert_eq!(set_up(&api, init).await, (false, true));
-        assert_eq!(set_up(&api, request(None, false)).await, (false, true));
-        assert_eq!(set_up(&api, request(None, true)).await, (true, false));
+        init.options.withdraw_dead_nodes = Some(false);
+        assert_eq!(set_up(&api, init).await, (false, false));
+        assert_eq!(set_up(&api, request(None, false)).await, (false, false));
+        assert_eq!(set_up(&api, request(None, true)).await, (true, true));
     }
 
     #[tokio::test]

@@ -43,7 +43,6 @@ const HANDOVER: &str = "/etc/systemd/system/k3s-server.service.d/20-smartup-hand
 /// The lab has no images for the disabled components.
 const CONFIG: &str = "ignore: [clock, fsync]
 timeout: 15m
-availability: {withdrawDeadNodes: true}
 roles: {server: {k3s: {config: {disable: [traefik, metrics-server, local-storage, servicelb]}}}}
 ";
 
