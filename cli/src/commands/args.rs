@@ -274,7 +274,10 @@ mod tests {
     fn the_api_address_is_a_vip_or_an_endpoint() {
         let join = "join --role server --token-file t";
         for (command, flags, is_valid) in [
-            ("init", "", false),
+            ("init", "", true),
+            ("init", "--dns-name k8s", false),
+            ("init", "--auth-pass-file p", false),
+            ("init", "--unicast-peer 10.0.0.12", false),
             (
                 "init",
                 "--vip 10.0.0.10 --dns-name k8s --firewall none",

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use clap::{ArgGroup, Args};
 use cluster::{AuthPass, AvailabilityOptions, DnsName, Endpoint, JoinToken, Role, TcpPort, Vip};
 use control::config::input::read_secret;
-use engine::{Error, Machine, Result};
-use lifecycle::setup::VrrpChoice;
+use engine::{Machine, Result};
+use lifecycle::setup::{VrrpChoice, default_api_address};
 
 use super::args::{HostArgs, api_address};
 use super::local_run;
@@ -15,8 +15,12 @@ use super::local_run;
 /// Set up this host as the first server of a new cluster
 ///
 /// smartup installs missing packages, configures and starts k3s, and waits until the Kubernetes API
-/// responds on the API address. With --vip, smartup runs keepalived, which moves that virtual IP
-/// (VIP) between the servers. With --endpoint, configure your load balancer or DNS name first.
+/// responds on the API address. If the host has no k3s binary and you select none, smartup
+/// downloads a default release.
+///
+/// By default, the API address is the address of this host, which is enough for a single node. With
+/// --vip, smartup runs keepalived, which moves that virtual IP (VIP) between the servers. With
+/// --endpoint, configure your load balancer or DNS name first.
 ///
 /// If firewalld or ufw is active, smartup opens the ports of the cluster. By default, smartup
 /// installs no firewall.
@@ -24,10 +28,13 @@ use super::local_run;
 /// The command is idempotent. To add nodes, use `smartup token create` and `smartup join`. To undo
 /// the installation, run `smartup reset --local`.
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("api").args(["vip", "endpoint"]).required(true))]
+#[command(group = ArgGroup::new("api").args(["vip", "endpoint"]))]
 #[command(after_help = "\
 Examples:
-  # Download k3s and create a cluster
+  # Create a cluster with a single node
+  smartup init
+
+  # Create a cluster with a VIP and a specific k3s release
   smartup init --vip 10.0.0.10 --k3s-version v1.36.3+k3s1
 
   # Create a cluster behind a load balancer
@@ -51,7 +58,7 @@ pub struct InitCommand {
     )]
     endpoint: Option<Endpoint>,
     /// DNS name of the VIP, for the API certificate and for `smartup kubeconfig`
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", requires = "vip")]
     dns_name: Option<DnsName>,
     /// Port on which the servers serve the Kubernetes API [default: 9443]
     #[arg(long)]
@@ -61,10 +68,10 @@ pub struct InitCommand {
     token_file: Option<PathBuf>,
     /// File that contains a password of up to 8 characters for VRRP, the protocol that moves the
     /// VIP between servers. With a password, the servers use VRRP version 2
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", requires = "vip")]
     auth_pass_file: Option<PathBuf>,
     /// IP addresses of all other servers. Enables unicast VRRP, for networks without multicast
-    #[arg(long, value_name = "ADDR", num_args = 1..)]
+    #[arg(long, value_name = "ADDR", num_args = 1.., requires = "vip")]
     unicast_peer: Vec<std::net::IpAddr>,
     /// Store Secrets unencrypted in etcd and in etcd snapshots
     #[arg(long)]
@@ -83,8 +90,12 @@ pub struct InitCommand {
 
 impl InitCommand {
     pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
-        let api = api_address(self.vip, self.endpoint.as_ref())
-            .ok_or_else(|| Error::invalid("--vip or --endpoint is required"))?;
+        let api = if let Some(api) = api_address(self.vip, self.endpoint.as_ref()) {
+            api
+        } else {
+            let k3s = crate::local::undiscovered_host(machine);
+            default_api_address(&k3s, self.host.interface.as_ref(), self.host.node_ip).await?
+        };
         let token = match &self.token_file {
             Some(file) => Some(JoinToken::parse(&read_secret(file, "token")?)?),
             None => None,

@@ -13,6 +13,22 @@ use serde_json::json;
 use super::args::HostArgs;
 use crate::exit;
 
+/// The next steps after `smartup init` has created a cluster at the address of this host.
+const SINGLE_NODE_STEPS: &str = "
+
+To see the node, and to install OS updates on Saturdays from 02:00 to 06:00 UTC, run as root:
+  k3s kubectl get nodes
+  smartup enable-updates --local --window '0 2 * * 6' 4h";
+
+/// The next steps after `smartup init` has created a cluster with a VIP or a load balancer.
+const JOIN_STEPS: &str = "
+
+To add a node, create a join token on this server. Keep the token secret:
+  (umask 077; smartup token create --role server > server.token)
+Then run this command on the new host:
+  smartup join --role server --join-token-file server.token
+For an agent node, pass `--role agent` to both commands.";
+
 /// The result of `smartup init` or `smartup join`, as `-o` prints it.
 #[derive(Debug, Serialize)]
 struct SetupReport<'a> {
@@ -62,8 +78,15 @@ pub async fn run_setup(
         changed: summary.changed,
         unchanged: summary.unchanged,
     };
+    let next_steps = if !setup.first {
+        ""
+    } else if setup.api.host().ip() == Some(setup.node_ip) {
+        SINGLE_NODE_STEPS
+    } else {
+        JOIN_STEPS
+    };
     args.output
-        .print_report(&report, |report| describe_setup(report, setup.first))?;
+        .print_report(&report, |report| describe_setup(report, next_steps))?;
     Ok(exit::success_code(args.exit_code, summary.changed > 0))
 }
 
@@ -83,7 +106,7 @@ pub fn print_host_done_event(result: Result<RunSummary, &Error>, dry_run: bool) 
     anstream::println!("{event}");
 }
 
-fn describe_setup(report: &SetupReport<'_>, first: bool) -> String {
+fn describe_setup(report: &SetupReport<'_>, next_steps: &str) -> String {
     let SetupReport {
         role,
         node,
@@ -114,15 +137,5 @@ fn describe_setup(report: &SetupReport<'_>, first: bool) -> String {
     } else {
         "an agent node"
     };
-    let mut text = format!("{node} is {kind} of the cluster at {url} ({counts}).");
-    if first {
-        text.push_str(
-            "\n\nTo add a node, create a join token on this server. Keep the token secret:\n  \
-             (umask 077; smartup token create --role server > server.token)\n\
-             Then run this command on the new host:\n  \
-             smartup join --role server --join-token-file server.token\n\
-             For an agent node, pass `--role agent` to both commands.",
-        );
-    }
-    text
+    format!("{node} is {kind} of the cluster at {url} ({counts}).{next_steps}")
 }

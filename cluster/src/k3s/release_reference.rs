@@ -20,6 +20,10 @@ pub struct ReleaseReference {
 }
 
 impl ReleaseReference {
+    /// The release that `smartup init` installs on a host without k3s. Keep this value at a version
+    /// with a recorded run in docs/development/verified.md.
+    pub const DEFAULT: &'static str = "v1.36.3+k3s1";
+
     /// Creates a reference to the release `version`. `sha256` is the checksum of the binary in
     /// lowercase hexadecimal. Returns `None` if the checksum is malformed, or if the version does
     /// not have the form of a release, such as `v1.31.2+k3s1`.
@@ -131,5 +135,12 @@ mod tests {
             assert!(bad.parse::<ReleaseReference>().is_err(), "{bad}");
         }
         assert_eq!(pinned.to_string(), format!("v1.31.2+k3s1@sha256:{digest}"));
+    }
+
+    /// Otherwise, the first `apply` to a single node would change the version of k3s.
+    #[test]
+    fn the_example_config_has_the_default_release() {
+        let release: ReleaseReference = ReleaseReference::DEFAULT.parse().unwrap();
+        assert!(crate::file::EXAMPLE.contains(&format!("\n  version: {release}\n")));
     }
 }

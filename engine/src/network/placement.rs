@@ -89,11 +89,7 @@ impl HostFacts {
             return self.place_address(syntax, address, named);
         }
         if let Some(link) = named {
-            let own = link.preferred_address(vip).ok_or_else(|| {
-                let message = format!("interface {} has no usable IP address", link.name);
-                Error::invalid(message).hint(self.overview())
-            })?;
-            return Ok((link.name.clone(), own));
+            return self.place_on_link(link, vip);
         }
         if let Some(vip) = vip
             && self
@@ -103,6 +99,35 @@ impl HostFacts {
             return self.place_vip(syntax, vip, None, None);
         }
         self.place_by_route(syntax, options.api.host().ip(), vip)
+    }
+
+    /// Returns the address of the named interface, or else of the interface of the default route.
+    /// Prefers IPv4.
+    ///
+    /// # Errors
+    /// Fails with `Invalid` if the host lacks that interface, or if the interface has no address.
+    pub fn default_address(
+        &self,
+        syntax: OptionSyntax,
+        interface: Option<&InterfaceName>,
+    ) -> Result<IpAddr> {
+        let (_, own) = match interface {
+            Some(name) => self.place_on_link(self.require_link(name)?, None)?,
+            None => self.place_by_route(syntax, None, None)?,
+        };
+        Ok(own.addr())
+    }
+
+    fn place_on_link(
+        &self,
+        link: &NetworkLink,
+        vip: Option<Vip>,
+    ) -> Result<(InterfaceName, Subnet)> {
+        let own = link.preferred_address(vip).ok_or_else(|| {
+            let message = format!("interface {} has no usable IP address", link.name);
+            Error::invalid(message).hint(self.overview())
+        })?;
+        Ok((link.name.clone(), own))
     }
 
     fn check_node_ip(&self, syntax: OptionSyntax, address: IpAddr, vip: Option<Vip>) -> Result<()> {

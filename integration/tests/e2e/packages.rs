@@ -139,11 +139,13 @@ fn a_release_is_downloaded_and_its_checksum_compared() -> Result<()> {
         "http://10.79.0.12:8000",
     ];
 
-    let no_version = smartup(h1, &["init", "--vip", VIP])?;
+    // Without flags, the host gets the default release, and its own address as the API address.
+    let bare = smartup(h1, &["init", "--dry-run"])?;
+    let plan = format!("{}{}", bare.stdout, bare.stderr);
+    let own_address = format!("--tls-san={}", h1.ipv4());
     ensure!(
-        no_version.code == 2 && no_version.stderr.contains("--k3s-version"),
-        "{}",
-        no_version.stderr
+        bare.code == 0 && plan.contains("download k3s v") && plan.contains(&own_address),
+        "{plan}"
     );
     let wrong_pin = format!("{version}@sha256:{}", "0".repeat(64));
     // The first error shows how to pin a checksum. The second error names the actual checksum.

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use cluster::{
     ApiAddress, AuthPass, EtcdTiming, HostOptions, HostPayload, JoinToken, K3sSource, K3sVersion,
-    NodeName, PreflightCheck, Role,
+    NodeName, PreflightCheck, ReleaseReference, Role,
 };
 use engine::{Result, RunSummary};
 use fleet::protocol::{VrrpWire, WireSecret};
-use k3s::ImageSources;
+use k3s::{ImageSources, K3sHost};
 use serde::{Deserialize, Serialize};
 
 use super::setup::{change_host, check_host, survey};
@@ -49,6 +49,8 @@ enum Vrrp {
 pub struct SetupResult {
     /// The name of the node.
     pub node: NodeName,
+    /// The IP address of the node.
+    pub node_ip: IpAddr,
     /// The role of the node.
     pub role: Role,
     /// True if this server created the cluster.
@@ -138,6 +140,7 @@ impl Job for SetUpHost {
         let mut request = self.clone().into_request()?;
         if request.first && !setup::has_joined(&context.k3s, request.options.role)? {
             request.etcd = Some(k3s::measure_etcd_timing(&host, &[]).await?);
+            request.options.k3s = or_default_release(&context.k3s, request.options.k3s).await?;
         }
 
         let mut setup = HostSetup::resolve(&context.k3s, &host, request).await?;
@@ -159,11 +162,47 @@ impl Job for SetUpHost {
 
         Ok(SetupResult {
             node: setup.planned.node_name()?,
+            node_ip: setup.membership.node_ip,
             role: setup.membership.role,
             first: setup.membership.first,
             url: setup.k3s.join_url(),
             api: setup.membership.api,
             steps,
         })
+    }
+}
+
+/// Returns `source`, or [`ReleaseReference::DEFAULT`] if the user selected no k3s and the host has
+/// no k3s binary.
+async fn or_default_release(k3s: &K3sHost, source: K3sSource) -> Result<K3sSource> {
+    if source != K3sSource::Host || k3s::source_binary(k3s, &source).await?.is_some() {
+        return Ok(source);
+    }
+    Ok(K3sSource::Release {
+        version: ReleaseReference::DEFAULT.parse()?,
+        mirror: None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_host_without_k3s_gets_the_default_release() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let select = async |source| or_default_release(&k3s, source).await.unwrap();
+
+        let file = K3sSource::File("k3s".into());
+        assert_eq!(select(file.clone()).await, file);
+        assert!(matches!(
+            select(K3sSource::Host).await,
+            K3sSource::Release { .. }
+        ));
+
+        std::fs::create_dir_all(root.path().join("usr/bin")).unwrap();
+        std::fs::write(root.path().join("usr/bin/k3s"), "").unwrap();
+        assert_eq!(select(K3sSource::Host).await, K3sSource::Host);
     }
 }

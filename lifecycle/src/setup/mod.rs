@@ -2,6 +2,7 @@
 //! the steps. The local commands and `smartup node` share this code.
 
 pub(crate) mod boot_overrides;
+mod default_address;
 pub(crate) mod immutable;
 pub(crate) mod kernel_settings;
 pub(crate) mod planned_installation;
@@ -32,6 +33,7 @@ use crate::membership::Membership;
 use crate::node_filter::node_filter_plan;
 use crate::operator_image::operator_image_if_possible;
 use crate::payload::payload_plan;
+pub use crate::setup::default_address::default_api_address;
 use crate::setup::immutable::check_cluster_settings;
 use crate::setup::kernel_settings::KernelSettings;
 pub use crate::setup::planned_installation::plan_installation;

@@ -2,6 +2,7 @@
 
 #![cfg(test)]
 
+mod api_address;
 mod apply;
 mod contract;
 mod data_repairs;
