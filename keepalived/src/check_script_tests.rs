@@ -47,6 +47,7 @@ fn run(args: &[&str], heartbeat: Option<&str>, verdict: &str, codes: &str) -> Ru
         tls_dir: "/tls",
         cluster_ca_file: "/nonexistent",
         heartbeat_file: heartbeat_file.to_str().unwrap(),
+        only_server_file: "/nonexistent",
         unready_file: unready_file.to_str().unwrap(),
         verdict_file: verdict_file.to_str().unwrap(),
     };
@@ -126,6 +127,7 @@ fn a_server_with_an_unrelated_ca_is_unhealthy() {
         tls_dir: ".",
         cluster_ca_file: "recorded",
         heartbeat_file: "heartbeat",
+        only_server_file: "only-server",
         unready_file: "unready",
         verdict_file: "verdict",
     };
@@ -147,5 +149,31 @@ fn a_server_with_an_unrelated_ca_is_unhealthy() {
 
         assert_eq!(status.unwrap().success(), verdict == "0\n", "{current}");
         assert_eq!(fs::read_to_string(at("verdict")).unwrap(), verdict);
+    }
+}
+
+#[test]
+fn a_timeout_does_not_release_the_vip_of_the_only_server() {
+    let directory = tempfile::tempdir().unwrap();
+    let script = CheckScript {
+        port: 9443,
+        tls_dir: ".",
+        cluster_ca_file: "recorded",
+        heartbeat_file: "heartbeat",
+        only_server_file: "only-server",
+        unready_file: "unready",
+        verdict_file: "verdict",
+    };
+    let script = format!("curl() {{ return 28; }}\n{}", script.render().unwrap());
+
+    for (marker, keeps_vip) in [("1\n", true), ("", false)] {
+        fs::write(directory.path().join("only-server"), marker).unwrap();
+        let status = Command::new("/bin/sh")
+            .args(["-c", &script, "check", "backstop"])
+            .current_dir(directory.path())
+            .status();
+
+        assert_eq!(status.unwrap().success(), keeps_vip);
+        assert_eq!(directory.path().join("verdict").exists(), !keeps_vip);
     }
 }

@@ -125,6 +125,7 @@ impl KeepalivedSettings {
             tls_dir: &self.k3s_tls_dir.to_string_lossy().replace('\'', r"'\''"),
             cluster_ca_file: paths::CLUSTER_CA,
             heartbeat_file: paths::HEARTBEAT,
+            only_server_file: paths::ONLY_SERVER,
             unready_file: paths::UNREADY,
             verdict_file: paths::VERDICT,
         }

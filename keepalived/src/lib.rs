@@ -13,6 +13,7 @@
 //!
 //! The node filter's daemon checks the last two conditions, and writes [`paths::VERDICT`]. If the
 //! daemon stops reporting, the script [`paths::CHECK`] takes over, with one check every 5 seconds.
+//! On the only API server of a cluster, only the first condition applies.
 //!
 //! [`preflight`] and [`wire_preflight`] check the host and the network before any change, [`plan`]
 //! returns the setup steps, and [`find_vip_holder`] finds the server that holds the VIP.

@@ -28,3 +28,6 @@ pub const VERDICT: &str = "/run/keepalived-smartup/api-unhealthy";
 /// The heartbeat file. The node filter's daemon writes to this file every second, and [`CHECK`]
 /// empties the file every 5 s.
 pub const HEARTBEAT: &str = "/run/keepalived-smartup/heartbeat";
+/// The file that is not empty while no other server can take over the VIP. The node filter's daemon
+/// writes this file, and [`CHECK`] then reports no failure.
+pub const ONLY_SERVER: &str = "/run/keepalived-smartup/only-server";

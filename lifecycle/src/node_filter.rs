@@ -115,13 +115,18 @@ impl ClusterAddresses {
 /// Refuses to start if smartup has not set up this host.
 pub async fn follow_nodes(k3s: &K3sHost) -> Result<()> {
     let membership = Membership::require(k3s)?;
+    let (node_sender, nodes) = watch::channel(None);
     if membership.vrrp.is_some() {
         // The other loops can block on the disk, which must not delay a failover.
         let (node_ip, port) = (membership.node_ip, membership.port);
-        tokio::spawn(health::report_to_keepalived(k3s.clone(), node_ip, port));
+        tokio::spawn(health::report_to_keepalived(
+            k3s.clone(),
+            node_ip,
+            port,
+            nodes.clone(),
+        ));
     }
     let (sender, receiver) = watch::channel(ClusterAddresses::default());
-    let (node_sender, nodes) = watch::channel(None);
     tokio::join!(
         Box::pin(watch_nodes(k3s, &sender, &node_sender)),
         Box::pin(availability::run(k3s, &membership, nodes)),

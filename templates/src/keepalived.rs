@@ -72,6 +72,8 @@ pub struct CheckScript<'a> {
     /// The path of the heartbeat file, which the node filter daemon writes and keepalived's health
     /// check script truncates.
     pub heartbeat_file: &'a str,
+    /// The path of the file that is not empty while this host is the only API server.
+    pub only_server_file: &'a str,
     /// The path of the keepalived track file that lowers the VRRP priority. The health check script
     /// writes 0 to the file if the node filter daemon has no heartbeat and the API server is live.
     pub unready_file: &'a str,
@@ -222,6 +224,7 @@ mod tests {
             tls_dir: "/var/lib/rancher/k3s/server/tls",
             cluster_ca_file: "/var/lib/smartup/server-ca.crt",
             heartbeat_file: "/run/keepalived-smartup/heartbeat",
+            only_server_file: "/run/keepalived-smartup/only-server",
             unready_file: "/run/keepalived-smartup/api-unready",
             verdict_file: "/run/keepalived-smartup/api-unhealthy",
         };

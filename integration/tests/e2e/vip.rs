@@ -16,6 +16,7 @@ const DAEMON: &str = "smartup-node-filter";
 const UNREADY: &str = "/run/keepalived-smartup/api-unready";
 const VERDICT: &str = "/run/keepalived-smartup/api-unhealthy";
 const HEARTBEAT: &str = "/run/keepalived-smartup/heartbeat";
+const ONLY_SERVER: &str = "/run/keepalived-smartup/only-server";
 /// The time within which keepalived's own check script must detect a change in the health of the
 /// API while the node filter daemon is stopped.
 const BACKSTOP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -143,6 +144,23 @@ fn fail_over_without_the_daemon(lab: &Lab, hosts: &[&Host], holder: &Host) -> Re
     wait_for_healthy_verdict(holder, BACKSTOP_TIMEOUT)?;
     signal(holder, DAEMON, "CONT")?;
     wait_for_heartbeat(holder)
+}
+
+/// Checks that the only server keeps the VIP while its API server hangs.
+fn hang_the_only_server(host: &Host) -> Result<()> {
+    until("the daemon has listed the nodes", WAIT_TIMEOUT, || {
+        Ok(host.exec(["test", "-s", ONLY_SERVER])?.ok().then_some(()))
+    })?;
+    signal(host, "k3s-server", "STOP")?;
+    // With other servers, the second failed check would release the VIP.
+    for _ in 0..4 {
+        wait_for_heartbeat(host)?;
+    }
+
+    let holders = vip_holders(&[host])?;
+    signal(host, "k3s-server", "CONT")?;
+    ensure!(holders == [host.name()], "the only server released the VIP");
+    wait_for_healthy_verdict(host, WAIT_TIMEOUT)
 }
 
 /// Partitions the server with the highest priority while that server holds the VIP. When the
@@ -319,6 +337,7 @@ fn refuses_mismatched_vrrp_settings() -> Result<()> {
     outcome.checked()?;
     ensure!(h1.run(["stat", "-c", "%a", CONFIG])?.trim() == "600");
     wait_for_holder(&lab, &[h1, h2], None)?;
+    hang_the_only_server(h1)?;
 
     h2.write(
         "/root/token",

@@ -2,25 +2,36 @@
 //!
 //! keepalived tracks the verdict file. While the daemon keeps filling the heartbeat file,
 //! keepalived's backstop script sends no requests. Otherwise, the script writes the verdict.
+//!
+//! The only API server of a cluster keeps the VIP whatever the checks find. No other server could
+//! take over, so a release would turn a slow API into an unreachable API.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
-use cluster::{ApiHost, TcpPort};
+use cluster::{ApiHost, Role, TcpPort};
 use engine::{Context as _, Machine, Result};
 use k3s::K3sHost;
 use keepalived::{TrackFiles, Verdict};
+use tokio::sync::watch;
 
+use super::cluster_ca::check_cluster_ca;
 use super::monitor::ApiMonitor;
 use super::state::{Health, VIP_UNREADY_TIMEOUT};
+use crate::availability::Nodes;
 use crate::error_log::ErrorLog;
 
 /// Checks the API server, and updates keepalived's files. Logs errors, and never returns.
 ///
 /// The address and the credentials are those of the backstop script, so that both reach the same
-/// verdict.
-pub(crate) async fn report_to_keepalived(k3s: K3sHost, node_ip: IpAddr, port: TcpPort) {
+/// verdict. `nodes` is `None` until the API has responded.
+pub(crate) async fn report_to_keepalived(
+    k3s: K3sHost,
+    node_ip: IpAddr,
+    port: TcpPort,
+    mut nodes: watch::Receiver<Option<Nodes>>,
+) {
     let loopback = match node_ip {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::LOCALHOST),
@@ -29,10 +40,12 @@ pub(crate) async fn report_to_keepalived(k3s: K3sHost, node_ip: IpAddr, port: Tc
         machine: k3s.machine().clone(),
         verdict: TrackFiles::default(),
         heartbeat: keepalived::paths::HEARTBEAT.into(),
+        only_server: keepalived::paths::ONLY_SERVER.into(),
+        is_only_server: None,
         has_decided: false,
     };
     let mut monitor = ApiMonitor::new(
-        k3s,
+        k3s.clone(),
         ApiHost::Ip(loopback).url(port),
         VIP_UNREADY_TIMEOUT,
         files.initial_health(),
@@ -40,6 +53,12 @@ pub(crate) async fn report_to_keepalived(k3s: K3sHost, node_ip: IpAddr, port: Tc
     let mut errors = ErrorLog::default();
     loop {
         let health = monitor.next_check().await;
+        if matches!(nodes.has_changed(), Ok(true)) {
+            let has_one = nodes.borrow_and_update().as_ref().map(has_one_api_server);
+            // A server that has lost its data can be the only server of another cluster.
+            files.is_only_server = has_one.map(|one| one && check_cluster_ca(&k3s).is_ok());
+        }
+
         // Without credentials, the result does not describe the API server. The backstop takes over.
         if monitor.has_credentials() {
             errors.record(files.publish(health).err());
@@ -47,11 +66,22 @@ pub(crate) async fn report_to_keepalived(k3s: K3sHost, node_ip: IpAddr, port: Tc
     }
 }
 
+/// Returns true if exactly one node can hold the VIP. A witness cannot hold the VIP.
+fn has_one_api_server(nodes: &Nodes) -> bool {
+    let labels = nodes
+        .iter()
+        .filter_map(|node| node.metadata.labels.as_ref());
+    labels.filter(|labels| Role::runs_api(labels)).count() == 1
+}
+
 /// The files that the daemon shares with keepalived and its backstop script.
 struct VerdictFiles {
     machine: Machine,
     verdict: TrackFiles,
     heartbeat: PathBuf,
+    only_server: PathBuf,
+    /// True if this host is the only API server. `None` until this process has listed the nodes.
+    is_only_server: Option<bool>,
     /// True after this process has found the API server either healthy or unhealthy, and not merely
     /// suspect.
     has_decided: bool,
@@ -74,8 +104,14 @@ impl VerdictFiles {
     /// stalled. There is no heartbeat before the first definite verdict, so that a daemon in a crash
     /// loop cannot suppress the backstop.
     fn publish(&mut self, health: Health) -> Result<()> {
+        // A restarted daemon continues with the marker of the previous process.
+        let is_only_server = self.is_only_server.unwrap_or_else(|| {
+            let marker = self.machine.fs.read(&self.only_server);
+            marker.is_ok_and(|content| !content.is_empty())
+        });
         let verdict = match health {
             Health::Healthy => Verdict::Healthy,
+            _ if is_only_server => Verdict::Unready,
             Health::Suspect { .. } if self.verdict.read(&self.machine) != Verdict::Unhealthy => {
                 Verdict::Unready
             }
@@ -84,6 +120,9 @@ impl VerdictFiles {
         for (path, content) in self.verdict.contents(verdict) {
             write_if_different(&self.machine, path, content)?;
         }
+        let marker = if is_only_server { "1\n" } else { "" };
+        write_if_different(&self.machine, &self.only_server, marker)?;
+
         self.has_decided |= !matches!(health, Health::Suspect { .. });
         if self.has_decided {
             write_if_different(&self.machine, &self.heartbeat, "alive\n")?;
@@ -123,6 +162,8 @@ mod tests {
             machine: Machine::local(),
             verdict: TrackFiles::in_directory(directory),
             heartbeat: directory.join("heartbeat"),
+            only_server: directory.join("only-server"),
+            is_only_server: None,
             has_decided: false,
         }
     }
@@ -213,5 +254,37 @@ mod tests {
         let missing = directory.path().join("missing");
         files_in(&missing).publish(Health::Unhealthy).unwrap();
         assert!(!missing.exists());
+    }
+
+    #[test]
+    fn the_only_server_keeps_the_vip_until_another_server_joins() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut files = files_in(directory.path());
+        for (is_only_server, expected) in [
+            (None, Verdict::Unhealthy),
+            (Some(true), Verdict::Unready),
+            (None, Verdict::Unready),
+            (Some(false), Verdict::Unhealthy),
+        ] {
+            files.is_only_server = is_only_server;
+            files.publish(Health::Unhealthy).unwrap();
+            assert_eq!(files.verdict.read(&files.machine), expected);
+        }
+    }
+
+    #[test]
+    fn a_witness_cannot_take_over_the_vip() {
+        let has_one = |roles: &[&str]| {
+            let nodes = roles.iter().map(|role| {
+                let mut node = k8s_openapi::api::core::v1::Node::default();
+                let label = (format!("node-role.kubernetes.io/{role}"), "true".into());
+                node.metadata.labels = Some([label].into());
+                std::sync::Arc::new(node)
+            });
+            has_one_api_server(&nodes.collect())
+        };
+        assert!(has_one(&["control-plane", "etcd", "worker"]));
+        assert!(!has_one(&["control-plane", "control-plane"]));
+        assert!(!has_one(&[]));
     }
 }

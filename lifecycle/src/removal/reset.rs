@@ -393,6 +393,7 @@ fn remove_runtime_files(host: &Host) -> Result<()> {
         keepalived::paths::UNREADY,
         keepalived::paths::VERDICT,
         keepalived::paths::HEARTBEAT,
+        keepalived::paths::ONLY_SERVER,
         firewall::VERIFIED_RECORD,
     ] {
         host.fs.remove_file(Path::new(path))?;
