@@ -58,8 +58,9 @@ impl fmt::Debug for Payload {
 /// The values that distinguish a cluster from other clusters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterIdentity {
-    /// The API address that identifies the cluster: the VIP, or the host part of the endpoint.
-    pub api: ApiHost,
+    /// The VIP or the host part of the endpoint, which identifies the cluster until the CA is known.
+    /// `None` on a host without a membership record, and for a job that can move the address.
+    pub api: Option<ApiHost>,
     /// The SHA-256 of the server CA certificate in hexadecimal. `None` if the CA is not known yet.
     pub ca: Option<String>,
 }
@@ -68,16 +69,25 @@ impl ClusterIdentity {
     /// Checks that a host with the identity `actual` belongs to this cluster.
     ///
     /// # Errors
-    /// Refuses with [`ErrorReason::OtherCluster`] if the API addresses differ, or if both CAs are
-    /// known and differ.
+    /// Refuses with [`ErrorReason::OtherCluster`] if the CAs differ. If one of the CAs is unknown,
+    /// refuses if the API addresses differ.
     pub fn check(&self, actual: &Self) -> Result<()> {
-        if actual.api != self.api {
-            let (actual, expected) = (&actual.api, &self.api);
-            let difference = format!("the host uses the API address {actual}, not {expected}");
-            return Err(other_cluster_error(&difference));
+        if let (Some(actual), Some(expected)) = (&actual.ca, &self.ca) {
+            return (actual == expected)
+                .then_some(())
+                .ok_or_else(other_ca_error);
         }
-        match (&actual.ca, &self.ca) {
-            (Some(actual), Some(expected)) if actual != expected => Err(other_ca_error()),
+
+        match (&actual.api, &self.api) {
+            (Some(actual), Some(expected)) if actual != expected => Err(Error::refused(format!(
+                "the host uses the API address {actual} instead of {expected}, and may belong to \
+                 another cluster"
+            ))
+            .with_reason(ErrorReason::OtherCluster)
+            .hint(
+                "if you changed `vip` or `endpoint` in cluster.yaml, run `smartup apply` to move \
+                 the cluster to the new address. If the host is listed by mistake, delete its entry",
+            )),
             _ => Ok(()),
         }
     }
@@ -85,17 +95,12 @@ impl ClusterIdentity {
 
 /// Returns the refusal for a host whose CA differs from the CA of the cluster.
 pub fn other_ca_error() -> Error {
-    other_cluster_error("the CA on the host differs from the CA on the other hosts")
-}
-
-fn other_cluster_error(difference: &str) -> Error {
-    Error::refused(format!("the host belongs to another cluster: {difference}"))
-        .with_reason(ErrorReason::OtherCluster)
-        .hint(
-            "check the host's address and `vip` or `endpoint` in cluster.yaml (the API address of \
-             an existing cluster cannot be changed). If the host is listed by mistake, delete its \
-             entry",
-        )
+    Error::refused(
+        "the host belongs to another cluster: the CA on the host differs from the CA on the other \
+         hosts",
+    )
+    .with_reason(ErrorReason::OtherCluster)
+    .hint("check the host's address in cluster.yaml. If the host is listed by mistake, delete its entry")
 }
 
 #[cfg(test)]
@@ -103,9 +108,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_different_api_address_or_ca_is_another_cluster() {
+    fn the_api_address_decides_only_if_a_ca_is_unknown() {
         let identity = |api: &str, ca: Option<&str>| ClusterIdentity {
-            api: api.parse().unwrap(),
+            api: api.parse().ok(),
             ca: ca.map(str::to_owned),
         };
         let expected = identity("10.0.0.10", Some("a"));
@@ -113,7 +118,7 @@ mod tests {
             ("10.0.0.10", Some("a"), false),
             ("10.0.0.10", None, false),
             ("10.0.0.10", Some("b"), true),
-            ("10.0.0.20", Some("a"), true),
+            ("10.0.0.20", Some("a"), false),
             ("10.0.0.20", None, true),
             ("lb.example.org", None, true),
         ] {

@@ -191,7 +191,7 @@ impl JobRunner {
             job: name.to_owned(),
             cluster: match &self.origin {
                 Origin::Config(api) => Some(ClusterIdentity {
-                    api: api.clone(),
+                    api: Some(api.clone()),
                     ca: self.ca.get().cloned(),
                 }),
                 Origin::Local(_) => None,

@@ -202,9 +202,8 @@ async fn identify_host(
 
     if let Some(expected) = cluster {
         // A cluster that smartup did not set up has a CA, but no recorded API address.
-        let recorded = Membership::load(k3s)?.map(|membership| membership.api.host());
         expected.check(&ClusterIdentity {
-            api: recorded.unwrap_or_else(|| expected.api.clone()),
+            api: Membership::load(k3s)?.map(|membership| membership.api.host()),
             ca: host_ca(k3s)?,
         })?;
     }

@@ -69,12 +69,9 @@ impl Job for ListSnapshots {
     type Output = ServerSnapshots;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        snapshot::server_membership(&context.k3s)?;
         Ok(ServerSnapshots {
-            cluster: snapshot::cluster_id(
-                &context.k3s,
-                &snapshot::server_membership(&context.k3s)?,
-            )
-            .ok(),
+            cluster: snapshot::cluster_id(&context.k3s).ok(),
             snapshots: snapshot::list_snapshots(&context.k3s)?,
         })
     }

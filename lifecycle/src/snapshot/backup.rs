@@ -74,7 +74,7 @@ pub async fn back_up(k3s: &K3sHost, only_if_due: bool) -> Result<Option<BackupRe
         return Ok(None);
     };
     let _lock = lock_for_changes(k3s, LOCK)?;
-    let cluster = cluster_id(k3s, &membership)?;
+    let cluster = cluster_id(k3s)?;
     let api = config_maps(k3s).await?;
     let lineage = if k3s.dry_run.is_active() {
         // Before the first backup there is no lineage, and the empty lineage matches no snapshot.
@@ -211,17 +211,16 @@ async fn take_snapshot(k3s: &K3sHost, membership: &Membership) -> Result<EtcdSna
 }
 
 /// Returns the ID that identifies this cluster in the names of backups ([`StoredName::cluster`]):
-/// eight hex digits of a hash of the server CA certificate and the API host.
+/// eight hex digits of a hash of the server CA certificate.
 ///
 /// # Errors
 /// Fails if the server CA certificate cannot be read.
-pub fn cluster_id(k3s: &K3sHost, membership: &Membership) -> Result<String> {
-    let mut identity = k3s
+pub fn cluster_id(k3s: &K3sHost) -> Result<String> {
+    let ca = k3s
         .fs
         .read(k3s::paths::server_ca(k3s))
         .context("cannot read the cluster CA certificate")?;
-    identity.extend(membership.api.host().to_string().bytes());
-    let mut digits = engine::encode_hex(&Sha256::digest(identity));
+    let mut digits = engine::encode_hex(&Sha256::digest(ca));
     digits.truncate(8);
     Ok(digits)
 }
@@ -307,7 +306,7 @@ pub async fn newest_snapshots(
     k3s: &K3sHost,
     schedule: &SnapshotSchedule,
 ) -> Result<Vec<(BackupUrl, Result<Option<Timestamp>>)>> {
-    let cluster = cluster_id(k3s, &server_membership(k3s)?)?;
+    let cluster = cluster_id(k3s)?;
     let lineage = read_lineage(&config_maps(k3s).await?).await?;
     let requests = schedule.targets.iter().map(async |store| {
         let (_, listed) = list_own(k3s, store, &cluster, lineage.as_deref()).await?;

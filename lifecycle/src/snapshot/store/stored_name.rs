@@ -17,7 +17,7 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// lineage. Values sort by cluster, then by time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoredName {
-    /// Eight hexadecimal digits that identify the cluster by its CA and its API address.
+    /// Eight hexadecimal digits that identify the cluster by its CA.
     pub cluster: String,
     /// The time at which the snapshot was taken.
     pub taken: Timestamp,
