@@ -100,7 +100,10 @@ pub fn other_ca_error() -> Error {
          hosts",
     )
     .with_reason(ErrorReason::OtherCluster)
-    .hint("check the host's address in cluster.yaml. If the host is listed by mistake, delete its entry")
+    .hint(
+        "check the host's address in cluster.yaml. If the host is listed by mistake, \
+         delete its entry",
+    )
 }
 
 #[cfg(test)]

@@ -18,12 +18,15 @@
 //! single server restarts to add the address. That server goes first, because the other servers
 //! wait for the new certificate. As soon as the API of the first server is ready, an adoption starts
 //! all servers that need no restart.
+//!
+//! A move to another API address uses the same order, except that witnesses follow the API servers.
+//! The first server brings up the new address, and the last server takes down the old address.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 
-use cluster::{EtcdTiming, NodeName, Role};
+use cluster::{ApiAddress, EtcdTiming, NodeName, Role};
 use engine::{Error, ErrorKind, ErrorReason};
 
 use crate::protocol::{
@@ -253,6 +256,16 @@ impl HostProgress {
     /// Returns true if the host has reported that it holds the VIP.
     fn holds_vip(&self) -> bool {
         self.state.as_ref().is_some_and(|state| state.holds_vip)
+    }
+
+    /// Returns the API address of a member, if cluster.yaml specifies another address.
+    fn moves_from(&self) -> Option<&ApiAddress> {
+        self.cluster_ca()?;
+        self.state.as_ref()?.moves_from.as_ref()
+    }
+
+    fn moves(&self) -> bool {
+        self.moves_from().is_some()
     }
 
     /// Returns true if the host is a member whose API certificate lacks the API address.
@@ -550,6 +563,11 @@ impl Orchestrator {
         self.listed_servers().find_map(|(_, s)| s.cluster_ca())
     }
 
+    /// Returns the API address that the run moves hosts away from, or `None` if no host moves.
+    pub fn moves_from(&self) -> Option<&ApiAddress> {
+        self.selected_hosts().find_map(HostProgress::moves_from)
+    }
+
     /// Returns the node name that a host reported.
     pub fn node_name(&self, host: HostId) -> Option<&NodeName> {
         self.progress.get(host)?.node_name()
@@ -702,6 +720,7 @@ impl Orchestrator {
             (
                 Some(*n) != self.vip_san_server,
                 is_intact,
+                host.moves() && host.listed.witness,
                 host.lacks_vip_san(),
                 order,
             )
@@ -713,7 +732,9 @@ impl Orchestrator {
         });
         self.server_queue = members.into_iter().chain(new).collect();
         if self.first_server.is_none() {
+            // A server that moves issues join tokens after its change, for the new address.
             self.token_sources = numbers
+                .filter(|n| !self.progress[*n].moves())
                 .filter(|n| {
                     self.progress[*n].listed.runs_api() && self.progress[*n].cluster_ca().is_some()
                 })
@@ -791,13 +812,63 @@ impl Orchestrator {
         Some(self.skip_hosts((0..self.progress.len()).collect(), &reason))
     }
 
-    /// Fails each agent node whose CA differs from the CA of the servers.
-    fn refuse_agents_of_other_clusters(&mut self) {
-        let Some(ca) = self.cluster_ca().map(str::to_owned) else {
-            return;
+    /// Returns the reason why the cluster must not start to move to another API address. A node
+    /// that the run does not include would keep an address that no longer exists. The rest of an
+    /// interrupted move is never refused.
+    fn move_refusal(&self) -> Option<Error> {
+        let servers = || self.listed_servers().map(|(_, s)| s);
+        let mut members = servers().filter(|s| s.listed.runs_api() && s.cluster_ca().is_some());
+        let old = members.next()?.moves_from()?;
+        if !members.all(HostProgress::moves) {
+            return None;
+        }
+
+        let problem = if let Some(server) = servers().find(|s| !s.listed.selected) {
+            format!("the server {} is not selected", server.listed.name)
+        } else if let Some(server) = servers().find(|s| s.has_failed()) {
+            format!("the server {} failed its checks", server.listed.name)
+        } else if let Some(unlisted) = self.unlisted_nodes() {
+            format!(
+                "the node {} is not listed or not selected",
+                unlisted.first()?.name
+            )
+        } else {
+            "no server returned the node list".to_owned()
         };
+        let kind = old.kind();
+        let error = Error::refused(format!(
+            "cannot move the API address away from the {kind} {old}: {problem}"
+        ));
+        Some(error.with_reason(ErrorReason::ImmutableSetting).hint(format!(
+            "list every node in cluster.yaml, make all servers healthy, and run `smartup apply` \
+             without --only. To repair or remove a node first, set the {kind} {old} in \
+             cluster.yaml again"
+        )))
+    }
+
+    /// Reports [`Self::move_refusal`] as the failure of one host, which stops all hosts.
+    fn refuse_incomplete_move(&mut self) {
+        if let Some(error) = self.move_refusal()
+            && self.is_surveyed()
+            && self.invalid_host().is_none()
+            && let Some(host) = self
+                .progress
+                .iter_mut()
+                .find(|s| s.listed.selected && !s.has_failed())
+        {
+            host.outcome = Some(HostOutcome::from_error(&error));
+        }
+    }
+
+    /// Fails each agent node whose CA differs from the CA of the servers. If the servers have no CA
+    /// yet, fails each agent node that has joined a cluster at another API address.
+    fn refuse_agents_of_other_clusters(&mut self) {
+        let ca = self.cluster_ca().map(str::to_owned);
         for host in &mut self.progress {
-            let is_other = host.cluster_ca().is_some_and(|own| own != ca);
+            let is_other = match &ca {
+                Some(ca) => host.cluster_ca().is_some_and(|own| own != ca),
+                None => host.moves(),
+            };
             if is_other && !host.is_server() && !host.has_failed() {
                 host.outcome = Some(HostOutcome::Failed {
                     error: crate::job::other_ca_error(),
@@ -863,6 +934,7 @@ impl Orchestrator {
         let mut orders = self.place_hosts();
         if self.placing == PlacementStage::Done && !self.started {
             self.refuse_agents_of_other_clusters();
+            self.refuse_incomplete_move();
         }
         orders.extend(self.reject_unknown_vrrp_peers());
         if self.started {
@@ -1071,7 +1143,8 @@ impl Orchestrator {
             let first = host_progress.is_server()
                 && (Some(host) == self.first_server || initialized_cluster);
             let vrrp = self.vrrp.clone().filter(|_| {
-                host_progress.listed.runs_api() && host_progress.cluster_ca().is_none()
+                host_progress.listed.runs_api()
+                    && (host_progress.cluster_ca().is_none() || host_progress.moves())
             });
             let etcd = self.etcd.filter(|_| host_progress.is_server());
             host_progress.stage = HostStage::Place;
@@ -1790,6 +1863,68 @@ mod tests {
             c.handle_message(2, &FromNode::Failed((&error).into()));
             assert_eq!(describe(&c.start_changes()), ["h1: stop", "h2: stop"]);
         }
+    }
+
+    /// Returns the state of a member that still has the previous API address.
+    fn moving() -> FromNode {
+        FromNode::State(HostState {
+            moves_from: Some(ApiAddress::Endpoint("old".parse().unwrap())),
+            name: None,
+            ..member_at("", "")
+        })
+    }
+
+    /// Returns a run in which all `hosts` move, and the cluster consists of `nodes`.
+    fn move_of(hosts: Vec<ListedHost>, nodes: Option<&[&str]>) -> Orchestrator {
+        let node = |name: &&str| ClusterNode {
+            name: (*name).into(),
+            role: Role::Server,
+            address: String::new(),
+            has_attributes: false,
+        };
+        let survey = SetupSurvey {
+            changed: 1,
+            impact: Some(NodeImpact::Restart),
+            nodes: nodes.map(|names| names.iter().map(node).collect()),
+            ..SetupSurvey::default()
+        };
+
+        let count = hosts.len();
+        let mut c = Orchestrator::new(hosts, 8, false);
+        for message in [moving(), FromNode::Surveyed(survey)] {
+            for host in 0..count {
+                c.handle_message(host, &message);
+            }
+        }
+        c
+    }
+
+    #[test]
+    fn a_witness_moves_after_the_api_servers() {
+        let mut hosts = listed(2, 0);
+        hosts[0].witness = true;
+        let mut c = move_of(hosts, Some(&["h1", "h2"]));
+        assert_eq!(describe(&c.start_changes()), ["h2: go"]);
+    }
+
+    #[test]
+    fn a_move_starts_only_if_it_includes_every_node() {
+        assert!(!move_of(listed(2, 0), Some(&["h1", "h2"])).has_to_stop());
+        assert!(move_of(listed(2, 0), Some(&["h1", "h2", "h3"])).has_to_stop());
+        assert!(move_of(listed(2, 0), None).has_to_stop());
+
+        let mut hosts = listed(2, 0);
+        hosts[1].selected = false;
+        assert!(move_of(hosts, Some(&["h1", "h2"])).has_to_stop());
+    }
+
+    #[test]
+    fn a_new_cluster_does_not_take_over_an_agent_with_another_address() {
+        let mut c = Orchestrator::new(listed(1, 1), 8, false);
+        c.handle_message(0, &fresh());
+        c.handle_message(0, &measured(1000));
+        c.handle_message(1, &moving());
+        assert!(c.has_to_stop());
     }
 
     #[test]

@@ -440,8 +440,10 @@ pub struct HostState {
     pub member: Option<ClusterMember>,
     /// The IP address of the node. `None` if the host has no suitable address.
     pub address: Option<IpAddr>,
-    /// True if the host currently holds the VIP.
+    /// True if the host currently holds the VIP, or the VIP that the cluster is moving away from.
     pub holds_vip: bool,
+    /// The recorded API address of the host, if cluster.yaml specifies another address.
+    pub moves_from: Option<ApiAddress>,
 }
 
 /// The cluster membership of a host, as recorded on the disk of the host.

@@ -60,7 +60,7 @@ pub use install::preflight::{
 };
 pub use install::steps::{K3sSteps, plan};
 pub use k3s_host::{K3sHost, effective_settings, host_binary};
-pub use kubernetes::api::{JoinResponse, JoinTarget};
+pub use kubernetes::api::{JoinResponse, JoinTarget, published_ca};
 pub use kubernetes::api_certificate::serves_address;
 pub use kubernetes::api_error::{api_failure, describe_api_error, is_transient};
 pub use kubernetes::client::{ClusterApi, api_client, check_api};

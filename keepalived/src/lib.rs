@@ -41,7 +41,7 @@ pub use config::KeepalivedSettings;
 pub use holder::{VipHolders, find_vip_holder, find_vip_holders};
 pub use learn::learn_vrrp;
 pub use networkd::networkd_plan;
-pub use preflight::{manual_vrrp_settings, preflight, wire_preflight};
+pub use preflight::{manual_vrrp_settings, move_preflight, preflight, wire_preflight};
 pub use steps::plan;
 pub use verdict::{TrackFiles, Verdict};
 pub use wire_checks::{WireObservation, check_wire};

@@ -9,7 +9,7 @@ use engine::{CheckVerdict, Error, Host, ImageTool, PreflightFinding, Result};
 
 use crate::existing::{ExistingConfig, examine_config, parse_vrrp_settings};
 use crate::version::{self, KeepalivedRelease};
-use crate::wire::{ObservedRouter, ProbePace};
+use crate::wire::{ClaimKind, ObservedRouter, ProbePace};
 use crate::wire_checks::{MIGRATION_HINT, WireObservation, check_wire, for_existing_server};
 use crate::{KeepalivedSettings, paths, wire};
 
@@ -102,6 +102,25 @@ pub async fn wire_preflight(
             Ok(observation) => check(&observation),
             Err(e) => vec![PreflightFinding::fail(PreflightCheck::Vip, &e)],
         },
+    }
+}
+
+/// Runs the checks of [`wire_preflight`] on a server whose cluster moves to the VIP in `settings`.
+/// `joining` is true if another server has already moved. Otherwise, the VIP must be unused.
+pub async fn move_preflight(
+    host: &Host,
+    settings: &KeepalivedSettings,
+    joining: bool,
+) -> Vec<PreflightFinding> {
+    match observe_wire(host, settings, joining).await {
+        Ok(mut observation) => {
+            // The other servers probe for the VIP at the same time.
+            observation
+                .claims
+                .retain(|claim| claim.kind == ClaimKind::Holds);
+            for_existing_server(check_wire(settings, joining, &observation))
+        }
+        Err(e) => vec![PreflightFinding::fail(PreflightCheck::Vip, &e)],
     }
 }
 

@@ -154,6 +154,11 @@ impl Membership {
         self.api.vip()
     }
 
+    /// Returns true if `api` is not the recorded API address.
+    pub(crate) fn moves_to(&self, api: &ApiAddress) -> bool {
+        !self.api.is_same(api, self.port)
+    }
+
     /// Returns true if the cluster has a VIP, and this host has that address.
     pub fn holds_vip(&self, facts: &HostFacts) -> bool {
         self.vip().is_some_and(|vip| facts.has_address(vip.addr()))

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
-use cluster::Role;
+use cluster::{ApiAddress, Role};
 use engine::{HostFacts, NetworkLink, OnChange, Result, StepPlan, UnitStep};
 use firewall::{NodeFilter, NodeFilterLoader, RulesetWatch};
 use futures::StreamExt as _;
@@ -109,7 +109,7 @@ impl ClusterAddresses {
 
 /// Maintains the node filter and the hostPort rules of this host. On a server with keepalived, also
 /// checks the API server. On a server, also scales the cluster DNS and withdraws dead nodes. Logs
-/// errors, and runs until the process is stopped.
+/// errors. Returns if the API address changes, so that systemd restarts the daemon.
 ///
 /// # Errors
 /// Refuses to start if smartup has not set up this host.
@@ -127,13 +127,18 @@ pub async fn follow_nodes(k3s: &K3sHost) -> Result<()> {
         ));
     }
     let (sender, receiver) = watch::channel(ClusterAddresses::default());
-    tokio::join!(
-        Box::pin(watch_nodes(k3s, &sender, &node_sender)),
-        Box::pin(availability::run(k3s, &membership, nodes)),
-        Box::pin(watch_admissions(k3s, membership.role, &sender)),
-        Box::pin(enforce_filter(k3s, receiver)),
-        Box::pin(restore_host_ports(k3s)),
-    );
+    let others = async {
+        tokio::join!(
+            Box::pin(watch_nodes(k3s, &sender, &node_sender)),
+            Box::pin(availability::run(k3s, &membership, nodes)),
+            Box::pin(watch_admissions(k3s, membership.role, &sender)),
+            Box::pin(restore_host_ports(k3s)),
+        )
+    };
+    tokio::select! {
+        _ = others => {}
+        () = Box::pin(enforce_filter(k3s, &membership.api, receiver)) => {}
+    }
     Ok(())
 }
 
@@ -207,12 +212,21 @@ async fn watch_admissions_once(
     Ok(())
 }
 
-async fn enforce_filter(k3s: &K3sHost, mut addresses: watch::Receiver<ClusterAddresses>) {
+/// Keeps the node filter loaded until the recorded API address differs from `api`.
+async fn enforce_filter(
+    k3s: &K3sHost,
+    api: &ApiAddress,
+    mut addresses: watch::Receiver<ClusterAddresses>,
+) {
     let mut loader = NodeFilterLoader::default();
     let (mut membership_errors, mut load_errors) = (ErrorLog::default(), ErrorLog::default());
     loop {
         // `apply` changes the ports and the networks without restarting this unit.
         let membership = Membership::require(k3s);
+        if membership.as_ref().is_ok_and(|current| current.api != *api) {
+            tracing::info!("restarting, because the API address has changed");
+            return;
+        }
         let filter = {
             let addresses = addresses.borrow_and_update();
             let membership = membership.as_ref().ok();

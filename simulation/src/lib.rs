@@ -67,6 +67,8 @@ pub const NAMES: [&str; 6] = ["s1", "s2", "s3", "a1", "a2", "s4"];
 
 /// The virtual IP of the cluster.
 pub const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 79, 0, 100));
+/// A second virtual IP, for a move of the API address. Its holder sends no ARP or VRRP packets.
+pub const OTHER_VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 79, 0, 102));
 /// The address of a load balancer that forwards to the first server whose health endpoint passes.
 pub const LOAD_BALANCER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 79, 0, 101));
 /// The port of the Kubernetes API.

@@ -330,6 +330,8 @@ impl State {
             Some(from)
         } else if address == VIP {
             self.vip_holder()
+        } else if address == crate::OTHER_VIP {
+            self.other_vip_holder()
         } else if address == crate::LOAD_BALANCER {
             (0..self.hosts.len()).find(|host| self.health_status(*host) == Some(200))
         } else {

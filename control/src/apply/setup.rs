@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cluster::K3sVersion;
+use cluster::{ApiAddress, K3sVersion};
 use engine::{Error, Result};
 use fleet::apply::HostWork;
 use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
@@ -106,6 +106,8 @@ pub async fn run_apply(
     let upgrade_to = releases.as_ref().map(|releases| &releases.target);
     let (mut orchestrator, mut hosts, upgrade_is_due) = set_up(upgrade_to, agreed).await?;
     if let Some(releases) = releases.filter(|_| upgrade_is_due) {
+        // Hosts that still have the previous API address accept only jobs that carry the CA.
+        remote.pin_ca(orchestrator.cluster_ca());
         let upgrade = ClusterUpgrade {
             dry_run: plan,
             drain: true,
@@ -195,7 +197,7 @@ async fn run_setup(
         }
         remote.pin_ca(orchestrator.cluster_ca());
         let stale = find_stale_nodes(remote, orchestrator).await;
-        let changes = pending_changes(orchestrator, &**hosts.borrow(), &stale);
+        let changes = pending_changes(orchestrator, &**hosts.borrow(), &stale, &remote.cluster.api);
         if agreed != Some(true) && !confirm_changes(remote, &changes, "smartup plan") {
             return false;
         }
@@ -240,12 +242,14 @@ pub fn confirm_changes(remote: &RemoteHosts, changes: &[String], dry_run_command
     remote.console.confirm(&target, &question).unwrap_or(false)
 }
 
-/// Returns the lines of the confirmation prompt of `smartup apply`: a pending k3s upgrade, a
-/// summary for each host with pending changes or an error, and the nodes to remove.
+/// Returns the lines of the confirmation prompt of `smartup apply`: a pending k3s upgrade, a move to
+/// the address `api`, a summary for each host with pending changes or an error, and the nodes to
+/// remove.
 fn pending_changes(
     orchestrator: &Orchestrator,
     hosts: &dyn HostProgress,
     stale: &[StaleNode],
+    api: &ApiAddress,
 ) -> Vec<String> {
     let mut lines = Vec::new();
     let upgrades = orchestrator.hosts_to_upgrade().len();
@@ -253,6 +257,11 @@ fn pending_changes(
         let count = cluster::pluralize(upgrades, "host");
         lines.push(format!(
             "  rolling k3s upgrade of {count}, before all other changes"
+        ));
+    }
+    if let Some(old) = orchestrator.moves_from() {
+        lines.push(format!(
+            "  move of the API address from {old} to {api}, which requires new kubeconfigs"
         ));
     }
     for (host, listed, outcome) in orchestrator.host_outcomes() {

@@ -192,10 +192,15 @@ impl Deployment {
                 if let Some(timeout) = timeout {
                     setup.timeout_s = timeout.as_secs().max(1);
                 }
+                let mut job = self.request(&setup)?;
+                // Only `apply` can move the API address. The orchestrator compares the CAs.
+                if let Some(identity) = job.cluster.as_mut().filter(|_| self.reconciles_cluster()) {
+                    identity.api = None;
+                }
                 Ok(HostWork {
                     listed: listed_host(host, selected),
                     target: self.ssh_target(host),
-                    job: self.request(&setup)?,
+                    job,
                     files: self.offered.clone(),
                     mode: self.mode,
                 })

@@ -80,8 +80,10 @@ fn no_command_changes_a_host_of_another_cluster() -> Result<()> {
                 },
             )?;
         }
-        let before = [state(h1, false)?, state(h2, difference == "VIP")?];
-        for command in CHANGING_COMMANDS {
+        // `apply` runs last. It accepts another API address, and therefore keeps its upload.
+        for command in CHANGING_COMMANDS.into_iter().rev() {
+            let with_uploads = difference == "VIP" && !command.starts_with("apply");
+            let before = [state(h1, false)?, state(h2, with_uploads)?];
             let args: Vec<&str> = command.split(' ').chain(["-f", FILE]).collect();
             let outcome = smartup(workstation, &args)?;
             let text = output(&outcome);
@@ -91,7 +93,7 @@ fn no_command_changes_a_host_of_another_cluster() -> Result<()> {
                 outcome.code == 4 && names_cause,
                 "{difference}: {command}: {outcome:?}"
             );
-            let after = [state(h1, false)?, state(h2, difference == "VIP")?];
+            let after = [state(h1, false)?, state(h2, with_uploads)?];
             ensure!(
                 after == before,
                 "{difference}: {command}: {before:#?} became {after:#?}"

@@ -7,6 +7,7 @@ mod common;
 mod acceptance;
 mod adopt;
 mod air_gap;
+mod api_address;
 mod apply;
 mod apply_adopts;
 mod apply_faults;

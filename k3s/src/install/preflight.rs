@@ -16,7 +16,7 @@ use crate::config_plan::{ConfigPlan, HostConfig};
 use crate::etcd::timing_probe::fsync_times;
 use crate::install::datastore::owns_data;
 use crate::install::unit::{self, find_vendor_unit};
-use crate::kubernetes::api::has_k3s_server;
+use crate::kubernetes::api::published_ca;
 use crate::settings::desired::K3sSettings;
 use crate::{
     ClusterNetwork, EffectiveSettings, EnvFile, JoinResponse, K3sFlags, K3sHost, Origin,
@@ -127,7 +127,7 @@ pub async fn cluster_preflight(
 /// Refuses to create a cluster behind the endpoint of another cluster. The load balancer would
 /// distribute the clients and the joining nodes between both clusters.
 async fn check_endpoint_is_unused(k3s: &K3sHost, url: &str) -> PreflightFinding {
-    if !has_k3s_server(k3s, url).await {
+    if published_ca(k3s, url).await.is_none() {
         let message = format!("no other cluster responds at {url}");
         return PreflightFinding::ok(PreflightCheck::Cluster, message);
     }

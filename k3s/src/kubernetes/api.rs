@@ -276,21 +276,18 @@ impl JoinTarget {
     }
 }
 
-/// Returns true if a k3s server responds at the URL `base`. The request contains no credentials.
-/// A successful connection is not sufficient, because a load balancer accepts connections without
-/// any backend.
-pub(crate) async fn has_k3s_server(k3s: &K3sHost, base: &str) -> bool {
+/// Returns the CA bundle that a k3s server at the URL `base` publishes, or `None` if no k3s server
+/// responds. The request contains no credentials. A successful connection is not sufficient,
+/// because a load balancer accepts connections without any backend.
+pub async fn published_ca(k3s: &K3sHost, base: &str) -> Option<Vec<u8>> {
     let server = Destination::Server(ServerTrust::Unverified);
     let request = HttpRequest::get(format!("{base}/cacerts"));
-    let Ok(response) = request.send(k3s.connector(), server).await else {
-        return false;
-    };
+    let response = request.send(k3s.connector(), server).await.ok()?;
 
-    let body = async { response.error_for_status()?.bytes().await };
-    body.await.is_ok_and(|body| {
-        body.trim_ascii_start()
-            .starts_with(b"-----BEGIN CERTIFICATE-----")
-    })
+    let body = response.error_for_status().ok()?.bytes().await.ok()?;
+    let ca = body.trim_ascii();
+    ca.starts_with(b"-----BEGIN CERTIFICATE-----")
+        .then(|| ca.to_vec())
 }
 
 /// The list of etcd members in a response of `/db/info`.
@@ -415,7 +412,7 @@ mod tests {
                 writer.write_all(response.as_bytes()).await.unwrap();
             });
             assert_eq!(
-                has_k3s_server(&K3sHost::at("/"), &base).await,
+                published_ca(&K3sHost::at("/"), &base).await.is_some(),
                 expected,
                 "{response}"
             );

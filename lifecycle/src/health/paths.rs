@@ -12,3 +12,8 @@ pub(super) const RUNTIME_DIRECTORY: &str = "smartup-health";
 pub(super) fn stop_marker() -> String {
     format!("/run/{RUNTIME_DIRECTORY}/stopping")
 }
+
+/// Returns the path of the drop-in with which `k3s_unit` announces its stop to the health endpoint.
+pub(crate) fn k3s_drop_in(k3s_unit: &str) -> String {
+    format!("/etc/systemd/system/{k3s_unit}.d/10-smartup-health.conf")
+}

@@ -11,7 +11,7 @@ use templates::health::{HealthService, WithdrawalDropIn};
 
 use super::WITHDRAWAL_DELAY;
 use super::cluster_ca::ClusterCaStep;
-use super::paths::{BINARY_PATH, RUNTIME_DIRECTORY, UNIT, stop_marker};
+use super::paths::{BINARY_PATH, RUNTIME_DIRECTORY, UNIT, k3s_drop_in, stop_marker};
 use super::probe::EndpointStep;
 use crate::binary_copy::BinaryCopyStep;
 use crate::membership::Membership;
@@ -36,7 +36,7 @@ pub fn plan(machine: &Machine, k3s_unit: &str) -> Result<(StepPlan, StepPlan)> {
         service.render().context(internal)?,
         drop_in.render().context(internal)?,
     );
-    let drop_in_path = format!("/etc/systemd/system/{k3s_unit}.d/10-smartup-health.conf");
+    let drop_in_path = k3s_drop_in(k3s_unit);
 
     let (mut files, mut start) = (StepPlan::default(), StepPlan::default());
     files.push(BinaryCopyStep::new(machine, BINARY_PATH, UNIT)?);

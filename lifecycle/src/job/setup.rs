@@ -209,7 +209,9 @@ pub(super) async fn change_host(
     let membership = setup.membership.clone();
     let is_first_adoption = k3s.is_adopted() && Membership::load(k3s)?.is_none();
 
-    let change = if is_existing_node(setup) || host.checkpoint.exists()? {
+    // The servers have left the old API address, so another node cannot return to its old files.
+    let can_roll_back = setup.address_move.is_none() || membership.runs_api();
+    let change = if (is_existing_node(setup) && can_roll_back) || host.checkpoint.exists()? {
         Reconfiguration::begin(k3s, host, &membership).await?
     } else {
         None
@@ -220,7 +222,11 @@ pub(super) async fn change_host(
         .create_private_dir_all(Host::STATE)
         .context(format!("cannot create directory {}", Host::STATE))?;
 
-    let mut disruption = Disruption::begin_setup(k3s, host, &membership, &parts).await?;
+    let reachable = match &setup.address_move {
+        Some(moving) => Box::pin(moving.reachable(k3s, &membership)).await,
+        None => membership.clone(),
+    };
+    let mut disruption = Disruption::begin_setup(k3s, host, &reachable, &parts).await?;
     let result = match Box::pin(apply(host, setup, parts, ignore, servers, timeout, context)).await
     {
         // An interrupted adoption keeps its changes, so that the next run can resume.
@@ -424,11 +430,16 @@ async fn host_state(k3s: &K3sHost, host: &Host, options: &HostOptions) -> Result
         .facts
         .place_node(k3s.syntax, options, node_ip.unwrap_or(options.node_ip));
     let vip = options.api.vip();
+    let previous = saved.filter(|saved| saved.moves_to(&options.api));
+    let holds_old_vip = previous
+        .as_ref()
+        .is_some_and(|old| old.holds_vip(&host.facts));
     Ok(HostState {
         name: k3s.node_name().ok(),
         member,
         address: placed.ok().map(|(_, own)| own.addr()),
-        holds_vip: vip.is_some_and(|vip| host.facts.has_address(vip.addr())),
+        holds_vip: holds_old_vip || vip.is_some_and(|vip| host.facts.has_address(vip.addr())),
+        moves_from: previous.map(|old| old.api),
     })
 }
 

@@ -1,6 +1,7 @@
 //! Sets up a host as a cluster member: resolves the settings, runs the preflight checks and plans
 //! the steps. The local commands and `smartup node` share this code.
 
+pub(crate) mod address_move;
 pub(crate) mod boot_overrides;
 mod default_address;
 pub(crate) mod immutable;
@@ -33,6 +34,7 @@ use crate::membership::Membership;
 use crate::node_filter::node_filter_plan;
 use crate::operator_image::operator_image_if_possible;
 use crate::payload::payload_plan;
+use crate::setup::address_move::{AddressMove, MoveStep, retirement_plan};
 pub use crate::setup::default_address::default_api_address;
 use crate::setup::immutable::check_cluster_settings;
 use crate::setup::kernel_settings::KernelSettings;
@@ -89,8 +91,8 @@ pub enum VrrpChoice {
     },
 }
 
-/// Returns the VRRP settings that smartup recorded, or else those of a manual keepalived setup.
-/// Returns `None` for an endpoint.
+/// Returns the VRRP settings that smartup recorded for the VIP in `api`, or else those of a manual
+/// keepalived setup. Returns `None` for an endpoint.
 ///
 /// # Errors
 /// Fails if the recorded settings are invalid, or if the keepalived config cannot be read.
@@ -102,6 +104,7 @@ pub fn existing_vrrp_settings(
     let Some(vip) = api.vip() else {
         return Ok(None);
     };
+    let saved = saved.filter(|saved| saved.api.host() == api.host());
     match saved.and_then(|m| m.vrrp.as_ref()) {
         Some(saved) => Ok(Some(saved.to_settings()?)),
         None => keepalived::manual_vrrp_settings(host, vip.addr()),
@@ -150,6 +153,8 @@ pub struct HostSetup {
     /// True if the host has not received a join token yet. Until then, `k3s` holds a random
     /// placeholder token that no cluster accepts.
     pub awaits_join_token: bool,
+    /// The move to another API address, if this member has another recorded address.
+    pub(crate) address_move: Option<AddressMove>,
     /// The k3s version of the cluster that the host joins, according to the join token.
     cluster_k3s: Option<K3sVersion>,
     /// The settings that must match between servers, and that this setup would change.
@@ -412,15 +417,19 @@ impl HostSetup {
     }
 
     async fn examine_cluster(&self, host: &Host) -> Result<ClusterPreflight> {
+        // Other servers can hold the VIP before the first server does: during an adoption, and after
+        // an interrupted move to that VIP.
+        let joins = !self.membership.first || self.k3s.adopts || host.checkpoint.exists()?;
         let (network_findings, k3s_result, version_findings) = tokio::join!(
             async {
-                match &self.keepalived {
-                    Some(settings) => {
-                        // During an adoption, the first server can be set up last.
-                        let joins = !self.membership.first || self.k3s.adopts;
+                match (&self.keepalived, &self.address_move) {
+                    (Some(settings), Some(moving)) => {
+                        keepalived::move_preflight(host, settings, moving.joins_vip).await
+                    }
+                    (Some(settings), None) => {
                         keepalived::wire_preflight(host, settings, joins).await
                     }
-                    None => Vec::new(),
+                    (None, _) => Vec::new(),
                 }
             },
             k3s::cluster_preflight(&self.planned, host, &self.k3s),
@@ -433,6 +442,10 @@ impl HostSetup {
         let mut found = k3s_result?;
         found.findings.extend(network_findings);
         found.findings.extend(version_findings);
+        if let Some(moving) = &self.address_move {
+            let findings = Box::pin(moving.preflight(&self.planned, &self.membership));
+            found.findings.extend(findings.await?);
+        }
         Ok(found)
     }
 
@@ -497,7 +510,7 @@ impl HostSetup {
         if !adopted {
             prepare.append(kernel.plan()?);
         }
-        prepare.push(self.membership.write_step()?);
+        prepare.append(self.membership_plan()?);
         prepare.append(k3s.files);
         prepare.append(firewall::plan(host, &rules).await?);
         let (vip_files, vip_start) = self.vip_plans(host).await?;
@@ -555,6 +568,7 @@ impl HostSetup {
         // These steps run last, so that they do not delay the setup of the next host.
         node.append(node_filter);
         node.append(image);
+        node.append(retirement_plan(host, &self.membership, &installation.unit));
         Ok(SetupParts {
             prepare,
             start,
@@ -563,6 +577,19 @@ impl HostSetup {
             cluster_api: k3s.cluster_api,
             node,
         })
+    }
+
+    /// Returns the steps that write the membership record.
+    fn membership_plan(&self) -> Result<StepPlan> {
+        let mut plan = StepPlan::default();
+        if self.address_move.is_some() {
+            plan.push(MoveStep {
+                k3s: self.planned.clone(),
+                planned: self.membership.clone(),
+            });
+        }
+        plan.push(self.membership.write_step()?);
+        Ok(plan)
     }
 
     /// Returns the steps that install the packages for the VIP, if this host runs keepalived.

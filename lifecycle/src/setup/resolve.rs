@@ -10,6 +10,7 @@ use k3s::restore::RestoreMarker;
 use k3s::{AGENT_TOKEN, EnvFile, Installation, K3sHost, K3sSettings, Origin};
 use keepalived::KeepalivedSettings;
 
+use super::address_move::AddressMove;
 use super::immutable::settings_differences;
 use super::planned_installation::{
     api_port, is_adopting, node_address, planned_host, present_token,
@@ -72,7 +73,9 @@ impl HostSetup {
         membership.cluster_settings = cluster_settings;
         let cluster_network = k3s.cluster_network(&k3s.predict(&planned)?);
         let availability = inputs.availability(&membership)?;
+        let address_move = inputs.address_move(k3s.registered);
         let mut setup = Self {
+            address_move,
             membership,
             k3s,
             awaits_join_token,
@@ -155,6 +158,17 @@ impl SetupInputs<'_> {
         self.request.declarative && !self.adopting
     }
 
+    /// Returns the move to the requested API address, if the host `is_member` at another address.
+    fn address_move(&self, is_member: bool) -> Option<AddressMove> {
+        let previous = self.saved.filter(|_| is_member)?;
+        previous
+            .moves_to(&self.request.options.api)
+            .then(|| AddressMove {
+                previous: previous.clone(),
+                joins_vip: matches!(self.request.vrrp, VrrpChoice::Cluster(_)),
+            })
+    }
+
     /// Resolves the API port, the node address, the VIP and the VRRP settings. Refuses to change
     /// the immutable settings of an existing member.
     async fn host_network(&self) -> Result<HostNetwork> {
@@ -172,7 +186,12 @@ impl SetupInputs<'_> {
             .map(|vip| choice.resolve(existing_vrrp.clone(), keeps_peers, vip))
             .transpose()?;
         if let Some(saved) = self.saved {
-            check_unchanged(saved, &options.api, port)?;
+            check_api_change(
+                saved,
+                &options.api,
+                port,
+                request.declarative && !options.adopts,
+            )?;
             check_witness_unchanged(saved, options.role, options.witness)?;
         }
         if let (Some(old), Some(new)) = (&existing_vrrp, &vrrp) {
@@ -354,30 +373,41 @@ async fn is_agent_running(planned: &K3sHost) -> Result<bool> {
     planned.systemd.is_running(&unit).await
 }
 
-/// Refuses to change the API address or the API port of an existing member.
-fn check_unchanged(saved: &Membership, api: &ApiAddress, port: TcpPort) -> Result<()> {
-    if !saved.api.is_same(api, saved.port) {
-        let describe = |api: &ApiAddress| match api.vip() {
-            Some(vip) => vip.addr().to_string(),
-            None => api.to_string(),
-        };
-        let (kind, old, new) = (saved.api.kind(), describe(&saved.api), describe(api));
-        return difference_error(if kind == api.kind() {
-            format!("cannot change the {kind} from {old} to {new}")
-        } else {
-            format!(
-                "cannot replace the {kind} {old} with the {} {new}",
-                api.kind()
-            )
-        });
-    }
+/// Refuses to change the API port of an existing member. Refuses another API address unless the
+/// setup `may_move`, because a move must include all nodes.
+fn check_api_change(
+    saved: &Membership,
+    api: &ApiAddress,
+    port: TcpPort,
+    may_move: bool,
+) -> Result<()> {
     if saved.port != port {
         return difference_error(format!(
             "cannot change the API port from {} to {port}",
             saved.port
         ));
     }
-    Ok(())
+    if !saved.moves_to(api) {
+        return Ok(());
+    }
+
+    let (old_kind, kind) = (saved.api.kind(), api.kind());
+    let hint = if old_kind != kind && saved.api.host() == api.host() {
+        "move the cluster to another address first, because the old and the new address are both \
+         in use during a move"
+    } else if may_move {
+        return Ok(());
+    } else {
+        "to move the cluster to the new address, list all nodes in cluster.yaml, and run `smartup \
+         apply` (see docs/guides/api-address.md)"
+    };
+    let message = format!(
+        "cannot replace the {old_kind} {} with the {kind} {api}",
+        saved.api
+    );
+    Err(Error::refused(message)
+        .with_reason(ErrorReason::ImmutableSetting)
+        .hint(hint))
 }
 
 /// Refuses to convert a server into a witness, or a witness into a server. The conversion would
@@ -437,20 +467,23 @@ mod tests {
     use crate::setup::planned_membership::tests::{endpoint, planned, vip};
 
     #[test]
-    fn the_api_address_of_a_member_cannot_change() {
-        let check = |saved: ApiAddress, requested: ApiAddress| {
-            let saved = planned(&HostOptions::new(Role::Server, saved)).decide();
-            check_unchanged(&saved.unwrap(), &requested, TcpPort::API)
-        };
-        check(vip("10.0.1.10/24"), vip("10.0.1.10")).unwrap();
-        check(endpoint("lb:9443"), endpoint("lb")).unwrap();
-        for (saved, requested) in [
-            (vip("10.0.1.10"), vip("10.0.1.9")),
-            (vip("10.0.1.10"), endpoint("10.0.1.10")),
-            (endpoint("lb:6443"), endpoint("lb")),
+    fn only_apply_changes_the_api_address_of_a_member() {
+        for (old, new, with_init, with_apply) in [
+            (vip("10.0.1.10/24"), vip("10.0.1.10"), true, true),
+            (endpoint("lb:9443"), endpoint("lb"), true, true),
+            (vip("10.0.1.10"), vip("10.0.1.9"), false, true),
+            (endpoint("lb:6443"), endpoint("lb"), false, true),
+            (endpoint("10.0.1.11"), vip("10.0.1.10"), false, true),
+            (vip("10.0.1.10"), endpoint("10.0.1.10"), false, false),
         ] {
-            let error = check(saved, requested).unwrap_err();
-            assert!(error.is(ErrorReason::ImmutableSetting));
+            let saved = planned(&HostOptions::new(Role::Server, old))
+                .decide()
+                .unwrap();
+            for (may_move, is_allowed) in [(false, with_init), (true, with_apply)] {
+                let error = check_api_change(&saved, &new, TcpPort::API, may_move).err();
+                let expected = (!is_allowed).then_some(ErrorReason::ImmutableSetting);
+                assert_eq!(error.and_then(|error| error.reason), expected, "{new}");
+            }
         }
     }
 }

@@ -159,12 +159,20 @@ impl<'a> Reconfiguration<'a> {
             return Ok(());
         };
         let state = host.systemd.unit_state(unit).await?;
+        // A move between a VIP and an endpoint has replaced one service with the other.
+        let is_unused = Membership::load(host)?.is_some_and(|old| old.api_unit() != Some(unit));
+        if is_unused && state.exists() && state.is_enabled() {
+            host.systemd.disable_unit(unit).await?;
+        }
         if !state.is_running() {
             return Ok(());
         }
 
         let is_keepalived = unit == keepalived::paths::UNIT;
-        if !state.exists() || (is_keepalived && !host.fs.exists(keepalived::paths::CONFIG)?) {
+        if is_unused
+            || !state.exists()
+            || (is_keepalived && !host.fs.exists(keepalived::paths::CONFIG)?)
+        {
             return host.systemd.stop_unit(unit).await;
         }
         let reload = ReloadUnitStep {

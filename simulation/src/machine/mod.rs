@@ -99,6 +99,7 @@ fn next_pid(state: &mut State) -> u32 {
 fn addresses(state: &State, host: HostId) -> Vec<IpAddr> {
     let mut addresses = vec![state.hosts[host].address];
     addresses.extend((state.vip_holder() == Some(host)).then_some(VIP));
+    addresses.extend((state.other_vip_holder() == Some(host)).then_some(crate::OTHER_VIP));
     addresses
 }
 

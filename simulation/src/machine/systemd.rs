@@ -136,7 +136,7 @@ impl ServiceManager for Process {
             _ if unit.is_masked => return reject("the unit is masked"),
             UnitAction::Enable => unit.is_enabled = true,
             UnitAction::Start => state.start_unit(self.host, name),
-            UnitAction::Reload => {}
+            UnitAction::Reload => state.network_unit_started(self.host, name),
             UnitAction::TryRestart if unit.phase.is_stopped() => {}
             UnitAction::Restart | UnitAction::TryRestart => {
                 state.stop_unit(self.host, name);

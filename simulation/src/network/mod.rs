@@ -4,7 +4,7 @@ mod packets;
 
 use std::collections::BTreeSet;
 
-use crate::{Disk, HostId, State};
+use crate::{Disk, HostId, OTHER_VIP, State};
 
 const KEEPALIVED: &str = "keepalived.service";
 const HEALTH: &str = "smartup-health.service";
@@ -20,6 +20,8 @@ pub(crate) struct NetworkState {
     holder: Option<HostId>,
     /// The time for which the API of that server has not been ready, in seconds.
     unready_seconds: u32,
+    /// The hosts whose keepalived has loaded a config for [`OTHER_VIP`].
+    with_other_vip: BTreeSet<HostId>,
     /// The hosts that have loaded the table of the node filter.
     filtered: BTreeSet<HostId>,
     /// The hosts that run a faulty health daemon. `None` while new daemons work.
@@ -40,8 +42,9 @@ pub(crate) fn install(disk: &Disk) {
 impl State {
     /// Returns the server that holds the VIP. A recovered server does not preempt that server.
     pub fn vip_holder(&self) -> Option<HostId> {
-        let is_candidate =
-            |host: &HostId| self.is_unit_active(*host, KEEPALIVED) && self.is_live(*host);
+        let is_candidate = |host: &HostId| {
+            self.is_vrrp_router(*host) && !self.network.with_other_vip.contains(host)
+        };
         let current = self
             .network
             .holder
@@ -52,6 +55,16 @@ impl State {
                 .filter(is_candidate)
                 .find(|host| self.serves_api(*host))
         })
+    }
+
+    /// Returns the server that holds [`OTHER_VIP`].
+    pub fn other_vip_holder(&self) -> Option<HostId> {
+        let mut hosts = self.network.with_other_vip.iter().copied();
+        hosts.find(|host| self.is_vrrp_router(*host) && self.serves_api(*host))
+    }
+
+    fn is_vrrp_router(&self, host: HostId) -> bool {
+        self.is_unit_active(host, KEEPALIVED) && self.is_live(host)
     }
 
     /// Returns the HTTP status of the health endpoint, or `None` if no daemon listens.
@@ -71,7 +84,18 @@ impl State {
         self.network.faulty = Some(BTreeSet::new());
     }
 
+    /// Makes a unit read its config, at a start or at a reload.
     pub(crate) fn network_unit_started(&mut self, host: HostId, unit: &str) {
+        if unit == KEEPALIVED {
+            let config = self.hosts[host]
+                .disk
+                .read("/etc/keepalived/keepalived.conf");
+            if config.is_some_and(|text| text.contains(&format!("{OTHER_VIP}/"))) {
+                self.network.with_other_vip.insert(host);
+            } else {
+                self.network.with_other_vip.remove(&host);
+            }
+        }
         if let (HEALTH, Some(faulty)) = (unit, &mut self.network.faulty) {
             faulty.insert(host);
         }

@@ -1,8 +1,14 @@
-//! The API address of a single node.
+//! The API address of a single node, and moves to another address.
 
-use engine::{ErrorKind, Result};
+use std::net::IpAddr;
+
+use control::hosts::deployment::Goal;
+use engine::{ErrorKind, Result, RunMode};
 use lifecycle::setup::default_api_address;
-use simulation::{S1, VIP, World};
+use simulation::{
+    API_PORT, LOAD_BALANCER, Layer, NAMES, NODES, OTHER_VIP, S1, S2, S3, SERVERS, State, Sweep,
+    VIP, World,
+};
 
 use crate::identity::set_up;
 
@@ -36,4 +42,92 @@ fn init_without_an_address_keeps_the_vip() {
     let world = World::cluster();
     let api = world.run(async |w| default_api_address(&w.k3s(S1).await?, None, None).await);
     assert_eq!(api.unwrap().host().ip(), Some(VIP));
+}
+
+/// Replaces the API address in cluster.yaml. `key` is `vip` or `endpoint`.
+fn set_address(world: &World, key: &str, address: IpAddr) {
+    world.edit_config(|yaml| {
+        let is_address = |line: &&str| line.starts_with("vip:") || line.starts_with("endpoint:");
+        let old = yaml.lines().find(is_address).unwrap();
+        yaml.replace(old, &format!("{key}: {address}"))
+    });
+}
+
+/// Checks that all nodes run with `address`, and that no other address leads to a server.
+fn has_moved(state: &State, address: IpAddr) -> Result<(), String> {
+    let url = format!("https://{address}:{API_PORT}");
+    for host in NODES {
+        let process = state.hosts[host].k3s.as_ref().filter(|k3s| k3s.ready);
+        let has_address = process.is_some_and(|k3s| {
+            let has_name = k3s
+                .settings
+                .values("tls-san")
+                .contains(&address.to_string());
+            let has_url = k3s.settings.value("server") == Some(url.as_str());
+            (has_name || !SERVERS.contains(&host)) && (has_url || host == S1)
+        });
+        if !has_address {
+            return Err(format!("{} does not use {address}", NAMES[host]));
+        }
+    }
+
+    let mut served = vec![VIP, OTHER_VIP, LOAD_BALANCER];
+    served.retain(|candidate| state.host_at(S1, *candidate).is_some());
+    if served == [address] && state.clusters.len() == 1 {
+        Ok(())
+    } else {
+        Err(format!("the servers respond at {served:?}"))
+    }
+}
+
+#[test]
+fn sweep_growth_of_a_single_node() {
+    Sweep::new("apply, single node to VIP", &single_node(), World::apply)
+        .goal(|state| has_moved(state, VIP).and_then(|()| state.check_healthy(&NODES)))
+        .run(5);
+}
+
+#[test]
+fn a_cluster_moves_to_another_vip_and_to_a_load_balancer() {
+    let world = World::cluster();
+    let before = world.state().inventory();
+
+    for (key, address) in [("vip", OTHER_VIP), ("endpoint", LOAD_BALANCER)] {
+        set_address(&world, key, address);
+        world.run(World::apply).unwrap();
+        has_moved(&world.state(), address).unwrap();
+    }
+    assert_eq!(world.state().inventory(), before);
+    world.assert_safe();
+}
+
+#[test]
+fn a_second_run_finishes_a_failed_move() {
+    let world = World::cluster();
+    set_address(&world, "vip", OTHER_VIP);
+    world.fail(S3, Layer::Systemd, "restart k3s-server");
+    world.run(World::apply).unwrap_err();
+    assert_eq!(world.state().vip_holder(), Some(S1));
+    assert_eq!(world.state().other_vip_holder(), Some(S2));
+
+    world.wait(30);
+    world.run(World::apply).unwrap();
+    has_moved(&world.state(), OTHER_VIP).unwrap();
+    world.assert_safe();
+}
+
+#[test]
+fn a_plan_shows_the_move_and_a_missing_server_prevents_the_move() {
+    let world = World::cluster();
+    set_address(&world, "endpoint", LOAD_BALANCER);
+    world.assert_changes_nothing(async |w| {
+        w.deploy(Goal::Cluster { prune: false }, RunMode::DryRun)
+            .await
+    });
+    assert!(world.output().contains("API address: move from the VIP"));
+
+    world.power_off(S2);
+    let error = world.run(World::apply).unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Refused, "{}", error.chain());
+    assert_eq!(world.state().host_at(S1, LOAD_BALANCER), None);
 }

@@ -1,0 +1,188 @@
+//! Moves a member of a cluster to another API address.
+//!
+//! The usual setup steps configure the new address. This module adds the checks, the wait for the
+//! new address, and the retirement of the service behind the old address.
+
+use std::path::PathBuf;
+
+use async_trait::async_trait;
+use cluster::{PreflightCheck, Role};
+use engine::{
+    Error, Host, PreflightFinding, ProbeResult, RestoreFileStep, Result, Step, StepPlan, StepState,
+};
+use k3s::K3sHost;
+
+use crate::health;
+use crate::membership::Membership;
+
+/// The move of this host from its recorded API address to the address in cluster.yaml.
+pub(crate) struct AddressMove {
+    /// The membership record with the old address.
+    pub(crate) previous: Membership,
+    /// True if another server has already moved to the new VIP.
+    pub(crate) joins_vip: bool,
+}
+
+impl AddressMove {
+    /// Checks that a new endpoint does not lead to another cluster, and warns if the administrator's
+    /// k3s settings contain the old address. [`keepalived::move_preflight`] checks a new VIP.
+    ///
+    /// # Errors
+    /// Fails if the CA or the settings of k3s are unreadable.
+    pub(crate) async fn preflight(
+        &self,
+        k3s: &K3sHost,
+        planned: &Membership,
+    ) -> Result<Vec<PreflightFinding>> {
+        let (old_url, url) = (self.previous.api_url(), planned.api_url());
+        let mut findings = Vec::new();
+
+        if planned.serves_health()
+            && let Some(own) = k3s.fs.read_text(k3s::paths::ca(k3s, Role::Server))?
+            && let Some(published) = k3s::published_ca(k3s, &url).await
+            && published != own.trim().as_bytes()
+        {
+            let error = Error::refused(format!(
+                "cannot move the API address: another cluster already responds at {url}"
+            ))
+            .hint("use an endpoint that leads only to the servers of this cluster");
+            findings.push(PreflightFinding::fail(PreflightCheck::Cluster, &error));
+        }
+
+        if k3s.is_adopted() {
+            let settings = k3s::effective_settings(k3s, planned.role)?;
+            if settings.value("server") == Some(old_url.as_str()) {
+                findings.push(PreflightFinding::warn(
+                    PreflightCheck::Cluster,
+                    format!("the k3s setting `server` of this adopted host remains {old_url}"),
+                    format!("after the move, set `server` or K3S_URL to {url}, and restart k3s"),
+                ));
+            }
+        }
+        Ok(findings)
+    }
+
+    /// Returns the membership whose address leads to the cluster Lease: `planned` if the API
+    /// already responds at the new address, and otherwise the previous record.
+    pub(crate) async fn reachable(&self, k3s: &K3sHost, planned: &Membership) -> Membership {
+        if planned.role == Role::Agent || check_api(k3s, planned).await.is_ok() {
+            planned.clone()
+        } else {
+            self.previous.clone()
+        }
+    }
+}
+
+/// Checks that the API responds at the address in `membership`, with a certificate for that address.
+async fn check_api(k3s: &K3sHost, membership: &Membership) -> Result<()> {
+    let kubeconfig = k3s::paths::kubeconfig(k3s, membership.role);
+    k3s::check_api(k3s, &kubeconfig, &membership.api_url()).await
+}
+
+/// The step that records a new API address. A host without an API server first waits until the API
+/// responds there, because k3s forgets the addresses of the servers if its server URL changes.
+pub(crate) struct MoveStep {
+    pub(crate) k3s: K3sHost,
+    pub(crate) planned: Membership,
+}
+
+#[async_trait(?Send)]
+impl Step for MoveStep {
+    fn name(&self) -> String {
+        "API address".into()
+    }
+
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        let (old, new) = (Membership::require(host)?.api, &self.planned.api);
+        Ok(if old == *new {
+            StepState::InSync
+        } else {
+            StepState::drifted(format!(
+                "move from the {} {old} to the {} {new}",
+                old.kind(),
+                new.kind()
+            ))
+        })
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        if !self.planned.runs_api() {
+            let awaited = format!("the API at {}", self.planned.api_url());
+            host.wait_for(&self.name(), &awaited, async || {
+                Ok(match check_api(&self.k3s, &self.planned).await {
+                    Ok(()) => ProbeResult::Done(()),
+                    Err(error) => ProbeResult::still_missing(error.chain()),
+                })
+            })
+            .await?;
+        }
+        self.planned.write_step()?.apply(host).await
+    }
+}
+
+/// Returns the step that retires keepalived after a move to an endpoint, or the health endpoint
+/// after a move to a VIP. The plan is empty if smartup has never set up that service on this host.
+pub(crate) fn retirement_plan(host: &Host, membership: &Membership, k3s_unit: &str) -> StepPlan {
+    let (unit, path) = if membership.vip().is_some() {
+        (
+            health::paths::UNIT,
+            PathBuf::from(health::paths::k3s_drop_in(k3s_unit)),
+        )
+    } else {
+        (
+            keepalived::paths::UNIT,
+            PathBuf::from(keepalived::paths::CONFIG),
+        )
+    };
+
+    let mut plan = StepPlan::default();
+    if host.journal.has_written(&path) {
+        let read_by = unit.to_owned();
+        plan.push(RetireStep {
+            unit,
+            file: RestoreFileStep { path, read_by },
+        });
+    }
+    plan
+}
+
+/// The step that stops and disables a unit, and then removes smartup's file for that unit. Without
+/// the file, the step does nothing, so the administrator can use keepalived for another purpose.
+struct RetireStep {
+    unit: &'static str,
+    file: RestoreFileStep,
+}
+
+#[async_trait(?Send)]
+impl Step for RetireStep {
+    fn name(&self) -> String {
+        format!("unit {}", self.unit)
+    }
+
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        Ok(if self.file.check(host).await? == StepState::InSync {
+            StepState::InSync
+        } else {
+            StepState::drifted(format!(
+                "stop and disable {}, which served the previous API address",
+                self.unit
+            ))
+        })
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        // The new address is verified, and the previous files would not work without the unit.
+        host.checkpoint.discard()?;
+
+        let state = host.systemd.unit_state(self.unit).await?;
+        if state.is_enabled() {
+            host.systemd.disable_unit(self.unit).await?;
+        }
+        if state.is_running() {
+            host.systemd.stop_unit(self.unit).await?;
+        }
+
+        self.file.apply(host).await?;
+        host.systemd.daemon_reload().await
+    }
+}
