@@ -1,8 +1,6 @@
 # Each target installs the packages and tools that it needs. docs/development/README.md describes the test levels.
 SHELL := bash
 .SHELLFLAGS := -o pipefail -c
-STATIC := x86_64-unknown-linux-gnu
-BINARY := target/$(STATIC)/release/smartup
 TOOLS := target/tools/bin
 export PATH := $(CURDIR)/$(TOOLS):$(PATH)
 # The tests poll with fallible probes, and a backtrace for each error would be slow and long.
@@ -12,13 +10,11 @@ export RUST_LIB_BACKTRACE = 0
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
-all: $(BINARY)
-
+# Builds target/TRIPLE/release/smartup for this machine.
 # glibc is linked statically, so the binary does not depend on the host's libraries. Names are resolved without glibc's NSS.
 # A panic aborts the process, so the binary needs no unwind tables.
-$(BINARY): FORCE
-	RUSTFLAGS="-C target-feature=+crt-static -C force-unwind-tables=no" cargo build --release --target $(STATIC) -p smartup
-FORCE:
+all:
+	RUSTFLAGS="-C target-feature=+crt-static -C force-unwind-tables=no" cargo build --release --target "$$(rustc --print host-tuple)" -p smartup
 
 test: lint unit core
 
@@ -95,9 +91,9 @@ lab:
 	@integration/setup lab
 	@integration/progress "Compiling the lab" cargo build --workspace --bin lab
 
-# Builds the binaries for the lab hosts. smartup must be static to become the operator's image. The features match the tests' build.
+# Builds the binaries for the lab hosts. The features match the tests' build.
 lab-binaries:
-	cargo rustc -p smartup --bin smartup --features tokio/test-util,hyper-util/server-auto -- -C target-feature=+crt-static -C strip=symbols
+	cargo rustc -p smartup --bin smartup --features tokio/test-util,hyper-util/server-auto -- -C strip=symbols
 	$(if $(SMARTUP_LAB_K3S),,cargo build --workspace --bin k3s)
 
 # Builds the documentation in target/site. A broken link fails the build.
@@ -106,7 +102,7 @@ site: $(TOOLS)/mdbook $(TOOLS)/lychee
 
 # ARGS="--only idle,crowd --markdown" passes flags to the benchmarks. A complete run takes several hours.
 # The benchmarks `applications` and `false-alarms` run only if selected, and need a real k3s in SMARTUP_LAB_K3S.
-bench: lab $(BINARY)
+bench: lab all
 	integration/prepare-lab debian12 debian13 images coredns kubernetes kine
 	cargo build --workspace --bin bench
 	target/debug/bench $(ARGS)

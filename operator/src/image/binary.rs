@@ -69,7 +69,9 @@ impl StaticBinary {
                     "cannot build the operator image: {} is dynamically linked",
                     path.display()
                 ))
-                .hint("use a statically linked release binary, or build one with `make`"));
+                .hint(
+                    "use a release binary, or run `cargo install --locked --path cli` in a clone",
+                ));
             }
             LinkKind::Unknown => {
                 return Err(Error::failed(format!(
