@@ -433,6 +433,7 @@ mod tests {
     #[test]
     fn the_macos_client_requires_linux_binaries() {
         let directory = tempfile::tempdir().unwrap();
+        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let write = |name: &str, content: &str| {
             let path = directory.path().join(name);
             fs::write(&path, content).unwrap();
@@ -476,6 +477,7 @@ mod tests {
             fs::write(path, "abc").unwrap();
             mode(path, 0o755);
         }
+        mode(directory.path(), 0o755);
         let find = |overrides: &[_]| {
             let binaries = BinarySet::find_next_to(&exe, Platform::CURRENT, overrides).unwrap();
             binaries.for_arch(other).map(drop).map_err(|e| e.message)

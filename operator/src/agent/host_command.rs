@@ -103,6 +103,8 @@ mod tests {
         let mode = |path: &Path, mode| {
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
         };
+        mode(&top, 0o755);
+        mode(directory.path(), 0o755);
         let gate: HostCommand = "gate".parse().unwrap();
         let find = || find_in(&top, directory.path(), &gate, owner).map_err(|e| e.kind);
         assert_eq!(find(), Err(engine::ErrorKind::Failed));
