@@ -27,6 +27,7 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v5
+      - uses: ./.github/actions/rust
       - uses: actions/setup-go@v6
         with: {go-version: stable, cache: false}
       - name: Check that the tag matches the crate version
@@ -45,6 +46,7 @@ jobs:
     runs-on: macos-15
     steps:
       - uses: actions/checkout@v5
+      - uses: ./.github/actions/rust
       - run: cargo build --locked --release --target aarch64-apple-darwin -p smartup
       - run: cp target/aarch64-apple-darwin/release/smartup .
       - run: ./smartup config example > cluster.yaml && ./smartup config validate -f cluster.yaml

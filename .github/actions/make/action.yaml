@@ -1,5 +1,5 @@
 name: make
-description: Runs make as root, which the lab requires, with the runner's toolchains.
+description: Runs make as root, which the lab requires, with the Rust and Go toolchains.
 inputs:
   arguments:
     description: The targets and variables for make.
@@ -7,6 +7,7 @@ inputs:
 runs:
   using: composite
   steps:
+    - uses: ./.github/actions/rust
     - uses: actions/setup-go@v6
       with: {go-version: stable, cache: false}
     - uses: mamba-org/setup-micromamba@v2
