@@ -6,7 +6,7 @@ export PATH := $(CURDIR)/$(TOOLS):$(PATH)
 # The tests poll with fallible probes, and a backtrace for each error would be slow and long.
 export RUST_LIB_BACKTRACE = 0
 
-.PHONY: all test lint lint-fuzz unit faults core e2e e2e-list e2e-setup e2e-durations vm arm64 macos demo verify lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+.PHONY: all test lint lint-fuzz unit faults core e2e e2e-list e2e-setup e2e-durations vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
@@ -16,7 +16,7 @@ export RUST_LIB_BACKTRACE = 0
 all:
 	RUSTFLAGS="-C target-feature=+crt-static -C force-unwind-tables=no" cargo build --release --target "$$(rustc --print host-tuple)" -p smartup
 
-test: lint unit core
+test: lab-setup lint unit core
 
 lint:
 	cargo fmt --all --check
@@ -40,7 +40,7 @@ faults:
 
 core: lab
 	integration/prepare-lab debian13 images coredns $(if $(SMARTUP_LAB_K3S),,fastest)
-	cargo test --test core_suite -- --nocapture
+	cargo test --config 'target."cfg(unix)".runner = "integration/as-root"' --test core_suite -- --nocapture
 
 # FILTER=WORD selects the tests whose names contain WORD, and EXPR=FILTERSET takes a nextest filterset. SHARD=1/4 runs the first quarter.
 # With SMARTUP_LAB_K3S, only the tests that support a real k3s run.
@@ -55,8 +55,8 @@ e2e: e2e-setup
 e2e-list: $(TOOLS)/cargo-nextest
 	cargo nextest list $(E2E_TESTS) --message-format oneline | cut -d ' ' -f 2
 
-e2e-setup: lab
-	integration/setup go e2e
+e2e-setup: root lab
+	integration/setup e2e
 	$(MAKE) --silent $(addprefix $(TOOLS)/,cargo-nextest nfpm helm mdbook lychee)
 	integration/prepare-lab debian13 plain debian12 testing debs images coredns $(if $(SMARTUP_LAB_K3S),,kubernetes kine fastest)
 
@@ -65,7 +65,7 @@ e2e-durations:
 	.ci/record-durations target/nextest/$(PROFILE)/junit.xml
 
 # Tests kernels, boot loaders and power cuts in a VM. FILTER=WORD selects the tests whose names contain WORD.
-vm: lab
+vm: root lab
 	integration/setup vm
 	integration/prepare-lab debian13 images coredns fastest vm
 	cargo test --test vm -- --nocapture --test-threads 1 $(FILTER)
@@ -86,9 +86,16 @@ demo: lab
 verify:
 	integration/verify "$(K3S)" "$(UPGRADE)"
 
-# Installs the lab's packages and builds the `lab` command.
-lab:
-	@integration/setup lab
+root:
+	@[ "$$(id -u)" = 0 ] || { echo "error: 'make $(MAKECMDGOALS)' must run as root; 'make test' and 'make demo' use sudo instead" >&2; exit 1; }
+
+# Checks the prerequisites before anything is compiled, and installs the lab's packages.
+lab-setup:
+	@integration/check-machine
+	@integration/setup go lab
+
+# Builds the `lab` command.
+lab: lab-setup
 	@integration/progress "Compiling the lab" cargo build --workspace --bin lab
 
 # Builds the binaries for the lab hosts. The features match the tests' build.
@@ -102,13 +109,13 @@ site: $(TOOLS)/mdbook $(TOOLS)/lychee
 
 # ARGS="--only idle,crowd --markdown" passes flags to the benchmarks. A complete run takes several hours.
 # The benchmarks `applications` and `false-alarms` run only if selected, and need a real k3s in SMARTUP_LAB_K3S.
-bench: lab all
+bench: root lab all
 	integration/prepare-lab debian12 debian13 images coredns kubernetes kine
 	cargo build --workspace --bin bench
 	target/debug/bench $(ARGS)
 
 # Runs the soak test. ARGS="--seed 7 --minutes 60 --faults power,cut" passes flags to the test.
-soak: lab
+soak: root lab
 	integration/prepare-lab debian13 images coredns kubernetes kine
 	cargo build --workspace --bin soak
 	target/debug/soak $(ARGS)
@@ -136,4 +143,4 @@ dist: $(TOOLS)/nfpm
 	.ci/dist
 
 clean-lab: lab
-	target/debug/lab gc
+	integration/as-root target/debug/lab gc

@@ -2,7 +2,7 @@
 //! of plain directories for data that cannot be stored on an overlay.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -235,9 +235,12 @@ pub(crate) fn create_layer(
     fs::create_dir_all(layer.join("usr/local/bin"))?;
     for (name, binary) in binaries {
         let target = layer.join("usr/local/bin").join(name);
-        // Prefer a hard link, because a debug build is large.
-        if fs::hard_link(binary, &target).is_err() {
+        // Prefer a hard link, because a debug build is large. A link keeps the owner, and root must
+        // own the binaries of a host.
+        let belongs_to_root = fs::metadata(binary).is_ok_and(|meta| meta.uid() == 0);
+        if !belongs_to_root || fs::hard_link(binary, &target).is_err() {
             fs::copy(binary, &target)
+                .and_then(|_| fs::set_permissions(&target, fs::Permissions::from_mode(0o755)))
                 .with_context(|| format!("cannot copy {}", binary.display()))?;
         }
     }

@@ -1,5 +1,5 @@
-//! Runs external tools that check the documentation site, the alerting rules and the release
-//! signatures.
+//! Runs external tools that check the documentation site, the alerting rules, the release
+//! signatures and the lab's prerequisites.
 
 use std::process::Command;
 
@@ -31,4 +31,9 @@ fn the_alert_rules_pass_their_tests() -> Result<()> {
 #[test]
 fn only_intact_signed_releases_verify() -> Result<()> {
     run(".ci/test-sign")
+}
+
+#[test]
+fn missing_lab_prerequisites_are_reported() -> Result<()> {
+    run(".ci/test-prerequisites")
 }
