@@ -10,6 +10,7 @@ use control::apply::setup::run_apply;
 use control::apply::watch::apply_changes;
 use control::hosts::deployment::{Deployment, Goal};
 use engine::Result;
+use lifecycle::operator_image::operator_image;
 
 use super::args::{ConfirmArgs, parse_duration};
 use super::connect::ConnectArgs;
@@ -111,6 +112,22 @@ struct ApplyArgs<F: ValueEnum + Clone + Send + Sync + 'static = OutputFormat> {
     output: OutputArgs<F>,
 }
 
+impl<F: ValueEnum + Clone + Send + Sync + 'static> ApplyArgs<F> {
+    /// Loads the current cluster config and the files that the config references. `keep` is false
+    /// for a plan.
+    fn load(&self, keep: bool) -> Result<Deployment> {
+        let remote = self.connect.load_hosts(&self.config.path(), keep)?;
+
+        // The operator is installed last, so refuse a dynamically linked binary before any change.
+        let is_dynamic = cfg!(all(target_os = "linux", not(target_feature = "crt-static")));
+        if is_dynamic && remote.cluster.updates.is_some() && self.connect.binary.is_empty() {
+            operator_image(&remote.workstation)?;
+        }
+
+        Deployment::new(remote, Goal::Cluster { prune: self.prune })
+    }
+}
+
 impl ApplyCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
         if self.dry_run {
@@ -120,7 +137,7 @@ impl ApplyCommand {
             output::require_terminal()?;
         }
         if self.watch {
-            let load = || self.load_remote();
+            let load = || self.common.load(true);
             let apply = async |remote: &Deployment| {
                 let applied = self.apply_once(remote, verbose).await;
                 applied.map(|(_, failure)| failure)
@@ -129,18 +146,8 @@ impl ApplyCommand {
             Box::pin(apply_changes(&file, &Terminal, &load, apply)).await?;
             return Ok(ExitCode::SUCCESS);
         }
-        let (code, _) = self.apply_once(&self.load_remote()?, verbose).await?;
+        let (code, _) = self.apply_once(&self.common.load(true)?, verbose).await?;
         Ok(code)
-    }
-
-    /// Loads the current cluster config and the files that the config references.
-    fn load_remote(&self) -> Result<Deployment> {
-        let remote = self
-            .common
-            .connect
-            .load_hosts(&self.common.config.path(), true)?;
-        let prune = self.common.prune;
-        Deployment::new(remote, Goal::Cluster { prune })
     }
 
     /// Applies the cluster config and prints the report. Returns the exit code and the first
@@ -184,12 +191,7 @@ impl ApplyCommand {
 
 impl PlanCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
-        let remote = self
-            .common
-            .connect
-            .load_hosts(&self.common.config.path(), false)?;
-        let prune = self.common.prune;
-        let remote = Deployment::new(remote, Goal::Cluster { prune })?;
+        let remote = self.common.load(false)?;
         let output = self.common.output.without_markdown();
         let (orchestrator, hosts) = run_apply(
             &self.common.only,
