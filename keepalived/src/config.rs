@@ -134,10 +134,14 @@ impl KeepalivedSettings {
     }
 }
 
+/// Returns the value of `RuntimeDirectory=` for [`paths::STATE_DIRECTORY`].
+fn runtime_directory() -> &'static str {
+    paths::STATE_DIRECTORY.trim_start_matches("/run/")
+}
+
 pub(crate) fn drop_in() -> Result<String> {
-    let runtime_directory = paths::STATE_DIRECTORY.trim_start_matches("/run/");
     KeepalivedDropIn {
-        runtime_directory,
+        runtime_directory: runtime_directory(),
         state_file: paths::STATE,
     }
     .render()
@@ -146,7 +150,7 @@ pub(crate) fn drop_in() -> Result<String> {
 
 pub(crate) fn k3s_drop_in() -> Result<String> {
     K3sDropIn {
-        directory: paths::STATE_DIRECTORY,
+        runtime_directory: runtime_directory(),
         state_file: paths::STATE,
     }
     .render()
@@ -219,12 +223,11 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_state_directory_is_below_run() {
-        assert!(
-            drop_in()
-                .unwrap()
-                .contains("RuntimeDirectory=keepalived-smartup\n")
-        );
+    fn systemd_creates_and_keeps_the_state_directory_for_both_units() {
+        let settings = "RuntimeDirectory=keepalived-smartup\nRuntimeDirectoryPreserve=yes\n";
+        for text in [drop_in().unwrap(), k3s_drop_in().unwrap()] {
+            assert!(text.contains(settings), "{text}");
+        }
     }
 
     #[test]

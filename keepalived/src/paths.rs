@@ -2,8 +2,10 @@
 
 /// The configuration file of keepalived.
 pub const CONFIG: &str = "/etc/keepalived/keepalived.conf";
-/// The script with which keepalived checks the health of the API server.
-pub const CHECK: &str = "/etc/keepalived/check_apiserver.sh";
+/// The script with which keepalived checks the health of the API server. The SELinux policy of
+/// Fedora and RHEL runs the scripts in this directory unconfined. In any other directory, the
+/// script could neither read the certificates of k3s nor connect to the API port.
+pub const CHECK: &str = "/usr/libexec/keepalived/check_apiserver.sh";
 /// The copy of the cluster's server CA outside the data directory of k3s. If this file exists, the
 /// health checks fail on a server with an unrelated CA.
 pub const CLUSTER_CA: &str = "/var/lib/smartup/server-ca.crt";

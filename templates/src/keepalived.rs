@@ -116,8 +116,8 @@ impl KeepalivedDropIn<'_> {
 /// The drop-in with which the k3s unit notifies keepalived when k3s becomes ready or stops.
 #[derive(Debug, Clone, Serialize)]
 pub struct K3sDropIn<'a> {
-    /// The directory of the k3s state file that keepalived tracks.
-    pub directory: &'a str,
+    /// The directory of the k3s state file that keepalived tracks, relative to `/run`.
+    pub runtime_directory: &'a str,
     /// The path of the file to which the k3s unit writes the state of k3s, and which keepalived
     /// tracks.
     pub state_file: &'a str,
@@ -159,7 +159,7 @@ mod tests {
         state_file: "/run/keepalived-smartup/api-down",
         unready_file: "/run/keepalived-smartup/api-unready",
         verdict_file: "/run/keepalived-smartup/api-unhealthy",
-        check_script: "/etc/keepalived/check_apiserver.sh",
+        check_script: "/usr/libexec/keepalived/check_apiserver.sh",
         interface: "eth0",
         router_id: 10,
         priority: 12,
@@ -246,7 +246,7 @@ mod tests {
         insta::assert_snapshot!(
             "k3s_drop_in",
             K3sDropIn {
-                directory: "/run/keepalived-smartup",
+                runtime_directory: "keepalived-smartup",
                 state_file
             }
             .render()

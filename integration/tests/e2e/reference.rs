@@ -95,7 +95,7 @@ fn a_packaged_unit_is_used_as_it_is() -> Result<()> {
         "interface eth0",
         "auth_pass mypasswd",
         &format!("{VIP}/24"),
-        "check_apiserver.sh",
+        "/usr/libexec/keepalived/check_apiserver.sh",
     ] {
         ensure!(conf.contains(expected), "{expected} in:\n{conf}");
     }

@@ -86,7 +86,9 @@ fn keepalived_logs(hosts: &[&Host]) -> Result<String> {
 }
 
 fn api_ready(host: &Host) -> Result<bool> {
-    Ok(host.exec(["/etc/keepalived/check_apiserver.sh"])?.ok())
+    Ok(host
+        .exec(["/usr/libexec/keepalived/check_apiserver.sh"])?
+        .ok())
 }
 
 fn signal(host: &Host, unit: &str, name: &str) -> Result<()> {
