@@ -16,6 +16,19 @@ use crate::{Context as _, Error, OutputTail, Result};
 /// The environment variable that contains the sudo password for SSH hosts.
 pub const SUDO_PASSWORD_VARIABLE: &str = "SMARTUP_SUDO_PASSWORD";
 
+/// The environment variables that keep package managers from prompting and from restarting
+/// unrelated services, as `NAME=VALUE`. Both the setup and the updates use these variables.
+pub const PACKAGE_ENVIRONMENT: [&str; 6] = [
+    "DEBIAN_FRONTEND=noninteractive",
+    "DEBIAN_PRIORITY=critical",
+    "APT_LISTCHANGES_FRONTEND=none",
+    "UCF_FORCE_CONFFOLD=1",
+    // This variable disables the apt hook of needrestart(1).
+    "NEEDRESTART_SUSPEND=1",
+    // zypper(8) waits this many seconds for the lock of another zypper process.
+    "ZYPP_LOCK_TIMEOUT=120",
+];
+
 /// Returns a command for `binary` that does not inherit [`SUDO_PASSWORD_VARIABLE`].
 pub fn child_command(binary: &str) -> Command {
     let mut command = Command::new(binary);
@@ -115,7 +128,7 @@ async fn run(
     let mut child = child_command(binary)
         .args(args)
         .env("LC_ALL", "C.UTF-8")
-        .env("DEBIAN_FRONTEND", "noninteractive")
+        .envs(PACKAGE_ENVIRONMENT.iter().filter_map(|v| v.split_once('=')))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -168,6 +181,16 @@ mod tests {
         let command = child_command("git");
         let changes: Vec<_> = command.as_std().get_envs().collect();
         assert_eq!(changes, [(OsStr::new(SUDO_PASSWORD_VARIABLE), None)]);
+    }
+
+    #[tokio::test]
+    async fn a_command_suspends_needrestart() {
+        let args = [OsStr::new("NEEDRESTART_SUSPEND")];
+        let out = LocalCommands
+            .run("printenv", &args, Duration::from_secs(60))
+            .await
+            .unwrap();
+        assert_eq!(out.stdout, "1\n");
     }
 
     #[tokio::test]

@@ -28,7 +28,9 @@ mod step;
 mod systemd;
 mod wait;
 
-pub use command::{CommandOutput, Commands, MAX_OUTPUT, SUDO_PASSWORD_VARIABLE, child_command};
+pub use command::{
+    CommandOutput, Commands, MAX_OUTPUT, PACKAGE_ENVIRONMENT, SUDO_PASSWORD_VARIABLE, child_command,
+};
 pub use command_log::{log_command, redact_script};
 pub use error::{Context, Error, ErrorKind, ErrorReason, Result};
 pub use event::{EventReporter, RunEvent, StateChange, StepOutcome};

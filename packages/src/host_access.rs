@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::process::Stdio;
 use std::time::Duration;
 
-use engine::{CommandOutput, Context as _, MAX_OUTPUT, OutputTail, Result};
+use engine::{CommandOutput, Context as _, MAX_OUTPUT, OutputTail, PACKAGE_ENVIRONMENT, Result};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncRead;
 use tokio::process::Command;
@@ -26,21 +26,13 @@ pub struct HostAccess {
     responses: crate::fuzzing::MockResponses,
 }
 
-/// The environment variables of every command, regardless of the command prefix. The variables
-/// disable interactive prompts and make the output parseable.
-const ENVIRONMENT: [&str; 10] = [
+/// The environment variables of every command, regardless of the command prefix, in addition to
+/// [`PACKAGE_ENVIRONMENT`]. The variables make the output parseable.
+const ENVIRONMENT: [&str; 4] = [
     "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     "HOME=/root",
     "LC_ALL=C",
     "TZ=UTC",
-    "DEBIAN_FRONTEND=noninteractive",
-    "DEBIAN_PRIORITY=critical",
-    "APT_LISTCHANGES_FRONTEND=none",
-    "UCF_FORCE_CONFFOLD=1",
-    // This variable disables the apt hook of needrestart(1).
-    "NEEDRESTART_SUSPEND=1",
-    // zypper(8) waits this many seconds for the lock of another zypper process.
-    "ZYPP_LOCK_TIMEOUT=120",
 ];
 
 /// The maximum time to wait for remaining output after a command exits. A daemon that the command
@@ -126,7 +118,8 @@ impl HostAccess {
             .iter()
             .map(String::as_str)
             .chain(["/usr/bin/env"])
-            .chain(ENVIRONMENT);
+            .chain(ENVIRONMENT)
+            .chain(PACKAGE_ENVIRONMENT);
         let mut words = words.chain(argv.iter().map(AsRef::as_ref));
         let name = argv.first().map_or("", AsRef::as_ref);
         let arguments: Vec<&str> = argv.iter().skip(1).map(AsRef::as_ref).collect();
