@@ -1,6 +1,7 @@
 //! Derives the required firewall rules from the role and the settings of a node.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use cluster::{
     AllowedFrom, AllowedPort, Cni, FirewallMode, FirewallSettings, HEALTH_PORT, InterfaceName,
@@ -40,6 +41,8 @@ pub struct FirewallRules {
     pub services: BTreeSet<NodeService>,
     /// True if the host runs keepalived.
     pub vrrp: bool,
+    /// The addresses of the other servers with unicast VRRP. Empty with multicast VRRP.
+    pub vrrp_peers: Vec<IpAddr>,
     /// True if the host serves the health endpoint for a load balancer.
     pub health: bool,
     /// True if the node's address is an IPv6 address.
@@ -246,6 +249,7 @@ pub(crate) mod tests {
             ],
             services: BTreeSet::new(),
             vrrp: role == Role::Server,
+            vrrp_peers: Vec::new(),
             health: false,
             ipv6: false,
             cni: None,

@@ -1,30 +1,45 @@
 //! Closes the ports that were removed from `firewall.allow`, or that belong to a former CNI plugin.
 //!
 //! The node filter no longer restricts such a port, so the rule would open the port to everyone.
+//! Also deletes the ufw rules for former VRRP peers, whose addresses other hosts can reuse.
 
 use engine::{Host, Result, StateChange};
 
 use crate::change::{ChangeHistory, FirewallChange};
+use crate::ufw::command::UfwCommand;
 use crate::undo::remove_rule;
 use crate::{Backend, FirewallRule, FirewallRules};
 
 /// Returns the stale firewall changes, each with its rule: the optional additions to `backend` that
-/// no required rule covers, and that smartup has not removed yet.
+/// no required rule covers, and the outdated VRRP rules of ufw. Omits the rules that smartup has
+/// already removed.
 fn stale_additions<'a>(
     history: &'a ChangeHistory,
     backend: Backend,
     rules: &FirewallRules,
 ) -> Vec<(&'a FirewallChange, &'a FirewallRule)> {
     let required = rules.required_rules();
+    let is_required = |rule: &FirewallRule| required.iter().any(|wider| wider.covers(rule));
+    let vrrp = UfwCommand::for_rule(&FirewallRule::Vrrp, rules);
+
     let mut stale = Vec::new();
     for change in &history.0 {
-        let (added_to, rule, optional) = match change {
-            FirewallChange::Add { rule, optional, .. } => (Backend::Firewalld, rule, *optional),
-            FirewallChange::Ufw { rule, optional, .. } => (Backend::Ufw, rule, *optional),
+        let (added_to, rule, is_stale) = match change {
+            FirewallChange::Add { rule, optional, .. } => {
+                (Backend::Firewalld, rule, *optional && !is_required(rule))
+            }
+            FirewallChange::Ufw { rule, command, .. } if *rule == FirewallRule::Vrrp => {
+                // During a move to an endpoint, keepalived runs until the last step. Without its
+                // rules, the server would claim the old VIP as a second holder.
+                let is_outdated = rules.vrrp && vrrp.iter().all(|c| c.line != *command);
+                (Backend::Ufw, rule, is_outdated)
+            }
+            FirewallChange::Ufw { rule, optional, .. } => {
+                (Backend::Ufw, rule, *optional && !is_required(rule))
+            }
             _ => continue,
         };
-        let is_required = required.iter().any(|wider| wider.covers(rule));
-        if optional && added_to == backend && !is_required && !history.was_removed(change) {
+        if is_stale && added_to == backend && !history.was_removed(change) {
             stale.push((change, rule));
         }
     }
@@ -39,8 +54,13 @@ pub(crate) fn describe(
 ) -> Result<Vec<StateChange>> {
     let history = ChangeHistory::of(host)?;
     let mut changes = Vec::new();
-    for (_, rule) in stale_additions(&history, backend, rules) {
-        let change = StateChange::new(format!("remove the rule for {rule}"));
+    for (addition, rule) in stale_additions(&history, backend, rules) {
+        let change = StateChange::new(match addition {
+            FirewallChange::Ufw { command, .. } if *rule == FirewallRule::Vrrp => {
+                format!("remove the rule `{command}` for {rule}")
+            }
+            _ => format!("remove the rule for {rule}"),
+        });
         if !changes.contains(&change) {
             changes.push(change);
         }
@@ -97,6 +117,28 @@ mod tests {
         assert!(stale(&history, Backend::Firewalld, &["9100/tcp"]).is_empty());
         assert!(stale(&history, Backend::Firewalld, &["9000-9200/tcp"]).is_empty());
         assert!(stale(&history, Backend::Ufw, &[]).is_empty());
+    }
+
+    #[test]
+    fn the_ufw_rule_of_a_former_vrrp_peer_is_stale() {
+        let changes = ["10.0.0.12", "10.0.0.13"].map(|peer| FirewallChange::Ufw {
+            command: format!("allow from {peer}"),
+            rule: FirewallRule::Vrrp,
+            optional: false,
+            generation: 0,
+        });
+        let history = ChangeHistory(changes.to_vec());
+        let mut rules = allowing(Role::Server, &[], &[]);
+        rules.vrrp_peers = vec!["10.0.0.12".parse().unwrap()];
+
+        assert_eq!(
+            stale_additions(&history, Backend::Ufw, &rules),
+            [(&changes[1], &FirewallRule::Vrrp)]
+        );
+
+        // The server moves to an endpoint, and still runs keepalived.
+        rules.vrrp = false;
+        assert!(stale_additions(&history, Backend::Ufw, &rules).is_empty());
     }
 
     #[test]

@@ -310,6 +310,12 @@ impl VrrpWire {
         !self.unicast.is_empty()
     }
 
+    /// Returns the unicast peers of the server at `address`. The list is empty with multicast.
+    pub fn peers_of(&self, address: IpAddr) -> Vec<IpAddr> {
+        let all = self.unicast.iter().copied();
+        all.filter(|peer| *peer != address).collect()
+    }
+
     /// Returns true if a server at `address` receives the VRRP advertisements.
     pub fn advertises_to(&self, address: IpAddr) -> bool {
         !self.is_unicast() || self.unicast.contains(&address)

@@ -248,6 +248,11 @@ impl Membership {
             trusted: self.networks.clone(),
             services: self.services.clone(),
             vrrp: self.vrrp.is_some(),
+            vrrp_peers: self
+                .vrrp
+                .iter()
+                .flat_map(|vrrp| vrrp.peers_of(self.node_ip))
+                .collect(),
             health: self.serves_health(),
             ipv6: self.node_ip.is_ipv6(),
             cni,

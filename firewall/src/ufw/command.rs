@@ -1,9 +1,13 @@
 //! Translates rules to ufw commands, and to the iptables rules that ufw creates for the commands.
-//! The formats are those of ufw 0.36.2.
+//! The formats are those of ufw 0.36.1 and 0.36.2.
 
 use std::collections::BTreeSet;
 
-use crate::FirewallRule;
+use crate::{FirewallRule, FirewallRules};
+
+/// The multicast groups of VRRP for IPv4 and IPv6 (RFC 5798, section 5.1).
+const VRRP_GROUP_V4: &str = "224.0.0.18";
+const VRRP_GROUP_V6: &str = "ff02::12";
 
 /// A ufw command that adds one rule, with the iptables rule that ufw creates for the command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,14 +23,13 @@ pub(crate) struct UfwCommand {
 }
 
 impl UfwCommand {
-    /// Returns the ufw commands that implement a firewall rule. `ipv6` is true if the node's
-    /// address is an IPv6 address.
+    /// Returns the ufw commands that implement `rule` on the host that `rules` describes.
     ///
     /// A network also needs two `route` rules, because ufw drops forwarded packets by default.
-    pub fn for_rule(rule: &FirewallRule, ipv6: bool) -> Vec<Self> {
+    pub fn for_rule(rule: &FirewallRule, rules: &FirewallRules) -> Vec<Self> {
         let ipv6 = match rule {
             FirewallRule::Source { net } => net.addr().is_ipv6(),
-            _ => ipv6,
+            _ => rules.ipv6,
         };
         let command = |line: String, chain: &'static str, matches: String| Self {
             line,
@@ -49,11 +52,21 @@ impl UfwCommand {
                     matches,
                 )]
             }
-            // ufw rejects the protocol number 112.
-            FirewallRule::Vrrp => {
-                let line = "allow to any proto vrrp";
-                vec![command(line.into(), "input", "-p vrrp".into())]
+            // ufw 0.36.1 (Ubuntu 22.04) rejects both `proto vrrp` and the protocol number, so the
+            // rules match addresses.
+            FirewallRule::Vrrp if rules.vrrp_peers.is_empty() => {
+                let group = if ipv6 { VRRP_GROUP_V6 } else { VRRP_GROUP_V4 };
+                vec![command(
+                    format!("allow to {group}"),
+                    "input",
+                    format!("-d {group}"),
+                )]
             }
+            FirewallRule::Vrrp => rules
+                .vrrp_peers
+                .iter()
+                .map(|peer| command(format!("allow from {peer}"), "input", format!("-s {peer}")))
+                .collect(),
             FirewallRule::Source { net } => {
                 let (from, to) = (format!("-s {net}"), format!("-d {net}"));
                 vec![
@@ -124,10 +137,10 @@ mod tests {
     use super::*;
     use crate::requirements::tests::rules;
 
-    fn describe(rules: &[FirewallRule], ipv6: bool) -> Vec<String> {
-        rules
+    fn describe(required: &[FirewallRule], host: &FirewallRules) -> Vec<String> {
+        required
             .iter()
-            .flat_map(|rule| UfwCommand::for_rule(rule, ipv6))
+            .flat_map(|rule| UfwCommand::for_rule(rule, host))
             .map(|command| format!("{} = {}", command.line, command.iptables_rule()))
             .collect()
     }
@@ -137,9 +150,9 @@ mod tests {
         let mut server = rules(Role::Server);
         server.trusted = vec!["fd00:42::/56".parse().unwrap()];
         assert_eq!(
-            describe(&server.required_rules(), false),
+            describe(&server.required_rules(), &server),
             [
-                "allow to any proto vrrp = ufw-user-input -p vrrp -j ACCEPT",
+                "allow to 224.0.0.18 = ufw-user-input -d 224.0.0.18 -j ACCEPT",
                 "allow 9443/tcp = ufw-user-input -p tcp --dport 9443 -j ACCEPT",
                 "allow 2379:2380/tcp = ufw-user-input -p tcp -m multiport --dports 2379:2380 -j ACCEPT",
                 "allow 10250/tcp = ufw-user-input -p tcp --dport 10250 -j ACCEPT",
@@ -149,9 +162,24 @@ mod tests {
                 "route allow to fd00:42::/56 = ufw6-user-forward -d fd00:42::/56 -j ACCEPT",
             ]
         );
+    }
+
+    #[test]
+    fn vrrp_is_allowed_by_address() {
+        let mut server = rules(Role::Server);
+        server.ipv6 = true;
         assert_eq!(
-            describe(&[FirewallRule::Vrrp], true),
-            ["allow to any proto vrrp = ufw6-user-input -p vrrp -j ACCEPT"]
+            describe(&[FirewallRule::Vrrp], &server),
+            ["allow to ff02::12 = ufw6-user-input -d ff02::12 -j ACCEPT"]
+        );
+
+        server.vrrp_peers = vec!["fd00::2".parse().unwrap(), "fd00::3".parse().unwrap()];
+        assert_eq!(
+            describe(&[FirewallRule::Vrrp], &server),
+            [
+                "allow from fd00::2 = ufw6-user-input -s fd00::2 -j ACCEPT",
+                "allow from fd00::3 = ufw6-user-input -s fd00::3 -j ACCEPT",
+            ]
         );
     }
 

@@ -169,7 +169,7 @@ impl UfwState {
         );
         let mut commands = Vec::new();
         for rule in rules.required_rules() {
-            for command in UfwCommand::for_rule(&rule, rules.ipv6) {
+            for command in UfwCommand::for_rule(&rule, rules) {
                 commands.push(CommandState {
                     rule: rule.clone(),
                     runtime: loaded
@@ -274,14 +274,15 @@ pub(crate) async fn delete_rule(machine: &Machine, line: &str) -> Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use cluster::Role;
     use engine::ErrorKind;
 
     use super::*;
-    use crate::requirements::tests::port;
+    use crate::requirements::tests::{port, rules};
 
     fn state(added: &str, loaded: bool, runtime: bool) -> UfwState {
         let (added, rule) = (AddedRules::parse(added), port("9443/tcp"));
-        let command = UfwCommand::for_rule(&rule, false).remove(0);
+        let command = UfwCommand::for_rule(&rule, &rules(Role::Server)).remove(0);
         UfwState {
             loaded,
             commands: vec![CommandState {

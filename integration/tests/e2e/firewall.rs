@@ -142,7 +142,7 @@ fn the_default_mode_installs_no_firewall_and_configures_ufw() -> Result<()> {
         let event = init_until(h1, AUTO, "firewall rules")?;
         ensure!(event["outcome"] == outcome, "{event}");
         h1.sh("iptables -C INPUT -j ufw-before-input
-             iptables -C ufw-user-input -p vrrp -j ACCEPT
+             iptables -C ufw-user-input -d 224.0.0.18 -j ACCEPT
              iptables -C ufw-user-input -p tcp --dport 9443 -j ACCEPT
              iptables -C ufw-user-forward -d 10.42.0.0/16 -j ACCEPT")?;
         ensure!(h1.ssh("true")?.ok(), "SSH is blocked");

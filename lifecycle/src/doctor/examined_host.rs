@@ -205,6 +205,7 @@ impl ExaminedHost {
             trusted: Vec::new(),
             services: std::collections::BTreeSet::new(),
             vrrp: options.is_none_or(HostOptions::runs_keepalived),
+            vrrp_peers: Vec::new(),
             health: role == Role::Server
                 && options.is_some_and(|o| !o.witness && o.api.vip().is_none()),
             ipv6: address.is_ipv6(),

@@ -386,6 +386,7 @@ mod tests {
             trusted: vec![],
             services: std::collections::BTreeSet::new(),
             vrrp: true,
+            vrrp_peers: vec![],
             health: false,
             ipv6: false,
             cni: None,
