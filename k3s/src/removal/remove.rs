@@ -48,6 +48,9 @@ pub(crate) struct SetupRecord {
     data_dir: PathBuf,
     /// The [`directory_leaves`] of the data directory.
     present: BTreeSet<PathBuf>,
+    /// The directories that existed but were empty, such as those that the package k3s-selinux
+    /// creates. A reset keeps these directories, and deletes their contents.
+    empty: BTreeSet<PathBuf>,
 }
 
 impl SetupRecord {
@@ -64,11 +67,22 @@ impl SetupRecord {
         }
 
         let kubelet = k3s.fs.entries(KUBELET)?;
+        let present = directory_leaves(&k3s.fs, &data_dir)?;
+
+        let mut empty = BTreeSet::new();
+        let existing = kubelet.iter().chain(&present).map(PathBuf::as_path);
+        for path in existing.chain(created.iter().map(Path::new)) {
+            if is_plain_directory(&k3s.fs, path)? && k3s.fs.entries(path)?.is_empty() {
+                empty.insert(path.to_owned());
+            }
+        }
+
         let names = kubelet.iter().filter_map(|path| path.file_name());
         Ok(Self {
             kubelet: names.map(PathBuf::from).collect(),
             absent,
-            present: directory_leaves(&k3s.fs, &data_dir)?.into_iter().collect(),
+            present: present.into_iter().collect(),
+            empty,
             data_dir,
         })
     }
@@ -105,6 +119,12 @@ impl SetupRecord {
         } else {
             // The directory can contain images for an air-gapped host, for example.
             paths.extend(added_since(fs, &self.data_dir, &self.present)?);
+        }
+
+        for directory in &self.empty {
+            if is_plain_directory(fs, directory)? {
+                paths.extend(fs.entries(directory)?);
+            }
         }
 
         paths.extend(self.absent);
@@ -175,6 +195,21 @@ fn clear_imported_images(k3s: &K3sHost) -> Result<()> {
             .context(format!("cannot truncate {}", list.display()))?;
     }
     Ok(())
+}
+
+/// Returns true if `path` is a directory, and neither a symlink nor the mount point of another file
+/// system. Those can lead to storage that other hosts share.
+fn is_plain_directory(fs: &FileSystem, path: &Path) -> Result<bool> {
+    if !fs.is_dir(path)? {
+        return Ok(false);
+    }
+
+    let context = format!("cannot inspect {}", path.display());
+    let entry = fs.symlink_metadata(path).context(&context)?;
+    let parent = fs
+        .metadata(path.parent().unwrap_or(path))
+        .context(&context)?;
+    Ok(entry.is_dir() && entry.dev() == parent.dev())
 }
 
 /// Returns the files, symlinks and empty directories below `directory`. The mount point of another
@@ -497,6 +532,37 @@ mod tests {
             .map(|path| data.join(path))
         );
         assert!(directory_leaves(fs, &data.join("none")).unwrap().is_empty());
+    }
+
+    #[test]
+    fn directories_that_were_empty_are_kept_without_their_contents() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        let empty = [
+            data.join("agent/containerd/snapshots"),
+            data.join("server"),
+            Path::new(KUBELET).join("pods"),
+            PathBuf::from("/var/lib/cni"),
+        ];
+        let (shared, used) = (Path::new("/shared"), Path::new("/opt/cni"));
+        for directory in empty.iter().map(PathBuf::as_path).chain([shared, used]) {
+            fs.create_dir_all(directory).unwrap();
+        }
+        fs.write(used.join("plugin"), "").unwrap();
+        let link = root.path().join("var/lib/rancher/k3s/storage");
+        std::os::unix::fs::symlink("../../../../shared", link).unwrap();
+
+        let record = SetupRecord::observe(&k3s, &["/var/lib/cni", "/opt/cni"]).unwrap();
+        for directory in empty.iter().map(PathBuf::as_path).chain([shared, used]) {
+            fs.write(directory.join("new"), "").unwrap();
+        }
+
+        let added: BTreeSet<_> = record.added_paths(fs).unwrap().into_iter().collect();
+        assert_eq!(
+            added,
+            BTreeSet::from(empty.map(|directory| directory.join("new")))
+        );
     }
 
     #[test]
