@@ -175,15 +175,14 @@ fn has_rule(listing: &str, container_id: &str) -> bool {
 /// host has none or the k3s setting `prefer-bundled-bin` is true.
 fn search_path(k3s: &K3sHost) -> Vec<PathBuf> {
     let own = k3s.env_var("PATH").unwrap_or_default();
-    let mut directories: Vec<PathBuf> = std::env::split_paths(&own).collect();
-    let bundled = paths::data(k3s).join("data/current/bin/aux");
+    let of_host: Vec<PathBuf> = std::env::split_paths(&own).collect();
+    let bundled = paths::bundled_tools(k3s);
     let settings = k3s.installation().and_then(|own| own.settings(k3s).ok());
     if settings.is_some_and(|settings| settings.is_true("prefer-bundled-bin")) {
-        directories.insert(0, bundled);
+        [bundled, of_host].concat()
     } else {
-        directories.push(bundled);
+        [of_host, bundled].concat()
     }
-    directories
 }
 
 /// Returns the directories of `bin_dir` and `bin_dirs` in a containerd config, followed by

@@ -35,6 +35,17 @@ pub fn binary(k3s: &K3sHost) -> PathBuf {
         .map_or_else(|| DEFAULT_BINARY.into(), |own| own.binary.clone())
 }
 
+/// Returns the directories that can contain the iptables binaries of k3s. k3s extracts its binaries
+/// to a custom data directory only if the default data directory lacks them.
+pub(crate) fn bundled_tools(k3s: &K3sHost) -> Vec<PathBuf> {
+    let mut directories = vec![data(k3s), DEFAULT_DATA.into()];
+    directories.dedup();
+    directories
+        .iter()
+        .map(|directory| directory.join("data/current/bin/aux"))
+        .collect()
+}
+
 /// Returns the directory from which k3s imports image archives at startup.
 pub fn images(k3s: &K3sHost) -> PathBuf {
     data(k3s).join("agent/images")

@@ -1,6 +1,7 @@
 //! Passes the commands and the services of a host to the models of their binaries.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use crate::{HostId, State};
 
@@ -20,8 +21,10 @@ impl State {
         }
 
         // A test installs this command as a file that contains its error message.
-        if binary == "iptables-save"
-            && let Some(error) = self.hosts[host].disk.read("/usr/sbin/iptables-save")
+        if binary.ends_with("iptables-save")
+            && let Some(error) = self.hosts[host]
+                .disk
+                .read(Path::new("/usr/sbin").join(binary))
         {
             return Err(error);
         }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use engine::{CommandOutput, Error, Machine, Result};
+use engine::{CommandOutput, Context as _, Error, Machine, Result};
+
+use crate::{K3sHost, paths};
 
 /// The name prefixes of the chains that kube-proxy, the CNI plugins and flannel create.
 const CHAIN_PREFIXES: [&str; 3] = ["KUBE-", "CNI-", "FLANNEL-"];
@@ -20,6 +22,9 @@ const MAX_ATTEMPTS: usize = 3;
 /// The input file for `iptables-restore`.
 const REMOVAL_FILE: &str = "/run/smartup-iptables-removal";
 
+/// The script to which the bundled iptables commands of k3s link until their first use.
+const DETECTION_SCRIPT: &str = "iptables-detect.sh";
+
 /// The errors of `iptables-save` on a kernel without IPv6 or without the backend of the command.
 /// k3s cannot have created rules in that case.
 const UNSUPPORTED: [&str; 3] = [
@@ -33,16 +38,11 @@ const UNSUPPORTED: [&str; 3] = [
 ///
 /// # Errors
 /// Fails if the rules cannot be removed.
-pub(crate) async fn remove_rules(machine: &Machine) -> Result<()> {
-    for (save, restore) in [
-        ("iptables-save", "iptables-restore"),
-        ("ip6tables-save", "ip6tables-restore"),
-    ] {
-        if machine.which(save).is_none() {
-            continue;
-        }
+pub(crate) async fn remove_rules(k3s: &K3sHost) -> Result<()> {
+    for command in iptables_commands(k3s)? {
+        let (save, restore) = (format!("{command}-save"), format!("{command}-restore"));
         let mut failures = 0;
-        while let Some(out) = try_to_remove(machine, save, restore).await? {
+        while let Some(out) = try_to_remove(k3s, &save, &restore).await? {
             failures += 1;
             if failures == MAX_ATTEMPTS {
                 return Err(Error::failed(format!(
@@ -56,6 +56,33 @@ pub(crate) async fn remove_rules(machine: &Machine) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns each `iptables` and `ip6tables` command with which k3s can have created rules: the
+/// bundled commands that k3s has used, and then the commands of the host. k3s uses the bundled
+/// commands if the host has none, or with the setting `prefer-bundled-bin`.
+fn iptables_commands(k3s: &K3sHost) -> Result<Vec<String>> {
+    let mut commands = Vec::new();
+    for name in ["iptables", "ip6tables"] {
+        let save = format!("{name}-save");
+        for directory in paths::bundled_tools(k3s) {
+            let link = directory.join(&save);
+            if !k3s.fs.exists(&link)? {
+                continue;
+            }
+
+            let context = format!("cannot resolve {}", link.display());
+            let target = k3s.fs.canonicalize(&link).context(context)?;
+            if !target.ends_with(DETECTION_SCRIPT) {
+                commands.push(directory.join(name).display().to_string());
+            }
+        }
+
+        if k3s.which(&save).is_some() {
+            commands.push(name.to_owned());
+        }
+    }
+    Ok(commands)
 }
 
 /// Makes one attempt to remove the rules of k3s. Returns the output of the failed command, if any.
@@ -129,6 +156,28 @@ fn refers_to_k3s(rule: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bundled_command_counts_only_after_its_first_use() {
+        let root = tempfile::tempdir().unwrap();
+        let aux = root.path().join("var/lib/rancher/k3s/data/current/bin/aux");
+        std::fs::create_dir_all(&aux).unwrap();
+        for (link, target) in [
+            ("iptables-save", "xtables-nft-multi"),
+            ("ip6tables-save", DETECTION_SCRIPT),
+        ] {
+            std::fs::write(aux.join(target), "").unwrap();
+            std::os::unix::fs::symlink(target, aux.join(link)).unwrap();
+        }
+
+        let mut commands = iptables_commands(&K3sHost::at(root.path())).unwrap();
+        // The machine that runs the test can have its own iptables.
+        commands.retain(|command| command.starts_with('/'));
+        assert_eq!(
+            commands,
+            ["/var/lib/rancher/k3s/data/current/bin/aux/iptables"]
+        );
+    }
 
     #[test]
     fn removes_only_the_chains_and_rules_of_k3s() {

@@ -541,9 +541,12 @@ fn a_reset_fails_until_the_pods_and_the_iptables_rules_are_gone() {
     disk.write("/proc/70/stat", "70 (shim) D 1");
     disk.write("/proc/70/cmdline", "containerd-shim\0/run/k3s/containerd");
     disk.write_executable("/usr/sbin/iptables-save", "cannot acquire the lock");
+    let bundled = format!("{DATA}/data/current/bin/aux/iptables-save");
+    disk.write_executable(&bundled, "the bundled command failed");
 
     for (cause, obstacle) in [
         ("process 70", "/proc/70"),
+        ("the bundled command", bundled.as_str()),
         ("the lock", "/usr/sbin/iptables-save"),
     ] {
         let error = world.execute(A1, "smartup reset --local").unwrap_err();
