@@ -183,15 +183,17 @@ fn run(command: Command, mut args: Vec<String>) -> Result<()> {
 
 /// Hides the arguments from `ps`, as k3s does, because arguments may contain secrets. Re-executes
 /// this binary with the arguments in an environment variable, and returns the arguments in the new
-/// process image.
+/// process image. As in k3s, the new `PATH` ends with the bundled iptables.
 fn hide_arguments(command: Command, args: &[String]) -> Result<Vec<String>> {
     if let Ok(hidden) = std::env::var(ARGUMENTS) {
         return Ok(serde_json::from_str(&hidden)?);
     }
+    let path = std::env::var("PATH").unwrap_or_default();
     let mut reexec = std::process::Command::new("/proc/self/exe");
     reexec
         .arg0(std::env::args().next().unwrap_or_default())
         .arg(command.name())
+        .env("PATH", format!("{path}:{}/aux", layout::KUBERNETES))
         .env(ARGUMENTS, serde_json::to_string(args)?);
     bail!("exec k3s: {}", reexec.exec())
 }
