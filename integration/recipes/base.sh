@@ -1,5 +1,5 @@
 #!/bin/bash
-# base.sh OUT debian13|plain|debian12|testing
+# base.sh OUT debian13|plain|debian12|testing|ubuntu-like|rhel-like
 #
 # Builds the root file system of a host variant in the directory OUT. `Variant` in src/recipe.rs describes the variants.
 set -euo pipefail
@@ -18,6 +18,10 @@ managers=(
   pacman-package-manager makepkg libarchive-tools zstd
   apt-utils
 )
+from_testing=(apt dnf5 nftables openssh-server openssh-client "${later[@]}" "${managers[@]}")
+if [ "$kind" = ubuntu-like ]; then
+  later=(keepalived) provisioners=() network_tools=() from_testing=(rust-coreutils)
+fi
 repository=/usr/share/lab-packages
 
 hooks=$(mktemp -d)
@@ -54,8 +58,7 @@ cat > "$hooks/testing" <<HOOK
 sed -n 's/^deb \(\[[^]]*\] \)\?\([^ ]*\) trixie .*/deb [check-valid-until=no] \2 testing main/p' "\$1"/etc/apt/sources.list > "\$1"/etc/apt/sources.list.d/testing.list
 printf 'Package: src:systemd\nPin: release a=testing\nPin-Priority: -1\n' > "\$1"/etc/apt/preferences.d/testing
 chroot "\$1" apt-get -qq update
-DEBIAN_FRONTEND=noninteractive chroot "\$1" apt-get -qq -y --no-install-recommends -t testing install \\
-  apt dnf5 nftables openssh-server openssh-client sudo-rs ${later[*]} ${managers[*]}
+DEBIAN_FRONTEND=noninteractive chroot "\$1" apt-get -qq -y --no-install-recommends -t testing install sudo-rs ${from_testing[*]}
 chroot "\$1" apt-get clean
 ln -s /usr/bin/sudo-rs "\$1"/usr/local/bin/sudo
 rm "\$1"/etc/apt/preferences.d/testing
@@ -64,6 +67,60 @@ HOOK
 cat > "$hooks/source" <<HOOK
 #!/bin/sh -e
 echo 'deb [trusted=yes] file:$repository ./' > "\$1"/etc/apt/sources.list
+HOOK
+
+# udev would act on the devices of this machine. The network daemons wait for udev unless /sys is read-only, and
+# netplan requires that udevadm succeeds.
+cat > "$hooks/no-udev" <<'HOOK'
+#!/bin/sh -e
+systemctl -q --root="$1" mask systemd-udevd.service systemd-udev-trigger.service systemd-udevd-control.socket systemd-udevd-kernel.socket
+printf '#!/bin/sh\n' > "$1/usr/local/bin/udevadm"
+chmod 755 "$1/usr/local/bin/udevadm"
+for unit in NetworkManager systemd-networkd; do
+  mkdir -p "$1/usr/lib/systemd/system/$unit.service.d"
+  printf '[Service]\nBindReadOnlyPaths=/sys\n' > "$1/usr/lib/systemd/system/$unit.service.d/lab.conf"
+done
+HOOK
+
+cat > "$hooks/ubuntu-like" <<'HOOK'
+#!/bin/sh -e
+exec chroot "$1" sh -es <<'END'
+# Ubuntu 22.04 has ufw 0.36.1, which does not know the protocol name vrrp.
+sed -i 's/, "vrrp"//' /usr/lib/python3/dist-packages/ufw/util.py
+if grep vrrp /usr/lib/python3/dist-packages/ufw/*.py; then exit 1; fi
+
+# Ubuntu 24.04 restarts outdated services after apt has run.
+echo '$nrconf{restart} = "a";' > /etc/needrestart/conf.d/lab.conf
+
+# Ubuntu 26.04 uses uutils instead of GNU coreutils.
+for tool in $(dpkg -L rust-coreutils); do
+  if [ -f "$tool" ] && [ -x "$tool" ] && grep -qxF "/usr/bin/${tool##*/}" /var/lib/dpkg/info/coreutils.list; then
+    /usr/bin/ln -sf "$tool" /usr/local/bin/
+  fi
+done
+/usr/local/bin/sha256sum --version | grep uutils
+END
+HOOK
+
+cat > "$hooks/rhel-like" <<'HOOK'
+#!/bin/sh -e
+exec chroot "$1" sh -es <<'END'
+# Only k3s has iptables. The stand-in presents this directory as the `aux` directory that k3s bundles.
+aux=/usr/libexec/lab-kubernetes/aux
+mkdir -p $aux
+mv /usr/sbin/xtables-nft-multi $aux/
+rm -f /usr/sbin/iptables* /usr/sbin/ip6tables* /usr/sbin/arptables* /usr/sbin/ebtables* /usr/sbin/xtables-* /usr/bin/iptables-xml
+for name in iptables iptables-save iptables-restore ip6tables ip6tables-save ip6tables-restore; do
+  ln -s xtables-nft-multi $aux/$name
+done
+
+# The lab assigns the addresses and the host name.
+printf '[main]\nno-auto-default=*\nhostname-mode=none\ndns=none\n' > /etc/NetworkManager/conf.d/10-lab.conf
+
+# The package k3s-selinux creates these directories. The lab mounts their parents, so the directories are created at boot.
+printf 'd /var/lib/%s\n' cni kubelet/pods rancher/k3s/data \
+  rancher/k3s/agent/containerd/io.containerd.snapshotter.v1.overlayfs/snapshots > /usr/lib/tmpfiles.d/lab-k3s-selinux.conf
+END
 HOOK
 chmod +x "$hooks"/*
 
@@ -74,6 +131,15 @@ case $kind in
   debian12) packages+=("${later[@]}" "${managers[@]}") suite=bookworm ;;
   testing) extra=(--customize-hook="$hooks/testing" "${extra[@]}") ;;
   plain) extra=(--customize-hook="$hooks/repository" "${extra[@]}" --customize-hook="$hooks/source") ;;
+  ubuntu-like)
+    packages+=(netplan.io needrestart ufw)
+    export NEEDRESTART_SUSPEND=1
+    extra=(--customize-hook="$hooks/"{repository,testing,quiet,source,no-udev,ubuntu-like})
+    ;;
+  rhel-like)
+    packages+=("${later[@]}" network-manager dbus-broker)
+    extra+=(--customize-hook="$hooks/"{no-udev,rhel-like})
+    ;;
   *) echo "base.sh: unknown variant '$kind'" >&2; exit 2 ;;
 esac
 

@@ -38,6 +38,13 @@ pub enum Variant {
     /// keepalived, firewalld, nftables, OpenSSH, sudo-rs and the package managers (including dnf 5)
     /// from Debian testing. systemd is that of Debian 13, the last that boots on cgroup v1.
     Testing,
+    /// Debian 13 with traits of several Ubuntu releases: netplan, needrestart in automatic mode,
+    /// ufw without the protocol name `vrrp`, sudo-rs and uutils. A local apt repository offers
+    /// keepalived.
+    UbuntuLike,
+    /// [`Variant::Debian13`] with traits of RHEL: NetworkManager, dbus-broker, no iptables in
+    /// `PATH`, and the empty directories of the package k3s-selinux. The host has no SELinux.
+    RhelLike,
 }
 
 impl Variant {
@@ -47,6 +54,8 @@ impl Variant {
             Self::Plain => &["plain"],
             Self::Debian12 => &["debian12"],
             Self::Testing => &["testing"],
+            Self::UbuntuLike => &["ubuntu-like"],
+            Self::RhelLike => &["rhel-like"],
         };
         Recipe {
             name: arguments[0],
@@ -206,6 +215,8 @@ pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
         Variant::Plain,
         Variant::Debian12,
         Variant::Testing,
+        Variant::UbuntuLike,
+        Variant::RhelLike,
     ];
     let known: Vec<_> = [KUBERNETES, KINE, PREVIOUS_KUBERNETES, IMAGES, COREDNS, VM]
         .into_iter()

@@ -125,6 +125,12 @@ struct Up {
     /// Number of additional hosts with packages from Debian testing
     #[arg(long, default_value_t = 0)]
     testing: u8,
+    /// Number of additional hosts with netplan, needrestart, ufw, sudo-rs and uutils
+    #[arg(long, default_value_t = 0)]
+    ubuntu_like: u8,
+    /// Number of additional hosts with NetworkManager and dbus-broker, and without iptables
+    #[arg(long, default_value_t = 0)]
+    rhel_like: u8,
     /// Avoid long builds: omit kine, and use the prebuilt Kubernetes if micromamba is installed.
     #[arg(long, conflicts_with = "debian12")]
     fastest: bool,
@@ -141,7 +147,9 @@ impl Up {
         let mut spec = LabSpec::hosts(self.hosts)
             .and(self.plain, Variant::Plain)
             .and(self.debian12, Variant::Debian12)
-            .and(self.testing, Variant::Testing);
+            .and(self.testing, Variant::Testing)
+            .and(self.ubuntu_like, Variant::UbuntuLike)
+            .and(self.rhel_like, Variant::RhelLike);
         if self.fastest {
             spec = spec.with_fastest_kubernetes();
         }

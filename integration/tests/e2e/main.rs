@@ -22,6 +22,7 @@ mod cluster_dns;
 mod contract;
 mod crash;
 mod crash_bans;
+mod distributions;
 mod dnf;
 mod doctor;
 mod documented;
