@@ -65,10 +65,11 @@ e2e-durations:
 	.ci/record-durations target/nextest/$(PROFILE)/junit.xml
 
 # Tests kernels, boot loaders and power cuts in a VM. FILTER=WORD selects the tests whose names contain WORD.
+# SMARTUP_VM_IMAGE=FILE runs the tests for a cloud image instead.
 vm: root lab
 	integration/setup vm
-	integration/prepare-lab debian13 images coredns fastest vm
-	cargo test --test vm -- --nocapture --test-threads 1 $(FILTER)
+	integration/prepare-lab $(if $(SMARTUP_VM_IMAGE),,debian13 images coredns fastest) vm
+	cargo test --test vm -- --nocapture --test-threads 1 $(if $(SMARTUP_VM_IMAGE),--ignored) $(FILTER)
 
 # Builds the arm64 binary, and runs the unit tests and a few commands under emulation.
 arm64: lab-binaries

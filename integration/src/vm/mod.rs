@@ -3,13 +3,15 @@
 mod qemu;
 
 use std::fs;
-use std::path::PathBuf;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 
 pub use self::qemu::Firmware;
+use self::qemu::Guest;
 use crate::host::{Host, Outcome, Probe};
 use crate::lab::Lab;
 use crate::layout::LabLayout;
@@ -34,13 +36,14 @@ const SSH_OPTIONS: [&str; 9] = [
     "ServerAliveCountMax=6",
 ];
 
-/// A handle to the VM of a lab. `recipes/vm.sh` describes the disk. The VM is removed with its lab.
+/// A handle to the VM of a lab. The VM is removed with its lab.
 #[derive(Debug)]
 pub struct Vm {
     layout: LabLayout,
     probe: Probe,
     /// The cgroup of QEMU and of the chroot.
     group: PathBuf,
+    guest: Guest,
 }
 
 impl Vm {
@@ -58,7 +61,7 @@ impl Vm {
             .map_err(|found| anyhow!("expected two kernels, found {found:?}"))
     }
 
-    /// Adds a stopped VM to `lab`. The disk contains the binaries under test.
+    /// Adds a stopped VM to `lab`, with the disk of `recipes/vm.sh` and the binaries under test.
     pub fn create(lab: &Lab) -> Result<Self> {
         let vm = Self::open(lab)?;
         fs::create_dir_all(vm.file(""))?;
@@ -78,12 +81,53 @@ impl Vm {
         Ok(vm)
     }
 
+    /// Boots a VM from a copy of a cloud image, and waits until cloud-init has finished. The VM can
+    /// reach the internet, but not the hosts of `lab`. [`Vm::in_disk`] does not support this VM.
+    pub fn boot_cloud_image(lab: &Lab, image: &Path) -> Result<Self> {
+        let ssh_port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+        let vm = Self {
+            guest: Guest::CloudImage { ssh_port },
+            ..Self::open(lab)?
+        };
+        fs::create_dir_all(vm.file(""))?;
+        cgroup::create(&vm.group)?;
+
+        // cloud-init extends the root file system to the end of the disk.
+        let disk = vm.file(qemu::DISK);
+        run(Command::new("qemu-img")
+            .args(["convert", "-O", "raw"])
+            .arg(image)
+            .arg(&disk))?;
+        run(Command::new("qemu-img")
+            .args(["resize", "-f", "raw"])
+            .arg(&disk)
+            .arg("+16G"))?;
+
+        let key = fs::read_to_string(vm.layout.key().with_extension("pub"))?;
+        let config = format!(
+            "#cloud-config\nhostname: {}\ndisable_root: false\nssh_authorized_keys:\n- {key}",
+            Self::NAME
+        );
+        fs::write(vm.file("user-data"), config)?;
+        run(Command::new("cloud-localds")
+            .arg(vm.file(qemu::SEED))
+            .arg(vm.file("user-data")))?;
+
+        vm.start(Firmware::Bios)?;
+        vm.wait_ready()?;
+
+        // The exit code 2 reports warnings. The host keys must survive a power cut.
+        vm.sh("cloud-init status --wait --long || [ $? = 2 ]; sync")?;
+        Ok(vm)
+    }
+
     /// Returns the VM that [`Vm::create`] has added to `lab`.
     pub fn open(lab: &Lab) -> Result<Self> {
         Ok(Self {
             layout: lab.layout().clone(),
             probe: lab.probe().clone(),
             group: Hierarchies::of_machine()?.host(lab.id(), Self::NAME),
+            guest: Guest::Lab,
         })
     }
 
@@ -141,10 +185,18 @@ impl Vm {
     pub fn start(&self, firmware: Firmware) -> Result<()> {
         self.ensure_stopped()?;
 
-        let switch = net::inside_switch(&self.layout);
         let mut command = self.command_in_cgroup();
-        command.arg(switch.get_program()).args(switch.get_args());
-        command.args(qemu::command_line(&self.file(""), Self::NAME, firmware)?);
+        if self.guest == Guest::Lab {
+            let switch = net::inside_switch(&self.layout);
+            command.arg(switch.get_program()).args(switch.get_args());
+        }
+        command.args(qemu::command_line(
+            &self.file(""),
+            self.guest,
+            Self::NAME,
+            Self::ADDRESS,
+            firmware,
+        )?);
         run(&mut command).map(drop)
     }
 
@@ -187,18 +239,31 @@ impl Vm {
     /// Runs a shell script over SSH with `set -e`, and returns the standard output. Fails if the
     /// exit code is not 0.
     pub fn sh(&self, script: &str) -> Result<String> {
-        let output = feed(&mut self.ssh(&["set -e;", script]), b"")?;
+        self.sh_with(script, b"")
+    }
+
+    /// Like [`Vm::sh`], but writes `input` to the standard input of the script.
+    pub fn sh_with(&self, script: &str, input: &[u8]) -> Result<String> {
+        let output = feed(&mut self.ssh(&["set -e;", script]), input)?;
         Outcome::new(&output)
             .checked()
             .with_context(|| format!("{}: {script}", Self::NAME))
     }
 
     fn ssh(&self, arguments: &[&str]) -> Command {
-        let mut command = self.probe.command(["ssh", "-F", "none", "-l", "root"]);
+        let (mut command, address) = match self.guest {
+            Guest::Lab => (self.probe.command(["ssh"]), Self::ADDRESS),
+            Guest::CloudImage { ssh_port } => {
+                let mut command = self.command_in_cgroup();
+                command.args(["ssh", "-p"]).arg(ssh_port.to_string());
+                (command, "127.0.0.1")
+            }
+        };
+        command.args(["-F", "none", "-l", "root"]);
         command.arg("-i").arg(self.layout.key());
         command.arg("-S").arg(self.file("ssh"));
         command.args(SSH_OPTIONS.map(|option| format!("-o{option}")));
-        command.arg(Self::ADDRESS).args(arguments);
+        command.arg(address).args(arguments);
         command
     }
 }

@@ -7,11 +7,14 @@ use std::sync::LazyLock;
 
 use anyhow::{Context as _, Result};
 
+use crate::layout::{NETWORK, PREFIX};
 use crate::recipe;
 use crate::util::run::run;
 
 /// The file name of the VM's disk.
 pub(super) const DISK: &str = "disk.raw";
+/// The file name of the disk that configures cloud-init.
+pub(super) const SEED: &str = "seed.iso";
 /// The file name of the log of the VM's serial console.
 pub(super) const CONSOLE: &str = "console.log";
 
@@ -20,6 +23,8 @@ const MACHINE: &str =
 const KVM: &str = "-accel kvm -cpu host -smp 2";
 /// A second CPU and vector instructions make the emulation more expensive.
 const EMULATION: &str = "-accel tcg -cpu qemu64,-svm -smp 1";
+/// RHEL does not boot on the minimal CPU of [`EMULATION`].
+const FULL_EMULATION: &str = "-accel tcg -cpu max -smp 1";
 
 /// The firmware that starts the boot loader of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,14 +35,43 @@ pub enum Firmware {
     Uefi,
 }
 
-/// Returns the command line that starts the VM in `directory` in the background, on the network
-/// device `tap`.
-pub(super) fn command_line(directory: &Path, tap: &str, firmware: Firmware) -> Result<Vec<String>> {
+/// The operating system of a VM, which determines the network of the VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Guest {
+    /// The disk of `recipes/vm.sh`, on the lab network.
+    Lab,
+    /// A cloud image, on a private network with the same addresses. QEMU provides DHCP and the
+    /// machine's internet access, and forwards `ssh_port` of the machine's loopback address.
+    CloudImage { ssh_port: u16 },
+}
+
+/// Returns the command line that starts the VM in `directory` in the background. [`Guest::Lab`]
+/// uses the network device `tap`, and [`Guest::CloudImage`] gets `address` from DHCP.
+pub(super) fn command_line(
+    directory: &Path,
+    guest: Guest,
+    tap: &str,
+    address: &str,
+    firmware: Firmware,
+) -> Result<Vec<String>> {
     static HAS_KVM: LazyLock<bool> = LazyLock::new(|| boots_with_kvm().unwrap_or(false));
-    let cpu = if *HAS_KVM { KVM } else { EMULATION };
+    let (emulation, devices) = match guest {
+        Guest::Lab => (
+            EMULATION,
+            format!("-netdev tap,id=lab,ifname={tap},script=no,downscript=no"),
+        ),
+        // The boot loader of an image can require a display.
+        Guest::CloudImage { ssh_port } => (
+            FULL_EMULATION,
+            format!(
+                "-device VGA -netdev user,id=lab,ipv6=off,net={NETWORK}/{PREFIX},\
+                 dhcpstart={address},hostfwd=tcp:127.0.0.1:{ssh_port}-:22"
+            ),
+        ),
+    };
+    let cpu = if *HAS_KVM { KVM } else { emulation };
     let line = format!(
-        "{MACHINE} {cpu} -daemonize -device virtio-rng-pci \
-         -netdev tap,id=lab,ifname={tap},script=no,downscript=no \
+        "{MACHINE} {cpu} -daemonize -device virtio-rng-pci {devices} \
          -device virtio-net-pci,netdev=lab,mac=02:79:00:00:02:01,romfile="
     );
     let mut line: Vec<_> = line.split(' ').map(str::to_owned).collect();
@@ -45,6 +79,9 @@ pub(super) fn command_line(directory: &Path, tap: &str, firmware: Firmware) -> R
     // The machine's page cache survives a power cut of the VM, so QEMU does not have to sync.
     let file = |name| directory.join(name).display().to_string();
     let mut drives = vec![format!("if=virtio,cache=unsafe,file={}", file(DISK))];
+    if guest != Guest::Lab {
+        drives.push(format!("if=virtio,readonly=on,file={}", file(SEED)));
+    }
     if firmware == Firmware::Uefi {
         let variables = file("efi-variables");
         if !fs::exists(&variables)? {

@@ -1,7 +1,11 @@
 //! Trial boots with each real boot loader, without a cluster.
 
-use anyhow::{Result, ensure};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
 use integration::{Firmware, Lab, LabSpec, Vm};
+
+use crate::cloud_image;
 
 const INSTALL: &str = "apt-get -qq -y --no-install-recommends install";
 
@@ -15,6 +19,8 @@ struct TestVm {
     firmware: Firmware,
     old: String,
     new: String,
+    /// The command that installs the kernel `new`.
+    install: String,
     _lab: Lab,
 }
 
@@ -39,6 +45,33 @@ impl TestVm {
             firmware,
             old,
             new,
+            install: format!("{INSTALL} linux-image-cloud-amd64"),
+            _lab: lab,
+        })
+    }
+
+    /// Boots the cloud image. The new kernel is the newest kernel of the image's repositories.
+    fn start_cloud_image() -> Result<Self> {
+        let (lab, vm) = cloud_image::boot()?;
+        copy_boot_tool(&vm)?;
+
+        let old = vm.sh("uname -r")?.trim().to_owned();
+        let newest = vm.sh(include_str!("newest-kernel.sh"))?;
+        let (new, install) = newest
+            .trim()
+            .split_once(' ')
+            .with_context(|| format!("cannot find the newest kernel: {newest:?}"))?;
+        ensure!(
+            new != old,
+            "the image already runs the newest kernel, {old}; use an older image"
+        );
+
+        Ok(Self {
+            vm,
+            firmware: Firmware::Bios,
+            old,
+            new: new.to_owned(),
+            install: install.to_owned(),
             _lab: lab,
         })
     }
@@ -79,7 +112,8 @@ impl TestVm {
     /// Installs the new kernel, and checks that the old kernel stays the default.
     fn install_kernel(&self) -> Result<()> {
         let script = format!(
-            "boot-tool protect; {INSTALL} linux-image-cloud-amd64; boot-tool release; sync"
+            "boot-tool protect; {}; boot-tool release; sync",
+            self.install
         );
         self.cycle(&script, &self.old, "Protected")
     }
@@ -110,6 +144,42 @@ impl TestVm {
     fn expect_fallback(&self) -> Result<()> {
         self.expect(r#"echo "[$(boot-tool no-fallback)]""#, "[]")
     }
+}
+
+/// Installs `boot-tool` with the libraries of this machine, because an image can have an older libc.
+fn copy_boot_tool(vm: &Vm) -> Result<()> {
+    let tool = env!("CARGO_BIN_EXE_boot-tool");
+    let ldd = Command::new("ldd").arg(tool).output()?;
+    ensure!(ldd.status.success(), "{ldd:?}");
+
+    let listing = String::from_utf8(ldd.stdout)?;
+    let libraries = listing
+        .split_whitespace()
+        .filter(|word| word.starts_with('/'));
+    for file in libraries.chain([tool]) {
+        let script = format!("mkdir -p /opt/lab; cat > /opt/lab/$(basename '{file}')");
+        vm.sh_with(&script, &std::fs::read(file)?)?;
+    }
+
+    vm.sh_with(
+        "cat > /usr/local/bin/boot-tool; chmod +x /usr/local/bin/boot-tool /opt/lab/*",
+        b"#!/bin/sh\nexec /opt/lab/ld-linux-*.so.2 --library-path /opt/lab /opt/lab/boot-tool \"$@\"\n",
+    )
+    .map(drop)
+}
+
+#[test]
+#[ignore = "requires SMARTUP_VM_IMAGE and internet access"]
+fn the_boot_loader_of_a_cloud_image() -> Result<()> {
+    let test = TestVm::start_cloud_image()?;
+
+    // The setup can be untested, but must not be unsafe.
+    let reason = test.vm.sh("boot-tool no-fallback")?;
+    ensure!(
+        reason.is_empty() || reason.contains("trialBoot: always"),
+        "{reason}"
+    );
+    test.fall_back_and_confirm()
 }
 
 #[test]

@@ -3,6 +3,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod cloud_image;
 mod kernels;
 mod loaders;
 mod node;
