@@ -36,3 +36,23 @@ jobs:
           name: junit-${{ strategy.job-index }}
           path: target/nextest/*/junit.xml
           if-no-files-found: ignore
+
+  cloud-image:
+    name: ${{ matrix.name }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: Ubuntu 22.04
+            url: https://cloud-images.ubuntu.com/releases/jammy/release/ubuntu-22.04-server-cloudimg-amd64.img
+          - name: Ubuntu 24.04
+            url: https://cloud-images.ubuntu.com/releases/noble/release/ubuntu-24.04-server-cloudimg-amd64.img
+          - name: Rocky Linux 9
+            url: https://dl.rockylinux.org/pub/rocky/9/images/x86_64/Rocky-9-GenericCloud-Base.latest.x86_64.qcow2
+    steps:
+      - uses: actions/checkout@v5
+      - run: curl -fsSL --retry 3 -o "$RUNNER_TEMP/cloud-image" "${{ matrix.url }}"
+      - uses: ./.github/actions/make
+        with: {arguments: "vm SMARTUP_VM_IMAGE=${{ runner.temp }}/cloud-image"}
