@@ -50,7 +50,6 @@ pub struct JoinCredentials {
 const PREFIX: &str = "smartup1.";
 
 #[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct JoinCredentialsWire {
     role: Role,
     api: ApiAddress,
@@ -71,7 +70,6 @@ struct JoinCredentialsWire {
 }
 
 #[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 struct JoinVrrpWire {
     id: RouterId,
     advert_interval: AdvertInterval,

@@ -13,7 +13,7 @@ use crate::{AgeRecipient, HostKeyFingerprint, InvalidInput, SshHost, SshUser, Tc
 
 /// The schedule for uploading etcd snapshots to backup targets outside the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[serde(rename_all = "camelCase")]
 pub struct SnapshotSchedule {
     /// The interval between scheduled uploads of an etcd snapshot.
     pub every: Timeout,
@@ -47,7 +47,7 @@ impl SnapshotSchedule {
 
 /// The location and the credentials of a backup target for etcd snapshots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[serde(rename_all = "camelCase")]
 pub struct BackupTarget {
     /// The URL of the backup target: an S3 bucket, or a directory on an SSH server.
     pub url: BackupUrl,

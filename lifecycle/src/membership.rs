@@ -24,7 +24,6 @@ use sha2::{Digest as _, Sha256};
 /// The settings are also the defaults for later runs. For example, running `init` again without
 /// `--auth-pass-file` must not change the VRRP version of a running cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Membership {
     /// The k3s role of this host (server or agent).
     pub role: Role,

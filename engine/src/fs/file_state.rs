@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 /// A snapshot of the content, mode and owner of a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct FileState {
     /// The content of the file. The journal stores the content as base64.
     #[serde(with = "base64_bytes")]

@@ -12,7 +12,6 @@ use crate::{Context as _, Error, FileState, FileSystem, Result};
 
 /// The previous state of one file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(crate) struct SavedFile {
     /// The state before the first change, or `None` if the file did not exist.
     #[serde(deserialize_with = "Option::deserialize")]
@@ -33,7 +32,6 @@ impl SavedFile {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub(crate) struct SavedState {
     /// The process that ran with the saved files.
     pub pid: u32,

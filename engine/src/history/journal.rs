@@ -16,7 +16,7 @@ use crate::{Context as _, Error, FileState, Machine, Result};
 /// Optional fields are required in JSON. Otherwise, a lost field would mean that there was no
 /// original file, and a reset would delete the file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "kind", rename_all = "snake_case", deny_unknown_fields)]
+#[serde(tag = "kind", rename_all = "snake_case")]
 pub enum UndoRecord {
     /// The undo record for a file that smartup wrote or removed.
     File {
@@ -86,6 +86,9 @@ pub enum UndoRecord {
         /// The component-specific data that is needed to revert the change.
         data: serde_json::Value,
     },
+    /// A record of a kind that only a newer smartup knows. This version cannot revert the change.
+    #[serde(other)]
+    Unknown,
 }
 
 impl UndoRecord {
@@ -158,6 +161,22 @@ impl Journal {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
+    }
+
+    /// Checks that this version of smartup knows the kind of every record.
+    ///
+    /// # Errors
+    /// Refuses if the journal contains an [`UndoRecord::Unknown`].
+    pub fn check_revertible(&self) -> Result<()> {
+        if self.entries().iter().all(|e| e.undo != UndoRecord::Unknown) {
+            return Ok(());
+        }
+
+        Err(Error::refused(format!(
+            "smartup's change record {} contains a change that this version cannot revert",
+            self.path.display()
+        ))
+        .hint("run the command with the newer smartup version that set up this host"))
     }
 
     /// Returns true if smartup wrote or installed the file at `path`.
@@ -403,11 +422,11 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_unknown_field_is_corrupt() {
+    fn a_missing_field_is_corrupt_and_an_unknown_field_is_ignored() {
         for (fields, is_valid) in [
             (r#""kind":"file","before":null"#, true),
             (r#""kind":"file""#, false),
-            (r#""kind":"file","before":null,"keep":true"#, false),
+            (r#""kind":"file","before":null,"added":true"#, true),
             (r#""kind":"installed","original":null"#, true),
             (r#""kind":"installed""#, false),
         ] {
@@ -418,6 +437,21 @@ mod tests {
 
             assert_eq!(parsed.is_ok(), is_valid, "{line}");
         }
+    }
+
+    #[test]
+    fn a_record_of_an_unknown_kind_is_kept_and_prevents_an_undo() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("journal.jsonl");
+        let line = r#"{"time":"2026-01-01T00:00:00Z","kind":"added","path":"/f"}"#;
+        fs::write(&path, format!("{line}\n")).unwrap();
+
+        let journal = Journal::open(&Machine::local(), path.clone()).unwrap();
+        journal.record(module("a")).unwrap();
+
+        assert!(fs::read_to_string(&path).unwrap().starts_with(line));
+        let error = journal.check_revertible().unwrap_err();
+        assert_eq!(error.kind, crate::ErrorKind::Refused);
     }
 
     #[test]

@@ -56,6 +56,7 @@ pub async fn undo_all<F>(
 where
     F: AsyncFnMut(&Host, &str, &serde_json::Value) -> Result<UndoneChange>,
 {
+    host.journal.check_revertible()?;
     audit_changes(host);
     let mut edited = BTreeSet::new();
     let mut changes = Vec::new();
@@ -124,6 +125,7 @@ where
                 "package {package} (use --packages to remove packages)"
             )),
             UndoRecord::Other { component, data } => undo_other(host, component, data).await?,
+            UndoRecord::Unknown => continue,
         };
         changes.push(change);
     }

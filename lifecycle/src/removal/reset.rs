@@ -108,8 +108,10 @@ pub(crate) fn plan_reverts(
     Ok(changes)
 }
 
-/// Fails if the record of the k3s data is invalid, before the reset has stopped k3s.
+/// Fails if a record is unknown or the record of the k3s data is invalid, before the reset has
+/// stopped k3s.
 fn check_journal(host: &Host) -> Result<()> {
+    host.journal.check_revertible()?;
     host.journal
         .entries()
         .iter()
@@ -432,6 +434,7 @@ pub fn describe_change(undo: &UndoRecord) -> String {
         UndoRecord::Unit { unit, .. } => format!("unit {unit}"),
         UndoRecord::Sysctl { key, .. } => format!("sysctl {key}"),
         UndoRecord::Module { module } => format!("kernel module {module}"),
+        UndoRecord::Unknown => "change of a newer smartup version".into(),
         UndoRecord::Package { package } => {
             format!("package {package} (removed only with --packages)")
         }

@@ -21,3 +21,4 @@ mod rollout;
 mod secrets;
 mod steps;
 mod upgrade;
+mod versions;
