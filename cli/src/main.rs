@@ -14,8 +14,12 @@ use engine::{Error, Machine};
 
 use crate::commands::parse_command_line;
 
+/// The version and the build ID. The lab tests replace this string in a copy of the binary to get a
+/// second build without compiling.
+const BUILD: &str = concat!(env!("CARGO_PKG_VERSION"), "-", env!("SMARTUP_BUILD_ID"));
+
 fn main() -> ExitCode {
-    lifecycle::operator_image::set_build_id(env!("SMARTUP_BUILD_ID"));
+    lifecycle::version::set_build(BUILD);
     // The process memory can contain cluster secrets.
     let _ = engine::platform::protect_memory();
     let args: Vec<_> = std::env::args_os().collect();

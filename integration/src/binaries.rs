@@ -130,10 +130,12 @@ fn built(name: &str, package: &str) -> Result<PathBuf> {
     Ok(binary)
 }
 
-/// Returns the first source file in `dep_info` that was modified after `built_at`.
+/// Returns the first source file in `dep_info` that was modified after `built_at`. Ignores Git's
+/// `HEAD` files, so that a commit does not fail the running tests.
 fn newer(dep_info: &str, built_at: SystemTime) -> Option<&str> {
     let (_, sources) = dep_info.split_once(": ")?;
-    sources.split_whitespace().find(|source| {
+    let sources = sources.split_whitespace();
+    sources.filter(|s| !s.ends_with("/HEAD")).find(|source| {
         fs::metadata(source)
             .and_then(|meta| meta.modified())
             .is_ok_and(|modified_at| modified_at > built_at)

@@ -30,6 +30,7 @@ pub mod status;
 pub mod support;
 mod table;
 mod upgrade;
+pub mod version;
 
 pub use lock::lock_host;
 pub use membership::Membership;

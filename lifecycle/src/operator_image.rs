@@ -1,6 +1,5 @@
 //! Builds the operator image from the running binary, and imports the image on this host.
 
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use cluster::ContainerRuntime;
@@ -11,24 +10,11 @@ use operator::image::{ImageStep, OperatorImage, StaticBinary};
 
 use crate::lock::lock_host;
 use crate::membership::Membership;
+use crate::version::Build;
 
 /// The timeout for a host to write the operator image and import the image into containerd or
 /// Docker.
 pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(300);
-
-static BUILD_ID: OnceLock<&str> = OnceLock::new();
-
-/// Sets the build ID, which is the hash of the sources of this binary. Only the first call has an
-/// effect.
-pub fn set_build_id(id: &'static str) {
-    BUILD_ID.get_or_init(|| id);
-}
-
-/// Returns the build ID of this binary from [`set_build_id`], or `unknown` in unit tests, which set
-/// no ID.
-pub fn build_id() -> &'static str {
-    BUILD_ID.get().copied().unwrap_or("unknown")
-}
 
 /// Checks that this binary has the build ID of the binary that sent a job. Otherwise, the image
 /// would get a tag that the operator's manifest does not use.
@@ -36,7 +22,7 @@ pub fn build_id() -> &'static str {
 /// # Errors
 /// Refuses if the IDs differ.
 pub(crate) fn check_build(sender: &str) -> Result<()> {
-    let own = build_id();
+    let own = Build::own().id;
     if sender == own {
         return Ok(());
     }
@@ -63,11 +49,8 @@ pub fn operator_image(machine: &Machine) -> Result<OperatorImage> {
         let binaries = BinarySet::find(&[])?;
         StaticBinary::read(&binaries.for_arch(std::env::consts::ARCH)?.path)?
     };
-    Ok(OperatorImage::of_binary(
-        binary,
-        env!("CARGO_PKG_VERSION"),
-        build_id(),
-    ))
+    let build = Build::own();
+    Ok(OperatorImage::of_binary(binary, build.version, build.id))
 }
 
 /// Returns the operator image that every setup imports. A joining host may need the image

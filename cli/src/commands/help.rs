@@ -139,7 +139,7 @@ mod tests {
 
         Other:
           completion      Print a shell completion script
-          version         Print the version of smartup
+          version         Print the version, the commit and the build ID of smartup
 
         Options:
           -v, --verbose...           Print more details on stderr. Use -vv or -vvv for debug logs, or set a log filter

@@ -47,11 +47,12 @@ mod usage_tip;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser, Subcommand, ValueEnum};
+use clap::{Parser, Subcommand, ValueEnum};
 use engine::platform::require_linux;
 use engine::{Machine, Result};
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
+use lifecycle::version::Build;
 
 pub use usage_tip::parse_command_line;
 
@@ -153,7 +154,7 @@ enum Command {
     Updates(Box<updates::UpdatesCommand>),
     Ui(ui::UiCommand),
     Completion(completion::CompletionCommand),
-    /// Print the version of smartup
+    /// Print the version, the commit and the build ID of smartup
     #[command(after_help = "\
 Examples:
   # Print the version
@@ -229,7 +230,9 @@ pub async fn run_command(machine: &Machine, cli: Cli) -> Result<ExitCode> {
         Command::Ui(c) => c.run().boxed_local(),
         Command::Completion(c) => return c.run(),
         Command::Version => {
-            anstream::print!("{}", Cli::command().render_version());
+            let Build { version, id } = Build::own();
+            let commit = env!("SMARTUP_COMMIT");
+            anstream::println!("smartup {version}\ncommit: {commit}\nbuild: {id}");
             return Ok(ExitCode::SUCCESS);
         }
         Command::Node(c) => c.run(machine).map(Ok).boxed_local(),
@@ -243,6 +246,8 @@ pub async fn run_command(machine: &Machine, cli: Cli) -> Result<ExitCode> {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory as _;
+
     use super::*;
 
     #[test]

@@ -251,7 +251,7 @@ impl Deployment {
     fn setup_job(&self, host: &HostSpec, plan: bool) -> Result<SetupJob> {
         Ok(SetupJob {
             plan,
-            build: lifecycle::operator_image::build_id().to_owned(),
+            build: lifecycle::version::Build::own().id.to_owned(),
             options: self.host_options(host),
             auth_pass: self.auth_pass.clone().filter(|_| host.role == Role::Server),
             unicast: self.cluster.unicast.clone(),

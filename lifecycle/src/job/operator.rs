@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 use updates::api::HostRules;
 
 use super::{Job, JobContext};
-use crate::operator_image::{IMPORT_TIMEOUT, build_id, check_build, install_operator_image};
+use crate::operator_image::{IMPORT_TIMEOUT, check_build, install_operator_image};
 use crate::operator_install::{
     self, DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult,
 };
+use crate::version::Build;
 
 /// A job that installs the operator's container image on the host. The job returns true if the
 /// image was missing.
@@ -30,7 +31,7 @@ impl InstallImage {
     pub fn new(runtime: Option<ContainerRuntime>) -> Self {
         Self {
             runtime,
-            build: build_id().to_owned(),
+            build: Build::own().id.to_owned(),
         }
     }
 }
