@@ -39,6 +39,8 @@ pub enum ErrorReason {
     OtherCluster,
     /// The request changes a setting that is fixed for the life of the cluster.
     ImmutableSetting,
+    /// A newer version of smartup has set up the host or installed the operator.
+    NewerVersion,
     /// k3s did not work with a new version or configuration, and the host attempted a rollback.
     RolledBack,
     /// The cluster has registered the name of the node with another k3s node password.

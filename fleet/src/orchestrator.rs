@@ -239,7 +239,15 @@ impl HostProgress {
         self.listed.selected && !self.is_server()
     }
 
-    /// Returns true if the host's failure shows that cluster.yaml is wrong.
+    /// Returns true if the host has refused this binary, because the host has a newer smartup.
+    fn has_newer_version(&self) -> bool {
+        let Some(HostOutcome::Failed { error, .. }) = &self.outcome else {
+            return false;
+        };
+        error.is(ErrorReason::NewerVersion)
+    }
+
+    /// Returns true if the host's failure shows that cluster.yaml or the binary is wrong.
     fn is_invalid(&self) -> bool {
         let Some(HostOutcome::Failed { error, .. }) = &self.outcome else {
             return false;
@@ -247,6 +255,7 @@ impl HostProgress {
         error.kind == ErrorKind::Invalid
             || error.is(ErrorReason::OtherCluster)
             || error.is(ErrorReason::ImmutableSetting)
+            || error.is(ErrorReason::NewerVersion)
     }
 
     fn node_name(&self) -> Option<&NodeName> {
@@ -778,11 +787,8 @@ impl Orchestrator {
     }
 
     /// Returns the name of a host whose failure shows that cluster.yaml must be corrected.
-    fn invalid_host(&self) -> Option<&str> {
-        self.progress
-            .iter()
-            .find(|s| s.is_invalid())
-            .map(|s| s.listed.name.as_str())
+    fn invalid_host(&self) -> Option<&HostProgress> {
+        self.progress.iter().find(|s| s.is_invalid())
     }
 
     /// Returns the reason why no change may start, if a host that all other hosts depend on has
@@ -801,10 +807,15 @@ impl Orchestrator {
         Some(format!("{name} {problem}, so no host was changed"))
     }
 
-    /// Stops all hosts if the failure of any host shows that cluster.yaml is wrong.
+    /// Stops all hosts if the failure of any host shows that cluster.yaml or the binary is wrong.
     fn abort_for_invalid_host(&mut self) -> Option<Vec<HostOrder>> {
         let host = self.invalid_host()?;
-        let reason = format!("{host} conflicts with cluster.yaml, so no host was changed");
+        let problem = if host.has_newer_version() {
+            "has a newer smartup version"
+        } else {
+            "conflicts with cluster.yaml"
+        };
+        let reason = format!("{} {problem}, so no host was changed", host.listed.name);
         // The report contains only selected hosts, and must contain the cause.
         for host in self.progress.iter_mut().filter(|host| host.is_invalid()) {
             host.listed.selected = true;

@@ -1,7 +1,17 @@
-//! The version of this binary.
+//! The version of this binary, and the checks that keep an older binary from changing the work of
+//! a newer binary.
 
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use cluster::K3sVersion;
+use engine::{Context as _, Error, ErrorReason, FileStep, Host, Machine, Result};
+use serde::{Deserialize, Serialize};
+
+/// The format of all state that smartup stores on a host. Readers ignore unknown fields and journal
+/// records, so an addition keeps the number. Increase the number if an older version would misread
+/// the state.
+const STATE_FORMAT: u32 = 1;
 /// The number of hexadecimal digits in a build ID, as `cli/build.rs` generates the ID.
 const ID_LENGTH: usize = 12;
 /// The build of a test binary, which does not call [`set_build`].
@@ -39,9 +49,107 @@ impl<'a> Build<'a> {
     }
 }
 
+/// The content of `version.json`. Every later format must keep both fields.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct VersionRecord {
+    /// The smartup version of the last setup of this host.
+    version: String,
+    /// The [`STATE_FORMAT`] of that version.
+    format: u32,
+}
+
+impl VersionRecord {
+    fn path() -> PathBuf {
+        Path::new(Host::STATE).join("version.json")
+    }
+
+    /// Returns the step that records this binary's version. The step must precede the steps that
+    /// store state or install the binary.
+    pub(crate) fn write_step() -> Result<FileStep> {
+        let record = Self {
+            version: Build::own().version.to_owned(),
+            format: STATE_FORMAT,
+        };
+
+        let text = serde_json::to_string(&record).context("cannot serialize version.json")?;
+        Ok(FileStep::new(Self::path(), format!("{text}\n")).with_mode(0o600))
+    }
+
+    /// Checks that this binary can read the state on the host. If `installs_smartup` is true, also
+    /// checks that the binary is not a downgrade. A host without a record passes.
+    ///
+    /// # Errors
+    /// Refuses with [`ErrorReason::NewerVersion`]. Fails if the record is unreadable or corrupt.
+    pub(crate) fn check(machine: &Machine, installs_smartup: bool) -> Result<()> {
+        let path = Self::path();
+        let Some(text) = machine.fs.read_text(&path)? else {
+            return Ok(());
+        };
+        let Self { version, format } = serde_json::from_str(&text).map_err(|e| {
+            Error::failed(format!("cannot parse {}", path.display()))
+                .because(e)
+                .hint("move the file to another directory. The next setup recreates the file")
+        })?;
+
+        if format > STATE_FORMAT {
+            let problem = format!("cannot read the state format {format} of this host");
+            return Err(newer_version_error(&problem, &version));
+        }
+        if installs_smartup {
+            refuse_downgrade("this host", &version)?;
+        }
+        Ok(())
+    }
+}
+
+/// Checks that the version `installed`, which `subject` has, is not newer than this binary.
+///
+/// # Errors
+/// Refuses with [`ErrorReason::NewerVersion`]. Fails if `installed` is not a version.
+pub(crate) fn refuse_downgrade(subject: &str, installed: &str) -> Result<()> {
+    let is_downgrade = is_newer(installed, Build::own().version).ok_or_else(|| {
+        Error::failed(format!(
+            "{subject} has the invalid smartup version {installed:?}"
+        ))
+    })?;
+
+    if is_downgrade {
+        let problem = format!("cannot downgrade {subject}");
+        return Err(newer_version_error(&problem, installed));
+    }
+    Ok(())
+}
+
+/// Compares two semantic versions. Returns `None` if a version is invalid.
+fn is_newer(version: &str, other: &str) -> Option<bool> {
+    // A k3s version is a semantic version with the prefix `v`.
+    let parse = |text: &str| format!("v{text}").parse::<K3sVersion>().ok();
+    Some(parse(version)? > parse(other)?)
+}
+
+fn newer_version_error(problem: &str, installed: &str) -> Error {
+    let own = Build::own().version;
+    Error::refused(format!(
+        "{problem}: smartup {installed} is installed, and this binary is smartup {own}"
+    ))
+    .with_reason(ErrorReason::NewerVersion)
+    .hint(format!("run the command with smartup {installed} or later"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn versions_have_the_order_of_semantic_versioning() {
+        let ordered = ["0.9.0", "0.10.0-rc.9", "0.10.0-rc.10", "0.10.0", "1.0.0"];
+        for (a, version) in ordered.iter().enumerate() {
+            for (b, other) in ordered.iter().enumerate() {
+                assert_eq!(is_newer(version, other), Some(a > b), "{version} {other}");
+            }
+        }
+        assert_eq!(is_newer("latest", "0.1.0"), None);
+    }
 
     #[test]
     fn a_pre_release_is_not_a_build_id() {

@@ -60,7 +60,8 @@ impl JobRunner {
     /// with their errors. All later jobs carry the hash of the cluster's CA.
     ///
     /// # Errors
-    /// Refuses if a host has another API address, or if the hosts have different CAs.
+    /// Refuses if a host has another API address or a newer state format, or if the hosts have
+    /// different CAs.
     pub async fn survey<'a>(
         &self,
         hosts: impl IntoIterator<Item = &'a HostSpec>,
@@ -78,7 +79,9 @@ impl JobRunner {
     ) -> Result<Vec<SurveyedHost<'a>>> {
         let results = self.call_all(hosts, &GetHostInfo).await.into_iter();
         let check = |(spec, info): (&'a HostSpec, Result<HostInfo>)| match info {
-            Err(e) if e.is(ErrorReason::OtherCluster) => Err(e.on_host(&spec.host)),
+            Err(e) if e.is(ErrorReason::OtherCluster) || e.is(ErrorReason::NewerVersion) => {
+                Err(e.on_host(&spec.host))
+            }
             info => Ok(SurveyedHost { spec, info }),
         };
         results.map(check).collect()

@@ -38,6 +38,7 @@ use tracing::Instrument as _;
 
 use crate::membership::{Membership, host_ca};
 use crate::restart::RestartK3s;
+use crate::version::VersionRecord;
 pub use in_process::{InProcess, InProcessHost};
 pub use log_forwarding::ForwardingLogWriter;
 pub use server::serve_job;
@@ -53,6 +54,10 @@ pub trait Job: NamedJob + Serialize + DeserializeOwned {
 
     /// If true, a host of another cluster also runs the job. Only diagnostic jobs set this value.
     const RUNS_IN_ANY_CLUSTER: bool = false;
+
+    /// True if the job installs this binary as a service or as the operator, or starts an operation
+    /// that does. A host that a newer smartup has set up refuses such a job.
+    const INSTALLS_SMARTUP: bool = false;
 
     /// Runs the job. Call [`execute`] instead, which checks the cluster's identity first.
     ///
@@ -167,13 +172,17 @@ jobs! {
 ///
 /// # Errors
 /// Refuses if this host is a member of another cluster, and fails if the k3s installation cannot be
-/// identified. Jobs that run in any cluster are exempt. Otherwise returns the error of the job.
+/// identified. Also refuses a downgrade of smartup, and state in a newer format. Jobs that run in any
+/// cluster are exempt. Otherwise returns the error of the job.
 pub async fn execute<J: Job>(
     job: J,
     cluster: Option<&ClusterIdentity>,
     context: &mut JobContext,
 ) -> Result<J::Output> {
     let span = job_span(J::NAME);
+    if !J::RUNS_IN_ANY_CLUSTER {
+        VersionRecord::check(&context.k3s, J::INSTALLS_SMARTUP)?;
+    }
     identify_host(&mut context.k3s, cluster, J::RUNS_IN_ANY_CLUSTER)
         .instrument(span.clone())
         .await?;

@@ -38,6 +38,7 @@ impl InstallImage {
 
 impl Job for InstallImage {
     type Output = bool;
+    const INSTALLS_SMARTUP: bool = true;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         check_build(&self.build)?;
@@ -66,6 +67,7 @@ pub struct EnableUpdates {
 
 impl Job for EnableUpdates {
     type Output = EnableResult;
+    const INSTALLS_SMARTUP: bool = true;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;
@@ -87,6 +89,7 @@ pub struct PreviewUpdates(pub EnableRequest);
 
 impl Job for PreviewUpdates {
     type Output = EnablePreview;
+    const INSTALLS_SMARTUP: bool = true;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         const PREVIEW_TIMEOUT: Duration = Duration::from_secs(60);

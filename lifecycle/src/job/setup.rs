@@ -35,6 +35,7 @@ use crate::setup::{self, HostSetup, SetupParts, SetupRequest, VrrpChoice};
 
 impl Job for SetupJob {
     type Output = ();
+    const INSTALLS_SMARTUP: bool = true;
 
     async fn run(self, context: &mut JobContext) -> Result<()> {
         check_build(&self.build)?;

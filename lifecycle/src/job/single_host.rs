@@ -131,6 +131,7 @@ impl SetUpHost {
 
 impl Job for SetUpHost {
     type Output = SetupResult;
+    const INSTALLS_SMARTUP: bool = true;
 
     async fn run(self, context: &mut JobContext) -> Result<SetupResult> {
         let mut host = context.open_host(self.timeout).await?;

@@ -90,6 +90,7 @@ pub struct ExamineRestore {
 
 impl Job for ExamineRestore {
     type Output = RestoreState;
+    const INSTALLS_SMARTUP: bool = true;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let token = snapshot::parse_token(self.token)?;
@@ -109,6 +110,7 @@ pub struct StopForRestore;
 
 impl Job for StopForRestore {
     type Output = Vec<String>;
+    const INSTALLS_SMARTUP: bool = true;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         snapshot::stop_for_restore(&context.k3s, &context.open_host(DEFAULT_TIMEOUT).await?).await
@@ -133,6 +135,7 @@ pub struct RestoreSnapshot {
 impl Job for RestoreSnapshot {
     /// `None` in a dry run.
     type Output = Option<RestoreResult>;
+    const INSTALLS_SMARTUP: bool = true;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;
@@ -155,6 +158,7 @@ pub struct RejoinCluster {
 
 impl Job for RejoinCluster {
     type Output = Vec<String>;
+    const INSTALLS_SMARTUP: bool = true;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;

@@ -41,6 +41,7 @@ use crate::setup::kernel_settings::KernelSettings;
 pub use crate::setup::planned_installation::plan_installation;
 use crate::setup::source_address::check_source_address;
 use crate::snapshot::{SnapshotTokensStep, schedule_plan};
+use crate::version::VersionRecord;
 
 /// The requested configuration of a host, before defaults and existing settings are merged in.
 pub struct SetupRequest {
@@ -510,6 +511,7 @@ impl HostSetup {
         if !adopted {
             prepare.append(kernel.plan()?);
         }
+        prepare.push(VersionRecord::write_step()?);
         prepare.append(self.membership_plan()?);
         prepare.append(k3s.files);
         prepare.append(firewall::plan(host, &rules).await?);

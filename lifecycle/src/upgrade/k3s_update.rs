@@ -15,6 +15,7 @@ use updates::K3sUpdate;
 use crate::lock::lock_host;
 use crate::restart::RestartK3s;
 use crate::upgrade::{HostUpgrade, UpgradeRequest};
+use crate::version::VersionRecord;
 
 /// The file in which root sets the source of k3s releases for this host, as a URL or a directory.
 /// The source is not an `UpdateManager` field, because any user who can edit maintenance windows
@@ -40,6 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// nodes, etcd would lose quorum, or another operation is in progress. Fails if k3s is unhealthy
 /// after the task. A failed upgrade is rolled back to the previous release.
 pub async fn change_k3s(k3s: &K3sHost, task: K3sTask) -> Result<()> {
+    VersionRecord::check(k3s, false).map_err(Error::before_any_change)?;
     retry_while_unchanged(async || Box::pin(run_once(k3s, &task)).await).await
 }
 

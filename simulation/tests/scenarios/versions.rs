@@ -1,13 +1,15 @@
 //! Hosts that another version of smartup has set up. The tests edit the stored state as that
 //! version would.
 
-use engine::ErrorKind;
+use engine::{ErrorKind, ErrorReason};
 use serde_json::{Value, json};
-use simulation::{A1, HostId, NODES, World};
+use simulation::{A1, HostId, NODES, S1, S2, World};
 
+use crate::restore::{damaged_cluster, restore};
 use crate::upgrade::{NEXT_MINOR, cluster_with, upgrade};
 
 const JOURNAL: &str = "/var/lib/smartup/journal.jsonl";
+const NEWER: &str = "99.0.0";
 
 fn set_field(world: &World, host: HostId, file: &str, key: &str, value: Value) {
     let (disk, path) = (world.disk(host), format!("/var/lib/smartup/{file}"));
@@ -18,9 +20,10 @@ fn set_field(world: &World, host: HostId, file: &str, key: &str, value: Value) {
 }
 
 #[test]
-fn added_fields_and_records_prevent_only_a_reset() {
+fn the_additions_of_a_newer_version_allow_an_upgrade_but_no_reset() {
     let world = cluster_with(NEXT_MINOR);
-    for file in ["membership.json", "k3s.json"] {
+    set_field(&world, A1, "version.json", "version", json!(NEWER));
+    for file in ["membership.json", "k3s.json", "version.json"] {
         set_field(&world, A1, file, "added", json!(true));
     }
     let record = json!({ "time": "2026-01-01T00:00:00Z", "kind": "added" });
@@ -34,4 +37,44 @@ fn added_fields_and_records_prevent_only_a_reset() {
     let error = world.execute(A1, "smartup reset --local").unwrap_err();
     assert_eq!(error.kind, ErrorKind::Refused, "{error}");
     world.state().check_healthy(&NODES).unwrap();
+}
+
+#[test]
+fn one_newer_host_stops_an_apply_on_all_hosts() {
+    let world = World::cluster();
+    let record = |host| world.disk(host).read("/var/lib/smartup/version.json");
+    let own = record(S1).unwrap();
+    set_field(&world, S1, "version.json", "version", json!("0.0.1"));
+    set_field(&world, A1, "version.json", "version", json!(NEWER));
+    let before = NODES.map(record);
+
+    let error = world.run(World::apply).unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Refused, "{error}");
+    assert!(error.is(ErrorReason::NewerVersion), "{error}");
+    assert_eq!(NODES.map(record), before);
+
+    // This is the documented way to allow a downgrade.
+    world.disk(A1).remove("/var/lib/smartup/version.json");
+    world.run(World::apply).unwrap();
+    assert_eq!(NODES.map(|host| record(host).unwrap() == own), [true; 5]);
+}
+
+#[test]
+fn a_restore_by_an_older_version_stops_no_server() {
+    let world = damaged_cluster(S1);
+    set_field(&world, S2, "version.json", "version", json!(NEWER));
+
+    let error = world.run(restore).unwrap_err();
+    assert!(error.is(ErrorReason::NewerVersion), "{error}");
+    world.state().check_healthy(&NODES).unwrap();
+}
+
+#[test]
+fn a_newer_state_format_is_refused_before_the_state_is_read() {
+    let world = cluster_with(NEXT_MINOR);
+    set_field(&world, A1, "version.json", "format", json!(u32::MAX));
+    set_field(&world, A1, "membership.json", "role", json!("added"));
+
+    let error = world.run(upgrade).unwrap_err();
+    assert!(error.is(ErrorReason::NewerVersion), "{error}");
 }
