@@ -30,7 +30,7 @@ pub use updates::names::UPDATE_CORDON_REASON;
 /// The name of the controller's leader election Lease in the operator's namespace.
 pub const LEASE: &str = "smartup-controller";
 /// The name of the `DaemonSet` of the update agents.
-const AGENTS: &str = "smartup-agent";
+pub const AGENTS: &str = "smartup-agent";
 /// The port on which the operator's pods serve probes and metrics.
 const PORT: u16 = 8080;
 /// The port of the status page, on the loopback address of the controller pod that is the leader.

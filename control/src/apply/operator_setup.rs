@@ -8,8 +8,11 @@ use cluster::HostSpec;
 use cluster::json::read_or_default;
 use engine::{Error, EventReporter, Result, RunEvent, StateChange, StepOutcome};
 use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
-use lifecycle::job::operator::{EnableUpdates, InstallImage, PreviewTakeover, PreviewUpdates};
+use lifecycle::job::operator::{
+    EnableUpdates, GetOperatorBuild, InstallImage, PreviewTakeover, PreviewUpdates,
+};
 use lifecycle::operator_install::{EnablePreview, EnableRequest, EnableResult, PlansRequest};
+use lifecycle::version::Build;
 use tokio::time::Instant;
 
 use crate::config::updates_config::{describe_schedule, manager_manifest, schedule_warnings};
@@ -192,6 +195,41 @@ pub async fn enable_from_config(
         }
     }
     Ok(())
+}
+
+/// Warns if a run has changed hosts of an existing cluster whose operator needs the image of another
+/// build. A setup imports only the image of this binary, so a new host could not be updated.
+pub async fn warn_about_other_build(remote: &RemoteHosts, orchestrator: &Orchestrator) {
+    let mut outcomes = orchestrator.host_outcomes();
+    let has_changed = outcomes.any(|(_, _, outcome)| matches!(outcome, Some(HostOutcome::Changed)));
+    if !has_changed || orchestrator.cluster_ca().is_none() {
+        return;
+    }
+
+    let reporter = EventReporter::default();
+    let installed = match remote
+        .run_on_a_server(|_| GetOperatorBuild, &reporter)
+        .await
+    {
+        Ok(Some(installed)) => installed,
+        Ok(None) => return,
+        Err(e) => {
+            tracing::info!(
+                "skipping the check of the operator's version: {}",
+                e.chain()
+            );
+            return;
+        }
+    };
+
+    // An operator without a build ID pulls its image from a registry.
+    let build = Build::parse(&installed);
+    if !build.id.is_empty() && build != Build::own() {
+        remote.console.warn(&format!(
+            "the operator runs another build of smartup ({installed}), and cannot update the hosts \
+             that this build adds. To upgrade the operator, run `smartup enable-updates`"
+        ));
+    }
 }
 
 /// Returns the server whose report shows the installation of the operator, preferring an existing

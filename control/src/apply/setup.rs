@@ -8,7 +8,7 @@ use engine::{Error, Result};
 use fleet::apply::HostWork;
 use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
 
-use super::operator_setup::enable_from_config;
+use super::operator_setup::{enable_from_config, warn_about_other_build};
 use super::report::{describe_failures, failed_hosts};
 use super::{cni, manifests, node_attributes};
 use crate::console::{HostProgress, ProgressOptions};
@@ -157,6 +157,9 @@ pub async fn run_apply(
             awaits_cni,
         );
         Box::pin(updates).await?;
+    }
+    if !plan && (!reconciles || remote.cluster.updates.is_none()) {
+        Box::pin(warn_about_other_build(remote, &orchestrator)).await;
     }
     Ok((orchestrator, hosts))
 }

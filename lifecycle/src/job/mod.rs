@@ -133,6 +133,7 @@ jobs! {
     "list-local-volumes" => removal::ListLocalVolumes,
     "list-running-servers" => removal::ListRunningServers,
     "preview-updates" => operator::PreviewUpdates,
+    "get-operator-build" => operator::GetOperatorBuild,
     "preview-takeover" => operator::PreviewTakeover,
     "get-update-history" => audit::GetUpdateHistory,
     "list-missing-updates" => audit::ListMissingUpdates,

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use cluster::ContainerRuntime;
-use engine::Result;
+use engine::{Context as _, Result};
 use operator::auto_updates::{describe_takeover, held_services};
 use serde::{Deserialize, Serialize};
 use updates::api::HostRules;
 
 use super::{Job, JobContext};
+use crate::disruption::admin_client;
 use crate::operator_image::{IMPORT_TIMEOUT, check_build, install_operator_image};
 use crate::operator_install::{
     self, DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult,
@@ -95,6 +96,21 @@ impl Job for PreviewUpdates {
         const PREVIEW_TIMEOUT: Duration = Duration::from_secs(60);
         let host = context.open_host(PREVIEW_TIMEOUT).await?;
         operator_install::preview_updates(&context.k3s, &host, &self.0).await
+    }
+}
+
+/// A job that runs on a server and returns the build of the operator, in the form that
+/// [`Build::parse`] accepts. The job returns `None` if smartup's operator is not installed.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct GetOperatorBuild;
+
+impl Job for GetOperatorBuild {
+    type Output = Option<String>;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let client = admin_client(&context.k3s, None).await?;
+        let build = operator_install::installed_build(&client).await;
+        build.context("cannot read the operator's version")
     }
 }
 

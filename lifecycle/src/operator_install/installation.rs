@@ -12,12 +12,14 @@ use serde_json::{Value, json};
 use updates::{MaintenanceWindow, PlanNamespace, names};
 
 use super::api::{ApiObjects, DryRun};
+use super::installed_build::installed_build;
 use super::manifest::{ManifestObject, OperatorManifest, is_marked_custom};
 use super::ownership::is_applied_by_smartup;
 use super::plans::{PlansRequest, current_namespace};
 use super::{choose_manifest, has_admission_policies, read_custom_manifest};
 use crate::disruption;
 use crate::operator_image::operator_image;
+use crate::version::{Build, refuse_downgrade};
 
 /// A request to install the operator, with the manifests, the maintenance windows and the setting
 /// for upgrade Plans.
@@ -84,8 +86,15 @@ impl Installation {
     /// Changes nothing.
     ///
     /// # Errors
-    /// Fails with an invalid-input error if nothing specifies when updates can start.
+    /// Fails with an invalid-input error if nothing specifies when updates can start. Refuses if the
+    /// installed operator is newer than this binary, because older CRDs would drop newer settings.
     pub async fn prepare(objects: &ApiObjects<'_>, request: &EnableRequest) -> Result<Self> {
+        let read = async || installed_build(&objects.client).await;
+        let installed = objects.retry_request("reading the operator's version", read);
+        if let Some(installed) = installed.await? {
+            refuse_downgrade("the operator", Build::parse(&installed).version)?;
+        }
+
         let custom_manager = request.update_manager.as_deref();
         let manager =
             read_custom_manifest(objects.host, custom_manager, names::UPDATE_MANAGER_MANIFEST)?

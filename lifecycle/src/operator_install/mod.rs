@@ -6,6 +6,7 @@ mod disable;
 mod enable;
 mod enable_result;
 mod installation;
+mod installed_build;
 mod labels;
 mod manifest;
 mod ownership;
@@ -15,6 +16,7 @@ pub use disable::{DISABLE_TIMEOUT, DisableResult, disable_updates, release_host}
 pub use enable::enable_updates;
 pub use enable_result::EnableResult;
 pub use installation::{EnablePreview, EnableRequest, preview_updates};
+pub(crate) use installed_build::installed_build;
 pub use manifest::OperatorManifest;
 pub use plans::PlansRequest;
 

@@ -2,6 +2,8 @@
 //! version would.
 
 use engine::{ErrorKind, ErrorReason};
+use lifecycle::job::operator::PreviewUpdates;
+use lifecycle::operator_install::{EnableRequest, PlansRequest};
 use serde_json::{Value, json};
 use simulation::{A1, HostId, NODES, S1, S2, World};
 
@@ -17,6 +19,15 @@ fn set_field(world: &World, host: HostId, file: &str, key: &str, value: Value) {
 
     object[key] = value;
     disk.write(&path, object.to_string());
+}
+
+fn cluster_with_operator(build: &str) -> World {
+    let world = World::cluster();
+    let path = "/apis/apps/v1/namespaces/vz-maintenance-operator/daemonsets/smartup-agent";
+    let agents = json!({ "metadata": { "labels": { "app.kubernetes.io/version": build } } });
+
+    world.state().cluster_mut().objects.put(path, agents);
+    world
 }
 
 #[test]
@@ -77,4 +88,36 @@ fn a_newer_state_format_is_refused_before_the_state_is_read() {
 
     let error = world.run(upgrade).unwrap_err();
     assert!(error.is(ErrorReason::NewerVersion), "{error}");
+}
+
+#[test]
+fn a_newer_operator_is_not_replaced() {
+    let world = cluster_with_operator(&format!("{NEWER}-1a2b3c4d5e6f"));
+    let job = PreviewUpdates(EnableRequest {
+        plans: PlansRequest::Unchanged,
+        manifest: None,
+        update_manager: None,
+        windows: Some(Vec::new()),
+    });
+
+    let result = world.run(async |world| {
+        let local = world.local(S1).await?;
+        local.call(&local.spec, &job).await.map(drop)
+    });
+
+    let error = result.unwrap_err();
+    assert!(error.is(ErrorReason::NewerVersion), "{error}");
+}
+
+#[test]
+fn an_apply_warns_if_the_operator_needs_the_image_of_another_build() {
+    for (build, warns) in [("0.0.1-1a2b3c4d5e6f", true), ("0.0.1", false)] {
+        let world = cluster_with_operator(build);
+        set_field(&world, A1, "version.json", "version", json!("0.0.1"));
+
+        world.run(World::apply).unwrap();
+
+        let output = world.output();
+        assert_eq!(output.contains("enable-updates"), warns, "{output}");
+    }
 }

@@ -1,0 +1,20 @@
+//! Determines which build of smartup the installed operator runs.
+
+use k8s_openapi::api::apps::v1::DaemonSet;
+use kube::{Api, Client, ResourceExt as _};
+use updates::names;
+
+/// The label that the operator's manifest sets to the version of the operator.
+const VERSION_LABEL: &str = "app.kubernetes.io/version";
+
+/// Returns the build of the update agents, as `VERSION-ID` or `VERSION`. Returns `None` if smartup's
+/// operator is not installed, or if a user has removed the label to allow a downgrade.
+///
+/// # Errors
+/// Fails if the API request fails.
+pub(crate) async fn installed_build(client: &Client) -> kube::Result<Option<String>> {
+    let api = Api::<DaemonSet>::namespaced(client.clone(), names::NAMESPACE);
+    let agents = api.get_opt(operator::AGENTS).await?;
+
+    Ok(agents.and_then(|agents| agents.labels().get(VERSION_LABEL).cloned()))
+}
