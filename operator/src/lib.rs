@@ -31,6 +31,9 @@ pub use updates::names::UPDATE_CORDON_REASON;
 pub const LEASE: &str = "smartup-controller";
 /// The name of the `DaemonSet` of the update agents.
 pub const AGENTS: &str = "smartup-agent";
+/// The file in the update agent's state directory that names the operator version on this host, as a
+/// JSON string. For smartup's own image, the version is the image tag.
+const AGENT_VERSION_FILE: &str = "agent-version.json";
 /// The port on which the operator's pods serve probes and metrics.
 const PORT: u16 = 8080;
 /// The port of the status page, on the loopback address of the controller pod that is the leader.

@@ -64,7 +64,7 @@ use self::vip::{ServerAddress, VipLocation, VipProbe};
 use crate::auto_updates::{self, AutoUpdateHold};
 use crate::client::ClusterClients;
 use crate::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry, time_metric};
-use crate::{AGENTS, PodContext};
+use crate::{AGENT_VERSION_FILE, AGENTS, PodContext};
 
 pub use self::history::{StoredHistory, UpdateRecord};
 pub use self::recovery::{LocalRollback, remove_recovery_files, run_guard};
@@ -123,6 +123,7 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
     let mut deleted = false;
     let (mut pause, mut failures) = (Pause::fixed(HEARTBEAT_INTERVAL), 0);
     let root = HostHandle::root_path();
+    record_version(&StateDir::in_root(&root), &pod.version);
     let mut hold = AutoUpdateHold::on_host(&root);
     loop {
         // The heartbeat continues while the API is unavailable.
@@ -186,6 +187,14 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
         release_host(&root).await
     } else {
         Ok(())
+    }
+}
+
+/// Records the operator version on the host, so that a setup by another build keeps the image. The
+/// update agent must also start on a full disk, so a failure is only logged.
+fn record_version(state_dir: &StateDir, version: &str) {
+    if let Err(e) = state_dir.write_json(AGENT_VERSION_FILE, &version) {
+        tracing::warn!("{}", e.chain());
     }
 }
 

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::archive::archived_digest;
 use super::containerd::{self, ContainerdImage};
 use super::{ImageReference, OperatorImage};
+use crate::AGENT_VERSION_FILE;
 
 /// The component name of the journal entries that [`undo_image`] reverts.
 pub const JOURNAL_COMPONENT: &str = "operator image";
@@ -228,12 +229,29 @@ async fn run_runtime_command(machine: &Machine, binary: &str, args: &[&str]) -> 
     .hint("check that the disk has free space and that the container runtime is running"))
 }
 
-/// Deletes all operator image archives except `newest`, so that k3s imports only that archive at
-/// the next start. Containers that use older images keep running.
+/// Returns the archive of the image that the update agent on this host runs, or `None` if the host
+/// has no update agent.
+fn archive_in_use(k3s: &K3sHost) -> Result<Option<PathBuf>> {
+    let record = Path::new(Host::STATE)
+        .join(Host::UPDATES)
+        .join(AGENT_VERSION_FILE);
+    let Some(text) = k3s.fs.read_text(&record)? else {
+        return Ok(None);
+    };
+
+    let tag: String =
+        serde_json::from_str(&text).context(format!("cannot parse {}", record.display()))?;
+    Ok(Some(archive_path(k3s, &tag)))
+}
+
+/// Deletes all operator image archives except `newest` and the archive that the operator uses. The
+/// kubelet can delete an image without an archive, and the operator's pods never pull.
 fn remove_older_archives(k3s: &K3sHost, newest: &Path) -> Result<()> {
+    let in_use = archive_in_use(k3s)?;
     for path in k3s.fs.entries(paths::images(k3s))? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         if path != newest
+            && in_use.as_ref() != Some(&path)
             && name.starts_with(ARCHIVE_AFFIXES.0)
             && name.ends_with(ARCHIVE_AFFIXES.1)
         {
@@ -310,6 +328,28 @@ mod tests {
         assert_eq!(error(1, missing), None);
         let in_use = "Error response from daemon: conflict: unable to remove repository reference";
         assert_eq!(error(1, in_use).as_deref(), Some(in_use));
+    }
+
+    #[test]
+    fn the_archive_that_the_operator_uses_is_kept() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let write = |path: &Path, content: &str| {
+            let path = root.path().join(path.strip_prefix("/").unwrap());
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, content).unwrap();
+        };
+        let archives = ["1", "2", "3"].map(|tag| archive_path(&k3s, tag));
+        for archive in &archives {
+            write(archive, "");
+        }
+        let state = Path::new(Host::STATE).join(Host::UPDATES);
+        write(&state.join(AGENT_VERSION_FILE), r#""1""#);
+
+        remove_older_archives(&k3s, &archives[2]).unwrap();
+
+        let kept = archives.map(|archive| k3s.fs.exists(archive).unwrap());
+        assert_eq!(kept, [true, false, true]);
     }
 
     #[test]
