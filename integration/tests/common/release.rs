@@ -43,3 +43,17 @@ pub fn copy_as_other_build(host: &Host, path: &str) -> Result<()> {
     ))
     .map(drop)
 }
+
+/// Copies the host's smartup to `path` as a later release with another build ID, and returns the
+/// version of the copy. The copy differs only in the constant `BUILD` of `cli/src/main.rs`.
+pub fn copy_as_newer_release(host: &Host, path: &str) -> Result<String> {
+    let (own, id) = (env!("CARGO_PKG_VERSION"), build_id(host)?);
+    // The replacement must have the same length.
+    let newer = own.replacen(|c: char| c.is_ascii_digit(), "9", 1);
+    let other = "0".repeat(id.len());
+
+    host.sh(&format!(
+        "LC_ALL=C sed s/{own}-{id}/{newer}-{other}/g $(command -v smartup) > {path} && chmod 755 {path}"
+    ))?;
+    Ok(newer)
+}

@@ -92,5 +92,6 @@ mod updates_schema;
 mod upgrade;
 mod upgrade_plans;
 mod variants;
+mod versions;
 mod vip;
 mod witness;
