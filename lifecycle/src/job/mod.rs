@@ -173,8 +173,8 @@ jobs! {
 ///
 /// # Errors
 /// Refuses if this host is a member of another cluster, and fails if the k3s installation cannot be
-/// identified. Also refuses a downgrade of smartup, and state in a newer format. Jobs that run in any
-/// cluster are exempt. Otherwise returns the error of the job.
+/// identified. Also refuses a downgrade of smartup, and state in a newer format. Jobs that run in
+/// any cluster are exempt. Otherwise returns the error of the job.
 pub async fn execute<J: Job>(
     job: J,
     cluster: Option<&ClusterIdentity>,
