@@ -54,7 +54,7 @@ pub use payload::{
 pub use role::{ContainerRuntime, RequestedRole, Role};
 pub use secret::{AuthPass, JoinToken};
 pub use snapshot_schedule::{BackupTarget, BackupUrl, SnapshotSchedule};
-pub use ssh::{HostKeyFingerprint, JumpHost, SshHost, SshUser};
+pub use ssh::{HostKeyFingerprint, SshDestination, SshHost, SshUser};
 pub use text::nearest::nearest_word;
 pub use text::plural::pluralize;
 pub use text::shorten_list::shorten_list;

@@ -116,13 +116,13 @@ impl FromStr for BackupUrl {
                 })
             }
             "ssh" => {
-                let jump: crate::JumpHost = authority.parse()?;
-                let user = jump.user.filter(|_| !path.is_empty());
+                let login: crate::SshDestination = authority.parse()?;
+                let user = login.user.filter(|_| !path.is_empty());
                 Ok(Self::Ssh {
                     user: user
                         .ok_or_else(|| bad("must have the form ssh://USER@HOST/DIRECTORY"))?,
-                    host: jump.host,
-                    port: jump.port,
+                    host: login.host,
+                    port: login.port,
                     directory: format!("/{}", path.trim_end_matches('/')),
                 })
             }
@@ -161,7 +161,7 @@ impl fmt::Display for BackupUrl {
                 port,
                 directory,
             } => {
-                let authority = crate::JumpHost {
+                let authority = crate::SshDestination {
                     user: Some(user.clone()),
                     host: host.clone(),
                     port: *port,

@@ -1,4 +1,4 @@
-//! SSH hosts, users, jump hosts and host key fingerprints.
+//! SSH hosts, users, destinations and host key fingerprints.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -100,19 +100,20 @@ fn is_plain_word(word: &str) -> bool {
             .any(|c| c.is_whitespace() || c.is_control() || "'\"`\\$;&<>|(){}*?!#,/~^=".contains(c))
 }
 
-/// An SSH jump host, in the syntax of OpenSSH's `ProxyJump`: `[USER@]HOST[:PORT]`.
+/// An SSH host with an optional user and port, in the syntax of OpenSSH's `ProxyJump`:
+/// `[USER@]HOST[:PORT]`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct JumpHost {
-    /// The user on the jump host, if specified.
+pub struct SshDestination {
+    /// The user on the host, if specified.
     pub user: Option<SshUser>,
-    /// The hostname, IP address or alias of the jump host.
+    /// The hostname, IP address or alias of the host.
     pub host: SshHost,
-    /// The SSH port of the jump host, if specified.
+    /// The SSH port of the host, if specified.
     pub port: Option<TcpPort>,
 }
 
-impl FromStr for JumpHost {
+impl FromStr for SshDestination {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
         let (user, rest) = match s.rsplit_once('@') {
@@ -134,7 +135,7 @@ impl FromStr for JumpHost {
     }
 }
 
-impl fmt::Display for JumpHost {
+impl fmt::Display for SshDestination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(user) = &self.user {
             write!(f, "{user}@")?;
@@ -191,7 +192,7 @@ macro_rules! text {
 text!(SshHost, SshUser, HostKeyFingerprint);
 string_serde!(SshHost);
 string_serde!(SshUser);
-string_serde!(JumpHost);
+string_serde!(SshDestination);
 string_serde!(HostKeyFingerprint);
 
 #[cfg(test)]
@@ -245,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_jump_hosts_round_trip() {
+    fn valid_destinations_round_trip() {
         for ok in [
             "bastion",
             "admin@bastion",
@@ -255,10 +256,10 @@ mod tests {
             "[fd00::1]:2222",
             "me@REALM@bastion",
         ] {
-            assert_eq!(ok.parse::<JumpHost>().unwrap().to_string(), ok);
+            assert_eq!(ok.parse::<SshDestination>().unwrap().to_string(), ok);
         }
         for bad in ["", "@bastion", "bastion:", "bastion:x", "a,b", "a@", "-x"] {
-            assert!(bad.parse::<JumpHost>().is_err(), "{bad}");
+            assert!(bad.parse::<SshDestination>().is_err(), "{bad}");
         }
     }
 

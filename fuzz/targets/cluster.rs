@@ -5,9 +5,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use cluster::{
     ApiHost, AuthPass, ClusterSpec, ContainerRuntime, DnsName, Endpoint, FirewallMode,
-    HostKeyFingerprint, ImageArchive, InterfaceName, JoinCredentials, JoinToken, JumpHost, K3sArg,
-    K3sMirror, K3sVersion, LabelKey, LabelValue, NodeName, PortSpec, PreflightCheck,
-    RegistriesConfig, ReleaseReference, Role, SshHost, SshUser, Taint, TcpPort, Timeout, Vip,
+    HostKeyFingerprint, ImageArchive, InterfaceName, JoinCredentials, JoinToken, K3sArg, K3sMirror,
+    K3sVersion, LabelKey, LabelValue, NodeName, PortSpec, PreflightCheck, RegistriesConfig,
+    ReleaseReference, Role, SshDestination, SshHost, SshUser, Taint, TcpPort, Timeout, Vip,
 };
 use fuzz::{round_trip, split_input};
 use libfuzzer_sys::{Corpus, fuzz_target};
@@ -100,7 +100,7 @@ fn scalar_values(text: &str) {
     round_trip::<NodeName>(text);
     round_trip::<SshHost>(text);
     round_trip::<SshUser>(text);
-    round_trip::<JumpHost>(text);
+    round_trip::<SshDestination>(text);
     round_trip::<HostKeyFingerprint>(text);
     round_trip::<K3sVersion>(text);
     round_trip::<ReleaseReference>(text);

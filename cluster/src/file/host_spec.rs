@@ -18,8 +18,9 @@ use super::tree::YamlNode;
 use super::value::{ConfigValue, scalar_values, text_schema};
 use crate::{
     ApiAddress, ContainerRuntime, EnvValue, FileSpec, FirewallSettings, HostKeyFingerprint,
-    ImageArchive, InterfaceName, JumpHost, K3sArg, K3sConfig, K3sSource, LabelKey, LabelValue,
-    NodeAttributes, PreflightCheck, RequestedRole, Role, SshHost, SshUser, Taint, TcpPort, Timeout,
+    ImageArchive, InterfaceName, K3sArg, K3sConfig, K3sSource, LabelKey, LabelValue,
+    NodeAttributes, PreflightCheck, RequestedRole, Role, SshDestination, SshHost, SshUser, Taint,
+    TcpPort, Timeout,
 };
 
 const HOST_EXAMPLE: &str = "`{host: node1, role: server}`";
@@ -114,7 +115,7 @@ config_keys! {
 }
 
 struct NodeIps(Vec<IpAddr>);
-struct JumpHosts(Vec<JumpHost>);
+struct JumpHosts(Vec<SshDestination>);
 
 scalar_values! {
     NodeIps => |text| node_ip::parse_addresses("nodeIp", text).map(NodeIps), text_schema();
@@ -220,7 +221,7 @@ pub struct SshSpec {
     /// The SSH private key files, in the order in which smartup tries the keys.
     pub identity_files: Option<Vec<PathBuf>>,
     /// The jump hosts, starting with the first hop. An empty list selects a direct connection.
-    pub jump: Option<Vec<JumpHost>>,
+    pub jump: Option<Vec<SshDestination>>,
     /// The path of a local file that contains the SSH user's sudo password. If `None`, smartup
     /// reads `$SMARTUP_SUDO_PASSWORD`, or prompts if sudo requires a password.
     pub sudo_password_file: Option<PathBuf>,
@@ -244,7 +245,7 @@ impl ConfigValue for SshSpec {
 }
 
 /// Parses jump hosts in the syntax of OpenSSH's `ProxyJump`: a comma-separated list, or `none`.
-fn parse_jumps(text: &str) -> Result<Vec<JumpHost>, crate::InvalidInput> {
+fn parse_jumps(text: &str) -> Result<Vec<SshDestination>, crate::InvalidInput> {
     if text == "none" {
         Ok(Vec::new())
     } else {
