@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{ArgGroup, Args};
-use cluster::{ApiAddress, Endpoint, SshHost, Vip};
+use cluster::{ApiAddress, Endpoint, SshDestination, Vip};
 use control::adopt::config_files::write_config;
 use control::adopt::generated_config::{GeneratedConfig, generate_config};
 use control::adopt::upstream_cluster::describe_cluster;
@@ -34,14 +34,15 @@ use crate::output::{self, OutputArgs};
 #[command(after_help = "\
 Examples:
   # Write cluster.yaml for the cluster of node1, and preview the changes
-  smartup adopt node1 --vip 10.0.0.10 --dry-run --write-config
+  smartup adopt ubuntu@node1 --vip 10.0.0.10 --dry-run --write-config
 
   # Adopt the hosts in cluster.yaml
   smartup adopt -f cluster.yaml")]
 pub struct AdoptCommand {
-    /// SSH host of any server in the cluster. Required if the cluster config does not exist yet
+    /// Any server in the cluster, as `[USER@]HOST[:PORT]` for SSH. The user and the port apply to
+    /// all hosts. Required if the cluster config does not exist yet
     #[arg(value_name = "SERVER", requires = "api")]
-    server: Option<SshHost>,
+    server: Option<SshDestination>,
     /// Virtual IP (VIP) for the Kubernetes API: an unused address in the subnet of the servers
     #[arg(long, value_name = "ADDR", requires = "server")]
     vip: Option<Vip>,
@@ -103,7 +104,7 @@ impl AdoptCommand {
     }
 
     /// Queries a server for the nodes of its cluster, and generates the config.
-    async fn generate(&self, server: &SshHost, api: &ApiAddress) -> Result<GeneratedConfig> {
+    async fn generate(&self, server: &SshDestination, api: &ApiAddress) -> Result<GeneratedConfig> {
         let path = self.config.path();
         let file = path.display();
         if path.exists() {
@@ -119,7 +120,7 @@ impl AdoptCommand {
 }
 
 /// Writes the config and its secret files, and tells the user where the files are.
-fn save_config(path: &Path, server: &SshHost, config: &GeneratedConfig) -> Result<()> {
+fn save_config(path: &Path, server: &SshDestination, config: &GeneratedConfig) -> Result<()> {
     let secrets = write_config(path, config)?;
 
     let file = path.display();

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use cluster::SshHost;
+use cluster::SshDestination;
 use control::adopt::upstream_cluster::upstream_hosts;
 use control::apply::operator_setup::{install_operator, install_question};
 use control::config::input::read_file;
@@ -92,15 +92,15 @@ pub struct EnableUpdatesCommand {
     /// Stop running system-upgrade-controller Plans
     #[arg(long = "no-upgrade-plans", conflicts_with = "plans")]
     no_plans: bool,
-    /// SSH host of any server in a k3s cluster that smartup does not manage. smartup discovers the
-    /// other nodes, so you need no cluster config
+    /// Any server in a k3s cluster that smartup does not manage, as `[USER@]HOST[:PORT]` for SSH.
+    /// smartup discovers the other nodes, so you need no cluster config
     #[arg(
         long,
         value_name = "SERVER",
         conflicts_with_all = ["file", "local"],
         help_heading = TARGET_OPTIONS
     )]
-    server: Option<SshHost>,
+    server: Option<SshDestination>,
     #[command(flatten)]
     confirm: ConfirmArgs,
     #[command(flatten)]

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use cluster::{ApiAddress, SshHost};
+use cluster::{ApiAddress, SshDestination};
 use engine::{Context as _, Error, Result};
 use fleet::protocol::ClusterDescription;
 use lifecycle::job::describe::DescribeCluster;
 
-use crate::adopt::generated_config::generate_config;
+use crate::adopt::generated_config::{generate_config, ssh_lines};
 use crate::hosts::remote::RemoteHosts;
 
 /// A placeholder VIP from the IPv6 discard prefix (RFC 6666). A cluster that another tool installed
@@ -26,27 +26,32 @@ pub type LoadHosts<'a> = &'a dyn Fn(&Path, bool) -> Result<RemoteHosts>;
 /// Fails if the host is unreachable. Refuses a host that is not a server of a k3s cluster that
 /// another tool installed.
 pub async fn describe_cluster(
-    server: &SshHost,
+    server: &SshDestination,
     api: Option<ApiAddress>,
     load: LoadHosts<'_>,
     keep: bool,
 ) -> Result<ClusterDescription> {
-    let config = format!("vip: {NO_VIP}\nhosts: [{{host: {server}, role: server}}]\n");
-    let remote = load_text(&config, load, keep)?;
+    let remote = load_text(&discovery_config(server), load, keep)?;
     let spec = remote
         .cluster
         .hosts
         .first()
         .ok_or_else(|| Error::failed("no server was specified"))?;
     let description = remote.call(spec, &DescribeCluster { api }).await;
-    description.map_err(|e| e.on_host(server))
+    description.map_err(|e| e.on_host(&server.host))
+}
+
+/// Returns a cluster config that lists only `server`.
+fn discovery_config(server: &SshDestination) -> String {
+    let (host, ssh) = (&server.host, ssh_lines(server).join("\n"));
+    format!("vip: {NO_VIP}\nhosts: [{{host: {host}, role: server}}]\n{ssh}\n")
 }
 
 /// Discovers the hosts of the cluster that `server` belongs to, without changing the cluster.
 ///
 /// # Errors
 /// Fails if [`describe_cluster`] fails.
-pub async fn upstream_hosts(server: &SshHost, load: LoadHosts<'_>) -> Result<RemoteHosts> {
+pub async fn upstream_hosts(server: &SshDestination, load: LoadHosts<'_>) -> Result<RemoteHosts> {
     let cluster = describe_cluster(server, None, load, false).await?;
     let config = generate_config(server, &ApiAddress::Vip(NO_VIP.parse()?), &cluster);
     load_text(&config.text, load, false)
@@ -56,4 +61,24 @@ fn load_text(text: &str, load: LoadHosts<'_>, keep: bool) -> Result<RemoteHosts>
     let file = tempfile::NamedTempFile::new().context("cannot create a temporary file")?;
     std::fs::write(file.path(), text).context("cannot write a temporary file")?;
     load(file.path(), keep)
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::ClusterSpec;
+
+    use super::*;
+
+    #[test]
+    fn the_discovery_logs_in_with_the_user_and_the_port_of_the_server() {
+        for text in ["node1", "ubuntu@node1", "ubuntu@[fd00::11]:2222"] {
+            let server: SshDestination = text.parse().unwrap();
+            let spec = ClusterSpec::parse(&discovery_config(&server), |_| None).unwrap();
+            let host = &spec.hosts[0];
+            assert_eq!(
+                (&host.ssh.user, &host.host, host.ssh.port),
+                (&server.user, &server.host, server.port)
+            );
+        }
+    }
 }

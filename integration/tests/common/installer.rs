@@ -196,7 +196,7 @@ pub fn workstation<'a>(lab: &'a Lab, name: &str) -> Result<Control<'a>> {
 pub fn generate_config(control: &Control<'_>) -> Result<Outcome> {
     control.run(
         "adopt",
-        &["--dry-run", "--write-config", "--vip", VIP, "h1"],
+        &["--dry-run", "--write-config", "--vip", VIP, "root@h1"],
     )
 }
 

@@ -285,3 +285,17 @@ fn warnings_name_the_files_that_a_new_host_needs() {
     h1 has /etc/rancher/k3s/registries.yaml; before you add a host, copy the file and set `registries` in the config
     ");
 }
+
+#[test]
+fn the_user_and_the_port_of_the_server_apply_to_all_hosts() {
+    let api = ApiAddress::Vip("10.79.0.200".parse().unwrap());
+    let cluster = description(vec![node(1, Role::Server, ""), node(2, Role::Agent, "")]);
+    let generated = generate_config(&"me@REALM@h1:2222".parse().unwrap(), &api, &cluster);
+
+    let spec = ClusterSpec::parse(&generated.text, |_| None).unwrap();
+    assert_eq!(spec.hosts.len(), 2);
+    for host in spec.hosts {
+        assert_eq!(host.ssh.user, Some("me@REALM".parse().unwrap()));
+        assert_eq!(host.ssh.port, Some("2222".parse().unwrap()));
+    }
+}
