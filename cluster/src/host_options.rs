@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     AgeRecipient, AllowedPort, ApiAddress, AvailabilityOptions, ClusterSpec, Cni, ContainerRuntime,
-    DnsName, FirewallMode, HostSpec, InterfaceName, K3sConfig, K3sSource, Role, TcpPort,
+    DnsName, FirewallMode, HostSpec, InterfaceName, K3sConfig, K3sSource, Role, RouterId, TcpPort,
 };
 
 /// The options that smartup passes unchanged to the setup of a host. The options contain no
@@ -26,6 +26,9 @@ pub struct HostOptions {
     pub api: ApiAddress,
     /// A DNS name of the VIP, for the API certificate and for kubeconfigs.
     pub dns_name: Option<DnsName>,
+    /// The VRRP router ID. `None` keeps the ID of the cluster, or derives the ID from the VIP in a
+    /// new cluster.
+    pub router_id: Option<RouterId>,
     /// The port on which the servers serve the Kubernetes API. `None` keeps the previous port, or
     /// selects the default (9443) on a new host.
     pub port: Option<TcpPort>,
@@ -70,6 +73,7 @@ impl HostOptions {
             adopts: false,
             api,
             dns_name: None,
+            router_id: None,
             port: None,
             interface: None,
             node_ip: None,
@@ -94,6 +98,7 @@ impl HostOptions {
             adopts: false,
             api: cluster.api.clone(),
             dns_name: cluster.dns_name.clone(),
+            router_id: cluster.router_id,
             port: cluster.port,
             interface: host.interface.clone(),
             node_ip: host.node_ip,

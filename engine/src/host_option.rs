@@ -53,6 +53,8 @@ pub enum HostOption {
     NodeIp,
     /// The `--port` option: the port of the Kubernetes API.
     Port,
+    /// The `--router-id` option: the VRRP router ID.
+    RouterId,
     /// The `--runtime` option: the container runtime of the host.
     Runtime,
     /// The `--timeout` option: the maximum time to wait for the host to become ready.
@@ -93,6 +95,7 @@ impl HostOption {
             Self::K3sVersion => ("--k3s-version", "k3s.version"),
             Self::NodeIp => ("--node-ip", "nodeIp"),
             Self::Port => ("--port", "port"),
+            Self::RouterId => ("--router-id", "vrrp.routerId"),
             Self::Runtime => ("--runtime", "runtime"),
             Self::Timeout => ("--timeout", "timeout"),
             Self::TokenFile => ("--token-file", "tokenFile"),

@@ -684,7 +684,7 @@ mod tests {
             "plan": true, "build": "0123456789ab",
             "role": "server", "witness": false, "adopts": true,
             "api": { "vip": "10.0.0.10/24" }, "dns_name": "k8s.example.org",
-            "port": 6443, "auth_pass": "mypasswd", "unicast": ["10.0.0.11"],
+            "port": 6443, "auth_pass": "mypasswd", "router_id": 51, "unicast": ["10.0.0.11"],
             "interface": "eth0", "node_ip": "10.0.0.11", "runtime": "docker",
             "k3s": k3s, "images": images, "registries": "mirrors: {}",
             "firewall": "auto", "firewall_allow": allow, "cni": "cilium",

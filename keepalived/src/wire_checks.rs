@@ -229,8 +229,11 @@ fn router_id(settings: &KeepalivedSettings, other_routers: &[&ObservedRouter]) -
         "VRRP router ID {id} is already in use: {}",
         join_routers(&conflicting)
     );
-    let hint = "change the router ID of the other VRRP router, or choose a different VIP. smartup \
-        derives the router ID from the VIP (for IPv4, from the last octet)";
+    let hint = format!(
+        "for a new cluster or a new VIP, choose an unused ID with {}. Otherwise, change the router \
+         ID of the other VRRP router",
+        HostOption::RouterId.in_both_syntaxes(None)
+    );
     PreflightFinding::fail(
         PreflightCheck::RouterId,
         &Error::refused(message).hint(hint),

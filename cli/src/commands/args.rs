@@ -278,6 +278,7 @@ mod tests {
             ("init", "--dns-name k8s", false),
             ("init", "--auth-pass-file p", false),
             ("init", "--unicast-peer 10.0.0.12", false),
+            ("init", "--router-id 51", false),
             (
                 "init",
                 "--vip 10.0.0.10 --dns-name k8s --firewall none",
@@ -288,6 +289,7 @@ mod tests {
             ("init", "--endpoint lb --dns-name k8s", false),
             ("init", "--endpoint lb --auth-pass-file p", false),
             ("init", "--endpoint lb --unicast-peer 10.0.0.12", false),
+            ("init", "--endpoint lb --router-id 51", false),
             (join, "", false),
             (join, "--vip 10.0.0.10 --auth-pass-file p", true),
             (join, "--endpoint lb:6443 --port 8443", true),

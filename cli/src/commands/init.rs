@@ -4,7 +4,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{ArgGroup, Args};
-use cluster::{AuthPass, AvailabilityOptions, DnsName, Endpoint, JoinToken, Role, TcpPort, Vip};
+use cluster::{
+    AuthPass, AvailabilityOptions, DnsName, Endpoint, JoinToken, Role, RouterId, TcpPort, Vip,
+};
 use control::config::input::read_secret;
 use engine::{Machine, Result};
 use lifecycle::setup::{VrrpChoice, default_api_address};
@@ -54,7 +56,7 @@ pub struct InitCommand {
     #[arg(
         long,
         value_name = "HOST[:PORT]",
-        conflicts_with_all = ["dns_name", "auth_pass_file", "unicast_peer"]
+        conflicts_with_all = ["dns_name", "auth_pass_file", "router_id", "unicast_peer"]
     )]
     endpoint: Option<Endpoint>,
     /// DNS name of the VIP, for the API certificate and for `smartup kubeconfig`
@@ -70,6 +72,10 @@ pub struct InitCommand {
     /// VIP between servers. With a password, the servers use VRRP version 2
     #[arg(long, value_name = "FILE", requires = "vip")]
     auth_pass_file: Option<PathBuf>,
+    /// VRRP router ID, from 1 to 255. Must be unique on the network, and cannot be changed later
+    /// [default: derived from the VIP]
+    #[arg(long, value_name = "ID", requires = "vip")]
+    router_id: Option<RouterId>,
     /// IP addresses of all other servers. Enables unicast VRRP, for networks without multicast
     #[arg(long, value_name = "ADDR", num_args = 1.., requires = "vip")]
     unicast_peer: Vec<std::net::IpAddr>,
@@ -112,6 +118,7 @@ impl InitCommand {
             self.host
                 .setup_request(Role::Server, true, api, self.port, token, vrrp)?;
         request.options.dns_name = self.dns_name;
+        request.options.router_id = self.router_id;
         request.options.secrets_encryption = self.no_secrets_encryption.then_some(false);
         request.options.availability = AvailabilityOptions {
             scale_dns: self.scale_dns,

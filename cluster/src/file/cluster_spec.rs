@@ -20,7 +20,7 @@ use super::updates::{UpdatesRules, UpdatesTable, read_updates};
 use super::value::{ConfigValue, scalar_values};
 use crate::{
     AgeRecipient, ApiAddress, AvailabilityOptions, ClusterName, DnsName, ManifestSpec, Role,
-    SnapshotSchedule, SshHost, TcpPort, Vip,
+    RouterId, SnapshotSchedule, SshHost, TcpPort, Vip,
 };
 
 const EXAMPLE_HINT: &str = "run `smartup config example` to print an example config";
@@ -67,6 +67,9 @@ config_keys! {
         /// Path to a file that contains a VRRP password of up to 8 characters. Selects VRRP version 2,
         /// which does not support IPv6.
         auth_pass_file: Option<Located<PathBuf>> = optional("authPassFile"),
+        /// VRRP router ID, from 1 to 255. Must be unique on the network, and cannot be changed later.
+        /// By default, the ID is derived from the VIP.
+        router_id: Option<RouterId> = optional("routerId"),
         /// Sends VRRP advertisements to the address of each server, for networks without multicast.
         /// Defaults to false.
         unicast: Option<Located<bool>> = optional("unicast"),
@@ -173,6 +176,8 @@ pub struct ClusterSpec {
     pub token_file: Option<PathBuf>,
     /// The file that contains the VRRP password. A password selects VRRP version 2.
     pub auth_pass_file: Option<PathBuf>,
+    /// The VRRP router ID. If `None`, a new cluster derives the ID from the VIP.
+    pub router_id: Option<RouterId>,
     /// True if Secrets are encrypted in etcd. If `None`, a new cluster enables encryption, and an
     /// existing cluster keeps its setting.
     pub secrets_encryption: Option<bool>,
@@ -341,6 +346,7 @@ fn read_root(
         port: keys.api.port,
         token_file: keys.token_file,
         auth_pass_file: keys.vrrp.auth_pass_file.map(|f| f.value),
+        router_id: keys.vrrp.router_id,
         secrets_encryption: keys.secrets_encryption,
         availability: keys.availability,
         snapshot_recipients: keys.snapshots.recipients,

@@ -43,6 +43,7 @@ k3s:
 # VRRP elects the server that holds the VIP. Requires `vip`.
 # vrrp:
 #   authPassFile: pass      # File with a password of up to 8 characters. Selects VRRP version 2.
+#   routerId: 51            # From 1 to 255, and unique on the network. By default, derived from the VIP.
 #   unicast: true           # For networks without multicast. Requires the IP address of every server.
 
 # Encrypts Secrets at rest. Enabled by default in new clusters. Set to true to enable encryption in an existing cluster.

@@ -65,7 +65,7 @@ vip: 10.0.0.10/24
 dnsName: k8s.example.org
 port: 6443
 tokenFile: secrets/token
-vrrp: {authPassFile: pass, unicast: true}
+vrrp: {authPassFile: pass, routerId: 51, unicast: true}
 secretsEncryption: true
 availability: {scaleDns: true, withdrawDeadNodes: false}
 snapshots:
@@ -902,6 +902,8 @@ fn the_schema_and_the_parser_accept_the_same_configs() {
         "{vip: 10.0.0.10, hosts: [{host: a, role: server, rank: 1}]}",
         "{vip: 10.0.0.10, hosts: [{host: a, role: server, ssh: {password: x}}]}",
         "{vip: 10.0.0.10, port: 0, hosts: [{host: a, role: server}]}",
+        "{vip: 10.0.0.10, vrrp: {routerId: 0}, hosts: [{host: a, role: server}]}",
+        "{vip: 10.0.0.10, vrrp: {routerId: 256}, hosts: [{host: a, role: server}]}",
         "{vip: 10.0.0.10, port: null, hosts: [{host: a, role: server}]}",
         "{vip: 10.0.0.10, k3s: {}, hosts: [{host: a, role: server}]}",
         "{vip: 10.0.0.10, k3s: {path: a, version: b}, hosts: [{host: a, role: server}]}",
@@ -1003,7 +1005,7 @@ fn render(cluster: &ClusterSpec) -> String {
         "dnsName": cluster.dns_name,
         "port": cluster.port,
         "tokenFile": cluster.token_file,
-        "vrrp": { "authPassFile": cluster.auth_pass_file, "unicast": !cluster.unicast.is_empty() },
+        "vrrp": { "authPassFile": cluster.auth_pass_file, "routerId": cluster.router_id, "unicast": !cluster.unicast.is_empty() },
         "secretsEncryption": cluster.secrets_encryption,
         "availability": { "scaleDns": cluster.availability.scale_dns, "withdrawDeadNodes": cluster.availability.withdraw_dead_nodes },
         "snapshots": snapshots,
@@ -1158,7 +1160,7 @@ prop_compose! {
         keys in prop::collection::vec(any::<[u8; 32]>(), 0..3),
         targets in prop::collection::vec(store(), 0..3),
         (hours, keep) in (1u32..168, 1u16..),
-        unicast in any::<bool>(),
+        (unicast, router_id) in (any::<bool>(), prop::option::of(parsed((1u8..).prop_map(|id| id.to_string())))),
         mut hosts in prop::collection::vec(a_host(), 1..6),
     ) -> ClusterSpec {
         hosts[0].role = Role::Server;
@@ -1171,7 +1173,7 @@ prop_compose! {
             every: format!("{hours}h").parse().unwrap(), keep, recipients: snapshot_recipients.clone(), targets,
         });
         let availability = AvailabilityOptions { scale_dns, withdraw_dead_nodes };
-        ClusterSpec { name, updates: None, manifests: vec![], api: ApiAddress::Vip(vip), dns_name, port, token_file, auth_pass_file, secrets_encryption, availability, snapshot_recipients, snapshot_schedule, unicast, ssh: SshSpec::default(), hosts }
+        ClusterSpec { name, updates: None, manifests: vec![], api: ApiAddress::Vip(vip), dns_name, port, token_file, auth_pass_file, router_id, secrets_encryption, availability, snapshot_recipients, snapshot_schedule, unicast, ssh: SshSpec::default(), hosts }
     }
 }
 

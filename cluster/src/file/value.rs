@@ -14,8 +14,8 @@ use super::tree::YamlNode;
 use crate::{
     AgeRecipient, AllowedFrom, BackupUrl, ClusterName, ContainerRuntime, DnsName, Endpoint,
     HostKeyFingerprint, ImageArchive, InterfaceName, K3sArg, K3sMirror, LabelKey, LabelValue,
-    PortSpec, PreflightCheck, ReleaseReference, RequestedRole, SshHost, SshUser, Taint, TcpPort,
-    Timeout, Vip,
+    PortSpec, PreflightCheck, ReleaseReference, RequestedRole, RouterId, SshHost, SshUser, Taint,
+    TcpPort, Timeout, Vip,
 };
 
 /// A type that can be the value of a key in cluster.yaml.
@@ -52,8 +52,9 @@ pub(super) use scalar_values;
 scalar_values! {
     bool => parse_flag, or_variable(&json!({ "type": "boolean" }));
     PathBuf => parse_path, text_schema();
-    NonZeroU16 => str::parse, positive_schema();
-    TcpPort => str::parse, positive_schema();
+    NonZeroU16 => str::parse, positive_schema(u16::MAX);
+    RouterId => str::parse, positive_schema(u8::MAX.into());
+    TcpPort => str::parse, positive_schema(u16::MAX);
     AllowedFrom => str::parse, choice_schema(&["nodes", "anywhere"]);
     ContainerRuntime => str::parse, choice_schema(&["containerd", "docker"]);
     PreflightCheck => str::parse, choice_schema(&PreflightCheck::ALL);
@@ -164,8 +165,8 @@ pub(super) fn choice_schema<T: Serialize>(choices: &[T]) -> Value {
     or_variable(&json!({ "enum": choices }))
 }
 
-fn positive_schema() -> Value {
-    or_variable(&json!({ "type": "integer", "minimum": 1, "maximum": 65535 }))
+fn positive_schema(maximum: u16) -> Value {
+    or_variable(&json!({ "type": "integer", "minimum": 1, "maximum": maximum }))
 }
 
 fn or_variable(schema: &Value) -> Value {

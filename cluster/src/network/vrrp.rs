@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::str::FromStr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -48,15 +49,22 @@ impl TryFrom<u8> for RouterId {
     type Error = InvalidInput;
     fn try_from(n: u8) -> Result<Self, InvalidInput> {
         if n == 0 {
-            Err(InvalidInput::new(
-                "VRRP router ID",
-                n,
-                "must be between 1 and 255",
-            ))
+            Err(invalid_router_id(n))
         } else {
             Ok(Self(n))
         }
     }
+}
+
+impl FromStr for RouterId {
+    type Err = InvalidInput;
+    fn from_str(s: &str) -> Result<Self, InvalidInput> {
+        Self::try_from(s.parse::<u8>().map_err(|_| invalid_router_id(s))?)
+    }
+}
+
+fn invalid_router_id(value: impl fmt::Display) -> InvalidInput {
+    InvalidInput::new("VRRP router ID", value, "must be between 1 and 255")
 }
 
 impl From<RouterId> for u8 {

@@ -77,7 +77,10 @@ fn refuses_a_vrrp_id_in_use() -> Result<()> {
     init_refused(h1, &[UNUSED_IP], 4, "210")?;
     before.unchanged(h1)?;
     // A different VRRP router ID does not conflict.
-    let dry = smartup(h1, &["init", "--vip", "10.79.0.211", "--dry-run"])?;
+    let dry = smartup(
+        h1,
+        &["init", "--vip", UNUSED_IP, "--router-id", "7", "--dry-run"],
+    )?;
     ensure!(dry.ok(), "{}", dry.stderr);
     Ok(())
 }

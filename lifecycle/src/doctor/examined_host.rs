@@ -302,10 +302,11 @@ fn keepalived_settings(
     let (Some(vip), Ok((interface, own))) = (options.api.vip(), place) else {
         return Ok(None);
     };
-    let vrrp = match existing_vrrp_settings(host, None, &options.api)? {
+    let mut vrrp = match existing_vrrp_settings(host, None, &options.api)? {
         Some(vrrp) => vrrp,
         None => VrrpSettings::for_vip(vip.addr(), None, Vec::new())?,
     };
+    vrrp.router_id = options.router_id.unwrap_or(vrrp.router_id);
     let port = options.port.unwrap_or(TcpPort::API);
     Ok(Some(keepalived::KeepalivedSettings {
         vip: vip.place_in_subnet(&own)?,

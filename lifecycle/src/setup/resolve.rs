@@ -185,6 +185,9 @@ impl SetupInputs<'_> {
         let mut vrrp = vip
             .map(|vip| choice.resolve(existing_vrrp.clone(), keeps_peers, vip))
             .transpose()?;
+        if let Some((vrrp, router_id)) = vrrp.as_mut().zip(options.router_id) {
+            vrrp.router_id = router_id;
+        }
         if let Some(saved) = self.saved {
             check_api_change(
                 saved,

@@ -406,6 +406,21 @@ fn the_vrrp_mode_changes_while_keepalived_is_stopped() {
 }
 
 #[test]
+fn a_chosen_router_id_reaches_every_server_and_cannot_change() {
+    let world = World::empty();
+    world.edit_config(|yaml| yaml.replace("hosts:", "vrrp: {routerId: 51}\nhosts:"));
+    assert_applies(&world, &NODES);
+
+    world.edit_config(|yaml| yaml.replace("routerId: 51", "routerId: 52"));
+    hint(world.run(World::apply), "keep the current value");
+
+    for server in [S1, S2, S3] {
+        let config = world.disk(server).read("/etc/keepalived/keepalived.conf");
+        assert!(config.unwrap().contains("virtual_router_id 51\n"));
+    }
+}
+
+#[test]
 fn a_server_joins_after_the_removal_of_a_lost_unicast_peer() {
     let world = World::empty();
     use_unicast(&world);
