@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use cluster::SecretText;
 use http::header::AUTHORIZATION;
 use kube::Config;
 use kube::client::ConfigExt as _;
 use reqwest::redirect::Policy;
-use reqwest::{Certificate, Client, ClientBuilder, Url};
+use reqwest::{Certificate, Client, ClientBuilder, NoProxy, Proxy, Url};
 use tower::BoxError;
 
 use crate::kubernetes::resolver::NameResolver;
@@ -26,6 +27,52 @@ const DOWNLOAD_READ_TIMEOUT: Duration = Duration::from_secs(30);
 const CHANNELS_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for a request to a monitoring service or a webhook.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The destinations that always bypass an [`HttpProxy`], as they do in k3s.
+const LOOPBACK: &str = "localhost,127.0.0.0/8,::1";
+
+/// The proxy variables of k3s, which also apply to smartup's downloads and S3 requests on the host.
+/// Without a proxy URL, a client uses the proxy in the environment of this process.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HttpProxy {
+    http: Option<SecretText>,
+    https: Option<SecretText>,
+    no_proxy: Option<SecretText>,
+}
+
+impl HttpProxy {
+    /// Reads `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY` through `variable`. If a variable is unset
+    /// or empty, its lowercase form applies.
+    pub fn from_variables<'a>(variable: impl Fn(&str) -> Option<&'a str>) -> Self {
+        let read = |name: &str| {
+            [variable(name), variable(&name.to_ascii_lowercase())]
+                .into_iter()
+                .flatten()
+                .find(|value| !value.is_empty())
+                .map(|value| SecretText(value.to_owned()))
+        };
+
+        Self {
+            http: read("HTTP_PROXY"),
+            https: read("HTTPS_PROXY"),
+            no_proxy: read("NO_PROXY"),
+        }
+    }
+
+    fn configure(&self, mut builder: ClientBuilder) -> Result<ClientBuilder, HttpError> {
+        let listed = self.no_proxy.as_ref().map_or("", |list| list.0.as_str());
+        let direct = NoProxy::from_string(&format!("{LOOPBACK},{listed}"));
+
+        let http = self.http.as_ref().map(|url| Proxy::http(url.0.as_str()));
+        let https = self.https.as_ref().map(|url| Proxy::https(url.0.as_str()));
+        for proxy in http.into_iter().chain(https) {
+            // The original error can contain the URL with its password.
+            let proxy = proxy
+                .map_err(|_| HttpError("HTTP_PROXY or HTTPS_PROXY of k3s is not a URL".into()))?;
+            builder = builder.proxy(proxy.no_proxy(direct.clone()));
+        }
+        Ok(builder)
+    }
+}
 
 /// The way in which a client verifies the certificate of a k3s server.
 #[derive(Debug, Clone)]
@@ -56,6 +103,8 @@ pub enum Destination {
     Releases {
         /// If true, plain HTTP is refused, also after a redirect.
         https_only: bool,
+        /// The proxy of the host.
+        proxy: HttpProxy,
     },
     /// A mirror of the k3s releases. Redirects are followed only within the origin of the request.
     Mirror {
@@ -63,11 +112,13 @@ pub enum Destination {
         https_only: bool,
         /// The CAs that are trusted in addition to the system's CAs.
         cluster_cas: Vec<Certificate>,
+        /// The proxy of the host.
+        proxy: HttpProxy,
     },
 }
 
 /// Returns a client with the settings for `destination`.
-pub(crate) fn for_destination(destination: Destination) -> reqwest::Result<Client> {
+pub(crate) fn for_destination(destination: Destination) -> Result<Client, HttpError> {
     let server = || direct_builder(SERVER_TIMEOUT);
     let unverified_server = || server().tls_danger_accept_invalid_certs(true);
 
@@ -79,15 +130,19 @@ pub(crate) fn for_destination(destination: Destination) -> reqwest::Result<Clien
             .no_proxy()
             .timeout(timeout)
             .tls_certs_only(roots),
-        Destination::Releases { https_only } => download_builder(https_only),
+        Destination::Releases { https_only, proxy } => {
+            proxy.configure(download_builder(https_only))?
+        }
         Destination::Mirror {
             https_only,
             cluster_cas,
-        } => download_builder(https_only)
+            proxy,
+        } => proxy
+            .configure(download_builder(https_only))?
             .tls_certs_merge(cluster_cas)
             .redirect(same_origin_redirects()),
     };
-    builder.build()
+    Ok(builder.build()?)
 }
 
 /// A failure to send an HTTP request or to receive its response.
@@ -174,12 +229,12 @@ pub(crate) fn for_release_channels() -> reqwest::Result<Client> {
 /// would also run during an upload.
 ///
 /// # Errors
-/// Fails if TLS cannot be initialized.
-pub fn for_object_storage(timeout: Duration) -> reqwest::Result<Client> {
-    Client::builder()
+/// Fails if TLS cannot be initialized, or if a proxy URL is invalid.
+pub fn for_object_storage(timeout: Duration, proxy: &HttpProxy) -> Result<Client, HttpError> {
+    let builder = Client::builder()
         .connect_timeout(TRANSFER_CONNECT_TIMEOUT)
-        .timeout(timeout)
-        .build()
+        .timeout(timeout);
+    Ok(proxy.configure(builder)?.build()?)
 }
 
 /// Returns a client for a monitoring service or a webhook. The client trusts only `roots`, follows

@@ -9,6 +9,7 @@ use cluster::{NodeName, Role};
 use engine::{Error, HostOption, Machine, OptionSyntax, Result};
 
 use crate::fixed_paths::DEFAULT_BINARY;
+use crate::http_client::HttpProxy;
 use crate::{Connector, EffectiveSettings, Installation, NetworkConnector, Origin};
 
 /// A machine, its k3s installation, and its connections to the cluster. The value is immutable and
@@ -18,6 +19,8 @@ pub struct K3sHost {
     machine: Machine,
     installation: Option<Arc<Installation>>,
     connector: Arc<dyn Connector>,
+    /// The proxy that a setup is about to configure for k3s.
+    planned_proxy: Option<Arc<HttpProxy>>,
 }
 
 impl K3sHost {
@@ -27,6 +30,7 @@ impl K3sHost {
             machine,
             installation: None,
             connector,
+            planned_proxy: None,
         }
     }
 
@@ -112,6 +116,32 @@ impl K3sHost {
             installation: Some(Arc::new(installation)),
             ..self.clone()
         }
+    }
+
+    /// Returns this host with the proxy that k3s will have after a setup. A setup downloads k3s
+    /// before it writes the variables.
+    #[must_use]
+    pub fn with_planned_proxy(&self, proxy: HttpProxy) -> Self {
+        Self {
+            planned_proxy: Some(Arc::new(proxy)),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the planned proxy, or else the proxy in the environment of the k3s unit.
+    ///
+    /// # Errors
+    /// Fails if the k3s settings are unreadable or invalid.
+    pub fn http_proxy(&self) -> Result<HttpProxy> {
+        if let Some(planned) = &self.planned_proxy {
+            return Ok(HttpProxy::clone(planned));
+        }
+        let Some(installation) = &self.installation else {
+            return Ok(HttpProxy::default());
+        };
+
+        let settings = installation.settings(self)?;
+        Ok(HttpProxy::from_variables(|name| settings.variable(name)))
     }
 
     /// Returns a copy whose hints name host options in `syntax`.

@@ -11,6 +11,7 @@ use fleet::orchestrator::ListedHost;
 use fleet::protocol::WireSecret;
 use fleet::transport::JobTransport;
 use fleet::upload::LocalFile;
+use k3s::http_client::HttpProxy;
 use lifecycle::snapshot::store::OpenStore;
 
 use crate::config::input::{load_cluster, read_secret, resolve_path};
@@ -155,8 +156,10 @@ impl RemoteHosts {
     pub fn snapshot_stores(&self) -> Result<Vec<(String, OpenStore)>> {
         let schedule = self.cluster.snapshot_schedule.iter();
         let stores = schedule.flat_map(|schedule| &schedule.targets);
+        // The workstation uses the proxy in its own environment.
+        let proxy = HttpProxy::default();
         let open = stores.map(|store| {
-            let open = OpenStore::new(&self.workstation, store, &self.directory)?;
+            let open = OpenStore::new(&self.workstation, store, &self.directory, &proxy)?;
             Ok((store.url.to_string(), open))
         });
         open.collect()

@@ -15,7 +15,7 @@ use engine::{
 use reqwest::{Certificate, Response, Url};
 use sha2::{Digest as _, Sha256};
 
-use crate::http_client::{Destination, HttpError, HttpRequest};
+use crate::http_client::{Destination, HttpError, HttpProxy, HttpRequest};
 use crate::{K3sHost, host_binary, paths};
 
 /// The base URL of the official k3s releases.
@@ -304,6 +304,7 @@ async fn download_release(
         cluster_cas: cluster_cas(k3s),
         default_base: OFFICIAL_RELEASES,
         https_only: pinned.sha256().is_none(),
+        proxy: k3s.http_proxy()?,
     };
     let (expected, checksum_origin) = if let Some(sum) = pinned.sha256() {
         (sum.to_owned(), "the pinned checksum is")
@@ -400,6 +401,7 @@ struct ReleaseClient<'a> {
     default_base: &'a str,
     /// True if the download refuses redirects to plain HTTP.
     https_only: bool,
+    proxy: HttpProxy,
 }
 
 impl ReleaseClient<'_> {
@@ -421,7 +423,10 @@ impl ReleaseClient<'_> {
         let https_only = self.https_only;
         let get =
             |url: &str, destination| HttpRequest::get(url).send(self.k3s.connector(), destination);
-        let public = Destination::Releases { https_only };
+        let public = Destination::Releases {
+            https_only,
+            proxy: self.proxy.clone(),
+        };
         if url.starts_with(self.default_base) {
             return get(url, public).await;
         }
@@ -432,6 +437,7 @@ impl ReleaseClient<'_> {
             Destination::Mirror {
                 https_only,
                 cluster_cas,
+                proxy: self.proxy.clone(),
             },
         )
         .await?;
@@ -526,6 +532,7 @@ mod tests {
             cluster_cas: vec![ca.clone()],
             default_base: OFFICIAL_RELEASES,
             https_only: true,
+            proxy: HttpProxy::default(),
         }
     }
 
@@ -555,6 +562,30 @@ mod tests {
         assert!(client.request("k3s").await.is_err());
         client.https_only = false;
         assert_eq!(client.request("k3s").await.unwrap().status(), 200);
+    }
+
+    #[tokio::test]
+    async fn a_download_uses_the_proxy_of_k3s_except_for_loopback() {
+        let (ca, _) = test_ca();
+        let proxy = serve(None, "202 Accepted".to_owned()).await;
+        let local = serve(None, FOUND.to_owned()).await;
+
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("etc/k3s");
+        fs::create_dir_all(&directory).unwrap();
+        let variables = format!("HTTP_PROXY=\nhttp_proxy={proxy}\n");
+        fs::write(directory.join("k3s-agent.env"), variables).unwrap();
+        let installation = crate::Installation::managed(cluster::Role::Agent);
+        let k3s = K3sHost::at(root.path()).with_installation(installation);
+
+        for (base, status) in [("http://mirror.invalid", 202), (local.as_str(), 200)] {
+            let client = ReleaseClient {
+                https_only: false,
+                proxy: k3s.http_proxy().unwrap(),
+                ..client_for(base, &ca)
+            };
+            assert_eq!(client.request("k3s").await.unwrap().status(), status);
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use cluster::{ApiHost, EnvVariable, SecretText, k3s_keys};
 use engine::{Error, FileStep, Host, RestoreFileStep, Result, Step, StepPlan, StepState};
 use ipnet::IpNet;
+use k3s::http_client::HttpProxy;
 use k3s::{DropIn, ENV_FILE, EffectiveSettings, EnvFile, Installation, SettingSource};
 
 use crate::Membership;
@@ -36,24 +37,9 @@ pub(super) fn plan(
     installation: &Installation,
     desired: &Variables,
 ) -> Result<StepPlan> {
-    // This run replaces both excluded files, so their present content is irrelevant.
-    let own = installation
-        .sources(host)?
-        .without(Path::new(ENV_FILE))
-        .without(&installation.drop_in(DropIn::Config))
-        .evaluate()?;
-    let mut variables = desired.clone();
-    if has_proxy(|name| desired.get(name).map(|variable| variable.value.0.as_str())) {
-        let links = &host.facts.links;
-        let link = links.iter().find(|link| link.name == membership.interface);
-        let direct = direct_destinations(
-            &membership.api.host(),
-            membership.node_ip,
-            link.map(|link| link.addrs.as_slice()).unwrap_or_default(),
-            &membership.networks,
-        );
-        complete_no_proxy(&mut variables, &own, &direct);
-    } else if !has_proxy(|name| own.variable(name)) {
+    let own = settings_without_smartup(host, installation)?;
+    let variables = with_complete_no_proxy(host, membership, &own, desired);
+    if !has_proxy(|name| effective_variable(&variables, &own, name)) {
         warn_about_login_proxy(host);
     }
     let variables = missing_variables(variables, &own)?;
@@ -84,6 +70,61 @@ pub(super) fn plan(
         plan.push(LoadDropInStep { unit, drop_in });
     }
     Ok(plan)
+}
+
+/// Returns the proxy that k3s has after the steps of [`plan`] have set the `desired` variables.
+pub(super) fn proxy(
+    host: &Host,
+    membership: &Membership,
+    installation: &Installation,
+    desired: &Variables,
+) -> Result<HttpProxy> {
+    let own = settings_without_smartup(host, installation)?;
+    let variables = with_complete_no_proxy(host, membership, &own, desired);
+    Ok(HttpProxy::from_variables(|name| {
+        effective_variable(&variables, &own, name)
+    }))
+}
+
+/// Returns the k3s settings without the two files that a setup replaces.
+fn settings_without_smartup(host: &Host, installation: &Installation) -> Result<EffectiveSettings> {
+    installation
+        .sources(host)?
+        .without(Path::new(ENV_FILE))
+        .without(&installation.drop_in(DropIn::Config))
+        .evaluate()
+}
+
+/// Returns the `desired` variables. If they set a proxy, `NO_PROXY` also covers the cluster.
+fn with_complete_no_proxy(
+    host: &Host,
+    membership: &Membership,
+    own: &EffectiveSettings,
+    desired: &Variables,
+) -> Variables {
+    let mut variables = desired.clone();
+    if has_proxy(|name| desired.get(name).map(|variable| variable.value.0.as_str())) {
+        let links = &host.facts.links;
+        let link = links.iter().find(|link| link.name == membership.interface);
+        let direct = direct_destinations(
+            &membership.api.host(),
+            membership.node_ip,
+            link.map(|link| link.addrs.as_slice()).unwrap_or_default(),
+            &membership.networks,
+        );
+        complete_no_proxy(&mut variables, own, &direct);
+    }
+    variables
+}
+
+/// Returns the value that k3s sees if `variables` override the host's `own` variables.
+fn effective_variable<'a>(
+    variables: &'a Variables,
+    own: &'a EffectiveSettings,
+    name: &str,
+) -> Option<&'a str> {
+    let desired = variables.get(name).map(|v| v.value.0.as_str());
+    desired.or_else(|| own.variable(name))
 }
 
 fn has_proxy<'a>(variable: impl Fn(&str) -> Option<&'a str>) -> bool {
@@ -135,10 +176,9 @@ fn direct_destinations(
 /// of `no_proxy`, because Go ignores the lowercase variable if the uppercase variable is set.
 fn complete_no_proxy(variables: &mut Variables, own: &EffectiveSettings, direct: &[String]) {
     const NAMES: [&str; 2] = ["NO_PROXY", "no_proxy"];
-    let configured = NAMES.into_iter().filter_map(|name| {
-        let desired = variables.get(name).map(|v| v.value.0.as_str());
-        desired.or_else(|| own.variable(name))
-    });
+    let configured = NAMES
+        .into_iter()
+        .filter_map(|name| effective_variable(variables, own, name));
     let mut entries: Vec<&str> = configured
         .flat_map(|list| list.split(','))
         .map(str::trim)

@@ -6,6 +6,7 @@ mod files;
 use cluster::HostPayload;
 use engine::{Host, Result, StepPlan};
 use k3s::K3sHost;
+use k3s::http_client::HttpProxy;
 
 use crate::Membership;
 
@@ -32,4 +33,18 @@ pub async fn payload_plan(
     let mut plan = env::plan(host, membership, &installation, &payload.env)?;
     plan.append(files::plan(host, &installation, &payload.files).await?);
     Ok(plan)
+}
+
+/// Returns the proxy that k3s has after the steps of [`payload_plan`] have run.
+///
+/// # Errors
+/// Fails if the k3s settings of the host are unreadable or invalid.
+pub fn planned_proxy(
+    planned: &K3sHost,
+    host: &Host,
+    membership: &Membership,
+    payload: &HostPayload,
+) -> Result<HttpProxy> {
+    let installation = planned.of_role(membership.role);
+    env::proxy(host, membership, &installation, &payload.env)
 }

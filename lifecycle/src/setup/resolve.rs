@@ -21,6 +21,7 @@ use super::{
 };
 use crate::availability::settings::SettingsRequest;
 use crate::membership::{Membership, node_addresses};
+use crate::payload::planned_proxy;
 
 impl HostSetup {
     /// Resolves the settings for the setup of this host from the request, the existing
@@ -93,6 +94,11 @@ impl HostSetup {
             planned,
         };
         setup.set_network(cluster_network);
+
+        if setup.k3s.declarative {
+            let proxy = planned_proxy(&setup.planned, host, &setup.membership, &setup.payload)?;
+            setup.planned = setup.planned.with_planned_proxy(proxy);
+        }
         Ok(setup)
     }
 }

@@ -325,12 +325,12 @@ fn newest_verified(listed: &[StoredSnapshot]) -> Option<Timestamp> {
 
 /// Opens a backup target, and lists the snapshots of `cluster` and `lineage`, oldest first.
 async fn list_own(
-    machine: &Machine,
+    k3s: &K3sHost,
     store: &BackupTarget,
     cluster: &str,
     lineage: Option<&str>,
 ) -> Result<(OpenStore, Vec<StoredSnapshot>)> {
-    let open = OpenStore::new(machine, store, Path::new(DIRECTORY))?;
+    let open = OpenStore::new(k3s, store, Path::new(DIRECTORY), &k3s.http_proxy()?)?;
     let mut listed = open.list().await?;
     listed.retain(|snapshot| is_own(&snapshot.name, cluster, lineage));
     Ok((open, listed))
@@ -355,7 +355,7 @@ struct StoreSurvey<'a> {
 
 /// Lists the snapshots in each backup target to determine whether the target is due for a snapshot.
 async fn survey_stores<'a>(
-    machine: &Machine,
+    k3s: &K3sHost,
     schedule: &'a SnapshotSchedule,
     cluster: &str,
     lineage: &str,
@@ -363,9 +363,9 @@ async fn survey_stores<'a>(
 ) -> StoreSurvey<'a> {
     let mut survey = StoreSurvey::default();
     for store in &schedule.targets {
-        match list_own(machine, store, cluster, Some(lineage)).await {
+        match list_own(k3s, store, cluster, Some(lineage)).await {
             Ok((open, listed)) => {
-                let now = machine.now();
+                let now = k3s.now();
                 let listed = match without_future(listed, now) {
                     Ok(listed) => listed,
                     Err(e) => {
@@ -768,6 +768,38 @@ mod tests {
         }
 
         assert_eq!(bucket.names(), [0, 1, 4, 5].map(|n| name(n).to_string()));
+    }
+
+    #[tokio::test]
+    async fn a_request_to_s3_uses_the_proxy_of_k3s() {
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let (sender, requests) = std::sync::mpsc::channel();
+        std::thread::spawn(move || {
+            let (stream, _) = listener.accept().unwrap();
+            let mut lines = std::io::BufRead::lines(std::io::BufReader::new(&stream));
+            sender.send(lines.next().unwrap().unwrap()).unwrap();
+        });
+
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join(DIRECTORY.trim_start_matches('/'));
+        std::fs::create_dir_all(&directory).unwrap();
+        std::fs::write(directory.join("key"), "id:secret").unwrap();
+        let proxy = k3s::http_client::HttpProxy::from_variables(|name| {
+            (name == "HTTPS_PROXY").then_some(url.as_str())
+        });
+        let k3s = K3sHost::at(root.path()).with_planned_proxy(proxy);
+        let store = BackupTarget {
+            url: "s3://s3.invalid/backups".parse().unwrap(),
+            key_file: "key".into(),
+            host_key: None,
+            region: None,
+        };
+
+        assert!(list_own(&k3s, &store, "cluster", None).await.is_err());
+        let request = requests.try_recv().unwrap();
+        assert_eq!(request, "CONNECT s3.invalid:443 HTTP/1.1");
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
 use cluster::{BackupTarget, BackupUrl};
+use k3s::http_client::HttpProxy;
 
 use super::{OpenStore, StoredName};
 
@@ -49,7 +50,13 @@ impl FakeS3 {
             host_key: None,
             region: None,
         };
-        OpenStore::new(&engine::Machine::at("/"), &store, directory.path()).unwrap()
+        OpenStore::new(
+            &engine::Machine::at("/"),
+            &store,
+            directory.path(),
+            &HttpProxy::default(),
+        )
+        .unwrap()
     }
 
     pub(crate) fn insert(&self, name: &StoredName, content: &[u8]) {

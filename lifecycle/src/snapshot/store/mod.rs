@@ -10,6 +10,7 @@ use std::path::Path;
 
 use cluster::{BackupTarget, BackupUrl};
 use engine::{Context as _, Error, Machine, Result};
+use k3s::http_client::HttpProxy;
 use sha2::{Digest as _, Sha256};
 use tempfile::NamedTempFile;
 use tokio::io::AsyncWrite;
@@ -41,15 +42,20 @@ pub enum OpenStore {
 
 impl OpenStore {
     /// Creates the client for a backup target. A relative key file path is resolved against
-    /// `directory`.
+    /// `directory`. `proxy` applies only to S3.
     ///
     /// # Errors
     /// Returns `Invalid` if the key file cannot be read or does not contain valid credentials.
-    pub fn new(machine: &Machine, store: &BackupTarget, directory: &Path) -> Result<Self> {
+    pub fn new(
+        machine: &Machine,
+        store: &BackupTarget,
+        directory: &Path,
+        proxy: &HttpProxy,
+    ) -> Result<Self> {
         let key_file = directory.join(&store.key_file);
         match &store.url {
             BackupUrl::Ssh { .. } => SshStore::new(store, key_file).map(Self::Ssh),
-            BackupUrl::S3 { .. } => S3Store::new(machine, store, &key_file).map(Self::S3),
+            BackupUrl::S3 { .. } => S3Store::new(machine, store, &key_file, proxy).map(Self::S3),
         }
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cluster::{BackupTarget, BackupUrl};
 use engine::{Context as _, Error, Machine, Result};
+use k3s::http_client::{HttpProxy, for_object_storage};
 use reqwest::{Method, Response, Url};
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
@@ -33,7 +34,12 @@ pub struct S3Store {
 }
 
 impl S3Store {
-    pub(super) fn new(machine: &Machine, store: &BackupTarget, key_file: &Path) -> Result<Self> {
+    pub(super) fn new(
+        machine: &Machine,
+        store: &BackupTarget,
+        key_file: &Path,
+        proxy: &HttpProxy,
+    ) -> Result<Self> {
         let BackupUrl::S3 {
             tls,
             endpoint,
@@ -70,7 +76,7 @@ impl S3Store {
             bucket: bucket.context(&context)?,
             prefix: format!("{prefix}{slash}"),
             credentials: Credentials::new(id, secret),
-            http: k3s::http_client::for_object_storage(SIGNATURE_TTL)
+            http: for_object_storage(SIGNATURE_TTL, proxy)
                 .context("cannot create an HTTP client")?,
         })
     }
