@@ -178,6 +178,7 @@ impl ClusterUpgrade {
             hosts: &hosts,
             progress: RefCell::new(progress),
             last_result: RefCell::default(),
+            snapshots: RefCell::default(),
             job: |host: &SurveyedHost<'_>, phase| UpgradeK3s {
                 phase,
                 role: remote.config().map(|_| host.spec.role),
@@ -201,10 +202,19 @@ impl ClusterUpgrade {
             upgrade.apply(plan, confirm).await
         };
 
+        // A local run does not know the snapshots of the other servers.
+        let announces = outcomes.iter().any(|o| matches!(o, HostOutcome::Changed))
+            && !remote.is_local()
+            && !self.progress.events;
+        let snapshot = upgrade.describe_snapshot().filter(|_| announces);
         let mut progress = upgrade.progress.into_inner();
         if let Some(progress) = &mut progress {
             progress.finish();
         }
+        if let Some(line) = snapshot {
+            remote.console.notice(&line);
+        }
+
         let listed = hosts.iter().map(|host| listed_host(host.spec, true));
         Ok(UpgradeReport {
             hosts: listed.zip(outcomes).collect(),

@@ -1,12 +1,14 @@
 //! Upgrades all hosts to one k3s version. Every host is checked before the first host is changed.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 
 use cluster::Role;
 use engine::{Error, ErrorReason, EventReporter, Result, RunEvent};
 use fleet::apply::HostActivity;
 use fleet::orchestrator::HostOutcome;
 use fleet::rolling::{Outcome, RollingHost as _, Rollout, Strategy};
+use k3s::EtcdSnapshot;
 use lifecycle::job::cluster::ListNodes;
 use lifecycle::job::upgrade::{UpgradeK3s, UpgradePhase, UpgradeResult};
 
@@ -24,6 +26,8 @@ pub struct RollingUpgrade<'a, F> {
     pub progress: RefCell<Option<Box<dyn HostProgress>>>,
     /// The result of the job that succeeded last.
     pub last_result: RefCell<Option<UpgradeResult>>,
+    /// The newest snapshot that each server has saved for this upgrade, by host name.
+    pub snapshots: RefCell<BTreeMap<String, EtcdSnapshot>>,
     pub job: F,
     /// The maximum number of agent nodes in a batch if the upgrade drains nodes.
     pub parallel_drains: usize,
@@ -163,6 +167,17 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
         plan.outcomes
     }
 
+    /// Returns a line that names the snapshot for a downgrade, if a server has saved a snapshot.
+    /// Only the oldest snapshot was saved before any server ran the new version.
+    pub fn describe_snapshot(&self) -> Option<String> {
+        let snapshots = self.snapshots.borrow();
+        let (host, oldest) = snapshots.iter().min_by_key(|(_, saved)| saved.created)?;
+        Some(format!(
+            "Snapshot for a downgrade: {} on {host}",
+            oldest.name
+        ))
+    }
+
     /// Verifies the nodes that an earlier run has upgraded, and then upgrades the pending hosts.
     async fn roll_out(&self, plan: &mut UpgradePlan<'a>) -> Result<(), HostFailure<'a>> {
         let gate = self.open_gate(plan).await?;
@@ -280,6 +295,10 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
                 .await?
         };
 
+        if let Some(snapshot) = result.snapshot.clone() {
+            let mut snapshots = self.snapshots.borrow_mut();
+            snapshots.insert(host.name().to_owned(), snapshot);
+        }
         self.last_result.replace(Some(result.clone()));
         Ok(result)
     }

@@ -1,11 +1,11 @@
 //! Detects files that changed after smartup wrote them.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Context as _, Journal, Machine, Result, UndoRecord, if_found};
+use crate::{Context as _, Journal, Machine, Result, UndoRecord, backup_path, if_found};
 
 /// The state of a file compared with the content that smartup last wrote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,8 @@ pub struct WrittenFile {
 }
 
 /// Returns all files that smartup wrote on this host, sorted by path. Compares each file with the
-/// content that smartup last wrote.
+/// content that smartup last wrote. An installed file, such as the k3s binary, can also be an
+/// earlier version of that file, because a downgrade restores that version.
 ///
 /// # Errors
 /// Fails if an existing file cannot be read.
@@ -52,6 +53,7 @@ pub fn written_files(machine: &Machine, journal: &Journal) -> Result<Vec<Written
             let state = match current {
                 None => FileDrift::Missing,
                 Some(current) if current == after => FileDrift::Unchanged,
+                Some(current) if was_installed(journal, &path, &current) => FileDrift::Unchanged,
                 Some(_) => FileDrift::Modified,
             };
             Ok(WrittenFile { path, state })
@@ -59,10 +61,44 @@ pub fn written_files(machine: &Machine, journal: &Journal) -> Result<Vec<Written
         .collect()
 }
 
+/// Returns true if smartup has installed or replaced a file with the SHA-256 `checksum` at `file`.
+fn was_installed(journal: &Journal, file: &Path, checksum: &str) -> bool {
+    let backup = Some(backup_path(checksum));
+    journal.entries().iter().any(|entry| {
+        matches!(&entry.undo, UndoRecord::Installed { path, original, after }
+            if path == file && (after == checksum || *original == backup))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::fs::checksum::sha256_hex;
+
+    #[test]
+    fn an_earlier_version_of_an_installed_file_is_not_a_modification() {
+        let dir = tempfile::tempdir().unwrap();
+        let journal = Journal::open(&Machine::local(), dir.path().join("j/journal.jsonl")).unwrap();
+        let path = dir.path().join("k3s");
+        for version in ["v2", "v3"] {
+            let record = UndoRecord::Installed {
+                path: path.clone(),
+                original: Some(backup_path(&sha256_hex(b"v1"))),
+                after: sha256_hex(version.as_bytes()),
+            };
+            journal.record(record).unwrap();
+        }
+
+        for (content, expected) in [
+            ("v1", FileDrift::Unchanged),
+            ("v2", FileDrift::Unchanged),
+            ("other", FileDrift::Modified),
+        ] {
+            std::fs::write(&path, content).unwrap();
+            let files = written_files(&Machine::local(), &journal).unwrap();
+            assert_eq!(files[0].state, expected, "{content}");
+        }
+    }
 
     #[test]
     fn compares_files_with_the_last_written_content() {

@@ -5,12 +5,13 @@ use std::time::Duration;
 use cluster::{K3sSource, K3sVersion, NodeName, Role};
 use engine::{Error, Result, RunSummary, StepPlan, run_plans};
 use fleet::protocol::ImageArchiveWire;
-use k3s::ImagesStep;
+use k3s::{EtcdSnapshot, ImagesStep};
 use serde::{Deserialize, Serialize};
 
 use super::setup::{image_archives, receive_file, receive_images};
 use super::{Job, JobContext};
 use crate::lock::lock_host;
+use crate::upgrade::snapshot::newest_before;
 use crate::upgrade::{HostUpgrade, UpgradeRequest};
 
 /// The phase of a k3s upgrade on a host: dry run, check or apply.
@@ -35,6 +36,8 @@ pub struct UpgradeResult {
     pub summary: RunSummary,
     /// True if the upgrade drains the node.
     pub drains: bool,
+    /// The newest snapshot that this server has saved before an upgrade to the version, if any.
+    pub snapshot: Option<EtcdSnapshot>,
 }
 
 /// A job that replaces k3s on the host with another version, and rolls back if that version does
@@ -99,10 +102,15 @@ impl Job for UpgradeK3s {
         } else {
             upgrade.survey_changes(&host).await?
         };
+        let snapshot = match role {
+            Role::Server => newest_before(&context.k3s, &self.version)?,
+            Role::Agent => None,
+        };
         Ok(UpgradeResult {
             node: context.k3s.node_name()?,
             summary,
             drains,
+            snapshot,
         })
     }
 }

@@ -1,7 +1,10 @@
 //! Upgrades of k3s.
 
+use std::time::Duration;
+
 use control::hosts::deployment::Goal;
 use control::hosts::set::HostSet;
+use control::restore::snapshot_restore::SnapshotRestore;
 use control::upgrade::cluster_upgrade::ClusterUpgrade;
 use control::upgrade::upgrade_releases::OfferedReleases;
 use engine::{ErrorReason, Result, RunMode};
@@ -175,6 +178,45 @@ fn a_node_that_does_not_become_ready_is_rolled_back() {
     assert!(error.is(ErrorReason::RolledBack), "{error}");
     check_version(&world.state(), K3S_VERSION).unwrap();
     world.assert_safe();
+}
+
+/// Follows "Downgrade after a successful upgrade" in the upgrade guide.
+#[test]
+fn a_cluster_is_downgraded_with_the_snapshot_that_the_upgrade_names() {
+    let world = cluster_with(NEXT_MINOR);
+    world.run(upgrade).unwrap();
+
+    let output = world.output();
+    let (_, named) = output.split_once("Snapshot for a downgrade: ").unwrap();
+    let (snapshot, rest) = named.split_once(" on ").unwrap();
+    // The checks report the same step before the upgrade starts.
+    let mut saves = output
+        .lines()
+        .filter(|line| line.contains(": etcd snapshot: save"));
+    let first = saves.nth_back(SERVERS.len() - 1);
+    assert_eq!(rest.lines().next(), first.unwrap().split(':').next());
+
+    let previous = k3s_binary(K3S_VERSION);
+    world.workstation().write_executable("k3s", &previous);
+    for host in NODES {
+        world.disk(host).write_executable(DEFAULT_BINARY, &previous);
+    }
+    let restore = SnapshotRestore {
+        snapshot: snapshot.to_owned(),
+        identity: None,
+        without: Vec::new(),
+        allow_other_cluster: false,
+        confirmed: true,
+        timeout: Duration::from_secs(60),
+        progress: PROGRESS,
+    };
+    let restored = world.run(async |world| {
+        let hosts = world.hosts()?;
+        Box::pin(restore.run(&hosts, None)).await
+    });
+    restored.unwrap();
+
+    check_version(&world.state(), K3S_VERSION).unwrap();
 }
 
 /// The etcd config of the first server names no other member that could provide the member list.
