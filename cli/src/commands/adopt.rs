@@ -100,7 +100,14 @@ impl AdoptCommand {
         let progress = self.output.progress(verbose);
         let (orchestrator, hosts) = run_apply(&[], progress, &remote, None, agreed).await?;
         let results = orchestrator.results();
-        print_report(&self.output, &results, &*hosts, self.dry_run, &remote.file)
+        print_report(
+            &self.output,
+            &results,
+            &*hosts,
+            self.dry_run,
+            &remote.file,
+            verbose,
+        )
     }
 
     /// Queries a server for the nodes of its cluster, and generates the config.

@@ -70,8 +70,8 @@ pub struct ApplyCommand {
 /// Show the changes that `smartup apply` would make
 ///
 /// smartup runs the preflight checks on every host and compares each host with the cluster config.
-/// Changes to files appear as diffs. smartup copies itself to each host temporarily, and changes
-/// nothing else.
+/// With -v, changes to files appear as diffs. smartup copies itself to each host temporarily, and
+/// changes nothing else.
 ///
 /// Do not run this command on an untrusted config. If `k3s.path` in the config points to a k3s
 /// binary, smartup executes that binary on this machine to read its version.
@@ -171,6 +171,7 @@ impl ApplyCommand {
             &*hosts,
             false,
             &self.common.config.path(),
+            verbose,
         )?;
         Ok((code, first_failure(&orchestrator.results())))
     }
@@ -207,7 +208,14 @@ impl PlanCommand {
             anstream::println!("{text}");
             ExitCode::from(exit_code(&results))
         } else {
-            print_report(&output, &results, &*hosts, true, &self.common.config.path())?
+            print_report(
+                &output,
+                &results,
+                &*hosts,
+                true,
+                &self.common.config.path(),
+                verbose,
+            )?
         };
         Ok(plan_exit_code(code, self.exit_code, &results))
     }

@@ -25,7 +25,7 @@ const MAX_PART: usize = 12_000;
 const MAX_UNLISTED: usize = 4_000;
 
 const TRUNCATION_NOTE: &str =
-    "Long diffs are truncated. Run `smartup plan` to see the complete diffs.";
+    "Long diffs are truncated. Run `smartup plan -v` to see the complete diffs.";
 
 /// A host that `smartup apply` would change, with the planned changes.
 struct ChangedHost<'a> {

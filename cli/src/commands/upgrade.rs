@@ -148,7 +148,9 @@ impl UpgradeCommand {
         let report = Box::pin(upgrade.run(&*hosts, releases, confirm)).await?;
 
         match hosts.config().zip(report.progress.as_deref()) {
-            Some((remote, progress)) => self.print_hosts(&report, progress, &remote.file, &version),
+            Some((remote, progress)) => {
+                self.print_hosts(&report, progress, &remote.file, &version, verbose)
+            }
             None => self.print_local(report.into_result(), &version),
         }
     }
@@ -184,9 +186,17 @@ impl UpgradeCommand {
         progress: &dyn HostProgress,
         file: &Path,
         target: &K3sVersion,
+        verbose: u8,
     ) -> Result<ExitCode> {
         let results = report.results();
-        let code = print_report(&self.output, &results, progress, self.dry_run, file)?;
+        let code = print_report(
+            &self.output,
+            &results,
+            progress,
+            self.dry_run,
+            file,
+            verbose,
+        )?;
         let is_text =
             self.output.events.is_none() && self.output.format.output == OutputFormat::Table;
         if self.dry_run && is_text {

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use cluster::Role;
 use control::apply::report::{
-    describe_causes, describe_unlisted_nodes, exit_code, summarize_outcomes,
+    describe_causes, describe_changes, describe_unlisted_nodes, exit_code, summarize_outcomes,
 };
 use control::console::{HostProgress, outcome_name};
 use engine::Result;
@@ -43,20 +43,24 @@ struct StepReport<'a> {
 }
 
 /// Prints the report of a run on several hosts as text, JSON or YAML, and returns the exit code.
-/// Prints nothing with `--events`.
+/// Prints nothing with `--events`. The text of a plan has diffs only if `verbose`, the number of `-v`
+/// flags, is not 0.
 pub fn print_report(
     output: &OutputArgs,
     results: &RunResults<'_>,
     hosts: &dyn HostProgress,
     plan: bool,
     file: &Path,
+    verbose: u8,
 ) -> Result<ExitCode> {
     match output.format.output {
         format @ (OutputFormat::Json | OutputFormat::Yaml) => {
             print_data(&as_data(results, hosts), format, |_| String::new())?;
         }
         OutputFormat::Table if output.events.is_some() => {}
-        OutputFormat::Table => anstream::println!("{}", format_report(results, hosts, plan, file)),
+        OutputFormat::Table => {
+            anstream::println!("{}", format_report(results, hosts, plan, file, verbose));
+        }
     }
     Ok(ExitCode::from(exit_code(results)))
 }
@@ -135,30 +139,11 @@ fn format_report(
     hosts: &dyn HostProgress,
     plan: bool,
     file: &Path,
+    verbose: u8,
 ) -> String {
     let mut text = describe_causes(results);
     if plan {
-        for (host, listed, outcome) in results.hosts.iter().copied() {
-            if let (Some(HostOutcome::WouldChange), Some(changes)) =
-                (outcome, hosts.changes().get(&host))
-            {
-                text.push(format!(
-                    "{} ({})",
-                    listed.name,
-                    listed.role.config_name(listed.witness)
-                ));
-                for engine::StateChange { description, diff } in
-                    changes.iter().flat_map(|(_, changes)| changes)
-                {
-                    text.push(format!("  {description}"));
-                    text.extend(
-                        diff.iter()
-                            .flat_map(|d| d.lines())
-                            .map(|l| format!("    {l}")),
-                    );
-                }
-            }
-        }
+        text.extend(describe_changes(results, hosts.changes(), verbose > 0));
     }
     for (_, _, outcome) in results.hosts.iter().copied() {
         text.extend_from_slice(removal_steps(outcome));
@@ -195,7 +180,7 @@ mod tests {
         orchestrator.handle_message(1, &FromNode::State(HostState::default()));
         orchestrator.handle_loss(2, Error::failed("cannot connect to h3").hint("is it up?"));
         let hosts = MultiHostProgress::new(names.into(), None, false);
-        insta::assert_snapshot!(format_report(&orchestrator.results(), &hosts, false, Path::new("cluster.yaml")), @"
+        insta::assert_snapshot!(format_report(&orchestrator.results(), &hosts, false, Path::new("cluster.yaml"), 0), @"
         h3: cannot connect to h3
           hint: is it up?
         h1: cannot create a new cluster: unable to check whether a cluster already exists on h3

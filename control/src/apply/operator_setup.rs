@@ -154,7 +154,10 @@ pub async fn enable_from_config(
 
     let result = match (preview.and_then(refuse_custom_operator), agreed) {
         (Ok(preview), _) if preview.changes.is_empty() => return Ok(()),
-        (Ok(preview), None) => Ok((StepOutcome::WouldChange, preview.changes)),
+        (Ok(preview), None) => {
+            remote.console.notice(&describe_schedule(&preview.spec));
+            Ok((StepOutcome::WouldChange, preview.changes))
+        }
         (Ok(preview), Some(agreed)) => {
             let target = prompt_target::config(&remote.file);
             let question = install_question(&preview);

@@ -1,12 +1,13 @@
 //! Summarizes the results of a run on multiple hosts. This module performs no I/O.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use cluster::Role;
 use engine::{Error, ErrorKind, ErrorReason};
-use fleet::orchestrator::{HostOutcome, RunResults};
+use fleet::orchestrator::{HostId, HostOutcome, ListedHost, RunResults};
 
-use crate::console::{outcome_name, shorten_names};
+use crate::console::{Changes, outcome_name, shorten_names};
 
 /// The failure of one run of `smartup apply --watch`, which determines the apply status and whether
 /// the run is retried.
@@ -116,6 +117,59 @@ pub(super) fn describe_failures(failures: &[(&str, &Error)]) -> Vec<String> {
     text
 }
 
+/// Returns report lines for the planned changes. Each change appears once, below the names of all
+/// hosts that need the change. Diffs are omitted unless `shows_diffs` is true.
+pub fn describe_changes(
+    results: &RunResults<'_>,
+    changes: &BTreeMap<HostId, Changes>,
+    shows_diffs: bool,
+) -> Vec<String> {
+    let mut planned = Vec::new();
+    let mut hides_diffs = false;
+    for (position, (host, _, outcome)) in results.hosts.iter().enumerate() {
+        let steps = changes
+            .get(host)
+            .filter(|_| matches!(outcome, Some(HostOutcome::WouldChange)));
+        for change in steps.into_iter().flatten().flat_map(|(_, of_step)| of_step) {
+            hides_diffs |= change.diff.is_some() && !shows_diffs;
+            let diff = change.diff.as_deref().filter(|_| shows_diffs);
+            planned.push(((change.description.as_str(), diff), position));
+        }
+    }
+
+    let by_change = group_by_key(planned.into_iter()).into_iter();
+    let by_hosts = group_by_key(by_change.map(|(change, mut positions)| {
+        positions.dedup();
+        (positions, change)
+    }));
+
+    let mut text = Vec::new();
+    for (positions, group) in by_hosts {
+        text.push(describe_hosts(
+            positions.iter().map(|&at| results.hosts[at].1),
+        ));
+        for (description, diff) in group {
+            text.push(format!("  {description}"));
+            let lines = diff.into_iter().flat_map(str::lines);
+            text.extend(lines.map(|line| format!("    {line}")));
+        }
+    }
+    if hides_diffs {
+        text.push("Pass -v to show the diffs.".to_owned());
+    }
+    text
+}
+
+/// Lists hosts by role, for example `h1, h2 (server), h3 (agent)`.
+fn describe_hosts<'a>(hosts: impl Iterator<Item = &'a ListedHost>) -> String {
+    let by_role = hosts.map(|host| (host.role.config_name(host.witness), host.name.as_str()));
+    let parts: Vec<String> = group_by_key(by_role)
+        .into_iter()
+        .map(|(role, names)| format!("{} ({role})", names.join(", ")))
+        .collect();
+    parts.join(", ")
+}
+
 /// Groups values by key, in the order in which each key first appears.
 fn group_by_key<K: PartialEq, V>(pairs: impl Iterator<Item = (K, V)>) -> Vec<(K, Vec<V>)> {
     let mut groups: Vec<(K, Vec<V>)> = Vec::new();
@@ -198,7 +252,8 @@ fn count_outcome(results: &RunResults<'_>, text: &str) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use fleet::orchestrator::{ListedHost, Orchestrator};
+    use engine::StateChange;
+    use fleet::orchestrator::Orchestrator;
 
     use super::*;
 
@@ -224,6 +279,56 @@ mod tests {
                 "  hint: make room"
             ]
         );
+    }
+
+    #[test]
+    fn a_plan_lists_each_change_once_and_shows_diffs_on_request() {
+        let listed = [
+            ("h1", Role::Server),
+            ("h2", Role::Server),
+            ("h3", Role::Agent),
+        ]
+        .map(|(name, role)| ListedHost {
+            name: name.into(),
+            role,
+            witness: false,
+            selected: true,
+        });
+        let mut orchestrator = Orchestrator::new(listed.into(), 8, true);
+        let mut changes = BTreeMap::new();
+        for (host, unit) in ["k3s-server", "k3s-server", "k3s-agent"]
+            .into_iter()
+            .enumerate()
+        {
+            orchestrator.set_outcome(host, HostOutcome::WouldChange);
+            let write = StateChange {
+                description: "write /etc/x".into(),
+                diff: Some(format!("+{unit}\n")),
+            };
+            let start = StateChange::new(format!("start {unit}"));
+            changes.insert(host, vec![("step".to_owned(), vec![write, start])]);
+        }
+        let plan = |diffs| describe_changes(&orchestrator.results(), &changes, diffs).join("\n");
+
+        insta::assert_snapshot!(plan(false), @"
+        h1, h2 (server), h3 (agent)
+          write /etc/x
+        h1, h2 (server)
+          start k3s-server
+        h3 (agent)
+          start k3s-agent
+        Pass -v to show the diffs.
+        ");
+        insta::assert_snapshot!(plan(true), @"
+        h1, h2 (server)
+          write /etc/x
+            +k3s-server
+          start k3s-server
+        h3 (agent)
+          write /etc/x
+            +k3s-agent
+          start k3s-agent
+        ");
     }
 
     #[test]

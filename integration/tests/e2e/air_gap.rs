@@ -38,7 +38,7 @@ fn installs_images_and_mirrors_from_the_config() -> Result<()> {
         "images: [images.tar]\nregistries: registries.yaml",
         &listed,
     ))?;
-    let plan = control.plan(&[])?;
+    let plan = control.plan(&["-v"])?;
     ensure!(
         plan.code == 3 && plan.stdout.contains("image archive") && !plan.stdout.contains(SECRET),
         "{}",

@@ -79,7 +79,12 @@ fn full_cluster_lifecycle() -> Result<()> {
 
     // `plan` shows the changes without making any. Even the uploaded binary is removed again.
     let before: Vec<Before> = all.iter().map(|h| Before::of(h)).collect::<Result<_>>()?;
-    let plan = control.plan(&[])?;
+    let short = control.plan(&[])?;
+    ensure!(
+        short.code == 3 && !short.stdout.contains("+++"),
+        "{short:?}"
+    );
+    let plan = control.plan(&["-v"])?;
     ensure!(
         plan.code == 3 && plan.stdout.contains("4 would change"),
         "{}: {}{}",

@@ -103,7 +103,7 @@ fn adopts_a_manually_built_cluster() -> Result<()> {
             ])
         })
     });
-    let plan = control.plan(&[])?;
+    let plan = control.plan(&["-v"])?;
     ensure!(
         plan.code == 3 && plan.stdout.contains("3 would change"),
         "{}{}",
