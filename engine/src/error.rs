@@ -35,6 +35,8 @@ pub enum ErrorReason {
     EtcdUnavailable,
     /// The host could not be reached, or the connection was lost before the job finished.
     HostUnreachable,
+    /// The SSH host key is unknown. The last line of the hint is the `known_hosts` entry for the key.
+    UnknownHostKey,
     /// The host belongs to another cluster.
     OtherCluster,
     /// The request changes a setting that is fixed for the life of the cluster.

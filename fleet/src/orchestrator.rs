@@ -207,6 +207,11 @@ impl HostProgress {
         )
     }
 
+    fn has_unknown_key(&self) -> bool {
+        matches!(&self.outcome, Some(HostOutcome::Failed { error, .. })
+            if error.is(ErrorReason::UnknownHostKey))
+    }
+
     fn needs_join_token(&self) -> bool {
         self.survey.as_ref().is_some_and(|s| s.needs_join_token)
     }
@@ -1019,11 +1024,13 @@ impl Orchestrator {
     /// after every server has reported its state or failed. Returns the resulting orders.
     fn place_hosts(&mut self) -> Vec<HostOrder> {
         if self.placing == PlacementStage::Open {
-            if self
+            // After an unknown host key, also wait for the agent nodes to report all keys in one run.
+            let awaits_all = self.progress.iter().any(HostProgress::has_unknown_key);
+            let mut silent = self
                 .progress
                 .iter()
-                .any(|s| s.is_server() && s.state.is_none() && s.outcome.is_none())
-            {
+                .filter(|s| s.state.is_none() && s.outcome.is_none());
+            if silent.any(|s| s.is_server() || (awaits_all && s.listed.selected)) {
                 return self.send_placements();
             }
             self.placing = PlacementStage::Done;
@@ -1031,11 +1038,7 @@ impl Orchestrator {
                 return orders;
             }
             if let Err(error) = self.decide_placement() {
-                // If no server has responded, their errors are the cause. A refusal on an agent node
-                // would make the exit code depend on whether that node has already finished.
-                let is_explained = self
-                    .listed_servers()
-                    .all(|(_, s)| s.listed.selected && s.state.is_none());
+                let is_explained = self.is_explained_by_servers();
                 let mut error =
                     Some(error).filter(|e| !is_explained || e.kind != engine::ErrorKind::Refused);
                 for host_progress in self.progress.iter_mut().filter(|s| s.is_pending()) {
@@ -1087,6 +1090,19 @@ impl Orchestrator {
             self.etcd = self.etcd.into_iter().chain(timing_report).max();
         }
         self.send_placements()
+    }
+
+    /// Returns true if the reported errors of the servers are the reason why no cluster can be
+    /// created: no server has responded, or only unknown host keys prevent a response. A further
+    /// refusal on an agent node would make the exit code depend on whether that node has finished.
+    fn is_explained_by_servers(&self) -> bool {
+        let servers = || self.listed_servers().map(|(_, s)| s);
+        let silent: Vec<_> = servers().filter(|s| s.state.is_none()).collect();
+
+        !silent.is_empty()
+            && self.cluster_ca().is_none()
+            && silent.iter().all(|s| s.listed.selected)
+            && (silent.len() == servers().count() || silent.iter().all(|s| s.has_unknown_key()))
     }
 
     /// Requests from each server the etcd timing that the server can sustain. If a member already

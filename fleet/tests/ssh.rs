@@ -159,6 +159,7 @@ async fn rejects_an_unknown_host_key_and_suggests_a_valid_line() {
     let sshd = Sshd::start(&["ed25519"], "");
     let e = sshd.connect().await.unwrap_err();
     assert_eq!(e.kind, ErrorKind::Refused);
+    assert!(e.is(engine::ErrorReason::UnknownHostKey));
     let fingerprint = run(Command::new("ssh-keygen")
         .arg("-lf")
         .arg(sshd.path("host_ed25519.pub")));

@@ -114,9 +114,11 @@ impl MultiHostProgress {
             {
                 None
             }
-            // The final report covers a host that failed before its first step, such as an
+            // The final report covers a host that ended before its first step, such as an
             // unreachable host.
-            HostActivity::Ended(HostOutcome::Failed { .. }) if !self.phases.contains_key(&host) => {
+            HostActivity::Ended(HostOutcome::Failed { .. } | HostOutcome::NotStarted(_))
+                if !self.phases.contains_key(&host) =>
+            {
                 None
             }
             HostActivity::Ended(HostOutcome::Failed { error, .. }) => {
@@ -477,6 +479,9 @@ mod tests {
         let mut hosts = MultiHostProgress::new(vec!["h1".into()], None, false);
         let outcome = HostOutcome::from_error(&Error::failed("cannot connect to h1"));
         assert_eq!(hosts.plain_line(0, &HostActivity::Ended(&outcome)), None);
+
+        let skipped = HostOutcome::NotStarted("h2 is unreachable".into());
+        assert_eq!(hosts.plain_line(0, &HostActivity::Ended(&skipped)), None);
     }
 
     #[test]

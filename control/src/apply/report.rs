@@ -94,10 +94,15 @@ pub fn describe_causes(results: &RunResults<'_>) -> Vec<String> {
 }
 
 /// Returns report lines for the failures, with identical errors grouped into one entry. A hint that
-/// applies to only some hosts of a group lists those hosts.
+/// applies to only some hosts of a group lists those hosts. Unknown host keys come first.
 pub(super) fn describe_failures(failures: &[(&str, &Error)]) -> Vec<String> {
-    let mut text = Vec::new();
-    let causes = failures
+    let (unknown_keys, others): (Vec<_>, Vec<_>) = failures
+        .iter()
+        .copied()
+        .partition(|(_, error)| error.is(ErrorReason::UnknownHostKey));
+
+    let mut text = describe_unknown_keys(&unknown_keys);
+    let causes = others
         .iter()
         .map(|&(host, error)| (error.chain(), (host, error)));
     for (cause, group) in group_by_key(causes) {
@@ -113,6 +118,26 @@ pub(super) fn describe_failures(failures: &[(&str, &Error)]) -> Vec<String> {
                 format!("  hint: {}: {hint}", shorten_names(&affected))
             });
         }
+    }
+    text
+}
+
+/// Returns a report line for each unknown host key, and then the `known_hosts` entries below one
+/// hint, so that the user can copy the entries together.
+fn describe_unknown_keys(failures: &[(&str, &Error)]) -> Vec<String> {
+    let by_key = group_by_key(
+        failures
+            .iter()
+            .map(|&(host, error)| ((error.chain(), error.hint.as_deref()), host)),
+    );
+
+    let (mut text, mut entries) = (Vec::new(), Vec::new());
+    for ((cause, hint), names) in by_key {
+        text.push(format!("{}: {cause}", shorten_names(&names)));
+        entries.extend(hint.and_then(|hint| hint.rsplit_once('\n')));
+    }
+    for (advice, lines) in group_by_key(entries.into_iter()) {
+        text.push(format!("  hint: {advice}\n{}", lines.join("\n")));
     }
     text
 }
@@ -254,6 +279,7 @@ fn count_outcome(results: &RunResults<'_>, text: &str) -> usize {
 mod tests {
     use engine::StateChange;
     use fleet::orchestrator::Orchestrator;
+    use fleet::protocol::{FromNode, HostState};
 
     use super::*;
 
@@ -279,6 +305,35 @@ mod tests {
                 "  hint: make room"
             ]
         );
+    }
+
+    #[test]
+    fn all_unknown_host_keys_are_reported_once() {
+        let roles = [Role::Server, Role::Server, Role::Agent, Role::Agent];
+        let listed = roles.into_iter().zip(1..).map(|(role, number)| ListedHost {
+            name: format!("h{number}"),
+            role,
+            witness: false,
+            selected: true,
+        });
+        let mut orchestrator = Orchestrator::new(listed.collect(), 8, true);
+        orchestrator.handle_message(0, &FromNode::State(HostState::default()));
+        // The agent nodes fail after the server, and share a jump host.
+        for (host, key) in [(1, "h2"), (2, "bastion"), (3, "bastion")] {
+            let error = Error::refused(format!("unknown host key of {key}"))
+                .with_reason(ErrorReason::UnknownHostKey)
+                .hint(format!("add the following:\n{key} KEY"));
+            orchestrator.handle_loss(host, error);
+        }
+
+        insta::assert_snapshot!(describe_causes(&orchestrator.results()).join("\n"), @"
+        h2: unknown host key of h2
+        h3, h4: unknown host key of bastion
+          hint: add the following:
+        h2 KEY
+        bastion KEY
+        not started: h1: cannot determine which cluster this host belongs to
+        ");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use engine::{Context as _, Error, Result};
+use engine::{Context as _, Error, ErrorReason, Result};
 use russh::keys::ssh_key::EcdsaCurve;
 use russh::keys::ssh_key::public::KeyData;
 use russh::keys::{Algorithm, Certificate, HashAlg, PublicKeyOrCertificate};
@@ -170,10 +170,11 @@ impl HostKeyVerifier {
                 Err(Error::refused(format!(
                     "unknown host key: {name} presented the {key}{reason}"
                 ))
+                .with_reason(ErrorReason::UnknownHostKey)
                 .hint(format!(
-                    "verify the fingerprint with `ssh-keygen -lf \
-                             /etc/ssh/ssh_host_{}_key.pub` on {name}. Then add the following line \
-                             to {file}{alternative}:\n{line}",
+                    "verify each fingerprint with `ssh-keygen -lf \
+                     /etc/ssh/ssh_host_{}_key.pub` on its host. Then add the following to \
+                     {file}{alternative}:\n{line}",
                     presented.key_type()
                 )))
             }
