@@ -42,4 +42,5 @@ pub use rule::{FirewallRule, RuleState};
 pub use ruleset_watch::RulesetWatch;
 pub use state::{FirewallState, firewall_state};
 pub use steps::plan;
+pub use ufw::vrrp_cleanup::vrrp_cleanup_plan;
 pub use undo::undo_change;

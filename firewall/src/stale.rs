@@ -1,45 +1,30 @@
 //! Closes the ports that were removed from `firewall.allow`, or that belong to a former CNI plugin.
 //!
 //! The node filter no longer restricts such a port, so the rule would open the port to everyone.
-//! Also deletes the ufw rules for former VRRP peers, whose addresses other hosts can reuse.
 
 use engine::{Host, Result, StateChange};
 
 use crate::change::{ChangeHistory, FirewallChange};
-use crate::ufw::command::UfwCommand;
 use crate::undo::remove_rule;
 use crate::{Backend, FirewallRule, FirewallRules};
 
 /// Returns the stale firewall changes, each with its rule: the optional additions to `backend` that
-/// no required rule covers, and the outdated VRRP rules of ufw. Omits the rules that smartup has
-/// already removed.
+/// no required rule covers, and that smartup has not removed yet.
 fn stale_additions<'a>(
     history: &'a ChangeHistory,
     backend: Backend,
     rules: &FirewallRules,
 ) -> Vec<(&'a FirewallChange, &'a FirewallRule)> {
     let required = rules.required_rules();
-    let is_required = |rule: &FirewallRule| required.iter().any(|wider| wider.covers(rule));
-    let vrrp = UfwCommand::for_rule(&FirewallRule::Vrrp, rules);
-
     let mut stale = Vec::new();
     for change in &history.0 {
-        let (added_to, rule, is_stale) = match change {
-            FirewallChange::Add { rule, optional, .. } => {
-                (Backend::Firewalld, rule, *optional && !is_required(rule))
-            }
-            FirewallChange::Ufw { rule, command, .. } if *rule == FirewallRule::Vrrp => {
-                // During a move to an endpoint, keepalived runs until the last step. Without its
-                // rules, the server would claim the old VIP as a second holder.
-                let is_outdated = rules.vrrp && vrrp.iter().all(|c| c.line != *command);
-                (Backend::Ufw, rule, is_outdated)
-            }
-            FirewallChange::Ufw { rule, optional, .. } => {
-                (Backend::Ufw, rule, *optional && !is_required(rule))
-            }
+        let (added_to, rule, optional) = match change {
+            FirewallChange::Add { rule, optional, .. } => (Backend::Firewalld, rule, *optional),
+            FirewallChange::Ufw { rule, optional, .. } => (Backend::Ufw, rule, *optional),
             _ => continue,
         };
-        if is_stale && added_to == backend && !history.was_removed(change) {
+        let is_required = required.iter().any(|wider| wider.covers(rule));
+        if optional && added_to == backend && !is_required && !history.was_removed(change) {
             stale.push((change, rule));
         }
     }
@@ -54,13 +39,8 @@ pub(crate) fn describe(
 ) -> Result<Vec<StateChange>> {
     let history = ChangeHistory::of(host)?;
     let mut changes = Vec::new();
-    for (addition, rule) in stale_additions(&history, backend, rules) {
-        let change = StateChange::new(match addition {
-            FirewallChange::Ufw { command, .. } if *rule == FirewallRule::Vrrp => {
-                format!("remove the rule `{command}` for {rule}")
-            }
-            _ => format!("remove the rule for {rule}"),
-        });
+    for (_, rule) in stale_additions(&history, backend, rules) {
+        let change = StateChange::new(format!("remove the rule for {rule}"));
         if !changes.contains(&change) {
             changes.push(change);
         }
@@ -73,13 +53,18 @@ pub(crate) fn describe(
 pub(crate) async fn remove(host: &Host, backend: Backend, rules: &FirewallRules) -> Result<()> {
     let history = ChangeHistory::of(host)?;
     for (addition, _) in stale_additions(&history, backend, rules) {
-        // The record follows the removal, so that an interrupted run repeats the removal.
-        remove_rule(host, addition).await?;
-        let addition = Box::new(addition.clone());
-        host.journal
-            .record(FirewallChange::Removed { addition }.to_record()?)?;
+        remove_addition(host, addition).await?;
     }
     Ok(())
+}
+
+/// Removes the rule that `addition` added, and records the removal in the journal.
+pub(crate) async fn remove_addition(host: &Host, addition: &FirewallChange) -> Result<()> {
+    // The record follows the removal, so that an interrupted run repeats the removal.
+    remove_rule(host, addition).await?;
+    let addition = Box::new(addition.clone());
+    host.journal
+        .record(FirewallChange::Removed { addition }.to_record()?)
 }
 
 #[cfg(test)]
@@ -120,25 +105,17 @@ mod tests {
     }
 
     #[test]
-    fn the_ufw_rule_of_a_former_vrrp_peer_is_stale() {
-        let changes = ["10.0.0.12", "10.0.0.13"].map(|peer| FirewallChange::Ufw {
-            command: format!("allow from {peer}"),
+    fn a_vrrp_rule_remains_while_keepalived_has_its_previous_settings() {
+        let history = ChangeHistory(vec![FirewallChange::Ufw {
+            command: "allow to 224.0.0.18".into(),
             rule: FirewallRule::Vrrp,
             optional: false,
             generation: 0,
-        });
-        let history = ChangeHistory(changes.to_vec());
-        let mut rules = allowing(Role::Server, &[], &[]);
-        rules.vrrp_peers = vec!["10.0.0.12".parse().unwrap()];
+        }]);
+        let mut unicast = allowing(Role::Server, &[], &[]);
+        unicast.vrrp_peers = vec!["10.0.0.12".parse().unwrap()];
 
-        assert_eq!(
-            stale_additions(&history, Backend::Ufw, &rules),
-            [(&changes[1], &FirewallRule::Vrrp)]
-        );
-
-        // The server moves to an endpoint, and still runs keepalived.
-        rules.vrrp = false;
-        assert!(stale_additions(&history, Backend::Ufw, &rules).is_empty());
+        assert!(stale_additions(&history, Backend::Ufw, &unicast).is_empty());
     }
 
     #[test]

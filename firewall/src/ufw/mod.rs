@@ -5,6 +5,7 @@
 
 pub(crate) mod command;
 pub(crate) mod step;
+pub(crate) mod vrrp_cleanup;
 
 use std::time::Duration;
 

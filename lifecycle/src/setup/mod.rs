@@ -571,6 +571,7 @@ impl HostSetup {
         node.append(node_filter);
         node.append(image);
         node.append(retirement_plan(host, &self.membership, &installation.unit));
+        node.append(firewall::vrrp_cleanup_plan(host, &rules)?);
         Ok(SetupParts {
             prepare,
             start,
