@@ -46,10 +46,11 @@ pub(crate) struct SetupRecord {
     absent: Vec<PathBuf>,
     /// The data directory. A later change to the k3s settings does not affect a reset.
     data_dir: PathBuf,
-    /// The [`directory_leaves`] of the data directory.
+    /// The [`directory_leaves`] in the [`DIRECTORIES`] of k3s, and the other entries of the data
+    /// directory. A reset changes nothing below those other entries.
     present: BTreeSet<PathBuf>,
-    /// The directories that existed but were empty, such as those that the package k3s-selinux
-    /// creates. A reset keeps these directories, and deletes their contents.
+    /// The directories of k3s that existed but were empty, such as those that the package
+    /// k3s-selinux creates. A reset keeps these directories, and deletes their contents.
     empty: BTreeSet<PathBuf>,
 }
 
@@ -67,7 +68,9 @@ impl SetupRecord {
         }
 
         let kubelet = k3s.fs.entries(KUBELET)?;
-        let present = directory_leaves(&k3s.fs, &data_dir)?;
+        let own = DIRECTORIES.map(|name| data_dir.join(name));
+        let mut present = directory_leaves(&k3s.fs, &data_dir)?;
+        present.retain(|leaf| own.iter().any(|directory| leaf.starts_with(directory)));
 
         let mut empty = BTreeSet::new();
         let existing = kubelet.iter().chain(&present).map(PathBuf::as_path);
@@ -76,6 +79,10 @@ impl SetupRecord {
                 empty.insert(path.to_owned());
             }
         }
+
+        // The data directory can be a disk that also contains the directories of other software.
+        let entries = k3s.fs.entries(&data_dir)?;
+        present.extend(entries.into_iter().filter(|entry| !own.contains(entry)));
 
         let names = kubelet.iter().filter_map(|path| path.file_name());
         Ok(Self {
@@ -563,6 +570,25 @@ mod tests {
             added,
             BTreeSet::from(empty.map(|directory| directory.join("new")))
         );
+    }
+
+    #[test]
+    fn the_directories_of_other_software_in_the_data_directory_are_kept() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        let directories = ["backups", "postgres", "server"].map(|name| data.join(name));
+        for directory in &directories {
+            fs.create_dir_all(directory).unwrap();
+        }
+        fs.write(data.join("postgres/old"), "").unwrap();
+
+        let record = SetupRecord::observe(&k3s, &[]).unwrap();
+        for directory in &directories {
+            fs.write(directory.join("new"), "").unwrap();
+        }
+
+        assert_eq!(record.added_paths(fs).unwrap(), [data.join("server/new")]);
     }
 
     #[test]
