@@ -202,8 +202,11 @@ impl ClusterUpgrade {
             upgrade.apply(plan, confirm).await
         };
 
-        // A local run does not know the snapshots of the other servers.
-        let announces = outcomes.iter().any(|o| matches!(o, HostOutcome::Changed))
+        // A server that fails its health checks keeps the new version. A local run does not know
+        // the snapshots of the other servers.
+        let announces = outcomes
+            .iter()
+            .any(|o| matches!(o, HostOutcome::Changed | HostOutcome::Failed { .. }))
             && !remote.is_local()
             && !self.progress.events;
         let snapshot = upgrade.describe_snapshot().filter(|_| announces);

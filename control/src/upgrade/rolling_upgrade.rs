@@ -26,7 +26,7 @@ pub struct RollingUpgrade<'a, F> {
     pub progress: RefCell<Option<Box<dyn HostProgress>>>,
     /// The result of the job that succeeded last.
     pub last_result: RefCell<Option<UpgradeResult>>,
-    /// The newest snapshot that each server has saved for this upgrade, by host name.
+    /// The newest snapshot that each upgraded server has saved for this upgrade, by host name.
     pub snapshots: RefCell<BTreeMap<String, EtcdSnapshot>>,
     pub job: F,
     /// The maximum number of agent nodes in a batch if the upgrade drains nodes.
@@ -167,7 +167,7 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
         plan.outcomes
     }
 
-    /// Returns a line that names the snapshot for a downgrade, if a server has saved a snapshot.
+    /// Returns a line that names the snapshot for a downgrade, if an upgraded server has a snapshot.
     /// Only the oldest snapshot was saved before any server ran the new version.
     pub fn describe_snapshot(&self) -> Option<String> {
         let snapshots = self.snapshots.borrow();
@@ -295,7 +295,9 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
                 .await?
         };
 
-        if let Some(snapshot) = result.snapshot.clone() {
+        // A pending server can only have a snapshot from an earlier attempt, which can be weeks old.
+        let is_upgraded = phase == UpgradePhase::Apply || result.summary.changed == 0;
+        if let Some(snapshot) = result.snapshot.clone().filter(|_| is_upgraded) {
             let mut snapshots = self.snapshots.borrow_mut();
             snapshots.insert(host.name().to_owned(), snapshot);
         }

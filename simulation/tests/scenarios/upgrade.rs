@@ -219,6 +219,26 @@ fn a_cluster_is_downgraded_with_the_snapshot_that_the_upgrade_names() {
     check_version(&world.state(), K3S_VERSION).unwrap();
 }
 
+#[test]
+fn a_failed_upgrade_names_a_snapshot_of_an_upgraded_server() {
+    let world = cluster_with(NEXT_MINOR);
+    let last = world.state().vip_holder().unwrap();
+    let outdated = format!("upgrade-to-v1.37.1-k3s1-{}-1600000000", NAMES[last]);
+    world
+        .disk(last)
+        .write(format!("{DATA}/server/db/snapshots/{outdated}"), "");
+
+    // The second run upgrades no host.
+    for runs in 1..=2 {
+        world.fail(last, Layer::File, "write /usr/local/bin/");
+        world.run(upgrade).unwrap_err();
+
+        let output = world.output();
+        assert_eq!(output.matches("Snapshot for a downgrade").count(), runs);
+        assert!(!output.contains(&outdated), "{output}");
+    }
+}
+
 /// The etcd config of the first server names no other member that could provide the member list.
 #[test]
 fn a_first_server_that_hangs_is_rolled_back() {
