@@ -60,7 +60,8 @@ impl HttpProxy {
 
     fn configure(&self, mut builder: ClientBuilder) -> Result<ClientBuilder, HttpError> {
         let listed = self.no_proxy.as_ref().map_or("", |list| list.0.as_str());
-        let direct = NoProxy::from_string(&format!("{LOOPBACK},{listed}"));
+        let entries: Vec<&str> = listed.split(',').map(no_proxy_entry).collect();
+        let direct = NoProxy::from_string(&format!("{LOOPBACK},{}", entries.join(",")));
 
         let http = self.http.as_ref().map(|url| Proxy::http(url.0.as_str()));
         let https = self.https.as_ref().map(|url| Proxy::https(url.0.as_str()));
@@ -72,6 +73,23 @@ impl HttpProxy {
         }
         Ok(builder)
     }
+}
+
+/// Translates a `NO_PROXY` entry from the syntax of Go, which k3s uses, to the syntax of reqwest.
+/// reqwest cannot match a port, so an entry with a port applies to every port of its host.
+fn no_proxy_entry(entry: &str) -> &str {
+    let entry = entry.trim();
+    if entry == "*" {
+        // In reqwest, the wildcard matches no IP address.
+        return "*,0.0.0.0/0,::/0";
+    }
+
+    // A colon in an IPv6 address without brackets is not a port separator.
+    let host = match entry.rsplit_once(':') {
+        Some((host, _)) if host.ends_with(']') || !host.contains(':') => host,
+        _ => entry,
+    };
+    host.trim_matches(['[', ']']).trim_start_matches('*')
 }
 
 /// The way in which a client verifies the certificate of a k3s server.
@@ -278,4 +296,24 @@ fn same_origin_redirects() -> Policy {
             attempt.stop()
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_no_proxy_entries_of_k3s_are_translated_for_reqwest() {
+        for (entry, expected) in [
+            (" *.example.org", ".example.org"),
+            ("minio.example.org:9000", "minio.example.org"),
+            ("10.0.0.5:9000", "10.0.0.5"),
+            ("[fd00::5]:9000", "fd00::5"),
+            ("fd00::5", "fd00::5"),
+            ("fd00::/64", "fd00::/64"),
+            ("*", "*,0.0.0.0/0,::/0"),
+        ] {
+            assert_eq!(no_proxy_entry(entry), expected);
+        }
+    }
 }
