@@ -333,7 +333,7 @@ impl State {
         } else if address == crate::OTHER_VIP {
             self.other_vip_holder()
         } else if address == crate::LOAD_BALANCER {
-            (0..self.hosts.len()).find(|host| self.health_status(*host) == Some(200))
+            self.load_balancer_backend()
         } else {
             self.hosts.iter().position(|host| host.address == address)
         };

@@ -4,16 +4,23 @@
 //! new address, and the retirement of the service behind the old address.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use cluster::{PreflightCheck, Role};
 use engine::{
-    Error, Host, PreflightFinding, ProbeResult, RestoreFileStep, Result, Step, StepPlan, StepState,
+    Error, Host, PreflightFinding, ProbeResult, RestoreFileStep, Result, RetryPolicy, Step,
+    StepPlan, StepState,
 };
 use k3s::K3sHost;
 
 use crate::health;
 use crate::membership::Membership;
+
+/// The time within which the API must respond at the new address after the service behind the old
+/// address has stopped. The value is several times the duration of a VIP failover.
+const RETIREMENT_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The move of this host from its recorded API address to the address in cluster.yaml.
 pub(crate) struct AddressMove {
@@ -122,11 +129,12 @@ impl Step for MoveStep {
 
 /// Returns the step that retires keepalived after a move to an endpoint, or the health endpoint
 /// after a move to a VIP. The plan is empty if smartup has never set up that service on this host.
-pub(crate) fn retirement_plan(host: &Host, membership: &Membership, k3s_unit: &str) -> StepPlan {
+pub(crate) fn retirement_plan(k3s: &K3sHost, host: &Host, membership: &Membership) -> StepPlan {
     let (unit, path) = if membership.vip().is_some() {
+        let k3s_unit = k3s::paths::unit(k3s, membership.role);
         (
             health::paths::UNIT,
-            PathBuf::from(health::paths::k3s_drop_in(k3s_unit)),
+            PathBuf::from(health::paths::k3s_drop_in(&k3s_unit)),
         )
     } else {
         (
@@ -139,6 +147,8 @@ pub(crate) fn retirement_plan(host: &Host, membership: &Membership, k3s_unit: &s
     if host.journal.has_written(&path) {
         let read_by = unit.to_owned();
         plan.push(RetireStep {
+            k3s: k3s.clone(),
+            planned: membership.clone(),
             unit,
             file: RestoreFileStep { path, read_by },
         });
@@ -149,8 +159,35 @@ pub(crate) fn retirement_plan(host: &Host, membership: &Membership, k3s_unit: &s
 /// The step that stops and disables a unit, and then removes smartup's file for that unit. Without
 /// the file, the step does nothing, so the administrator can use keepalived for another purpose.
 struct RetireStep {
+    k3s: K3sHost,
+    planned: Membership,
     unit: &'static str,
     file: RestoreFileStep,
+}
+
+impl RetireStep {
+    /// Stops the unit, and starts the unit again if the new address stops responding. A DNS name or
+    /// a load balancer that leads to the old VIP passes all earlier checks.
+    async fn stop_if_unused(&self, host: &Host) -> Result<()> {
+        host.systemd.stop_unit(self.unit).await?;
+        let response = RetryPolicy::every(RETRY_DELAY)
+            .with_timeout(RETIREMENT_TIMEOUT)
+            .run(|| check_api(&self.k3s, &self.planned), |_: &Error| true);
+        let Err(cause) = response.await else {
+            return Ok(());
+        };
+
+        host.systemd.start_unit(self.unit).await?;
+        let message = format!(
+            "the API at {} did not respond without {}, so smartup started that unit again",
+            self.planned.api_url(),
+            self.unit
+        );
+        Err(Error::failed(message).because(cause).hint(
+            "make sure that the new address leads to the servers, and not to the previous API \
+             address. Then run the same command again",
+        ))
+    }
 }
 
 #[async_trait(?Send)]
@@ -175,11 +212,11 @@ impl Step for RetireStep {
         host.checkpoint.discard()?;
 
         let state = host.systemd.unit_state(self.unit).await?;
+        if state.is_running() {
+            self.stop_if_unused(host).await?;
+        }
         if state.is_enabled() {
             host.systemd.disable_unit(self.unit).await?;
-        }
-        if state.is_running() {
-            host.systemd.stop_unit(self.unit).await?;
         }
 
         self.file.apply(host).await?;

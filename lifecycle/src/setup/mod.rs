@@ -570,7 +570,7 @@ impl HostSetup {
         // These steps run last, so that they do not delay the setup of the next host.
         node.append(node_filter);
         node.append(image);
-        node.append(retirement_plan(host, &self.membership, &installation.unit));
+        node.append(retirement_plan(&self.planned, host, &self.membership));
         node.append(firewall::vrrp_cleanup_plan(host, &rules)?);
         Ok(SetupParts {
             prepare,

@@ -22,6 +22,8 @@ pub(crate) struct NetworkState {
     unready_seconds: u32,
     /// The hosts whose keepalived has loaded a config for [`OTHER_VIP`].
     with_other_vip: BTreeSet<HostId>,
+    /// True if the only backend of the load balancer is the VIP.
+    balances_to_vip: bool,
     /// The hosts that have loaded the table of the node filter.
     filtered: BTreeSet<HostId>,
     /// The hosts that run a faulty health daemon. `None` while new daemons work.
@@ -77,6 +79,19 @@ impl State {
         let is_healthy = !is_faulty && self.is_live(host) && self.serves_api(host);
         self.is_unit_active(host, HEALTH)
             .then_some(if is_healthy { 200 } else { 503 })
+    }
+
+    /// Makes the load balancer forward to the VIP if `to_vip` is true, and otherwise to the servers.
+    pub fn balance_to_vip(&mut self, to_vip: bool) {
+        self.network.balances_to_vip = to_vip;
+    }
+
+    /// Returns the server to which the load balancer forwards.
+    pub(crate) fn load_balancer_backend(&self) -> Option<HostId> {
+        if self.network.balances_to_vip {
+            return self.vip_holder();
+        }
+        (0..self.hosts.len()).find(|host| self.health_status(*host) == Some(200))
     }
 
     /// Makes every health daemon that starts from now on report an unhealthy server.

@@ -131,3 +131,18 @@ fn a_plan_shows_the_move_and_a_missing_server_prevents_the_move() {
     assert_eq!(error.kind, ErrorKind::Refused, "{}", error.chain());
     assert_eq!(world.state().host_at(S1, LOAD_BALANCER), None);
 }
+
+#[test]
+fn the_old_vip_stays_while_the_endpoint_depends_on_the_vip() {
+    let world = World::cluster();
+    set_address(&world, "endpoint", LOAD_BALANCER);
+    world.state().balance_to_vip(true);
+
+    let error = world.run(World::apply).unwrap_err();
+    assert!(error.chain().contains("keepalived"), "{}", error.chain());
+    assert_eq!(world.state().vip_holder(), Some(S1));
+
+    world.state().balance_to_vip(false);
+    world.run(World::apply).unwrap();
+    has_moved(&world.state(), LOAD_BALANCER).unwrap();
+}
