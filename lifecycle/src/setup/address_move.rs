@@ -130,39 +130,43 @@ impl Step for MoveStep {
 /// Returns the step that retires keepalived after a move to an endpoint, or the health endpoint
 /// after a move to a VIP. The plan is empty if smartup has never set up that service on this host.
 pub(crate) fn retirement_plan(k3s: &K3sHost, host: &Host, membership: &Membership) -> StepPlan {
-    let (unit, path) = if membership.vip().is_some() {
-        let k3s_unit = k3s::paths::unit(k3s, membership.role);
-        (
-            health::paths::UNIT,
-            PathBuf::from(health::paths::k3s_drop_in(&k3s_unit)),
-        )
+    let health_drop_in = health::paths::k3s_drop_in(&k3s::paths::unit(k3s, membership.role));
+    let (unit, paths) = if membership.vip().is_some() {
+        (health::paths::UNIT, vec![health_drop_in.as_str()])
     } else {
-        (
-            keepalived::paths::UNIT,
-            PathBuf::from(keepalived::paths::CONFIG),
-        )
+        // An edited config is never restored, but the drop-in still shows that smartup runs the unit.
+        let paths = vec![keepalived::paths::CONFIG, keepalived::paths::DROP_IN];
+        (keepalived::paths::UNIT, paths)
     };
+    let files: Vec<RestoreFileStep> = paths
+        .into_iter()
+        .map(PathBuf::from)
+        .filter(|path| host.journal.has_written(path))
+        .map(|path| RestoreFileStep {
+            path,
+            read_by: unit.to_owned(),
+        })
+        .collect();
 
     let mut plan = StepPlan::default();
-    if host.journal.has_written(&path) {
-        let read_by = unit.to_owned();
+    if !files.is_empty() {
         plan.push(RetireStep {
             k3s: k3s.clone(),
             planned: membership.clone(),
             unit,
-            file: RestoreFileStep { path, read_by },
+            files,
         });
     }
     plan
 }
 
-/// The step that stops and disables a unit, and then removes smartup's file for that unit. Without
-/// the file, the step does nothing, so the administrator can use keepalived for another purpose.
+/// The step that stops and disables a unit, and then removes smartup's files for that unit. Without
+/// the files, the step does nothing, so the administrator can use keepalived for another purpose.
 struct RetireStep {
     k3s: K3sHost,
     planned: Membership,
     unit: &'static str,
-    file: RestoreFileStep,
+    files: Vec<RestoreFileStep>,
 }
 
 impl RetireStep {
@@ -197,14 +201,15 @@ impl Step for RetireStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        Ok(if self.file.check(host).await? == StepState::InSync {
-            StepState::InSync
-        } else {
-            StepState::drifted(format!(
-                "stop and disable {}, which served the previous API address",
-                self.unit
-            ))
-        })
+        for file in &self.files {
+            if file.check(host).await? != StepState::InSync {
+                return Ok(StepState::drifted(format!(
+                    "stop and disable {}, which served the previous API address",
+                    self.unit
+                )));
+            }
+        }
+        Ok(StepState::InSync)
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
@@ -219,7 +224,11 @@ impl Step for RetireStep {
             host.systemd.disable_unit(self.unit).await?;
         }
 
-        self.file.apply(host).await?;
+        for file in &self.files {
+            if file.check(host).await? != StepState::InSync {
+                file.apply(host).await?;
+            }
+        }
         host.systemd.daemon_reload().await
     }
 }

@@ -135,6 +135,9 @@ fn a_plan_shows_the_move_and_a_missing_server_prevents_the_move() {
 #[test]
 fn the_old_vip_stays_while_the_endpoint_depends_on_the_vip() {
     let world = World::cluster();
+    // An edited config must not keep keepalived running.
+    let (disk, path) = (world.disk(S2), "/etc/keepalived/keepalived.conf");
+    disk.write(path, disk.read(path).unwrap() + "# edited\n");
     set_address(&world, "endpoint", LOAD_BALANCER);
     world.state().balance_to_vip(true);
 
