@@ -495,10 +495,11 @@ impl Orchestrator {
     }
 
     /// Returns true if every selected host has compared its state with the desired state, or
-    /// already has an outcome.
+    /// already has an outcome. The checks of a move also need the state of the unselected servers.
     pub fn is_surveyed(&self) -> bool {
-        self.selected_hosts()
-            .all(|s| s.survey.is_some() || s.outcome.is_some())
+        let mut hosts = self.selected_hosts();
+        hosts.all(|s| s.survey.is_some() || s.outcome.is_some())
+            && (self.placing == PlacementStage::Done || self.moves_from().is_none())
     }
 
     /// Returns true if a failure or a refusal prevents the run from starting or continuing.
@@ -1943,6 +1944,19 @@ mod tests {
         let mut hosts = listed(2, 0);
         hosts[1].selected = false;
         assert!(move_of(hosts, Some(&["h1", "h2"])).has_to_stop());
+    }
+
+    #[test]
+    fn an_agent_does_not_move_before_the_servers_have_reported() {
+        let mut hosts = listed(1, 1);
+        hosts[0].selected = false;
+        let mut c = Orchestrator::new(hosts, 8, false);
+        c.handle_message(1, &moving());
+        c.handle_message(1, &surveyed(1, false));
+        assert!(c.start_changes().is_empty());
+
+        c.handle_message(0, &member(Some("other"), true));
+        assert!(c.is_surveyed() && c.has_to_stop());
     }
 
     #[test]
