@@ -863,9 +863,34 @@ impl Orchestrator {
         )))
     }
 
-    /// Reports [`Self::move_refusal`] as the failure of one host, which stops all hosts.
-    fn refuse_incomplete_move(&mut self) {
-        if let Some(error) = self.move_refusal()
+    /// Returns the refusal for a move whose servers run separate clusters with the same CA. A server
+    /// of the original of a restored copy would otherwise look like the rest of an interrupted move.
+    fn copy_refusal(&self) -> Option<Error> {
+        self.moves_from()?;
+        let mut views = self.listed_servers().filter_map(|(_, server)| {
+            let nodes = server.survey.as_ref()?.nodes.as_ref()?.iter();
+            let members: BTreeSet<_> = nodes
+                .filter(|node| node.role == Role::Server)
+                .map(|node| (&node.name, &node.address))
+                .collect();
+            (!members.is_empty()).then_some((&server.listed.name, members))
+        });
+
+        let (first, expected) = views.next()?;
+        let (other, _) = views.find(|(_, members)| *members != expected)?;
+        let error = Error::refused(format!(
+            "cannot move the API address: {first} and {other} report different server nodes, so \
+             these hosts belong to different clusters"
+        ));
+        Some(error.with_reason(ErrorReason::OtherCluster).hint(
+            "a restored copy has the same CA as the original cluster. Delete the hosts of the \
+             other cluster from cluster.yaml",
+        ))
+    }
+
+    /// Reports the refusal of a move as the failure of one host, which stops all hosts.
+    fn refuse_unsafe_move(&mut self) {
+        if let Some(error) = self.copy_refusal().or_else(|| self.move_refusal())
             && self.is_surveyed()
             && self.invalid_host().is_none()
             && let Some(host) = self
@@ -951,7 +976,7 @@ impl Orchestrator {
         let mut orders = self.place_hosts();
         if self.placing == PlacementStage::Done && !self.started {
             self.refuse_agents_of_other_clusters();
-            self.refuse_incomplete_move();
+            self.refuse_unsafe_move();
         }
         orders.extend(self.reject_unknown_vrrp_peers());
         if self.started {
@@ -1944,6 +1969,32 @@ mod tests {
         let mut hosts = listed(2, 0);
         hosts[1].selected = false;
         assert!(move_of(hosts, Some(&["h1", "h2"])).has_to_stop());
+    }
+
+    #[test]
+    fn a_server_of_a_cluster_with_the_same_ca_does_not_move() {
+        let survey = |address: &str| {
+            let node = ClusterNode {
+                name: "h1".into(),
+                role: Role::Server,
+                address: address.into(),
+                has_attributes: false,
+            };
+            FromNode::Surveyed(SetupSurvey {
+                changed: 1,
+                nodes: Some(vec![node]),
+                ..SetupSurvey::default()
+            })
+        };
+
+        for (address, is_refused) in [("10.0.0.1", false), ("10.9.0.1", true)] {
+            let mut c = Orchestrator::new(listed(2, 0), 8, false);
+            c.handle_message(0, &member(Some("ca"), true));
+            c.handle_message(1, &moving());
+            c.handle_message(0, &survey("10.0.0.1"));
+            c.handle_message(1, &survey(address));
+            assert_eq!(c.has_to_stop(), is_refused);
+        }
     }
 
     #[test]
