@@ -158,6 +158,12 @@ impl Membership {
         !self.api.is_same(api, self.port)
     }
 
+    /// Returns true if the API address is the address of this server, as `smartup init` selects by
+    /// default.
+    pub(crate) fn is_api_address(&self) -> bool {
+        self.api_url() == ApiHost::Ip(self.node_ip).url(self.port)
+    }
+
     /// Returns true if the cluster has a VIP, and this host has that address.
     pub fn holds_vip(&self, facts: &HostFacts) -> bool {
         self.vip().is_some_and(|vip| facts.has_address(vip.addr()))

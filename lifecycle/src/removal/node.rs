@@ -569,6 +569,14 @@ async fn find_own_member(
     let target = inventory.select(&[name.to_owned(), membership.node_ip.to_string()])?;
     if target.member.is_some() {
         k3s::etcd_members(k3s).await.map_err(unavailable)?;
+        if membership.is_api_address() && inventory.members.len() > 1 {
+            return Err(Error::refused(format!(
+                "cannot remove {name}: the other nodes reach the API at the address of this server"
+            ))
+            .hint(
+                "first move the cluster to another API address (see docs/guides/api-address.md)",
+            ));
+        }
     } else if target.successor.is_some()
         || EtcdClient::connect_local(k3s)?.is_local_responsive().await
     {

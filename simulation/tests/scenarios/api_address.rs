@@ -149,3 +149,15 @@ fn the_old_vip_stays_while_the_endpoint_depends_on_the_vip() {
     world.run(World::apply).unwrap();
     has_moved(&world.state(), LOAD_BALANCER).unwrap();
 }
+
+#[test]
+fn the_server_at_the_api_address_cannot_leave() {
+    let world = World::empty();
+    let address = world.state().hosts[S1].address;
+    set_address(&world, "endpoint", address);
+    world.run(World::apply).unwrap();
+
+    let error = world.execute(S1, "smartup leave").unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Refused, "{}", error.chain());
+    world.state().check_healthy(&NODES).unwrap();
+}
