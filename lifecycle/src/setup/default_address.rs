@@ -20,9 +20,11 @@ pub async fn default_api_address(
     node_ip: Option<IpAddr>,
 ) -> Result<ApiAddress> {
     if let Some(saved) = Membership::load(k3s)? {
-        return Ok(saved.api);
-    }
-    if k3s.fs.exists(k3s::paths::env(Role::Server))? {
+        // After a failed `init`, the API address follows a corrected node address.
+        if !saved.is_api_address() || node_ip.is_none_or(|address| address == saved.node_ip) {
+            return Ok(saved.api);
+        }
+    } else if k3s.fs.exists(k3s::paths::env(Role::Server))? {
         return Err(Error::refused(
             "this host is already a k3s server, and the API address of its cluster is unknown",
         )

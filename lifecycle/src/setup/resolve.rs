@@ -195,12 +195,10 @@ impl SetupInputs<'_> {
             vrrp.router_id = router_id;
         }
         if let Some(saved) = self.saved {
-            check_api_change(
-                saved,
-                &options.api,
-                port,
-                request.declarative && !options.adopts,
-            )?;
+            // A failed `init` can record an address without creating a cluster.
+            let may_move = (request.declarative && !options.adopts)
+                || (saved.first && !has_joined(self.planned, saved.role)?);
+            check_api_change(saved, &options.api, port, may_move)?;
             check_witness_unchanged(saved, options.role, options.witness)?;
         }
         if let (Some(old), Some(new)) = (&existing_vrrp, &vrrp) {

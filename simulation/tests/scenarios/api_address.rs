@@ -38,6 +38,21 @@ fn a_single_node_needs_no_address() {
 }
 
 #[test]
+fn a_failed_init_does_not_fix_the_address() {
+    let world = World::empty();
+    world.interrupt_at(S1, Layer::Systemd, "start k3s");
+    world.run(init).unwrap_err();
+
+    let other = Some(IpAddr::from([10, 79, 0, 99]));
+    let api = world.run(async |w| default_api_address(&w.k3s(S1).await?, None, other).await);
+    assert_eq!(api.unwrap().host().ip(), other);
+
+    world.run(async |w| set_up(w, S1, |_| {}).await).unwrap();
+    assert_eq!(world.state().vip_holder(), Some(S1));
+    assert_eq!(world.state().health_status(S1), None);
+}
+
+#[test]
 fn init_without_an_address_keeps_the_vip() {
     let world = World::cluster();
     let api = world.run(async |w| default_api_address(&w.k3s(S1).await?, None, None).await);
