@@ -18,6 +18,15 @@ use crate::secrets::token_rotation;
 /// The time that k3s has to become healthy after a failed adoption is rolled back.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// The components whose journal records [`undo_other`] can revert.
+const COMPONENTS: [&str; 5] = [
+    firewall::JOURNAL_COMPONENT,
+    "k3s",
+    k3s::ImagesStep::COMPONENT,
+    operator::image::JOURNAL_COMPONENT,
+    operator::auto_updates::JOURNAL_COMPONENT,
+];
+
 /// The mode of a host reset, which depends on whether the cluster keeps running, is deleted, or has
 /// already removed the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,8 +128,18 @@ fn check_journal(host: &Host) -> Result<()> {
             UndoRecord::Other { component, data } if component == "k3s" => {
                 k3s::check_k3s_record(data)
             }
+            UndoRecord::Other { component, .. } if !COMPONENTS.contains(&component.as_str()) => {
+                Err(unknown_component_error(component))
+            }
             _ => Ok(()),
         })
+}
+
+fn unknown_component_error(component: &str) -> Error {
+    Error::refused(format!(
+        "smartup's change record on this host contains an unknown type of change: {component}"
+    ))
+    .hint("run the command with the newer smartup version that set up this host")
 }
 
 /// Returns one line per reverted item, newest first. The journal can record an item several times.
@@ -416,10 +435,7 @@ async fn undo_other(
         k3s::ImagesStep::COMPONENT => k3s::ImagesStep::remove_archives(k3s),
         operator::image::JOURNAL_COMPONENT => operator::image::undo_image(k3s, data).await,
         operator::auto_updates::JOURNAL_COMPONENT => operator::auto_updates::undo_hold(host, data),
-        other => Err(Error::failed(format!(
-            "smartup's change record on this host contains an unknown type of change: {other}"
-        ))
-        .hint("run the command with the newer smartup version that set up this host")),
+        other => Err(unknown_component_error(other)),
     }
 }
 

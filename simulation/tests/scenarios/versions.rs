@@ -51,6 +51,21 @@ fn the_additions_of_a_newer_version_allow_an_upgrade_but_no_reset() {
 }
 
 #[test]
+fn a_server_with_an_unknown_component_does_not_leave() {
+    let world = World::cluster();
+    let record =
+        json!({ "time": "2026-01-01T00:00:00Z", "kind": "other", "component": "added", "data": 1 });
+    let journal = world.disk(S2).read(JOURNAL).unwrap();
+    world
+        .disk(S2)
+        .write(JOURNAL, format!("{journal}{record}\n"));
+
+    let error = world.execute(S2, "smartup leave").unwrap_err();
+    assert_eq!(error.kind, ErrorKind::Refused, "{error}");
+    world.state().check_healthy(&NODES).unwrap();
+}
+
+#[test]
 fn one_newer_host_stops_an_apply_on_all_hosts() {
     let world = World::cluster();
     let record = |host| world.disk(host).read("/var/lib/smartup/version.json");
