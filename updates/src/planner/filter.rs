@@ -32,10 +32,8 @@ pub(super) struct UpdateFilter<'a> {
     /// Versions that no node may start because of their canary.
     canary_holds: HashMap<&'a Version, Permission>,
     proven: &'a BTreeSet<Version>,
-    /// Names of the nodes whose reboot would activate a stopped version.
-    stopped_reboots: HashSet<&'a str>,
-    /// Names of the nodes whose reboot would start a banned kernel.
-    banned_reboots: HashSet<&'a str>,
+    /// The values of [`NodeScope::reboot_hold`], by node name.
+    reboot_holds: HashMap<&'a str, Permission>,
     /// Rules for each node group, in the order of the spec.
     groups: Vec<GroupRules<'a>>,
     /// Update rules for the nodes that belong to no node group.
@@ -58,10 +56,9 @@ pub(super) struct NodeScope<'h> {
     pub(super) stage: UpdateStage,
     pub(super) group: &'h GroupRules<'h>,
     holds: &'h [&'h CrashHold],
-    /// True if a reboot would activate a stopped version.
-    pub(super) is_reboot_stopped: bool,
-    /// True if a reboot would start a banned kernel.
-    pub(super) is_reboot_banned: bool,
+    /// `Banned` if a reboot would start a banned kernel. Otherwise, `Stopped` if a reboot would
+    /// activate a stopped version.
+    pub(super) reboot_hold: Option<Permission>,
     /// Time when a user requested an immediate update of the node, or `None` if there is no
     /// request.
     requested: Option<Timestamp>,
@@ -94,7 +91,7 @@ impl NodeScope<'_> {
 fn canary_holds<'a>(
     input: &PlanInput<'_>,
     canary: &'a CanaryStatus,
-    bans: &BannedPackages<'_>,
+    reboot_holds: &HashMap<&str, Permission>,
     now: Timestamp,
 ) -> HashMap<&'a Version, Permission> {
     let is_available = |node: &NodeInput<'_>| {
@@ -109,8 +106,7 @@ fn canary_holds<'a>(
             node.name() == deferred.node
                 && is_available(node)
                 && !reboots::is_stalled(node, deferred)
-                && !reboots::is_stopped(node, canary)
-                && !reboots::is_banned(node, canary, bans)
+                && !reboot_holds.contains_key(node.name())
         })
     });
 
@@ -140,26 +136,20 @@ impl<'a> UpdateFilter<'a> {
             patches: spec.approved_patches.iter().copied().collect(),
             boots: spec.approved_reboots.iter().collect(),
         };
+
         let bans = spec.blocked_packages();
+        let reboot_holds: HashMap<_, _> = (input.nodes.iter())
+            .filter_map(|node| Some((node.name(), reboots::hold(node, canary, &bans)?)))
+            .collect();
+
         Self {
             spec,
             patch_bans: spec.banned_patches.iter().copied().collect(),
             holds: by_node,
             approved,
-            canary_holds: canary_holds(input, canary, &bans, now),
+            canary_holds: canary_holds(input, canary, &reboot_holds, now),
             proven: &canary.proven,
-            stopped_reboots: input
-                .nodes
-                .iter()
-                .filter(|node| reboots::is_stopped(node, canary))
-                .map(NodeInput::name)
-                .collect(),
-            banned_reboots: input
-                .nodes
-                .iter()
-                .filter(|node| reboots::is_banned(node, canary, &bans))
-                .map(NodeInput::name)
-                .collect(),
+            reboot_holds,
             bans,
             groups: spec
                 .groups
@@ -187,8 +177,7 @@ impl<'a> UpdateFilter<'a> {
             stage: node.update_stage(),
             group: self.groups.get(group).unwrap_or(&self.ungrouped),
             holds: self.holds.get(node.name()).map_or(&[], Vec::as_slice),
-            is_reboot_stopped: self.stopped_reboots.contains(node.name()),
-            is_reboot_banned: self.banned_reboots.contains(node.name()),
+            reboot_hold: self.reboot_holds.get(node.name()).copied(),
             requested: node.run_requested,
             fix: RequestedFix::of(node, self.now).unwrap_or_default(),
             choices: self.choices.get(node.name()),
@@ -377,15 +366,9 @@ impl<'a> UpdateFilter<'a> {
     /// Returns the reason why a reboot-only update of the host with the boot ID `boot` is refused,
     /// or `None` if the reboot is permitted.
     pub(super) fn reboot_refusal(&self, boot: &BootId, node: NodeScope<'_>) -> Option<Permission> {
-        if node.is_reboot_stopped {
-            return Some(Permission::Stopped);
-        }
-        if node.is_reboot_banned {
-            return Some(Permission::Banned);
-        }
-
-        (node.is_manual() && !self.approved.boots.contains(boot))
-            .then_some(Permission::NotApproved)
+        let lacks_approval = node.is_manual() && !self.approved.boots.contains(boot);
+        node.reboot_hold
+            .or(lacks_approval.then_some(Permission::NotApproved))
             .or_else(|| node.group.reboot_hold())
     }
 }

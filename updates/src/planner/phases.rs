@@ -8,6 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::context::{FreeSlots, PlanContext};
 use super::input::{DrainObservation, JobState, NodeCordon, NodeInput, PodBlocker, SlotLease};
+use super::permission::Permission;
 use super::plan::{BanCause, CrashAttribution, NextStep, PlanAction, WaitReason};
 use super::{backoff, eligibility};
 use crate::api::{
@@ -859,12 +860,12 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     fn refuse_reboot(&self) -> Option<NextStep> {
         let t = self.transaction;
         let Some(blocker) = &self.status?.reboot.blocked_by else {
-            if self.would_boot_banned_kernel() {
+            if self.reboot_hold() == Some(Permission::Banned) {
                 return Some(self.abort_update(Reason::SpecChanged, BANNED_KERNEL_MESSAGE));
             }
 
             let message = "the reboot would activate a version that a failure has stopped";
-            return (t.request.is_none() && self.ctx.rules.node_scope(self.node).is_reboot_stopped)
+            return (self.reboot_hold() == Some(Permission::Stopped))
                 .then(|| self.abort_update(Reason::VersionStopped, message));
         };
 
@@ -1099,9 +1100,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         precedes_reboot && t.kernel.is_some() && t.rollback.is_none()
     }
 
-    /// Returns true if an automatic reboot would start a kernel that is banned or excluded.
-    fn would_boot_banned_kernel(&self) -> bool {
-        self.transaction.request.is_none() && self.ctx.rules.node_scope(self.node).is_reboot_banned
+    /// Returns the ban or the stop that prevents the reboot. A requested reboot ignores both.
+    fn reboot_hold(&self) -> Option<Permission> {
+        let hold = self.ctx.rules.node_scope(self.node).reboot_hold;
+        hold.filter(|_| self.transaction.request.is_none())
     }
 
     /// Returns the reason to abort an update that has not modified the host or booted its kernel
@@ -1113,7 +1115,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                                booted the new kernel";
                 Some((Reason::ClusterSuspended, message.into()))
             }
-            _ if self.awaits_kernel_reboot() && self.would_boot_banned_kernel() => {
+            _ if self.awaits_kernel_reboot() && self.reboot_hold() == Some(Permission::Banned) => {
                 Some((Reason::SpecChanged, BANNED_KERNEL_MESSAGE.into()))
             }
             _ if !self.is_untouched() || self.transaction.is_requested_rollback() => None,

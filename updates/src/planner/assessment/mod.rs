@@ -298,7 +298,7 @@ impl Assessor<'_> {
             .is_some_and(|report| wants_reboot(report, self.scope));
         if cause != BlockCause::NotRunning || !reboots {
             cause.into()
-        } else if self.scope.is_reboot_banned {
+        } else if self.scope.reboot_hold == Some(Permission::Banned) {
             self.permission_status(Permission::Banned)
         } else {
             self.due_status()

@@ -4,9 +4,24 @@ use super::versions;
 use crate::BannedPackages;
 use crate::api::{CanaryStatus, DeferredReboot, RecordState, StoppedUpdate, Version};
 use crate::planner::input::NodeInput;
+use crate::planner::permission::Permission;
+
+/// Returns the reason why `node` must not reboot with its installed versions. A ban takes precedence
+/// over a stop, because a retry does not lift the ban.
+pub(in crate::planner) fn hold(
+    node: &NodeInput<'_>,
+    results: &CanaryStatus,
+    bans: &BannedPackages<'_>,
+) -> Option<Permission> {
+    if is_banned(node, results, bans) {
+        Some(Permission::Banned)
+    } else {
+        is_stopped(node, results).then_some(Permission::Stopped)
+    }
+}
 
 /// Returns true if a reboot of `node` would activate a stopped version.
-pub(in crate::planner) fn is_stopped(node: &NodeInput<'_>, results: &CanaryStatus) -> bool {
+fn is_stopped(node: &NodeInput<'_>, results: &CanaryStatus) -> bool {
     results.active_stops().any(|stop| {
         let kernel = versions::pending_kernel(node);
         // The failed update itself may have installed the kernel.
@@ -30,11 +45,7 @@ pub(in crate::planner) fn is_stopped(node: &NodeInput<'_>, results: &CanaryStatu
 }
 
 /// Returns true if a reboot of `node` would start a kernel that was banned after its installation.
-pub(in crate::planner) fn is_banned(
-    node: &NodeInput<'_>,
-    results: &CanaryStatus,
-    bans: &BannedPackages<'_>,
-) -> bool {
+fn is_banned(node: &NodeInput<'_>, results: &CanaryStatus, bans: &BannedPackages<'_>) -> bool {
     let transaction = node.transaction().filter(|t| t.host_modified);
     let recorded = transaction.and_then(|t| t.kernel.as_deref());
     let Some(kernel) = versions::pending_kernel(node).or(recorded) else {

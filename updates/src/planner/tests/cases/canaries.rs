@@ -615,6 +615,23 @@ fn a_banned_kernel_prevents_automatic_reboots_until_a_newer_kernel_is_installed(
 }
 
 #[test]
+fn a_reboot_that_is_both_stopped_and_banned_waits_for_the_ban() {
+    let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
+    let mut cluster = Cluster::new();
+    let deferred = json!({ "failure": failure("DrainFailed") });
+    cluster.pass(&[ending(&pending, &["a", "kernel"], deferred)]);
+
+    let failed = json!({ "hostModified": true, "failure": failure("InstallFailed") });
+    let h2 = host("h2", &lacks(&["a"])).in_phase("Verifying", &["a"], &failed);
+    let hosts = [host("h1", &pending), h2];
+    assert!(cluster.pass(&hosts).starts_with("VersionStopped,"));
+
+    let banned = package("kernel");
+    cluster.spec.banned_packages.push(banned.parse().unwrap());
+    assert!(cluster.pass(&hosts).starts_with("Banned,"));
+}
+
+#[test]
 fn a_host_problem_on_a_second_node_stops_the_common_versions() {
     let mut cluster = Cluster::new();
     for id in ["1111111111111111", "2222222222222222"] {
