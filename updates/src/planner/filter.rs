@@ -25,7 +25,7 @@ const MAX_EXTRA_DELAY: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// The rules of the `UpdateManager` spec that determine which updates may be installed, and when.
 pub(super) struct UpdateFilter<'a> {
     pub(super) spec: &'a UpdateManagerSpec,
-    bans: BannedPackages<'a>,
+    pub(super) bans: BannedPackages<'a>,
     patch_bans: HashSet<PatchName>,
     holds: HashMap<&'a str, Vec<&'a CrashHold>>,
     approved: ApprovedItems<'a>,

@@ -354,7 +354,7 @@ fn prune_host_problems(problems: &mut Vec<StoppedUpdate>, ctx: &PlanContext<'_, 
 /// Removes the deferred reboots that will not happen, or whose versions another node has proven.
 /// A banned kernel remains, because its entry prevents the reboot.
 fn prune_reboots(results: &mut CanaryStatus, ctx: &PlanContext<'_, '_>) {
-    let bans = ctx.spec.blocked_packages();
+    let bans = &ctx.rules.bans;
     let mut room = MAX_VERSIONS;
     results.awaiting_reboot.retain_mut(|deferred| {
         let will_reboot = ctx.nodes.get(deferred.node.as_str()).is_some_and(|node| {
@@ -366,7 +366,7 @@ fn prune_reboots(results: &mut CanaryStatus, ctx: &PlanContext<'_, '_>) {
         });
         deferred
             .versions
-            .retain(|v| !results.proven.contains(v) || versions::is_banned_kernel(v, &bans));
+            .retain(|v| !results.proven.contains(v) || versions::is_banned_kernel(v, bans));
         will_reboot && fit_versions(&mut deferred.versions, &mut room)
     });
 }
