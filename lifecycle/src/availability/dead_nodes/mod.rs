@@ -103,6 +103,14 @@ struct Withdrawn {
     settled_at: Option<Instant>,
 }
 
+impl Withdrawn {
+    /// Returns true unless a recent check found nothing to withdraw.
+    fn is_due(&self) -> bool {
+        self.settled_at
+            .is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL)
+    }
+}
+
 impl Observer<'_> {
     async fn run(mut self) {
         let has_silent_node = |observation: &Observation| !observation.silent.is_empty();
@@ -163,18 +171,18 @@ impl Observer<'_> {
         incident
             .withdrawn
             .retain(|node, _| own.silent.contains(node));
-        for node in &verdict.dead {
-            let withdrawn = incident.withdrawn.entry(node.clone()).or_default();
-            let is_recent = |at: Instant| at.elapsed() < RECHECK_INTERVAL;
-            if withdrawn.settled_at.is_some_and(is_recent) {
-                continue;
-            }
 
+        let mut due = verdict.dead.clone();
+        due.retain(|node| incident.withdrawn.get(node).is_none_or(Withdrawn::is_due));
+        if !due.is_empty() {
             let settings = AvailabilitySettings::read(&client).await?;
             if !settings.withdraw_dead_nodes {
-                break;
+                due.clear();
             }
+        }
 
+        for node in &due {
+            let withdrawn = incident.withdrawn.entry(node.clone()).or_default();
             let withdrawal = Withdrawal {
                 client: &client,
                 node,
