@@ -54,7 +54,8 @@ impl ApiEndpoints {
         }
 
         // Otherwise, the other API servers would restore the endpoint from etcd.
-        deregister(k3s, address, &others).await?;
+        let etcd = etcd_client(k3s, &others)?;
+        etcd.deregister_api_server(address).await?;
 
         let mut remaining = self.0.endpoints().to_vec();
         remaining.retain(|endpoint| address_of(endpoint) != Some(address));
@@ -67,16 +68,11 @@ impl ApiEndpoints {
     }
 }
 
-/// Deletes the registration of the API server at `address` from etcd. Uses the etcd members on the
-/// hosts of `others` if the local member does not respond.
-pub(super) async fn deregister(
-    k3s: &K3sHost,
-    address: IpAddr,
-    others: &[SocketAddr],
-) -> Result<()> {
+/// Returns an etcd client that uses the members on the hosts of `others` if the local member does
+/// not respond.
+pub(super) fn etcd_client(k3s: &K3sHost, others: &[SocketAddr]) -> Result<EtcdClient> {
     let etcd = EtcdClient::connect_local(k3s)?;
-    let etcd = etcd.with_fallback_servers(others.iter().map(SocketAddr::ip));
-    Ok(etcd.deregister_api_server(address).await?)
+    Ok(etcd.with_fallback_servers(others.iter().map(SocketAddr::ip)))
 }
 
 fn address_of(endpoint: &Endpoint) -> Option<IpAddr> {

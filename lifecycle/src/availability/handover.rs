@@ -18,7 +18,7 @@ use templates::health::HandoverDropIn;
 use tokio::time::{sleep, timeout};
 
 use super::admin_client;
-use super::api_endpoints::{ApiEndpoints, deregister};
+use super::api_endpoints::{ApiEndpoints, etcd_client};
 use crate::health::LoadDropInStep;
 
 /// The file in which [`before_stop`] leaves a [`PlannedStop`] for [`after_stop`].
@@ -152,9 +152,10 @@ async fn release_through(k3s: &K3sHost, server: SocketAddr, stop: &PlannedStop) 
 /// Undoes a registration that the API server has made just before it stopped. Such a registration
 /// can exist only in etcd, until another API server copies the address to the Service.
 async fn withdraw_after_stop(k3s: &K3sHost, client: &Client, stop: &PlannedStop) -> Result<()> {
+    let etcd = etcd_client(k3s, &stop.others)?;
     let addresses: BTreeSet<IpAddr> = stop.addresses.iter().copied().collect();
     for address in addresses {
-        deregister(k3s, address, &stop.others).await?;
+        etcd.deregister_api_server(address).await?;
     }
 
     withdraw(k3s, client, stop).await.map(drop)
