@@ -374,7 +374,7 @@ impl LeadingController {
         let delay = throttle.remaining_delay(Instant::now());
         let is_throttled =
             !delay.is_zero() && plan.status_write.take_if(|s| !s.spec_changed).is_some();
-        let pace = |has_pod_result| {
+        let pace = |has_new_result| {
             let nodes = decided.nodes.iter().map(|(name, next)| NodeStep {
                 next,
                 phase: cluster.phase_of(name),
@@ -383,7 +383,7 @@ impl LeadingController {
                 decided_at: now,
                 finished_at: Timestamp::now(),
                 acted: !decided.is_idle(),
-                has_pod_result,
+                has_new_result,
                 needs_watch_sync: decided.needs_watch_sync(&cluster),
                 status_delay: is_throttled.then_some(delay),
             };
@@ -412,7 +412,7 @@ impl LeadingController {
             ))
         })?;
         executed.failed.map_or(Ok(()), Err)?;
-        Ok(pace(executed.has_pod_result))
+        Ok(pace(executed.has_new_result))
     }
 
     /// Reports stopped patching and overdue fixes as notifications and as Events.

@@ -50,7 +50,7 @@ pub(super) struct PassSummary {
     /// True if the planner decided on any action in the reconcile pass.
     pub(super) acted: bool,
     /// True if a check of pods, a drain or a health check has a result that is new to the planner.
-    pub(super) has_pod_result: bool,
+    pub(super) has_new_result: bool,
     /// True if the planner would repeat an action of this pass while one of the watches lags.
     pub(super) needs_watch_sync: bool,
     /// The time until the throttle permits the postponed write of the `UpdateManager` status.
@@ -87,7 +87,7 @@ impl Pace {
         let pause = nodes
             .flat_map(|node| [poll_interval(node), remaining_wait(node.next, pass)])
             .chain([
-                pass.has_pod_result.then_some(Duration::ZERO),
+                pass.has_new_result.then_some(Duration::ZERO),
                 pass.acted.then_some(POLL_INTERVAL),
                 pass.status_delay,
             ])
@@ -141,7 +141,7 @@ mod tests {
             decided_at: at(0),
             finished_at: at(2),
             acted: false,
-            has_pod_result: false,
+            has_new_result: false,
             needs_watch_sync: false,
             status_delay: None,
         }
@@ -189,10 +189,10 @@ mod tests {
 
     #[test]
     fn actions_shorten_the_pause() {
-        let pause = |action, has_pod_result| {
+        let pause = |action, has_new_result| {
             let pass = PassSummary {
                 acted: true,
-                has_pod_result,
+                has_new_result,
                 ..idle()
             };
             pace(&[NextStep::Act(action)], None, &pass).pause

@@ -220,7 +220,7 @@ pub(super) struct ExecutionResult {
     /// The packages and live patches whose expired crash bans this pass removed.
     pub(super) unbanned: Vec<UpdateItem>,
     /// True if a check of pods, a drain or a health check has a result that is new to the planner.
-    pub(super) has_pod_result: bool,
+    pub(super) has_new_result: bool,
     /// The first error from executing the planner's decisions in this pass. `None` if no error
     /// occurred.
     pub(super) failed: Option<Error>,
@@ -623,7 +623,7 @@ impl Executor {
                 let is_drained = observation.left == 0;
                 let before = self.drain_observations.insert(node.clone(), observation);
                 // A repeated result does not count, so that an ignored result causes no busy loop.
-                executed.has_pod_result |= match decided.nodes.get(&node) {
+                executed.has_new_result |= match decided.nodes.get(&node) {
                     Some(NextStep::Act(PlanAction::ObservePods)) => before.is_none(),
                     _ => is_drained && before.is_none_or(|before| before.left > 0),
                 };
@@ -634,7 +634,7 @@ impl Executor {
         }
 
         let checked = decided.health_checks(cluster);
-        executed.has_pod_result |= self.health.observe(client, spec, checked, &beat).await;
+        executed.has_new_result |= self.health.observe(client, spec, checked, &beat).await;
         executed
     }
 

@@ -676,7 +676,7 @@ async fn only_the_first_result_of_a_pod_check_or_a_drain_counts_as_new() {
         let mut executor = new_executor(&api);
         for is_new in [true, false] {
             let result = act(&mut executor, &api, &mut cluster, action.clone()).await;
-            assert_eq!(result.has_pod_result, is_new, "{phase}");
+            assert_eq!(result.has_new_result, is_new, "{phase}");
         }
     }
 }
