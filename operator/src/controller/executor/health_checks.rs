@@ -1,6 +1,6 @@
 //! Runs the health gates of the nodes that are being updated, and caches their results.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
@@ -52,8 +52,8 @@ impl HealthChecks {
         }
     }
 
-    /// Observes each node once. Calls `beat` after each node. Returns true if more nodes pass their
-    /// checks than before.
+    /// Observes each node once. Calls `beat` after each node. Returns true if a node passes its
+    /// checks and did not pass them before.
     pub(super) async fn observe(
         &mut self,
         client: &Client,
@@ -61,7 +61,7 @@ impl HealthChecks {
         nodes: Vec<(&str, &UpdateTransaction)>,
         beat: impl Fn(),
     ) -> bool {
-        let passed_before = self.count_passed();
+        let passed_before = self.passed_nodes();
         let checks = nodes.into_iter().map(|(node, transaction)| {
             let gate = match self.0.remove(node) {
                 Some(check) => check.gate,
@@ -73,12 +73,15 @@ impl HealthChecks {
         let checks = futures::stream::iter(checks).buffer_unordered(super::MAX_CONCURRENT_NODES);
         let checks: Vec<_> = checks.inspect(|_| beat()).collect().await;
         self.0.extend(checks);
-        self.count_passed() > passed_before
+        !self.passed_nodes().is_subset(&passed_before)
     }
 
-    fn count_passed(&self) -> usize {
-        let has_passed = |check: &&NodeCheck| check.verdict == Some(Verdict::Passed);
-        self.0.values().filter(has_passed).count()
+    fn passed_nodes(&self) -> BTreeSet<String> {
+        self.0
+            .iter()
+            .filter(|(_, check)| check.verdict == Some(Verdict::Passed))
+            .map(|(node, _)| node.clone())
+            .collect()
     }
 }
 
@@ -120,7 +123,9 @@ mod tests {
     async fn a_passed_check_is_new_only_once() {
         let api = FakeApi::default();
         api.put("/api/v1/nodes/h1", json!({ "metadata": { "uid": "u" } }));
+        api.put("/api/v1/nodes/h2", json!({ "metadata": { "uid": "v" } }));
         api.fail("GET", "/apis/storage.k8s.io/v1/csinodes/h1", 404);
+        api.fail("GET", "/apis/storage.k8s.io/v1/csinodes/h2", 404);
 
         let start = Timestamp::UNIX_EPOCH;
         let transaction = json!({
@@ -135,5 +140,14 @@ mod tests {
             let nodes = vec![("h1", &transaction)];
             assert_eq!(checks.observe(&client, &spec, nodes, || ()).await, is_new);
         }
+
+        // The number of passed checks stays the same, because h1 no longer passes. The new scope
+        // discards the cached verdict of h1.
+        let mut recovering = transaction.clone();
+        recovering.recovering = true;
+        api.fail("GET", "/api/v1/nodes/h1", 500);
+        let nodes = vec![("h1", &recovering), ("h2", &transaction)];
+        assert!(checks.observe(&client, &spec, nodes, || ()).await);
+        assert_ne!(checks.verdict("h1"), Some(&Verdict::Passed));
     }
 }
