@@ -1,5 +1,5 @@
 //! `bench` compares smartup with an older build and with other tools on lab hosts. See
-//! `docs/development/performance.md`.
+//! `docs/development/performance.md` and `docs/development/reliability.md`.
 
 mod applications;
 mod apply;
