@@ -38,7 +38,8 @@ pub(super) fn is_harmful(reason: &Reason) -> bool {
     )
 }
 
-/// Returns true if `reason` means that a drain or a reboot was prevented.
+/// Returns true if `reason` means that a drain or a reboot was prevented. A later harmful failure
+/// replaces such a reason, so the list must include every deferral that can follow an installation.
 pub(super) fn is_blocker(reason: &Reason) -> bool {
     matches!(
         reason,
@@ -51,6 +52,7 @@ pub(super) fn is_blocker(reason: &Reason) -> bool {
             | Reason::RebootBlocked
             | Reason::VersionStopped
             | Reason::SpecChanged
+            | Reason::ClusterSuspended
             | Reason::QuorumAtRisk
             | Reason::QuorumUnknown
             | Reason::TooManyUnavailable

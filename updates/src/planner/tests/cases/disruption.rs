@@ -263,15 +263,18 @@ fn a_drain_after_an_installation_checks_the_pods_before_the_cordon() {
 
 #[test]
 fn a_deferred_reboot_does_not_hide_a_failed_health_check() {
-    let failure = json!({ "reason": "RebootInhibited", "message": "backup", "at": now() });
-    let transaction = json!({ "hostModified": true, "deadline": now(), "failure": failure });
-    let mut h1 = host("h1", &json!({})).in_phase("Verifying", &["a"], &transaction);
-    h1.health = Some(Verdict::Failed("network/dns".into()));
+    for reason in ["RebootInhibited", "SpecChanged", "ClusterSuspended"] {
+        let failure = json!({ "reason": reason, "message": "deferred", "at": now() });
+        let transaction = json!({ "hostModified": true, "deadline": now(), "failure": failure });
+        let mut h1 = host("h1", &json!({})).in_phase("Verifying", &["a"], &transaction);
+        h1.health = Some(Verdict::Failed("network/dns".into()));
 
-    assert_eq!(
-        decided(&json!({}), &[h1.reports("Done", &json!({}))]),
-        "h1 goes to Broken Some(HealthCheckFailed)"
-    );
+        assert_eq!(
+            decided(&json!({}), &[h1.reports("Done", &json!({}))]),
+            "h1 goes to Broken Some(HealthCheckFailed)",
+            "{reason}"
+        );
+    }
 }
 
 /// Returns the transaction that the planner writes next for `host`.
