@@ -1,13 +1,15 @@
-//! Runs the commands of the quick start tutorial on fresh hosts.
+//! Runs the commands of the quick start tutorial and of the README on fresh hosts.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use integration::page::steps;
-use integration::{Lab, LabSpec};
+use integration::{Lab, LabSpec, smartup_command};
 use serde_json::Value;
 
-use crate::common::Control;
 use crate::common::reader::PageReader;
-use crate::common::updating::{Admin, KERNEL, REQUEST_REBOOT, release, repository, version};
+use crate::common::updating::{
+    Admin, KERNEL, REQUEST_REBOOT, install_release, release, repository, version,
+};
+use crate::common::{Control, wait_for_healthy_cluster};
 
 #[test]
 fn from_nothing_to_a_patched_cluster() -> Result<()> {
@@ -29,15 +31,36 @@ fn from_nothing_to_a_patched_cluster() -> Result<()> {
     reader.run_page(&history)?;
     ensure!(version(agent, KERNEL)? == "2 installed");
     ensure!(agent.boot_id()? != boot, "the agent node was not rebooted");
-    // The quick start in the README describes the same cluster more briefly.
-    let readme = include_str!("../../../README.md").split("\n## ");
-    let readme: String = readme
-        .filter(|part| part.starts_with("Quick start"))
-        .collect();
-    let [usage] = steps(&readme)?;
-    reader.run_page(&usage)?;
 
     reader.run_page(&clean_up)?;
     ensure!(!agent.exec(["systemctl", "is-active", "k3s-agent"])?.ok());
+    Ok(())
+}
+
+#[test]
+fn the_readme_grows_a_node_and_rolls_back_a_fix() -> Result<()> {
+    let [report, init, grow, fix, roll_back] = steps(include_str!("../../../README.md"))?;
+    let lab = Lab::up(&LabSpec::hosts(4))?;
+    let [h1, h2, h3, workstation] = lab.hosts() else {
+        bail!("the lab has four hosts")
+    };
+    for host in [h1, h2, h3] {
+        repository(host)?;
+        install_release(host, "other", 2, "true")?;
+        release(host, "other", 3, "true")?;
+    }
+
+    let lab_init = smartup_command(&["init"]).join(" ");
+    let as_root = [("sudo smartup init", lab_init.as_str()), ("$ sudo ", "$ ")];
+    PageReader::on(&lab, h1).run_page_with(&[report, init].concat(), &as_root)?;
+
+    let reader = PageReader::on(&lab, workstation);
+    reader.run_page(&grow)?;
+    wait_for_healthy_cluster(&[h1, h2, h3], &[])?;
+
+    reader.run_page_with(&fix, &[("openssl", "other")])?;
+    reader.run_page(&roll_back)?;
+    ensure!(version(h1, "other")? == "2 installed");
+    ensure!(version(h2, "other")? == "3 installed");
     Ok(())
 }
