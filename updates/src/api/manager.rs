@@ -96,8 +96,8 @@ pub struct UpdateManagerSpec {
     #[schemars(schema_with = "schema::time_schema")]
     pub suspend_until: Option<Time>,
     /// If this field and `suspend` are both true, updates that have not modified their host yet are
-    /// aborted, and their nodes are uncordoned. Updates that have modified their host always run to
-    /// completion. Defaults to false.
+    /// aborted, and their nodes are uncordoned. This includes updates that have only installed a new
+    /// kernel. Other updates run to completion. Defaults to false.
     #[serde(default)]
     pub abort_on_suspend: bool,
     /// If true, no update starts on storage nodes (see `storageNodeSelector`). Defaults to true.
