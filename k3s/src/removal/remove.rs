@@ -46,8 +46,7 @@ pub(crate) struct SetupRecord {
     absent: Vec<PathBuf>,
     /// The data directory. A later change to the k3s settings does not affect a reset.
     data_dir: PathBuf,
-    /// The [`directory_leaves`] in the [`DIRECTORIES`] of k3s, and the other entries of the data
-    /// directory. A reset changes nothing below those other entries.
+    /// The [`directory_leaves`] in the [`DIRECTORIES`] of k3s.
     present: BTreeSet<PathBuf>,
     /// The directories of k3s that existed but were empty, such as those that the package
     /// k3s-selinux creates. A reset keeps these directories, and deletes their contents.
@@ -68,21 +67,20 @@ impl SetupRecord {
         }
 
         let kubelet = k3s.fs.entries(KUBELET)?;
-        let own = DIRECTORIES.map(|name| data_dir.join(name));
         let mut present = directory_leaves(&k3s.fs, &data_dir)?;
-        present.retain(|leaf| own.iter().any(|directory| leaf.starts_with(directory)));
+        present.retain(|leaf| belongs_to_k3s(leaf, &data_dir));
 
         let mut empty = BTreeSet::new();
         let existing = kubelet.iter().chain(&present).map(PathBuf::as_path);
         for path in existing.chain(created.iter().map(Path::new)) {
+            // A reset must not delete all contents of the data directory or of its parents.
+            if data_dir.starts_with(path) {
+                continue;
+            }
             if is_plain_directory(&k3s.fs, path)? && k3s.fs.entries(path)?.is_empty() {
                 empty.insert(path.to_owned());
             }
         }
-
-        // The data directory can be a disk that also contains the directories of other software.
-        let entries = k3s.fs.entries(&data_dir)?;
-        present.extend(entries.into_iter().filter(|entry| !own.contains(entry)));
 
         let names = kubelet.iter().filter_map(|path| path.file_name());
         Ok(Self {
@@ -125,7 +123,9 @@ impl SetupRecord {
             paths.extend(DIRECTORIES.map(|directory| self.data_dir.join(directory)));
         } else {
             // The directory can contain images for an air-gapped host, for example.
-            paths.extend(added_since(fs, &self.data_dir, &self.present)?);
+            let mut added = added_since(fs, &self.data_dir, &self.present)?;
+            added.retain(|path| belongs_to_k3s(path, &self.data_dir));
+            paths.extend(added);
         }
 
         for directory in &self.empty {
@@ -202,6 +202,14 @@ fn clear_imported_images(k3s: &K3sHost) -> Result<()> {
             .context(format!("cannot truncate {}", list.display()))?;
     }
     Ok(())
+}
+
+/// Returns true if `path` is one of the [`DIRECTORIES`] of k3s, or is inside such a directory. The
+/// data directory can be a disk that other software also uses.
+fn belongs_to_k3s(path: &Path, data_dir: &Path) -> bool {
+    DIRECTORIES
+        .iter()
+        .any(|name| path.starts_with(data_dir.join(name)))
 }
 
 /// Returns true if `path` is a directory, and neither a symlink nor the mount point of another file
@@ -589,6 +597,22 @@ mod tests {
         }
 
         assert_eq!(record.added_paths(fs).unwrap(), [data.join("server/new")]);
+    }
+
+    #[test]
+    fn entries_that_other_software_adds_to_an_existing_data_directory_are_kept() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        fs.create_dir_all(&data).unwrap();
+
+        let record = SetupRecord::observe(&k3s, &[paths::DEFAULT_DATA]).unwrap();
+        for name in ["database", "server"] {
+            fs.create_dir_all(data.join(name)).unwrap();
+        }
+        fs.write(data.join("notes.txt"), "").unwrap();
+
+        assert_eq!(record.added_paths(fs).unwrap(), [data.join("server")]);
     }
 
     #[test]
