@@ -26,6 +26,9 @@ const CNI_NETNS_PREFIX: &str = "/run/netns/cni-";
 /// The subdirectories that k3s creates in the data directory.
 const DIRECTORIES: [&str; 4] = ["agent", "data", "server", "storage"];
 
+/// The directories in the data directory below which containerd and the kubelet can create mounts.
+const RUNTIME_DIRECTORIES: [&str; 2] = ["agent/containerd", "agent/kubelet"];
+
 /// The network interfaces that k3s creates.
 const LINKS: [&str; 6] = [
     "cni0",
@@ -112,6 +115,35 @@ impl SetupRecord {
         })
     }
 
+    /// Returns the canonical paths of the directories whose contents a reset keeps, because a mount
+    /// point or a symlink in the data directory leads there. Call this method before [`unmount_all`].
+    fn kept_storage(&self, fs: &FileSystem) -> Result<BTreeSet<PathBuf>> {
+        if !fs.exists(&self.data_dir)? {
+            return Ok(BTreeSet::new());
+        }
+
+        // The record also covers the mounts that an interrupted reset has detached.
+        let mut kept = BTreeSet::new();
+        for leaf in self.present.difference(&self.empty) {
+            if fs.is_dir(leaf)? {
+                kept.insert(resolve(fs, leaf)?);
+            }
+        }
+        for directory in DIRECTORIES.map(|name| self.data_dir.join(name)) {
+            if fs.is_dir(&directory)? && !is_plain_directory(fs, &directory)? {
+                kept.insert(resolve(fs, &directory)?);
+            }
+        }
+
+        let data_dir = resolve(fs, &self.data_dir)?;
+        let runtime = RUNTIME_DIRECTORIES.map(|name| data_dir.join(name));
+        let data_dir = [data_dir];
+        let mut mounts = list_mounts(fs)?;
+        mounts.retain(|mount| is_below(mount, &data_dir) && !is_below(mount, &runtime));
+        kept.extend(mounts.into_iter().map(PathBuf::from));
+        Ok(kept)
+    }
+
     /// Returns the paths that were added since the setup, in the order of their deletion.
     fn added_paths(self, fs: &FileSystem) -> Result<Vec<PathBuf>> {
         let mut paths = fs.entries(KUBELET)?;
@@ -159,6 +191,7 @@ pub async fn undo_k3s(
     data: &serde_json::Value,
 ) -> Result<UndoneChange> {
     let record = SetupRecord::parse(data)?;
+    let kept = record.kept_storage(&host.fs)?;
 
     host.report_waiting("undo", "stopping the pods and deleting the k3s data");
     stop_workloads(k3s).await?;
@@ -169,7 +202,14 @@ pub async fn undo_k3s(
     }
     clear_imported_images(k3s)?;
 
-    Ok(if removed == 0 {
+    let kept: Vec<_> = kept.iter().map(|path| path.to_string_lossy()).collect();
+    Ok(if !kept.is_empty() {
+        UndoneChange::left_in_place(format!(
+            "the contents of {} (mounted or linked storage, which can contain the keys of the \
+             cluster). The pods and the other data of k3s were removed",
+            kept.join(", ")
+        ))
+    } else if removed == 0 {
         UndoneChange::already_gone("k3s pods and data")
     } else {
         UndoneChange::reverted(
@@ -416,16 +456,25 @@ fn pod_processes(all: &[ProcessInfo]) -> Vec<u32> {
     found
 }
 
-fn unmount_all(k3s: &K3sHost) -> Result<()> {
-    let table = k3s
-        .fs
+/// Returns the mount points of the host, in the order of the mount table.
+fn list_mounts(fs: &FileSystem) -> Result<Vec<String>> {
+    let table = fs
         .read_to_string("/proc/self/mountinfo")
         .context("cannot read /proc/self/mountinfo")?;
-    let mut mounts: Vec<String> = table
+    Ok(table
         .lines()
         .filter_map(|l| l.split_whitespace().nth(4))
         .map(unescape_mount)
-        .collect();
+        .collect())
+}
+
+fn resolve(fs: &FileSystem, path: &Path) -> Result<PathBuf> {
+    fs.canonicalize(path)
+        .context(format!("cannot resolve {}", path.display()))
+}
+
+fn unmount_all(k3s: &K3sHost) -> Result<()> {
+    let mut mounts = list_mounts(&k3s.fs)?;
     // The mount table lists canonical paths, so resolve symlinks before comparing.
     let mut directories = Vec::new();
     for directory in MOUNTS
@@ -434,8 +483,7 @@ fn unmount_all(k3s: &K3sHost) -> Result<()> {
         .chain([paths::data(k3s)])
     {
         if k3s.fs.exists(&directory)? {
-            let context = format!("cannot resolve {}", directory.display());
-            directories.push(k3s.fs.canonicalize(&directory).context(context)?);
+            directories.push(resolve(&k3s.fs, &directory)?);
         }
     }
 
@@ -613,6 +661,34 @@ mod tests {
         fs.write(data.join("notes.txt"), "").unwrap();
 
         assert_eq!(record.added_paths(fs).unwrap(), [data.join("server")]);
+    }
+
+    #[test]
+    fn mounted_and_linked_storage_is_reported_as_kept() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        for directory in ["/proc/self", "/volumes", "/binaries"] {
+            fs.create_dir_all(directory).unwrap();
+        }
+        fs.create_dir_all(data.join("agent/images")).unwrap();
+        fs.create_dir_all(data.join("storage")).unwrap();
+        fs.symlink("/volumes", data.join("storage/shared")).unwrap();
+
+        let record = SetupRecord::observe(&k3s, &[]).unwrap();
+        fs.symlink("/binaries", data.join("data")).unwrap();
+        let table = ["", "/server", "/agent/containerd/tmpmounts/1"]
+            .map(|path| format!("2 1 8:2 / {}{path} rw - ext4 /dev/sdb rw", data.display()));
+        fs.write("/proc/self/mountinfo", table.join("\n")).unwrap();
+
+        assert_eq!(
+            record.kept_storage(fs).unwrap(),
+            BTreeSet::from([
+                PathBuf::from("/binaries"),
+                data.join("server"),
+                PathBuf::from("/volumes")
+            ])
+        );
     }
 
     #[test]
