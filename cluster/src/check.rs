@@ -24,6 +24,7 @@ pub enum PreflightCheck {
     Memory,
     MemoryCgroup,
     Disk,
+    Writable,
     Clock,
     Selinux,
     ExistingK3s,
@@ -52,7 +53,7 @@ pub enum PreflightCheck {
 
 impl PreflightCheck {
     /// All preflight checks, in reporting order.
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 33] = [
         Self::Root,
         Self::Systemd,
         Self::Hostname,
@@ -61,6 +62,7 @@ impl PreflightCheck {
         Self::Memory,
         Self::MemoryCgroup,
         Self::Disk,
+        Self::Writable,
         Self::Clock,
         Self::Selinux,
         Self::ExistingK3s,
@@ -99,6 +101,7 @@ impl PreflightCheck {
             Self::Memory => "memory",
             Self::MemoryCgroup => "memory-cgroup",
             Self::Disk => "disk",
+            Self::Writable => "writable",
             Self::Clock => "clock",
             Self::Selinux => "selinux",
             Self::ExistingK3s => "existing-k3s",
@@ -157,6 +160,11 @@ impl PreflightCheck {
             Self::Disk => (
                 "Checks that `/var/lib` has enough free disk space",
                 "Fails below 1 GiB, warns below 5 GiB",
+            ),
+            Self::Writable => (
+                "Checks that the binaries and scripts that smartup installs in `/usr` are not on a \
+                 read-only file system",
+                "Fails. Warns if the files are already installed",
             ),
             Self::Clock => (
                 "Checks that a time synchronization service is running: chrony, ntpd, ptp4l or \

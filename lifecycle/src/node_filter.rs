@@ -23,7 +23,7 @@ use crate::health;
 use crate::membership::Membership;
 
 /// The path of the copy of smartup that the systemd unit of the node filter runs.
-const BINARY_PATH: &str = "/usr/local/sbin/smartup-node-filter";
+pub(crate) const BINARY_PATH: &str = "/usr/local/sbin/smartup-node-filter";
 /// The delay before the node filter's daemon restarts a Kubernetes watch that has failed or ended.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// The maximum time between two checks for changes to the desired node filter or to the nftables

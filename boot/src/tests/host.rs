@@ -226,6 +226,9 @@ impl Os for TestHost {
     fn free_space(&self, _: &Path) -> io::Result<u64> {
         Err(Unsupported.into())
     }
+    fn is_read_only(&self, _: &Path) -> io::Result<bool> {
+        Err(Unsupported.into())
+    }
     async fn connect_tcp(&self, _: SocketAddr) -> io::Result<()> {
         Err(Unsupported.into())
     }

@@ -172,6 +172,11 @@ impl Machine {
         self.os.free_space(&self.fs.path_for_read(path)?)
     }
 
+    /// Returns true if the file system of `path` is mounted read-only. The path must exist.
+    pub fn is_read_only(&self, path: impl AsRef<Path>) -> io::Result<bool> {
+        self.os.is_read_only(&self.fs.path_for_read(path)?)
+    }
+
     /// Opens a TCP connection and closes the connection again.
     ///
     /// # Errors

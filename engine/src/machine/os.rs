@@ -38,6 +38,8 @@ pub trait Os: Send + Sync {
     fn total_memory(&self) -> io::Result<u64>;
     /// Returns the available bytes at `real_path`, which includes the host's root directory.
     fn free_space(&self, real_path: &Path) -> io::Result<u64>;
+    /// Returns true if the file system of `real_path` is mounted read-only.
+    fn is_read_only(&self, real_path: &Path) -> io::Result<bool>;
     /// Opens and closes a TCP connection, without a timeout.
     async fn connect_tcp(&self, address: SocketAddr) -> io::Result<()>;
     /// Opens a port for a connectivity test.
@@ -111,6 +113,11 @@ impl Os for LocalOs {
     fn free_space(&self, real_path: &Path) -> io::Result<u64> {
         let disk = rustix::fs::statvfs(real_path)?;
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
+    fn is_read_only(&self, real_path: &Path) -> io::Result<bool> {
+        let flags = rustix::fs::statvfs(real_path)?.f_flag;
+        Ok(flags.contains(rustix::fs::StatVfsMountFlags::RDONLY))
     }
 
     async fn connect_tcp(&self, address: SocketAddr) -> io::Result<()> {

@@ -1,7 +1,5 @@
 //! Detects hosts with an immutable OS image, which cannot install packages into the running system.
 
-use rustix::fs::{StatVfsMountFlags, statvfs};
-
 use crate::{Context as _, Error, Machine, Result};
 
 /// The tool that builds the next OS image of an image-based host.
@@ -29,12 +27,9 @@ impl ImageTool {
         }
 
         // A regular SUSE host can also have transactional-update installed.
-        let mount = machine
-            .fs
-            .path_for_read("/usr")
-            .and_then(|usr| Ok(statvfs(&usr)?))
+        let is_read_only = machine
+            .is_read_only("/usr")
             .context("cannot read the mount options of /usr")?;
-        let is_read_only = mount.f_flag.contains(StatVfsMountFlags::RDONLY);
         Ok(is_read_only.then_some(Self::TransactionalUpdate))
     }
 

@@ -3,7 +3,7 @@
 /// The unit that serves the health endpoint.
 pub(crate) const UNIT: &str = "smartup-health.service";
 /// The path of the copy of the smartup binary that serves the health endpoint.
-pub(super) const BINARY_PATH: &str = "/usr/local/sbin/smartup-health";
+pub(crate) const BINARY_PATH: &str = "/usr/local/sbin/smartup-health";
 /// The directory, relative to `/run`, of the marker file that makes the health endpoint fail when
 /// k3s stops.
 pub(super) const RUNTIME_DIRECTORY: &str = "smartup-health";

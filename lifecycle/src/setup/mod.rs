@@ -11,9 +11,10 @@ pub(crate) mod planned_membership;
 mod resolve;
 pub(crate) mod rollback;
 pub(crate) mod source_address;
+mod writable;
 
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use cluster::{
     ApiAddress, AuthPass, Cni, EtcdTiming, HostOptions, HostPayload, JoinCredentials, JoinToken,
@@ -40,6 +41,7 @@ use crate::setup::immutable::check_cluster_settings;
 use crate::setup::kernel_settings::KernelSettings;
 pub use crate::setup::planned_installation::plan_installation;
 use crate::setup::source_address::check_source_address;
+use crate::setup::writable::check_writable;
 use crate::snapshot::{SnapshotTokensStep, schedule_plan};
 use crate::version::VersionRecord;
 
@@ -287,6 +289,9 @@ impl HostSetup {
     pub async fn preflight(&mut self, host: &Host) -> Result<PreflightReport> {
         let node_name = self.planned.node_name();
         let mut checks = PreflightReport(host_checks(host, self.membership.node_ip, node_name));
+        for file in self.executables() {
+            checks.0.extend(check_writable(host, &file)?);
+        }
         checks
             .0
             .push(check_token_unchanged(&self.planned, &self.k3s)?);
@@ -344,6 +349,25 @@ impl HostSetup {
                 .chain(cluster_findings),
         );
         Ok(checks)
+    }
+
+    /// Returns the binaries and scripts that this setup installs. The binary for scheduled backups
+    /// is in the same directory as the node filter.
+    fn executables(&self) -> Vec<PathBuf> {
+        let mut files = Vec::new();
+        if !self.k3s.registered && self.source != K3sSource::Host {
+            files.push(k3s::paths::binary(&self.planned));
+        }
+        if !self.k3s.adopts {
+            files.push(crate::node_filter::BINARY_PATH.into());
+        }
+        if self.membership.serves_health() {
+            files.push(health::paths::BINARY_PATH.into());
+        }
+        if self.keepalived.is_some() {
+            files.push(keepalived::paths::CHECK.into());
+        }
+        files
     }
 
     fn check_overlap(&self, host: &Host) -> PreflightFinding {

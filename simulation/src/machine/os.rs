@@ -56,6 +56,11 @@ impl Os for Process {
         real_path.metadata().map(|_| 100 * GIB)
     }
 
+    /// A path without write permissions represents a read-only mount.
+    fn is_read_only(&self, real_path: &Path) -> io::Result<bool> {
+        Ok(real_path.metadata()?.permissions().readonly())
+    }
+
     async fn connect_tcp(&self, address: SocketAddr) -> io::Result<()> {
         self.world
             .query(self.host, Layer::Os, format!("connect {address}"))?;

@@ -1,5 +1,8 @@
 //! Executes the hints that repair the units, files and settings of a host.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+
 use simulation::{A1, A2, API_PORT, DATA, HostId, Layer, S1, SERVERS, VIP, World};
 
 use crate::diagnosis::{
@@ -233,4 +236,22 @@ fn agents_do_not_wait_for_an_external_cloud_controller() {
     }
     world.wait(10);
     assert_apply_repairs(&world);
+}
+
+#[test]
+fn a_read_only_usr_stops_only_the_first_setup() {
+    let world = World::empty();
+    let set_mode = |path: &str, mode| {
+        fs::set_permissions(world.disk(S1).path(path), Permissions::from_mode(mode)).unwrap();
+    };
+
+    fs::create_dir_all(world.disk(S1).path("/usr/libexec")).unwrap();
+    set_mode("/usr/libexec", 0o555);
+    failure(init(&world), "writable: cannot install /usr/libexec/");
+    assert!(!world.disk(S1).exists(k3s::paths::DEFAULT_BINARY));
+
+    set_mode("/usr/libexec", 0o755);
+    init(&world).unwrap();
+    set_mode("/usr/local/sbin/smartup-node-filter", 0o555);
+    init(&world).unwrap();
 }
