@@ -143,5 +143,7 @@ dist: $(TOOLS)/nfpm
 	cargo install --quiet --locked --root target/tools cargo-auditable@0.7.7 cargo-cyclonedx@0.5.10
 	.ci/dist
 
-clean-lab: lab
+# This target does not depend on `lab`, because a cleanup needs neither Go nor the lab's packages.
+clean-lab:
+	@integration/progress "Compiling the lab" cargo build --workspace --bin lab
 	integration/as-root target/debug/lab gc
