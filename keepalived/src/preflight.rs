@@ -203,7 +203,7 @@ pub fn manual_vrrp_settings(host: &Host, vip: IpAddr) -> Result<Option<VrrpSetti
     )
 }
 
-/// Checks that smartup may replace the keepalived configuration. The file must be absent, written
+/// Checks that smartup may replace the keepalived configuration. The file must be absent, managed
 /// by smartup, unused, or set up for the same VIP with the same VRRP settings.
 ///
 /// # Errors
@@ -214,7 +214,8 @@ pub(crate) fn check_replaceable(
     release: KeepalivedRelease,
 ) -> Result<()> {
     let path = Path::new(paths::CONFIG);
-    if host.journal.has_written(path) {
+    // A move to an endpoint removes the drop-in, and returns keepalived to the administrator.
+    if host.journal.has_written(path) && host.fs.exists(paths::DROP_IN)? {
         return Ok(());
     }
     let Some(file) = host.fs.read_optional(path)? else {

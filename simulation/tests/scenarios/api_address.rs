@@ -114,6 +114,15 @@ fn a_cluster_moves_to_another_vip_and_to_a_load_balancer() {
     }
     assert_eq!(world.state().inventory(), before);
     world.assert_safe();
+
+    // The administrator now uses keepalived for another service, which prevents a move to a VIP.
+    let path = "/etc/keepalived/keepalived.conf";
+    let config = "vrrp_instance web {\n virtual_ipaddress {\n 192.0.2.1\n }\n}\n";
+    world.disk(S3).write(path, config);
+    set_address(&world, "vip", VIP);
+    world.run(World::apply).unwrap_err();
+    assert_eq!(world.disk(S3).read(path).unwrap(), config);
+    assert_eq!(world.state().vip_holder(), None);
 }
 
 #[test]
