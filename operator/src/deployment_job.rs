@@ -1,6 +1,6 @@
 //! The deployment Job, which completes when the operator is ready.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use engine::{Error, Result};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
@@ -17,10 +17,10 @@ use crate::LEASE;
 use crate::client::ClusterClients;
 
 /// The minimum interval between two checks of the operator's readiness by the deployment Job.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The minimum ratio of the poll interval to the duration of a readiness check. The ratio limits
-/// the load in clusters with thousands of nodes, where a check is slow.
-const POLL_INTERVAL_FACTOR: u32 = 10;
+const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The poll interval per node. Each check lists all nodes, so this value limits the load to 100
+/// nodes per second.
+const POLL_INTERVAL_PER_NODE: Duration = Duration::from_millis(10);
 
 /// The fields of a `NodeUpdate` that show whether the update agent has reported. All other fields
 /// are discarded during deserialization.
@@ -83,6 +83,12 @@ fn missing_part(found: &OperatorState) -> Option<String> {
     None
 }
 
+/// Returns the interval between two checks in a cluster with `nodes` nodes.
+fn poll_interval(nodes: usize) -> Duration {
+    let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
+    MIN_POLL_INTERVAL.max(POLL_INTERVAL_PER_NODE.saturating_mul(nodes))
+}
+
 /// Waits until the CRDs are established, the controller has a leader, and the update agents of all
 /// nodes have reported `version`. Logs the unmet condition while waiting. The only timeout is the
 /// deadline of the Job.
@@ -93,10 +99,14 @@ pub async fn run_job(version: &str, stop: &CancellationToken) -> Result<()> {
     let clients = ClusterClients::in_cluster()?;
     let mut lease = None;
     let mut last_status = String::new();
+    let mut interval = MIN_POLL_INTERVAL;
+
     loop {
-        let started = Instant::now();
         let missing = match observe_operator(&clients, version, &mut lease).await {
-            Ok(found) => missing_part(&found),
+            Ok(found) => {
+                interval = poll_interval(found.nodes.len());
+                missing_part(&found)
+            }
             Err(e) => Some(format!(
                 "cannot query the Kubernetes API: {}",
                 k3s::describe_api_error(&e)
@@ -111,7 +121,7 @@ pub async fn run_job(version: &str, stop: &CancellationToken) -> Result<()> {
             last_status = missing;
         }
         tokio::select! {
-            () = tokio::time::sleep(POLL_INTERVAL.max(started.elapsed() * POLL_INTERVAL_FACTOR)) => {}
+            () = tokio::time::sleep(interval) => {}
             () = stop.cancelled() => {
                 return Err(Error::failed(format!("interrupted while waiting for the operator: {last_status}")));
             }
@@ -190,6 +200,12 @@ mod tests {
 
     fn names(names: &[&str]) -> Vec<String> {
         names.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn only_a_large_cluster_is_polled_slowly() {
+        assert_eq!(poll_interval(3), Duration::from_secs(1));
+        assert_eq!(poll_interval(1000), Duration::from_secs(10));
     }
 
     #[test]
