@@ -1,10 +1,10 @@
 //! SHA-256 checksums and hexadecimal encoding.
 
-use sha2::{Digest as _, Sha256};
+use ring::digest::{SHA256, digest};
 
 /// Returns the SHA-256 of `content` in lowercase hexadecimal, which is the format of the journal.
 pub(crate) fn sha256_hex(content: &[u8]) -> String {
-    encode_hex(&Sha256::digest(content))
+    encode_hex(digest(&SHA256, content).as_ref())
 }
 
 /// Encodes bytes as lowercase hexadecimal, for example to format a checksum.

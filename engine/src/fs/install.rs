@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest as _, Sha256};
+use ring::digest;
 
 use crate::{
     Context as _, FileSystem, Host, JournalEntry, Result, UndoRecord, mark_changed, os::selinux,
@@ -164,11 +164,11 @@ impl FileSystem {
     pub fn hash(&self, path: impl AsRef<Path>) -> std::io::Result<String> {
         let path = path.as_ref();
         let mut file = self.open(path)?;
-        let mut sum = Sha256::new();
+        let mut sum = digest::Context::new(&digest::SHA256);
         let mut buffer = vec![0; 1 << 18];
         loop {
             match file.read(&mut buffer)? {
-                0 => return Ok(crate::encode_hex(&sum.finalize())),
+                0 => return Ok(crate::encode_hex(sum.finish().as_ref())),
                 n => sum.update(&buffer[..n]),
             }
         }

@@ -5,9 +5,9 @@ use std::io::{self, Read, Write};
 
 use cluster::json::{lenient, lenient_list, read_or_default};
 use engine::FileSystem;
+use ring::digest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 use tar::{Builder, EntryType, Header};
 
 use super::{ImageReference, StaticBinary};
@@ -257,7 +257,7 @@ struct ImageBlob {
 impl ImageBlob {
     fn of(bytes: &[u8]) -> Self {
         Self {
-            sha256: engine::encode_hex(&Sha256::digest(bytes)),
+            sha256: engine::encode_hex(digest::digest(&digest::SHA256, bytes).as_ref()),
             size: bytes.len() as u64,
         }
     }
@@ -283,7 +283,7 @@ impl ImageBlob {
 /// A reader that computes the SHA-256 and the size of the data that is read.
 struct HashingReader<R> {
     reader: R,
-    hasher: Sha256,
+    hasher: digest::Context,
     size: u64,
 }
 
@@ -291,14 +291,14 @@ impl<R: Read> HashingReader<R> {
     fn new(reader: R) -> Self {
         Self {
             reader,
-            hasher: Sha256::new(),
+            hasher: digest::Context::new(&digest::SHA256),
             size: 0,
         }
     }
 
     fn blob(self) -> ImageBlob {
         ImageBlob {
-            sha256: engine::encode_hex(&self.hasher.finalize()),
+            sha256: engine::encode_hex(self.hasher.finish().as_ref()),
             size: self.size,
         }
     }
