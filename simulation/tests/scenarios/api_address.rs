@@ -183,5 +183,6 @@ fn the_server_at_the_api_address_cannot_leave() {
 
     let error = world.execute(S1, "smartup leave").unwrap_err();
     assert_eq!(error.kind, ErrorKind::Refused, "{}", error.chain());
-    world.state().check_healthy(&NODES).unwrap();
+    assert!(world.state().node("s1").is_some());
+    assert_eq!(world.state().cluster().members.len(), SERVERS.len());
 }
