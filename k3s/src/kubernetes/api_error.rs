@@ -3,18 +3,26 @@
 
 use engine::{Error, ErrorReason};
 
+/// The readiness check that a post-start hook of the API server completes.
+const AUTOREGISTER_CHECK: &str = "autoregister-completion";
+
 /// Summarizes the failed checks in a `/readyz` response, which prefixes each check with `[+]` or
-/// `[-]`. Returns the first line of any other message.
+/// `[-]`. Dozens of post-start hooks finish one at a time during every start, so the hooks count as
+/// a single check. Returns the first line of any other message.
 fn failed_checks(message: &str) -> String {
-    let failed: Vec<&str> = message
+    let (hooks, mut failed): (Vec<&str>, Vec<&str>) = message
         .lines()
         .filter_map(|l| l.strip_prefix("[-]"))
         .map(|l| l.split(" failed").next().unwrap_or(l))
-        .collect();
+        .partition(|check| check.starts_with("poststarthook/") || *check == AUTOREGISTER_CHECK);
+    if !hooks.is_empty() {
+        failed.push("startup tasks");
+    }
+
     if failed.is_empty() {
         message.lines().next().unwrap_or_default().to_owned()
     } else {
-        format!("failed readiness checks: {}", failed.join(", "))
+        format!("waiting for {}", failed.join(", "))
     }
 }
 
@@ -58,10 +66,9 @@ mod tests {
     #[test]
     fn reports_only_failed_readiness_checks() {
         let readyz = "[+]ping ok\n[+]etcd ok\n[-]poststarthook/rbac/bootstrap-roles failed: reason withheld\n[-]etcd failed: reason withheld\nreadyz check failed";
-        assert_eq!(
-            failed_checks(readyz),
-            "failed readiness checks: poststarthook/rbac/bootstrap-roles, etcd"
-        );
+        assert_eq!(failed_checks(readyz), "waiting for etcd, startup tasks");
+        let starting = "[-]poststarthook/a failed\n[-]poststarthook/b failed\n[-]autoregister-completion failed";
+        assert_eq!(failed_checks(starting), "waiting for startup tasks");
         assert_eq!(failed_checks("apiserver not ready"), "apiserver not ready");
     }
 
