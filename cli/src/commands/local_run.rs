@@ -19,7 +19,7 @@ const SINGLE_NODE_STEPS: &str = "
 To see the node, and to install OS updates on Saturdays from 02:00 to 06:00 UTC, run as root:
   k3s kubectl get nodes
   smartup enable-updates --local --window '0 2 * * 6' 4h
-To add servers and a VIP later, see docs/guides/api-address.md.";
+To add servers later, list all hosts and a `vip` in cluster.yaml, and run `smartup apply`.";
 
 /// The next steps after `smartup init` has created a cluster with a VIP or a load balancer.
 const JOIN_STEPS: &str = "
