@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use updates::NodeRequest;
-use updates::api::{NodeUpdate, Phase, RollbackOutcome, UpdateRun};
+use updates::api::{NodeUpdate, Phase, RollbackOutcome, UpdateRun, UpdateTransaction};
 use updates::names::REQUEST_ANNOTATION;
 
 use super::client::UpdateObjects;
@@ -218,7 +218,7 @@ async fn follow(
     console: &dyn Console,
 ) -> Result<Vec<RequestResult>> {
     let mut withdrawn = false;
-    let mut api_reachable = true;
+    let mut failed_polls = 0;
     let mut interrupted_at = None;
     while !progress.open.is_empty() {
         let interrupted = stop.is_cancelled();
@@ -244,21 +244,49 @@ async fn follow(
             Ok(())
         };
         match poll.await {
-            Ok(()) => api_reachable = true,
+            Ok(()) => failed_polls = 0,
             Err(e) if interrupted_at.is_some_and(|at| at.elapsed() > WITHDRAWAL_TIMEOUT) => {
                 return Err(withdrawal_error(&e, &progress.not_started()));
             }
             // The API can be unavailable because the request is rebooting a server.
             Err(e) => {
-                if api_reachable {
-                    console.warn(&format!("{} (retrying)", e.chain()));
-                }
-                api_reachable = false;
+                failed_polls += 1;
+                warn_about_outage(console, failed_polls, &e);
             }
         }
     }
     progress.results.sort_by(|a, b| a.node.cmp(&b.node));
     Ok(progress.results)
+}
+
+/// Describes the current phase of `transaction` in plain words.
+pub(super) fn describe_phase(transaction: &UpdateTransaction) -> &'static str {
+    let request = transaction.request.as_ref();
+    match transaction.phase {
+        Phase::Checking => "running the safety checks",
+        Phase::Downloading => "downloading",
+        Phase::ReleasingVip => "releasing the VIP",
+        Phase::PreparingDrain => "preparing the drain",
+        Phase::Draining => "draining",
+        Phase::Installing if request.is_some_and(|r| r.command.is_some()) => "running the command",
+        Phase::Installing => "installing",
+        Phase::Rebooting => "rebooting",
+        Phase::Verifying => "checking the node",
+        Phase::Confirming => "confirming the boot",
+        Phase::Recovering => "waiting for the workloads",
+        Phase::RollingBack => "rolling back",
+        Phase::Broken => "the node is Broken",
+        Phase::Finalizing => "finishing",
+    }
+}
+
+/// Warns once per API outage. `failed_polls` counts the consecutive failures, including `error`.
+///
+/// A single failure is expected, because open connections are reset when the VIP moves.
+pub(super) fn warn_about_outage(console: &dyn Console, failed_polls: u32, error: &Error) {
+    if failed_polls == 2 {
+        console.warn(&format!("{} (retrying)", error.chain()));
+    }
 }
 
 /// Wraps `error` in an error that warns the user that the request is still active on `nodes`.
@@ -350,7 +378,7 @@ impl RequestProgress {
                 [t.request.as_ref(), t.rollback_request()].contains(&Some(&self.request))
             }) {
                 if open.phase.replace(current.phase) != Some(current.phase) {
-                    changes.push(format!("{node}: {}", current.phase));
+                    changes.push(format!("{node}: {}", describe_phase(current)));
                 }
                 if open.waiting_for != current.waiting_for {
                     open.waiting_for.clone_from(&current.waiting_for);
@@ -555,6 +583,13 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn describes_the_phase_in_plain_words() {
+        let (mut progress, updates) = rebooting(&["h1"], "Recovering");
+        let changes = progress.observe(&updates);
+        assert_eq!(changes[0], "h1: waiting for the workloads");
     }
 
     #[test]

@@ -20,6 +20,7 @@ use updates::names::{FIX_ANNOTATION, INSTANCE, NAMESPACE};
 use self::outcome::NodeProgress;
 pub use self::outcome::{FixOutcome, FixState, check_outcomes};
 use super::client::{UpdateObjects, api_error};
+use super::node_requests::warn_about_outage;
 use super::status_fields::find_node;
 use crate::console::Console;
 
@@ -114,6 +115,7 @@ async fn follow(
 ) -> Result<Vec<FixOutcome>> {
     let mut outcomes: Vec<FixOutcome> = Vec::new();
     let (mut active_at, mut found_at, mut failed_at) = (Instant::now(), None, None);
+    let mut failed_polls = 0;
     loop {
         let poll = async {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -127,27 +129,21 @@ async fn follow(
         let observed = match polled {
             Ok(observed) => observed,
             Err(e) => {
-                if failed_at.is_none() {
-                    console.warn(&format!("{} (retrying)", e.chain()));
-                }
+                failed_polls += 1;
+                warn_about_outage(console, failed_polls, &e);
                 if failed_at.get_or_insert_with(Instant::now).elapsed() > API_TIMEOUT {
                     return Err(e);
                 }
                 continue;
             }
         };
+        failed_polls = 0;
         if !observed.is_requested {
             return Err(Error::failed("the request has expired or was withdrawn")
                 .hint("run the command again"));
         }
 
-        for (index, outcome) in observed.outcomes.iter().enumerate() {
-            if outcomes.get(index) != Some(outcome) {
-                console.notice(&outcome.to_string());
-            }
-        }
-        outcomes = observed.outcomes;
-
+        let previous = std::mem::replace(&mut outcomes, observed.outcomes);
         let has = |state| outcomes.iter().any(|outcome| outcome.state == state);
         let is_looking_up = has(FixState::LookingUp);
         if failed_at.take().is_some() || observed.is_busy || is_looking_up {
@@ -156,6 +152,13 @@ async fn follow(
         let is_open = is_looking_up || has(FixState::Pending);
         if !is_open || active_at.elapsed() > STALL_TIMEOUT {
             return Ok(outcomes.into_iter().map(FixOutcome::withdrawn).collect());
+        }
+
+        // The caller prints the outcomes of the last poll as the result.
+        for (index, outcome) in outcomes.iter().enumerate() {
+            if previous.get(index) != Some(outcome) {
+                console.notice(&outcome.to_string());
+            }
         }
 
         if !rollout.request.install && has(FixState::Pending) {

@@ -11,6 +11,7 @@ use updates::api::{
 use updates::{PackageName, UpdateImpact};
 
 use crate::console::shorten_names;
+use crate::updates::node_requests::describe_phase;
 
 /// The time after which an idle node without a lookup counts as unknown. The update agent stops a
 /// check after 15 minutes.
@@ -56,15 +57,17 @@ impl FixOutcome {
 
 impl fmt::Display for FixOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (node, target, details) = (&self.node, &self.target, &self.details);
         let state = match self.state {
-            FixState::LookingUp | FixState::Pending => "pending",
+            FixState::LookingUp | FixState::Pending => {
+                return write!(f, "{node}: {target}: {details}");
+            }
             FixState::Installed => "installed",
             FixState::Unchanged => "unchanged",
             FixState::NotRunning => "not running",
             FixState::Failed => "failed",
             FixState::Unknown => "unknown",
         };
-        let (node, target, details) = (&self.node, &self.target, &self.details);
         write!(f, "{node}: {target}: {state}: {details}")
     }
 }
@@ -121,8 +124,8 @@ impl NodeProgress<'_> {
         if let Some(t) = self.update.and_then(|u| u.spec.transaction.as_ref()) {
             let cause = t.failure.as_ref().map(describe_failure);
             let details = match cause.as_ref().or(t.waiting_for.as_ref()) {
-                Some(cause) => format!("{} ({cause})", t.phase),
-                None => t.phase.to_string(),
+                Some(cause) => format!("{} ({cause})", describe_phase(t)),
+                None => describe_phase(t).to_owned(),
             };
             return match t.phase {
                 Phase::Broken => (FixState::Failed, details),
@@ -181,7 +184,8 @@ impl NodeProgress<'_> {
         if listing.available.iter().any(provides) {
             let wait = self.wait.as_ref().filter(|_| self.request.install);
             let wait = wait.map(|reason| format!(" ({})", reason.clause()));
-            return Some((FixState::Pending, names + &wait.unwrap_or_default()));
+            let details = format!("waiting to install {names}{}", wait.unwrap_or_default());
+            return Some((FixState::Pending, details));
         }
 
         let mut blocked = listing.blocked.iter();
