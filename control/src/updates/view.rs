@@ -81,6 +81,7 @@ pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String 
     text.extend(describe_progress(&status.canary, reports));
     text.extend(describe_host_needs(reports));
     text.extend(describe_unchecked(&nodes, reports, now));
+    text.extend(describe_bans(&nodes));
     text.extend(missing_fixes_table(reports));
     text.join("\n")
 }
@@ -121,6 +122,15 @@ fn describe_unchecked(nodes: &[NodeEntry], reports: &Reports, now: &Zoned) -> Op
             names_cell(&names)
         )
     })
+}
+
+/// Explains the reason `Banned`, which reads as if all updates of the node were blocked.
+fn describe_bans(nodes: &[NodeEntry]) -> Option<String> {
+    let hint = "Bans and exclusions block only the matching updates. Run `smartup updates report` \
+                to see which fixes are blocked, and `smartup updates bans` to list the bans.";
+    let is_banned = |items: &ItemsStatus| items.reason == Some(Reason::Banned);
+    let has_ban = nodes.iter().any(|node| node.items().any(is_banned));
+    has_ban.then(|| hint.to_owned())
 }
 
 /// Describes the failures and waits of the updates in progress, and the canaries that must reboot.

@@ -75,6 +75,10 @@ impl RollbackCommand {
         let results = plan.run(&stop_on_signal()?, &Terminal).await?;
 
         print_data(&results, self.format.output, |all| format_results(all))?;
+        Terminal.notice(
+            "The versions stay banned on all nodes. To allow a version again, run `smartup updates \
+             unban VERSION`.",
+        );
         Ok(exit::report_code(
             results.iter().all(|result| result.failure.is_none()),
         ))

@@ -333,6 +333,15 @@ fn reboot_blocker_is_read_from_the_status_and_shown() {
 }
 
 #[test]
+fn a_banned_update_points_to_the_bans() {
+    let packages = json!({ "status": "Blocked", "reason": "Banned" });
+    let nodes = [node("a", &json!({ "status": "UpToDate" }), &packages)];
+    let manager = json!({ "status": { "nodes": nodes } });
+    let shown = format_status(&manager, &Reports::new(), &now());
+    assert!(shown.contains("`smartup updates bans`"), "{shown}");
+}
+
+#[test]
 fn download_is_no_obstacle_to_a_requested_update() {
     let packages = json!({ "status": "Pending", "reason": "Downloading" });
     let nodes = [node("a", &json!({ "status": "UpToDate" }), &packages)];
