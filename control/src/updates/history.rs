@@ -65,11 +65,13 @@ impl PastUpdate {
             None => outcome,
         };
         let rebooted = if run.rebooted { "yes" } else { "no" };
-        let numbers = [
-            run.packages.to_string(),
-            run.patches.to_string(),
-            rebooted.to_owned(),
-        ];
+        // A requested rollback does not record how many packages it has restored.
+        let is_rollback = run.rollback.as_ref().is_some_and(|r| r.request.is_some());
+        let packages = match run.packages {
+            0 if is_rollback => "-".to_owned(),
+            count => count.to_string(),
+        };
+        let numbers = [packages, run.patches.to_string(), rebooted.to_owned()];
         [
             vec![
                 time_format::local_and_utc(run.finished_at.0, zone),
@@ -122,7 +124,8 @@ pub fn format_history(all: &[PastUpdate], selected: &[String], zone: &TimeZone) 
     let changes: Vec<_> = all.iter().flat_map(|past| past.change_rows(zone)).collect();
     if !changes.is_empty() {
         let header = ["time", "node", "from", "to", "outcome"];
-        sections.push(format_table(&header, changes));
+        let table = format_table(&header, changes);
+        sections.push(format!("Package changes:\n{table}"));
     }
 
     let mut runs = all.iter().filter_map(|past| past.record.run());
@@ -185,6 +188,7 @@ mod tests {
         Sat 2026-11-21 01:10 UTC   h1     10 min      3          0              yes        succeeded
         Sun 2026-11-01 01:00 UTC   h2     40 s        0          0              yes        command clean-images: succeeded
 
+        Package changes:
         TIME                       NODE   FROM       TO         OUTCOME
         Sat 2026-11-21 01:02 UTC   h1     bash=5.1   bash=5.2   Installed
 
@@ -202,6 +206,21 @@ mod tests {
         No updates have finished on h3 yet.
         No updates have finished on h3, h4 yet.
         ");
+    }
+
+    #[test]
+    fn a_requested_rollback_has_no_package_count() {
+        let (at, id) = ("2026-11-21T01:00:00Z", "0123456789abcdef");
+        let request = json!({ "at": at, "rollback": { "transaction": id } });
+        let run = json!({
+            "transaction": id, "startedAt": at, "finishedAt": at, "packages": 0, "patches": 0,
+            "rebooted": false, "rollback": { "outcome": "Succeeded", "request": request },
+        });
+        let past = PastUpdate {
+            node: "h1".into(),
+            record: UpdateRecord::Finished(serde_json::from_value(run).unwrap()),
+        };
+        assert_eq!(past.table_cells(&TimeZone::UTC)[3], "-");
     }
 
     #[test]
