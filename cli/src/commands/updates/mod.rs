@@ -220,6 +220,9 @@ Examples:
   # Update two nodes now
   smartup updates run node1 node2
 
+  # Install the newest OpenSSL on one node now
+  smartup updates run node1 --package openssl
+
   # Install the newest OpenSSL on all nodes now
   smartup updates run --all --package openssl
 

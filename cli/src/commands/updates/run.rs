@@ -7,7 +7,7 @@ use control::updates::immediate::request_update;
 use control::updates::node_requests::select_nodes;
 use engine::Result;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates::api::{FixRequest, FixRollout};
+use updates::api::{FixRequest, FixRollout, NodeUpdate};
 use updates::{CveId, NamePattern};
 
 use super::{parse_argument, print_line};
@@ -64,8 +64,10 @@ impl RunUpdateCommand {
         let outcomes = run_fix(objects, rollout, &stop_on_signal()?, &Terminal).await?;
         if objects.dry_run {
             let targets = request.targets().collect::<Vec<_>>().join(", ");
+            let reports: Vec<NodeUpdate> = objects.read_node_updates().await?;
             for node in nodes {
-                anstream::println!("{node}: look up and install {targets} (dry run)");
+                let found = describe_available(&reports, &node, &request).unwrap_or_default();
+                anstream::println!("{node}: look up and install {targets}{found} (dry run)");
             }
             return Ok(());
         }
@@ -75,4 +77,16 @@ impl RunUpdateCommand {
         }
         check_outcomes(&request, &outcomes)
     }
+}
+
+/// Names the versions of the requested packages that the last check of `node` found, if any.
+fn describe_available(reports: &[NodeUpdate], node: &str, request: &FixRequest) -> Option<String> {
+    let is_of_node = |report: &&NodeUpdate| report.metadata.name.as_deref() == Some(node);
+    let status = reports.iter().find(is_of_node)?.status.as_ref()?;
+    let available = status.packages.as_ref()?.available.iter();
+    let builds: Vec<_> = available
+        .filter(|u| request.packages.iter().any(|p| p.matches(u.name.name())))
+        .map(|u| u.name.to_string())
+        .collect();
+    (!builds.is_empty()).then(|| format!("; the last check found {}", builds.join(", ")))
 }
