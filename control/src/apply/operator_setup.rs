@@ -15,6 +15,7 @@ use lifecycle::operator_install::{EnablePreview, EnableRequest, EnableResult, Pl
 use lifecycle::version::Build;
 use tokio::time::Instant;
 
+use super::report::OPERATOR_STEP;
 use crate::config::updates_config::{describe_schedule, manager_manifest, schedule_warnings};
 use crate::console::{HostProgress, relay_events, shorten_names};
 use crate::hosts::prompt_target;
@@ -22,9 +23,8 @@ use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::SurveyedHost;
 use crate::hosts::set::HostSet;
 
-/// The name of the step that installs the operator, as shown in the report of `smartup apply` and
-/// `smartup plan`.
-const STEP: &str = "smart updates";
+/// The message after `smartup apply` has installed or updated the operator.
+const NEXT_COMMAND: &str = "To see the update status of each node, run `smartup updates status`.";
 
 /// Returns the confirmation prompt for installing or updating the operator, with the planned
 /// changes and the maintenance windows.
@@ -188,7 +188,17 @@ pub async fn enable_from_config(
     };
     match result {
         Ok((outcome, changes)) => {
-            hosts.add_step(orchestrator, id, STEP, outcome, changes, start.elapsed());
+            hosts.add_step(
+                orchestrator,
+                id,
+                OPERATOR_STEP,
+                outcome,
+                changes,
+                start.elapsed(),
+            );
+            if outcome == StepOutcome::Changed {
+                remote.console.notice(NEXT_COMMAND);
+            }
         }
         Err(cause) => {
             let kind = cause.kind;

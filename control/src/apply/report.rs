@@ -4,10 +4,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use cluster::Role;
-use engine::{Error, ErrorKind, ErrorReason};
+use engine::{Error, ErrorKind, ErrorReason, StateChange};
 use fleet::orchestrator::{HostId, HostOutcome, ListedHost, RunResults};
 
 use crate::console::{Changes, outcome_name, shorten_names};
+
+/// The name of the step that installs the operator, as shown in the report of `smartup apply` and
+/// `smartup plan`.
+pub(super) const OPERATOR_STEP: &str = "smart updates";
 
 /// The failure of one run of `smartup apply --watch`, which determines the apply status and whether
 /// the run is retried.
@@ -143,23 +147,29 @@ fn describe_unknown_keys(failures: &[(&str, &Error)]) -> Vec<String> {
 }
 
 /// Returns report lines for the planned changes. Each change appears once, below the names of all
-/// hosts that need the change. Diffs are omitted unless `shows_diffs` is true.
+/// hosts that need the change. Diffs and other details are omitted unless `verbose` is true.
 pub fn describe_changes(
     results: &RunResults<'_>,
     changes: &BTreeMap<HostId, Changes>,
-    shows_diffs: bool,
+    verbose: bool,
 ) -> Vec<String> {
     let mut planned = Vec::new();
-    let mut hides_diffs = false;
+    let mut hides_details = false;
     for (position, (host, _, outcome)) in results.hosts.iter().enumerate() {
         let steps = changes
             .get(host)
             .filter(|_| matches!(outcome, Some(HostOutcome::WouldChange)));
-        for change in steps.into_iter().flatten().flat_map(|(_, of_step)| of_step) {
-            hides_diffs |= change.diff.is_some() && !shows_diffs;
-            let diff = change.diff.as_deref().filter(|_| shows_diffs);
-            planned.push(((change.description.as_str(), diff), position));
-        }
+        let Some(steps) = steps else { continue };
+
+        let all = steps.iter().flat_map(|(_, of_step)| of_step);
+        let all: Vec<StateChange> = all.cloned().collect();
+        let shown = if verbose {
+            all.clone()
+        } else {
+            without_details(steps)
+        };
+        hides_details |= shown != all;
+        planned.extend(shown.into_iter().map(|change| (change, position)));
     }
 
     let by_change = group_by_key(planned.into_iter()).into_iter();
@@ -173,16 +183,42 @@ pub fn describe_changes(
         text.push(describe_hosts(
             positions.iter().map(|&at| results.hosts[at].1),
         ));
-        for (description, diff) in group {
+        for StateChange { description, diff } in group {
             text.push(format!("  {description}"));
-            let lines = diff.into_iter().flat_map(str::lines);
+            let lines = diff.as_deref().unwrap_or_default().lines();
             text.extend(lines.map(|line| format!("    {line}")));
         }
     }
-    if hides_diffs {
-        text.push("Pass -v to show the diffs.".to_owned());
+    if hides_details {
+        text.push("Pass -v to show the diffs and other details.".to_owned());
     }
     text
+}
+
+/// Returns the changes of one host without diffs, and with one change for all new objects of the
+/// operator. A wait keeps its reason only if no earlier change can explain the wait.
+fn without_details(steps: &[(String, Vec<StateChange>)]) -> Vec<StateChange> {
+    let mut shown = Vec::new();
+    let mut follows_change = false;
+    for (step, changes) in steps {
+        let mut lines: Vec<&str> = changes.iter().map(|c| c.description.as_str()).collect();
+        let created = lines.iter().filter(|l| l.starts_with("create ")).count();
+        if step == OPERATOR_STEP && created > 1 {
+            lines.retain(|line| !line.starts_with("create "));
+            let summary = format!("create {created} Kubernetes objects for the operator");
+            shown.push(StateChange::new(summary));
+        }
+
+        for line in lines {
+            let is_wait = line.starts_with("wait ");
+            shown.push(StateChange::new(match line.split_once(": ") {
+                Some((wait, _)) if is_wait && follows_change => wait,
+                _ => line,
+            }));
+            follows_change |= !is_wait;
+        }
+    }
+    shown
 }
 
 /// Lists hosts by role, for example `h1, h2 (server), h3 (agent)`.
@@ -277,7 +313,6 @@ fn count_outcome(results: &RunResults<'_>, text: &str) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use engine::StateChange;
     use fleet::orchestrator::Orchestrator;
     use fleet::protocol::{FromNode, HostState};
 
@@ -372,7 +407,7 @@ mod tests {
           start k3s-server
         h3 (agent)
           start k3s-agent
-        Pass -v to show the diffs.
+        Pass -v to show the diffs and other details.
         ");
         insta::assert_snapshot!(plan(true), @"
         h1, h2 (server)
@@ -384,6 +419,29 @@ mod tests {
             +k3s-agent
           start k3s-agent
         ");
+    }
+
+    #[test]
+    fn a_short_plan_omits_expected_wait_reasons_and_operator_objects() {
+        let shorten = |step: &str, lines: [&str; 2]| -> Vec<String> {
+            let steps = [(step.to_owned(), Vec::from(lines.map(StateChange::new)))];
+            let shown = without_details(&steps).into_iter();
+            shown.map(|change| change.description).collect()
+        };
+
+        let waits = ["wait for etcd: no leader", "wait until ready: timed out"];
+        assert_eq!(shorten("k3s", waits), waits);
+        assert_eq!(
+            shorten("k3s", ["start k3s", waits[1]]),
+            ["start k3s", "wait until ready"]
+        );
+
+        let objects = ["create Role a", "create Job b"];
+        assert_eq!(shorten("manifests", objects), objects);
+        assert_eq!(
+            shorten(OPERATOR_STEP, objects),
+            ["create 2 Kubernetes objects for the operator"]
+        );
     }
 
     #[test]
