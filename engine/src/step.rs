@@ -1,5 +1,7 @@
 //! Steps, plans and runs: check → apply → check again.
 
+use std::collections::BTreeSet;
+
 use async_trait::async_trait;
 use tokio::time::Instant;
 
@@ -50,6 +52,19 @@ pub trait Step {
     /// Compares the host with the desired state, without changing anything. The check must also
     /// work in a dry run, in which earlier steps have not been applied.
     async fn check(&self, host: &Host) -> Result<StepState>;
+
+    /// Replaces [`Self::check`] in a dry run, which writes no restart markers. `marked` contains the
+    /// units that earlier steps would have marked for a restart or reload.
+    ///
+    /// By default, a drifted step adds its [`Self::affected_unit`]. A step that restarts or reloads
+    /// a unit removes that unit instead.
+    async fn preview(&self, host: &Host, marked: &mut BTreeSet<String>) -> Result<StepState> {
+        let state = self.check(host).await?;
+        if state != StepState::InSync {
+            marked.extend(self.affected_unit().map(str::to_owned));
+        }
+        Ok(state)
+    }
 
     /// Changes the host to the desired state. Writes a journal entry before each change.
     ///
@@ -114,6 +129,8 @@ pub struct StepRun<'a> {
     total: usize,
     started_steps: usize,
     summary: RunSummary,
+    /// The units that a dry run would have marked for a restart or reload.
+    marked: BTreeSet<String>,
 }
 
 impl<'a> StepRun<'a> {
@@ -125,6 +142,7 @@ impl<'a> StepRun<'a> {
             total,
             started_steps: 0,
             summary: RunSummary::default(),
+            marked: BTreeSet::new(),
         }
     }
 
@@ -136,6 +154,7 @@ impl<'a> StepRun<'a> {
             total,
             started_steps: done.changed + done.unchanged,
             summary: done,
+            marked: BTreeSet::new(),
         }
     }
 
@@ -173,7 +192,7 @@ impl<'a> StepRun<'a> {
             total,
         });
         let start_time = Instant::now();
-        let result = run_step(step, host, self.mode).await;
+        let result = run_step(step, host, self.mode, &mut self.marked).await;
         let duration_ms = u64::try_from(start_time.elapsed().as_millis()).unwrap_or(u64::MAX);
         let (outcome, changes) = match &result {
             Ok((outcome, changes)) => (*outcome, changes.clone()),
@@ -203,12 +222,20 @@ async fn run_step(
     step: &dyn Step,
     host: &Host,
     mode: RunMode,
+    marked: &mut BTreeSet<String>,
 ) -> Result<(StepOutcome, Vec<StateChange>)> {
-    let changes = match step.check(host).await? {
+    let is_dry_run = mode == RunMode::DryRun || host.dry_run.is_active();
+    let state = if is_dry_run {
+        step.preview(host, marked).await?
+    } else {
+        step.check(host).await?
+    };
+
+    let changes = match state {
         StepState::InSync => return Ok((StepOutcome::Unchanged, Vec::new())),
         StepState::Drifted(changes) => changes,
     };
-    if mode == RunMode::DryRun || host.dry_run.is_active() {
+    if is_dry_run {
         return Ok((StepOutcome::WouldChange, changes));
     }
     audit_changes(host);

@@ -36,6 +36,10 @@ impl BinaryCopyStep {
 
 #[async_trait(?Send)]
 impl Step for BinaryCopyStep {
+    fn affected_unit(&self) -> Option<&str> {
+        Some(self.unit)
+    }
+
     fn name(&self) -> String {
         format!("binary for {}", self.unit)
     }

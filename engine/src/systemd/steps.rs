@@ -1,5 +1,7 @@
 //! The steps that enable, start and reload systemd units.
 
+use std::collections::BTreeSet;
+
 use async_trait::async_trait;
 
 use crate::systemd::marker::restart_marker;
@@ -37,23 +39,13 @@ impl UnitStep {
             state.is_running()
         }
     }
-}
 
-#[async_trait(?Send)]
-impl Step for UnitStep {
-    fn affected_unit(&self) -> Option<&str> {
-        Some(&self.unit)
-    }
+    /// `will_be_marked` is true if an earlier step of a dry run would have marked the unit.
+    async fn drift(&self, host: &Host, will_be_marked: bool) -> Result<StepState> {
+        let is_marked = will_be_marked || host.fs.exists(restart_marker(&self.unit))?;
 
-    fn name(&self) -> String {
-        format!("unit {}", self.unit)
-    }
-
-    async fn check(&self, host: &Host) -> Result<StepState> {
         // This fast path avoids the cost of querying the full unit state in the common case.
-        if !host.fs.exists(restart_marker(&self.unit))?
-            && host.systemd.is_active_and_enabled(&self.unit).await?
-        {
+        if !is_marked && host.systemd.is_active_and_enabled(&self.unit).await? {
             return Ok(StepState::InSync);
         }
         let state = host.systemd.unit_state(&self.unit).await?;
@@ -69,7 +61,7 @@ impl Step for UnitStep {
             changes.push(StateChange::new(format!("start {}", self.unit)));
         } else if !self.is_settled(&state) {
             changes.push(StateChange::new(format!("wait for {}", self.unit)));
-        } else if host.fs.exists(restart_marker(&self.unit))? {
+        } else if is_marked {
             let verb = if self.on_change == OnChange::Restart {
                 "restart"
             } else {
@@ -81,6 +73,25 @@ impl Step for UnitStep {
             )));
         }
         Ok(StepState::from_changes(changes))
+    }
+}
+
+#[async_trait(?Send)]
+impl Step for UnitStep {
+    fn affected_unit(&self) -> Option<&str> {
+        Some(&self.unit)
+    }
+
+    fn name(&self) -> String {
+        format!("unit {}", self.unit)
+    }
+
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        self.drift(host, false).await
+    }
+
+    async fn preview(&self, host: &Host, marked: &mut BTreeSet<String>) -> Result<StepState> {
+        self.drift(host, marked.remove(&self.unit)).await
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
@@ -152,6 +163,19 @@ pub struct ReloadUnitStep {
     pub unit: String,
 }
 
+impl ReloadUnitStep {
+    /// `will_be_marked` is true if an earlier step of a dry run would have marked the unit.
+    async fn drift(&self, host: &Host, will_be_marked: bool) -> Result<StepState> {
+        let is_marked = will_be_marked || host.fs.exists(restart_marker(&self.unit))?;
+        let running = is_marked && host.systemd.active_state(&self.unit).await? == "active";
+        Ok(if running {
+            StepState::drifted(format!("reload {} (configuration changed)", self.unit))
+        } else {
+            StepState::InSync
+        })
+    }
+}
+
 #[async_trait(?Send)]
 impl Step for ReloadUnitStep {
     fn name(&self) -> String {
@@ -159,13 +183,11 @@ impl Step for ReloadUnitStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let running = host.fs.exists(restart_marker(&self.unit))?
-            && host.systemd.active_state(&self.unit).await? == "active";
-        Ok(if running {
-            StepState::drifted(format!("reload {} (configuration changed)", self.unit))
-        } else {
-            StepState::InSync
-        })
+        self.drift(host, false).await
+    }
+
+    async fn preview(&self, host: &Host, marked: &mut BTreeSet<String>) -> Result<StepState> {
+        self.drift(host, marked.remove(&self.unit)).await
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {

@@ -1,5 +1,7 @@
 //! The step that adds the API address to the certificate of an adopted server.
 
+use std::collections::BTreeSet;
+
 use async_trait::async_trait;
 use cluster::{ApiAddress, Role, TcpPort};
 use engine::{Host, ProbeResult, Result, Step, StepState, mark_changed};
@@ -42,6 +44,17 @@ impl Step for ApiCertificateStep {
             Some(unit) => format!("restart {unit} to add {address} to the certificate"),
             None => format!("wait until the certificate includes {address}"),
         }))
+    }
+
+    async fn preview(&self, host: &Host, marked: &mut BTreeSet<String>) -> Result<StepState> {
+        let state = self.check(host).await?;
+        if state != StepState::InSync
+            && let Some(unit) = self.affected_unit()
+        {
+            // The restart for the certificate also loads all earlier changes.
+            marked.remove(unit);
+        }
+        Ok(state)
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {

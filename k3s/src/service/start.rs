@@ -1,5 +1,6 @@
 //! The step that starts or restarts the k3s unit.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use async_trait::async_trait;
@@ -56,6 +57,10 @@ impl Step for StartStep {
 
     async fn check(&self, host: &Host) -> Result<StepState> {
         self.unit.check(host).await
+    }
+
+    async fn preview(&self, host: &Host, marked: &mut BTreeSet<String>) -> Result<StepState> {
+        self.unit.preview(host, marked).await
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {

@@ -104,14 +104,8 @@ impl Step for MoveStep {
         Ok(if old == *new {
             StepState::InSync
         } else {
-            // The k3s settings of an adopted host do not always change with the address.
-            let restart = if self.k3s.is_adopted() {
-                ""
-            } else {
-                ", and restart k3s"
-            };
             StepState::drifted(format!(
-                "move from the {} {old} to the {} {new}{restart}",
+                "move from the {} {old} to the {} {new}",
                 old.kind(),
                 new.kind()
             ))

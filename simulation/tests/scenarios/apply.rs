@@ -111,6 +111,22 @@ fn a_plan_changes_nothing() {
 }
 
 #[test]
+fn a_plan_shows_the_restart_after_a_config_change() {
+    let world = cluster_with_a_changed_config();
+    world.assert_changes_nothing(async |w| {
+        w.deploy(Goal::Cluster { prune: false }, RunMode::DryRun)
+            .await
+    });
+
+    let output = world.output();
+    assert!(
+        output.contains("restart k3s-server.service (configuration changed)"),
+        "{output}"
+    );
+    assert!(!output.contains("reload keepalived"), "{output}");
+}
+
+#[test]
 fn a_declined_apply_creates_no_cluster() {
     let world = World::empty();
     world.decline_prompts();
