@@ -220,11 +220,19 @@ pub fn host_at<'a>(event: &'a Value, kind: &str, step: &str) -> Option<&'a str> 
 /// are necessary because a kubelet can miss a heartbeat on a busy machine.
 pub fn wait_for_healthy_cluster(servers: &[&Host], agents: &[&Host]) -> Result<()> {
     until("the hosts form one healthy cluster", WAIT_TIMEOUT, || {
-        check_cluster(servers, agents).map(Some)
+        check_members(servers, agents)?;
+        check_site_address(servers).map(Some)
     })
 }
 
-fn check_cluster(servers: &[&Host], agents: &[&Host]) -> Result<()> {
+/// Like [`wait_for_healthy_cluster`], for a cluster that does not use the API address of the site.
+pub fn wait_for_healthy_members(servers: &[&Host], agents: &[&Host]) -> Result<()> {
+    until("the hosts form one healthy cluster", WAIT_TIMEOUT, || {
+        check_members(servers, agents).map(Some)
+    })
+}
+
+fn check_members(servers: &[&Host], agents: &[&Host]) -> Result<()> {
     let report = status(servers[0])?;
     let nodes = report["nodes"].as_array().cloned().unwrap_or_default();
     let names: BTreeSet<&str> = nodes.iter().filter_map(|n| n["name"].as_str()).collect();
@@ -260,6 +268,10 @@ fn check_cluster(servers: &[&Host], agents: &[&Host]) -> Result<()> {
         initializers == 1,
         "{initializers} hosts report that they started the cluster"
     );
+    Ok(())
+}
+
+fn check_site_address(servers: &[&Host]) -> Result<()> {
     if Site::current().has_vip() {
         let holders = vip_holders(servers)?;
         ensure!(

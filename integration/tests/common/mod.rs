@@ -28,7 +28,7 @@ use serde_json::Value;
 
 pub use control::{
     Control, FILE, HOST_LOCKED, events, follow, host_at, host_error, is_unreachable, outcomes,
-    remaining_events, wait_for_healthy_cluster, yaml,
+    remaining_events, wait_for_healthy_cluster, wait_for_healthy_members, yaml,
 };
 pub use failover::failover;
 pub use repository::install;

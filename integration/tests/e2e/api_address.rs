@@ -3,7 +3,7 @@
 use anyhow::{Result, bail, ensure};
 use integration::{Lab, LabSpec};
 
-use crate::common::{CLUSTER, Control, VIP, smartup_ok, wait_for_healthy_cluster, yaml};
+use crate::common::{CLUSTER, Control, VIP, smartup_ok, wait_for_healthy_members, yaml};
 
 const OTHER_VIP: &str = "10.79.0.201";
 
@@ -14,7 +14,7 @@ fn a_single_node_grows_and_moves() -> Result<()> {
         bail!("the lab has five hosts")
     };
     smartup_ok(h1, &["init"])?;
-    wait_for_healthy_cluster(&[h1], &[])?;
+    wait_for_healthy_members(&[h1], &[])?;
 
     let config = yaml("", &CLUSTER);
     let control = Control::on(&lab, workstation.name(), &config)?;
@@ -27,7 +27,7 @@ fn a_single_node_grows_and_moves() -> Result<()> {
     ] {
         control.write_config(&config.replace(&format!("vip: {VIP}"), &key))?;
         control.apply_ok(&[])?;
-        wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
+        wait_for_healthy_members(&[h1, h2, h3], &[h4])?;
         control.ensure_converged()?;
 
         let mut addresses = Vec::new();
