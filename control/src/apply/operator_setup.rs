@@ -22,9 +22,26 @@ use crate::hosts::prompt_target;
 use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::SurveyedHost;
 use crate::hosts::set::HostSet;
+use crate::updates::spec_fields::SpecFields;
 
-/// The message after `smartup apply` has installed or updated the operator.
+/// The hint after `smartup apply` has installed or updated the operator.
 const NEXT_COMMAND: &str = "To see the update status of each node, run `smartup updates status`.";
+
+/// Returns the message after the installation of `preview`.
+fn installed_notice(preview: &EnablePreview) -> String {
+    // If a CRD changes, the previewed spec can lack an existing suspension.
+    let updates_crd = |change: &StateChange| {
+        change
+            .description
+            .starts_with("update CustomResourceDefinition ")
+    };
+    let spec: SpecFields = read_or_default(&preview.spec);
+    if spec.is_suspended(jiff::Timestamp::now()) || preview.changes.iter().any(updates_crd) {
+        NEXT_COMMAND.to_owned()
+    } else {
+        format!("Automatic updates are enabled. {NEXT_COMMAND}")
+    }
+}
 
 /// Returns the confirmation prompt for installing or updating the operator, with the planned
 /// changes and the maintenance windows.
@@ -152,6 +169,7 @@ pub async fn enable_from_config(
             .extend(takeovers.into_iter().map(StateChange::new));
     }
 
+    let notice = preview.as_ref().map(installed_notice).unwrap_or_default();
     let result = match (preview.and_then(refuse_custom_operator), agreed) {
         (Ok(preview), _) if preview.changes.is_empty() => return Ok(()),
         (Ok(preview), None) => {
@@ -197,7 +215,7 @@ pub async fn enable_from_config(
                 start.elapsed(),
             );
             if outcome == StepOutcome::Changed {
-                remote.console.notice(NEXT_COMMAND);
+                remote.console.notice(&notice);
             }
         }
         Err(cause) => {
@@ -365,6 +383,13 @@ mod tests {
             assert!(question.contains(&change.description), "{question}");
         }
         assert!(question.contains("\n    -suspend: true\n"), "{question}");
+    }
+
+    #[test]
+    fn suspended_updates_are_not_reported_as_enabled() {
+        let notice = |spec| installed_notice(&EnablePreview::for_new_cluster(spec));
+        assert!(notice(json!({})).starts_with("Automatic updates are enabled. "));
+        assert_eq!(notice(json!({ "suspend": true })), NEXT_COMMAND);
     }
 
     #[test]

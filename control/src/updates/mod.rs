@@ -16,7 +16,7 @@ pub mod reports;
 pub mod retry;
 pub mod rollback;
 pub mod share;
-mod spec_fields;
+pub(crate) mod spec_fields;
 pub mod status;
 mod status_fields;
 pub mod status_page;

@@ -8,7 +8,7 @@ use lifecycle::format_table;
 use serde_json::Value;
 use updates::api::{
     CanaryStatus, ItemsStatus, Reason, RollbackOutcome, SPEC_VALID, State, Trial, TrialState,
-    UpdateListing,
+    UpdateListing, UpdateManagerSpec,
 };
 use updates::{FixReport, PackageName, time_format};
 
@@ -33,6 +33,7 @@ pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String 
         "The operator has not reported any node status yet.".into()
     } else {
         let queue = update_queue(&nodes, reports);
+        let valid_spec: Option<UpdateManagerSpec> = spec_of(manager);
         let rows = nodes
             .iter()
             .map(|node| {
@@ -41,6 +42,7 @@ pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String 
                 node_row(
                     node,
                     reports,
+                    valid_spec.as_ref(),
                     &queue,
                     window_times.unwrap_or(&cluster_windows),
                 )
@@ -81,7 +83,6 @@ pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String 
     text.extend(describe_progress(&status.canary, reports));
     text.extend(describe_host_needs(reports));
     text.extend(describe_unchecked(&nodes, reports, now));
-    text.extend(describe_bans(&nodes));
     text.extend(missing_fixes_table(reports));
     text.join("\n")
 }
@@ -124,13 +125,24 @@ fn describe_unchecked(nodes: &[NodeEntry], reports: &Reports, now: &Zoned) -> Op
     })
 }
 
-/// Explains the reason `Banned`, which reads as if all updates of the node were blocked.
-fn describe_bans(nodes: &[NodeEntry]) -> Option<String> {
-    let hint = "Bans and exclusions block only the matching updates. Run `smartup updates report` \
-                to see which fixes are blocked, and `smartup updates bans` to list the bans.";
-    let is_banned = |items: &ItemsStatus| items.reason == Some(Reason::Banned);
-    let has_ban = nodes.iter().any(|node| node.items().any(is_banned));
-    has_ban.then(|| hint.to_owned())
+/// Counts and names the missing fixes that are banned or excluded. Returns `None` if there are none.
+fn describe_banned_fixes(spec: &UpdateManagerSpec, report: &NodeReport) -> Option<String> {
+    let fixes: Vec<_> = report.packages.as_ref()?.missing_fixes().collect();
+    let blocked = spec.blocked_packages();
+    let banned: Vec<_> = fixes
+        .iter()
+        .filter(|fix| blocked.includes(&fix.build))
+        .map(|fix| fix.build.to_string())
+        .collect();
+
+    (!banned.is_empty()).then(|| {
+        format!(
+            "{} of {} fixes blocked by a ban or an exclusion: {}",
+            banned.len(),
+            fixes.len(),
+            cluster::shorten_list(&banned, 5, ", ")
+        )
+    })
 }
 
 /// Describes the failures and waits of the updates in progress, and the canaries that must reboot.
@@ -295,6 +307,7 @@ fn is_queued(node: &NodeEntry) -> bool {
 fn node_row(
     node: &NodeEntry,
     reports: &Reports,
+    spec: Option<&UpdateManagerSpec>,
     queue: &[&str],
     window_times: &WindowTimes<'_>,
 ) -> Vec<String> {
@@ -318,6 +331,9 @@ fn node_row(
                 .map(|n| format!(" (position {})", n + 1));
             describe_reason(reason) + &position_suffix.unwrap_or_default()
         }
+        (Reason::Banned, Some(report)) if pending_reason(packages) == Some(Reason::Banned) => spec
+            .and_then(|spec| describe_banned_fixes(spec, report))
+            .unwrap_or_else(|| describe_reason(reason)),
         (_, Some(report)) => describe_reason_in_detail(reason, report),
         (_, None) => describe_reason(reason),
     });

@@ -28,7 +28,7 @@ pub struct RollbackCommand {
     nodes: Vec<String>,
     /// Roll back the update that installed this package version, and ban only this version, e.g.
     /// bash=5.2.15-2+b8 or bash-5.1.8-9.el9.x86_64
-    #[arg(long, value_name = "VERSION", value_parser = parse_argument::<PackageName>)]
+    #[arg(long, value_name = "NAME=VERSION", value_parser = parse_argument::<PackageName>)]
     package: Option<PackageName>,
     /// Roll back this host without the Kubernetes API, and therefore without a drain, health checks
     /// or a reboot

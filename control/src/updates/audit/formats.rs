@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use lifecycle::format_table;
 use updates::PackageName;
+use updates::api::State;
 use updates::time_format::in_utc;
 
 use super::report::{Fix, NodeReport, ShownStatus};
@@ -17,20 +18,34 @@ fn version_cells(fix: &Fix) -> [String; 3] {
     [name, old.unwrap_or_default(), fix.to.version()]
 }
 
+/// Describes the status of a node, with the number of blocked fixes if other fixes are not blocked.
+fn status_cell(report: &NodeReport) -> String {
+    let (status, total) = (&report.status, report.missing.len());
+    let fixes = report.missing.iter();
+    let blocked = fixes
+        .filter(|fix| fix.status.state == State::Blocked)
+        .count();
+    if status.state == State::Blocked && (1..total).contains(&blocked) {
+        format!("{blocked} of {total} fixes {}", status.message)
+    } else {
+        status.message.clone()
+    }
+}
+
 /// Formats a table of the nodes, followed by the errors, the missing fixes and the installed fixes.
 pub fn format_report(nodes: &[NodeReport]) -> String {
     let time = |at: Option<Timestamp>| at.map_or_else(|| "unknown".to_owned(), in_utc);
     let (mut summary, mut missing, mut installed) = (Vec::new(), Vec::new(), Vec::new());
     let mut errors = Vec::new();
     for report in nodes {
-        let NodeReport { node, status, .. } = report;
+        let node = &report.node;
         let count = match (report.missing_count, report.missing.len()) {
             (Some(count), _) => count.to_string(),
             (None, 0) => "unknown".to_owned(),
             (None, known) => format!("at least {known}"),
         };
         let checked = time(report.checked_at);
-        summary.push(vec![node.clone(), count, checked, status.message.clone()]);
+        summary.push(vec![node.clone(), count, checked, status_cell(report)]);
         errors.extend(report.errors.iter().map(|error| format!("{node}: {error}")));
 
         let row = |fix: &Fix, status: String| {
@@ -53,6 +68,12 @@ pub fn format_report(nodes: &[NodeReport]) -> String {
         fix_table("Missing", "status", missing),
         fix_table("Installed", "installed", installed),
     ];
+    let mut fixes = nodes.iter().flat_map(|node| &node.missing);
+    if fixes.any(|entry| entry.fix.advisories.is_empty()) {
+        let hint = "apt's metadata has no CVE IDs. With the operator, `smartup updates run --all \
+            --cve ID` looks up a CVE and installs its fix.";
+        sections.push(hint.to_owned());
+    }
     if nodes
         .iter()
         .any(|n| !n.history_from_host && n.host.is_none())

@@ -53,7 +53,7 @@ fn the_report_distinguishes_missing_installed_and_unknown() {
     assert_eq!(verdicts, [(true, true), (true, false), (false, false)]);
     insta::assert_snapshot!(format_report(&nodes), @r#"
     NODE   MISSING FIXES   CHECKED                    STATUS
-    h1     2               Sat 2026-11-21 01:00 UTC   blocked: the package manager holds or locks the package
+    h1     2               Sat 2026-11-21 01:00 UTC   1 of 2 fixes blocked: the package manager holds or locks the package
     h2     0               Sat 2026-11-21 01:00 UTC   up to date
     h3     unknown         unknown                    unknown: the check for updates failed
 
@@ -67,6 +67,8 @@ fn the_report_distinguishes_missing_installed_and_unknown() {
     Installed security fixes:
     NODE   PACKAGE   FROM   TO   MISSING SINCE              INSTALLED
     h1     ssh       1      2    Sun 2026-11-01 01:00 UTC   Tue 2026-11-03 01:00 UTC (the update succeeded)
+
+    apt's metadata has no CVE IDs. With the operator, `smartup updates run --all --cve ID` looks up a CVE and installs its fix.
     "#);
     insta::assert_snapshot!(format_csv(&nodes), @r#"
     node,kind,package,old_version,new_version,advisories,missing_since,state,reason,until,message,installed_at,checked_at

@@ -333,12 +333,19 @@ fn reboot_blocker_is_read_from_the_status_and_shown() {
 }
 
 #[test]
-fn a_banned_update_points_to_the_bans() {
+fn a_ban_names_the_fixes_that_it_blocks() {
+    let at = now().timestamp();
+    let fixes = ["ssl=2", "xml=2"].map(|name| json!({ "name": name, "since": at, "security": {} }));
+    let status = json!({ "reportedAt": at, "packages": { "checkedAt": at, "available": fixes } });
+    let update = json!({ "metadata": { "name": "a" }, "status": status });
+    let reports = read_reports(vec![serde_json::from_value(update).unwrap()]);
+
     let packages = json!({ "status": "Blocked", "reason": "Banned" });
     let nodes = [node("a", &json!({ "status": "UpToDate" }), &packages)];
-    let manager = json!({ "status": { "nodes": nodes } });
-    let shown = format_status(&manager, &Reports::new(), &now());
-    assert!(shown.contains("`smartup updates bans`"), "{shown}");
+    let manager = json!({ "spec": { "bannedPackages": ["ssl=2"] }, "status": { "nodes": nodes } });
+    let shown = format_status(&manager, &reports, &now());
+    let reason = "1 of 2 fixes blocked by a ban or an exclusion: ssl=2\n";
+    assert!(shown.contains(reason), "{shown}");
 }
 
 #[test]
