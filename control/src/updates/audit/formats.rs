@@ -70,7 +70,7 @@ pub fn format_report(nodes: &[NodeReport]) -> String {
     ];
     let mut fixes = nodes.iter().flat_map(|node| &node.missing);
     if fixes.any(|entry| entry.fix.advisories.is_empty()) {
-        let hint = "apt's metadata has no CVE IDs. With the operator, `smartup updates run --all \
+        let hint = "The repositories list no CVE for some fixes. With the operator, `smartup updates run --all \
             --cve ID` looks up a CVE and installs its fix.";
         sections.push(hint.to_owned());
     }

@@ -68,7 +68,7 @@ fn the_report_distinguishes_missing_installed_and_unknown() {
     NODE   PACKAGE   FROM   TO   MISSING SINCE              INSTALLED
     h1     ssh       1      2    Sun 2026-11-01 01:00 UTC   Tue 2026-11-03 01:00 UTC (the update succeeded)
 
-    apt's metadata has no CVE IDs. With the operator, `smartup updates run --all --cve ID` looks up a CVE and installs its fix.
+    The repositories list no CVE for some fixes. With the operator, `smartup updates run --all --cve ID` looks up a CVE and installs its fix.
     "#);
     insta::assert_snapshot!(format_csv(&nodes), @r#"
     node,kind,package,old_version,new_version,advisories,missing_since,state,reason,until,message,installed_at,checked_at
