@@ -62,12 +62,12 @@ impl Observer {
     }
 
     /// Records the phase of a `NodeUpdate`, and returns whether the phase is new.
-    fn record_phase(&mut self, update: &Value) -> bool {
+    fn record_phase(&mut self, update: &Value, holds_vip: bool) -> bool {
         let (node, phase) = (name(update), text(&update["spec"]["transaction"]["phase"]));
         if self.runs.last().is_none_or(|run| run.node != node) {
             let held_vip = ["Checking", "Downloading"]
                 .contains(&phase)
-                .then(|| update["status"]["hasVip"] == true);
+                .then(|| holds_vip || update["status"]["hasVip"] == true);
             self.runs.push(NodeRun {
                 node: node.to_owned(),
                 held_vip,
@@ -110,10 +110,10 @@ impl Observer {
                 continue;
             }
             disrupted.entry(node).or_default().push(phase);
-            let entered = self.record_phase(update);
+            let holders = watch.map(Watch::holders).unwrap_or_default();
+            let holds_vip = holders.iter().any(|holder| holder == node);
+            let entered = self.record_phase(update, holds_vip);
             if ["Draining", "Installing", "Rebooting"].contains(&phase) {
-                let holders = watch.map(Watch::holders).unwrap_or_default();
-                let holds_vip = holders.iter().any(|holder| holder == node);
                 self.require(!holds_vip, || format!("{node} holds the VIP in {phase}"));
             }
             if entered && phase == "Installing" {
@@ -149,7 +149,8 @@ impl Observer {
     }
 
     /// Checks that the server with the VIP was updated last among the servers. On a starved
-    /// machine, an unplanned VIP move can change which server that is.
+    /// machine, an unplanned VIP move can change which server that is. A move to a server that is
+    /// already updated replaces the planned move.
     fn check_order(&self, agent: &Host, vip_moves: usize) -> Result<()> {
         let servers: Vec<_> = self
             .runs
@@ -159,9 +160,10 @@ impl Observer {
         let [first @ .., last] = &servers[..] else {
             bail!("no server was updated")
         };
+        let started_without_vip = first.iter().all(|run| run.held_vip == Some(false));
         ensure!(
             first.iter().all(|run| run.held_vip != Some(true))
-                && (last.held_vip != Some(false) || vip_moves > 1),
+                && (last.held_vip != Some(false) || vip_moves > 1 || started_without_vip),
             "the VIP moved {vip_moves} times: {:#?}",
             self.runs
         );
