@@ -161,7 +161,7 @@ impl SetupRecord {
         }
 
         for directory in &self.empty {
-            if is_plain_directory(fs, directory)? {
+            if is_plain_path(fs, directory, &self.data_dir)? {
                 paths.extend(fs.entries(directory)?);
             }
         }
@@ -267,6 +267,17 @@ fn is_plain_directory(fs: &FileSystem, path: &Path) -> Result<bool> {
     Ok(entry.is_dir() && entry.dev() == parent.dev())
 }
 
+/// Returns true if [`is_plain_directory`] accepts `path` and each of its parents below `data_dir`.
+fn is_plain_path(fs: &FileSystem, path: &Path, data_dir: &Path) -> Result<bool> {
+    if let Some(parent) = path.parent()
+        && belongs_to_k3s(parent, data_dir)
+        && !is_plain_path(fs, parent, data_dir)?
+    {
+        return Ok(false);
+    }
+    is_plain_directory(fs, path)
+}
+
 /// Returns the files, symlinks and empty directories below `directory`. The mount point of another
 /// file system counts as a single entry, regardless of its contents.
 ///
@@ -295,7 +306,7 @@ fn directory_leaves(fs: &FileSystem, directory: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Returns the topmost paths that were added below `directory` since [`directory_leaves`] returned
-/// `present`.
+/// `present`. Skips a directory that has since become a symlink or a mount point.
 fn added_since(
     fs: &FileSystem,
     directory: &Path,
@@ -307,10 +318,10 @@ fn added_since(
         .into_iter()
         .filter(|path| !present.contains(path))
     {
-        if present.iter().any(|leaf| leaf.starts_with(&path)) {
-            found.extend(added_since(fs, &path, present)?);
-        } else {
+        if !present.iter().any(|leaf| leaf.starts_with(&path)) {
             found.push(path);
+        } else if is_plain_directory(fs, &path)? {
+            found.extend(added_since(fs, &path, present)?);
         }
     }
     Ok(found)
@@ -689,6 +700,27 @@ mod tests {
                 PathBuf::from("/volumes")
             ])
         );
+    }
+
+    #[test]
+    fn a_symlink_that_replaced_an_existing_directory_is_not_followed() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        fs.create_dir_all(data.join("server/db")).unwrap();
+        fs.create_dir_all(data.join("storage")).unwrap();
+        fs.write(data.join("storage/old"), "").unwrap();
+
+        let record = SetupRecord::observe(&k3s, &[]).unwrap();
+        for (name, target) in [("server", "/fast"), ("storage", "/shared")] {
+            fs.rename(data.join(name), target).unwrap();
+            fs.symlink(target, data.join(name)).unwrap();
+        }
+        fs.write("/fast/db/new", "").unwrap();
+        fs.write("/shared/new", "").unwrap();
+        fs.create_dir_all(data.join("agent")).unwrap();
+
+        assert_eq!(record.added_paths(fs).unwrap(), [data.join("agent")]);
     }
 
     #[test]
