@@ -26,6 +26,15 @@ const CNI_NETNS_PREFIX: &str = "/run/netns/cni-";
 /// The subdirectories that k3s creates in the data directory.
 const DIRECTORIES: [&str; 4] = ["agent", "data", "server", "storage"];
 
+/// The nested directories that users move to other storage. Parents precede their children.
+const NESTED_DIRECTORIES: [&str; 5] = [
+    "agent/containerd",
+    "server/cred",
+    "server/db",
+    "server/db/etcd",
+    "server/tls",
+];
+
 /// The directories in the data directory below which containerd and the kubelet can create mounts.
 const RUNTIME_DIRECTORIES: [&str; 2] = ["agent/containerd", "agent/kubelet"];
 
@@ -129,7 +138,8 @@ impl SetupRecord {
                 kept.insert(resolve(fs, leaf)?);
             }
         }
-        for directory in DIRECTORIES.map(|name| self.data_dir.join(name)) {
+        for name in DIRECTORIES.into_iter().chain(NESTED_DIRECTORIES) {
+            let directory = self.data_dir.join(name);
             if fs.is_dir(&directory)? && !is_plain_directory(fs, &directory)? {
                 kept.insert(resolve(fs, &directory)?);
             }
@@ -551,6 +561,15 @@ async fn remove_links(machine: &Machine) -> Result<()> {
 mod tests {
     use super::*;
 
+    fn write_mounts(fs: &FileSystem, mounts: &[PathBuf]) {
+        let lines: Vec<String> = mounts
+            .iter()
+            .map(|path| format!("2 1 8:2 / {} rw - ext4 /dev/sdb rw", path.display()))
+            .collect();
+        fs.create_dir_all("/proc/self").unwrap();
+        fs.write("/proc/self/mountinfo", lines.join("\n")).unwrap();
+    }
+
     #[test]
     fn a_record_with_a_missing_or_invalid_field_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
@@ -721,6 +740,34 @@ mod tests {
         fs.create_dir_all(data.join("agent")).unwrap();
 
         assert_eq!(record.added_paths(fs).unwrap(), [data.join("agent")]);
+    }
+
+    #[test]
+    fn nested_links_are_reported_as_kept() {
+        for name in [
+            "agent/containerd",
+            "server/cred",
+            "server/db",
+            "server/db/etcd",
+            "server/tls",
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let k3s = K3sHost::at(root.path());
+            let (fs, data) = (&k3s.fs, paths::data(&k3s));
+            let record = SetupRecord::observe(&k3s, &[paths::DEFAULT_DATA]).unwrap();
+
+            let link = data.join(name);
+            fs.create_dir_all(link.parent().unwrap()).unwrap();
+            fs.create_dir_all("/fast").unwrap();
+            fs.symlink("/fast", &link).unwrap();
+            write_mounts(fs, &[]);
+
+            assert_eq!(
+                record.kept_storage(fs).unwrap(),
+                BTreeSet::from([PathBuf::from("/fast")]),
+                "{name}"
+            );
+        }
     }
 
     #[test]
