@@ -97,7 +97,7 @@ impl FileSystem {
     }
 
     /// Returns the target of a symbolic link, or `None` if `path` is missing or is not a link.
-    pub(super) fn link_target(&self, path: &Path) -> Result<Option<PathBuf>> {
+    pub fn link_target(&self, path: &Path) -> Result<Option<PathBuf>> {
         match self.read_link(path) {
             Err(e) if e.kind() == ErrorKind::InvalidInput => Ok(None),
             target => if_found(target).context(format_args!("cannot access {}", path.display())),

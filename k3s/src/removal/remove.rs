@@ -124,33 +124,56 @@ impl SetupRecord {
         })
     }
 
-    /// Returns the canonical paths of the directories whose contents a reset keeps, because a mount
+    /// Returns the paths of the directories whose contents a reset keeps, because a mount
     /// point or a symlink in the data directory leads there. Call this method before [`unmount_all`].
     fn kept_storage(&self, fs: &FileSystem) -> Result<BTreeSet<PathBuf>> {
         if !fs.exists(&self.data_dir)? {
             return Ok(BTreeSet::new());
         }
 
-        // The record also covers the mounts that an interrupted reset has detached.
-        let mut kept = BTreeSet::new();
-        for leaf in self.present.difference(&self.empty) {
-            if fs.is_dir(leaf)? {
-                kept.insert(resolve(fs, leaf)?);
+        let data_dir = resolve(fs, &self.data_dir)?;
+        let runtime = RUNTIME_DIRECTORIES.map(|name| data_dir.join(name));
+        let mut mounts = list_mounts(fs)?;
+        mounts.retain(|mount| {
+            is_below(mount, std::slice::from_ref(&data_dir)) && !is_below(mount, &runtime)
+        });
+
+        // An access to unreachable storage fails or hangs, so stop at these mount points and links.
+        let mut boundaries: Vec<PathBuf> = mounts.into_iter().map(PathBuf::from).collect();
+        let mut kept: BTreeSet<PathBuf> = boundaries.iter().cloned().collect();
+
+        let leaves: Vec<&Path> = self
+            .present
+            .difference(&self.empty)
+            .filter_map(|leaf| leaf.strip_prefix(&self.data_dir).ok())
+            .collect();
+        let volumes = leaves
+            .iter()
+            .copied()
+            .filter(|leaf| leaf.parent() == Some(Path::new("storage")));
+        let names = DIRECTORIES.into_iter().chain(NESTED_DIRECTORIES);
+        for name in names.map(Path::new).chain(volumes) {
+            let path = data_dir.join(name);
+            if boundaries.iter().any(|boundary| path.starts_with(boundary)) {
+                continue;
             }
-        }
-        for name in DIRECTORIES.into_iter().chain(NESTED_DIRECTORIES) {
-            let directory = self.data_dir.join(name);
-            if fs.is_dir(&directory)? && !is_plain_directory(fs, &directory)? {
-                kept.insert(resolve(fs, &directory)?);
+
+            if let Some(target) = fs.link_target(&path)? {
+                kept.insert(path.parent().unwrap_or(&data_dir).join(target));
+                boundaries.push(path);
+            } else if fs.is_dir(&path)? && !is_plain_directory(fs, &path)? {
+                // A Btrfs subvolume is not in the mount table.
+                kept.insert(path);
             }
         }
 
-        let data_dir = resolve(fs, &self.data_dir)?;
-        let runtime = RUNTIME_DIRECTORIES.map(|name| data_dir.join(name));
-        let data_dir = [data_dir];
-        let mut mounts = list_mounts(fs)?;
-        mounts.retain(|mount| is_below(mount, &data_dir) && !is_below(mount, &runtime));
-        kept.extend(mounts.into_iter().map(PathBuf::from));
+        // The record also covers the mounts that an interrupted reset has detached.
+        for leaf in leaves {
+            let path = data_dir.join(leaf);
+            if !boundaries.iter().any(|boundary| path.starts_with(boundary)) && fs.is_dir(&path)? {
+                kept.insert(resolve(fs, &path)?);
+            }
+        }
         Ok(kept)
     }
 
@@ -265,7 +288,7 @@ fn belongs_to_k3s(path: &Path, data_dir: &Path) -> bool {
 /// Returns true if `path` is a directory, and neither a symlink nor the mount point of another file
 /// system. Those can lead to storage that other hosts share.
 fn is_plain_directory(fs: &FileSystem, path: &Path) -> Result<bool> {
-    if !fs.is_dir(path)? {
+    if fs.link_target(path)?.is_some() || !fs.is_dir(path)? {
         return Ok(false);
     }
 
@@ -768,6 +791,34 @@ mod tests {
                 "{name}"
             );
         }
+    }
+
+    #[test]
+    fn unreachable_storage_is_reported_without_an_access() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        fs.create_dir_all(data.join("storage")).unwrap();
+        fs.write(data.join("storage/old"), "").unwrap();
+
+        let record = SetupRecord::observe(&k3s, &[]).unwrap();
+        fs.symlink("/unreachable", data.join("server")).unwrap();
+        write_mounts(fs, &[data.join("storage")]);
+
+        let (mount, link) = (data.join("storage"), data.join("server"));
+        let failing = fs.clone().with_interceptor(std::sync::Arc::new(
+            move |_: engine::Access, path: &Path| {
+                if path.starts_with(&mount) || (path.starts_with(&link) && path != link.as_path()) {
+                    return Err(std::io::Error::other("stale file handle"));
+                }
+                Ok(())
+            },
+        ));
+
+        assert_eq!(
+            record.kept_storage(&failing).unwrap(),
+            BTreeSet::from([PathBuf::from("/unreachable"), data.join("storage")])
+        );
     }
 
     #[test]
