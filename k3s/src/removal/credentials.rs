@@ -93,7 +93,7 @@ pub async fn erase_credentials(
     host: &Host,
     tokens: &BTreeSet<String>,
 ) -> Result<UndoneChange> {
-    stop_workloads(k3s).await?;
+    stop_workloads(k3s, false).await?;
     if let Some(installation) = k3s.installation() {
         erase_from_installation(host, &installation, tokens).await?;
     }

@@ -134,8 +134,9 @@ impl SetupRecord {
         let data_dir = resolve(fs, &self.data_dir)?;
         let runtime = RUNTIME_DIRECTORIES.map(|name| data_dir.join(name));
         let mut mounts = list_mounts(fs)?;
+        let is_exclusive = self.absent.contains(&self.data_dir);
         mounts.retain(|mount| {
-            is_below(mount, std::slice::from_ref(&data_dir)) && !is_below(mount, &runtime)
+            is_data_mount(mount, &data_dir, is_exclusive) && !is_below(mount, &runtime)
         });
 
         // An access to unreachable storage fails or hangs, so stop at these mount points and links.
@@ -227,7 +228,7 @@ pub async fn undo_k3s(
     let kept = record.kept_storage(&host.fs)?;
 
     host.report_waiting("undo", "stopping the pods and deleting the k3s data");
-    stop_workloads(k3s).await?;
+    stop_workloads(k3s, record.absent.contains(&paths::data(k3s))).await?;
 
     let mut removed = 0;
     for path in record.added_paths(&host.fs)? {
@@ -252,11 +253,11 @@ pub async fn undo_k3s(
 }
 
 /// Kills all k3s pods on this host, and removes their mounts, network interfaces and iptables
-/// rules.
-pub(crate) async fn stop_workloads(k3s: &K3sHost) -> Result<()> {
+/// rules. `is_exclusive` is true if the data directory did not exist before the setup.
+pub(crate) async fn stop_workloads(k3s: &K3sHost, is_exclusive: bool) -> Result<()> {
     kill_pods(k3s).await?;
     remove_docker_pods(k3s).await?;
-    unmount_all(k3s)?;
+    unmount_all(k3s, is_exclusive)?;
     remove_links(k3s).await?;
     remove_rules(k3s).await
 }
@@ -517,21 +518,41 @@ fn resolve(fs: &FileSystem, path: &Path) -> Result<PathBuf> {
         .context(format!("cannot resolve {}", path.display()))
 }
 
-fn unmount_all(k3s: &K3sHost) -> Result<()> {
+/// Returns the mount points that a reset detaches, in the order of the mount table.
+fn k3s_mounts(k3s: &K3sHost, is_exclusive: bool) -> Result<Vec<String>> {
     let mut mounts = list_mounts(&k3s.fs)?;
     // The mount table lists canonical paths, so resolve symlinks before comparing.
     let mut directories = Vec::new();
-    for directory in MOUNTS
-        .into_iter()
-        .map(PathBuf::from)
-        .chain([paths::data(k3s)])
-    {
-        if k3s.fs.exists(&directory)? {
-            directories.push(resolve(&k3s.fs, &directory)?);
+    for directory in MOUNTS.map(Path::new) {
+        if k3s.fs.exists(directory)? {
+            directories.push(resolve(&k3s.fs, directory)?);
         }
     }
+    let mut data_dir = paths::data(k3s);
+    if k3s.fs.exists(&data_dir)? {
+        data_dir = resolve(&k3s.fs, &data_dir)?;
+    }
 
-    mounts.retain(|mount| is_below(mount, &directories) || mount.starts_with(CNI_NETNS_PREFIX));
+    mounts.retain(|mount| {
+        is_below(mount, &directories)
+            || is_data_mount(mount, &data_dir, is_exclusive)
+            || mount.starts_with(CNI_NETNS_PREFIX)
+    });
+    Ok(mounts)
+}
+
+/// Returns true if `mount` is in a part of `data_dir` that k3s owns. Unless `is_exclusive` is true,
+/// other software can have mounts next to the [`DIRECTORIES`] of k3s.
+fn is_data_mount(mount: &str, data_dir: &Path, is_exclusive: bool) -> bool {
+    if is_exclusive {
+        is_below(mount, &[data_dir.to_owned()])
+    } else {
+        belongs_to_k3s(Path::new(mount), data_dir)
+    }
+}
+
+fn unmount_all(k3s: &K3sHost, is_exclusive: bool) -> Result<()> {
+    let mounts = k3s_mounts(k3s, is_exclusive)?;
     // Unmount the innermost mounts first. The host's own mounts, such as a disk at
     // /var/lib/rancher/k3s, stay mounted.
     for mount in mounts.iter().rev() {
@@ -819,6 +840,33 @@ mod tests {
             record.kept_storage(&failing).unwrap(),
             BTreeSet::from([PathBuf::from("/unreachable"), data.join("storage")])
         );
+    }
+
+    #[test]
+    fn the_mounts_of_other_software_in_a_shared_data_directory_are_ignored() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        let exclusive = SetupRecord::observe(&k3s, &[paths::DEFAULT_DATA]).unwrap();
+        fs.create_dir_all(&data).unwrap();
+        let shared = SetupRecord::observe(&k3s, &[paths::DEFAULT_DATA]).unwrap();
+        write_mounts(
+            fs,
+            &[data.clone(), data.join("postgres"), data.join("storage")],
+        );
+
+        for (record, is_exclusive, names) in [
+            (shared, false, vec!["storage"]),
+            (exclusive, true, vec!["postgres", "storage"]),
+        ] {
+            let expected: BTreeSet<PathBuf> =
+                names.into_iter().map(|name| data.join(name)).collect();
+            let mounts = k3s_mounts(&k3s, is_exclusive).unwrap();
+            let detached: BTreeSet<PathBuf> = mounts.into_iter().map(PathBuf::from).collect();
+
+            assert_eq!(detached, expected);
+            assert_eq!(record.kept_storage(fs).unwrap(), expected);
+        }
     }
 
     #[test]
