@@ -1,5 +1,6 @@
 //! Installs container image archives on air-gapped hosts.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -138,6 +139,14 @@ impl Step for ImagesStep {
             .into_iter()
             .map(|path| StateChange::new(format!("remove {}", path.display())));
         Ok(StepState::from_changes(import.chain(remove).collect()))
+    }
+
+    async fn preview(&self, host: &Host, marked: &mut BTreeSet<String>) -> Result<StepState> {
+        // Removing an archive needs no restart.
+        if !self.missing_archives()?.is_empty() {
+            marked.insert(self.unit.clone());
+        }
+        self.check(host).await
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {

@@ -1,11 +1,13 @@
 //! The runner of steps.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use engine::{
     Error, ErrorKind, ErrorReason, EventReporter, FileContent, FileStep, Host, Machine, Result,
-    StepPlan, log_run, run_plans,
+    Step as _, StepPlan, StepState, log_run, run_plans,
 };
+use k3s::{ImageArchive, ImagesStep, K3sHost};
 use simulation::{S1, World};
 use tokio_util::sync::CancellationToken;
 
@@ -44,5 +46,41 @@ fn only_a_run_with_changes_is_audited() {
 
         result.unwrap();
         assert_eq!(world.state().hosts[S1].machine.audit_log.len(), 1);
+    }
+}
+
+#[test]
+fn only_a_missing_image_archive_previews_a_restart() {
+    let root = tempfile::tempdir().unwrap();
+    let k3s = K3sHost::at(root.path());
+    let archive = |sha256: &str| ImageArchive {
+        upload_path: "/tmp/upload".into(),
+        sha256: sha256.into(),
+        suffix: ".tar".into(),
+    };
+    let obsolete = archive("ab12").path(&k3s);
+    k3s.fs.create_dir_all(obsolete.parent().unwrap()).unwrap();
+    k3s.fs.write(&obsolete, "").unwrap();
+
+    for (archives, restarts) in [(Vec::new(), false), (vec![archive("cd34")], true)] {
+        let step = ImagesStep {
+            k3s: k3s.clone(),
+            archives,
+            unit: "k3s.service".into(),
+            prune: true,
+        };
+
+        let result = World::empty().run(async |world| {
+            let (machine, token) = (world.machine(S1), CancellationToken::new());
+            let host =
+                Host::open(&machine, EventReporter::default(), token, Duration::ZERO).await?;
+            let mut marked = BTreeSet::new();
+            let state = step.preview(&host, &mut marked).await?;
+            Ok((state, marked))
+        });
+
+        let (state, marked) = result.unwrap();
+        assert_ne!(state, StepState::InSync);
+        assert_eq!(marked.contains("k3s.service"), restarts);
     }
 }
