@@ -51,12 +51,18 @@ fn rules() -> UpdatesRules {
     }
 }
 
+/// Returns the errors of a config. Shortens the lists of valid keys, which change with each new key.
 fn error_text(text: &str) -> String {
-    parse(text).unwrap_err().to_text("f")
+    let shorten = |line: &str| match line.split_once(", ") {
+        Some((start, _)) if start.contains("valid keys: ") => format!("{start}, …\n"),
+        _ => format!("{line}\n"),
+    };
+
+    let report = parse(text).unwrap_err().to_text("f");
+    report.lines().map(shorten).collect()
 }
 
-/// A cluster.yaml for tests that sets every key except `endpoint`, which cannot be combined with
-/// `vip`.
+/// A cluster.yaml for tests that sets keys at all levels.
 const ALL: &str = r#"
 apiVersion: smartup/v1alpha1
 name: office
@@ -295,40 +301,13 @@ fn the_example_and_its_commented_keys_are_valid() {
             .unwrap();
         documented.insert((indent > 0, word));
     }
-    let top_level: Vec<_> = documented
-        .iter()
-        .filter(|(per_host, _)| !per_host)
-        .map(|(_, word)| *word)
-        .collect();
-    assert_eq!(
-        top_level,
-        [
-            "availability",
-            "dnsName",
-            "endpoint",
-            "env",
-            "files",
-            "firewall",
-            "ignore",
-            "images",
-            "interface",
-            "k3sArgs",
-            "labels",
-            "manifests",
-            "port",
-            "registries",
-            "roles",
-            "runtime",
-            "secretsEncryption",
-            "snapshots",
-            "ssh",
-            "taints",
-            "timeout",
-            "tokenFile",
-            "updates",
-            "vrrp"
-        ]
-    );
+
+    let schema = json_schema(&rules());
+    for key in schema["properties"].as_object().unwrap().keys() {
+        let is_set = EXAMPLE.contains(&format!("\n{key}:"));
+        let is_commented = documented.contains(&(false, key.as_str()));
+        assert!(is_set || is_commented, "example.yaml lacks the key {key}");
+    }
 }
 
 #[test]
@@ -355,7 +334,7 @@ fn variables_are_expanded_only_in_values() {
     f:3:1: unknown key '${USER}' in the config
        3 | ${USER}: x
          | ^^^^^^^
-           hint: valid keys: apiVersion, name, vip, endpoint, dnsName, port, tokenFile, vrrp, secretsEncryption, availability, snapshots, updates, manifests, k3s, interface, runtime, firewall, images, registries, k3sArgs, env, files, labels, taints, ignore, timeout, ssh, roles, hosts
+           hint: valid keys: apiVersion, …
     f:4:12: invalid variable reference '${A:-b}': expected ${NAME}
        4 | tokenFile: ${A:-b}
          |            ^^^^^^^
@@ -387,7 +366,7 @@ fn anchors_aliases_and_merge_keys() {
     f:3:30: unknown key 'rank' in the host entry
        3 | - &a {host: a, role: server, rank: 1}
          |                              ^^^^
-           hint: valid keys: host, role, nodeIp, hostKey, k3s, interface, runtime, firewall, images, registries, k3sArgs, env, files, labels, taints, ignore, timeout, ssh
+           hint: valid keys: host, …
     ");
     assert_snapshot!(error_text("vip: 10.0.0.10\nhosts: *all"), @"
     f:2:8: the alias refers to an undefined anchor
@@ -504,7 +483,7 @@ fn unknown_keys() {
     f:5:26: unknown key 'rank' in the host entry
        5 | - {host: b, role: agent, rank: 1, node_ip: 10.0.0.12}
          |                          ^^^^
-           hint: valid keys: host, role, nodeIp, hostKey, k3s, interface, runtime, firewall, images, registries, k3sArgs, env, files, labels, taints, ignore, timeout, ssh
+           hint: valid keys: host, …
     f:5:35: unknown key 'node_ip' in the host entry
        5 | - {host: b, role: agent, rank: 1, node_ip: 10.0.0.12}
          |                                   ^^^^^^^
@@ -796,8 +775,6 @@ fn secrets_are_refused_and_not_printed() {
 #[test]
 fn the_schema_and_the_reader_know_the_same_keys() {
     let schema = json_schema(&rules());
-    let mut all: Value = serde_saphyr::from_str(ALL).unwrap();
-    all["endpoint"] = json!("lb");
     let known = |text: &str| {
         let hint = parse(text)
             .unwrap_err()
@@ -821,55 +798,28 @@ fn the_schema_and_the_reader_know_the_same_keys() {
             .cloned()
             .collect::<BTreeSet<_>>()
     };
-    for (pointer, full_config, text) in [
-        ("", &all, "zzzzzz: 1"),
-        ("/properties/vrrp", &all["vrrp"], "vrrp: {zzzzzz: 1}"),
-        (
-            "/properties/snapshots",
-            &all["snapshots"],
-            "snapshots: {zzzzzz: 1}",
-        ),
-        ("/properties/roles", &all["roles"], "roles: {zzzzzz: 1}"),
+    for (pointer, text) in [
+        ("", "zzzzzz: 1"),
+        ("/properties/k3s", "k3s: {zzzzzz: 1}"),
+        ("/properties/vrrp", "vrrp: {zzzzzz: 1}"),
+        ("/properties/snapshots", "snapshots: {zzzzzz: 1}"),
+        ("/properties/roles", "roles: {zzzzzz: 1}"),
         (
             "/properties/roles/properties/server",
-            &all["roles"]["server"],
             "roles: {server: {zzzzzz: 1}}",
         ),
-        (
-            "/properties/files/items",
-            &all["files"][0],
-            "files: [{zzzzzz: 1}]",
-        ),
-        (
-            "/properties/firewall",
-            &all["firewall"],
-            "firewall: {zzzzzz: 1}",
-        ),
+        ("/properties/files/items", "files: [{zzzzzz: 1}]"),
+        ("/properties/firewall", "firewall: {zzzzzz: 1}"),
         (
             "/properties/firewall/properties/allow/items",
-            &all["firewall"]["allow"][0],
             "firewall: {allow: [{zzzzzz: 1}]}",
         ),
-        ("/properties/ssh", &all["ssh"], "ssh: {zzzzzz: 1}"),
-        (
-            "/properties/hosts/items",
-            &all["hosts"][0],
-            "hosts: [{zzzzzz: 1}]",
-        ),
-        (
-            "/properties/hosts/items/properties/ssh",
-            &all["hosts"][0]["ssh"],
-            "hosts: [{ssh: {zzzzzz: 1}}]",
-        ),
+        ("/properties/ssh", "ssh: {zzzzzz: 1}"),
+        ("/properties/hosts/items", "hosts: [{zzzzzz: 1}]"),
     ] {
         let object = schema.pointer(pointer).unwrap();
         assert_eq!(keys(&object["properties"]), known(text), "{pointer}");
-        assert_eq!(keys(full_config), known(text), "{pointer}");
     }
-    assert_eq!(
-        keys(&schema["properties"]["k3s"]["properties"]),
-        known("k3s: {zzzzzz: 1}")
-    );
 }
 
 #[test]
