@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    AgeRecipient, AllowedPort, ApiAddress, AvailabilityOptions, ClusterSpec, Cni, ContainerRuntime,
-    DnsName, FirewallMode, HostSpec, InterfaceName, K3sConfig, K3sSource, Role, RouterId, TcpPort,
+    AgeRecipient, ApiAddress, AvailabilityOptions, ClusterSpec, Cni, DnsName, HostSettings,
+    HostSpec, K3sConfig, K3sSource, Role, RouterId, TcpPort,
 };
 
 /// The options that smartup passes unchanged to the setup of a host. The options contain no
@@ -32,22 +32,14 @@ pub struct HostOptions {
     /// The port on which the servers serve the Kubernetes API. `None` keeps the previous port, or
     /// selects the default (9443) on a new host.
     pub port: Option<TcpPort>,
-    /// The network interface for the node's address and for the VIP. If `None`, smartup detects the
-    /// interface on the host.
-    pub interface: Option<InterfaceName>,
+    /// The settings that are both keys and flags.
+    pub settings: HostSettings,
     /// The IP address of the node. `None` keeps the previous address, or selects the address of the
     /// interface on a new host.
     pub node_ip: Option<IpAddr>,
-    /// The container runtime. `None` keeps the previous runtime, or selects containerd on a new
-    /// host.
-    pub runtime: Option<ContainerRuntime>,
     /// The source of the host's k3s binary: a release to download, a file, or the binary that is
     /// already installed.
     pub k3s: K3sSource,
-    /// The firewall mode. `None` keeps the previous mode, or selects `auto` on a new host.
-    pub firewall: Option<FirewallMode>,
-    /// The additional ports to open in the host's firewall, from `firewall.allow` in cluster.yaml.
-    pub firewall_allow: Vec<AllowedPort>,
     /// The CNI plugin whose ports the host must open, as named by the manifests of the cluster or
     /// by the join token. `None` if neither names a plugin.
     pub cni: Option<Cni>,
@@ -75,12 +67,9 @@ impl HostOptions {
             dns_name: None,
             router_id: None,
             port: None,
-            interface: None,
+            settings: HostSettings::default(),
             node_ip: None,
-            runtime: None,
             k3s: K3sSource::Host,
-            firewall: None,
-            firewall_allow: Vec::new(),
             cni: None,
             k3s_config: K3sConfig::default(),
             secrets_encryption: None,
@@ -100,12 +89,9 @@ impl HostOptions {
             dns_name: cluster.dns_name.clone(),
             router_id: cluster.router_id,
             port: cluster.port,
-            interface: host.interface.clone(),
+            settings: host.settings.clone(),
             node_ip: host.node_ip,
-            runtime: host.runtime,
             k3s: host.k3s.clone(),
-            firewall: Some(host.firewall.mode),
-            firewall_allow: host.firewall.allow.clone(),
             cni: None,
             k3s_config: host.k3s_config.clone(),
             secrets_encryption: cluster.secrets_encryption,

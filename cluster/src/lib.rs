@@ -2,7 +2,6 @@
 //! I/O.
 
 mod age_recipient;
-mod availability;
 mod check;
 mod cluster_name;
 pub mod file;
@@ -25,10 +24,12 @@ mod text;
 mod timeout;
 
 pub use age_recipient::AgeRecipient;
-pub use availability::AvailabilityOptions;
 pub use check::PreflightCheck;
 pub use cluster_name::ClusterName;
-pub use file::{ClusterSpec, HostSpec, RegistriesConfig};
+pub use file::{
+    AvailabilityOptions, ClusterSpec, FirewallSettings, HostSettings, HostSpec, Merge,
+    RegistriesConfig,
+};
 pub use host_options::HostOptions;
 pub use join_credentials::JoinCredentials;
 pub use k3s::config::{K3sConfig, K3sValue};
@@ -43,7 +44,7 @@ pub use manifest::{ManifestObject, ManifestSpec, ObjectRef, parse_manifest};
 pub use names::{InterfaceName, NodeName, TcpPort};
 pub use network::address::{Subnet, Vip};
 pub use network::api_address::{ApiAddress, ApiHost, DnsName, Endpoint, HEALTH_PORT};
-pub use network::firewall::{AllowedFrom, AllowedPort, Cni, FirewallMode, FirewallSettings};
+pub use network::firewall::{AllowedFrom, AllowedPort, Cni, FirewallMode};
 pub use network::ports::{PortProtocol, PortRange, PortSpec};
 pub use network::vrrp::{AdvertInterval, RouterId, VrrpPriority, VrrpSettings, VrrpVersion};
 pub use node_attributes::{LabelKey, LabelValue, NodeAttributes, Taint, TaintEffect};

@@ -35,7 +35,7 @@ async fn examine(host: &Host, rules: &FirewallRules) -> Result<PreflightFinding>
     if firewalld != FirewalldStatus::Running {
         if !ufw {
             others = other_firewalls::active_firewalls(host).await;
-        } else if rules.settings.mode == FirewallMode::Auto {
+        } else if rules.settings.mode() == FirewallMode::Auto {
             ufw::check_ipv6(host, rules)?;
         }
     }
@@ -84,7 +84,7 @@ struct HostFirewalls {
 
 impl HostFirewalls {
     fn check(&self, rules: &FirewallRules) -> Result<PreflightFinding> {
-        match rules.settings.mode {
+        match rules.settings.mode() {
             FirewallMode::Auto => Ok(self.check_auto(rules)),
             FirewallMode::Firewalld => self.check_firewalld(rules),
             FirewallMode::None => Ok(self.check_none(rules)),
@@ -200,7 +200,7 @@ mod tests {
         ]
         .map(|mode| {
             let mut rules = rules(Role::Agent);
-            rules.settings.mode = mode;
+            rules.settings.mode = Some(mode);
             detected
                 .check(&rules)
                 .unwrap_or_else(|error| PreflightFinding::fail(CHECK, &error))

@@ -68,7 +68,7 @@ impl FirewallRules {
     /// Fails if the unit directory cannot be read.
     pub fn for_adopted_host(mut self, machine: &Machine) -> Result<Self> {
         self.omits_node_ports =
-            self.settings.mode == FirewallMode::Auto && !NodeFilter::is_installed(machine)?;
+            self.settings.mode() == FirewallMode::Auto && !NodeFilter::is_installed(machine)?;
         Ok(self.keeping_api_access())
     }
 
@@ -76,7 +76,7 @@ impl FirewallRules {
     /// the API port, because the existing firewall already admits the intended clients.
     #[must_use]
     pub fn keeping_api_access(mut self) -> Self {
-        self.omits_api_port = self.settings.mode == FirewallMode::Auto;
+        self.omits_api_port = self.settings.mode() == FirewallMode::Auto;
         self
     }
 
@@ -311,7 +311,7 @@ pub(crate) mod tests {
         rules.trusted.clear();
         rules.omits_node_ports = true;
         assert_eq!(rules.summary_text(), "VRRP, 9443/tcp, 8080/tcp");
-        rules.settings.mode = FirewallMode::Firewalld;
+        rules.settings.mode = Some(FirewallMode::Firewalld);
         assert!(
             !rules
                 .for_adopted_host(&Machine::local())

@@ -23,7 +23,7 @@ pub struct FirewallState {
 /// # Errors
 /// Fails if systemd or the active firewall does not respond.
 pub async fn firewall_state(host: &Host, rules: &FirewallRules) -> Result<FirewallState> {
-    let backend = Backend::detect(host, rules.settings.mode).await?;
+    let backend = Backend::detect(host, rules.settings.mode()).await?;
     let rules = match backend {
         None => Vec::new(),
         Some(Backend::Ufw) => ufw::rule_states(host, rules).await?,

@@ -44,11 +44,11 @@ const QUEUE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Fails if systemd does not respond.
 pub async fn plan(host: &Host, rules: &FirewallRules) -> Result<StepPlan> {
     let (mut plan, rules) = (StepPlan::default(), rules.clone());
-    match Backend::detect(host, rules.settings.mode).await? {
+    match Backend::detect(host, rules.settings.mode()).await? {
         None => {}
         Some(Backend::Ufw) => plan.push(UfwRulesStep { rules }),
         Some(Backend::Firewalld) => {
-            if rules.settings.mode == FirewallMode::Firewalld {
+            if rules.settings.mode() == FirewallMode::Firewalld {
                 plan.push(InstallStep(PackageStep {
                     package: PACKAGE,
                     binary: "firewalld",

@@ -680,14 +680,17 @@ mod tests {
             "files": [file]
         });
         let allow = json!([{ "port": "9100/tcp", "from": "nodes" }]);
+        let settings = json!({
+            "interface": "eth0", "runtime": "docker", "firewall": { "mode": "auto", "allow": allow }
+        });
+        let settings: cluster::HostSettings = serde_json::from_value(settings).unwrap();
         let job = json!({
             "plan": true, "build": "0123456789ab",
             "role": "server", "witness": false, "adopts": true,
             "api": { "vip": "10.0.0.10/24" }, "dns_name": "k8s.example.org",
             "port": 6443, "auth_pass": "mypasswd", "router_id": 51, "unicast": ["10.0.0.11"],
-            "interface": "eth0", "node_ip": "10.0.0.11", "runtime": "docker",
+            "settings": settings, "node_ip": "10.0.0.11", "cni": "cilium",
             "k3s": k3s, "images": images, "registries": "mirrors: {}",
-            "firewall": "auto", "firewall_allow": allow, "cni": "cilium",
             "k3s_config": config, "payload": payload, "secrets_encryption": null,
             "availability": { "scale_dns": true, "withdraw_dead_nodes": null },
             "snapshot_recipients": [recipient], "snapshot_schedule": null,

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use cluster::{
-    AgeRecipient, ApiAddress, ApiHost, Cni, ContainerRuntime, DnsName, FirewallSettings,
-    InterfaceName, K3sConfig, NodeName, NodeService, Role, TcpPort, Vip,
+    AgeRecipient, ApiAddress, ApiHost, Cni, DnsName, HostSettings, InterfaceName, K3sConfig,
+    NodeName, NodeService, Role, TcpPort, Vip,
 };
 use engine::{Error, FileStep, Host, HostFacts, Machine, Result};
 use firewall::FirewallRules;
@@ -50,10 +50,8 @@ pub struct Membership {
     pub cluster_settings: Option<ClusterSettings>,
     /// The IP address of this node.
     pub node_ip: IpAddr,
-    /// The container runtime that k3s uses.
-    pub runtime: ContainerRuntime,
-    /// The firewall settings of this host: the firewall mode and the additional ports.
-    pub firewall: FirewallSettings,
+    /// The settings of this host. The interface is recorded only in [`Self::interface`].
+    pub settings: HostSettings,
     /// The CNI plugin that replaces flannel, if smartup knows its ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cni: Option<Cni>,
@@ -261,7 +259,7 @@ impl Membership {
             health: self.serves_health(),
             ipv6: self.node_ip.is_ipv6(),
             cni,
-            settings: self.firewall.clone(),
+            settings: self.settings.firewall.clone(),
             omits_node_ports: false,
             omits_api_port: false,
         }
@@ -292,7 +290,7 @@ impl Membership {
             images: k3s::ImageSources::default(),
             token,
             agent_token: None,
-            runtime: self.runtime,
+            host: self.settings.clone(),
             etcd: None,
             secrets_encryption: None,
             config,
@@ -371,8 +369,7 @@ mod tests {
             node_name: "h1".parse().ok(),
             cluster_settings: None,
             node_ip: "10.0.0.11".parse().unwrap(),
-            runtime: ContainerRuntime::Docker,
-            firewall: FirewallSettings::default(),
+            settings: HostSettings::default(),
             cni: None,
             networks: vec!["10.42.0.0/16".parse().unwrap()],
             services: BTreeSet::new(),
@@ -384,7 +381,7 @@ mod tests {
         assert!(membership.check_address("10.0.0.12".parse().ok()).is_err());
         let text = serde_json::to_string_pretty(&membership).unwrap();
         let fields: serde_json::Map<_, _> = serde_json::from_str(&text).unwrap();
-        for key in ["node_name", "cluster_settings", "vrrp"] {
+        for key in ["node_name", "cluster_settings", "settings", "vrrp"] {
             let mut damaged = fields.clone();
             damaged.remove(key);
             assert!(

@@ -83,7 +83,7 @@ pub async fn install_operator_image(
     let _lock = lock_host(host, false)?;
 
     let runtime = runtime
-        .or(Membership::load(k3s)?.map(|m| m.runtime))
+        .or(Membership::load(k3s)?.and_then(|m| m.settings.runtime))
         .unwrap_or_default();
     let mut plan = StepPlan::default();
     plan.push(ImageStep {

@@ -8,9 +8,8 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use cluster::{
-    ApiAddress, Endpoint, FirewallMode, HostOptions, InterfaceName, InvalidInput, JoinToken,
-    K3sArg, K3sConfig, K3sMirror, K3sSource, PreflightCheck, ReleaseReference, Role, TcpPort,
-    Timeout, Vip,
+    ApiAddress, Endpoint, HostOptions, HostSettings, InvalidInput, JoinToken, K3sArg, K3sConfig,
+    K3sMirror, K3sSource, PreflightCheck, ReleaseReference, Role, TcpPort, Timeout, Vip,
 };
 use control::hosts::set::HostSet;
 use control::target::Scope;
@@ -25,16 +24,11 @@ use crate::output::OutputArgs;
 /// The flags that `init` and `join` share for setting up this host.
 #[derive(Debug, Args)]
 pub struct HostArgs {
-    /// Network interface for the VIP and the pod network [default: the interface in the subnet of
-    /// the VIP, otherwise the interface of the route to the API address or of the default route]
-    #[arg(long, value_name = "NAME")]
-    pub interface: Option<InterfaceName>,
+    #[command(flatten)]
+    pub settings: HostSettings,
     /// IP address of this node [default: the address of the interface]
     #[arg(long, value_name = "ADDR")]
     pub node_ip: Option<IpAddr>,
-    /// Container runtime: containerd or docker [default: containerd]
-    #[arg(long, value_name = "RUNTIME")]
-    pub runtime: Option<cluster::ContainerRuntime>,
     /// Local k3s binary to install [default: the k3s binary that is already installed]
     #[arg(long, value_name = "PATH", conflicts_with = "k3s_version")]
     pub k3s_binary: Option<PathBuf>,
@@ -50,11 +44,6 @@ pub struct HostArgs {
         value_parser = parse_checked::<K3sMirror>
     )]
     pub k3s_mirror: Option<String>,
-    /// Host firewall mode. 'auto' adds rules to firewalld or ufw if one of them is active.
-    /// 'firewalld' installs firewalld. 'none' leaves the firewall unchanged [default: the previous
-    /// mode, or auto]
-    #[arg(long, value_name = "MODE")]
-    pub firewall: Option<FirewallMode>,
     /// k3s setting in the form of a flag, e.g. --k3s-arg=--disable=traefik (repeatable)
     #[arg(
         long,
@@ -191,11 +180,9 @@ impl HostArgs {
         Ok(SetupRequest {
             options: HostOptions {
                 port,
-                interface: self.interface.clone(),
+                settings: self.settings.clone(),
                 node_ip: self.node_ip,
-                runtime: self.runtime,
                 k3s: self.k3s_source()?,
-                firewall: self.firewall,
                 k3s_config: K3sConfig::from_args(&self.k3s_arg),
                 ..HostOptions::new(role, api)
             },

@@ -27,8 +27,9 @@ use super::local_run;
 /// If firewalld or ufw is active, smartup opens the ports of the cluster. By default, smartup
 /// installs no firewall.
 ///
-/// The command is idempotent. To add nodes, use `smartup token create` and `smartup join`. To undo
-/// the installation, run `smartup reset --local`.
+/// The command is idempotent, and keeps the settings of earlier runs unless a flag changes them. To
+/// add nodes, use `smartup token create` and `smartup join`. To undo the installation, run
+/// `smartup reset --local`.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("api").args(["vip", "endpoint"]))]
 #[command(after_help = "\
@@ -82,14 +83,8 @@ pub struct InitCommand {
     /// Store Secrets unencrypted in etcd and in etcd snapshots
     #[arg(long)]
     no_secrets_encryption: bool,
-    /// Run several CoreDNS replicas on different nodes [default: true in a new cluster, otherwise
-    /// the current value]
-    #[arg(long, value_name = "BOOL")]
-    scale_dns: Option<bool>,
-    /// Remove the pods of an unreachable node from their Services within seconds [default: true in a
-    /// new cluster, otherwise the current value]
-    #[arg(long, value_name = "BOOL")]
-    withdraw_dead_nodes: Option<bool>,
+    #[command(flatten)]
+    availability: AvailabilityOptions,
     #[command(flatten)]
     host: HostArgs,
 }
@@ -100,7 +95,8 @@ impl InitCommand {
             api
         } else {
             let k3s = crate::local::undiscovered_host(machine);
-            default_api_address(&k3s, self.host.interface.as_ref(), self.host.node_ip).await?
+            let interface = self.host.settings.interface.as_ref();
+            default_api_address(&k3s, interface, self.host.node_ip).await?
         };
         let token = match &self.token_file {
             Some(file) => Some(JoinToken::parse(&read_secret(file, "token")?)?),
@@ -120,10 +116,7 @@ impl InitCommand {
         request.options.dns_name = self.dns_name;
         request.options.router_id = self.router_id;
         request.options.secrets_encryption = self.no_secrets_encryption.then_some(false);
-        request.options.availability = AvailabilityOptions {
-            scale_dns: self.scale_dns,
-            withdraw_dead_nodes: self.withdraw_dead_nodes,
-        };
+        request.options.availability = self.availability;
         Box::pin(local_run::run_setup(machine, request, &self.host, verbose)).await
     }
 }

@@ -3,12 +3,13 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::API_VERSION;
 use super::api::ApiKeys;
 use super::host_spec::{
-    HostNodes, HostSettings, HostSpec, LocatedHost, SharedSettings, SshSpec, read_hosts,
+    HostNodes, HostSpec, InheritedKeys, LocatedHost, SharedSettings, SshSpec, read_hosts,
 };
 use super::k3s_settings::{Roles, Scope};
 use super::keys::{Flatten, config_keys, mapping_schema, optional, read_mapping, required};
@@ -19,8 +20,8 @@ use super::tree::{self, YamlNode};
 use super::updates::{UpdatesRules, UpdatesTable, read_updates};
 use super::value::{ConfigValue, scalar_values};
 use crate::{
-    AgeRecipient, ApiAddress, AvailabilityOptions, ClusterName, DnsName, ManifestSpec, Role,
-    RouterId, SnapshotSchedule, SshHost, TcpPort, Vip,
+    AgeRecipient, ApiAddress, ClusterName, DnsName, ManifestSpec, Role, RouterId, SnapshotSchedule,
+    SshHost, TcpPort, Vip,
 };
 
 const EXAMPLE_HINT: &str = "run `smartup config example` to print an example config";
@@ -52,7 +53,7 @@ config_keys! {
         /// Kubernetes manifests to apply, which can contain `HelmChart` resources. An entry is a path, or
         /// `{source: PATH, secret: true}`. Only `smartup apply --prune` deletes objects.
         manifests: Vec<ManifestSpec> = optional("manifests"),
-        settings: HostSettings = Flatten,
+        inherited: InheritedKeys = Flatten,
         /// Settings for all hosts of one role. These settings take precedence over the top-level
         /// settings, and the settings of a host take precedence over both.
         roles: Roles = optional("roles"),
@@ -87,29 +88,27 @@ impl ConfigValue for VrrpKeys {
 }
 
 config_keys! {
-    /// The keys of `availability`.
-    struct AvailabilityKeys {
+    /// The keys of `availability`, which are also flags of `smartup init`.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
+    pub struct AvailabilityOptions {
         /// Runs several CoreDNS replicas on different nodes, so that cluster DNS survives a failure or
         /// a drain. Defaults to true, or to false in an adopted cluster.
-        scale_dns: Option<bool> = optional("scaleDns"),
+        #[arg(long, value_name = "BOOL")]
+        pub scale_dns: Option<bool> = optional("scaleDns"),
         /// Removes the pods of an unreachable node from their Services within seconds. Defaults to
         /// true, or to false in an adopted cluster.
-        withdraw_dead_nodes: Option<bool> = optional("withdrawDeadNodes"),
+        #[arg(long, value_name = "BOOL")]
+        pub withdraw_dead_nodes: Option<bool> = optional("withdrawDeadNodes"),
     }
 }
 
 impl ConfigValue for AvailabilityOptions {
     fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
-        let keys: AvailabilityKeys =
-            read_mapping(reader, node, key, "`availability: {scaleDns: true}`")?;
-        Some(Self {
-            scale_dns: keys.scale_dns,
-            withdraw_dead_nodes: keys.withdraw_dead_nodes,
-        })
+        read_mapping(reader, node, key, "`availability: {scaleDns: true}`")
     }
 
     fn schema() -> Value {
-        mapping_schema::<AvailabilityKeys>()
+        mapping_schema::<Self>()
     }
 }
 
@@ -310,10 +309,10 @@ fn read_root(
         .updates
         .zip(rules)
         .map(|(table, rules)| read_updates(reader, table.0, rules));
-    let level = keys.settings.take_level(reader, Scope::Shared);
+    let level = keys.inherited.take_level(reader, Scope::Shared);
     let shared = SharedSettings {
         api: keys.api.address,
-        all: keys.settings,
+        all: keys.inherited,
         level,
         roles: keys.roles,
     };

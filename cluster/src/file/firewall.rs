@@ -1,26 +1,34 @@
 //! Reads the key `firewall`, whose value is a mode or a mapping.
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::keys::{config_keys, mapping_schema, optional, read_mapping, required, with_default};
+use super::keys::{
+    config_keys, mapping_schema, merged_keys, optional, read_mapping, required, with_default,
+};
 use super::table::{ValueReader, parse_flag};
 use super::tree::{YamlNode, YamlValue};
 use super::value::{ConfigValue, choice_schema, remove_keyword, variable_schema};
-use crate::{AllowedFrom, AllowedPort, FirewallMode, FirewallSettings, PortSpec};
+use crate::{AllowedFrom, AllowedPort, FirewallMode, PortSpec};
 
 const EXAMPLE: &str = "`firewall: {mode: auto, allow: [{port: 9100/tcp}]}`";
 const ENTRY_EXAMPLE: &str = "`{port: 9100/tcp, from: anywhere}`";
 const MODES: [&str; 3] = ["auto", "firewalld", "none"];
 
-config_keys! {
-    /// The value of `firewall` at the top level or in one host entry.
-    pub(super) struct FirewallKeys {
-        /// `auto` adds rules to firewalld or ufw if one of them is active, and installs no firewall.
-        /// `firewalld` installs and starts firewalld. `none` leaves the host firewall unchanged. In
-        /// every mode, only nodes and pods can reach etcd and the kubelet. Defaults to `auto`.
-        mode: Option<FirewallMode> = optional("mode"),
+merged_keys! {
+    /// The firewall mode and the additional open ports of a host.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
+    #[serde(default)]
+    pub struct FirewallSettings {
+        /// Host firewall mode. `auto` adds rules to firewalld or ufw if one of them is active, and
+        /// installs no firewall. `firewalld` installs and starts firewalld. `none` leaves the host
+        /// firewall unchanged. In every mode, only nodes and pods can reach etcd and the kubelet.
+        /// Defaults to `auto`.
+        #[arg(long = "firewall")]
+        pub mode: Option<FirewallMode> = optional("mode"),
         /// Additional ports to open. Entries of a host are added to the top-level list.
-        allow: Vec<AllowedPort> = optional("allow"),
+        #[arg(skip)]
+        pub allow: Vec<AllowedPort> = optional("allow"),
     }
 }
 
@@ -36,7 +44,7 @@ config_keys! {
     }
 }
 
-impl ConfigValue for FirewallKeys {
+impl ConfigValue for FirewallSettings {
     fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
         if matches!(node.value, YamlValue::Table(_)) {
             return read_mapping(reader, node, key, EXAMPLE);
@@ -55,14 +63,10 @@ impl ConfigValue for FirewallKeys {
     }
 }
 
-impl FirewallKeys {
-    /// Merges these top-level firewall settings with the settings of `host`. The mode of the host
-    /// replaces the top-level mode, and the ports of the host are added to the top-level ports.
-    pub fn merge(&self, host: &Self) -> FirewallSettings {
-        FirewallSettings {
-            mode: host.mode.or(self.mode).unwrap_or_default(),
-            allow: self.allow.iter().chain(&host.allow).copied().collect(),
-        }
+impl FirewallSettings {
+    /// Returns the requested firewall mode, or else the default mode.
+    pub fn mode(&self) -> FirewallMode {
+        self.mode.unwrap_or_default()
     }
 }
 
@@ -112,17 +116,17 @@ mod tests {
     /// Returns the settings of a host with the keys `own`.
     fn merged(top: &str, own: &str) -> Result<Value, FileProblems> {
         let text = format!("{top}\nvip: 10.0.0.10\nhosts: [{{{own} host: a, role: server}}]");
-        ClusterSpec::parse(&text, |_| None).map(|cluster| json!(cluster.hosts[0].firewall))
+        ClusterSpec::parse(&text, |_| None).map(|cluster| json!(cluster.hosts[0].settings.firewall))
     }
 
     #[test]
     fn the_mode_of_a_host_replaces_and_its_ports_add() {
-        assert_eq!(merged("", ""), Ok(json!({ "mode": "auto", "allow": [] })));
+        assert_eq!(merged("", ""), Ok(json!({ "mode": null, "allow": [] })));
 
         let top = "firewall: {mode: firewalld, allow: [{port: 9100/tcp}]}";
         let shared = json!({ "port": "9100/tcp", "from": "nodes" });
         assert_eq!(
-            merged(top, "firewall: none,"),
+            merged(top, "firewall: {mode: none, allow: [{port: 9100/tcp}]},"),
             Ok(json!({ "mode": "none", "allow": [shared] }))
         );
         let own = json!({ "port": "53-54/udp", "from": "anywhere" });

@@ -8,19 +8,20 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use super::files::Files;
-use super::firewall::FirewallKeys;
+use super::host_settings::HostSettings;
 use super::k3s_settings::{EnvTable, K3sSection, Level, Roles, Scope};
-use super::keys::{Flatten, config_keys, mapping_schema, optional, read_mapping, required};
+use super::keys::{
+    Flatten, Merge as _, config_keys, mapping_schema, merged_keys, optional, read_mapping, required,
+};
 use super::node_ip;
 use super::problem::TextSpan;
 use super::table::{Located, ValueReader, list_items};
 use super::tree::YamlNode;
 use super::value::{ConfigValue, scalar_values, text_schema};
 use crate::{
-    ApiAddress, ContainerRuntime, EnvValue, FileSpec, FirewallSettings, HostKeyFingerprint,
-    ImageArchive, InterfaceName, K3sArg, K3sConfig, K3sSource, LabelKey, LabelValue,
-    NodeAttributes, PreflightCheck, RequestedRole, Role, SshDestination, SshHost, SshUser, Taint,
-    TcpPort, Timeout,
+    ApiAddress, EnvValue, FileSpec, HostKeyFingerprint, ImageArchive, K3sArg, K3sConfig, K3sSource,
+    LabelKey, LabelValue, NodeAttributes, PreflightCheck, RequestedRole, Role, SshDestination,
+    SshHost, SshUser, Taint, TcpPort, Timeout,
 };
 
 const HOST_EXAMPLE: &str = "`{host: node1, role: server}`";
@@ -45,26 +46,19 @@ config_keys! {
         node_ip: Option<Located<NodeIps>> = optional("nodeIp"),
         /// SHA256 fingerprint of the SSH host key. If set, smartup rejects any other host key.
         host_key: Option<HostKeyFingerprint> = optional("hostKey"),
-        settings: HostSettings = Flatten,
+        inherited: InheritedKeys = Flatten,
     }
 }
 
 config_keys! {
     /// The keys that are valid both at the top level and in a host entry. `read_host` merges the
     /// two values of each key, and then applies the default.
-    pub(super) struct HostSettings {
+    pub(super) struct InheritedKeys {
         /// Settings and source of k3s. The source is a release to download, or a local binary to
         /// upload. If the version is newer than the running version, `smartup apply` upgrades the
         /// cluster. Defaults to the binary that is installed on the host.
         k3s: K3sSection = optional("k3s"),
-        /// Network interface for the VIP and the pod network. Defaults to the interface in the VIP's
-        /// subnet. Without such an interface, defaults to the interface of the route to the API address,
-        /// or of the default route.
-        interface: Option<InterfaceName> = optional("interface"),
-        /// Container runtime. Defaults to containerd.
-        runtime: Option<ContainerRuntime> = optional("runtime"),
-        /// Host firewall: a mode, or an object with the keys `mode` and `allow`. Defaults to `auto`.
-        firewall: FirewallKeys = optional("firewall"),
+        settings: HostSettings = Flatten,
         /// Paths to image archives that k3s imports, for air-gapped hosts. Archives of a host are added
         /// to the top-level list.
         images: Vec<ImageArchive> = optional("images"),
@@ -96,30 +90,31 @@ config_keys! {
     }
 }
 
-config_keys! {
-    /// The keys of `ssh`.
-    struct SshKeys {
+merged_keys! {
+    /// The SSH settings of a host. If the user, port, keys or jump hosts are `None`, the value comes
+    /// from `~/.ssh/config`.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct SshSpec {
         /// SSH user. Any user other than root needs sudo.
-        user: Option<SshUser> = optional("user"),
+        pub user: Option<SshUser> = optional("user"),
         /// SSH port.
-        port: Option<TcpPort> = optional("port"),
+        pub port: Option<TcpPort> = optional("port"),
         /// Paths to SSH private keys.
-        identity_files: Option<Vec<PathBuf>> = optional("identityFiles"),
+        pub identity_files: Option<Vec<PathBuf>> = optional("identityFiles"),
         /// Jump hosts in the format of OpenSSH's `ProxyJump`: a comma-separated list of
         /// [user@]host[:port], or none.
-        jump: Option<JumpHosts> = optional("jump"),
+        pub jump: Option<Vec<SshDestination>> = optional("jump"),
         /// Path to a file that contains the user's sudo password, relative to the config. By default,
         /// smartup reads `$SMARTUP_SUDO_PASSWORD`, or prompts if sudo requires a password.
-        sudo_password_file: Option<PathBuf> = optional("sudoPasswordFile"),
+        pub sudo_password_file: Option<PathBuf> = optional("sudoPasswordFile"),
     }
 }
 
 struct NodeIps(Vec<IpAddr>);
-struct JumpHosts(Vec<SshDestination>);
 
 scalar_values! {
     NodeIps => |text| node_ip::parse_addresses("nodeIp", text).map(NodeIps), text_schema();
-    JumpHosts => |text| parse_jumps(text).map(JumpHosts), text_schema();
+    Vec<SshDestination> => parse_jumps, text_schema();
 }
 
 /// A host entry of cluster.yaml, merged with the settings for all hosts.
@@ -139,14 +134,8 @@ pub struct HostSpec {
     pub host_key: Option<HostKeyFingerprint>,
     /// SSH settings for this host.
     pub ssh: SshSpec,
-    /// The network interface for the VIP and the pod network. If `None`, smartup detects the
-    /// interface on the host.
-    pub interface: Option<InterfaceName>,
-    /// The container runtime. `None` keeps the previous runtime, or selects containerd on a new
-    /// host.
-    pub runtime: Option<ContainerRuntime>,
-    /// The firewall mode of the host, and the additional ports to open.
-    pub firewall: FirewallSettings,
+    /// The settings that smartup passes unchanged to the host.
+    pub settings: HostSettings,
     /// The source of the host's k3s binary: a release to download, a file, or the binary that is
     /// already installed.
     pub k3s: K3sSource,
@@ -183,9 +172,7 @@ impl HostSpec {
             node_ip: None,
             host_key: None,
             ssh,
-            interface: None,
-            runtime: None,
-            firewall: FirewallSettings::default(),
+            settings: HostSettings::default(),
             k3s: K3sSource::Host,
             images: Vec::new(),
             registries: None,
@@ -210,37 +197,13 @@ impl HostSpec {
     }
 }
 
-/// The SSH settings of a host. If the user, port, keys or jump hosts are `None`, the value comes
-/// from `~/.ssh/config`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SshSpec {
-    /// The user name for the SSH login on the host.
-    pub user: Option<SshUser>,
-    /// The port of the host's SSH server.
-    pub port: Option<TcpPort>,
-    /// The SSH private key files, in the order in which smartup tries the keys.
-    pub identity_files: Option<Vec<PathBuf>>,
-    /// The jump hosts, starting with the first hop. An empty list selects a direct connection.
-    pub jump: Option<Vec<SshDestination>>,
-    /// The path of a local file that contains the SSH user's sudo password. If `None`, smartup
-    /// reads `$SMARTUP_SUDO_PASSWORD`, or prompts if sudo requires a password.
-    pub sudo_password_file: Option<PathBuf>,
-}
-
 impl ConfigValue for SshSpec {
     fn read(reader: &mut ValueReader<'_>, node: YamlNode, key: &'static str) -> Option<Self> {
-        let keys: SshKeys = read_mapping(reader, node, key, "`ssh: {user: admin, port: 2222}`")?;
-        Some(Self {
-            user: keys.user,
-            port: keys.port,
-            identity_files: keys.identity_files,
-            jump: keys.jump.map(|hosts| hosts.0),
-            sudo_password_file: keys.sudo_password_file,
-        })
+        read_mapping(reader, node, key, "`ssh: {user: admin, port: 2222}`")
     }
 
     fn schema() -> Value {
-        mapping_schema::<SshKeys>()
+        mapping_schema::<Self>()
     }
 }
 
@@ -253,7 +216,7 @@ fn parse_jumps(text: &str) -> Result<Vec<SshDestination>, crate::InvalidInput> {
     }
 }
 
-impl HostSettings {
+impl InheritedKeys {
     /// Moves `k3s.config`, `k3sArgs`, `env` and `files` out of these settings into a [`Level`],
     /// which is one layer in the merge of the settings for all hosts, a role and a host.
     pub fn take_level(&mut self, reader: &mut ValueReader<'_>, scope: Scope) -> Level {
@@ -280,7 +243,7 @@ pub(super) struct SharedSettings {
     /// The VIP or the endpoint of the cluster. `None` if the API address in the config is missing
     /// or invalid.
     pub api: Option<ApiAddress>,
-    pub all: HostSettings,
+    pub all: InheritedKeys,
     /// The top-level values of `k3s.config`, `k3sArgs`, `env` and `files`, which were moved out of
     /// the field `all`.
     pub level: Level,
@@ -354,7 +317,7 @@ fn read_host(
     shared: &SharedSettings,
 ) -> Option<LocatedHost> {
     let keys: HostKeys = read_mapping(reader, node, "the host entry", HOST_EXAMPLE)?;
-    let mut own = keys.settings;
+    let mut own = keys.inherited;
     let level = own.take_level(reader, Scope::Host);
     let (host, role) = (keys.host?, keys.role?);
     let common = &shared.all;
@@ -368,54 +331,37 @@ fn read_host(
         reader.report_problem(node_ip_at, e.to_string());
         None
     });
-    let runtime = own.runtime.or(common.runtime);
+
+    let settings = common.settings.overridden_by(&own.settings);
     // If only this host selects Docker, the top-level `images` and `registries` do not apply to the
     // host.
-    let for_containerd = if runtime == Some(ContainerRuntime::Docker) && common.runtime != runtime {
-        &HostSettings::default()
+    let for_containerd = if settings.uses_docker() && !common.settings.uses_docker() {
+        &InheritedKeys::default()
     } else {
         common
     };
     let attributes = common.attributes().overridden_by(&own.attributes());
+    let source = common.k3s.source.overridden_by(&own.k3s.source);
     let spec = HostSpec {
         host: host.value,
         role: k3s_role,
         witness: role == RequestedRole::Witness,
         node_ip,
         host_key: keys.host_key,
-        ssh: SshSpec {
-            user: own.ssh.user.or_else(|| common.ssh.user.clone()),
-            port: own.ssh.port.or(common.ssh.port),
-            identity_files: own
-                .ssh
-                .identity_files
-                .or_else(|| common.ssh.identity_files.clone()),
-            jump: own.ssh.jump.or_else(|| common.ssh.jump.clone()),
-            sudo_password_file: own
-                .ssh
-                .sudo_password_file
-                .or_else(|| common.ssh.sudo_password_file.clone()),
-        },
-        interface: own.interface.or_else(|| common.interface.clone()),
-        runtime,
-        firewall: common.firewall.merge(&own.firewall),
-        k3s: own
-            .k3s
-            .source
-            .or_else(|| common.k3s.source.clone())
-            .unwrap_or_default(),
-        images: [for_containerd.images.clone(), own.images].concat(),
-        registries: own.registries.or_else(|| for_containerd.registries.clone()),
+        ssh: common.ssh.overridden_by(&own.ssh),
+        settings,
+        k3s: source.unwrap_or_default(),
+        images: for_containerd.images.overridden_by(&own.images),
+        registries: for_containerd.registries.overridden_by(&own.registries),
         k3s_config: merged.config,
         env: merged.env,
         files: merged.files,
         attributes,
-        ignore: [common.ignore.clone(), own.ignore].concat(),
+        ignore: common.ignore.overridden_by(&own.ignore),
         timeout: own.timeout.or(common.timeout).unwrap_or(Timeout::READY),
     };
-    if spec.runtime == Some(ContainerRuntime::Docker)
-        && (!spec.images.is_empty() || spec.registries.is_some())
-    {
+
+    if spec.settings.uses_docker() && (!spec.images.is_empty() || spec.registries.is_some()) {
         reader.report_with_hint(
             host.at,
             format!(

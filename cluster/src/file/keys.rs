@@ -14,20 +14,32 @@ use super::value::ConfigValue;
 /// keys of another [`KeyGroup`].
 ///
 /// The doc comments are the descriptions in the schema and in the reference, so write the comments
-/// for users. The hint for an unknown key lists the keys in the order of the fields.
+/// for users. The hint for an unknown key lists the keys in the order of the fields. The attributes
+/// for serde and clap must follow the doc comment, in the order of the pattern below.
 macro_rules! config_keys {
     (
         $(#[doc = $doc:literal])*
+        $(#[derive($($derive:tt)+)])?
+        $(#[serde($($serde:tt)+)])?
         $vis:vis struct $name:ident {
             $(
                 $(#[doc = $field_doc:literal])*
+                $(#[arg($($arg:tt)+)])?
+                $(#[command($($command:tt)+)])?
                 $field_vis:vis $field:ident: $ty:ty = $entry:expr
             ),+ $(,)?
         }
     ) => {
         $(#[doc = $doc])*
+        $(#[derive($($derive)+)])?
+        $(#[serde($($serde)+)])?
         $vis struct $name {
-            $($(#[doc = $field_doc])* $field_vis $field: $ty,)+
+            $(
+                $(#[doc = $field_doc])*
+                $(#[arg($($arg)+)])?
+                $(#[command($($command)+)])?
+                $field_vis $field: $ty,
+            )+
         }
 
         impl Default for $name {
@@ -60,6 +72,55 @@ macro_rules! config_keys {
     };
 }
 pub(super) use config_keys;
+
+/// Declares keys like `config_keys!`, and implements [`Merge`] by merging each field.
+macro_rules! merged_keys {
+    (
+        $(#[$($attribute:tt)+])*
+        $vis:vis struct $name:ident {
+            $($(#[$($field_attribute:tt)+])* pub $field:ident: $ty:ty = $entry:expr),+ $(,)?
+        }
+    ) => {
+        $crate::file::keys::config_keys! {
+            $(#[$($attribute)+])*
+            $vis struct $name {
+                $($(#[$($field_attribute)+])* pub $field: $ty = $entry,)+
+            }
+        }
+
+        impl $crate::file::keys::Merge for $name {
+            fn overridden_by(&self, other: &Self) -> Self {
+                Self {
+                    $($field: $crate::file::keys::Merge::overridden_by(&self.$field, &other.$field),)+
+                }
+            }
+        }
+    };
+}
+pub(super) use merged_keys;
+
+/// The rule that combines two values of a setting: the top level of cluster.yaml with a host entry,
+/// or an earlier run with the flags of this run.
+pub trait Merge {
+    /// Returns the combination of both values, in which `other` takes precedence.
+    #[must_use]
+    fn overridden_by(&self, other: &Self) -> Self;
+}
+
+/// A single value is replaced.
+impl<T: Clone> Merge for Option<T> {
+    fn overridden_by(&self, other: &Self) -> Self {
+        other.as_ref().or(self.as_ref()).cloned()
+    }
+}
+
+/// A list is extended by the items that the list lacks.
+impl<T: Clone + PartialEq> Merge for Vec<T> {
+    fn overridden_by(&self, other: &Self) -> Self {
+        let added = other.iter().filter(|item| !self.contains(item));
+        self.iter().chain(added).cloned().collect()
+    }
+}
 
 /// A struct that represents all or some of the keys of a YAML mapping in cluster.yaml.
 pub(super) trait KeyGroup: Default {

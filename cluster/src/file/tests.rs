@@ -1,4 +1,4 @@
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    AgeRecipient, AllowedFrom, AllowedPort, ApiAddress, AvailabilityOptions, BackupTarget,
-    BackupUrl, ClusterName, ContainerRuntime, FirewallMode, FirewallSettings, K3sArg, K3sConfig,
-    K3sSource, NodeAttributes, PreflightCheck, Role, SnapshotSchedule, TcpPort, Timeout,
+    AgeRecipient, AllowedFrom, AllowedPort, ApiAddress, BackupTarget, BackupUrl, ClusterName,
+    ContainerRuntime, FirewallMode, K3sArg, K3sConfig, K3sSource, PreflightCheck, Role,
+    SnapshotSchedule, TcpPort, Timeout,
 };
 
 fn parse(text: &str) -> Result<ClusterSpec, FileProblems> {
@@ -140,13 +140,13 @@ fn host_settings_override_top_level_settings() {
 
     assert_eq!(
         (
-            own.interface.as_ref().unwrap().as_str(),
-            common.interface.as_ref().unwrap().as_str()
+            own.settings.interface.as_ref().unwrap().as_str(),
+            common.settings.interface.as_ref().unwrap().as_str()
         ),
         ("eth1", "eth0")
     );
     assert_eq!(
-        (common.runtime, docker.runtime),
+        (common.settings.runtime, docker.settings.runtime),
         (
             Some(ContainerRuntime::Containerd),
             Some(ContainerRuntime::Docker)
@@ -161,7 +161,10 @@ fn host_settings_override_top_level_settings() {
         (Some("~/registries.yaml".into()), None)
     );
     assert_eq!(
-        (own.firewall.mode, common.firewall.mode),
+        (
+            own.settings.firewall.mode(),
+            common.settings.firewall.mode()
+        ),
         (FirewallMode::Firewalld, FirewallMode::None)
     );
     assert_eq!(
@@ -979,8 +982,8 @@ fn render_host(h: &HostSpec) -> Value {
         K3sSource::Release { version, mirror } => json!({ "version": version, "mirror": mirror }),
     };
     json!({
-        "host": h.host, "role": h.role, "nodeIp": h.node_ip, "hostKey": h.host_key, "interface": h.interface, "runtime": h.runtime,
-        "firewall": h.firewall, "k3s": k3s, "k3sArgs": h.k3s_config.to_flags(), "ignore": h.ignore, "timeout": h.timeout.to_string(),
+        "host": h.host, "role": h.role, "nodeIp": h.node_ip, "hostKey": h.host_key, "interface": h.settings.interface, "runtime": h.settings.runtime,
+        "firewall": h.settings.firewall, "k3s": k3s, "k3sArgs": h.k3s_config.to_flags(), "ignore": h.ignore, "timeout": h.timeout.to_string(),
         "ssh": { "user": h.ssh.user, "port": h.ssh.port, "identityFiles": h.ssh.identity_files, "jump": jump, "sudoPasswordFile": h.ssh.sudo_password_file },
     })
 }
@@ -1043,7 +1046,7 @@ prop_compose! {
 
 prop_compose! {
     fn firewall_settings()(
-        mode in parsed("auto|firewalld|none"),
+        mode in prop::option::of(parsed("auto|firewalld|none")),
         allow in prop::collection::vec(allowed_port(), 0..3),
     ) -> FirewallSettings {
         FirewallSettings { mode, allow }
@@ -1068,21 +1071,19 @@ prop_compose! {
         ignore in prop::collection::vec(prop::sample::select(&PreflightCheck::ALL[..]), 0..3),
         seconds in 1u32..100_000,
     ) -> HostSpec {
-        HostSpec {
-            host,
-            role: if server { Role::Server } else { Role::Agent },
-            witness: false,
+        let role = if server { Role::Server } else { Role::Agent };
+        let mut spec = HostSpec {
             node_ip: address.map(|n| IpAddr::from([10, 1, n.to_be_bytes()[0], n.to_be_bytes()[1]])),
             host_key: pinned.then(|| "SHA256:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU".parse().unwrap()),
-            ssh, interface, runtime, firewall, k3s, ignore,
+            k3s, ignore,
             k3s_config: K3sConfig::from_args(&k3s_args),
-            env: BTreeMap::new(),
-            files: vec![],
-            images: vec![],
-            registries: None,
-            attributes: NodeAttributes::default(),
             timeout: format!("{seconds}s").parse().unwrap(),
-        }
+            ..HostSpec::with_defaults(host, role, ssh)
+        };
+        spec.settings.interface = interface;
+        spec.settings.runtime = runtime;
+        spec.settings.firewall = firewall;
+        spec
     }
 }
 

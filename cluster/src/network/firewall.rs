@@ -80,17 +80,6 @@ pub struct AllowedPort {
     pub from: AllowedFrom,
 }
 
-/// The firewall mode and the additional open ports of one host, from the key `firewall` in
-/// cluster.yaml.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FirewallSettings {
-    /// The firewall mode of the host: auto, firewalld or none.
-    pub mode: FirewallMode,
-    /// The additional ports to open on the host: the ports for all hosts, followed by the ports for
-    /// this host.
-    pub allow: Vec<AllowedPort>,
-}
-
 /// A CNI plugin other than flannel whose ports smartup knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]

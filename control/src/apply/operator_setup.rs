@@ -346,7 +346,7 @@ async fn install_image(
     let host = host.spec;
     let (step, started) = (format!("operator image on {}", host.host), Instant::now());
     let Some(changed) = remote
-        .change(host, &InstallImage::new(host.runtime))
+        .change(host, &InstallImage::new(host.settings.runtime))
         .await?
     else {
         return Ok(());

@@ -62,7 +62,7 @@ impl HostFacts {
     /// A server that runs keepalived needs an address in the VIP's subnet. Every other host uses
     /// the first of these interfaces:
     /// 1. The interface that has `node_ip`.
-    /// 2. `options.interface`.
+    /// 2. `options.settings.interface`.
     /// 3. The interface in the VIP's subnet.
     /// 4. The interface of the most specific route to the API's IP address.
     /// 5. The interface of the default route, IPv4 first.
@@ -80,7 +80,7 @@ impl HostFacts {
         if let Some(address) = node_ip {
             self.check_node_ip(syntax, address, vip)?;
         }
-        let named = options.interface.as_ref();
+        let named = options.settings.interface.as_ref();
         let named = named.map(|name| self.require_link(name)).transpose()?;
         if let Some(vip) = vip.filter(|_| options.runs_keepalived()) {
             return self.place_vip(syntax, vip, named, node_ip);
@@ -332,7 +332,7 @@ mod tests {
 
     fn place(vip: &str, interface: Option<&str>, node_ip: Option<&str>) -> Result<String, String> {
         let mut options = with_vip(Role::Server, vip);
-        options.interface = interface.map(|name| name.parse().unwrap());
+        options.settings.interface = interface.map(|name| name.parse().unwrap());
         placed(&facts(), &options, node_ip).map_err(|e| e.message)
     }
 
@@ -491,7 +491,7 @@ mod tests {
             (with_vip(Role::Agent, "fd01::50"), "eth0 fd00::11/64"),
             (with_endpoint("lb.example.org"), "eth0 192.0.2.11/24"),
         ] {
-            options.interface = Some("eth0".parse().unwrap());
+            options.settings.interface = Some("eth0".parse().unwrap());
             assert_eq!(placed(&host, &options, None).unwrap(), expected);
         }
     }

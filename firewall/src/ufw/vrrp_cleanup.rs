@@ -18,7 +18,7 @@ use crate::{FirewallRule, FirewallRules, stale};
 /// Fails if the journal contains an invalid firewall change.
 pub fn vrrp_cleanup_plan(host: &Host, rules: &FirewallRules) -> Result<StepPlan> {
     let mut plan = StepPlan::default();
-    if rules.settings.mode != FirewallMode::None
+    if rules.settings.mode() != FirewallMode::None
         && !outdated_rules(&ChangeHistory::of(host)?, rules).is_empty()
     {
         plan.push(VrrpCleanupStep {

@@ -4,9 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{
-    ContainerRuntime, HEALTH_PORT, JoinToken, PortProtocol, PreflightCheck, Role, k3s_keys,
-};
+use cluster::{HEALTH_PORT, JoinToken, PortProtocol, PreflightCheck, Role, k3s_keys};
 use engine::{
     Error, Host, HostOption, Machine, OptionSyntax, PreflightFinding, Result, RetryPolicy,
 };
@@ -58,7 +56,7 @@ pub async fn preflight(
     if let (Some(vendor), Ok(config)) = (find_vendor_unit(k3s, settings.role).await?, &config) {
         found.push(vendor_flags(k3s.syntax, &vendor, config));
     }
-    if settings.runtime == ContainerRuntime::Docker {
+    if settings.host.uses_docker() {
         found.push(
             if host.systemd.unit_state("docker.service").await?.exists() {
                 PreflightFinding::ok(PreflightCheck::Docker, "Docker is installed")

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use async_trait::async_trait;
-use cluster::{ContainerRuntime, K3sConfig, K3sSource, K3sValue, NodeService, Role};
+use cluster::{K3sConfig, K3sSource, K3sValue, NodeService, Role};
 
 use engine::{
     FileStep, Host, OnChange, ReloadUnitStep, RestoreFileStep, Result, Step, StepPlan, StepState,
@@ -212,7 +212,7 @@ async fn managed_steps(
             role: settings.role.as_str(),
             binary: &binary.to_string_lossy(),
             env: &env.to_string_lossy(),
-            docker: settings.runtime == ContainerRuntime::Docker,
+            docker: settings.host.uses_docker(),
         }
         .render()?;
         files
@@ -220,7 +220,7 @@ async fn managed_steps(
     }
     files.push(installation.record_step()?);
 
-    if settings.runtime == ContainerRuntime::Docker {
+    if settings.host.uses_docker() {
         steps.data.push(UnitStep {
             unit: "docker.service".into(),
             on_change: OnChange::Restart,

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use cluster::{
-    ApiAddress, ContainerRuntime, EtcdTiming, InterfaceName, JoinToken, K3sConfig, NodeService,
-    Role, TcpPort, k3s_keys,
+    ApiAddress, EtcdTiming, HostSettings, InterfaceName, JoinToken, K3sConfig, NodeService, Role,
+    TcpPort, k3s_keys,
 };
 use ipnet::IpNet;
 
@@ -46,8 +46,8 @@ pub struct K3sSettings {
     /// The agent token for a server that does not have the token yet. `None` keeps the current
     /// value.
     pub agent_token: Option<JoinToken>,
-    /// The container runtime that runs the pods.
-    pub runtime: ContainerRuntime,
+    /// The settings of the host, such as the container runtime.
+    pub host: HostSettings,
     /// The etcd heartbeat interval and election timeout of a server. `None` keeps the current
     /// values or the k3s defaults.
     pub etcd: Option<EtcdTiming>,
@@ -210,7 +210,7 @@ pub(crate) mod tests {
             images: ImageSources::default(),
             token: JoinToken::parse("s3cret").unwrap(),
             agent_token: None,
-            runtime: ContainerRuntime::Containerd,
+            host: HostSettings::default(),
             etcd: None,
             secrets_encryption: None,
             config: K3sConfig::default(),

@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use cluster::{ContainerRuntime, K3sConfig, NodeService, Role};
+use cluster::{K3sConfig, NodeService, Role};
 use engine::{Error, Result};
 use ipnet::IpNet;
 
@@ -66,7 +66,7 @@ impl OwnFlags<'_> {
             flags.add(&format!("--node-ip={}", addresses.join(",")));
         }
         flags.add(&format!("--flannel-iface={}", settings.interface));
-        if settings.runtime == ContainerRuntime::Docker {
+        if settings.host.uses_docker() {
             flags.add("--docker");
         }
         if settings.node_ip.is_ipv6() && settings.role == Role::Server {

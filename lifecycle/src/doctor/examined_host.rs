@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use cluster::{
-    ApiAddress, FirewallSettings, HostOptions, InterfaceName, JoinToken, K3sConfig, Role, TcpPort,
-    Vip, VrrpSettings,
+    ApiAddress, HostOptions, HostSettings, InterfaceName, JoinToken, K3sConfig, Role, TcpPort, Vip,
+    VrrpSettings,
 };
 use engine::{Error, EventReporter, Host, Result};
 use fleet::protocol::{DoctorJob, VrrpWire};
@@ -155,6 +155,11 @@ impl ExaminedHost {
         Some(settings)
     }
 
+    fn requested_settings(&self) -> HostSettings {
+        let options = self.options();
+        options.map(|o| o.settings.clone()).unwrap_or_default()
+    }
+
     fn k3s_of_new_host(&self, token: JoinToken) -> Option<k3s::K3sSettings> {
         let (interface, node_ip) = self.place.clone()?;
         Some(k3s::K3sSettings {
@@ -171,7 +176,7 @@ impl ExaminedHost {
             images: k3s::ImageSources::default(),
             token,
             agent_token: None,
-            runtime: cluster::ContainerRuntime::default(),
+            host: self.requested_settings(),
             etcd: None,
             secrets_encryption: None,
             config: K3sConfig::default(),
@@ -210,10 +215,7 @@ impl ExaminedHost {
                 && options.is_some_and(|o| !o.witness && o.api.vip().is_none()),
             ipv6: address.is_ipv6(),
             cni: options.and_then(|o| o.cni),
-            settings: options.map_or_else(FirewallSettings::default, |o| FirewallSettings {
-                mode: o.firewall.unwrap_or_default(),
-                allow: o.firewall_allow.clone(),
-            }),
+            settings: self.requested_settings().firewall,
             omits_node_ports: false,
             omits_api_port: false,
         })

@@ -22,7 +22,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{ContainerRuntime, NodeService, Role};
+use cluster::{NodeService, Role};
 use engine::{Context as _, Error, Result, StepState, written_files};
 use firewall::NodeFilter;
 use k3s::K3sHost;
@@ -209,7 +209,7 @@ impl DoctorProbe {
             Self::Kernel | Self::BootSettings if examined.k3s.is_adopted() => {
                 Err("smartup does not manage the kernel settings of an adopted host")
             }
-            Self::HostPorts if member.is_some_and(|m| m.runtime == ContainerRuntime::Docker) => {
+            Self::HostPorts if member.is_some_and(|m| m.settings.uses_docker()) => {
                 Err("this check requires the container runtime containerd")
             }
             Self::Units

@@ -74,8 +74,7 @@ pub struct SetupRequest {
     /// True if this adopted server restarts to add the API address to the certificate.
     pub adds_vip_san: bool,
     /// True if the setup request describes the complete configuration, as cluster.yaml does.
-    /// Otherwise, the k3s settings, the snapshot recipients, the firewall settings and the DNS name
-    /// of earlier runs persist.
+    /// Otherwise, the settings of earlier runs persist.
     pub declarative: bool,
 }
 
@@ -669,7 +668,7 @@ impl HostSetup {
             plan.push(ImageStep {
                 k3s: self.planned.clone(),
                 image,
-                runtime: self.membership.runtime,
+                runtime: self.membership.settings.runtime.unwrap_or_default(),
             });
         }
         Ok(plan)

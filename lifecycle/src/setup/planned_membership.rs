@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use cluster::{
-    ApiAddress, ContainerRuntime, Endpoint, FirewallSettings, HEALTH_PORT, HostOptions,
-    InterfaceName, NodeName, Role, Subnet, TcpPort, VrrpSettings,
+    ApiAddress, ContainerRuntime, Endpoint, HEALTH_PORT, HostOptions, HostSettings, InterfaceName,
+    Merge as _, NodeName, Role, Subnet, TcpPort, VrrpSettings,
 };
-use engine::{Error, HostOption, Result};
+use engine::{Error, ErrorReason, HostOption, Result};
 use fleet::protocol::VrrpWire;
 
 use crate::membership::Membership;
@@ -27,9 +27,8 @@ pub(crate) struct PlannedMembership<'a> {
     /// The IP address of the node, with the prefix length of its subnet.
     pub(crate) address: Subnet,
     pub(crate) node_name: Option<NodeName>,
-    /// The container runtime to use if neither `options` nor the saved membership specifies a
-    /// runtime.
-    pub(crate) default_runtime: ContainerRuntime,
+    /// The container runtime of k3s, if another tool installed k3s.
+    pub(crate) adopted_runtime: Option<ContainerRuntime>,
     pub(crate) vrrp: Option<&'a VrrpSettings>,
 }
 
@@ -39,9 +38,10 @@ impl PlannedMembership<'_> {
     ///
     /// # Errors
     /// Returns `Invalid` if the VIP does not fit the subnet of a host that runs keepalived, or if
-    /// the API port is the health port of a cluster with an endpoint.
+    /// the API port is the health port of a cluster with an endpoint. Refuses to replace Docker.
     pub(crate) fn decide(self) -> Result<Membership> {
         let api = self.api()?;
+        let settings = self.settings()?;
         let (options, saved) = (self.options, self.saved);
         let earlier = saved.filter(|_| !self.declarative);
         let dns_name = if self.adopting {
@@ -51,16 +51,7 @@ impl PlannedMembership<'_> {
             let previous = earlier.and_then(|earlier| earlier.dns_name.clone());
             options.dns_name.clone().or(previous)
         };
-        let previous = earlier.map(|earlier| &earlier.firewall);
-        let firewall = FirewallSettings {
-            mode: options
-                .firewall
-                .or(previous.map(|firewall| firewall.mode))
-                .unwrap_or_default(),
-            allow: previous
-                .map_or(&options.firewall_allow, |firewall| &firewall.allow)
-                .clone(),
-        };
+
         Ok(Membership {
             role: options.role,
             witness: options.witness,
@@ -72,11 +63,7 @@ impl PlannedMembership<'_> {
             node_name: self.node_name,
             cluster_settings: None,
             node_ip: self.address.addr(),
-            runtime: options
-                .runtime
-                .or(saved.map(|saved| saved.runtime))
-                .unwrap_or(self.default_runtime),
-            firewall,
+            settings,
             cni: None,
             networks: saved.map_or_else(Vec::new, |saved| saved.networks.clone()),
             services: saved.map_or_else(BTreeSet::new, |saved| saved.services.clone()),
@@ -87,6 +74,38 @@ impl PlannedMembership<'_> {
                 None => options.snapshot_recipients.clone(),
             },
         })
+    }
+
+    /// Returns the settings to record. An omitted key selects the default, and an omitted flag keeps
+    /// the value of the earlier run.
+    fn settings(&self) -> Result<HostSettings> {
+        let recorded = self.saved.map(|saved| &saved.settings);
+        let mut settings = match recorded {
+            Some(earlier) if !self.declarative => earlier.overridden_by(&self.options.settings),
+            _ => self.options.settings.clone(),
+        };
+
+        // An explicit and an omitted default get the same record, so that `plan` reports no change.
+        let runtime = settings.runtime.or(self.adopted_runtime);
+        settings.runtime = Some(runtime.unwrap_or_default());
+        settings.firewall.mode = Some(settings.firewall.mode());
+        // The recorded address identifies the interface, even after the interface is renamed.
+        settings.interface = None;
+
+        let recorded_runtime = recorded.and_then(|recorded| recorded.runtime);
+        let current = self.adopted_runtime.or(recorded_runtime);
+        if current == Some(ContainerRuntime::Docker) && !settings.uses_docker() {
+            let message = "cannot change the container runtime from docker to containerd";
+            let hint = format!(
+                "use {}. To change the runtime, remove the node from the cluster and join the \
+                 host again",
+                HostOption::Runtime.in_both_syntaxes(Some("docker"))
+            );
+            return Err(Error::refused(message)
+                .with_reason(ErrorReason::ImmutableSetting)
+                .hint(hint));
+        }
+        Ok(settings)
     }
 
     /// Returns the API address in a form that is the same for a join token and for cluster.yaml.
@@ -143,7 +162,7 @@ pub(crate) mod tests {
             interface: "eth0".parse().unwrap(),
             address: "10.0.1.11/24".parse().unwrap(),
             node_name: "h1".parse().ok(),
-            default_runtime: ContainerRuntime::Containerd,
+            adopted_runtime: None,
             vrrp: None,
         }
     }
@@ -161,7 +180,8 @@ pub(crate) mod tests {
             };
             let joined = joined.decide().unwrap();
             let mut apply = HostOptions::new(Role::Agent, config_name);
-            apply.firewall = Some(FirewallMode::Auto);
+            apply.settings.firewall.mode = Some(FirewallMode::Auto);
+            apply.settings.interface = "eth0".parse().ok();
             let applied = PlannedMembership {
                 saved: Some(&joined),
                 ..planned(&apply)
@@ -192,12 +212,12 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_firewall_and_the_dns_name_persist_without_cluster_yaml() {
+    fn an_omitted_flag_persists_and_an_omitted_key_selects_the_default() {
         let plain = HostOptions::new(Role::Server, vip("10.0.1.10"));
         let mut custom = HostOptions::new(Role::Server, vip("10.0.1.10"));
         custom.dns_name = "k8s.example.org".parse().ok();
-        custom.firewall = Some(FirewallMode::None);
-        custom.firewall_allow = vec![AllowedPort {
+        custom.settings.firewall.mode = Some(FirewallMode::None);
+        custom.settings.firewall.allow = vec![AllowedPort {
             port: "9100/tcp".parse().unwrap(),
             from: AllowedFrom::Nodes,
         }];
@@ -209,16 +229,39 @@ pub(crate) mod tests {
                 ..planned(&plain)
             };
             let membership = inputs.decide().unwrap();
-            (membership.firewall, membership.dns_name)
+            (membership.settings, membership.dns_name)
         };
         assert_eq!(
             rerun(false),
-            (saved.firewall.clone(), custom.dns_name.clone())
+            (saved.settings.clone(), custom.dns_name.clone())
         );
-        assert_eq!(rerun(true), (FirewallSettings::default(), None));
+        let new_host = planned(&plain).decide().unwrap();
+        assert_ne!(new_host.settings, saved.settings);
+        assert_eq!(rerun(true), (new_host.settings, None));
 
         let mut adoption = planned(&custom);
         adoption.adopting = true;
         assert_eq!(adoption.decide().unwrap().dns_name, None);
+    }
+
+    #[test]
+    fn removing_the_runtime_docker_is_refused_unless_docker_is_the_default() {
+        let plain = HostOptions::new(Role::Agent, vip("10.0.1.10"));
+        let mut docker = plain.clone();
+        docker.settings.runtime = Some(ContainerRuntime::Docker);
+        let saved = planned(&docker).decide().unwrap();
+        let rerun = |declarative, adopted_runtime| {
+            let inputs = PlannedMembership {
+                saved: Some(&saved),
+                declarative,
+                adopted_runtime,
+                ..planned(&plain)
+            };
+            inputs.settings().map_err(|error| error.reason)
+        };
+
+        assert_eq!(rerun(true, None), Err(Some(ErrorReason::ImmutableSetting)));
+        assert_eq!(rerun(false, None), Ok(saved.settings.clone()));
+        assert!(rerun(true, docker.settings.runtime).unwrap().uses_docker());
     }
 }

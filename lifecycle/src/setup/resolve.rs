@@ -271,8 +271,14 @@ impl SetupInputs<'_> {
     /// Returns the membership record, without the fields that depend on the k3s settings.
     fn membership(&self, network: &HostNetwork) -> Result<Membership> {
         let options = &self.request.options;
-        let uses_docker =
-            self.adopted && k3s::effective_settings(self.planned, options.role)?.is_true("docker");
+        let adopted_runtime = if !self.adopted {
+            None
+        } else if k3s::effective_settings(self.planned, options.role)?.is_true("docker") {
+            Some(ContainerRuntime::Docker)
+        } else {
+            Some(ContainerRuntime::Containerd)
+        };
+
         PlannedMembership {
             options,
             saved: self.saved,
@@ -283,11 +289,7 @@ impl SetupInputs<'_> {
             interface: network.interface.clone(),
             address: network.address,
             node_name: self.planned.node_name().ok(),
-            default_runtime: if uses_docker {
-                ContainerRuntime::Docker
-            } else {
-                ContainerRuntime::default()
-            },
+            adopted_runtime,
             vrrp: network.vrrp.as_ref(),
         }
         .decide()

@@ -421,13 +421,15 @@ async fn check_no_other_operation(k3s: &K3sHost, host: &Host, client: &Client) -
 /// Returns the request that sets up this host with its recorded options after a restore. `first` is
 /// true for the server on which the snapshot was restored.
 fn rejoin_request(membership: &Membership, first: bool, token: Option<JoinToken>) -> SetupRequest {
+    let mut settings = membership.settings.clone();
+    settings.interface = Some(membership.interface.clone());
+
     SetupRequest {
         options: HostOptions {
             witness: membership.witness,
             port: Some(membership.port),
-            interface: Some(membership.interface.clone()),
+            settings,
             node_ip: Some(membership.node_ip),
-            runtime: Some(membership.runtime),
             ..HostOptions::new(membership.role, membership.api.clone())
         },
         first,

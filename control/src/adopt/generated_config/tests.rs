@@ -1,4 +1,4 @@
-use cluster::{ClusterSpec, ContainerRuntime, EnvValue, K3sValue};
+use cluster::{ClusterSpec, EnvValue, K3sValue};
 use k3s::EffectiveSettings;
 
 use super::*;
@@ -65,7 +65,7 @@ fn generate(cluster: &ClusterDescription) -> (GeneratedConfig, ClusterSpec) {
         let desired = listed_settings(&node.config);
         assert_eq!(sorted_flags(&merged), sorted_flags(&desired));
         assert_eq!((host.role, host.witness), (node.role, node.witness));
-        assert_eq!(host.runtime == Some(ContainerRuntime::Docker), node.docker);
+        assert_eq!(host.settings.uses_docker(), node.docker);
     }
     (generated, spec)
 }
