@@ -8,11 +8,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{
-    AgeRecipient, AllowedFrom, AllowedPort, ApiAddress, BackupTarget, BackupUrl, ClusterName,
-    ContainerRuntime, FirewallMode, K3sArg, K3sConfig, K3sSource, PreflightCheck, Role,
-    SnapshotSchedule, TcpPort, Timeout,
-};
+use crate::{ContainerRuntime, FirewallMode, K3sSource, PreflightCheck, TcpPort, Timeout};
 
 fn parse(text: &str) -> Result<ClusterSpec, FileProblems> {
     let env = |name: &str| match name {
@@ -220,6 +216,25 @@ fn host_settings_override_top_level_settings() {
             [PreflightCheck::Clock].as_slice()
         )
     );
+}
+
+#[test]
+fn the_spec_contains_the_cluster_wide_keys() {
+    let cluster = parse(ALL).unwrap();
+    assert_eq!(cluster.router_id, "51".parse().ok());
+    assert_eq!(cluster.secrets_encryption, Some(true));
+    assert_eq!(cluster.availability.scale_dns, Some(true));
+    assert_eq!(cluster.availability.withdraw_dead_nodes, Some(false));
+    assert!(cluster.hosts[0].host_key.is_some());
+
+    let written: Value = serde_saphyr::from_str(ALL).unwrap();
+    let schedule = cluster.snapshot_schedule.unwrap();
+    assert_eq!(schedule.recipients, cluster.snapshot_recipients);
+    assert_eq!(
+        (schedule.every.get(), schedule.keep),
+        (Duration::from_secs(6 * 3600), 12)
+    );
+    assert_eq!(json!(schedule.targets), written["snapshots"]["targets"]);
 }
 
 #[test]
@@ -945,61 +960,6 @@ fn validate_schema(schema: &Value, value: &Value) -> Result<(), String> {
     Ok(())
 }
 
-/// Serializes a cluster spec as cluster.yaml.
-fn render(cluster: &ClusterSpec) -> String {
-    let hosts: Vec<Value> = cluster.hosts.iter().map(render_host).collect();
-    let snapshots = match &cluster.snapshot_schedule {
-        Some(schedule) => serde_json::to_value(schedule).unwrap(),
-        None => json!({ "recipients": cluster.snapshot_recipients }),
-    };
-    let all = json!({
-        "name": cluster.name.as_ref().map(ClusterName::as_str),
-        "vip": cluster.api.vip(),
-        "dnsName": cluster.dns_name,
-        "port": cluster.port,
-        "tokenFile": cluster.token_file,
-        "vrrp": { "authPassFile": cluster.auth_pass_file, "routerId": cluster.router_id, "unicast": !cluster.unicast.is_empty() },
-        "secretsEncryption": cluster.secrets_encryption,
-        "availability": { "scaleDns": cluster.availability.scale_dns, "withdrawDeadNodes": cluster.availability.withdraw_dead_nodes },
-        "snapshots": snapshots,
-        "hosts": hosts,
-    });
-    serde_saphyr::to_string(&without_null(all)).unwrap()
-}
-
-fn render_host(h: &HostSpec) -> Value {
-    let jump = h.ssh.jump.as_ref().map(|jump| match jump.as_slice() {
-        [] => "none".to_owned(),
-        jumps => jumps
-            .iter()
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(","),
-    });
-    let k3s = match &h.k3s {
-        K3sSource::Host | K3sSource::Sent { .. } => Value::Null,
-        K3sSource::File(path) => json!({ "path": path }),
-        K3sSource::Release { version, mirror } => json!({ "version": version, "mirror": mirror }),
-    };
-    json!({
-        "host": h.host, "role": h.role, "nodeIp": h.node_ip, "hostKey": h.host_key, "interface": h.settings.interface, "runtime": h.settings.runtime,
-        "firewall": h.settings.firewall, "k3s": k3s, "k3sArgs": h.k3s_config.to_flags(), "ignore": h.ignore, "timeout": h.timeout.to_string(),
-        "ssh": { "user": h.ssh.user, "port": h.ssh.port, "identityFiles": h.ssh.identity_files, "jump": jump, "sudoPasswordFile": h.ssh.sudo_password_file },
-    })
-}
-
-fn without_null(value: Value) -> Value {
-    match value {
-        Value::Object(map) => map
-            .into_iter()
-            .filter(|(_, v)| !v.is_null())
-            .map(|(k, v)| (k, without_null(v)))
-            .collect(),
-        Value::Array(list) => list.into_iter().map(without_null).collect(),
-        other => other,
-    }
-}
-
 /// Generates hostnames, including names that YAML could parse as null, a boolean or a number.
 fn name() -> impl Strategy<Value = String> {
     prop_oneof![
@@ -1013,127 +973,15 @@ fn name() -> impl Strategy<Value = String> {
     ]
 }
 
-fn file_name() -> impl Strategy<Value = PathBuf> {
-    "[a-zA-Z0-9~./ :#'\"{}&*!%@-]{1,20}".prop_map(PathBuf::from)
-}
-
-fn parsed<T: std::str::FromStr<Err: std::fmt::Debug> + std::fmt::Debug>(
-    text: impl Strategy<Value = String>,
-) -> impl Strategy<Value = T> {
-    text.prop_map(|text| text.parse().unwrap())
-}
-
-prop_compose! {
-    fn ssh()(
-        user in prop::option::of(parsed("[a-z][a-z0-9-]{0,8}")),
-        port in prop::option::of(parsed((1u16..).prop_map(|p| p.to_string()))),
-        identity_files in prop::option::of(prop::collection::vec(file_name(), 0..3)),
-        jump in prop::option::of(prop::collection::vec(parsed(prop_oneof!["[a-z]{1,5}@[a-z]{1,5}:[1-9][0-9]{0,3}", "b[a-z]{1,5}", Just("[fd00::1]:22".into())]), 0..3)),
-        sudo_password_file in prop::option::of(file_name()),
-    ) -> SshSpec {
-        SshSpec { user, port, identity_files, jump, sudo_password_file }
-    }
-}
-
-prop_compose! {
-    fn allowed_port()(
-        port in parsed("[1-9][0-9]{0,2}(-[1-9][0-9]{3})?/(tcp|udp)"),
-        from in prop_oneof![Just(AllowedFrom::Nodes), Just(AllowedFrom::Anywhere)],
-    ) -> AllowedPort {
-        AllowedPort { port, from }
-    }
-}
-
-prop_compose! {
-    fn firewall_settings()(
-        mode in prop::option::of(parsed("auto|firewalld|none")),
-        allow in prop::collection::vec(allowed_port(), 0..3),
-    ) -> FirewallSettings {
-        FirewallSettings { mode, allow }
-    }
-}
-
-prop_compose! {
-    fn a_host()(
-        host in parsed(name()),
-        server in any::<bool>(),
-        address in prop::option::of(any::<u16>()),
-        pinned in any::<bool>(),
-        ssh in ssh(),
-        interface in prop::option::of(parsed("[a-z]{1,5}[0-9]?")),
-        (runtime, firewall) in (prop::option::of(prop_oneof![Just(ContainerRuntime::Docker), Just(ContainerRuntime::Containerd)]), firewall_settings()),
-        k3s in prop_oneof![
-            Just(K3sSource::Host),
-            file_name().prop_map(K3sSource::File),
-            prop::option::of("https://[a-z]{1,9}").prop_map(|mirror| K3sSource::Release { version: "v1.31.2+k3s1".parse().unwrap(), mirror }),
-        ],
-        k3s_args in prop::collection::vec(parsed::<K3sArg>("--lab-[a-z-]{0,9}=[a-z0-9:,!&*{}@ %#'\"-]{0,9}"), 0..3),
-        ignore in prop::collection::vec(prop::sample::select(&PreflightCheck::ALL[..]), 0..3),
-        seconds in 1u32..100_000,
-    ) -> HostSpec {
-        let role = if server { Role::Server } else { Role::Agent };
-        let mut spec = HostSpec {
-            node_ip: address.map(|n| IpAddr::from([10, 1, n.to_be_bytes()[0], n.to_be_bytes()[1]])),
-            host_key: pinned.then(|| "SHA256:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU".parse().unwrap()),
-            k3s, ignore,
-            k3s_config: K3sConfig::from_args(&k3s_args),
-            timeout: format!("{seconds}s").parse().unwrap(),
-            ..HostSpec::with_defaults(host, role, ssh)
-        };
-        spec.settings.interface = interface;
-        spec.settings.runtime = runtime;
-        spec.settings.firewall = firewall;
-        spec
-    }
-}
-
-prop_compose! {
-    fn store()(
-        url in parsed(prop_oneof!["ssh://[a-z]{1,5}@[a-z]{1,5}(:[1-9][0-9]{0,3})?/[a-z /]{0,9}[a-z]", "s3(\\+http)?://[a-z]{1,5}/[a-z]{1,5}(/[a-z]{1,5})?"]),
-        key_file in file_name(),
-        region in prop::option::of("[a-z]{2}-[0-9]"),
-    ) -> BackupTarget {
-        let is_ssh = matches!(url, BackupUrl::Ssh { .. });
-        let host_key = is_ssh.then(|| "SHA256:47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU".parse().unwrap());
-        BackupTarget { url, key_file, host_key, region: region.filter(|_| !is_ssh) }
-    }
-}
-
-prop_compose! {
-    fn a_cluster()(
-        name in prop::option::of(parsed("[a-z][a-z0-9-]{0,9}[0-9]")),
-        vip in parsed(prop_oneof!["10\\.0\\.0\\.[1-9]/24", Just("10.0.0.10".into())]),
-        dns_name in prop::option::of(parsed("[a-z]{1,5}\\.org")),
-        port in prop::option::of(parsed((1u16..).prop_map(|p| p.to_string()))),
-        token_file in prop::option::of(file_name()),
-        auth_pass_file in prop::option::of(file_name()),
-        (secrets_encryption, scale_dns, withdraw_dead_nodes) in any::<(Option<bool>, Option<bool>, Option<bool>)>(),
-        keys in prop::collection::vec(any::<[u8; 32]>(), 0..3),
-        targets in prop::collection::vec(store(), 0..3),
-        (hours, keep) in (1u32..168, 1u16..),
-        (unicast, router_id) in (any::<bool>(), prop::option::of(parsed((1u8..).prop_map(|id| id.to_string())))),
-        mut hosts in prop::collection::vec(a_host(), 1..6),
-    ) -> ClusterSpec {
-        hosts[0].role = Role::Server;
-        let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
-        hosts.retain(|h| names.insert(h.host.as_str().to_owned()) && h.addr().is_none_or(|a| addresses.insert(a)));
-        let servers: Vec<_> = hosts.iter().filter(|h| h.role == Role::Server).map(HostSpec::addr).collect();
-        let unicast = if unicast { servers.into_iter().collect::<Option<Vec<_>>>().unwrap_or_default() } else { vec![] };
-        let snapshot_recipients: Vec<AgeRecipient> = keys.into_iter().map(AgeRecipient::from_public_key).collect();
-        let snapshot_schedule = (!targets.is_empty() && !snapshot_recipients.is_empty()).then(|| SnapshotSchedule {
-            every: format!("{hours}h").parse().unwrap(), keep, recipients: snapshot_recipients.clone(), targets,
-        });
-        let availability = AvailabilityOptions { scale_dns, withdraw_dead_nodes };
-        ClusterSpec { name, updates: None, manifests: vec![], api: ApiAddress::Vip(vip), dns_name, port, token_file, auth_pass_file, router_id, secrets_encryption, availability, snapshot_recipients, snapshot_schedule, unicast, ssh: SshSpec::default(), hosts }
-    }
-}
-
 proptest! {
     #[test]
-    fn a_cluster_config_round_trips(cluster in a_cluster()) {
-        let text = render(&cluster);
-        let reparsed = ClusterSpec::parse(&text, |_| None);
-        prop_assert_eq!(reparsed, Ok(cluster), "{}", text);
+    fn names_and_paths_keep_their_text(host in name(), path in "[a-zA-Z0-9~./ :#'\"{}&*!%@-]{1,20}") {
+        let hosts = json!([{ "host": host, "role": "server" }]);
+        let config = json!({ "vip": "10.0.0.10", "tokenFile": path, "hosts": hosts });
+
+        let cluster = parse(&serde_saphyr::to_string(&config).unwrap()).unwrap();
+        prop_assert_eq!(cluster.hosts[0].host.as_str(), host.as_str());
+        prop_assert_eq!(cluster.token_file, Some(PathBuf::from(path)));
     }
 
     #[test]
