@@ -29,8 +29,7 @@ pub struct HostOptions {
     /// The VRRP router ID. `None` keeps the ID of the cluster, or derives the ID from the VIP in a
     /// new cluster.
     pub router_id: Option<RouterId>,
-    /// The port on which the servers serve the Kubernetes API. `None` keeps the previous port, or
-    /// selects the default (9443) on a new host.
+    /// The port on which the servers serve the Kubernetes API. `None` selects the default.
     pub port: Option<TcpPort>,
     /// The settings that are both keys and flags.
     pub settings: HostSettings,

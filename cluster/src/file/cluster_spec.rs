@@ -139,8 +139,7 @@ pub fn json_schema(updates: &UpdatesRules) -> Value {
     schema
 }
 
-/// The parsed content of cluster.yaml. An omitted setting is `None`, which keeps the current value
-/// on the hosts or selects the default.
+/// The parsed content of cluster.yaml. An omitted setting is `None`, which selects the default.
 ///
 /// Paths are not resolved. A relative path is relative to the directory of the config.
 ///

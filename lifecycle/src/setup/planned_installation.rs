@@ -98,17 +98,17 @@ fn immutable(key: &str, old: &str, new: &str) -> Error {
     ))
 }
 
-/// Returns the Kubernetes API port for this host: the requested port, the recorded port or the
-/// default. An adopted server keeps the port on which k3s listens, and a request for another port
-/// is refused.
+/// Returns the Kubernetes API port for this host: the requested port, the port of the `earlier` run
+/// or the default. An adopted server keeps the port on which k3s listens, and a request for another
+/// port is refused.
 pub(crate) fn api_port(
     k3s: &K3sHost,
     options: &HostOptions,
-    saved: Option<&Membership>,
+    earlier: Option<&Membership>,
 ) -> Result<TcpPort> {
     if options.role == Role::Agent || !k3s.is_adopted() {
-        let saved = saved.map(|saved| saved.port);
-        return Ok(options.port.or(saved).unwrap_or(TcpPort::API));
+        let earlier = earlier.map(|earlier| earlier.port);
+        return Ok(options.port.or(earlier).unwrap_or(TcpPort::API));
     }
     let settings = k3s::effective_settings(k3s, Role::Server)?;
     let port: TcpPort = settings

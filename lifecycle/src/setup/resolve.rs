@@ -179,7 +179,8 @@ impl SetupInputs<'_> {
     /// the immutable settings of an existing member.
     async fn host_network(&self) -> Result<HostNetwork> {
         let (request, options, facts) = (self.request, &self.request.options, &self.host.facts);
-        let port = api_port(self.planned, options, self.saved)?;
+        let earlier = self.saved.filter(|_| !request.declarative);
+        let port = api_port(self.planned, options, earlier)?;
         let existing_vrrp = existing_vrrp_settings(self.host, self.saved, &options.api)?;
         let learns_vrrp = matches!(request.vrrp, VrrpChoice::Own { .. })
             && existing_vrrp.is_none()

@@ -127,6 +127,17 @@ fn a_plan_shows_the_restart_after_a_config_change() {
 }
 
 #[test]
+fn an_omitted_port_selects_the_default() {
+    let world = World::cluster();
+    let path = "/var/lib/smartup/membership.json";
+    let record = world.disk(A1).read(path).unwrap();
+    let record = record.replace("\"port\": 9443", "\"port\": 6443");
+    world.disk(A1).write(path, record);
+
+    crate::diagnosis::failure(world.run(World::apply), "keep the current value");
+}
+
+#[test]
 fn a_declined_apply_creates_no_cluster() {
     let world = World::empty();
     world.decline_prompts();
