@@ -73,6 +73,7 @@ pub use retry::{RetryPolicy, exponential_delay};
 pub use step::{RunMode, RunSummary, Step, StepPlan, StepRun, StepState, run_plans};
 pub use systemd::manager::{ServiceManager, UnitAction};
 pub use systemd::marker::mark_changed;
+pub use systemd::state::{ActiveState, LoadState, UnitFileState};
 pub use systemd::steps::{OnChange, ReloadUnitStep, UnitStep};
 pub use systemd::unit_command::UnitCommand;
 pub use systemd::unit_log::last_lines;

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use cluster::FirewallMode;
-use engine::{Error, Host, Result};
+use engine::{Error, Host, LoadState, Result};
 
 use crate::firewalld::UNIT;
 use crate::hints::suggest_no_firewall;
@@ -71,7 +71,7 @@ impl FirewalldStatus {
         let unit = host.systemd.unit_state(UNIT).await?;
         Ok(if unit.is_running() {
             Self::Running
-        } else if unit.load == "masked" && !mask::is_ours(host)? {
+        } else if unit.load == LoadState::Masked && !mask::is_ours(host)? {
             Self::Masked
         } else if !offline::is_installed(host)? {
             Self::Absent

@@ -8,7 +8,7 @@
 //! smartup therefore masks the unit until the permanent configuration allows SSH. The mask persists
 //! across reboots, because the host can lose power.
 
-use engine::{Error, Host, Result, UndoneChange};
+use engine::{Error, Host, LoadState, Result, UndoneChange};
 
 use crate::change::{ChangeHistory, FirewallChange};
 use crate::firewalld::UNIT;
@@ -29,7 +29,7 @@ pub(crate) fn is_ours(host: &Host) -> Result<bool> {
 /// firewalld, so firewalld must not start at boot.
 pub(crate) async fn unmask_firewalld(host: &Host) -> Result<UndoneChange> {
     let description = format!("{UNIT} unmasked");
-    if host.systemd.unit_state(UNIT).await?.load != "masked" {
+    if host.systemd.unit_state(UNIT).await?.load != LoadState::Masked {
         return Ok(UndoneChange::already_gone(description));
     }
     // Disable the unit first, so that firewalld can never start with only the default

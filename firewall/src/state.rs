@@ -33,7 +33,7 @@ pub async fn firewall_state(host: &Host, rules: &FirewallRules) -> Result<Firewa
 }
 
 async fn firewalld_states(host: &Host, rules: &FirewallRules) -> Result<Vec<RuleState>> {
-    if host.systemd.active_state(UNIT).await? != "active" {
+    if !host.systemd.is_active(UNIT).await? {
         return Ok(unknown_states(rules));
     }
     let (mut states, _) = required_states(&Firewalld::connect(host).await?, host, rules).await?;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use cluster::FirewallMode;
 use engine::{
-    Error, Host, Machine, PackageStep, ProbeResult, Result, StateChange, Step, StepPlan, StepState,
-    UndoRecord,
+    ActiveState, Error, Host, LoadState, Machine, PackageStep, ProbeResult, Result, StateChange,
+    Step, StepPlan, StepState, UndoRecord,
 };
 use tokio::time::Instant;
 
@@ -140,10 +140,10 @@ impl StartStep {
         let started_at = Instant::now();
         host.wait_for(&self.name(), UNIT, async || {
             let unit = host.systemd.unit_state(UNIT).await?;
-            match unit.active.as_str() {
+            match unit.active {
                 // firewalld can still fail after systemd reports the unit as active. Only the state
                 // that firewalld reports is reliable.
-                "active" => match Firewalld::connect(host)
+                ActiveState::Active => match Firewalld::connect(host)
                     .await?
                     .daemon_state()
                     .await?
@@ -153,11 +153,11 @@ impl StartStep {
                     "FAILED" => Err(startup_error(host, "firewalld failed to load its rules")),
                     other => Ok(ProbeResult::still_missing(other)),
                 },
-                "failed" => Err(startup_error(host, "firewalld exited after startup")),
-                "inactive" if started_at.elapsed() > QUEUE_GRACE_PERIOD => {
+                ActiveState::Failed => Err(startup_error(host, "firewalld exited after startup")),
+                ActiveState::Inactive if started_at.elapsed() > QUEUE_GRACE_PERIOD => {
                     Err(startup_error(host, "firewalld exited after startup"))
                 }
-                other => Ok(ProbeResult::still_missing(other)),
+                other => Ok(ProbeResult::still_missing(other.to_string())),
             }
         })
         .await
@@ -200,8 +200,8 @@ impl Step for StartStep {
                 changes.extend(closing_ports(host, &self.rules).await?);
                 StepState::Drifted(changes)
             }
-            FirewalldStatus::Running => match host.systemd.active_state(UNIT).await?.as_str() {
-                "active" => match Firewalld::connect(host)
+            FirewalldStatus::Running => match host.systemd.active_state(UNIT).await? {
+                ActiveState::Active => match Firewalld::connect(host)
                     .await?
                     .daemon_state()
                     .await?
@@ -238,7 +238,7 @@ impl Step for StartStep {
                 active: false,
             })?;
         }
-        if unit.load == "masked" {
+        if unit.load == LoadState::Masked {
             host.systemd.unmask_unit(UNIT).await?;
         }
         host.systemd.enable_unit(UNIT).await?;

@@ -44,7 +44,7 @@ pub(crate) async fn remove_rule(host: &Host, change: &FirewallChange) -> Result<
         FirewallChange::Ufw { command, .. } => return ufw::delete_rule(host, command).await,
         _ => return Ok(false),
     };
-    if host.systemd.active_state(UNIT).await? == "active" {
+    if host.systemd.is_active(UNIT).await? {
         let firewalld = Firewalld::connect(host).await?;
         let removed_runtime = runtime
             && firewalld

@@ -133,7 +133,7 @@ fn has_vip_failure(found: &[PreflightFinding]) -> bool {
 async fn is_running_for_cluster(host: &Host, settings: &KeepalivedSettings) -> Result<bool> {
     Ok((host.journal.has_written(Path::new(paths::CONFIG))
         || matches_manual_config(host, settings)?)
-        && host.systemd.active_state(paths::UNIT).await? == "active")
+        && host.systemd.is_active(paths::UNIT).await?)
 }
 
 /// Returns true if a manually written keepalived configuration has the same VRRP settings as

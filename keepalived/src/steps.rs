@@ -207,7 +207,7 @@ struct StateFileStep {
 impl StateFileStep {
     async fn desired_content(&self, host: &Host) -> Result<Option<&'static str>> {
         let path = Path::new(paths::STATE);
-        if host.systemd.active_state(&self.k3s_unit).await? == "active" {
+        if host.systemd.is_active(&self.k3s_unit).await? {
             let is_correct = host
                 .fs
                 .read_optional(path)?

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster::Role;
-use engine::{Context as _, Error, ErrorReason, Host, HostFacts, Result, StepState};
+use engine::{ActiveState, Context as _, Error, ErrorReason, Host, HostFacts, Result, StepState};
 use k3s::{ClusterLease, K3sHost, LeaseHolder, Quorum};
 use kube::Client;
 
@@ -168,7 +168,7 @@ pub(crate) async fn report_full_etcd(k3s: &K3sHost, host: &Host, parts: &SetupPa
         return Ok(());
     };
 
-    if state.active == "activating" || is_disruptive(k3s, host, parts).await? {
+    if state.active == ActiveState::Activating || is_disruptive(k3s, host, parts).await? {
         return Err(error);
     }
     host.reporter.warn(error.chain(), error.hint);
@@ -285,7 +285,7 @@ impl<'a> Disruption<'a> {
         operation: &str,
     ) -> Result<Self> {
         let unit = k3s::paths::unit(k3s, Role::Server);
-        if membership.role == Role::Agent || host.systemd.active_state(&unit).await? != "active" {
+        if membership.role == Role::Agent || !host.systemd.is_active(&unit).await? {
             return Ok(Self::without_lease(membership));
         }
 
@@ -332,12 +332,12 @@ impl<'a> Disruption<'a> {
         let k3s_unit = k3s::paths::unit(k3s, Role::Server);
         let state = host.systemd.active_state(&k3s_unit).await?;
         // A full etcd causes a crash loop, which a change of one server cannot repair.
-        if state == "activating"
+        if state == ActiveState::Activating
             && let Some(error) = full_etcd_error(k3s).await
         {
             return Err(error);
         }
-        if state != "active" {
+        if state != ActiveState::Active {
             return Ok(Self::without_lease(membership));
         }
 

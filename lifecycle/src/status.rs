@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use cluster::Role;
-use engine::{Error, EventReporter, FileDrift, Host, Result, WrittenFile, written_files};
+use engine::{
+    ActiveState, Error, EventReporter, FileDrift, Host, Result, WrittenFile, written_files,
+};
 use firewall::RuleState;
 use fleet::apply_status::ApplyStatus;
 use fleet::protocol::VrrpWire;
@@ -77,7 +79,7 @@ struct ThisHost {
 #[derive(Debug, Serialize, Deserialize)]
 struct UnitReport {
     unit: String,
-    active: String,
+    active: ActiveState,
     sub: String,
     enabled: bool,
     restarts: u32,

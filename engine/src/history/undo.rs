@@ -11,8 +11,8 @@ use crate::fs::install::backup_path;
 use crate::fs::symlink::undo_symlink;
 use crate::os::kernel::sysctl_path;
 use crate::{
-    Context as _, FileState, Host, JournalEntry, Result, UndoOutcome, UndoRecord, UndoneChange,
-    audit_changes, os::selinux,
+    ActiveState, Context as _, FileState, Host, JournalEntry, Result, UndoOutcome, UndoRecord,
+    UndoneChange, UnitFileState, audit_changes, os::selinux,
 };
 
 /// The options of [`undo_all`], which select the host changes that a reset leaves in place.
@@ -299,11 +299,11 @@ async fn undo_unit(host: &Host, unit: &str, enabled: bool, active: bool) -> Resu
         return Ok(UndoneChange::already_gone(format!("unit {unit}")));
     }
     let mut actions = Vec::new();
-    if state.is_enabled() && !enabled && state.file != "static" {
+    if state.is_enabled() && !enabled && state.file != UnitFileState::Static {
         host.systemd.disable_unit(unit).await?;
         actions.push("disabled");
     }
-    if state.active != "inactive" && !active {
+    if state.active != ActiveState::Inactive && !active {
         host.report_waiting("undo", format!("{unit} to stop"));
         host.systemd.stop_unit(unit).await?;
         actions.push("stopped");

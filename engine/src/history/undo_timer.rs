@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use zbus::Variant;
 
-use crate::{Context as _, Error, Machine, Result};
+use crate::{ActiveState, Context as _, Error, Machine, Result};
 
 /// The maximum time for systemd to start the process of an undo timer's transient unit.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,10 +37,8 @@ impl<'a> UndoTimer<'a> {
     /// # Errors
     /// Fails if systemd does not respond.
     pub async fn is_active(&self) -> Result<bool> {
-        Ok(!matches!(
-            self.machine.systemd.active_state(self.unit).await?.as_str(),
-            "inactive" | "failed"
-        ))
+        let state = self.machine.systemd.active_state(self.unit).await?;
+        Ok(!state.is_stopped())
     }
 
     /// Starts the timer, and returns when the unit is active. The timer expires after `delay`,
@@ -78,9 +76,9 @@ impl<'a> UndoTimer<'a> {
         let started_at = Instant::now();
         while started_at.elapsed() < START_TIMEOUT {
             let state = self.machine.systemd.unit_state(self.unit).await?;
-            match state.active.as_str() {
-                "active" if state.pid != 0 => return Ok(()),
-                "failed" => break,
+            match state.active {
+                ActiveState::Active if state.pid != 0 => return Ok(()),
+                ActiveState::Failed => break,
                 // systemd replies to the request before starting the unit.
                 _ => tokio::time::sleep(Duration::from_millis(10)).await,
             }

@@ -10,7 +10,8 @@ use zbus::proxy::CacheProperties;
 use zbus::{Connection, ObjectPath, OwnedObjectPath, OwnedVariant, Variant, proxy};
 
 use crate::{
-    Context as _, Error, Result, ServiceManager, UnitAction, UnitCommand, UnitState, UnitUptime,
+    ActiveState, Context as _, Error, LoadState, Result, ServiceManager, UnitAction, UnitCommand,
+    UnitFileState, UnitState, UnitUptime,
 };
 
 /// An `ExecStart` entry as systemd reports it: the binary, the arguments, whether a failure is
@@ -115,11 +116,11 @@ fn take_property<T: TryFrom<OwnedVariant>>(
 
 /// Returns the active state of a unit, adjusted for the type of its queued job. `job` is empty if
 /// the unit has no job. A busy systemd can take a while to start a queued job.
-fn state_with_job<'a>(active: &'a str, job: &str) -> &'a str {
+fn state_with_job(active: ActiveState, job: &str) -> ActiveState {
     match (active, job) {
         (_, "") => active,
-        ("inactive" | "failed", _) => "activating",
-        ("active", "stop" | "restart" | "try-restart") => "deactivating",
+        (ActiveState::Inactive | ActiveState::Failed, _) => ActiveState::Activating,
+        (ActiveState::Active, "stop" | "restart" | "try-restart") => ActiveState::Deactivating,
         _ => active,
     }
 }
@@ -242,13 +243,15 @@ impl ServiceManager for SystemBus {
         reply.context("cannot reload the systemd configuration")
     }
 
-    async fn unit_file_state(&self, name: &str) -> Result<String> {
+    async fn unit_file_state(&self, name: &str) -> Result<UnitFileState> {
         match self.manager().await?.get_unit_file_state(name).await {
             // The error for a unit without a unit file depends on the version of systemd.
             Err(zbus::Error::MethodError(error, ..)) if !is_bus_failure(error.as_str()) => {
-                Ok(String::new())
+                Ok(UnitFileState::NotEnabled)
             }
-            state => state.context(format!("cannot read the state of {name}")),
+            state => state
+                .map(|state| state.parse().unwrap_or(UnitFileState::NotEnabled))
+                .context(format!("cannot read the state of {name}")),
         }
     }
 
@@ -262,8 +265,9 @@ impl ServiceManager for SystemBus {
             .await
             .context(context())?;
         let load: String = take_property(&mut unit, "LoadState").context(context())?;
+        let load = load.parse().unwrap_or(LoadState::Other);
         let (restarts, pid) = if Path::new(name).extension().is_some_and(|e| e == "service")
-            && load == "loaded"
+            && load == LoadState::Loaded
         {
             // `NRestarts` was added in systemd 235.
             let restarts = match property(self.bus().await?, &path, "Service", "NRestarts").await {
@@ -279,13 +283,14 @@ impl ServiceManager for SystemBus {
         } else {
             (0, 0)
         };
+        let active: String = take_property(&mut unit, "ActiveState").context(context())?;
         let fragment: String = take_property(&mut unit, "FragmentPath").context(context())?;
         let drop_ins: Vec<String> = take_property(&mut unit, "DropInPaths").context(context())?;
         Ok(UnitState {
-            active: take_property(&mut unit, "ActiveState").context(context())?,
+            active: ActiveState::parse(&active),
             sub: take_property(&mut unit, "SubState").context(context())?,
-            file: if load == "not-found" {
-                String::new()
+            file: if load == LoadState::NotFound {
+                UnitFileState::NotEnabled
             } else {
                 self.unit_file_state(name).await?
             },
@@ -307,8 +312,9 @@ impl ServiceManager for SystemBus {
         Ok(uptime.map(|uptime| uptime.since_start))
     }
 
-    async fn active_state(&self, name: &str) -> Result<String> {
-        self.unit_property(name, "ActiveState").await
+    async fn active_state(&self, name: &str) -> Result<ActiveState> {
+        let state = self.unit_property(name, "ActiveState").await?;
+        Ok(ActiveState::parse(&state))
     }
 
     async fn unit_file(&self, name: &str) -> Result<Option<PathBuf>> {
@@ -330,7 +336,7 @@ impl ServiceManager for SystemBus {
             .collect())
     }
 
-    async fn active_states(&self, names: &[&str]) -> Result<Vec<String>> {
+    async fn active_states(&self, names: &[&str]) -> Result<Vec<ActiveState>> {
         let Ok(listed) = self.manager().await?.list_units_by_names(names).await else {
             // `ListUnitsByNames` was added in systemd 230.
             let mut states = Vec::new();
@@ -512,12 +518,13 @@ pub(super) fn unit_object_path(name: &str) -> String {
 }
 
 /// Returns the active state of a unit from systemd's unit list. An unlisted unit is `inactive`.
-fn listed_state(listed: &[ListedUnit], name: &str) -> String {
+fn listed_state(listed: &[ListedUnit], name: &str) -> ActiveState {
     listed
         .iter()
         .find(|unit| unit.0 == name)
-        .map_or("inactive", |unit| state_with_job(&unit.3, &unit.8))
-        .to_owned()
+        .map_or(ActiveState::Inactive, |unit| {
+            state_with_job(ActiveState::parse(&unit.3), &unit.8)
+        })
 }
 
 #[cfg(test)]
@@ -544,7 +551,8 @@ mod tests {
             ("active", "reload", "active"),
             ("deactivating", "restart", "deactivating"),
         ] {
-            assert_eq!(state_with_job(active, job), state, "{active} {job}");
+            let found = state_with_job(ActiveState::parse(active), job);
+            assert_eq!(found.to_string(), state, "{active} {job}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use zbus::proxy::CacheProperties;
 use zbus::{OwnedObjectPath, proxy};
 
-use crate::{Context as _, Error, Result, Systemd};
+use crate::{ActiveState, Context as _, Error, Result, Systemd};
 
 #[proxy(
     interface = "org.freedesktop.login1.Manager",
@@ -87,7 +87,7 @@ impl Systemd {
 
     async fn list_inhibitors(&self) -> Result<Vec<Inhibitor>> {
         // Taking a lock starts logind, so a host on which logind is inactive or absent has no lock.
-        if self.unit_state("systemd-logind.service").await?.active == "inactive" {
+        if self.unit_state("systemd-logind.service").await?.active == ActiveState::Inactive {
             return Ok(Vec::new());
         }
 

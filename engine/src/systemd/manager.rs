@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 use zbus::Connection;
 
-use crate::{Error, Result, UnitCommand, UnitState, UnitUptime};
+use crate::{ActiveState, Error, Result, UnitCommand, UnitFileState, UnitState, UnitUptime};
 
 /// A request that changes one unit, named after the command of systemctl(1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -100,7 +100,7 @@ pub trait ServiceManager: Send + Sync {
     ) -> Result<()>;
 
     /// Returns [`UnitState::active`].
-    async fn active_state(&self, name: &str) -> Result<String> {
+    async fn active_state(&self, name: &str) -> Result<ActiveState> {
         Ok(self.unit_state(name).await?.active)
     }
 
@@ -108,7 +108,7 @@ pub trait ServiceManager: Send + Sync {
     ///
     /// A unit that does not exist is `inactive`. An inactive or failed unit with a queued job is
     /// `activating`. An active unit with a queued stop or restart job is `deactivating`.
-    async fn active_states(&self, names: &[&str]) -> Result<Vec<String>>;
+    async fn active_states(&self, names: &[&str]) -> Result<Vec<ActiveState>>;
 
     /// Returns [`UnitState::fragment`].
     async fn unit_file(&self, name: &str) -> Result<Option<PathBuf>> {
@@ -116,7 +116,7 @@ pub trait ServiceManager: Send + Sync {
     }
 
     /// Returns [`UnitState::file`].
-    async fn unit_file_state(&self, name: &str) -> Result<String> {
+    async fn unit_file_state(&self, name: &str) -> Result<UnitFileState> {
         Ok(self.unit_state(name).await?.file)
     }
 

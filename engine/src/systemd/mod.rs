@@ -4,6 +4,7 @@ pub(crate) mod dbus;
 mod login;
 pub(crate) mod manager;
 pub(crate) mod marker;
+pub(crate) mod state;
 pub(crate) mod steps;
 pub(crate) mod transient;
 pub(crate) mod unit_command;
@@ -19,9 +20,7 @@ use zbus::{ObjectPath, OwnedVariant};
 
 use crate::{Context as _, Error, Result, ServiceManager, UnitAction};
 use dbus::{ManagerProxy, manager_proxy, property, unit_object_path};
-
-/// The `ActiveState` values in which a systemd unit counts as running or starting.
-const RUNNING: [&str; 3] = ["active", "activating", "reloading"];
+use state::{ActiveState, LoadState, UnitFileState};
 
 /// A client for the systemd of a host. Dereferences to the basic requests of [`ServiceManager`].
 #[derive(Clone)]
@@ -44,16 +43,14 @@ impl fmt::Debug for Systemd {
 /// The state of a unit, as reported by systemd.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnitState {
-    /// The load state of the systemd unit, such as `loaded`, `not-found`, `masked` or
-    /// `bad-setting`.
-    pub load: String,
-    /// The active state of the systemd unit, such as `active`, `activating` or `failed`.
-    pub active: String,
+    /// The load state of the systemd unit.
+    pub load: LoadState,
+    /// The active state of the systemd unit.
+    pub active: ActiveState,
     /// The sub state of the systemd unit, such as `running` or `auto-restart`.
     pub sub: String,
-    /// The unit file state, such as `enabled`, `disabled` or `static`. Empty if the unit has no
-    /// unit file.
-    pub file: String,
+    /// The state of the unit file.
+    pub file: UnitFileState,
     /// The path of the unit file, or `None` if the unit has no unit file.
     pub fragment: Option<PathBuf>,
     /// True if the unit's files changed after systemd loaded the unit. systemd can miss a drop-in
@@ -79,22 +76,24 @@ pub struct UnitUptime {
 impl UnitState {
     /// Returns true if the unit exists.
     pub fn exists(&self) -> bool {
-        self.load != "not-found"
+        self.load != LoadState::NotFound
     }
 
     /// Returns true if the unit file state is `enabled`, `enabled-runtime`, `static`, `alias` or
     /// `linked`.
     pub fn is_enabled(&self) -> bool {
-        matches!(
-            self.file.as_str(),
-            "enabled" | "enabled-runtime" | "static" | "alias" | "linked"
-        )
+        self.file != UnitFileState::NotEnabled
+    }
+
+    /// Returns true if the unit has started, and is neither reloading nor stopping.
+    pub fn is_active(&self) -> bool {
+        self.active == ActiveState::Active
     }
 
     /// Returns true if the unit is active, reloading, starting, or waiting for an automatic
     /// restart.
     pub fn is_running(&self) -> bool {
-        RUNNING.contains(&self.active.as_str())
+        self.active.is_running()
     }
 }
 
@@ -109,8 +108,16 @@ impl Systemd {
 
     /// Returns true if the unit is active, and is enabled according to the symbolic links on disk.
     async fn is_active_and_enabled(&self, name: &str) -> Result<bool> {
-        Ok(self.active_state(name).await? == "active"
-            && self.unit_file_state(name).await? == "enabled")
+        Ok(self.is_active(name).await?
+            && self.unit_file_state(name).await? == UnitFileState::Enabled)
+    }
+
+    /// Equivalent to [`UnitState::is_active`], but queries only the active state.
+    ///
+    /// # Errors
+    /// Fails if systemd does not respond.
+    pub async fn is_active(&self, name: &str) -> Result<bool> {
+        Ok(self.active_state(name).await? == ActiveState::Active)
     }
 
     /// Returns true if the unit is running or starting. Equivalent to [`UnitState::is_running`],
@@ -119,7 +126,7 @@ impl Systemd {
     /// # Errors
     /// Fails if systemd does not respond.
     pub async fn is_running(&self, name: &str) -> Result<bool> {
-        Ok(RUNNING.contains(&self.active_state(name).await?.as_str()))
+        Ok(self.active_state(name).await?.is_running())
     }
 
     /// Returns true if the service has `Type=oneshot`.
@@ -166,7 +173,7 @@ impl Systemd {
             .filter(|unit| Path::new(unit).extension().is_some_and(|e| e == "socket"))
             .collect();
         let states = self.active_states(&sockets).await?;
-        Ok(states.iter().any(|state| state == "active"))
+        Ok(states.contains(&ActiveState::Active))
     }
 
     /// Returns true if the host is shutting down or rebooting.
@@ -232,8 +239,7 @@ impl Systemd {
 
         let started = tokio::time::Instant::now();
         while started.elapsed() < Duration::from_secs(100) {
-            let state = self.unit_state(unit).await?;
-            if matches!(state.active.as_str(), "inactive" | "failed") {
+            if self.unit_state(unit).await?.active.is_stopped() {
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;

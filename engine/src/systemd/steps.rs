@@ -6,8 +6,8 @@ use async_trait::async_trait;
 
 use crate::systemd::marker::restart_marker;
 use crate::{
-    Error, Host, ProbeResult, Result, StateChange, Step, StepState, UndoRecord, UnitState,
-    last_lines,
+    ActiveState, Error, Host, LoadState, ProbeResult, Result, StateChange, Step, StepState,
+    UndoRecord, UnitState, last_lines,
 };
 
 /// The action that a running unit needs after one of its configuration files changes.
@@ -34,7 +34,7 @@ pub struct UnitStep {
 impl UnitStep {
     fn is_settled(&self, state: &UnitState) -> bool {
         if self.wait {
-            state.active == "active"
+            state.is_active()
         } else {
             state.is_running()
         }
@@ -50,7 +50,7 @@ impl UnitStep {
         }
         let state = host.systemd.unit_state(&self.unit).await?;
         let mut changes = Vec::new();
-        if state.load == "masked" {
+        if state.load == LoadState::Masked {
             return Err(Error::refused(format!("{} is masked", self.unit))
                 .hint(format!("run `systemctl unmask {}`", self.unit)));
         }
@@ -133,14 +133,14 @@ impl Step for UnitStep {
         host.fs.remove_file(restart_marker(unit))?;
         host.wait_for(&self.name(), unit, async || {
             // While a restart is queued, the old process is active and would pass all checks.
-            if systemd.active_states(&[unit]).await? == ["deactivating"] {
+            if systemd.active_states(&[unit]).await? == [ActiveState::Deactivating] {
                 return Ok(ProbeResult::still_missing("the unit is deactivating"));
             }
 
             let state = systemd.unit_state(unit).await?;
-            match state.active.as_str() {
+            match state.active {
                 _ if self.is_settled(&state) => Ok(ProbeResult::Done(())),
-                "failed" => Err(Error::failed(format!(
+                ActiveState::Failed => Err(Error::failed(format!(
                     "{unit} failed:\n{}",
                     last_lines(host, unit, 10, None).await.join("\n")
                 ))
@@ -167,7 +167,7 @@ impl ReloadUnitStep {
     /// `will_be_marked` is true if an earlier step of a dry run would have marked the unit.
     async fn drift(&self, host: &Host, will_be_marked: bool) -> Result<StepState> {
         let is_marked = will_be_marked || host.fs.exists(restart_marker(&self.unit))?;
-        let running = is_marked && host.systemd.active_state(&self.unit).await? == "active";
+        let running = is_marked && host.systemd.is_active(&self.unit).await?;
         Ok(if running {
             StepState::drifted(format!("reload {} (configuration changed)", self.unit))
         } else {

@@ -309,10 +309,10 @@ mod tests {
     fn a_disabled_and_stopped_unit_turns_ufw_off() {
         let is_off = |load: &str, file: &str, active: &str| {
             is_turned_off(&UnitState {
-                load: load.to_owned(),
-                active: active.to_owned(),
+                load: load.parse().unwrap(),
+                active: active.parse().unwrap(),
                 sub: String::new(),
-                file: file.to_owned(),
+                file: file.parse().unwrap_or(engine::UnitFileState::NotEnabled),
                 fragment: None,
                 stale: false,
                 drop_ins: Vec::new(),

@@ -63,7 +63,7 @@ async fn local_status(k3s: &K3sHost) -> Result<Option<EtcdStatus>> {
     let status = async { EtcdClient::connect_local(k3s)?.local_status().await };
     match status.await {
         Ok(status) => Ok(Some(status)),
-        Err(_) if k3s.systemd.active_state(&unit).await? != "active" => Ok(None),
+        Err(_) if !k3s.systemd.is_active(&unit).await? => Ok(None),
         Err(error) => Err(error.into()),
     }
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use cluster::Role;
-use engine::{Error, Host, Result, RetryPolicy};
+use engine::{ActiveState, Error, Host, Result, RetryPolicy};
 use safety::quorum::{EtcdView, StopPurpose, StopRefusal, may_stop};
 
 use crate::etcd::client::{MemberState, etcd_members};
@@ -54,7 +54,7 @@ pub(crate) async fn may_stop_unit(
         return Ok(Vec::new());
     }
 
-    let purpose = if state.active == "activating" {
+    let purpose = if state.active == ActiveState::Activating {
         StopPurpose::Repair
     } else {
         StopPurpose::Routine
@@ -72,8 +72,7 @@ pub async fn may_depart(k3s: &K3sHost, host: &Host, node_ip: Option<IpAddr>) -> 
     let unit = paths::unit(k3s, Role::Server);
     let state = host.systemd.unit_state(&unit).await?;
     // k3s writes the tombstone when etcd removes the member, and never starts that member again.
-    let is_removed =
-        state.active != "active" && k3s.fs.exists(paths::etcd(k3s).join("tombstone"))?;
+    let is_removed = !state.is_active() && k3s.fs.exists(paths::etcd(k3s).join("tombstone"))?;
 
     if state.is_running() && !is_removed && has_etcd_data(k3s)? {
         check_stop(k3s, host, &unit, node_ip, StopPurpose::Routine).await?;

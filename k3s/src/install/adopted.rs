@@ -78,7 +78,7 @@ pub(crate) async fn check_installation(
             );
             let hint = "check that the Kubernetes API on this server is available";
             // An interrupted adoption can have left k3s in the middle of its restart.
-            if k3s.systemd.active_state(unit).await? == "active" {
+            if k3s.systemd.is_active(unit).await? {
                 PreflightFinding::fail(check, &Error::refused(description).hint(hint))
             } else {
                 PreflightFinding::warn(check, description, hint)

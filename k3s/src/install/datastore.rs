@@ -140,7 +140,7 @@ impl Step for IncompleteDatastoreStep {
 
 async fn last_start(k3s: &K3sHost) -> Result<LastStart> {
     let unit = paths::unit(k3s, Role::Server);
-    if k3s.systemd.active_state(&unit).await? == "active" {
+    if k3s.systemd.is_active(&unit).await? {
         return Ok(LastStart::Succeeded);
     }
     Ok(last_start_in(

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use cluster::Role;
-use engine::{Context as _, Error, Machine, Result, UnitCommand};
+use engine::{Context as _, Error, Machine, Result, UnitCommand, UnitFileState};
 
 use crate::config::read_sources;
 use crate::install::installation::record_path;
@@ -182,7 +182,10 @@ async fn configured_units(machine: &Machine) -> Result<Vec<String>> {
         let env_file = Path::new("/etc/k3s").join(&unit).with_extension("env");
         let signs = [
             state.is_running(),
-            state.file.starts_with("enabled"),
+            matches!(
+                state.file,
+                UnitFileState::Enabled | UnitFileState::EnabledRuntime
+            ),
             machine.fs.exists(&env_file)?,
         ];
         if let Some(rank) = signs.iter().position(|sign| *sign) {

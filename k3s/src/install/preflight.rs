@@ -145,8 +145,7 @@ async fn check_endpoint_is_unused(k3s: &K3sHost, url: &str) -> PreflightFinding 
 async fn is_running_member(k3s: &K3sHost, settings: &K3sSettings) -> Result<bool> {
     let unit = paths::unit(k3s, settings.role);
     let state = k3s.systemd.active_state(&unit).await?;
-    Ok(!matches!(state.as_str(), "inactive" | "failed")
-        && k3s.fs.exists(paths::ca(k3s, settings.role))?)
+    Ok(!state.is_stopped() && k3s.fs.exists(paths::ca(k3s, settings.role))?)
 }
 
 /// The maximum number of attempts to query the cluster in the preflight check of a joining host. A

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use cluster::{JoinToken, Role};
-use engine::{Context as _, FileSystem, Host, Result, UndoneChange};
+use engine::{ActiveState, Context as _, FileSystem, Host, Result, UndoneChange, UnitFileState};
 
 use crate::config::drop_in_directory;
 use crate::removal::remove::stop_workloads;
@@ -73,10 +73,10 @@ pub fn known_tokens(k3s: &K3sHost, role: Role) -> Result<BTreeSet<String>> {
 pub async fn stop_all_units(k3s: &K3sHost, host: &Host) -> Result<()> {
     for unit in &paths::known_units(k3s) {
         let state = host.systemd.unit_state(unit).await?;
-        if state.is_enabled() && state.file != "static" {
+        if state.is_enabled() && state.file != UnitFileState::Static {
             host.systemd.disable_unit(unit).await?;
         }
-        if state.exists() && state.active != "inactive" {
+        if state.exists() && state.active != ActiveState::Inactive {
             host.systemd.stop_unit(unit).await?;
         }
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use cluster::{JoinToken, NodeName, Role};
-use engine::{Host, Machine, ProbeResult, Result, Step as _, StepState, UndoneChange};
+use engine::{ActiveState, Host, Machine, ProbeResult, Result, Step as _, StepState, UndoneChange};
 
 use crate::etcd::local_member::may_stop_unit;
 use crate::service::ready::ApiStep;
@@ -164,10 +164,10 @@ impl Handover {
         systemd.restart_unit(unit).await?;
         // Until systemd runs the job, the state of the unit describes the old process.
         host.wait_for(&step, "systemd to restart k3s", async || {
-            let with_job = systemd.active_states(&[unit]).await?.concat();
+            let with_job = systemd.active_states(&[unit]).await?;
             let state = systemd.active_state(unit).await?;
-            Ok(match (with_job.as_str(), state.as_str()) {
-                ("deactivating", _) | ("activating", "inactive" | "failed") => {
+            Ok(match (with_job.as_slice(), state.is_stopped()) {
+                ([ActiveState::Deactivating], _) | ([ActiveState::Activating], true) => {
                     ProbeResult::still_missing("the restart is pending")
                 }
                 _ => ProbeResult::Done(()),
@@ -189,7 +189,7 @@ impl Handover {
             through: None,
             after_outage: false,
         };
-        Ok(if state != "active" {
+        Ok(if state != ActiveState::Active {
             ProbeResult::still_missing(format!("the unit is {state}"))
         } else if self.installation.role == Role::Server
             && own_api.check(host).await? != StepState::InSync

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use cluster::Role;
-use engine::{Error, Host, ProbeResult, Result, Step, StepState, last_lines};
+use engine::{ActiveState, Error, Host, ProbeResult, Result, Step, StepState, last_lines};
 use jiff::Timestamp;
 
 use crate::restore::{RestoreMarker, RestoreStage};
@@ -79,9 +79,9 @@ impl ClusterResetStep {
 
     async fn probe_restore(&self, host: &Host, since: Timestamp) -> Result<ProbeResult<()>> {
         let state = host.systemd.unit_state(UNIT).await?;
-        match (state.active.as_str(), state.sub.as_str()) {
-            ("active", "exited") => Ok(ProbeResult::Done(())),
-            ("failed", _) => {
+        match (state.active, state.sub.as_str()) {
+            (ActiveState::Active, "exited") => Ok(ProbeResult::Done(())),
+            (ActiveState::Failed, _) => {
                 let log_tail = last_lines(&self.k3s, UNIT, 8, Some(since)).await.join("\n");
                 Err(Error::failed(format!(
                     "k3s cannot restore {}:\n{log_tail}",
@@ -124,7 +124,7 @@ impl Step for ClusterResetStep {
     async fn apply(&self, host: &Host) -> Result<()> {
         let since = self.k3s.now();
         let state = host.systemd.unit_state(UNIT).await?;
-        if !matches!(state.active.as_str(), "active" | "activating") {
+        if !matches!(state.active, ActiveState::Active | ActiveState::Activating) {
             self.k3s
                 .fs
                 .remove_file(paths::data(&self.k3s).join(RESET_FLAG))?;

@@ -25,7 +25,7 @@ impl Step for StopUnitStep {
                 self.unit
             )));
         }
-        if !matches!(state.active.as_str(), "inactive" | "failed") {
+        if !state.active.is_stopped() {
             changes.push(StateChange::new(format!("stop {}", self.unit)));
         }
         Ok(StepState::from_changes(changes))

@@ -101,7 +101,7 @@ pub async fn starts_with_token(k3s: &K3sHost, host: &Host, token: &JoinToken) ->
 
     let awaited = "k3s to accept or reject the old server token";
     host.wait_for("server token", awaited, async || {
-        if host.systemd.active_state(&unit).await? == "active" {
+        if host.systemd.is_active(&unit).await? {
             return Ok(ProbeResult::Done(true));
         }
 

@@ -118,7 +118,7 @@ impl LostWritesStep {
     }
 
     async fn is_running(&self) -> Result<bool> {
-        Ok(self.k3s.systemd.active_state(&self.unit).await? == "active")
+        self.k3s.systemd.is_active(&self.unit).await
     }
 }
 

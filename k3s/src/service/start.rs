@@ -64,7 +64,7 @@ impl Step for StartStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let is_running = host.systemd.active_state(&self.unit.unit).await? == "active";
+        let is_running = host.systemd.is_active(&self.unit.unit).await?;
         if self.role == Role::Server && is_running {
             if self.is_repair {
                 may_stop_failed(&self.k3s, host, self.node_ip).await?;

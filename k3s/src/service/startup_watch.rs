@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use cluster::Role;
-use engine::{Error, Host, ProbeResult, Result, last_lines};
+use engine::{ActiveState, Error, Host, ProbeResult, Result, last_lines};
 
 use crate::etcd::quota::quota_error;
 use crate::service::crash_loop;
@@ -97,10 +97,10 @@ impl<'a> StartupWatch<'a> {
                 .hint(hint));
             }
         }
-        if state.active == "active" {
+        if state.is_active() {
             return Ok(String::new());
         }
-        let exited = state.sub == "auto-restart" || state.active == "failed";
+        let exited = state.sub == "auto-restart" || state.active == ActiveState::Failed;
         let overdue = self.started_at.elapsed() > DIAGNOSIS_DELAY;
         let cause = if (exited || overdue) && !self.after_outage {
             diagnose_log(
@@ -113,7 +113,7 @@ impl<'a> StartupWatch<'a> {
         match cause {
             Some(cause) if !cause.is_transient => Err(cause.into_error(&self.unit)),
             Some(cause) => Ok(format!(" ({}, retrying)", cause.message)),
-            None if state.active == "failed" || state.active == "inactive" => {
+            None if state.active.is_stopped() => {
                 let lines = last_lines(self.host, &self.unit, 15, None)
                     .await
                     .join("\n  ");

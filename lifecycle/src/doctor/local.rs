@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::{FileDrift, HostOption, OptionSyntax, Result, UnitState, WrittenFile};
+use engine::{ActiveState, FileDrift, HostOption, OptionSyntax, Result, UnitState, WrittenFile};
 use firewall::FirewallState;
 use k3s::K3sHost;
 
@@ -39,9 +39,9 @@ pub fn check_units(syntax: OptionSyntax, units: &[(String, UnitState)]) -> Vec<D
             "check `journalctl -u {unit}`, and start the unit with `systemctl start {unit}`"
         );
         let status = format!("{} ({})", state.active, state.sub);
-        match state.active.as_str() {
-            "active" => {}
-            "activating" | "reloading" => found.push(DoctorFinding::warn(
+        match state.active {
+            ActiveState::Active => {}
+            ActiveState::Activating | ActiveState::Reloading => found.push(DoctorFinding::warn(
                 UNITS,
                 format!("{unit} is not active yet: {status}"),
                 hint,
@@ -305,10 +305,10 @@ mod tests {
 
     fn unit(active: &str, file: &str) -> UnitState {
         UnitState {
-            load: "loaded".into(),
-            active: active.into(),
+            load: engine::LoadState::Loaded,
+            active: active.parse().unwrap(),
             sub: "x".into(),
-            file: file.into(),
+            file: file.parse().unwrap_or(engine::UnitFileState::NotEnabled),
             fragment: None,
             drop_ins: Vec::new(),
             stale: false,
@@ -335,7 +335,7 @@ mod tests {
             (
                 "c.service".to_owned(),
                 UnitState {
-                    load: "not-found".into(),
+                    load: engine::LoadState::NotFound,
                     ..unit("inactive", "")
                 },
             ),

@@ -215,7 +215,7 @@ impl DrillParticipant {
         .flatten()
         {
             let state = self.host.systemd.unit_state(&unit).await?;
-            if state.active != "active" {
+            if !state.is_active() {
                 problems.push(format!("{unit} is {} ({})", state.active, state.sub));
             }
         }

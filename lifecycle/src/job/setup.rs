@@ -187,7 +187,7 @@ fn is_existing_node(setup: &HostSetup) -> bool {
 }
 
 async fn node_impact(host: &Host, parts: &SetupParts, unit: &str) -> Result<NodeImpact> {
-    if host.checkpoint.exists()? || host.systemd.active_state(unit).await? != "active" {
+    if host.checkpoint.exists()? || !host.systemd.is_active(unit).await? {
         Ok(NodeImpact::Repair)
     } else if will_affect(host, parts, unit).await? {
         Ok(NodeImpact::Restart)

@@ -369,7 +369,7 @@ fn is_operator_component(component: &str) -> bool {
 /// health check, which no longer exists, and would release the VIP.
 async fn reload_restored_keepalived(host: &Host) -> Result<()> {
     let unit = keepalived::paths::UNIT;
-    if host.systemd.active_state(unit).await? == "active" {
+    if host.systemd.is_active(unit).await? {
         host.systemd.reload_unit(unit).await?;
     }
     Ok(())

@@ -171,7 +171,7 @@ async fn rotate_datastore(
     // If k3s stopped after receiving the request, the datastore can use either token.
     let unit = k3s::paths::unit(k3s, Role::Server);
     let is_rotated = (is_written || pending.accepted)
-        && host.systemd.active_state(&unit).await? != "active"
+        && !host.systemd.is_active(&unit).await?
         && !k3s::starts_with_token(k3s, host, &old).await?;
 
     if !is_rotated {

@@ -41,7 +41,7 @@ impl<'a> Reconfiguration<'a> {
         let unit = k3s::paths::unit(k3s, membership.role);
         let state = host.systemd.unit_state(&unit).await?;
         let is_resumed = host.checkpoint.exists()?;
-        if state.active != "active" && !is_resumed {
+        if !state.is_active() && !is_resumed {
             return Ok(None);
         }
 
@@ -133,7 +133,7 @@ impl<'a> Reconfiguration<'a> {
         // A process that was never restarted still runs the previous configuration.
         let state = host.systemd.unit_state(&self.unit).await?;
         let has_restarted = state.pid != previous_pid;
-        if state.active == "active" && !has_restarted {
+        if state.is_active() && !has_restarted {
             return host.checkpoint.discard().map(|()| Reverted::Files);
         }
 

@@ -46,7 +46,7 @@ pub(crate) async fn check_source_address(
         if let Ok(Ok(listed)) = listed {
             nodes = listed;
             adds_filter = lacks_filter;
-        } else if lacks_filter && k3s.systemd.active_state(&unit).await? == "active" {
+        } else if lacks_filter && k3s.systemd.is_active(&unit).await? {
             let error = Error::refused(
                 "cannot list the nodes, so the node filter could block the traffic of this host",
             )

@@ -34,7 +34,7 @@ pub(super) async fn observe(
         Err(error) => {
             // Without quorum, k3s exits and then remains in the state `activating`.
             let unit = k3s::paths::unit(k3s, Role::Server);
-            let is_started = host.systemd.active_state(&unit).await? == "active";
+            let is_started = host.systemd.is_active(&unit).await?;
             return Ok((None, OtherMembers::without_list(is_started, error.chain())));
         }
     };

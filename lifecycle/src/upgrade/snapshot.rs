@@ -77,9 +77,8 @@ impl Step for UpgradeSnapshotStep {
         // A stopped server cannot save a snapshot, and the upgrade is then a repair.
         let is_running = host
             .systemd
-            .active_state(&k3s::paths::unit(&self.k3s, Role::Server))
-            .await?
-            == "active";
+            .is_active(&k3s::paths::unit(&self.k3s, Role::Server))
+            .await?;
         Ok(if taken || !is_running {
             StepState::InSync
         } else {

@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use engine::{Context as _, ErrorKind, FileSystem, ImageTool, Machine, Result, Systemd};
+use engine::{
+    ActiveState, Context as _, ErrorKind, FileSystem, ImageTool, Machine, Result, Systemd,
+};
 use jiff::{SignedDuration, Timestamp};
 use k3s::K3sHost;
 use updates::api::HostRules;
@@ -146,7 +148,7 @@ impl HostHandle {
                 .await?,
         ) {
             match unit {
-                _ if task_unit_state(Some(&active)) != TaskUnitState::Running => {}
+                _ if task_unit_state(Some(active)) != TaskUnitState::Running => {}
                 TaskUnit::Check => self.stop_task(unit).await?,
                 TaskUnit::Update => {
                     tracing::warn!(
@@ -211,7 +213,7 @@ impl HostHandle {
         // Query the units before reading the state files. A task that has exited by then has
         // already written its log.
         let units = [active.next(), active.next()];
-        let [update, check] = units.map(|active| task_unit_state(active.as_deref()));
+        let [update, check] = units.map(task_unit_state);
         let mut update = self.read_unit_snapshot(TaskUnit::Update, update)?;
         let check = self.read_unit_snapshot(TaskUnit::Check, check)?;
         let died = matches!(update.as_snapshot().state(), Some((_, TaskState::Died)));
@@ -242,7 +244,7 @@ impl HostHandle {
                 return;
             };
             let current = states
-                .iter()
+                .into_iter()
                 .map(|active| task_unit_state(Some(active)) == TaskUnitState::Running);
             if current.ne(running) {
                 return;
@@ -287,7 +289,7 @@ impl HostHandle {
     ) -> Result<Vec<String>> {
         let mut stopped = Vec::new();
         for service in stopped_services(before, now) {
-            let is_socket_activated = service.active == "inactive"
+            let is_socket_activated = service.active == ActiveState::Inactive
                 && self
                     .systemd
                     .is_socket_listening(service.name.as_str())
@@ -417,10 +419,10 @@ fn none_if_corrupt<T>(read: Result<T>) -> Result<Option<T>> {
 }
 
 /// Converts systemd's `ActiveState` to the state of a task unit.
-fn task_unit_state(active: Option<&str>) -> TaskUnitState {
+fn task_unit_state(active: Option<ActiveState>) -> TaskUnitState {
     match active {
-        None | Some("inactive") => TaskUnitState::Inactive,
-        Some("failed") => TaskUnitState::Failed,
+        None | Some(ActiveState::Inactive) => TaskUnitState::Inactive,
+        Some(ActiveState::Failed) => TaskUnitState::Failed,
         Some(_) => TaskUnitState::Running,
     }
 }

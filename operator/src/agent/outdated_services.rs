@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use engine::{Error, Machine, Result, Systemd};
+use engine::{ActiveState, Error, Machine, Result, Systemd};
 use packages::{RebootStatus, ReplacedFiles};
 use updates::ServiceName;
 use updates::api::HostRules;
@@ -177,7 +177,7 @@ async fn restart_services(systemd: &Systemd, services: &BTreeSet<ServiceName>) -
         let states = systemd.active_states(&names).await?;
         if !states
             .iter()
-            .any(|state| matches!(state.as_str(), "activating" | "deactivating"))
+            .any(|state| matches!(state, ActiveState::Activating | ActiveState::Deactivating))
         {
             break;
         }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use engine::ActiveState;
 use k3s::K3sHost;
 use updates::ServiceName;
 use updates::api::HostRules;
@@ -52,7 +53,7 @@ pub(super) fn critical_services(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ServiceState {
     pub name: ServiceName,
-    pub active: String,
+    pub active: ActiveState,
 }
 
 impl fmt::Display for ServiceState {
@@ -63,14 +64,14 @@ impl fmt::Display for ServiceState {
 
 impl ServiceState {
     pub(super) fn is_running(&self) -> bool {
-        matches!(self.active.as_str(), "active" | "reloading")
+        matches!(self.active, ActiveState::Active | ActiveState::Reloading)
     }
 }
 
 /// Returns the names of the services in the state `failed`.
 pub(super) fn failed_services(now: &[ServiceState]) -> Vec<ServiceName> {
     now.iter()
-        .filter(|s| s.active == "failed")
+        .filter(|s| s.active == ActiveState::Failed)
         .map(|s| s.name.clone())
         .collect()
 }
@@ -94,7 +95,7 @@ mod tests {
     fn only_previously_running_services_count_as_stopped() {
         let service = |name: &str, active: &str| ServiceState {
             name: name.parse().unwrap(),
-            active: active.into(),
+            active: active.parse().unwrap(),
         };
         let before = ["k3s-agent.service", "ssh.service"].map(|name| name.parse().unwrap());
         let now = [

@@ -4,7 +4,8 @@ use std::sync::{Arc, MutexGuard};
 
 use async_trait::async_trait;
 use engine::{
-    Context as _, Error, Result, ServiceManager, UnitAction, UnitCommand, UnitState, UnitUptime,
+    ActiveState, Context as _, Error, LoadState, Result, ServiceManager, UnitAction, UnitCommand,
+    UnitFileState, UnitState, UnitUptime,
 };
 
 use super::Process;
@@ -36,20 +37,22 @@ impl ServiceManager for Process {
 
         let (active, sub) = unit.phase.states();
         let (load, file) = match &loaded {
-            _ if unit.is_masked => ("masked", "masked"),
-            None => ("not-found", ""),
-            Some(file) if file.fragment.is_none() => ("loaded", "transient"),
-            Some(file) if file.value("WantedBy").is_none() => ("loaded", "static"),
-            Some(_) if unit.is_enabled => ("loaded", "enabled"),
-            Some(_) => ("loaded", "disabled"),
+            _ if unit.is_masked => (LoadState::Masked, UnitFileState::NotEnabled),
+            None => (LoadState::NotFound, UnitFileState::NotEnabled),
+            Some(file) if file.fragment.is_none() => (LoadState::Loaded, UnitFileState::NotEnabled),
+            Some(file) if file.value("WantedBy").is_none() => {
+                (LoadState::Loaded, UnitFileState::Static)
+            }
+            Some(_) if unit.is_enabled => (LoadState::Loaded, UnitFileState::Enabled),
+            Some(_) => (LoadState::Loaded, UnitFileState::NotEnabled),
         };
 
         let loaded = loaded.unwrap_or_default();
         Ok(UnitState {
-            load: load.into(),
-            active: active.into(),
+            load,
+            active,
             sub: sub.into(),
-            file: file.into(),
+            file,
             fragment: loaded.fragment.clone(),
             stale: loaded.fragment.is_some() && on_disk.as_ref() != Some(&loaded),
             drop_ins: loaded.drop_ins.clone(),
@@ -62,15 +65,15 @@ impl ServiceManager for Process {
         })
     }
 
-    async fn active_state(&self, name: &str) -> Result<String> {
+    async fn active_state(&self, name: &str) -> Result<ActiveState> {
         Ok(self.active_states(&[name]).await?.remove(0))
     }
 
-    async fn active_states(&self, names: &[&str]) -> Result<Vec<String>> {
+    async fn active_states(&self, names: &[&str]) -> Result<Vec<ActiveState>> {
         let mut state = self.query(&format!("state {}", names.join(" ")))?;
         Ok(names
             .iter()
-            .map(|name| state.unit(self.host, name).phase.states().0.into())
+            .map(|name| state.unit(self.host, name).phase.states().0)
             .collect())
     }
 

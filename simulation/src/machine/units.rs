@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine::ActiveState;
 use jiff::Timestamp;
 
 use super::next_pid;
@@ -24,14 +25,14 @@ pub(super) enum Phase {
 
 impl Phase {
     /// Returns the active state and the sub state.
-    pub fn states(self) -> (&'static str, &'static str) {
+    pub fn states(self) -> (ActiveState, &'static str) {
         match self {
-            Self::Inactive => ("inactive", "dead"),
-            Self::Starting => ("activating", "start"),
-            Self::Running => ("active", "running"),
-            Self::Exited => ("active", "exited"),
-            Self::AutoRestart(_) => ("activating", "auto-restart"),
-            Self::Failed => ("failed", "failed"),
+            Self::Inactive => (ActiveState::Inactive, "dead"),
+            Self::Starting => (ActiveState::Activating, "start"),
+            Self::Running => (ActiveState::Active, "running"),
+            Self::Exited => (ActiveState::Active, "exited"),
+            Self::AutoRestart(_) => (ActiveState::Activating, "auto-restart"),
+            Self::Failed => (ActiveState::Failed, "failed"),
         }
     }
 

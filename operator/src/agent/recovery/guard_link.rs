@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use engine::{Context as _, Host, Machine, Result};
+use engine::{ActiveState, Context as _, Host, Machine, Result};
 use jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
 use serde::{Deserialize, Serialize};
@@ -175,7 +175,9 @@ pub(in crate::agent) async fn sync_guard(
     }
 
     let systemd = &machine.systemd;
-    if systemd.active_states(&[UNIT]).await? != ["inactive"] || systemd.is_stopping().await? {
+    if systemd.active_states(&[UNIT]).await? != [ActiveState::Inactive]
+        || systemd.is_stopping().await?
+    {
         return Ok(());
     }
 

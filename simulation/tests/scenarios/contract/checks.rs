@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster::{JoinToken, Role};
-use engine::{Context, Result};
+use engine::{ActiveState, Context, Result};
 use k3s::{EtcdClient, K3sFlags, K3sHost, MemberId, MemberRemoval, MemberState, paths};
 use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, GroupVersionKind, PostParams};
 use serde_json::json;
@@ -49,7 +49,7 @@ async fn admin_client(k3s: &K3sHost, url: Option<&str>) -> Result<kube::Client> 
 async fn check_systemd(k3s: &K3sHost) -> Result<()> {
     let systemd = &k3s.systemd;
     assert!(!systemd.unit_state(UNIT).await?.exists());
-    assert_eq!(systemd.active_state(UNIT).await?, "inactive");
+    assert_eq!(systemd.active_state(UNIT).await?, ActiveState::Inactive);
     assert!(systemd.start_unit(UNIT).await.is_err());
 
     k3s.fs
@@ -88,7 +88,7 @@ async fn check_systemd(k3s: &K3sHost) -> Result<()> {
     assert_eq!(restarted.restarts, 0);
 
     systemd.stop_unit(UNIT).await?;
-    assert_eq!(systemd.active_state(UNIT).await?, "inactive");
+    assert_eq!(systemd.active_state(UNIT).await?, ActiveState::Inactive);
     assert!(systemd.uptime(UNIT).await?.is_none());
     Ok(())
 }
