@@ -1,9 +1,9 @@
 //! Names and descriptions of the preflight checks.
 
-use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use strum::{Display, IntoStaticStr, VariantArray};
 
 use crate::InvalidInput;
 use crate::nearest_word;
@@ -12,9 +12,22 @@ use crate::nearest_word;
 ///
 /// The flag `--ignore` and the config key `ignore` refer to checks by name. [`Self::description`]
 /// describes each check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Hash,
+    Serialize,
+    Deserialize,
+    Display,
+    IntoStaticStr,
+    VariantArray,
+)]
 #[serde(rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "`description` describes each")]
+#[strum(serialize_all = "kebab-case")]
 pub enum PreflightCheck {
     Root,
     Systemd,
@@ -53,80 +66,12 @@ pub enum PreflightCheck {
 
 impl PreflightCheck {
     /// All preflight checks, in reporting order.
-    pub const ALL: [Self; 33] = [
-        Self::Root,
-        Self::Systemd,
-        Self::Hostname,
-        Self::DefaultRoute,
-        Self::NetworkOverlap,
-        Self::Memory,
-        Self::MemoryCgroup,
-        Self::Disk,
-        Self::Writable,
-        Self::Clock,
-        Self::Selinux,
-        Self::ExistingK3s,
-        Self::K3sVersion,
-        Self::Cgroups,
-        Self::Role,
-        Self::VendorUnit,
-        Self::Docker,
-        Self::Ports,
-        Self::Fsync,
-        Self::DataDir,
-        Self::Restore,
-        Self::Token,
-        Self::ClusterSettings,
-        Self::Cluster,
-        Self::ClockOffset,
-        Self::BootSettings,
-        Self::Firewall,
-        Self::SourceAddress,
-        Self::Keepalived,
-        Self::KeepalivedConfig,
-        Self::Vip,
-        Self::RouterId,
-        Self::VrrpMatch,
-    ];
+    pub const ALL: &'static [Self] = Self::VARIANTS;
 
     /// Returns the kebab-case name by which users refer to the preflight check, for example
     /// `default-route`.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Root => "root",
-            Self::Systemd => "systemd",
-            Self::Hostname => "hostname",
-            Self::DefaultRoute => "default-route",
-            Self::NetworkOverlap => "network-overlap",
-            Self::Memory => "memory",
-            Self::MemoryCgroup => "memory-cgroup",
-            Self::Disk => "disk",
-            Self::Writable => "writable",
-            Self::Clock => "clock",
-            Self::Selinux => "selinux",
-            Self::ExistingK3s => "existing-k3s",
-            Self::K3sVersion => "k3s-version",
-            Self::Cgroups => "cgroups",
-            Self::Role => "role",
-            Self::VendorUnit => "vendor-unit",
-            Self::Docker => "docker",
-            Self::Ports => "ports",
-            Self::Fsync => "fsync",
-            Self::DataDir => "data-dir",
-            Self::Restore => "restore",
-            Self::Token => "token",
-            Self::ClusterSettings => "cluster-settings",
-            Self::Cluster => "cluster",
-            Self::ClockOffset => "clock-offset",
-            Self::BootSettings => "boot-settings",
-            Self::Firewall => "firewall",
-            Self::SourceAddress => "source-address",
-            Self::Keepalived => "keepalived",
-            Self::KeepalivedConfig => "keepalived-config",
-            Self::Vip => "vip",
-            Self::RouterId => "router-id",
-            Self::VrrpMatch => "vrrp-match",
-        }
+        self.into()
     }
 
     /// Returns the two Markdown table cells of the preflight check for `docs/reference/checks.md`:
@@ -283,26 +228,18 @@ impl PreflightCheck {
     }
 }
 
-impl fmt::Display for PreflightCheck {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
 impl FromStr for PreflightCheck {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
-        Self::ALL
-            .into_iter()
-            .find(|check| check.name() == s)
-            .ok_or_else(|| {
-                let names = Self::ALL.map(Self::name);
-                let hint = nearest_word(s, names).map_or_else(
-                    || format!("must be one of {}", names.join(", ")),
-                    |suggestion| format!("did you mean '{suggestion}'?"),
-                );
-                InvalidInput::new("check", s, hint)
-            })
+        let found = Self::ALL.iter().find(|check| check.name() == s);
+        found.copied().ok_or_else(|| {
+            let names: Vec<_> = Self::ALL.iter().map(|check| check.name()).collect();
+            let hint = nearest_word(s, names.iter().copied()).map_or_else(
+                || format!("must be one of {}", names.join(", ")),
+                |suggestion| format!("did you mean '{suggestion}'?"),
+            );
+            InvalidInput::new("check", s, hint)
+        })
     }
 }
 
@@ -312,7 +249,7 @@ mod tests {
 
     #[test]
     fn check_names_parse_and_typos_get_a_suggestion() {
-        for check in PreflightCheck::ALL {
+        for &check in PreflightCheck::ALL {
             assert_eq!(check.name().parse(), Ok(check));
             assert_eq!(serde_json::to_value(check).unwrap(), check.name());
         }

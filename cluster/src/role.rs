@@ -1,16 +1,17 @@
 //! Roles of hosts and their container runtimes.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use strum::Display;
 
 use crate::InvalidInput;
 
 /// The k3s role of a host: server or agent. A witness counts as a server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum Role {
     /// A server, which runs the control plane and etcd.
     Server,
@@ -51,12 +52,6 @@ impl Role {
         ["control-plane", "master"]
             .iter()
             .any(|role| labels.contains_key(&format!("node-role.kubernetes.io/{role}")))
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 
@@ -112,24 +107,15 @@ impl FromStr for RequestedRole {
 }
 
 /// The container runtime that k3s uses on a host: containerd or Docker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum ContainerRuntime {
     /// The containerd that is embedded in k3s.
     #[default]
     Containerd,
     /// The Docker Engine of the host, as in Virtuozzo's manual.
     Docker,
-}
-
-impl fmt::Display for ContainerRuntime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if *self == Self::Containerd {
-            "containerd"
-        } else {
-            "docker"
-        })
-    }
 }
 
 impl std::str::FromStr for ContainerRuntime {

@@ -1,9 +1,8 @@
 //! Detects the host's firewalls, and selects the firewall that smartup configures.
 
-use std::fmt;
-
 use cluster::FirewallMode;
 use engine::{Error, Host, LoadState, Result};
+use strum::Display;
 
 use crate::firewalld::UNIT;
 use crate::hints::suggest_no_firewall;
@@ -13,21 +12,13 @@ use crate::{firewalld::offline, mask, ufw};
 pub(crate) const RULES_STEP: &str = "firewall rules";
 
 /// A host firewall that smartup can configure.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Backend {
     /// firewalld, version 0.9 or later.
     Firewalld,
     /// Uncomplicated Firewall.
     Ufw,
-}
-
-impl fmt::Display for Backend {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Firewalld => "firewalld",
-            Self::Ufw => "ufw",
-        })
-    }
 }
 
 impl Backend {

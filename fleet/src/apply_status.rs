@@ -4,6 +4,7 @@ use std::fmt;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use strum::Display;
 
 /// The status of the last change to cluster.yaml.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,8 +26,9 @@ pub struct ApplyStatus {
 }
 
 /// The state of a change to cluster.yaml.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum ApplyState {
     /// The change to cluster.yaml is being applied to the hosts.
     Applying,
@@ -40,12 +42,12 @@ impl fmt::Display for ApplyStatus {
     /// Formats the status as a single human-readable line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let revision = self.revision.get(..12).unwrap_or(&self.revision);
-        let state = match self.state {
-            ApplyState::Applying => "applying",
-            ApplyState::Applied => "applied",
-            ApplyState::Failed => "failed",
-        };
-        let (subject, since) = (&self.subject, self.since);
+        let Self {
+            subject,
+            state,
+            since,
+            ..
+        } = self;
         write!(f, "{revision} ({subject}): {state} since {since}")?;
         match self.error.as_ref().and_then(|error| error.lines().next()) {
             Some(error) => write!(f, ": {error}"),

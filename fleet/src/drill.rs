@@ -18,16 +18,28 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::IpAddr;
-use std::str::FromStr;
 
 use cluster::Role;
 use serde::{Deserialize, Serialize};
+use strum::{Display, EnumString, IntoStaticStr, VariantArray};
 
 /// A fault that a drill injects on a server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    Display,
+    EnumString,
+    IntoStaticStr,
+    VariantArray,
+)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum DrillFault {
     /// The drill fault that stops keepalived on the server.
     StopKeepalived,
@@ -43,39 +55,11 @@ pub enum DrillFault {
 
 impl DrillFault {
     /// All faults, ordered from the least to the most disruptive.
-    pub const ALL: [Self; 5] = [
-        Self::StopKeepalived,
-        Self::KillK3s,
-        Self::FreezeK3s,
-        Self::LinkDown,
-        Self::Reboot,
-    ];
+    pub const ALL: &'static [Self] = Self::VARIANTS;
 
     /// Returns the name of the fault as written on the command line.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::StopKeepalived => "stop-keepalived",
-            Self::KillK3s => "kill-k3s",
-            Self::FreezeK3s => "freeze-k3s",
-            Self::LinkDown => "link-down",
-            Self::Reboot => "reboot",
-        }
-    }
-}
-
-impl fmt::Display for DrillFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
-impl FromStr for DrillFault {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        Self::ALL
-            .into_iter()
-            .find(|f| f.name() == text)
-            .ok_or_else(|| format!("unknown fault {text:?}"))
+        self.into()
     }
 }
 
@@ -273,7 +257,7 @@ mod tests {
 
     #[test]
     fn every_fault_is_parsed_from_its_name() {
-        for fault in DrillFault::ALL {
+        for &fault in DrillFault::ALL {
             assert_eq!(fault.name().parse(), Ok(fault));
             assert_eq!(serde_json::to_value(fault).unwrap(), fault.name());
         }

@@ -239,7 +239,7 @@ fn parse_k3s_arg(text: &str) -> Result<K3sArg, String> {
 
 /// Returns a parser for preflight check names that supports shell completion.
 pub fn check_parser() -> impl TypedValueParser<Value = PreflightCheck> {
-    PossibleValuesParser::new(PreflightCheck::ALL.map(PreflightCheck::name))
+    PossibleValuesParser::new(PreflightCheck::ALL.iter().map(|check| check.name()))
         .try_map(|name| name.parse::<PreflightCheck>())
 }
 

@@ -63,7 +63,9 @@ pub struct DrillCommand {
 }
 
 fn fault_parser() -> impl clap::builder::TypedValueParser<Value = DrillFault> {
-    let values = DrillFault::ALL.map(|f| PossibleValue::new(f.name()).help(describe_fault(f)));
+    let values = DrillFault::ALL
+        .iter()
+        .map(|&f| PossibleValue::new(f.name()).help(describe_fault(f)));
     PossibleValuesParser::new(values).try_map(|name| name.parse::<DrillFault>())
 }
 

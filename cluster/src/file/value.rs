@@ -57,7 +57,7 @@ scalar_values! {
     TcpPort => str::parse, positive_schema(u16::MAX);
     AllowedFrom => str::parse, choice_schema(&["nodes", "anywhere"]);
     ContainerRuntime => str::parse, choice_schema(&["containerd", "docker"]);
-    PreflightCheck => str::parse, choice_schema(&PreflightCheck::ALL);
+    PreflightCheck => str::parse, choice_schema(PreflightCheck::ALL);
     RequestedRole => str::parse, choice_schema(&["server", "agent", "witness"]);
     AgeRecipient => str::parse, text_schema();
     BackupUrl => str::parse, text_schema();

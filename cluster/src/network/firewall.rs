@@ -1,16 +1,17 @@
 //! Firewall settings of a host, and the ports of the known CNI plugins.
 
-use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use strum::Display;
 
 use crate::{InvalidInput, PortProtocol, PortRange, PortSpec};
 
 /// The firewall mode, which selects the host firewall that smartup configures. The node filter runs
 /// in every mode.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum FirewallMode {
     /// The firewall mode that adds rules to firewalld or ufw if one of them is active, and installs
     /// no firewall.
@@ -20,16 +21,6 @@ pub enum FirewallMode {
     Firewalld,
     /// The firewall mode that leaves the host firewall unchanged.
     None,
-}
-
-impl fmt::Display for FirewallMode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Auto => "auto",
-            Self::Firewalld => "firewalld",
-            Self::None => "none",
-        })
-    }
 }
 
 impl FromStr for FirewallMode {
@@ -81,7 +72,7 @@ pub struct AllowedPort {
 }
 
 /// A CNI plugin other than flannel whose ports smartup knows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(rename_all = "lowercase")]
 pub enum Cni {
     /// The Cilium CNI plugin.
@@ -133,15 +124,6 @@ impl Cni {
                 AllowedPort { port, from }
             })
             .collect()
-    }
-}
-
-impl fmt::Display for Cni {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Cilium => "Cilium",
-            Self::Calico => "Calico",
-        })
     }
 }
 

@@ -3,7 +3,6 @@
 //! smartup does not edit the files of an adopted k3s. A new token or encryption setting goes into
 //! [`DropIn::Kept`], which overrides the environment and the administrator's config files.
 
-use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -14,6 +13,7 @@ use engine::{
     mark_changed,
 };
 use serde::{Deserialize, Serialize};
+use strum::{Display, IntoStaticStr};
 
 use crate::{
     DropIn, EffectiveSettings, Installation, K3sHost, Origin, SettingSource, SettingSources,
@@ -26,8 +26,9 @@ const HEADER: &str = "\
 ";
 
 /// A k3s setting that a token rotation, a restore or the encryption of Secrets changes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display, IntoStaticStr)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum KeptSetting {
     /// The k3s setting `token`, with which the host joins the cluster.
     Token,
@@ -65,11 +66,7 @@ impl KeptSetting {
     }
 
     fn key(self) -> &'static str {
-        match self {
-            Self::Token => "token",
-            Self::AgentToken => "agent-token",
-            Self::SecretsEncryption => "secrets-encryption",
-        }
+        self.into()
     }
 
     /// Returns the k3s config key that names a file with the value of this setting, such as
@@ -115,12 +112,6 @@ impl KeptSetting {
             }
         }
         Ok(())
-    }
-}
-
-impl fmt::Display for KeptSetting {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.key())
     }
 }
 

@@ -26,6 +26,7 @@ use cluster::{NodeService, Role};
 use engine::{Context as _, Error, Result, StepState, written_files};
 use firewall::NodeFilter;
 use k3s::K3sHost;
+use strum::VariantArray;
 
 use crate::membership::Membership;
 use crate::setup::kernel_settings::KernelSettings;
@@ -36,7 +37,7 @@ pub use finding::{CHECKS, CheckScope, DoctorCheck, DoctorFinding, DoctorVerdict}
 pub(crate) use vrrp::on_link_vip;
 
 /// A query of this host that provides the data for one or more checks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 enum DoctorProbe {
     Host,
     NetworkOverlap,
@@ -69,37 +70,6 @@ enum DoctorProbe {
 }
 
 impl DoctorProbe {
-    const ALL: [Self; 28] = [
-        Self::Host,
-        Self::NetworkOverlap,
-        Self::Fsync,
-        Self::K3s,
-        Self::Leftovers,
-        Self::Units,
-        Self::Files,
-        Self::Kernel,
-        Self::BootSettings,
-        Self::BootFallback,
-        Self::Firewall,
-        Self::Rules,
-        Self::NodeFilter,
-        Self::HostPorts,
-        Self::HealthEndpoint,
-        Self::Keepalived,
-        Self::Vrrp,
-        Self::Certificates,
-        Self::AgentToken,
-        Self::Secrets,
-        Self::Snapshots,
-        Self::Restore,
-        Self::Identity,
-        Self::ApiCertificate,
-        Self::Api,
-        Self::Nodes,
-        Self::SystemPods,
-        Self::Etcd,
-    ];
-
     /// Returns the names of the checks that the probe covers.
     fn check_names(self) -> &'static [&'static str] {
         match self {
@@ -356,7 +326,7 @@ pub async fn examine_host(examined: &Arc<ExaminedHost>, only: &[String]) -> Vec<
     let is_selected = |check: &str| only.iter().any(|o| o == check);
     let mut found = Vec::new();
     let mut running = Vec::new();
-    for probe in DoctorProbe::ALL.into_iter().filter(|candidate| {
+    for probe in DoctorProbe::VARIANTS.iter().copied().filter(|candidate| {
         only.is_empty() || candidate.check_names().iter().any(|c| is_selected(c))
     }) {
         match probe.check_applies(examined) {
@@ -378,7 +348,7 @@ pub async fn examine_host(examined: &Arc<ExaminedHost>, only: &[String]) -> Vec<
     );
     found.retain(|f| only.is_empty() || is_selected(&f.check));
     // An explicitly requested check always produces a finding.
-    for check in DoctorProbe::ALL
+    for check in DoctorProbe::VARIANTS
         .iter()
         .flat_map(|candidate| candidate.check_names())
         .filter(|c| is_selected(c))
@@ -677,7 +647,7 @@ mod tests {
 
     #[test]
     fn every_check_is_listed_exactly_once() {
-        let mut all: Vec<&str> = DoctorProbe::ALL
+        let mut all: Vec<&str> = DoctorProbe::VARIANTS
             .iter()
             .flat_map(|probe| probe.check_names())
             .copied()
