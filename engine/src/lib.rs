@@ -58,7 +58,7 @@ pub use machine::os::Os;
 pub use network::addresses::{has_address, has_address_at};
 pub use network::listeners::{Listener, listeners};
 pub use network::overlap::check_network_overlap;
-pub use network::port_test::{PortServer, Protocol};
+pub use network::port_test::PortServer;
 pub use network::routes::Route;
 pub use os::checks::host_checks;
 pub use os::facts::{HostFacts, NetworkLink, SeLinux};

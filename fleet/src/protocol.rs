@@ -46,8 +46,8 @@ use std::path::PathBuf;
 
 use cluster::{
     AdvertInterval, ApiAddress, AuthPass, DnsName, EnvVariable, EtcdTiming, HostOptions,
-    HostPayload, JoinCredentials, K3sConfig, K3sVersion, NodeName, PreflightCheck, Role, RouterId,
-    Subnet, TcpPort, VrrpSettings, VrrpVersion,
+    HostPayload, JoinCredentials, K3sConfig, K3sVersion, NodeName, PortProtocol, PreflightCheck,
+    Role, RouterId, Subnet, TcpPort, VrrpSettings, VrrpVersion,
 };
 use engine::{Error, ErrorKind, ErrorReason, RunEvent};
 use serde::{Deserialize, Serialize};
@@ -117,33 +117,18 @@ pub struct DoctorJob {
     pub password: Option<String>,
 }
 
-/// The transport protocol of a port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Transport {
-    /// The port uses TCP.
-    Tcp,
-    /// The port uses UDP.
-    Udp,
-}
-
 /// A port that must be reachable from other hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HostPort {
     /// The number of the port that must be reachable from other hosts.
     pub port: u16,
     /// The transport protocol of the port: TCP or UDP.
-    pub transport: Transport,
+    pub transport: PortProtocol,
 }
 
 impl fmt::Display for HostPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let transport = if self.transport == Transport::Tcp {
-            "tcp"
-        } else {
-            "udp"
-        };
-        write!(f, "{}/{transport}", self.port)
+        write!(f, "{}/{}", self.port, self.transport)
     }
 }
 
@@ -153,7 +138,7 @@ pub struct PortProbe {
     /// The IP address and port to probe.
     pub at: SocketAddr,
     /// The transport protocol of the port probe: TCP or UDP.
-    pub transport: Transport,
+    pub transport: PortProtocol,
     /// True if the port probe succeeds only when a temporary smartup listener responds with the
     /// password. If false, an accepted connection is sufficient.
     pub smartup: bool,

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cluster::PortProtocol;
 use engine::platform::{PacketFilter, PacketWork};
-use engine::{CommandOutput, Commands, FileSystem, Machine, Os, PortServer, Protocol, Result};
+use engine::{CommandOutput, Commands, FileSystem, Machine, Os, PortServer, Result};
 
 use crate::Loader;
 
@@ -193,10 +194,15 @@ impl Commands for TestHost {
 
 #[async_trait]
 impl Os for TestHost {
-    async fn serve_password(&self, _: Protocol, _: SocketAddr, _: &str) -> io::Result<PortServer> {
+    async fn serve_password(
+        &self,
+        _: PortProtocol,
+        _: SocketAddr,
+        _: &str,
+    ) -> io::Result<PortServer> {
         Err(Unsupported.into())
     }
-    async fn request_password(&self, _: Protocol, _: SocketAddr, _: &str) -> io::Result<bool> {
+    async fn request_password(&self, _: PortProtocol, _: SocketAddr, _: &str) -> io::Result<bool> {
         Err(Unsupported.into())
     }
     fn kernel_release(&self) -> String {

@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use cluster::{ApiAddress, Role, TcpPort};
-use fleet::protocol::{
-    ClusterMember, HostExamination, HostPort, PortProbe, PortProbeResult, Transport,
-};
+use cluster::{ApiAddress, PortProtocol, Role, TcpPort};
+use fleet::protocol::{ClusterMember, HostExamination, HostPort, PortProbe, PortProbeResult};
 
 use lifecycle::doctor::DoctorFinding;
 use lifecycle::doctor::port_probe::{self, KUBELET, VXLAN};
@@ -325,7 +323,7 @@ fn port_checks_from(
     if let Some(vip) = api.vip()
         && hosts.iter().any(|s| s.examination.holds_vip)
     {
-        let probe = probe_at(vip.addr(), port.get(), Transport::Tcp, false);
+        let probe = probe_at(vip.addr(), port.get(), PortProtocol::Tcp, false);
         all.push(PortCheck {
             to: None,
             host_port: port_probe::api_port(port),
@@ -363,13 +361,13 @@ fn probe_method(from: &HostFindings, to: &HostFindings, host_port: HostPort) -> 
             "not tested: k3s is not running on the destination host, and smartup could not open a \
              test listener on the port",
         ),
-        (Transport::Tcp, true) => {
-            ProbeMethod::Direct(probe_at(address, host_port.port, Transport::Tcp, false))
+        (PortProtocol::Tcp, true) => {
+            ProbeMethod::Direct(probe_at(address, host_port.port, PortProtocol::Tcp, false))
         }
-        (Transport::Udp, true) => {
+        (PortProtocol::Udp, true) => {
             match (from.examination.pod_network, to.examination.pod_network) {
                 (Some(_), Some(pod_address)) if host_port == VXLAN => ProbeMethod::ViaPodNetwork(
-                    probe_at(pod_address, KUBELET.port, Transport::Tcp, false),
+                    probe_at(pod_address, KUBELET.port, PortProtocol::Tcp, false),
                 ),
                 _ => ProbeMethod::Skipped(
                     "not tested: k3s is using the port, and the alternative test through the pod \
@@ -382,7 +380,7 @@ fn probe_method(from: &HostFindings, to: &HostFindings, host_port: HostPort) -> 
 
 /// Creates a probe for a port. `smartup` is true if a temporary smartup listener is bound to the
 /// port.
-fn probe_at(address: IpAddr, port: u16, transport: Transport, smartup: bool) -> PortProbe {
+fn probe_at(address: IpAddr, port: u16, transport: PortProtocol, smartup: bool) -> PortProbe {
     PortProbe {
         at: (address, port).into(),
         transport,
@@ -691,7 +689,7 @@ mod tests {
         };
         assert_eq!(
             (vxlan(&hosts).at.to_string(), vxlan(&hosts).transport),
-            ("10.42.1.0:10250".to_owned(), Transport::Tcp)
+            ("10.42.1.0:10250".to_owned(), PortProtocol::Tcp)
         );
         let before = cluster(false);
         assert_eq!(
@@ -700,7 +698,7 @@ mod tests {
                 vxlan(&before).transport,
                 vxlan(&before).smartup
             ),
-            ("10.0.0.1:8472".to_owned(), Transport::Udp, true)
+            ("10.0.0.1:8472".to_owned(), PortProtocol::Udp, true)
         );
         assert!(
             port_checks(&before, &api(), TcpPort::API)[0]

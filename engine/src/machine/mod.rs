@@ -11,8 +11,10 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use std::{fmt, io};
 
+use cluster::PortProtocol;
+
 use crate::command::LocalCommands;
-use crate::network::port_test::{PortServer, Protocol};
+use crate::network::port_test::PortServer;
 use crate::platform::{PacketFilter, PacketSocket};
 use crate::systemd::dbus::SystemBus;
 use crate::{CommandOutput, Commands, FileSystem, OptionSyntax, Result, ServiceManager, Systemd};
@@ -191,7 +193,7 @@ impl Machine {
     /// Fails with the error of bind(2), for example if the port is in use.
     pub async fn serve_password(
         &self,
-        protocol: Protocol,
+        protocol: PortProtocol,
         address: SocketAddr,
         password: &str,
     ) -> io::Result<PortServer> {
@@ -204,7 +206,7 @@ impl Machine {
     /// Fails if the host is unreachable or the port is closed.
     pub async fn request_password(
         &self,
-        protocol: Protocol,
+        protocol: PortProtocol,
         address: SocketAddr,
         password: &str,
     ) -> io::Result<bool> {

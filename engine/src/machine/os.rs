@@ -6,10 +6,11 @@ use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
+use cluster::PortProtocol;
 use rustix::process::{Pid, Signal};
 use rustix::system::uname;
 
-use crate::network::port_test::{self, PortServer, Protocol};
+use crate::network::port_test::{self, PortServer};
 use crate::platform::{self, PacketFilter, PacketWork};
 
 /// The socket for the native protocol of the systemd journal (systemd.journal-fields(7)).
@@ -45,14 +46,14 @@ pub trait Os: Send + Sync {
     /// Opens a port for a connectivity test.
     async fn serve_password(
         &self,
-        protocol: Protocol,
+        protocol: PortProtocol,
         address: SocketAddr,
         password: &str,
     ) -> io::Result<PortServer>;
     /// Returns true if the listener at `address` responds with `password`.
     async fn request_password(
         &self,
-        protocol: Protocol,
+        protocol: PortProtocol,
         address: SocketAddr,
         password: &str,
     ) -> io::Result<bool>;
@@ -126,7 +127,7 @@ impl Os for LocalOs {
 
     async fn serve_password(
         &self,
-        protocol: Protocol,
+        protocol: PortProtocol,
         address: SocketAddr,
         password: &str,
     ) -> io::Result<PortServer> {
@@ -135,13 +136,13 @@ impl Os for LocalOs {
 
     async fn request_password(
         &self,
-        protocol: Protocol,
+        protocol: PortProtocol,
         address: SocketAddr,
         password: &str,
     ) -> io::Result<bool> {
         match protocol {
-            Protocol::Tcp => port_test::request_tcp(address, password.as_bytes()).await,
-            Protocol::Udp => port_test::request_udp(address, password.as_bytes()).await,
+            PortProtocol::Tcp => port_test::request_tcp(address, password.as_bytes()).await,
+            PortProtocol::Udp => port_test::request_udp(address, password.as_bytes()).await,
         }
     }
 

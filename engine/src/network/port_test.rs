@@ -6,35 +6,29 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
 use std::time::Duration;
 
+use cluster::PortProtocol;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
 /// The time after which an unanswered datagram is sent again.
 const UDP_RETRY_DELAY: Duration = Duration::from_millis(800);
 
-/// The transport protocol of a port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Protocol {
-    /// The listener sends the password to each client.
-    Tcp,
-    /// The listener echoes each datagram that equals the password.
-    Udp,
-}
-
 /// A future that serves a port. Dropping the future closes the port.
 pub type PortServer = Pin<Box<dyn Future<Output = ()> + Send>>;
 
+/// Binds a listener. A TCP listener sends the password to each client. A UDP listener echoes each
+/// datagram that equals the password.
 pub(crate) async fn serve(
-    protocol: Protocol,
+    protocol: PortProtocol,
     address: SocketAddr,
     password: &str,
 ) -> io::Result<PortServer> {
     Ok(match protocol {
-        Protocol::Tcp => Box::pin(serve_tcp(
+        PortProtocol::Tcp => Box::pin(serve_tcp(
             TcpListener::bind(address).await?,
             password.into(),
         )),
-        Protocol::Udp => Box::pin(serve_udp(UdpSocket::bind(address).await?, password.into())),
+        PortProtocol::Udp => Box::pin(serve_udp(UdpSocket::bind(address).await?, password.into())),
     })
 }
 

@@ -5,9 +5,9 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use cluster::{Role, TcpPort};
-use engine::{Machine, Protocol};
-use fleet::protocol::{HostPort, PortProbe, PortProbeResult, Transport};
+use cluster::{PortProtocol, Role, TcpPort};
+use engine::Machine;
+use fleet::protocol::{HostPort, PortProbe, PortProbeResult};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -18,13 +18,13 @@ pub const KUBELET: HostPort = tcp_port(10250);
 /// The VXLAN port of flannel, which must be reachable between all nodes.
 pub const VXLAN: HostPort = HostPort {
     port: 8472,
-    transport: Transport::Udp,
+    transport: PortProtocol::Udp,
 };
 
 const fn tcp_port(port: u16) -> HostPort {
     HostPort {
         port,
-        transport: Transport::Tcp,
+        transport: PortProtocol::Tcp,
     }
 }
 
@@ -74,10 +74,7 @@ impl OpenPorts {
         let mut listeners = JoinSet::new();
         for port in ports {
             let at = SocketAddr::new(address, port.port);
-            if let Ok(listener) = machine
-                .serve_password(protocol(port.transport), at, password)
-                .await
-            {
+            if let Ok(listener) = machine.serve_password(port.transport, at, password).await {
                 listeners.spawn(listener);
                 open.push(*port);
             }
@@ -89,13 +86,6 @@ impl OpenPorts {
     }
 }
 
-fn protocol(transport: Transport) -> Protocol {
-    match transport {
-        Transport::Tcp => Protocol::Tcp,
-        Transport::Udp => Protocol::Udp,
-    }
-}
-
 /// Probes all ports concurrently, and returns the results in the same order.
 pub async fn probe_ports(
     machine: &Machine,
@@ -104,14 +94,14 @@ pub async fn probe_ports(
 ) -> Vec<PortProbeResult> {
     let all = probes.iter().map(|probe| async {
         let request = async {
-            if probe.transport == Transport::Tcp && !probe.smartup {
+            if probe.transport == PortProtocol::Tcp && !probe.smartup {
                 return machine
                     .connect_tcp(probe.at, PROBE_TIMEOUT)
                     .await
                     .map(|()| true);
             }
             machine
-                .request_password(protocol(probe.transport), probe.at, password)
+                .request_password(probe.transport, probe.at, password)
                 .await
         };
 
@@ -145,16 +135,16 @@ mod tests {
     }
 
     /// Returns a port that is currently unused.
-    async fn free(transport: Transport) -> HostPort {
+    async fn free(transport: PortProtocol) -> HostPort {
         let at = (localhost(), 0);
         let port = match transport {
-            Transport::Tcp => TcpListener::bind(at)
+            PortProtocol::Tcp => TcpListener::bind(at)
                 .await
                 .unwrap()
                 .local_addr()
                 .unwrap()
                 .port(),
-            Transport::Udp => UdpSocket::bind(at)
+            PortProtocol::Udp => UdpSocket::bind(at)
                 .await
                 .unwrap()
                 .local_addr()
@@ -174,7 +164,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_listener_checks_the_password_and_closes_when_dropped() {
-        let requested = [free(Transport::Tcp).await, free(Transport::Udp).await];
+        let requested = [free(PortProtocol::Tcp).await, free(PortProtocol::Udp).await];
         let ports = OpenPorts::open(&Machine::local(), localhost(), &requested, "sesame").await;
         assert_eq!(ports.open, requested);
         let probes = requested.map(at);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use cluster::Role;
 use engine::{OptionSyntax, Result};
 use fleet::job::Payload;
-use fleet::protocol::{DoctorJob, FromNode, HostExamination, HostPort, ToNode, Transport};
+use fleet::protocol::{DoctorJob, FromNode, HostExamination, HostPort, ToNode};
 
 use super::host::k3s_runs;
 use super::setup::member_of;
@@ -125,12 +125,7 @@ async fn blocked_ports(
 fn rule_covers_port(rule: &firewall::FirewallRule, port: HostPort) -> bool {
     match rule {
         firewall::FirewallRule::Port { ports, protocol } => {
-            let transport = if *protocol == firewall::PortProtocol::Tcp {
-                Transport::Tcp
-            } else {
-                Transport::Udp
-            };
-            transport == port.transport && ports.covers(firewall::PortRange::single(port.port))
+            *protocol == port.transport && ports.covers(firewall::PortRange::single(port.port))
         }
         _ => false,
     }

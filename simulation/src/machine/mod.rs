@@ -12,7 +12,8 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
-use engine::{Access, FileSystem, Machine, Protocol};
+use cluster::PortProtocol;
+use engine::{Access, FileSystem, Machine};
 
 use crate::{HostId, Layer, State, VIP, World};
 pub(crate) use units::tick;
@@ -50,7 +51,7 @@ const BASE_FILES: [(&str, &str); 7] = [
 pub struct MachineState {
     units: BTreeMap<String, units::Unit>,
     /// The password of each temporary listener, until the listener is dropped.
-    listeners: BTreeMap<(Protocol, u16), Weak<str>>,
+    listeners: BTreeMap<(PortProtocol, u16), Weak<str>>,
     /// The messages that smartup has sent to the systemd journal, oldest first.
     pub audit_log: Vec<String>,
 }

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use cluster::PortProtocol;
 use engine::platform::{PacketFilter, PacketWork};
-use engine::{Os, PortServer, Protocol};
+use engine::{Os, PortServer};
 
 use super::{Process, SMARTUP};
 use crate::{API_PORT, Layer};
@@ -82,7 +83,7 @@ impl Os for Process {
 
     async fn serve_password(
         &self,
-        protocol: Protocol,
+        protocol: PortProtocol,
         address: SocketAddr,
         password: &str,
     ) -> io::Result<PortServer> {
@@ -100,7 +101,7 @@ impl Os for Process {
 
     async fn request_password(
         &self,
-        protocol: Protocol,
+        protocol: PortProtocol,
         address: SocketAddr,
         password: &str,
     ) -> io::Result<bool> {
