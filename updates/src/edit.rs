@@ -6,9 +6,8 @@
 //! caller then repeats the edit on the current object. Unrecognized entries and the fields of a
 //! vendor's operator are preserved.
 
-use cluster::json::{metadata_of, spec_of};
+use cluster::json::spec_of;
 use jiff::Timestamp;
-use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::maintenance_window::suspension::{label_end, label_value};
@@ -93,14 +92,6 @@ pub struct EditRefusal {
     pub hint: Option<String>,
 }
 
-/// The resource version in the metadata of an `UpdateManager`. The version remains JSON, because
-/// the patch repeats the value unchanged.
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ManagerVersion {
-    resource_version: Value,
-}
-
 /// Computes a single merge patch that applies all `edits` to `manager`, the JSON of an
 /// `UpdateManager`.
 ///
@@ -128,7 +119,7 @@ pub fn apply_edits(manager: &Value, edits: &[ManagerEdit]) -> Result<EditResult,
             .unwrap_or(&default_value(key))
             != value
     });
-    let version = metadata_of::<ManagerVersion>(manager).resource_version;
+    let version = &manager["metadata"]["resourceVersion"];
     let patch = (!changed.is_empty())
         .then(|| json!({ "metadata": { "resourceVersion": version }, "spec": changed }));
     Ok(EditResult { patch, messages })

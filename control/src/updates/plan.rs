@@ -6,7 +6,7 @@ mod recovery;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::Role;
-use engine::{Error, Result};
+use engine::{Context as _, Error, Result};
 use jiff::{Timestamp, Zoned};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
@@ -113,7 +113,9 @@ impl PlanSources {
         let part = |name: &str| manager.get(name).filter(|part| !part.is_null());
         let spec = parse_spec(&manager)?;
         let status = part("status")
-            .and_then(|s| UpdateManagerStatus::deserialize(s).ok())
+            .map(UpdateManagerStatus::deserialize)
+            .transpose()
+            .context("cannot parse the status of the UpdateManager")?
             .unwrap_or_default();
         let mut updates: Vec<NodeUpdate> = objects.read_node_updates().await?;
         let mut dates = PublicationDates::default();

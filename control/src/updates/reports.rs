@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use kube::api::{DynamicObject, ObjectMeta};
 use serde::{Deserialize, Deserializer};
-use updates::api::{BlockedUpdate, BootStatus, Rollback, Trial, UpdateListing};
+use updates::api::{
+    BlockedUpdate, BootStatus, RebootNeed, Rollback, Trial, Tristate, UpdateListing,
+};
 use updates::{PackageName, UpdateItem};
 
 /// The last report of a node's update agent, combined with the controller's state for the node.
@@ -128,7 +130,7 @@ struct ReportStatus {
     packages: Option<UpdateListing<PackageName>>,
     patches: Option<ReportCheck>,
     #[serde(default)]
-    reboot: ReportReboot,
+    reboot: RebootNeed,
     #[serde(default)]
     reboot_only: bool,
     boot: Option<BootStatus>,
@@ -139,17 +141,6 @@ struct ReportStatus {
 struct ReportRun {
     finished_at: Timestamp,
     rollback: Option<Rollback>,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct ReportReboot {
-    #[serde(default)]
-    needed: String,
-    message: Option<String>,
-    #[serde(default)]
-    outdated_services: Vec<String>,
-    blocked_by: Option<String>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -183,6 +174,7 @@ impl ReportBody {
             .iter()
             .flat_map(UpdateListing::errors)
             .cloned();
+        let outdated = status.reboot.outdated_services.iter();
         let failure = transaction.as_ref().and_then(|t| t.failure.as_ref());
         let rollback = match &transaction {
             Some(transaction) => transaction.rollback.clone(),
@@ -196,11 +188,11 @@ impl ReportBody {
                 .collect(),
             packages: status.packages,
             last_attempt_at: last_run.max(status.last_update),
-            outdated_services: status.reboot.outdated_services,
+            outdated_services: outdated.map(ToString::to_string).collect(),
             reboot_unknown: status
                 .reboot
                 .message
-                .filter(|_| status.reboot.needed == "unknown"),
+                .filter(|_| status.reboot.needed == Tristate::Unknown),
             reboot_blocker: status.reboot.blocked_by,
             reboot_only: status.reboot_only,
             trial: status.boot.and_then(|boot| boot.trial),

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use cluster::json::{lenient, lenient_list, status_of};
+use cluster::json::status_of;
 use engine::{Error, Host, ProbeResult, Result, RetryPolicy};
 use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionStatus;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIGroupList;
 use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, ListParams, Patch, PatchParams};
 use kube::core::{GroupVersion, GroupVersionKind};
 use kube::discovery::{self, ApiGroup, Scope, pinned_kind, verbs};
 use kube::error::DiscoveryError;
 use kube::{Client, ResourceExt as _};
-use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
 use updates::names;
@@ -52,24 +52,6 @@ pub enum DryRun {
     Update(Option<Value>),
     /// The object would not change.
     Unchanged,
-}
-
-/// The conditions of a CRD.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct CrdStatus {
-    #[serde(deserialize_with = "lenient_list")]
-    conditions: Vec<CrdCondition>,
-}
-
-/// A condition of a CRD, such as `Established`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct CrdCondition {
-    #[serde(rename = "type", deserialize_with = "lenient")]
-    kind: String,
-    #[serde(deserialize_with = "lenient")]
-    status: String,
 }
 
 impl ApiObjects<'_> {
@@ -181,10 +163,10 @@ impl ApiObjects<'_> {
                 let found = self
                     .retry_request(&description, async || api.get(&crd.name).await)
                     .await?;
-                let is_established = status_of::<CrdStatus>(&found.data)
-                    .conditions
-                    .iter()
-                    .any(|c| c.kind == "Established" && c.status == "True");
+                let status: CustomResourceDefinitionStatus = status_of(&found.data);
+                let mut conditions = status.conditions.iter().flatten();
+                let is_established =
+                    conditions.any(|c| c.type_ == "Established" && c.status == "True");
                 Ok(if is_established {
                     ProbeResult::Done(())
                 } else {

@@ -3,11 +3,11 @@
 use crate::operator_install::choose_manifest;
 use std::time::Duration;
 
-use cluster::json::{lenient, lenient_list, spec_of};
-use engine::{Error, Host, ProbeResult, Result};
+use engine::{Context as _, Error, Host, ProbeResult, Result};
 use k3s::K3sHost;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionSpec;
 use kube::ResourceExt as _;
 use kube::api::{Api, DynamicObject, ListParams, Patch, PatchParams};
 use kube::core::GroupVersionKind;
@@ -84,7 +84,7 @@ pub async fn disable_updates(
                     api.get_opt(&crd.name).await
                 })
                 .await?;
-            let Some(gvk) = found.and_then(|d| defined_kind(&d.data)) else {
+            let Some(gvk) = found.as_ref().map_or(Ok(None), defined_kind)? else {
                 continue;
             };
             match objects.delete_all(&gvk).await? {
@@ -193,46 +193,14 @@ async fn delete_objects(
     Ok(())
 }
 
-/// The fields of a CRD that identify the defined kind.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct CrdSpec {
-    #[serde(deserialize_with = "lenient")]
-    group: Option<String>,
-    #[serde(deserialize_with = "lenient")]
-    names: CrdNames,
-    #[serde(deserialize_with = "lenient_list")]
-    versions: Vec<CrdVersion>,
-}
-
-/// The name of the kind that a CRD defines.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct CrdNames {
-    #[serde(deserialize_with = "lenient")]
-    kind: Option<String>,
-}
-
-/// An API version of a CRD.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct CrdVersion {
-    #[serde(deserialize_with = "lenient")]
-    name: Option<String>,
-    #[serde(deserialize_with = "lenient")]
-    served: bool,
-}
-
 /// Returns the kind that a CRD defines, with the first served version. Returns `None` if no version
 /// is served.
-fn defined_kind(crd: &Value) -> Option<GroupVersionKind> {
-    let spec: CrdSpec = spec_of(crd);
-    let version = spec.versions.iter().find(|v| v.served)?;
-    Some(GroupVersionKind::gvk(
-        spec.group.as_deref()?,
-        version.name.as_deref()?,
-        spec.names.kind.as_deref()?,
-    ))
+fn defined_kind(crd: &DynamicObject) -> Result<Option<GroupVersionKind>> {
+    let spec: CustomResourceDefinitionSpec = serde_json::from_value(crd.data["spec"].clone())
+        .context(format!("cannot parse the CRD {}", crd.name_any()))?;
+
+    let version = spec.versions.iter().find(|version| version.served);
+    Ok(version.map(|version| GroupVersionKind::gvk(&spec.group, &version.name, &spec.names.kind)))
 }
 
 /// Suspends updates in the `UpdateManager`, and waits for the updates that have already changed
@@ -417,6 +385,20 @@ pub async fn release_host(host: &Host) -> Result<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_invalid_crd_is_an_error_instead_of_a_crd_without_objects() {
+        let kind_with = |versions: Value| {
+            let spec = json!({ "group": "a.io", "names": { "kind": "A" }, "versions": versions });
+            let crd = json!({ "metadata": { "name": "as.a.io" }, "spec": spec });
+            defined_kind(&serde_json::from_value(crd).unwrap())
+        };
+
+        let versions = json!([{ "name": "v1", "served": false }, { "name": "v2", "served": true }]);
+        let expected = GroupVersionKind::gvk("a.io", "v2", "A");
+        assert_eq!(kind_with(versions).unwrap(), Some(expected));
+        assert!(kind_with(json!("v1")).is_err());
+    }
 
     #[test]
     fn only_updates_in_progress_have_an_active_phase() {

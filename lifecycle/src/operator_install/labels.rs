@@ -1,9 +1,6 @@
 //! Determines which smart update labels of a node were set by smartup. This module does no I/O.
 
-use cluster::json::{lenient, read_or_default};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde::Deserialize;
-use serde_json::{Map, Value};
 use updates::names;
 
 /// The smart update labels of a node, grouped by field manager.
@@ -13,22 +10,6 @@ pub struct UpdateLabels {
     pub ours: Vec<String>,
     /// The key and the field manager of each label that another client has set.
     pub others: Vec<(String, String)>,
-}
-
-/// The fields that a field manager owns, in the `FieldsV1` format.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct OwnedFields {
-    #[serde(rename = "f:metadata", deserialize_with = "lenient")]
-    metadata: OwnedMetadata,
-}
-
-/// The labels that a field manager owns. Each key has the form `f:LABEL`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct OwnedMetadata {
-    #[serde(rename = "f:labels", deserialize_with = "lenient")]
-    labels: Map<String, Value>,
 }
 
 /// Groups the smart update labels of a node by the field manager that owns each label. See
@@ -45,8 +26,8 @@ pub fn classify_labels(meta: &ObjectMeta) -> UpdateLabels {
     {
         let field = format!("f:{label}");
         let entries = meta.managed_fields.iter().flatten().filter(|m| {
-            let fields: Option<OwnedFields> = m.fields_v1.as_ref().map(|f| read_or_default(&f.0));
-            fields.is_some_and(|f| f.metadata.labels.contains_key(&field))
+            let owned = m.fields_v1.as_ref().map(|f| &f.0["f:metadata"]["f:labels"]);
+            owned.is_some_and(|labels| labels.get(&field).is_some())
         });
         let owners: Vec<&str> = entries.filter_map(|m| m.manager.as_deref()).collect();
         if owners.contains(&names::FIELD_MANAGER) {

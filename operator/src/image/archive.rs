@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::io::{self, Read, Write};
 
-use cluster::json::{lenient, lenient_list, read_or_default};
 use engine::FileSystem;
 use ring::digest;
 use serde::{Deserialize, Serialize};
@@ -187,33 +186,28 @@ fn append_file(
 }
 
 /// The file `index.json` of an OCI image layout.
-#[derive(Default, Deserialize)]
-#[serde(default)]
+#[derive(Deserialize)]
 struct ImageIndex {
-    #[serde(deserialize_with = "lenient_list")]
     manifests: Vec<ManifestDescriptor>,
 }
 
 /// An entry in `index.json` of an OCI image layout, which identifies an image manifest by digest.
-#[derive(Default, Deserialize)]
-#[serde(default)]
+#[derive(Deserialize)]
 struct ManifestDescriptor {
-    #[serde(deserialize_with = "lenient")]
-    digest: Option<String>,
+    digest: String,
 }
 
 /// Returns the manifest digest from `index.json` in an archive that smartup wrote, without reading
 /// the layer. Returns `None` if the archive has no index with a digest.
 ///
 /// # Errors
-/// Fails if the archive cannot be read.
+/// Fails if the archive cannot be read, or if the index is invalid.
 pub(super) fn archived_digest(archive: impl Read) -> io::Result<Option<String>> {
     for entry in tar::Archive::new(archive).entries()? {
         let entry = entry?;
         if entry.path_bytes().as_ref() == b"index.json" {
-            let index: Value = serde_json::from_reader(entry)?;
-            let ImageIndex { manifests } = read_or_default(&index);
-            return Ok(manifests.into_iter().next().and_then(|first| first.digest));
+            let ImageIndex { manifests } = serde_json::from_reader(entry)?;
+            return Ok(manifests.into_iter().next().map(|first| first.digest));
         }
     }
     Ok(None)

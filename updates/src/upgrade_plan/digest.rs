@@ -4,13 +4,11 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use cluster::json::{lenient, metadata_of, spec_of};
+use cluster::json::metadata_of;
 use k8s_openapi::api::core::v1::Secret;
-use serde::Deserialize;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha224, Sha256};
-
-use super::metadata::PlanMetadata;
 
 /// The Plan annotation with a comma-separated list of additional fields to hash, e.g.
 /// `spec.upgrade.envs`. A change to a listed field creates a new release.
@@ -45,14 +43,6 @@ fn encode_digit(c: char) -> char {
     }
 }
 
-/// The part of an upgrade Plan's spec that contains the name of the service account.
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct PlanAccount {
-    #[serde(deserialize_with = "lenient")]
-    service_account_name: String,
-}
-
 /// Returns the hash of a Plan's release, like `DigestStatus` in system-upgrade-controller. `plan`
 /// is the complete Plan object. `secrets` yields the digests of the Secrets that do not set
 /// `ignoreUpdates`.
@@ -63,9 +53,11 @@ pub(super) fn release_digest(
 ) -> String {
     let mut digest = Sha224::new();
     digest.update(version);
-    digest.update(spec_of::<PlanAccount>(plan).service_account_name);
-    let PlanMetadata { annotations, .. } = metadata_of(plan);
-    let extra_fields = annotations.get(DIGEST_ANNOTATION).and_then(Value::as_str);
+    digest.update(field_text(&plan["spec"]["serviceAccountName"]));
+    let annotations = metadata_of::<ObjectMeta>(plan)
+        .annotations
+        .unwrap_or_default();
+    let extra_fields = annotations.get(DIGEST_ANNOTATION);
     for field in extra_fields
         .into_iter()
         .filter(|m| !m.is_empty())

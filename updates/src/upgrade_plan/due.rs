@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 
 use cluster::json::{metadata_of, spec_of, status_of};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::core::{Selector, SelectorExt as _};
 use serde::Deserialize as _;
 use serde_json::Value;
 
 use super::digest::release_digest;
-use super::metadata::PlanMetadata;
 use super::{PlanDrain, PlanRun, UpgradePlanSpec, UpgradePlanStatus, node_label};
 use crate::api::{DrainSettings, PlanBackoff};
 use crate::{LabelValue, MetadataKey, PodSelector};
@@ -83,10 +82,10 @@ impl ObservedPlan {
     /// Parses a Plan object. Tolerates unexpected content, because the object may have been written
     /// for another version of the API.
     pub fn from_object(object: Value) -> Self {
-        let metadata: PlanMetadata = metadata_of(&object);
+        let metadata: ObjectMeta = metadata_of(&object);
         Self {
-            namespace: metadata.namespace,
-            name: metadata.name,
+            namespace: metadata.namespace.unwrap_or_default(),
+            name: metadata.name.unwrap_or_default(),
             spec: UpgradePlanSpec::deserialize(spec_of::<Value>(&object))
                 .map_err(|e| e.to_string()),
             status: status_of::<UpgradePlanStatus>(&object),
@@ -96,7 +95,7 @@ impl ObservedPlan {
 
     /// Returns true if the Plan has a deletion timestamp.
     pub fn is_being_deleted(&self) -> bool {
-        let metadata: PlanMetadata = metadata_of(&self.object);
+        let metadata: ObjectMeta = metadata_of(&self.object);
         metadata.deletion_timestamp.is_some()
     }
 

@@ -11,9 +11,7 @@ use k8s_openapi::api::core::v1::{
     SecurityContext, Toleration, Volume, VolumeMount,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde_json::{Map, Value};
 
-use super::metadata::PlanMetadata;
 use super::{GROUP, ObservedPlan, PlanContainer, PlanRun, PlanSecret, PlanVolume, node_label};
 
 /// The default `activeDeadlineSeconds` of an upgrade Plan's Jobs, from system-upgrade-controller's
@@ -63,8 +61,8 @@ pub fn plan_job(
         PlanStage::Prepare => spec.prepare.as_ref()?,
         PlanStage::Upgrade => &spec.upgrade,
     };
-    let plan_metadata: PlanMetadata = metadata_of(&plan.object);
-    let mut labels = inherited_metadata(&plan_metadata.labels);
+    let plan_metadata: ObjectMeta = metadata_of(&plan.object);
+    let mut labels = inherited_metadata(plan_metadata.labels);
     labels.extend(
         [
             ("controller", "smartup"),
@@ -78,7 +76,7 @@ pub fn plan_job(
     labels.insert(node_label(&plan.name), run.hash.clone());
     let metadata = ObjectMeta {
         labels: Some(labels),
-        annotations: Some(inherited_metadata(&plan_metadata.annotations)),
+        annotations: Some(inherited_metadata(plan_metadata.annotations)),
         ..ObjectMeta::default()
     };
     let unschedulable = Toleration {
@@ -132,12 +130,12 @@ fn non_empty(text: &str) -> Option<String> {
 
 /// Returns the labels or annotations that Jobs inherit from the Plan. Omits keys that contain
 /// `cattle.io/` or `kubectl.kubernetes.io/`, which belong to tools.
-fn inherited_metadata(all: &Map<String, Value>) -> BTreeMap<String, String> {
-    all.iter()
+fn inherited_metadata(all: Option<BTreeMap<String, String>>) -> BTreeMap<String, String> {
+    all.into_iter()
+        .flatten()
         .filter(|(name, _)| {
             !name.contains("cattle.io/") && !name.contains("kubectl.kubernetes.io/")
         })
-        .filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())))
         .collect()
 }
 

@@ -10,7 +10,6 @@ mod api;
 mod digest;
 mod due;
 mod job;
-mod metadata;
 mod run;
 mod status;
 mod window;

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use engine::{Error, Result};
-use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::api::ListParams;
 use serde_json::json;
@@ -194,7 +193,7 @@ async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observ
         let progress = NodeProgress {
             request,
             update: updates.get(&name).copied(),
-            is_ready: is_ready(node),
+            is_ready: k3s::NodeInfo::from_node(node).is_ready(),
             wait: find_node(&manager.data, &name).and_then(|entry| entry.packages?.reason),
             now,
         };
@@ -208,11 +207,6 @@ async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observ
         is_requested: now < request.expires_at()
             && stored.is_some_and(|stored| stored.request.at == request.at),
     })
-}
-
-fn is_ready(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|s| &s.conditions).flatten();
-    conditions.any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
 /// Returns true if a node has an unfinished download, or an update that will end by itself.
