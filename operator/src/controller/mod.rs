@@ -459,13 +459,12 @@ impl LeadingController {
             let UpdateEvent {
                 node, reason, note, ..
             } = event;
-            let is_warning = !matches!(*reason, "UpdateStarted" | "UpdateSucceeded");
             self.write_event(
                 cluster,
                 &EventRecord {
                     node: Some(node.clone()),
                     reason: (*reason).to_owned(),
-                    is_warning,
+                    is_warning: event.is_warning(),
                     note: note.clone(),
                 },
             )

@@ -21,6 +21,11 @@ pub(in super::super) struct UpdateEvent {
 }
 
 impl UpdateEvent {
+    /// Returns true unless the event reports the start or the success of an update.
+    pub(in super::super) fn is_warning(&self) -> bool {
+        !matches!(self.notice, Some(Notice::Started | Notice::Succeeded))
+    }
+
     /// Appends the API server's error to the event's message if the API server rejected the node
     /// labels and annotations.
     pub(super) fn with_refusal(mut self, refused: Option<String>) -> Self {
