@@ -1,13 +1,14 @@
 //! The validated name of a cluster.
 
-use std::fmt;
 use std::str::FromStr;
+
+use derive_more::Display;
 
 use crate::names::is_dns_label;
 use crate::{ApiAddress, InvalidInput};
 
 /// The name of a cluster: a DNS label (RFC 1123).
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
 pub struct ClusterName(String);
 
 impl ClusterName {
@@ -23,12 +24,6 @@ impl ClusterName {
     /// Returns the cluster name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
-    }
-}
-
-impl fmt::Display for ClusterName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

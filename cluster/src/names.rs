@@ -1,9 +1,9 @@
 //! Validated names of network interfaces and nodes, and TCP port numbers.
 
-use std::fmt;
 use std::num::NonZeroU16;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::InvalidInput;
@@ -30,7 +30,7 @@ pub(crate) use string_serde;
 /// As in the kernel's `dev_valid_name`, a name has 1 to 15 bytes, contains no whitespace or `/`,
 /// and is not `.` or `..`. Characters such as `:` and `"` are also rejected, because they have a
 /// special meaning in the keepalived config and in address labels.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
 pub struct InterfaceName(String);
 
@@ -78,12 +78,6 @@ impl InterfaceName {
     }
 }
 
-impl fmt::Display for InterfaceName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
 impl FromStr for InterfaceName {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
@@ -112,7 +106,7 @@ impl FromStr for InterfaceName {
 string_serde!(InterfaceName);
 
 /// A TCP port, 1 to 65535.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
 pub struct TcpPort(NonZeroU16);
 
 impl TcpPort {
@@ -123,12 +117,6 @@ impl TcpPort {
     /// Returns the port as a number from 1 to 65535.
     pub fn get(self) -> u16 {
         self.0.get()
-    }
-}
-
-impl fmt::Display for TcpPort {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 
@@ -144,7 +132,7 @@ impl FromStr for TcpPort {
 /// The name of a Kubernetes Node: a lowercase DNS subdomain name (RFC 1123).
 ///
 /// Parsing converts a hostname to lowercase, as k3s and the kubelet do.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
 pub struct NodeName(String);
 
@@ -158,12 +146,6 @@ impl NodeName {
 impl PartialEq<String> for NodeName {
     fn eq(&self, other: &String) -> bool {
         self.0 == *other
-    }
-}
-
-impl fmt::Display for NodeName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::InvalidInput;
@@ -44,13 +45,13 @@ impl NodeAttributes {
 /// The name consists of at most 63 letters, digits, `-`, `_` and `.`, and starts and ends with a
 /// letter or a digit. An optional prefix consists of a DNS name and a slash (`IsQualifiedName` in
 /// Kubernetes).
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
 pub struct LabelKey(String);
 
 /// The value of a label or a taint. The value is empty, or follows the rules for the name part of a
 /// [`LabelKey`].
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
 pub struct LabelValue(String);
 
@@ -98,6 +99,13 @@ impl FromStr for LabelKey {
     }
 }
 
+impl LabelValue {
+    /// Returns the value as a string.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
 impl FromStr for LabelValue {
     type Err = InvalidInput;
     fn from_str(s: &str) -> Result<Self, InvalidInput> {
@@ -115,6 +123,11 @@ impl FromStr for LabelValue {
 }
 
 impl LabelKey {
+    /// Returns the key as a string.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
     /// Returns the label key if users can set the label.
     ///
     /// # Errors
@@ -219,24 +232,8 @@ impl fmt::Display for Taint {
     }
 }
 
-macro_rules! text {
-    ($($t:ty),*) => {$(
-        impl $t {
-            /// Returns the label key or label value as a string.
-            pub fn as_str(&self) -> &str {
-                &self.0
-            }
-        }
-        impl fmt::Display for $t {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&self.0)
-            }
-        }
-        string_serde!($t);
-    )*};
-}
-
-text!(LabelKey, LabelValue);
+string_serde!(LabelKey);
+string_serde!(LabelValue);
 string_serde!(Taint);
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::names::string_serde;
@@ -15,7 +16,7 @@ use crate::{InvalidInput, TcpPort};
 ///
 /// Parsing rejects characters that a shell or an option parser would interpret, because attackers
 /// have used such hostnames to run commands (CVE-2017-1000117, CVE-2023-51385).
-#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
 pub struct SshHost(String);
 
@@ -67,7 +68,7 @@ impl FromStr for SshHost {
 }
 
 /// The name of an SSH user.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
 pub struct SshUser(String);
 
@@ -150,7 +151,7 @@ impl fmt::Display for SshDestination {
 
 /// The SHA-256 fingerprint of an SSH host key, in the format of `ssh-keygen -l`: `SHA256:` followed
 /// by base64 without padding.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
 pub struct HostKeyFingerprint(String);
 
@@ -179,17 +180,6 @@ impl FromStr for HostKeyFingerprint {
     }
 }
 
-macro_rules! text {
-    ($($t:ty),*) => {$(
-        impl fmt::Display for $t {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&self.0)
-            }
-        }
-    )*};
-}
-
-text!(SshHost, SshUser, HostKeyFingerprint);
 string_serde!(SshHost);
 string_serde!(SshUser);
 string_serde!(SshDestination);

@@ -1,9 +1,9 @@
 //! Parses timeouts from user input.
 
-use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::InvalidInput;
@@ -11,8 +11,9 @@ use crate::names::string_serde;
 
 /// A duration from user input, such as `90s`, `10m` or `1h30m`, for a timeout or an interval. The
 /// value is greater than zero and at most one week.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
+#[display("{:?}", self.0)]
 pub struct Timeout(Duration);
 
 impl Timeout {
@@ -44,12 +45,6 @@ impl FromStr for Timeout {
             Ok(d) if !d.is_zero() => Ok(Self(d)),
             _ => Err(bad("must be greater than zero")),
         }
-    }
-}
-
-impl fmt::Display for Timeout {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}", self.0)
     }
 }
 

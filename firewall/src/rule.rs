@@ -1,16 +1,16 @@
 //! A firewall rule, and the state of the rule on a host.
 
-use std::fmt;
-
 use cluster::{PortProtocol, PortRange, PortSpec};
+use derive_more::Display;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 /// A kind of incoming traffic that the host firewall must allow.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(rename_all = "snake_case")]
 pub enum FirewallRule {
     /// A firewall rule that allows traffic to a port or a port range.
+    #[display("{ports}/{protocol}")]
     Port {
         /// The destination port or port range that the firewall rule allows.
         ports: PortRange,
@@ -18,9 +18,11 @@ pub enum FirewallRule {
         protocol: PortProtocol,
     },
     /// A firewall rule that allows the VRRP advertisements of other servers (IP protocol 112).
+    #[display("VRRP")]
     Vrrp,
     /// A firewall rule that allows all traffic from a network. With firewalld, the network is added
     /// to the zone `trusted`.
+    #[display("all traffic from {net}")]
     Source {
         /// The source network that the firewall rule allows, without host bits.
         net: IpNet,
@@ -54,16 +56,6 @@ impl FirewallRule {
 impl From<PortSpec> for FirewallRule {
     fn from(PortSpec { ports, protocol }: PortSpec) -> Self {
         Self::Port { ports, protocol }
-    }
-}
-
-impl fmt::Display for FirewallRule {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            FirewallRule::Port { ports, protocol } => write!(f, "{ports}/{protocol}"),
-            FirewallRule::Vrrp => f.write_str("VRRP"),
-            FirewallRule::Source { net } => write!(f, "all traffic from {net}"),
-        }
     }
 }
 

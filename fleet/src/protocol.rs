@@ -40,7 +40,6 @@
 //! finishes the step in progress and starts no further step.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
@@ -49,6 +48,7 @@ use cluster::{
     HostPayload, JoinCredentials, K3sConfig, K3sVersion, NodeName, PortProtocol, PreflightCheck,
     Role, RouterId, Subnet, TcpPort, VrrpSettings, VrrpVersion,
 };
+use derive_more::Display;
 use engine::{Error, ErrorKind, ErrorReason, RunEvent};
 use serde::{Deserialize, Serialize};
 
@@ -118,18 +118,13 @@ pub struct DoctorJob {
 }
 
 /// A port that must be reachable from other hosts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display)]
+#[display("{port}/{transport}")]
 pub struct HostPort {
     /// The number of the port that must be reachable from other hosts.
     pub port: u16,
     /// The transport protocol of the port: TCP or UDP.
     pub transport: PortProtocol,
-}
-
-impl fmt::Display for HostPort {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.port, self.transport)
-    }
 }
 
 /// A request to test whether a port of another host is reachable.

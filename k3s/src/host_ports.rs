@@ -5,7 +5,6 @@
 //! the input and the result of each CNI call, which is enough to repeat the call.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cluster::json::{lenient, lenient_list, read_or_default};
+use derive_more::Display;
 use engine::{Context as _, Error, Host, Result, StateChange, Step, StepState};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -34,7 +34,8 @@ const RECHECK_DELAY: Duration = Duration::from_secs(2);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running pod whose hostPorts have no iptables rules.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Display)]
+#[display("{pod} ({})", ports.join(", "))]
 pub struct LostHostPorts {
     /// The pod whose hostPort rules are missing, as `NAMESPACE/NAME`.
     pub pod: String,
@@ -324,12 +325,6 @@ impl LostHostPorts {
                     "run `kubectl -n {namespace} delete pod {name}`. A recreated pod gets new rules"
                 ))
         })
-    }
-}
-
-impl fmt::Display for LostHostPorts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.pod, self.ports.join(", "))
     }
 }
 

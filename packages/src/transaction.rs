@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use derive_more::Display;
 use engine::Error;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -58,7 +59,8 @@ pub struct AvailableUpgrades {
 }
 
 /// A package repository whose metadata could not be refreshed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
+#[display("{name}: {reason}")]
 pub struct UnreachableRepository {
     /// The repository ID from the package manager's configuration. With apt, the URL of the
     /// repository.
@@ -75,12 +77,6 @@ impl UnreachableRepository {
             "no package repository is reachable: {}",
             each.join("; ")
         ))
-    }
-}
-
-impl std::fmt::Display for UnreachableRepository {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.name, self.reason)
     }
 }
 

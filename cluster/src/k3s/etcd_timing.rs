@@ -1,9 +1,9 @@
 //! Selects the heartbeat interval and the election timeout of etcd from the measured latency of a
 //! server. Performs no I/O.
 
-use std::fmt;
 use std::time::Duration;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 /// The heartbeat interval and the election timeout of etcd.
@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 /// If the leader sends no heartbeat for the election timeout, the other members elect a new leader.
 /// etcd accepts no writes until the election is complete. All servers of a cluster use the same
 /// values. Greater values tolerate slower hosts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display)]
+#[display("heartbeat interval {heartbeat_ms} ms, election timeout {election_ms} ms")]
 pub struct EtcdTiming {
     /// The etcd setting `election-timeout`, in milliseconds.
     pub election_ms: u32,
@@ -80,16 +81,6 @@ impl EtcdTiming {
         } else {
             Self::K3S
         }
-    }
-}
-
-impl fmt::Display for EtcdTiming {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "heartbeat interval {} ms, election timeout {} ms",
-            self.heartbeat_ms, self.election_ms
-        )
     }
 }
 

@@ -1,8 +1,8 @@
 //! Mirrors and flags of k3s.
 
-use std::fmt;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::names::string_serde;
@@ -10,9 +10,16 @@ use crate::{InvalidInput, check_setting, k3s_keys};
 
 /// The base URL of a mirror of the k3s releases, without a trailing slash. The mirror has the
 /// layout of the official releases: `URL/VERSION/k3s`.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
 pub struct K3sMirror(String);
+
+impl K3sMirror {
+    /// Returns the URL as a string.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
 
 impl FromStr for K3sMirror {
     type Err = InvalidInput;
@@ -36,11 +43,16 @@ impl FromStr for K3sMirror {
 }
 
 /// A k3s setting in the form of a flag, for example `--disable=traefik`.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
 pub struct K3sArg(String);
 
 impl K3sArg {
+    /// Returns the flag as a string.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
     /// Returns the k3s config key and the value that the flag sets. The value of a flag without `=`
     /// is `true`.
     pub(crate) fn setting(&self) -> (&str, &str) {
@@ -78,24 +90,8 @@ impl FromStr for K3sArg {
     }
 }
 
-macro_rules! text {
-    ($($t:ty),*) => {$(
-        impl $t {
-            /// Returns the value as a string.
-            pub fn as_str(&self) -> &str {
-                &self.0
-            }
-        }
-        impl fmt::Display for $t {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&self.0)
-            }
-        }
-        string_serde!($t);
-    )*};
-}
-
-text!(K3sMirror, K3sArg);
+string_serde!(K3sMirror);
+string_serde!(K3sArg);
 
 #[cfg(test)]
 mod tests {

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::InvalidInput;
@@ -25,8 +26,9 @@ use crate::names::string_serde;
 /// assert!("1.31".parse::<K3sVersion>().is_err());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
+#[display("{text}")]
 pub struct K3sVersion {
     /// The parsed components of the k3s version. The box keeps the enums and futures that contain a
     /// version small.
@@ -148,12 +150,6 @@ impl FromStr for K3sVersion {
             parts: Box::new(parts),
             text: text.to_owned(),
         })
-    }
-}
-
-impl fmt::Display for K3sVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.text)
     }
 }
 

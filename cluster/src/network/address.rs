@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::InvalidInput;
+use crate::names::string_serde;
 
 /// The virtual IP (VIP) of the cluster's API, with an optional prefix length.
 ///
@@ -149,18 +150,7 @@ pub(crate) fn check_unicast(addr: IpAddr) -> Result<(), &'static str> {
     })
 }
 
-impl TryFrom<String> for Vip {
-    type Error = InvalidInput;
-    fn try_from(s: String) -> Result<Self, InvalidInput> {
-        s.parse()
-    }
-}
-
-impl From<Vip> for String {
-    fn from(v: Vip) -> Self {
-        v.to_string()
-    }
-}
+string_serde!(Vip);
 
 #[cfg(test)]
 mod tests {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::names::{is_dns_subdomain, string_serde};
@@ -17,7 +18,7 @@ pub const HEALTH_PORT: u16 = 9440;
 /// A DNS name in lowercase, without a final dot (RFC 1123, section 2.1).
 ///
 /// The last label is not numeric, so a mistyped IPv4 address is not a valid name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
 pub struct DnsName(String);
 
@@ -25,12 +26,6 @@ impl DnsName {
     /// Returns the DNS name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
-    }
-}
-
-impl fmt::Display for DnsName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 
@@ -56,7 +51,7 @@ string_serde!(DnsName);
 
 /// The host part of the API's URL. An IPv6 address is displayed without brackets, as `tls-san` and
 /// `NO_PROXY` require.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(try_from = "String", into = "String")]
 pub enum ApiHost {
     /// An IPv4 or IPv6 address as the host part of the Kubernetes API's URL.
@@ -85,15 +80,6 @@ impl ApiHost {
         match self {
             Self::Ip(IpAddr::V6(address)) => format!("[{address}]:{port}"),
             _ => format!("{self}:{port}"),
-        }
-    }
-}
-
-impl fmt::Display for ApiHost {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Ip(address) => address.fmt(f),
-            Self::Name(name) => name.fmt(f),
         }
     }
 }
@@ -197,7 +183,7 @@ fn split_authority(text: &str) -> Option<(ApiHost, Option<&str>)> {
 /// assert!(endpoint.vip().is_none());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Display)]
 #[serde(rename_all = "snake_case")]
 pub enum ApiAddress {
     /// A virtual IP that keepalived moves between the servers.
@@ -247,15 +233,6 @@ impl ApiAddress {
     pub fn is_same(&self, other: &Self, server_port: TcpPort) -> bool {
         self.vip().is_some() == other.vip().is_some()
             && self.url(server_port) == other.url(server_port)
-    }
-}
-
-impl fmt::Display for ApiAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Vip(vip) => vip.fmt(f),
-            Self::Endpoint(endpoint) => endpoint.fmt(f),
-        }
     }
 }
 

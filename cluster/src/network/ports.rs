@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::InvalidInput;
@@ -106,19 +107,16 @@ impl fmt::Display for PortProtocol {
 }
 
 /// Ports with their protocol: `9100/tcp` or `30000-30010/udp`. Parsing rejects port 0.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, Display,
+)]
 #[serde(try_from = "String", into = "String")]
+#[display("{ports}/{protocol}")]
 pub struct PortSpec {
     /// The port number or the port range, without the protocol.
     pub ports: PortRange,
     /// The transport protocol of the ports: TCP or UDP.
     pub protocol: PortProtocol,
-}
-
-impl fmt::Display for PortSpec {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.ports, self.protocol)
-    }
 }
 
 impl FromStr for PortSpec {

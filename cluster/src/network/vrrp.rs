@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -12,7 +13,7 @@ use crate::{AuthPass, InvalidInput};
 
 /// The virtual router ID, from 1 to 255, which distinguishes the virtual routers on one network
 /// segment (RFC 5798, section 5.2.3).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Display)]
 #[serde(try_from = "u8", into = "u8")]
 pub struct RouterId(u8);
 
@@ -70,12 +71,6 @@ fn invalid_router_id(value: impl fmt::Display) -> InvalidInput {
 impl From<RouterId> for u8 {
     fn from(r: RouterId) -> Self {
         r.0
-    }
-}
-
-impl fmt::Display for RouterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

@@ -6,13 +6,14 @@ use std::str::FromStr;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cluster::{ApiHost, ClusterName};
+use derive_more::Display;
 use engine::{Error, Result};
 
 use super::document::{Entry, EntryBody, Format, Kubeconfig, find_entry, upsert_entry};
 
 /// The name of a kubeconfig entry. The name starts with a letter or a digit and contains only
 /// letters, digits and `-_./+=:@`, so the name needs no quotes in a shell.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
 pub struct EntryName(String);
 
 impl EntryName {
@@ -55,12 +56,6 @@ impl FromStr for EntryName {
 /// Returns true if `c` is allowed in the name of a kubeconfig entry.
 fn is_name_character(c: char) -> bool {
     c.is_ascii_alphanumeric() || "-_./+=:@".contains(c)
-}
-
-impl fmt::Display for EntryName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
 }
 
 /// The admin credentials for a cluster. In a kubeconfig, the credentials form one cluster, one user

@@ -2,24 +2,19 @@
 
 use std::fmt;
 
+use derive_more::Display;
 use serde_json::Value;
 use serde_saphyr::granit_parser::{self, Event, Parser, ScalarStyle};
 
 /// The reason why a text is not valid or supported YAML. The message never quotes a value, because
 /// a kubeconfig contains private keys.
-#[derive(Debug)]
+#[derive(Debug, Display)]
 pub struct InvalidYaml(String);
 
 impl InvalidYaml {
     /// Creates an error for a position in the text. Lines and columns start at 1.
     fn at(line: impl fmt::Display, column: impl fmt::Display, reason: &str) -> Self {
         Self(format!("line {line}, column {column}: {reason}"))
-    }
-}
-
-impl fmt::Display for InvalidYaml {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

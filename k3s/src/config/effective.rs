@@ -5,6 +5,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use cluster::{K3sConfig, K3sValue, k3s_keys};
+use derive_more::Display;
 use engine::{Context as _, Error, Machine, Result};
 
 use super::arguments;
@@ -32,25 +33,18 @@ const REDACTED: &str = "********";
 
 /// The place where a k3s setting is defined: an environment variable, a config file or the command
 /// line. `Display` yields a noun phrase for messages.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
 pub enum SettingSource {
     /// The k3s setting comes from the environment variable with this name.
+    #[display("the environment variable {_0}")]
     Variable(String),
     /// The k3s setting comes from the config file or drop-in at this path.
+    #[display("{}", _0.display())]
     File(PathBuf),
     /// The k3s setting comes from the command line, which includes the flags that systemd expands
     /// from a variable.
+    #[display("the k3s command line")]
     CommandLine,
-}
-
-impl fmt::Display for SettingSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Variable(name) => write!(f, "the environment variable {name}"),
-            Self::File(path) => write!(f, "{}", path.display()),
-            Self::CommandLine => f.write_str("the k3s command line"),
-        }
-    }
 }
 
 /// One value of a k3s setting, together with the name and the source of the setting.

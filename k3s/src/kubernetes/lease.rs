@@ -11,6 +11,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use derive_more::Display;
 use engine::{Error, Result};
 use futures::StreamExt as _;
 use jiff::Timestamp;
@@ -35,7 +36,8 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// The identity of the Lease holder, which a refused operation shows in its error.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
+#[display("{operation} on {host} (pid {pid})")]
 pub struct LeaseHolder {
     /// The name of the host on which the operation that holds the Lease runs.
     pub host: String,
@@ -45,14 +47,9 @@ pub struct LeaseHolder {
     pub operation: String,
 }
 
-impl fmt::Display for LeaseHolder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} on {} (pid {})", self.operation, self.host, self.pid)
-    }
-}
-
 /// The namespace and name of a Lease.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Display)]
+#[display("{namespace}/{name}")]
 struct LeaseKey {
     namespace: String,
     name: String,
@@ -65,12 +62,6 @@ impl LeaseKey {
             namespace: "kube-system".into(),
             name: "smartup".into(),
         }
-    }
-}
-
-impl fmt::Display for LeaseKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.namespace, self.name)
     }
 }
 

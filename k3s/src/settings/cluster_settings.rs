@@ -4,8 +4,8 @@
 //! `pkg/daemons/config/types.go`). An existing member restarts with any value.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
+use derive_more::Display;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
@@ -43,7 +43,8 @@ pub struct ClusterSettings(BTreeMap<String, String>);
 
 /// A cluster-wide k3s setting whose requested value differs from the value that is recorded for the
 /// cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
+#[display("{flag} would change from {recorded} to {requested}")]
 pub struct SettingDifference {
     flag: String,
     recorded: String,
@@ -89,17 +90,6 @@ impl SettingDifference {
     /// `--name=value`.
     pub fn recorded_flag(&self) -> String {
         format!("{}={}", self.flag, self.recorded)
-    }
-}
-
-impl fmt::Display for SettingDifference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            flag,
-            recorded,
-            requested,
-        } = self;
-        write!(f, "{flag} would change from {recorded} to {requested}")
     }
 }
 

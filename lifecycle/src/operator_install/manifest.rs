@@ -2,9 +2,9 @@
 //! I/O.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use cluster::json::{lenient, lenient_list, spec_of};
+use derive_more::Display;
 use engine::{Context as _, Error, Result};
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use serde::Deserialize;
@@ -56,7 +56,8 @@ pub(super) fn is_marked_custom(object: &DynamicObject) -> bool {
 }
 
 /// A Kubernetes object from a manifest, with a validated API version, kind and name.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Display)]
+#[display("{} {name}", gvk.kind)]
 pub struct ManifestObject {
     /// The group, version and kind of the object.
     pub gvk: GroupVersionKind,
@@ -120,12 +121,6 @@ impl ManifestObject {
     /// Returns true if the object is a Namespace.
     pub fn is_namespace(&self) -> bool {
         self.is_kind("", "Namespace")
-    }
-}
-
-impl fmt::Display for ManifestObject {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.gvk.kind, self.name)
     }
 }
 

@@ -1,7 +1,6 @@
 //! The critical host services, which must run after an update if they ran before the update.
 
-use std::fmt;
-
+use derive_more::Display;
 use engine::ActiveState;
 use k3s::K3sHost;
 use updates::ServiceName;
@@ -50,16 +49,11 @@ pub(super) fn critical_services(
 }
 
 /// The name of a service and its systemd `ActiveState`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
+#[display("{name} ({active})")]
 pub(super) struct ServiceState {
     pub name: ServiceName,
     pub active: ActiveState,
-}
-
-impl fmt::Display for ServiceState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.name, self.active)
-    }
 }
 
 impl ServiceState {

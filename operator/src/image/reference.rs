@@ -1,15 +1,16 @@
 //! Container image references.
 
-use std::fmt;
 use std::str::FromStr;
 
 use cluster::InvalidInput;
+use derive_more::Display;
 
 use crate::VERSION;
 
 /// A container image reference. The reference names either smartup's own image, such as
 /// `smartup.local/operator:0.1.0-1a2b3c4d5e6f`, or a user-supplied image in a registry.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
+#[display("{name}")]
 pub struct ImageReference {
     name: String,
     is_own: bool,
@@ -57,12 +58,6 @@ impl ImageReference {
     /// attempt would only report a missing image later and less clearly.
     pub fn pull_policy(&self) -> &'static str {
         if self.is_own { "Never" } else { "IfNotPresent" }
-    }
-}
-
-impl fmt::Display for ImageReference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.name)
     }
 }
 

@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 
 use deb_version::compare_versions;
+use derive_more::Display;
 
 /// A reference to a real or virtual package, such as `libc6 (>= 2.36)`.
 #[derive(Debug)]
@@ -59,7 +60,8 @@ impl std::fmt::Display for Relation {
 }
 
 /// The record of one version of a package.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Display)]
+#[display("{id}={version}")]
 pub(super) struct Build {
     pub name: String,
     /// The name that apt uses, which has the suffix `:ARCH` for a foreign architecture.
@@ -167,11 +169,5 @@ impl Build {
             let mismatch = |r: &Relation| r.name == other.name && !r.matches(other);
             alternatives.iter().all(mismatch)
         })
-    }
-}
-
-impl std::fmt::Display for Build {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}={}", self.id, self.version)
     }
 }

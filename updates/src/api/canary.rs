@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::fmt;
 use std::str::FromStr;
 
+use derive_more::Display;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ const MAX_FAILURE_CHARS: usize = 400;
 const KERNEL_PREFIX: &str = "kernel ";
 
 /// A change that one node must complete before other nodes start it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub enum Version {
     /// A package version or a k3s release.
     Package(PackageName),
@@ -77,16 +77,6 @@ impl FromStr for Version {
             Ok(UpdateItem::Patch(patch)) => Self::Patch(patch),
             Err(_) => Self::Operation(text.to_owned()),
         })
-    }
-}
-
-impl fmt::Display for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Package(package) => package.fmt(f),
-            Self::Patch(patch) => patch.fmt(f),
-            Self::Operation(text) => f.pad(text),
-        }
     }
 }
 

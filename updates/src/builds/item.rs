@@ -1,14 +1,14 @@
 //! Packages and live patches that can be banned or approved.
 
-use std::fmt;
 use std::str::FromStr;
 
 use cluster::{InvalidInput, nearest_word};
+use derive_more::Display;
 
 use crate::{PackageName, PatchName};
 
 /// An update that can be banned or approved: a package build or a live patch.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Display)]
 pub enum UpdateItem {
     /// An update item that is a specific build of a package.
     Package(PackageName),
@@ -25,15 +25,6 @@ impl FromStr for UpdateItem {
             s.parse().map(Self::Patch)
         } else {
             s.parse().map(Self::Package)
-        }
-    }
-}
-
-impl fmt::Display for UpdateItem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Package(package) => package.fmt(f),
-            Self::Patch(patch) => patch.fmt(f),
         }
     }
 }

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use derive_more::Display;
+
 use super::snapshot::Probe;
 use crate::CheckPattern;
 
@@ -31,7 +33,8 @@ pub(super) enum Severity {
 }
 
 /// A check that has not passed.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Display)]
+#[display("{check}: {detail}")]
 pub(super) struct Finding {
     pub(super) severity: Severity,
     pub(super) check: String,
@@ -65,12 +68,6 @@ impl Finding {
 
     pub(super) fn is_excluded(&self, excluded: &[CheckPattern]) -> bool {
         excluded.iter().any(|pattern| pattern.matches(&self.check))
-    }
-}
-
-impl fmt::Display for Finding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.check, self.detail)
     }
 }
 

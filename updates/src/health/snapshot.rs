@@ -1,8 +1,8 @@
 //! The state of a node and its workloads at one point in time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
+use derive_more::Display;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -93,7 +93,10 @@ pub enum ResourceFinding {
 }
 
 /// Identity of the object that owns a group of pods.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Display,
+)]
+#[display("{kind}/{namespace}/{name}")]
 pub struct WorkloadName {
     /// Kind of the owner, or `Pod` for a pod without a controller. A custom kind includes its API
     /// group, e.g. `Cluster.postgresql.cnpg.io`.
@@ -108,12 +111,6 @@ impl WorkloadName {
     /// Returns true if the workload is a `DaemonSet`.
     pub fn is_daemon_set(&self) -> bool {
         self.kind == "DaemonSet"
-    }
-}
-
-impl fmt::Display for WorkloadName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}/{}", self.kind, self.namespace, self.name)
     }
 }
 

@@ -1,11 +1,11 @@
 //! Schedules in cron format.
 
-use std::fmt;
 use std::str::FromStr;
 
 use cluster::InvalidInput;
 use croner::Cron;
 use croner::parser::{CronParser, Seconds, Year};
+use derive_more::Display;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::TimeZoneName;
@@ -34,7 +34,8 @@ use crate::values::string_type::text_type;
 /// let error = "0 24 * * *".parse::<CronSchedule>().unwrap_err();
 /// assert_eq!(error.reason, "hour '24' must be in the range 0 to 23");
 /// ```
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Display)]
+#[display("{text}")]
 pub struct CronSchedule {
     text: String,
     cron: Cron,
@@ -276,12 +277,6 @@ impl FromStr for CronSchedule {
         found
             .map(|_| schedule)
             .ok_or_else(|| invalid("the specified date does not exist".into()))
-    }
-}
-
-impl fmt::Display for CronSchedule {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.text)
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, LazyLock};
 use cel::common::ast::{EntryExpr, Expr, IdedEntryExpr};
 use cel::{Context, Env, IdedExpr};
 use cluster::InvalidInput;
+use derive_more::Display;
 use serde_json::Value;
 
 use crate::values::string_type::text_type;
@@ -25,7 +26,8 @@ const MAX_ERROR_LENGTH: usize = 160;
 static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| Arc::new(Env::stdlib()));
 
 /// A syntactically valid CEL expression that refers to the variable `object`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Display)]
+#[display("{source}")]
 pub struct HealthExpression {
     source: String,
     tree: Arc<IdedExpr>,
@@ -142,12 +144,6 @@ impl PartialEq for HealthExpression {
 }
 
 impl Eq for HealthExpression {}
-
-impl std::fmt::Display for HealthExpression {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(&self.source)
-    }
-}
 
 text_type!(HealthExpression, {
     "type": "string",

@@ -1,10 +1,10 @@
 //! A node count, given as an absolute number or as a percentage.
 
 use std::borrow::Cow;
-use std::fmt;
 use std::str::FromStr;
 
 use cluster::InvalidInput;
+use derive_more::Display;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -22,11 +22,12 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// assert_eq!(tenth.count_of(3), 1);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Display)]
 pub enum IntOrPercent {
     /// An absolute number of nodes.
     Nodes(u32),
     /// A percentage of nodes, from 1 to 100.
+    #[display("{_0}%")]
     Percent(u8),
 }
 
@@ -75,15 +76,6 @@ fn parse_count(digits: &str, max: u32) -> Option<u32> {
         .parse()
         .ok()
         .filter(|n| plain && (1..=max).contains(n))
-}
-
-impl fmt::Display for IntOrPercent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Nodes(n) => n.fmt(f),
-            Self::Percent(percent) => write!(f, "{percent}%"),
-        }
-    }
 }
 
 impl Serialize for IntOrPercent {

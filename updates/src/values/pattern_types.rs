@@ -4,6 +4,7 @@
 use std::sync::LazyLock;
 
 use cluster::InvalidInput;
+use derive_more::Display;
 use regex::Regex;
 
 use crate::values::string_type::text_type;
@@ -12,7 +13,7 @@ use crate::values::wildcard::matches_wildcard;
 macro_rules! matched {
     ($(#[$doc:meta])* $t:ident, $kind:literal, $pattern:expr, max: $max:literal, $expected:literal) => {
         $(#[$doc])*
-        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
         pub struct $t(String);
 
         impl $t {
@@ -33,12 +34,6 @@ macro_rules! matched {
                 } else {
                     Err(InvalidInput::new($kind, s, concat!("must be ", $expected)))
                 }
-            }
-        }
-
-        impl std::fmt::Display for $t {
-            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.pad(&self.0)
             }
         }
 
@@ -287,7 +282,7 @@ matched!(
 
 /// Regular expression for alert names. The expression matches anywhere in a name unless anchored
 /// with `^` or `$`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Display)]
 pub struct AlertPattern(Regex);
 
 impl AlertPattern {
@@ -326,12 +321,6 @@ fn regex_problem(e: &regex::Error) -> String {
         .last()
         .map(|l| l.trim_start_matches("error: ").to_owned())
         .unwrap_or_default()
-}
-
-impl std::fmt::Display for AlertPattern {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(self.0.as_str())
-    }
 }
 
 text_type!(AlertPattern, {

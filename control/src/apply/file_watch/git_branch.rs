@@ -2,10 +2,10 @@
 //! `git` binary, so the user's credentials, SSH settings and signature settings apply.
 
 use std::ffi::OsStr;
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use derive_more::Display;
 use engine::{CommandOutput, Context as _, Error, Machine, Result};
 use tokio_util::sync::CancellationToken;
 
@@ -18,6 +18,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A Git work tree whose current branch has an upstream branch.
+#[derive(Display)]
+#[display("{upstream} in {}", directory.display())]
 pub struct GitBranch {
     /// The directory of the watched file. Commits that do not change this directory do not count as
     /// changes.
@@ -187,12 +189,6 @@ impl GitBranch {
         all.push(self.directory.as_os_str());
         all.extend(args.iter().map(AsRef::as_ref));
         Machine::local().run("env", &all, timeout).await
-    }
-}
-
-impl fmt::Display for GitBranch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} in {}", self.upstream, self.directory.display())
     }
 }
 

@@ -2,11 +2,11 @@
 //! editors replace files and network mounts send no events.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use derive_more::Display;
 use engine::{Context as _, Result};
 
 use super::FileRevision;
@@ -21,6 +21,8 @@ type FileStamp = Option<(u64, u64, i64, i64)>;
 
 /// A change source for `apply --watch` that polls a local cluster config and the files that the
 /// config references.
+#[derive(Display)]
+#[display("{} and the files that it references", file.display())]
 pub struct LocalFiles {
     file: PathBuf,
     /// The inode, size and modification time of each watched file, recorded when the cluster config
@@ -78,16 +80,6 @@ impl LocalFiles {
         paths
             .map(|path| (path.clone(), file_stamp(&path)))
             .collect()
-    }
-}
-
-impl fmt::Display for LocalFiles {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} and the files that it references",
-            self.file.display()
-        )
     }
 }
 

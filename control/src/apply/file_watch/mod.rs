@@ -4,10 +4,10 @@
 mod git_branch;
 mod local_files;
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use derive_more::Display;
 use engine::{Result, exponential_delay};
 use tokio_util::sync::CancellationToken;
 
@@ -33,6 +33,7 @@ pub struct FileRevision {
 }
 
 /// The source of the changes to a watched file.
+#[derive(Display)]
 pub enum ChangeSource {
     /// The changes come from the upstream branch of the Git work tree that contains the watched
     /// file.
@@ -88,15 +89,6 @@ impl ChangeSource {
             Self::Files(files) => {
                 let _ = tokio::time::timeout(timeout, files.wait_for_change()).await;
             }
-        }
-    }
-}
-
-impl fmt::Display for ChangeSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Branch(branch) => branch.fmt(f),
-            Self::Files(files) => files.fmt(f),
         }
     }
 }

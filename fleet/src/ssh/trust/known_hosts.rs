@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use derive_more::Display;
 use ring::hmac;
 use russh::keys::ssh_key::HashAlg;
 use russh::keys::ssh_key::certificate::CertType;
@@ -85,16 +86,11 @@ impl fmt::Display for KnownName {
 
 /// The path and the line number of an entry in a `known_hosts` or revoked keys file, for use in
 /// messages.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Display)]
+#[display("{}:{line}", file.display())]
 pub(in crate::ssh) struct LineLocation {
     file: Arc<PathBuf>,
     line: usize,
-}
-
-impl fmt::Display for LineLocation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.file.display(), self.line)
-    }
 }
 
 /// The result of verifying a host key against `known_hosts`.

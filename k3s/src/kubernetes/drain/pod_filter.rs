@@ -1,9 +1,9 @@
 //! Selects the pods that a drain evicts. This module does no I/O.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::time::Duration;
 
+use derive_more::Display;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use kube::ResourceExt as _;
@@ -13,7 +13,8 @@ use kube::ResourceExt as _;
 pub(super) const RELEASED_FROM: &str = "smartup/released-from";
 
 /// The namespace and name of a pod, displayed as `namespace/name`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
+#[display("{namespace}/{name}")]
 pub struct PodName {
     /// Namespace of the pod.
     pub namespace: String,
@@ -28,12 +29,6 @@ impl PodName {
             namespace: m.namespace.clone().unwrap_or_default(),
             name: m.name.clone().unwrap_or_default(),
         }
-    }
-}
-
-impl fmt::Display for PodName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.namespace, self.name)
     }
 }
 
@@ -134,26 +129,19 @@ impl DrainRules {
 }
 
 /// The reason why a pod blocks a drain. The rules allow neither to evict nor to skip the pod.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Display)]
 pub(super) enum DrainBlocker {
     /// The pod blocks the drain because the pod has no controller, so no replacement would be
     /// created on another node.
+    #[display("is not managed by a controller")]
     Unmanaged,
     /// The pod blocks the drain because the pod belongs to a `DaemonSet` and
     /// [`DrainRules::ignore_daemon_sets`] is false.
+    #[display("is managed by a DaemonSet")]
     DaemonSet,
     /// The pod blocks the drain because the pod has an emptyDir volume, whose data would be lost.
+    #[display("uses an emptyDir volume")]
     EmptyDir,
-}
-
-impl fmt::Display for DrainBlocker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Unmanaged => "is not managed by a controller",
-            Self::DaemonSet => "is managed by a DaemonSet",
-            Self::EmptyDir => "uses an emptyDir volume",
-        })
-    }
 }
 
 /// The pods of a node, grouped by how a drain handles each pod.
