@@ -37,7 +37,7 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         Some((b'd', json)) => node(json),
         Some((b'e', json)) => edits(json),
         Some((b'f', address)) => {
-            for request in notify_url::parse_service_url(address).unwrap_or_default() {
+            if let Ok(request) = notify_url::parse_service_url(address) {
                 assert!(matches!(request.url.scheme(), "http" | "https"));
                 assert!(!request.content_type().is_empty() || address.contains('?'));
                 assert!(request.body("\"hello\"").contains("hello"));

@@ -15,7 +15,7 @@ use updates::api::{Notice, NotifySettings, UpdateManagerSpec};
 use updates::{CaBundle, NotifyValues, WebUrl, names};
 
 use super::http_client::http_client;
-use super::notify_url::{ServiceRequest, parse_service_url};
+use super::notify_url::parse_service_url;
 
 /// The name of the Secret that contains the webhook URL.
 const SECRET_NAME: &str = "smartup-notify";
@@ -51,42 +51,34 @@ struct NotifyRequest {
     body: String,
 }
 
-/// Builds the HTTP requests for a notification. `address` is a webhook URL or a shoutrrr service
-/// URL.
-fn build_requests(
+/// Builds the HTTP request for a notification. `address` is a webhook URL or a shoutrrr service URL.
+fn build_request(
     address: &str,
     notify: &NotifySettings,
     update: &NotifiedUpdate,
-) -> Result<Vec<NotifyRequest>, String> {
+) -> Result<NotifyRequest, String> {
     if address.parse::<WebUrl>().is_ok() {
         let url = Url::parse(address).map_err(|e| format!("{URL_PLACEHOLDER} is invalid: {e}"))?;
-        return Ok(vec![NotifyRequest {
+        return Ok(NotifyRequest {
             url,
             headers: Vec::new(),
             content_type: "application/json".into(),
             body: webhook_body(notify, update),
-        }]);
+        });
     }
-    let services =
+
+    let service =
         parse_service_url(address).map_err(|reason| format!("{URL_PLACEHOLDER} {reason}"))?;
     let message = match &notify.template {
         Some(template) => template.render_text(update.values(&update.event())),
         None => update.message(),
     };
-    Ok(services
-        .into_iter()
-        .map(|service| service_request(service, &message))
-        .collect())
-}
-
-/// Builds the HTTP request that delivers `message` to a chat service.
-fn service_request(service: ServiceRequest, message: &str) -> NotifyRequest {
-    NotifyRequest {
+    Ok(NotifyRequest {
         content_type: service.content_type().to_owned(),
-        body: service.body(message),
+        body: service.body(&message),
         url: service.url,
         headers: service.headers,
-    }
+    })
 }
 
 impl NotifiedUpdate {
@@ -169,22 +161,16 @@ async fn notify_address(client: &Client) -> Result<String, DeliveryFailure> {
     Ok(text.trim().to_owned())
 }
 
-/// Sends the requests of a notification, and counts the successful requests in `delivered`. A retry
-/// skips the requests that were already delivered.
+/// Makes one attempt to deliver a notification to the URL in the Secret.
 async fn send_notification(
     client: &Client,
     http: &reqwest::Client,
     notify: &NotifySettings,
     update: &NotifiedUpdate,
-    delivered: &mut usize,
 ) -> Result<(), DeliveryFailure> {
     let address = notify_address(client).await?;
-    let requests = build_requests(&address, notify, update).map_err(DeliveryFailure::Permanent)?;
-    for request in requests.into_iter().skip(*delivered) {
-        send_request(http, request).await?;
-        *delivered += 1;
-    }
-    Ok(())
+    let request = build_request(&address, notify, update).map_err(DeliveryFailure::Permanent)?;
+    send_request(http, request).await
 }
 
 async fn send_request(
@@ -284,23 +270,19 @@ impl Webhook {
         let address = notify_address(&self.client)
             .await
             .map_err(DeliveryFailure::into_message)?;
-        build_requests(&address, &self.settings, &NotifiedUpdate::test()).map(drop)
+        build_request(&address, &self.settings, &NotifiedUpdate::test()).map(drop)
     }
 
     /// Sends a notification. Retries transient failures, unless a user is waiting for a test.
     pub(super) async fn deliver(&self, update: &NotifiedUpdate) -> Result<(), String> {
         let http = &http_client(self.ca_bundle.as_ref()).map_err(|e| e.chain())?;
-        let attempt = move |mut delivered: usize| async move {
-            let sent =
-                send_notification(&self.client, http, &self.settings, update, &mut delivered).await;
-            (delivered, sent)
-        };
+        let attempt = || send_notification(&self.client, http, &self.settings, update);
         let should_retry = |failure: &DeliveryFailure| {
             update.notice.is_some() && matches!(failure, DeliveryFailure::Transient(_))
         };
 
         RetryPolicy::after_delays(RETRY_DELAYS)
-            .run_with_state(0, attempt, should_retry, |_: &DeliveryFailure| {})
+            .run(attempt, should_retry)
             .await
             .map_err(DeliveryFailure::into_message)
             .inspect_err(|error| {
@@ -346,6 +328,37 @@ mod tests {
         );
     }
 
+    /// Builds the request from the row of `service` in the documentation's table of services.
+    fn documented_request(service: &str) -> NotifyRequest {
+        let page = include_str!("../../../../docs/guides/manage-updates.md");
+        let start = format!("| {service} | `");
+        let row = page.lines().find(|line| line.starts_with(&start)).unwrap();
+
+        let mut code = row.split('`').skip(1).step_by(2);
+        let address = code.next().unwrap();
+        build_request(address, &notify(code.next()), &update()).unwrap()
+    }
+
+    #[test]
+    fn the_documented_templates_put_the_message_into_the_field_of_each_service() {
+        for (service, field) in [
+            ("Discord", "/content"),
+            ("Gotify", "/message"),
+            ("Microsoft Teams", "/attachments/0/content/body/0/text"),
+            ("Telegram", "/text"),
+        ] {
+            let request = documented_request(service);
+            let body: serde_json::Value = serde_json::from_str(&request.body).unwrap();
+            let expected = json!("h1: \"web\" is kept");
+            assert_eq!(body.pointer(field), Some(&expected), "{service}");
+        }
+
+        let ntfy = documented_request("ntfy");
+        assert_eq!(ntfy.url.as_str(), "https://host/TOPIC");
+        assert_eq!(ntfy.content_type, "text/plain");
+        assert_eq!(ntfy.body, "h1: \"web\" is kept");
+    }
+
     #[tokio::test]
     async fn reads_the_url_from_the_secret_and_omits_it_from_errors() {
         let (url, received) = serve_responses(vec![
@@ -360,9 +373,7 @@ mod tests {
             "/api/v1/namespaces/{}/secrets/{SECRET_NAME}",
             names::NAMESPACE
         );
-        let send = async || {
-            send_notification(&api.client(), &http, &notify(None), &update(), &mut 0).await
-        };
+        let send = async || send_notification(&api.client(), &http, &notify(None), &update()).await;
         assert_eq!(
             send().await,
             Err(DeliveryFailure::Permanent(
@@ -424,8 +435,7 @@ mod tests {
         let value = serde_json::to_value(k8s_openapi::ByteString(address.into())).unwrap();
         api.put(&secret, json!({ "data": { "url": value } }));
         let template = notify(Some("{{ node }}: {{ message }}"));
-        let send =
-            async || send_notification(&api.client(), &http, &template, &update(), &mut 0).await;
+        let send = async || send_notification(&api.client(), &http, &template, &update()).await;
         assert_eq!(send().await, Ok(()));
         let request = received.lock().unwrap()[0].clone();
         assert!(
