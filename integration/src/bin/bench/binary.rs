@@ -8,18 +8,8 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 
-/// The Rust target triple that `make` builds the release binary for.
-pub const TARGET_TRIPLE: &str = "x86_64-unknown-linux-gnu";
-
-/// Returns the path of the binary that `make` builds in the Cargo directory `target`.
-pub fn release_binary(target: &Path) -> PathBuf {
-    target.join(TARGET_TRIPLE).join("release/smartup")
-}
-
-/// Returns the path at which the build benchmark keeps the baseline binary.
-pub fn baseline_path() -> Result<PathBuf> {
-    Ok(target_directory()?.join("bench/baseline"))
-}
+/// The path of the binary that `make` builds, relative to the Cargo directory `target`.
+const RELEASE_BINARY: &str = "x86_64-unknown-linux-gnu/release/smartup";
 
 fn target_directory() -> Result<PathBuf> {
     let executable = std::env::current_exe().context("cannot determine the path of this binary")?;
@@ -46,14 +36,8 @@ impl Binary {
             return Self::read(Path::new(&path));
         }
 
-        Self::read(&release_binary(&target_directory()?))
+        Self::read(&target_directory()?.join(RELEASE_BINARY))
             .context("the release binary is missing; hint: run `make`")
-    }
-
-    /// Reads the baseline binary of the last build benchmark, if that file exists.
-    pub fn find_baseline() -> Result<Option<Self>> {
-        let path = baseline_path()?;
-        path.exists().then(|| Self::read(&path)).transpose()
     }
 
     /// Reads the binary at `path`.

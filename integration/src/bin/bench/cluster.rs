@@ -74,8 +74,7 @@ pub fn etcd_timing(election: u32) -> String {
     )
 }
 
-/// Boots a lab of Debian 12 hosts, because the baseline build of smartup does not work with the
-/// keepalived of Debian 13.
+/// Boots a lab of Debian 12 hosts, on which the published results were measured.
 pub fn boot(hosts: u8) -> Result<Lab> {
     let spec = LabSpec::hosts(0).and(hosts, Variant::Debian12);
     Lab::up(&spec.without_smartup())

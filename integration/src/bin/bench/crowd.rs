@@ -12,9 +12,7 @@ use serde_json::json;
 
 use crate::binary::Binary;
 use crate::cluster::{ClusterHosts, api, boot, median_time, wait_for_servers};
-use crate::compared::{Build, Compared};
 use crate::control::Control;
-use crate::target::{Limit, Target, Unit};
 
 /// The number of hosts in the cluster of the large-cluster benchmark, including the three servers.
 pub const HOSTS: u8 = 100;
@@ -104,45 +102,27 @@ pub fn measure(binary: &Binary) -> Result<Crowd> {
     Ok(crowd)
 }
 
-/// Returns the performance target for an `apply` without changes on 100 hosts, relative to the time
-/// for SSH logins to all hosts.
-pub fn targets(results: &Compared<Crowd>) -> Vec<Target> {
-    let limit = Limit::Times {
-        factor: 1.5,
-        name: "SSH logins",
-        value: results.median(Build::Current, |crowd| Some(crowd.logins.as_secs_f64())),
-    };
-    vec![Target::of(
-        "Unchanged `apply` on 100 hosts",
-        Unit::Seconds,
-        limit,
-        results,
-        |crowd| crowd.unchanged_apply.as_secs_f64(),
-    )]
-}
-
 /// Returns the report table of the benchmark with 100 hosts, with one row for each run.
-pub fn table(results: &Compared<Crowd>) -> Table {
+pub fn table(results: &[Crowd]) -> Table {
+    let cells = |crowd: &Crowd| {
+        let ratio = crowd.unchanged_apply.div_duration_f64(crowd.logins);
+        vec![
+            format!("{:.2} s", crowd.unchanged_apply.as_secs_f64()),
+            format!("{:.2} s", crowd.logins.as_secs_f64()),
+            format!("{ratio:.2}"),
+            mebibytes(crowd.memory),
+        ]
+    };
+
     Table {
         title: "100 hosts",
         head: row([
-            "Build",
             "Unchanged `apply`",
             "SSH logins",
             "Ratio",
             "Peak memory on the workstation",
         ]),
-        rows: results.rows(|crowd| {
-            [
-                Unit::Seconds.format(Some(crowd.unchanged_apply.as_secs_f64())),
-                Unit::Seconds.format(Some(crowd.logins.as_secs_f64())),
-                format!(
-                    "{:.2}",
-                    crowd.unchanged_apply.div_duration_f64(crowd.logins)
-                ),
-                mebibytes(crowd.memory),
-            ]
-        }),
+        rows: results.iter().map(cells).collect(),
     }
 }
 

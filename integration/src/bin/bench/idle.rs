@@ -9,13 +9,11 @@ use integration::{Host, Lab};
 
 use crate::binary::Binary;
 use crate::cluster::vip;
-use crate::compared::{Build, Compared};
 use crate::measure::cpu_time::CpuTime;
 use crate::measure::memory::Resident;
-use crate::operator::Operator;
+use crate::operator;
 use crate::peers::kured;
 use crate::provision;
-use crate::target::{Limit, Target, Unit};
 
 /// The time between the creation of the cluster and the first sample.
 const SETTLE_DELAY: Duration = Duration::from_secs(30);
@@ -45,12 +43,6 @@ pub struct Idle {
 struct ServerLoad {
     keepalived: f64,
     daemon: f64,
-}
-
-impl ServerLoad {
-    fn total(self) -> f64 {
-        self.keepalived + self.daemon
-    }
 }
 
 /// The CPU time that a systemd unit has used since its start.
@@ -124,7 +116,7 @@ pub fn measure(binary: &Binary, kured_binary: Option<&Binary>) -> Result<Idle> {
     let (active, standby) = measure_load(&lab)?;
     eprintln!("percent of a core: active server {active:.2?}, standby server {standby:.2?}");
 
-    Operator::enable(&lab, binary)?;
+    operator::enable(&lab, binary)?;
     let node = lab.host("h1")?;
     if let Some(binary) = kured_binary {
         kured::start(node, binary)?;
@@ -180,53 +172,28 @@ fn resident(host: &Host, pattern: &str) -> Result<Resident> {
     Resident::parse(&host.read(&format!("/proc/{pid}/status"))?)
 }
 
-/// Returns the performance targets for the CPU use on an idle server and for the memory of the
-/// update agent.
-pub fn targets(results: &Compared<Idle>) -> Vec<Target> {
-    let half_of_kured = Limit::Times {
-        factor: 0.5,
-        name: "kured",
-        value: results.median(Build::Current, |idle| idle.kured.map(Resident::mebibytes)),
-    };
-    vec![
-        Target::of(
-            "Idle CPU use of keepalived, its checks and the smartup daemon",
-            Unit::PercentOfCore,
-            Limit::TimesBaseline(0.1),
-            results,
-            |idle| idle.active.total(),
-        ),
-        Target::of(
-            "Resident memory of the update agent",
-            Unit::Mebibytes,
-            half_of_kured,
-            results,
-            |idle| idle.agent.mebibytes(),
-        ),
-    ]
-}
-
 /// Returns the report table of the idle cluster benchmark, with one row for each run.
-pub fn table(results: &Compared<Idle>) -> Table {
+pub fn table(results: &[Idle]) -> Table {
     let load = |load: ServerLoad| format!("{:.2}% + {:.2}%", load.keepalived, load.daemon);
+    let cells = |idle: &Idle| {
+        vec![
+            load(idle.active),
+            load(idle.standby),
+            idle.agent.to_string(),
+            idle.kured
+                .map_or_else(|| NOT_MEASURED.to_owned(), |kured| kured.to_string()),
+        ]
+    };
+
     Table {
         title: "Idle cluster",
         head: row([
-            "Build",
             "Active server: keepalived + daemon",
             "Standby server: keepalived + daemon",
             "Update agent",
             "kured",
         ]),
-        rows: results.rows(|idle| {
-            [
-                load(idle.active),
-                load(idle.standby),
-                idle.agent.to_string(),
-                idle.kured
-                    .map_or_else(|| NOT_MEASURED.to_owned(), |kured| kured.to_string()),
-            ]
-        }),
+        rows: results.iter().map(cells).collect(),
     }
 }
 

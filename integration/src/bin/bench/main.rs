@@ -1,12 +1,10 @@
-//! `bench` compares smartup with an older build and with other tools on lab hosts. See
+//! `bench` compares smartup with other tools on lab hosts. See
 //! `docs/development/performance.md` and `docs/development/reliability.md`.
 
 mod applications;
 mod apply;
 mod binary;
-mod build_cost;
 mod cluster;
-mod compared;
 mod control;
 mod crowd;
 mod election;
@@ -19,10 +17,9 @@ mod measure;
 mod operator;
 mod peers;
 mod provision;
-mod rollout;
+mod run_all;
 mod simulate;
 mod stability;
-mod target;
 mod upgrade;
 mod vip;
 
@@ -34,12 +31,11 @@ use clap::{Parser, Subcommand, ValueEnum, value_parser};
 use integration::report::Table;
 
 use binary::Binary;
-use compared::{Compared, ComparedBinaries, run_all};
 use measure::reader::ProbeArgs;
 use peers::ansible::Playbook;
 use peers::unattended_upgrades;
+use run_all::run_all;
 use simulate::Simulate;
-use target::Target;
 use vip::fault::Fault;
 use vip::side::Side;
 
@@ -47,7 +43,7 @@ use vip::side::Side;
 #[derive(Debug, Parser)]
 #[command(
     name = "bench",
-    after_help = "Examples:\n  bench --markdown\n  bench --only failover --sides baseline,smartup --repeat 3"
+    after_help = "Examples:\n  bench --markdown\n  bench --only failover --sides stock,smartup --repeat 3"
 )]
 struct Cli {
     /// Number of runs. Each run uses new hosts
@@ -58,7 +54,7 @@ struct Cli {
         long,
         value_name = "PART",
         value_delimiter = ',',
-        default_value = "build,idle,failover,rollout,crowd,election,check"
+        default_value = "idle,failover,crowd,election,check"
     )]
     only: Vec<Part>,
     /// Number of repetitions of each fault in the failover benchmark
@@ -74,7 +70,7 @@ struct Cli {
         long,
         value_name = "SIDE",
         value_delimiter = ',',
-        default_value = "smartup,baseline,stock,kube-vip"
+        default_value = "smartup,stock,kube-vip"
     )]
     sides: Vec<Side>,
     /// Faults of the failover benchmark (comma-separated)
@@ -85,10 +81,6 @@ struct Cli {
         default_value = "stopped,power,frozen,partition,cable,killed,hung,server-hung"
     )]
     faults: Vec<Fault>,
-    /// Older static smartup binary to compare with [default: target/bench/baseline, which the build
-    /// benchmark creates]
-    #[arg(long, value_name = "PATH")]
-    baseline: Option<PathBuf>,
     /// Static kured binary for the idle benchmark. Without this flag, kured is not measured
     #[arg(long, value_name = "PATH")]
     kured: Option<PathBuf>,
@@ -117,14 +109,10 @@ enum Cmd {
 /// A benchmark. The benchmarks run in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// CPU time of `make`, and size of the binary
-    Build,
     /// CPU use of the health checks, and memory of the update agent
     Idle,
     /// API downtime when the server that holds the VIP fails
     Failover,
-    /// Rolling update of eight nodes with a slow mirror
-    Rollout,
     /// Unchanged `apply` on 100 hosts
     Crowd,
     /// Write downtime when the etcd leader loses power, for each etcd timing
@@ -154,8 +142,6 @@ enum Part {
 #[derive(Debug)]
 struct Binaries {
     current: Binary,
-    /// The older smartup binary from the `--baseline` flag, or `None` if the flag is not set.
-    baseline: Option<Binary>,
     kured: Option<Binary>,
     kube_vip: Option<Binary>,
 }
@@ -163,11 +149,9 @@ struct Binaries {
 /// The accumulated results of all runs of all benchmarks.
 #[derive(Debug, Default)]
 struct Results {
-    builds: Compared<build_cost::BuildCost>,
-    idle: Compared<idle::Idle>,
+    idle: Vec<idle::Idle>,
     failovers: vip::results::FailoverResults,
-    rollouts: Compared<rollout::Rollout>,
-    crowds: Compared<crowd::Crowd>,
+    crowds: Vec<crowd::Crowd>,
     elections: election::WriteOutages,
     checks: Vec<unattended_upgrades::CheckTimes>,
     inits: Vec<init::Timings>,
@@ -175,7 +159,7 @@ struct Results {
     applies: Vec<apply::ApplyResults>,
     upgrades: Vec<upgrade::UpgradeResults>,
     updates: Vec<maintenance::Updates>,
-    fleets: fleet::Rollouts,
+    fleets: Vec<fleet::Rollout>,
     applications: applications::results::ApplicationResults,
     false_alarms: applications::false_alarms::FalseAlarms,
 }
@@ -199,7 +183,6 @@ fn main() -> ExitCode {
 fn bench(cli: &Cli) -> Result<()> {
     let binaries = Binaries {
         current: Binary::find()?,
-        baseline: cli.baseline.as_deref().map(Binary::read).transpose()?,
         kured: cli.kured.as_deref().map(Binary::read).transpose()?,
         kube_vip: cli.kube_vip.as_deref().map(Binary::read).transpose()?,
     };
@@ -220,27 +203,20 @@ fn bench(cli: &Cli) -> Result<()> {
 impl Results {
     fn measure(&mut self, part: Part, cli: &Cli, binaries: &Binaries) -> Result<()> {
         let current = &binaries.current;
-        // The build benchmark may have created the baseline binary since this process started.
-        let built_baseline = Binary::find_baseline()?;
-        let builds = ComparedBinaries {
-            baseline: binaries.baseline.as_ref().or(built_baseline.as_ref()),
-            current,
-        };
         match part {
-            Part::Build => build_cost::measure(&mut self.builds)?,
-            Part::Idle => self.idle.measure(builds, |binary| {
-                idle::measure(binary, binaries.kured.as_ref())
-            })?,
+            Part::Idle => {
+                let kured = binaries.kured.as_ref();
+                self.idle.push(idle::measure(current, kured)?);
+            }
             Part::Failover => vip::failover::measure(
-                builds,
+                current,
                 binaries.kube_vip.as_ref(),
                 &cli.sides,
                 &cli.faults,
                 cli.repeat,
                 &mut self.failovers,
             )?,
-            Part::Rollout => self.rollouts.measure(builds, rollout::measure)?,
-            Part::Crowd => self.crowds.measure(builds, crowd::measure)?,
+            Part::Crowd => self.crowds.push(crowd::measure(current)?),
             Part::Election => election::measure(current, &mut self.elections)?,
             Part::Check => self.checks.push(unattended_upgrades::measure(current)?),
             Part::Init => self.inits.push(init::measure(current)?),
@@ -258,48 +234,28 @@ impl Results {
                 applications::measure(current, &cli.applications, &mut self.applications)?;
             }
             Part::FalseAlarms => self.false_alarms.measure(current, &cli.applications)?,
-            Part::Fleet => {
-                // The build benchmark creates an older baseline than this benchmark needs.
-                let baseline = binaries.baseline.as_ref();
-                let builds = ComparedBinaries { baseline, current };
-                fleet::measure(builds, &cli.fleet, &mut self.fleets)?;
-            }
+            Part::Fleet => fleet::measure(current, &cli.fleet, &mut self.fleets)?,
         }
         Ok(())
     }
 
-    /// Renders the table of performance targets, followed by the result tables of the benchmarks in
-    /// `parts`. Omits empty tables.
+    /// Renders the result tables of the benchmarks in `parts`. Omits empty tables.
     fn report(&self, parts: &[Part], markdown: bool) -> String {
-        let targets: Vec<Target> = parts.iter().flat_map(|part| self.targets(*part)).collect();
-        let texts: Vec<String> = std::iter::once(target::table(&targets))
-            .chain(parts.iter().flat_map(|part| self.tables(*part)))
+        let texts: Vec<String> = parts
+            .iter()
+            .flat_map(|part| self.tables(*part))
             .filter(|table| !table.rows.is_empty())
             .map(|table| table.text(markdown))
             .collect();
         texts.join("\n")
     }
 
-    fn targets(&self, part: Part) -> Vec<Target> {
-        match part {
-            Part::Build => build_cost::targets(&self.builds),
-            Part::Idle => idle::targets(&self.idle),
-            Part::Failover => vip::results::targets(&self.failovers),
-            Part::Rollout => rollout::targets(&self.rollouts),
-            Part::Crowd => crowd::targets(&self.crowds),
-            Part::Fleet => fleet::targets(&self.fleets),
-            Part::Check => unattended_upgrades::targets(&self.checks),
-            _ => Vec::new(),
-        }
-    }
-
     fn tables(&self, part: Part) -> Vec<Table> {
         match part {
-            Part::Build => vec![build_cost::table(&self.builds)],
             Part::Idle => vec![idle::table(&self.idle)],
             Part::Failover => vip::results::tables(&self.failovers),
-            Part::Rollout => vec![rollout::table(&self.rollouts)],
             Part::Crowd => vec![crowd::table(&self.crowds)],
+            Part::Check => vec![unattended_upgrades::table(&self.checks)],
             Part::Fleet => vec![fleet::table(&self.fleets)],
             Part::Applications => self.applications.tables(),
             Part::FalseAlarms => vec![self.false_alarms.table()],
@@ -321,9 +277,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_select_seven_benchmarks_and_all_sides() {
+    fn the_defaults_select_five_benchmarks_and_all_sides() {
         let mut cli = Cli::try_parse_from(["bench"]).unwrap();
-        assert_eq!(cli.only, Part::value_variants()[..7]);
+        assert_eq!(cli.only, Part::value_variants()[..5]);
         cli.sides.sort();
         assert_eq!(cli.sides, Side::ALL);
         assert_eq!(cli.faults, Fault::ALL);

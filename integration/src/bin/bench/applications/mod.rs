@@ -16,7 +16,7 @@ use anyhow::Result;
 use clap::{Args, ValueEnum, value_parser};
 
 use crate::binary::Binary;
-use crate::compared::run_all;
+use crate::run_all::run_all;
 use results::ApplicationResults;
 use scene::{Scene, Side};
 

@@ -10,12 +10,13 @@ use super::history::{evictions, periods, text};
 use super::results::{ROLLOUT_SERVICES, Rollout};
 use super::scene::{NODES, PODS, Scene, WAIT_TIMEOUT, requests, run_smartup};
 use crate::binary::Binary;
-use crate::operator::Operator;
+use crate::operator;
 
 /// Installs the operator, which has no updates to install.
 pub fn enable_operator(scene: &Scene, binary: &Binary) -> Result<()> {
     eprintln!("  installing the operator");
-    Operator::enable(&scene.lab, binary)?.resume()?;
+    operator::enable(&scene.lab, binary)?;
+    operator::resume(&scene.lab)?;
     scene.wait_until_healthy(WAIT_TIMEOUT)
 }
 

@@ -1,5 +1,4 @@
-//! A simulated update agent, whose work succeeds immediately. The agent uses JSON, and only fields
-//! that the baseline also has.
+//! A simulated update agent, whose work succeeds immediately.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};

@@ -20,8 +20,6 @@ use self::server::{Memory, Server};
 use self::simulator::Simulator;
 use crate::binary::Binary;
 use crate::cluster::median_of;
-use crate::compared::{Build, Compared, ComparedBinaries};
-use crate::target::{Limit, Target, Unit};
 
 /// The highest `maxUnavailable`. A smaller fleet updates half of its nodes at a time.
 const MAX_UNAVAILABLE: u16 = 100;
@@ -53,9 +51,6 @@ pub struct FleetArgs {
     updated_nodes: Option<u16>,
 }
 
-/// The results of the fleet benchmark, by number of nodes.
-pub type Rollouts = BTreeMap<u16, Compared<Rollout>>;
-
 /// The measurements of one rollout.
 #[derive(Debug)]
 pub struct Rollout {
@@ -75,13 +70,9 @@ impl Rollout {
     }
 }
 
-/// Runs a rollout for each size and build. Creating the pods is slow, so all rollouts share a
-/// cluster that grows from the smallest to the largest size.
-pub fn measure(
-    builds: ComparedBinaries<'_>,
-    args: &FleetArgs,
-    results: &mut Rollouts,
-) -> Result<()> {
+/// Runs a rollout for each size. Creating the pods is slow, so all rollouts share a cluster that
+/// grows from the smallest to the largest size.
+pub fn measure(binary: &Binary, args: &FleetArgs, results: &mut Vec<Rollout>) -> Result<()> {
     let spec = LabSpec::hosts(1).with_fastest_kubernetes();
     let lab = Lab::up(&spec.without_smartup())?;
     let server = Server::start(lab.host("h1")?)?;
@@ -101,15 +92,12 @@ pub fn measure(
             let added = std::mem::replace(&mut existing, nodes)..nodes;
             runtime.block_on(simulator::add_nodes(&client, added, args.evicted_pods))?;
 
-            results
-                .entry(nodes)
-                .or_default()
-                .measure(builds, |binary| {
-                    let rollout = runtime.block_on(roll_out(&server, &client, binary, nodes, args));
-                    let rollout = rollout.with_context(|| server.controller_log());
-                    let removed = server.remove_operator();
-                    rollout.and_then(|rollout| removed.map(|()| rollout))
-                })?;
+            let rollout = runtime.block_on(roll_out(&server, &client, binary, nodes, args));
+            let rollout = rollout.with_context(|| server.controller_log())?;
+            eprintln!("{rollout:.2?}");
+            results.push(rollout);
+
+            server.remove_operator()?;
         }
         Ok(())
     };
@@ -154,55 +142,23 @@ async fn roll_out(
     })
 }
 
-/// Returns the targets for the memory at each size, and for the requests of the largest fleet.
-pub fn targets(results: &Rollouts) -> Vec<Target> {
-    let memory = |(nodes, rollouts): (&u16, &Compared<Rollout>)| {
-        Target::of(
-            &format!("Peak memory of the controller with {nodes} nodes"),
-            Unit::Mebibytes,
-            Limit::TimesBaseline(1.5),
-            rollouts,
-            |rollout| rollout.memory.resident,
-        )
-    };
-    let mut targets: Vec<_> = results.iter().map(memory).collect();
-
-    let mut sizes = results.iter();
-    if let (Some((_, smallest)), Some((nodes, largest))) = (sizes.next(), sizes.next_back()) {
-        let limit = Limit::Times {
-            factor: 1.0,
-            name: "the smallest fleet",
-            value: smallest.median(Build::Current, |rollout| Some(rollout.requests_per_node())),
-        };
-        targets.push(Target::of(
-            &format!("API requests per updated node with {nodes} nodes"),
-            Unit::Count,
-            limit,
-            largest,
-            Rollout::requests_per_node,
-        ));
-    }
-    targets
-}
-
 /// Returns the report table with one row for each rollout.
-pub fn table(results: &Rollouts) -> Table {
+pub fn table(results: &[Rollout]) -> Table {
     let cells = |rollout: &Rollout| {
-        [
+        vec![
             rollout.nodes.to_string(),
             (usize::from(rollout.nodes) * PODS_PER_NODE).to_string(),
             rollout.updated_nodes.to_string(),
-            Unit::Mebibytes.format(Some(rollout.memory.resident)),
-            Unit::Mebibytes.format(Some(rollout.memory.anonymous)),
-            Unit::Count.format(Some(rollout.requests_per_node())),
+            format!("{:.1} MiB", rollout.memory.resident),
+            format!("{:.1} MiB", rollout.memory.anonymous),
+            format!("{:.0}", rollout.requests_per_node()),
             format!("{} s", rollout.duration.as_secs()),
-            Unit::Seconds.format(Some(rollout.status.as_secs_f64())),
+            format!("{:.2} s", rollout.status.as_secs_f64()),
         ]
     };
     Table {
         title: "Rollout on simulated nodes",
         head: row([
-            "Build",
             "Nodes",
             "Pods",
             "Updated nodes",
@@ -212,6 +168,6 @@ pub fn table(results: &Rollouts) -> Table {
             "Duration",
             "`updates status`",
         ]),
-        rows: results.values().flat_map(|runs| runs.rows(cells)).collect(),
+        rows: results.iter().map(cells).collect(),
     }
 }

@@ -36,12 +36,6 @@ impl CpuTime {
         };
         parse().with_context(|| format!("invalid process status {stat:?}"))
     }
-
-    /// Returns the CPU time of this process.
-    pub fn of_self() -> Result<Self> {
-        let stat = std::fs::read_to_string("/proc/self/stat");
-        Self::parse(&stat.context("cannot read /proc/self/stat")?)
-    }
 }
 
 #[cfg(test)]

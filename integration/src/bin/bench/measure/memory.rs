@@ -44,11 +44,6 @@ impl Resident {
             file: field("RssFile:")?,
         })
     }
-
-    /// Returns the total resident memory of the process, in MiB.
-    pub fn mebibytes(self) -> f64 {
-        f64::from(self.total) / 1024.0
-    }
 }
 
 impl fmt::Display for Resident {

@@ -6,12 +6,11 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use integration::report::median_f64;
+use integration::report::{Table, row};
 use serde_json::{Value, json};
 
 use crate::binary::Binary;
 use crate::local::run;
-use crate::target::{Limit, Target, Unit};
 
 /// The minimum number of updates that `pending-packages.py` creates.
 const PENDING: usize = 300;
@@ -80,21 +79,18 @@ fn time_in(root: &Path, script: &str) -> Result<f64> {
     Ok(started.elapsed().as_secs_f64())
 }
 
-/// Returns the performance target for the duration of the check.
-pub fn targets(results: &[CheckTimes]) -> Vec<Target> {
-    let median = |value: fn(&CheckTimes) -> f64| {
-        let values: Vec<_> = results.iter().map(value).collect();
-        (!values.is_empty()).then(|| median_f64(&values))
+/// Returns the report table of the check benchmark, with one row for each run.
+pub fn table(results: &[CheckTimes]) -> Table {
+    let cells = |times: &CheckTimes| {
+        vec![
+            format!("{:.2} s", times.smartup),
+            format!("{:.2} s", times.unattended_upgrades),
+        ]
     };
-    vec![Target {
-        name: format!("Check with {PENDING} pending packages"),
-        unit: Unit::Seconds,
-        baseline: None,
-        current: median(|times| times.smartup),
-        limit: Limit::Times {
-            factor: 0.5,
-            name: "unattended-upgrade --dry-run",
-            value: median(|times| times.unattended_upgrades),
-        },
-    }]
+
+    Table {
+        title: "Check for package updates",
+        head: row(["smartup", "`unattended-upgrade --dry-run`"]),
+        rows: results.iter().map(cells).collect(),
+    }
 }

@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use crate::binary::Binary;
-use crate::compared::{ComparedBinaries, run_all};
+use crate::run_all::run_all;
 use crate::vip::fault::Fault;
 use crate::vip::results::{FailoverResults, SideResults};
 use crate::vip::scene::Scene;
@@ -20,7 +20,7 @@ const MAX_UNRECOVERED: u32 = 2;
 /// # Errors
 /// Fails if a cluster cannot be created. The other implementations are still measured.
 pub fn measure(
-    builds: ComparedBinaries<'_>,
+    smartup: &Binary,
     kube_vip: Option<&Binary>,
     sides: &[Side],
     faults: &[Fault],
@@ -28,7 +28,7 @@ pub fn measure(
     results: &mut FailoverResults,
 ) -> Result<()> {
     run_all(sides.iter().copied(), |side| {
-        let Some(setup) = Setup::of(side, builds, kube_vip) else {
+        let Some(setup) = Setup::of(side, smartup, kube_vip) else {
             eprintln!("warning: skipping {}: no binary is available", side.name());
             return Ok(());
         };

@@ -1,18 +1,13 @@
-//! The results of the failover benchmark, with their tables and targets.
+//! The results of the failover benchmark, with their tables.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use integration::report::{NOT_MEASURED, Table, gap, median, median_and_worst, row};
+use integration::report::{NOT_MEASURED, Table, gap, median_and_worst, row};
 
-use crate::target::{Limit, Target, Unit};
 use crate::vip::fault::Fault;
 use crate::vip::scene::{BUSY_DURATION, BusyPeriod, Failover, Impact};
 use crate::vip::side::Side;
-
-/// The amount in seconds by which the median API downtime may exceed that of the baseline. The
-/// downtime depends on when a fault occurs between two VRRP advertisements, which are 0.1 s apart.
-const TOLERANCE_SECONDS: f64 = 0.1;
 
 /// The results of all repetitions of one fault with one VIP implementation.
 #[derive(Debug, Default)]
@@ -37,20 +32,9 @@ pub struct SideResults {
 pub type FailoverResults = BTreeMap<Side, SideResults>;
 
 impl Series {
-    fn times(&self, time: impl Fn(&Failover) -> Duration) -> Vec<Duration> {
-        self.recovered.iter().map(time).collect()
-    }
-
-    /// Returns the median downtime of reads in seconds, or infinity if a repetition did not recover.
-    fn downtime(&self) -> f64 {
-        if self.unrecovered > 0 {
-            return f64::INFINITY;
-        }
-        median(&self.times(|failover| failover.fault.outage)).as_secs_f64()
-    }
-
     fn cell(&self, time: impl Fn(&Failover) -> Duration) -> String {
-        let times = median_and_worst(&self.times(time));
+        let times: Vec<Duration> = self.recovered.iter().map(time).collect();
+        let times = median_and_worst(&times);
         match self.unrecovered {
             0 => times,
             count => format!("{times} ({count} without recovery)"),
@@ -66,31 +50,6 @@ impl SideResults {
 
 fn series(results: &FailoverResults, side: Side, fault: Fault) -> Option<&Series> {
     results.get(&side)?.faults.get(&fault)
-}
-
-/// Returns the performance targets for the API downtime after each fault, and for the number of
-/// false failovers.
-pub fn targets(results: &FailoverResults) -> Vec<Target> {
-    let downtime = |fault: Fault| Target {
-        name: format!("Median API downtime: {}", fault.name()),
-        unit: Unit::Seconds,
-        baseline: series(results, Side::Baseline, fault).map(Series::downtime),
-        current: series(results, Side::Smartup, fault).map(Series::downtime),
-        limit: Limit::BaselinePlus(TOLERANCE_SECONDS),
-    };
-    let moves = |side: Side| results.get(&side)?.false_failovers().map(f64::from);
-    let false_failovers = Target {
-        name: "False failovers under load".to_owned(),
-        unit: Unit::Count,
-        baseline: moves(Side::Baseline),
-        current: moves(Side::Smartup),
-        limit: Limit::BaselinePlus(0.0),
-    };
-    Fault::ALL
-        .into_iter()
-        .map(downtime)
-        .chain([false_failovers])
-        .collect()
 }
 
 /// Returns the tables for read downtime, write downtime, the time with the VIP on two servers, and
@@ -190,20 +149,11 @@ mod tests {
     }
 
     #[test]
-    fn the_target_uses_the_median_of_the_measured_side() {
-        let targets = targets(&results(&[250, 2000, 500], 0));
-        assert_eq!((targets[0].baseline, targets[0].current), (None, Some(0.5)));
-        assert!(targets[1..].iter().all(|target| target.current.is_none()));
-    }
-
-    #[test]
-    fn a_missing_recovery_is_visible_in_the_target_and_in_the_table() {
+    fn a_missing_recovery_is_visible_in_the_table() {
         let results = results(&[250, 2000, 500], 1);
-        assert_eq!(targets(&results)[0].current, Some(f64::INFINITY));
         assert_eq!(
             tables(&results)[0].rows[0][1..],
             [
-                NOT_MEASURED,
                 NOT_MEASURED,
                 "0.50 / 2.00 s (1 without recovery)",
                 NOT_MEASURED

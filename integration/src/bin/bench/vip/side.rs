@@ -6,7 +6,6 @@ use integration::{Host, Lab};
 
 use crate::binary::Binary;
 use crate::cluster::vip;
-use crate::compared::ComparedBinaries;
 use crate::peers::kube_vip;
 use crate::provision;
 
@@ -22,9 +21,7 @@ const VRRP_STATE: &str = "journalctl --boot --unit keepalived --output cat --lin
 pub enum Side {
     /// The sample keepalived configuration from the Kubernetes high availability guide
     Stock,
-    /// The baseline binary of smartup
-    Baseline,
-    /// The current build of smartup
+    /// keepalived with the configuration of smartup
     Smartup,
     /// kube-vip in ARP mode. Requires --kube-vip
     KubeVip,
@@ -33,13 +30,12 @@ pub enum Side {
 impl Side {
     /// All VIP implementations that the failover benchmark compares, in the order of the table
     /// columns.
-    pub const ALL: [Self; 4] = [Self::Stock, Self::Baseline, Self::Smartup, Self::KubeVip];
+    pub const ALL: [Self; 3] = [Self::Stock, Self::Smartup, Self::KubeVip];
 
     /// Returns the label of the VIP implementation in report tables.
     pub fn name(self) -> &'static str {
         match self {
             Self::Stock => "stock",
-            Self::Baseline => "baseline",
             Self::Smartup => "smartup",
             Self::KubeVip => "kube-vip",
         }
@@ -48,7 +44,7 @@ impl Side {
     /// Returns the systemd unit that manages the VIP.
     pub fn unit(self) -> &'static str {
         match self {
-            Self::Stock | Self::Baseline | Self::Smartup => "keepalived",
+            Self::Stock | Self::Smartup => "keepalived",
             Self::KubeVip => kube_vip::UNIT,
         }
     }
@@ -83,8 +79,7 @@ impl Side {
 /// requires.
 #[derive(Debug)]
 pub struct Setup<'a> {
-    /// The VIP implementation to benchmark: stock keepalived, the baseline or current smartup, or
-    /// kube-vip.
+    /// The VIP implementation to benchmark: stock keepalived, smartup or kube-vip.
     pub side: Side,
     smartup: &'a Binary,
     /// The kube-vip binary, which is set only for [`Side::KubeVip`].
@@ -94,15 +89,10 @@ pub struct Setup<'a> {
 impl<'a> Setup<'a> {
     /// Selects the binaries for the VIP implementation `side`. Returns `None` if a required binary
     /// is not available.
-    pub fn of(
-        side: Side,
-        builds: ComparedBinaries<'a>,
-        kube_vip: Option<&'a Binary>,
-    ) -> Option<Self> {
-        let (smartup, kube_vip) = match side {
-            Side::Stock | Side::Smartup => (builds.current, None),
-            Side::Baseline => (builds.baseline?, None),
-            Side::KubeVip => (builds.current, Some(kube_vip?)),
+    pub fn of(side: Side, smartup: &'a Binary, kube_vip: Option<&'a Binary>) -> Option<Self> {
+        let kube_vip = match side {
+            Side::Stock | Side::Smartup => None,
+            Side::KubeVip => Some(kube_vip?),
         };
         Some(Self {
             side,
@@ -115,7 +105,7 @@ impl<'a> Setup<'a> {
     /// replaces the VIP setup of smartup.
     pub fn create_cluster(&self) -> Result<Lab> {
         let lab = provision::create(self.smartup, 3)?;
-        if matches!(self.side, Side::Baseline | Side::Smartup) {
+        if self.side == Side::Smartup {
             return Ok(lab);
         }
         for server in lab.hosts() {
