@@ -7,9 +7,9 @@ use engine::{Error, Result};
 use fleet::rolling::{Outcome, RollingHost as _, Strategy};
 use futures::future::join_all;
 use jiff::Timestamp;
+use lifecycle::job::secrets::certificate_renewal::{CertificateState, CertificateSurvey};
 use lifecycle::job::secrets::{RenewCertificates, SurveyCertificates};
 use lifecycle::restart::RestartK3s;
-use lifecycle::secrets::certificate_renewal::{CertificateState, CertificateSurvey};
 use serde::Serialize;
 
 use crate::hosts::rollout::{HostResult, SurveyedHost};

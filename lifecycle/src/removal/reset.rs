@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::disruption::Disruption;
+use crate::job::secrets::token_rotation;
 use crate::lock::lock_for_changes;
 use crate::membership::Membership;
-use crate::secrets::token_rotation;
 
 /// The time that k3s has to become healthy after a failed adoption is rolled back.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(300);

@@ -9,8 +9,8 @@ use k3s::{ENV_FILE, EnvFile, K3sHost, Origin, paths};
 use serde_json::Value;
 
 use super::{CollectedFile, Redactor, pretty_json};
+use crate::job::secrets::token_rotation::PendingTokens;
 use crate::membership::Membership;
-use crate::secrets::token_rotation::PendingTokens;
 use crate::snapshot::schedule;
 
 /// Reads the configuration files for a support bundle, and registers all secrets of this host with

@@ -1,5 +1,8 @@
 //! Jobs that rotate tokens, renew certificates and enable the encryption of Secrets.
 
+pub mod certificate_renewal;
+pub mod token_rotation;
+
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -8,13 +11,13 @@ use engine::{HostLock, Result};
 use fleet::protocol::WireSecret;
 use serde::{Deserialize, Serialize};
 
+use self::certificate_renewal::CertificateSurvey;
+use self::token_rotation::TokenSurvey;
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::disruption::admin_client;
 use crate::restart::RestartK3s;
-use crate::secrets::certificate_renewal::{self, CertificateSurvey};
 use crate::secrets::encryption::{self, EncryptionSurvey};
 use crate::secrets::join_token::{admit, issue_join_token, issuing_server};
-use crate::secrets::token_rotation::{self, TokenSurvey};
 use crate::snapshot::{parse_token, server_membership};
 
 /// A job that reports the progress of a token rotation on the host.
