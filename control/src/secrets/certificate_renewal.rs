@@ -7,8 +7,9 @@ use engine::{Error, Result};
 use fleet::rolling::{Outcome, RollingHost as _, Strategy};
 use futures::future::join_all;
 use jiff::Timestamp;
-use lifecycle::job::secrets::certificate_renewal::{CertificateState, CertificateSurvey};
-use lifecycle::job::secrets::{RenewCertificates, SurveyCertificates};
+use lifecycle::job::secrets::{
+    CertificateState, CertificateSurvey, RenewCertificates, SurveyCertificates,
+};
 use lifecycle::restart::RestartK3s;
 use serde::Serialize;
 

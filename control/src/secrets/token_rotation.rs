@@ -103,7 +103,7 @@ async fn find_interrupted<'a>(
     let surveys = hosts.require_all(checked, &SurveyTokens).await?;
 
     let mut surveys = servers.iter().zip(surveys);
-    Ok(surveys.find_map(|(server, survey)| survey.in_progress.then_some(*server)))
+    Ok(surveys.find_map(|(server, in_progress)| in_progress.then_some(*server)))
 }
 
 /// Returns the servers to which the user must pass the new tokens after a local run. Refuses if

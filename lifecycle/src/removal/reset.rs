@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::disruption::Disruption;
-use crate::job::secrets::token_rotation;
 use crate::lock::lock_for_changes;
 use crate::membership::Membership;
+use crate::secrets::pending_tokens_path;
 
 /// The time that k3s has to become healthy after a failed adoption is rolled back.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(300);
@@ -277,7 +277,7 @@ pub(crate) async fn undo_changes(
     // This directory holds the binaries that `smartup apply` uploaded. The current process keeps
     // running even if its own binary is deleted.
     host.fs.remove_tree(Host::BIN_DIR)?;
-    token_rotation::finish_rotation(k3s)?;
+    host.fs.remove_file(pending_tokens_path())?;
     let Some(marker) = host.fs.read_optional(removal_marker())? else {
         let deletes_k3s = journal_covers_data(host);
         let mut undone = undo_and_restore_k3s(k3s, host, packages).await?;

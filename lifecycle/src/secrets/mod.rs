@@ -2,3 +2,12 @@
 
 pub mod encryption;
 pub mod join_token;
+
+use std::path::{Path, PathBuf};
+
+use engine::Host;
+
+/// Returns the path of the file that stores the new tokens of an unfinished token rotation.
+pub(crate) fn pending_tokens_path() -> PathBuf {
+    Path::new(Host::STATE).join("token-rotation")
+}

@@ -9,8 +9,8 @@ use k3s::{ENV_FILE, EnvFile, K3sHost, Origin, paths};
 use serde_json::Value;
 
 use super::{CollectedFile, Redactor, pretty_json};
-use crate::job::secrets::token_rotation::PendingTokens;
 use crate::membership::Membership;
+use crate::secrets::pending_tokens_path;
 use crate::snapshot::schedule;
 
 /// Reads the configuration files for a support bundle, and registers all secrets of this host with
@@ -29,9 +29,9 @@ pub(super) fn read_configuration(
     for (_, text) in read_existing(k3s, credential_files(k3s))? {
         redactor.learn_from(&text);
     }
-    for (_, text) in read_existing(k3s, vec![PendingTokens::path()])? {
+    for (_, text) in read_existing(k3s, vec![pending_tokens_path()])? {
         let pending: BTreeMap<String, Value> = serde_json::from_str(&text).map_err(|_| {
-            Error::failed(format!("cannot parse {}", PendingTokens::path().display()))
+            Error::failed(format!("cannot parse {}", pending_tokens_path().display()))
         })?;
         pending
             .values()

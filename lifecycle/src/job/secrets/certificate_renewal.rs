@@ -1,5 +1,5 @@
-//! Checks the k3s certificates on a host before and after a renewal. `smartup certificates renew`
-//! or the operator decides when to renew the certificates of each host.
+//! The jobs that check and renew the k3s certificates of a host. `smartup certificates renew` or
+//! the operator decides when to renew the certificates of each host.
 
 use cluster::{NodeName, Role};
 use engine::{Context as _, Error, Result};
@@ -7,7 +7,9 @@ use jiff::Timestamp;
 use k3s::{K3sHost, RenewableCertificates};
 use serde::{Deserialize, Serialize};
 
+use crate::job::{Job, JobContext};
 use crate::membership::Membership;
+use crate::restart::RestartK3s;
 
 /// The file that exists from the start of a renewal until the node is healthy again. The certificates
 /// cannot show that state, because k3s renews them early in its startup.
@@ -40,32 +42,57 @@ pub struct CertificateSurvey {
     pub expires_at: Option<Timestamp>,
 }
 
-/// Returns the state and the earliest expiry time of the k3s certificates on this host.
+/// A job that reports when the k3s certificates of the host expire.
 ///
-/// # Errors
-/// Returns `Refused` if smartup has not set up this host. Fails if a certificate is unreadable.
-pub fn survey_certificates(k3s: &K3sHost) -> Result<CertificateSurvey> {
-    let membership = Membership::require(k3s)?;
-    let certificates = RenewableCertificates::read(k3s)?;
-    let state = if certificates.have_expired() {
-        CertificateState::Expired
-    } else if certificates.due().next().is_some() {
-        CertificateState::Expiring
-    } else if k3s.fs.exists(RENEWAL_MARKER)? {
-        CertificateState::Unverified
-    } else {
-        CertificateState::Valid
-    };
-    Ok(CertificateSurvey {
-        node: membership.node_name(k3s)?,
-        role: membership.role,
-        state,
-        expires_at: certificates.earliest_expiry(),
-    })
+/// The job refuses if smartup has not set up the host, and fails if a certificate is unreadable.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SurveyCertificates;
+
+impl Job for SurveyCertificates {
+    type Output = CertificateSurvey;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let k3s = &context.k3s;
+        let membership = Membership::require(k3s)?;
+        let certificates = RenewableCertificates::read(k3s)?;
+
+        let state = if certificates.have_expired() {
+            CertificateState::Expired
+        } else if certificates.due().next().is_some() {
+            CertificateState::Expiring
+        } else if k3s.fs.exists(RENEWAL_MARKER)? {
+            CertificateState::Unverified
+        } else {
+            CertificateState::Valid
+        };
+
+        Ok(CertificateSurvey {
+            node: membership.node_name(k3s)?,
+            role: membership.role,
+            state,
+            expires_at: certificates.earliest_expiry(),
+        })
+    }
+}
+
+/// A job that restarts k3s to renew its certificates, and verifies that no certificate is still
+/// expired.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RenewCertificates(pub RestartK3s);
+
+impl Job for RenewCertificates {
+    type Output = CertificateSurvey;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        begin_renewal(&context.k3s)?;
+        self.0.run(context).await?;
+        confirm_renewal(&context.k3s)?;
+        SurveyCertificates.run(context).await
+    }
 }
 
 /// Records that a renewal is in progress until [`confirm_renewal`] succeeds.
-pub(crate) fn begin_renewal(k3s: &K3sHost) -> Result<()> {
+fn begin_renewal(k3s: &K3sHost) -> Result<()> {
     if k3s.dry_run.is_active() {
         return Ok(());
     }
@@ -77,7 +104,7 @@ pub(crate) fn begin_renewal(k3s: &K3sHost) -> Result<()> {
 
 /// Checks that no k3s certificate is still expired after a restart of k3s, and records the
 /// certificates that k3s did not renew.
-pub(crate) fn confirm_renewal(k3s: &K3sHost) -> Result<()> {
+fn confirm_renewal(k3s: &K3sHost) -> Result<()> {
     if k3s.dry_run.is_active() {
         return Ok(());
     }

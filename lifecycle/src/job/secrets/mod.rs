@@ -1,88 +1,25 @@
 //! Jobs that rotate tokens, renew certificates and enable the encryption of Secrets.
 
-pub mod certificate_renewal;
-pub mod token_rotation;
+mod certificate_renewal;
+mod token_rotation;
 
 use std::net::IpAddr;
 use std::path::Path;
 
-use cluster::{AgeRecipient, JoinCredentials, Role};
+use cluster::Role;
 use engine::{HostLock, Result};
 use fleet::protocol::WireSecret;
 use serde::{Deserialize, Serialize};
 
-use self::certificate_renewal::CertificateSurvey;
-use self::token_rotation::TokenSurvey;
+pub use self::certificate_renewal::{
+    CertificateState, CertificateSurvey, RenewCertificates, SurveyCertificates,
+};
+pub use self::token_rotation::{AdoptTokens, BeginRotation, FinishRotation, SurveyTokens};
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::disruption::admin_client;
-use crate::restart::RestartK3s;
 use crate::secrets::encryption::{self, EncryptionSurvey};
 use crate::secrets::join_token::{admit, issue_join_token, issuing_server};
-use crate::snapshot::{parse_token, server_membership};
-
-/// A job that reports the progress of a token rotation on the host.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct SurveyTokens;
-
-impl Job for SurveyTokens {
-    type Output = TokenSurvey;
-
-    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        token_rotation::survey_host(&context.k3s)
-    }
-}
-
-/// A job that starts a token rotation by giving the cluster new tokens. The job returns the join
-/// token for the other servers.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct BeginRotation {
-    /// The new server token for the rotation. `None` selects a random token.
-    pub token: Option<WireSecret>,
-    /// The age recipients of the tokens that are stored with snapshots. If the list is empty, the
-    /// host's recorded recipients are used.
-    pub recipients: Vec<AgeRecipient>,
-}
-
-impl Job for BeginRotation {
-    /// The join token, or `None` in a dry run.
-    type Output = Option<WireSecret>;
-
-    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        let token = parse_token(self.token)?;
-        token_rotation::begin_rotation(
-            &context.k3s,
-            &context.open_host(DEFAULT_TIMEOUT).await?,
-            token.as_ref(),
-            &self.recipients,
-        )
-        .await
-    }
-}
-
-/// A job that writes the rotated tokens on the host for the next start of k3s.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct AdoptTokens {
-    /// The join token that contains the rotated tokens for the host's role.
-    pub join_token: WireSecret,
-    /// The age recipients of the tokens that are stored with snapshots. If the list is empty, the
-    /// host's recorded recipients are used.
-    pub recipients: Vec<AgeRecipient>,
-}
-
-impl Job for AdoptTokens {
-    type Output = ();
-
-    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        let credentials = JoinCredentials::parse(&self.join_token.0)?;
-        token_rotation::adopt_join_token(
-            &context.k3s,
-            &context.open_host(DEFAULT_TIMEOUT).await?,
-            &credentials,
-            &self.recipients,
-        )
-        .await
-    }
-}
+use crate::snapshot::server_membership;
 
 /// A job that creates a join token on a server.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -136,46 +73,6 @@ impl Job for RevokeJoinTokens {
         }
 
         k3s::revoke_bootstrap_tokens(&client).await.map(drop)
-    }
-}
-
-/// A job that deletes the record of a token rotation after all servers have the new tokens.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct FinishRotation;
-
-impl Job for FinishRotation {
-    type Output = ();
-
-    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        token_rotation::finish_rotation(&context.k3s)
-    }
-}
-
-/// A job that reports when the k3s certificates of the host expire.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct SurveyCertificates;
-
-impl Job for SurveyCertificates {
-    type Output = CertificateSurvey;
-
-    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        certificate_renewal::survey_certificates(&context.k3s)
-    }
-}
-
-/// A job that restarts k3s to renew its certificates, and verifies that no certificate is still
-/// expired.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct RenewCertificates(pub RestartK3s);
-
-impl Job for RenewCertificates {
-    type Output = CertificateSurvey;
-
-    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        certificate_renewal::begin_renewal(&context.k3s)?;
-        self.0.run(context).await?;
-        certificate_renewal::confirm_renewal(&context.k3s)?;
-        SurveyCertificates.run(context).await
     }
 }
 

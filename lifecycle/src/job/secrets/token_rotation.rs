@@ -1,40 +1,29 @@
-//! The steps on a single host that rotate the server token and the agent token of a running
-//! cluster. `smartup token rotate` coordinates the steps across the hosts.
+//! The jobs that rotate the server token and the agent token of a running cluster.
+//! `smartup token rotate` coordinates the jobs across the hosts.
 //!
 //! After k3s has accepted the new server token, no server can start with the old token. The server
 //! that starts the rotation therefore saves the new tokens before passing them to k3s, and keeps
 //! the file until all hosts have the tokens. Running the command again completes a rotation that
 //! was interrupted at any point.
 
-use std::path::{Path, PathBuf};
-
-use cluster::{AgeRecipient, JoinCredentials, JoinToken, NodeName, Role};
+use cluster::{AgeRecipient, JoinCredentials, JoinToken, Role};
 use engine::{Context as _, Error, Host, HostLock, Result, run_plans};
 use fleet::protocol::WireSecret;
 use k3s::{K3sHost, KeptSetting};
 use serde::{Deserialize, Serialize};
 
+use crate::job::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::lock::lock_for_changes;
 use crate::membership::Membership;
 use crate::secrets::join_token::issue_join_token;
+use crate::secrets::pending_tokens_path;
 use crate::setup::generate_token;
-use crate::snapshot::{own_token, store_missing_snapshot_tokens};
-
-/// The state that a host reports before a token rotation changes anything.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TokenSurvey {
-    /// The name of the host's node.
-    pub node: NodeName,
-    /// The role of the host: server or agent node.
-    pub role: Role,
-    /// True if a token rotation was started on this host and has not finished.
-    pub in_progress: bool,
-}
+use crate::snapshot::{own_token, parse_token, store_missing_snapshot_tokens};
 
 /// The new tokens of a rotation. The server that starts the rotation stores the tokens until every
 /// host has received them.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct PendingTokens {
+struct PendingTokens {
     server_token: String,
     agent_token: String,
     old_server_token: String,
@@ -43,13 +32,8 @@ pub(crate) struct PendingTokens {
 }
 
 impl PendingTokens {
-    /// Returns the path of the file that stores the new tokens.
-    pub(crate) fn path() -> PathBuf {
-        Path::new(Host::STATE).join("token-rotation")
-    }
-
     fn load(k3s: &K3sHost) -> Result<Option<Self>> {
-        let path = Self::path();
+        let path = pending_tokens_path();
         let Some(file) = k3s.fs.read_optional(&path)? else {
             return Ok(None);
         };
@@ -85,22 +69,28 @@ impl PendingTokens {
 
     fn save(&self, k3s: &K3sHost) -> Result<()> {
         let text = serde_json::to_vec(self).context("cannot serialize the new tokens")?;
-        k3s.fs.write_atomically(Self::path(), &text, 0o600)
+        k3s.fs.write_atomically(pending_tokens_path(), &text, 0o600)
     }
 }
 
-/// Returns the state of this host that a token rotation needs.
+/// A job that returns true if a token rotation was started on the host and has not finished.
 ///
-/// # Errors
-/// Refuses if smartup has not set up this host, or cannot change the tokens of this host.
-pub fn survey_host(k3s: &K3sHost) -> Result<TokenSurvey> {
-    let membership = Membership::require(k3s)?;
-    require_changeable_tokens(k3s, membership.role)?;
-    Ok(TokenSurvey {
-        node: membership.node_name(k3s)?,
-        role: membership.role,
-        in_progress: PendingTokens::load(k3s)?.is_some(),
-    })
+/// The job refuses if smartup has not set up the host, or cannot change the tokens of the host.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SurveyTokens;
+
+impl Job for SurveyTokens {
+    type Output = bool;
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let k3s = &context.k3s;
+        let membership = Membership::require(k3s)?;
+        require_changeable_tokens(k3s, membership.role)?;
+        // A host whose node name has changed could not restart with the new tokens.
+        membership.node_name(k3s)?;
+
+        Ok(PendingTokens::load(k3s)?.is_some())
+    }
 }
 
 /// Refuses if the new tokens would have no effect on this host.
@@ -111,45 +101,54 @@ fn require_changeable_tokens(k3s: &K3sHost, role: Role) -> Result<()> {
     KeptSetting::Token.require_changeable(k3s, role)
 }
 
-/// Starts a token rotation on this server, without restarting k3s. `given` is the new server token.
-/// If `given` is `None`, a random token is generated. Returns the join token that passes the new
-/// tokens to the other servers, or `None` in a dry run.
+/// A job that starts a token rotation by giving the cluster new tokens. The job returns the join
+/// token for the other servers.
 ///
-/// The old token is stored with the snapshots, encrypted for `recipients` or for the recipients
-/// that are configured on the host.
-///
-/// # Errors
-/// Refuses on an agent node, if `given` is the current token, or if k3s is too old. Fails if k3s
-/// does not respond.
-pub async fn begin_rotation(
-    k3s: &K3sHost,
-    host: &Host,
-    given: Option<&JoinToken>,
-    recipients: &[AgeRecipient],
-) -> Result<Option<WireSecret>> {
-    let membership = rotating_server(k3s)?;
-    let _lock = lock_for_changes(k3s, HostLock::PATH)?;
-    let current = token_to_replace(k3s, &membership, given).await?;
-    if k3s
-        .dry_run
-        .skips("replace the server token and the agent token")
-    {
-        return Ok(None);
-    }
+/// The job does not restart k3s. The job refuses on an agent node, if `token` is the current token,
+/// or if k3s is too old.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct BeginRotation {
+    /// The new server token for the rotation. `None` selects a random token.
+    pub token: Option<WireSecret>,
+    /// The age recipients of the tokens that are stored with snapshots. If the list is empty, the
+    /// host's recorded recipients are used.
+    pub recipients: Vec<AgeRecipient>,
+}
 
-    let mut pending = PendingTokens::begin(k3s, &current, given)?;
-    // A restore since an interrupted run can have brought back an earlier token.
-    if !pending.accepted || current.password() != pending.server_token {
-        rotate_datastore(k3s, host, &membership, &current, &mut pending, recipients).await?;
-    }
+impl Job for BeginRotation {
+    /// The join token, or `None` in a dry run.
+    type Output = Option<WireSecret>;
 
-    // A failed start of k3s can have written the old token to the token file again.
-    let mut join_token = issue_join_token(k3s, &membership, Role::Server).await?;
-    let prefix = current.expose().trim_end_matches(current.password());
-    join_token.token = JoinToken::parse(&format!("{prefix}{}", pending.server_token))?;
-    join_token.agent_token = Some(join_token.token.to_agent_token(&pending.agent_token)?);
-    write_tokens(k3s, host, &join_token).await?;
-    Ok(Some(WireSecret(join_token.expose()?)))
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let given = parse_token(self.token)?;
+        let host = context.open_host(DEFAULT_TIMEOUT).await?;
+        let k3s = &context.k3s;
+
+        let membership = rotating_server(k3s)?;
+        let _lock = lock_for_changes(k3s, HostLock::PATH)?;
+        let current = token_to_replace(k3s, &membership, given.as_ref()).await?;
+        if k3s
+            .dry_run
+            .skips("replace the server token and the agent token")
+        {
+            return Ok(None);
+        }
+
+        let mut pending = PendingTokens::begin(k3s, &current, given.as_ref())?;
+        // A restore since an interrupted run can have brought back an earlier token.
+        if !pending.accepted || current.password() != pending.server_token {
+            let recipients = &self.recipients;
+            rotate_datastore(k3s, &host, &membership, &current, &mut pending, recipients).await?;
+        }
+
+        // A failed start of k3s can have written the old token to the token file again.
+        let mut join_token = issue_join_token(k3s, &membership, Role::Server).await?;
+        let prefix = current.expose().trim_end_matches(current.password());
+        join_token.token = JoinToken::parse(&format!("{prefix}{}", pending.server_token))?;
+        join_token.agent_token = Some(join_token.token.to_agent_token(&pending.agent_token)?);
+        write_tokens(k3s, &host, &join_token).await?;
+        Ok(Some(WireSecret(join_token.expose()?)))
+    }
 }
 
 /// Makes the datastore use the `pending` tokens, and records the confirmation of k3s. `current` is
@@ -226,29 +225,39 @@ async fn token_to_replace(
     Ok(current)
 }
 
-/// Writes the new tokens from a join token to this host, without restarting k3s. See
-/// [`begin_rotation`] for `recipients`.
+/// A job that writes the rotated tokens on the host for the next start of k3s.
 ///
-/// # Errors
-/// Returns `Invalid` if the join token is for another role or another cluster.
-pub async fn adopt_join_token(
-    k3s: &K3sHost,
-    host: &Host,
-    join_token: &JoinCredentials,
-    recipients: &[AgeRecipient],
-) -> Result<()> {
-    let membership = check_join_token(k3s, join_token)?;
-    let _lock = lock_for_changes(k3s, HostLock::PATH)?;
-    if k3s.dry_run.skips("install the new tokens") {
-        return Ok(());
-    }
+/// The job returns `Invalid` if the join token is for another role or another cluster.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct AdoptTokens {
+    /// The join token that contains the rotated tokens for the host's role.
+    pub join_token: WireSecret,
+    /// The age recipients of the tokens that are stored with snapshots. If the list is empty, the
+    /// host's recorded recipients are used.
+    pub recipients: Vec<AgeRecipient>,
+}
 
-    if membership.role == Role::Server
-        && let Some(current) = own_token(k3s)?
-    {
-        store_missing_snapshot_tokens(k3s, &current, recipients, &membership)?;
+impl Job for AdoptTokens {
+    type Output = ();
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let join_token = JoinCredentials::parse(&self.join_token.0)?;
+        let host = context.open_host(DEFAULT_TIMEOUT).await?;
+        let k3s = &context.k3s;
+
+        let membership = check_join_token(k3s, &join_token)?;
+        let _lock = lock_for_changes(k3s, HostLock::PATH)?;
+        if k3s.dry_run.skips("install the new tokens") {
+            return Ok(());
+        }
+
+        if membership.role == Role::Server
+            && let Some(current) = own_token(k3s)?
+        {
+            store_missing_snapshot_tokens(k3s, &current, &self.recipients, &membership)?;
+        }
+        write_tokens(k3s, &host, &join_token).await
     }
-    write_tokens(k3s, host, join_token).await
 }
 
 /// Checks that a join token matches the role and the cluster of this host. Returns the membership.
@@ -296,15 +305,18 @@ async fn write_tokens(k3s: &K3sHost, host: &Host, join_token: &JoinCredentials) 
     run_plans(host, &[&plan]).await
 }
 
-/// Deletes the file with the new tokens from this host. Call this function after all hosts have
-/// received the tokens.
-///
-/// # Errors
-/// Fails if the file cannot be removed.
-pub fn finish_rotation(k3s: &K3sHost) -> Result<()> {
-    if k3s.dry_run.is_active() {
-        return Ok(());
-    }
+/// A job that deletes the record of a token rotation after all servers have the new tokens.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct FinishRotation;
 
-    k3s.fs.remove_file(PendingTokens::path())
+impl Job for FinishRotation {
+    type Output = ();
+
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        if context.k3s.dry_run.is_active() {
+            return Ok(());
+        }
+
+        context.k3s.fs.remove_file(pending_tokens_path())
+    }
 }
