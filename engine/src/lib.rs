@@ -61,7 +61,7 @@ pub use network::overlap::check_network_overlap;
 pub use network::port_test::PortServer;
 pub use network::routes::Route;
 pub use os::checks::host_checks;
-pub use os::facts::{HostFacts, NetworkLink, SeLinux};
+pub use os::facts::{HostFacts, NetworkLink, SeLinux, run_ip};
 pub use os::host_root::resolve_in;
 pub use os::image_host::ImageTool;
 pub use os::kernel::{ModulesStep, SysctlStep, is_built_in, read_sysctl, swap_sysctl_separators};

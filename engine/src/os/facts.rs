@@ -135,7 +135,11 @@ impl HostFacts {
     }
 }
 
-async fn run_ip(machine: &Machine, args: &[&str]) -> Result<String> {
+/// Runs `ip` with `args`, and returns its standard output.
+///
+/// # Errors
+/// Fails if `ip` is not installed, exits with an error, or runs longer than 10 s.
+pub async fn run_ip(machine: &Machine, args: &[&str]) -> Result<String> {
     let out = machine
         .run("ip", args, Duration::from_secs(10))
         .await

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cluster::{InterfaceName, Role, Vip};
-use engine::{Context as _, Error, Result, UndoTimer};
+use engine::{Context as _, Error, Result, UndoTimer, run_ip};
 use fleet::drill::DrillFault;
 use k3s::K3sHost;
 use rustix::process::Signal;
@@ -19,9 +19,6 @@ pub const MAX_FAULT_DURATION: Duration = Duration::from_secs(30);
 /// The time for which the fault `link-down` keeps the interface down. The fault cannot be reverted
 /// earlier, because the host is unreachable.
 pub const LINK_DOWN_DURATION: Duration = Duration::from_secs(10);
-
-/// The timeout for an `ip` command, which normally finishes within milliseconds.
-const IP_COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Arms the timer that reverts a fault, and then injects the fault. Returns the start time of the
 /// fault according to `now`. A reboot needs no timer.
@@ -145,19 +142,6 @@ async fn undo_commands(
         }
         DrillFault::Reboot => Vec::new(),
     })
-}
-
-async fn run_ip(k3s: &K3sHost, args: &[&str]) -> Result<String> {
-    let out = k3s.run("ip", args, IP_COMMAND_TIMEOUT).await?;
-    if out.success() {
-        Ok(out.stdout)
-    } else {
-        Err(Error::failed(format!(
-            "`ip {}` failed: {}",
-            args.join(" "),
-            out.last_lines(3)
-        )))
-    }
 }
 
 fn to_words(words: &[&str]) -> Vec<String> {
