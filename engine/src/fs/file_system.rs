@@ -150,12 +150,6 @@ impl FileSystem {
         (swap(uid, self.superuser.0), swap(gid, self.superuser.1))
     }
 
-    /// Changes the owner of a file, like chown(2).
-    pub fn set_owner(&self, path: impl AsRef<Path>, uid: u32, gid: u32) -> io::Result<()> {
-        let (uid, gid) = self.map_owner((uid, gid));
-        std::os::unix::fs::chown(self.path_for_write(path)?, Some(uid), Some(gid))
-    }
-
     /// Makes the content and the metadata of an open file durable.
     pub fn sync(&self, file: &File) -> io::Result<()> {
         if self.is_durable {
@@ -317,8 +311,6 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let fs = FileSystem::at(root.path());
         fs.write("/file", "").unwrap();
-
-        fs.set_owner("/file", 0, 0).unwrap();
 
         assert_eq!(fs.owner(&fs.metadata("/file").unwrap()), (0, 0));
     }
