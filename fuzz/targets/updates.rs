@@ -19,14 +19,12 @@ use updates::api::{
 };
 use updates::edit::{ManagerEdit, apply_edits};
 use updates::node_status::StatusInput;
-use updates::planner::{
-    AlertState, EtcdState, NodeCordon, NodeInput, OperationState, PlanInput, plan_updates,
-};
+use updates::planner::{AlertState, EtcdState, NodeInput, OperationState, PlanInput, plan_updates};
 use updates::{
     AlertPattern, BootId, CronSchedule, HostCommand, HostPath, IntOrPercent, LabelValue,
-    MaintenanceWindow, MetadataKey, NamePattern, NodePolicy, PackageName, PatchName, PodSelector,
-    PublicationDates, ServiceName, TimeZoneName, UpdateItem, UpdateStage, WebUrl, WindowDuration,
-    WindowGate, window_gate,
+    MaintenanceWindow, MetadataKey, NamePattern, NodeCordon, NodePolicy, PackageName, PatchName,
+    PodSelector, PublicationDates, ServiceName, TimeZoneName, UpdateItem, UpdateStage, WebUrl,
+    WindowDuration, WindowGate, window_gate,
 };
 
 fuzz_target!(|data: &[u8]| -> Corpus {

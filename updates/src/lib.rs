@@ -2,8 +2,11 @@
 //! does no I/O, and callers pass the current time as an argument.
 
 pub mod api;
+mod bans;
 mod builds;
+mod drain;
 pub mod edit;
+pub mod forecast;
 pub mod health;
 mod maintenance_window;
 mod merge_patch;
@@ -19,7 +22,9 @@ mod stage_assignment;
 pub mod time_format;
 pub mod upgrade_plan;
 mod values;
+mod wait_reason;
 
+pub use bans::{BanLists, ban_notes};
 pub use builds::crash_hold::CrashHold;
 pub use builds::host_problem::{DAMAGED_STATE, TASK_START_FAILURE, is_host_problem};
 pub use builds::impact::UpdateImpact;
@@ -28,6 +33,7 @@ pub use builds::k3s_update::K3sUpdate;
 pub use builds::package::{BannedPackages, PackageName};
 pub use builds::publication_dates::PublicationDates;
 pub use builds::seen::{FoundUpdate, SeenUpdates};
+pub use drain::{DrainObservation, NodeCordon, PodBlocker};
 pub use maintenance_window::blackout::{Blackout, describe_blackouts};
 pub use maintenance_window::schedule::CronSchedule;
 pub use maintenance_window::time_zone::TimeZoneName;
@@ -40,7 +46,7 @@ pub use node_group::{NodeGroup, NodeGroups, UpstreamCluster};
 pub use node_request::NodeRequest;
 pub use patch_status::{AGENT_REPORT_TIMEOUT, FIX_OVERDUE_AGE, FixReport, MissingFix, PatchStatus};
 pub use policy::{NodePolicy, UpdateStage};
-pub use slot::UpdateSlot;
+pub use slot::{SlotLease, UpdateSlot};
 pub use stage_assignment::{StageRequest, assign_stages};
 pub use values::health_expression::HealthExpression;
 pub use values::int_or_percent::IntOrPercent;
@@ -53,3 +59,4 @@ pub use values::pattern_types::{
     ObjectName, PlanNamespace, PodSelector, ServiceName, TransactionId, WebUrl,
 };
 pub use values::wildcard::matches_wildcard;
+pub use wait_reason::WaitReason;

@@ -4,7 +4,6 @@ use k8s_openapi::api::coordination::v1::Lease;
 use kube::ResourceExt as _;
 
 use crate::names;
-use crate::planner::SlotLease;
 
 /// Observed state of the Lease that a node holds during an update.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,4 +46,16 @@ impl UpdateSlot {
             uid: &self.uid,
         }
     }
+}
+
+/// A Lease that reserves an update slot for a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SlotLease<'a> {
+    /// Number of the update slot, which is part of the name of the Lease.
+    pub slot: u32,
+    /// Name of the node that holds the update slot.
+    pub node: &'a str,
+    /// UID of the node that holds the slot. The Lease of a deleted node with the same name is
+    /// orphaned.
+    pub uid: &'a str,
 }

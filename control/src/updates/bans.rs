@@ -10,8 +10,7 @@ use lifecycle::format_table;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use updates::edit::ManagerEdit;
-use updates::planner::{BanLists, ban_notes};
-use updates::{BannedPackages, UpdateItem, suggest_item, time_format};
+use updates::{BanLists, BannedPackages, UpdateItem, ban_notes, suggest_item, time_format};
 
 use super::client::UpdateObjects;
 use super::edits::patch_manager;

@@ -14,16 +14,13 @@ use kube::api::ListParams;
 use lifecycle::format_table;
 use serde::{Deserialize as _, Serialize};
 use sha2::{Digest as _, Sha256};
-use updates::UpdateSlot;
 use updates::api::{Approval, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
 use updates::edit::ManagerEdit;
-use updates::planner::NodeCordon;
-use updates::planner::simulation::{
-    PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast, current_fixes, simulate_updates,
-};
+use updates::forecast::{PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast};
+use updates::planner::simulation::{current_fixes, simulate_updates};
 use updates::{
-    BootId, FixReport, MaintenanceWindow, PublicationDates, UpdateItem, names, time_format,
-    window_at,
+    BootId, FixReport, MaintenanceWindow, NodeCordon, PublicationDates, UpdateItem, UpdateSlot,
+    names, time_format, window_at,
 };
 
 use self::blockers::{Blocker, Disruption, find_blockers, parse_spec};

@@ -14,8 +14,8 @@ use updates::api::{
     ClusterReport, FixRollout, NodeUpdate, NodeUpdateStatus, Phase, StoredSnapshots,
     UpdateManagerSpec, UpdateManagerStatus,
 };
-use updates::planner::{NodeCordon, oldest_ban};
-use updates::{NodeRequest, PublicationDates, names};
+use updates::planner::oldest_ban;
+use updates::{NodeCordon, NodeRequest, PublicationDates, names};
 
 use super::executor::MaintenanceConditions;
 use super::plan_watch::ReleasedPlan;

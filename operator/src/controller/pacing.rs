@@ -128,7 +128,7 @@ fn remaining_wait(next: &NextStep, pass: &PassSummary) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use jiff::SignedDuration;
-    use updates::planner::WaitReason;
+    use updates::WaitReason;
 
     use super::*;
 

@@ -421,8 +421,7 @@ fn has_unreachable_repository(node: &NodeStatus) -> bool {
 mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
     use updates::api::{AvailableUpdate, NodeUpdateStatus, UpdateListing};
-    use updates::planner::NodeCordon;
-    use updates::{NodePolicy, UpdateStage};
+    use updates::{NodeCordon, NodePolicy, UpdateStage};
 
     use super::*;
 

@@ -2,10 +2,11 @@ use jiff::SignedDuration;
 use serde_json::json;
 
 use super::*;
+use crate::NodeCordon;
 use crate::api::RolloutStatuses;
-use crate::planner::simulation::SimulatedNode;
+use crate::forecast::SimulatedNode;
 use crate::planner::{
-    AlertState, EtcdState, NodeCordon, OperationState, PlanInput, assess_nodes, plan_updates,
+    AlertState, EtcdState, NodeInput, OperationState, PlanInput, assess_nodes, plan_updates,
 };
 
 const NOW: &str = "2026-11-21T12:00:00Z";
@@ -90,10 +91,7 @@ fn statuses(spec: Option<&UpdateManagerSpec>, hosts: &[Host]) -> (Vec<NodeStatus
         holds: &[],
         standings: &RolloutStatuses::default(),
         cluster_reports: &[],
-        nodes: &simulated
-            .iter()
-            .map(SimulatedNode::input)
-            .collect::<Vec<_>>(),
+        nodes: &simulated.iter().map(NodeInput::from).collect::<Vec<_>>(),
         locks: &[],
         etcd: &EtcdState::External,
         operation: &OperationState::Idle,

@@ -8,12 +8,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::context::PlanContext;
 use super::input::NodeInput;
-use super::plan::{NextStep, PlanAction, WaitReason};
+use super::plan::{NextStep, PlanAction};
 use super::{backoff, eligibility, phases};
 use crate::api::{
     DownloadProgress, DownloadRequest, NodeUpdateStatus, Outcome, Reason, UpdateFailure,
 };
-use crate::{K3sUpdate, WindowGate};
+use crate::{K3sUpdate, WaitReason, WindowGate};
 
 /// Time after the request at which a finished package download expires and is repeated, because the
 /// host may have cleaned its cache.

@@ -11,14 +11,13 @@ use super::canary::versions;
 use super::filter::{NodeScope, UpdateFilter};
 use super::input::NodeInput;
 use super::permission::{Choice, Permission};
-use super::plan::WaitReason;
 use super::selection;
 use crate::api::{
     AvailableUpdate, NodeUpdateStatus, Phase, Reason, Reboots, Rollback, Tristate, UpdateBackoff,
     UpdateListing, UpdateTransaction,
 };
 use crate::upgrade_plan::PlanRun;
-use crate::{NodeRequest, PackageName, PatchName, TransactionId, UpdateImpact};
+use crate::{NodeRequest, PackageName, PatchName, TransactionId, UpdateImpact, WaitReason};
 
 /// Returns the available updates of a listing, or an empty slice if the last check for updates
 /// failed or has not run.

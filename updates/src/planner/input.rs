@@ -9,9 +9,10 @@ use crate::api::{
     UpdateTransaction,
 };
 use crate::health::{Baseline, Verdict};
-use crate::names::UPDATE_CORDON_REASON;
 use crate::upgrade_plan::DuePlan;
-use crate::{CrashHold, NodeRequest, UpdateStage, node_status};
+use crate::{
+    CrashHold, DrainObservation, NodeCordon, NodeRequest, SlotLease, UpdateStage, node_status,
+};
 
 /// Cluster state that the planner reads.
 #[derive(Debug)]
@@ -110,41 +111,6 @@ impl<'a> NodeInput<'a> {
     }
 }
 
-/// Owner of a node's cordon.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NodeCordon {
-    /// The node is not cordoned.
-    No,
-    /// smartup cordoned the node for an update.
-    Ours,
-    /// A user or another tool cordoned the node. The operator never removes such a cordon.
-    Theirs,
-}
-
-impl NodeCordon {
-    /// Returns the owner of a node's cordon. `annotation` is the value of smartup's cordon
-    /// annotation on the node.
-    pub fn of(unschedulable: bool, annotation: Option<&String>) -> Self {
-        match annotation {
-            _ if !unschedulable => Self::No,
-            Some(annotation) if annotation == UPDATE_CORDON_REASON => Self::Ours,
-            _ => Self::Theirs,
-        }
-    }
-}
-
-/// A Lease that reserves an update slot for a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SlotLease<'a> {
-    /// Number of the update slot, which is part of the name of the Lease.
-    pub slot: u32,
-    /// Name of the node that holds the update slot.
-    pub node: &'a str,
-    /// UID of the node that holds the slot. The Lease of a deleted node with the same name is
-    /// orphaned.
-    pub uid: &'a str,
-}
-
 /// State of the Lease that a smartup operation, such as an upgrade, holds while disrupting servers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OperationState {
@@ -169,18 +135,6 @@ pub enum AlertState {
     Unknown(String),
 }
 
-/// The controller's observation of the pods on a node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DrainObservation {
-    /// Time when the controller observed the pods on the node.
-    pub at: Timestamp,
-    /// Pods that block the update of the node.
-    pub blockers: Vec<PodBlocker>,
-    /// Number of pods on the node that still have to be evicted or to terminate before the drain is
-    /// complete.
-    pub left: usize,
-}
-
 /// The controller's observation of a Job that an update waits for: `preDrainJob`, `postUpdateJob`
 /// or the Job of an upgrade Plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -200,43 +154,4 @@ pub enum JobState {
     Done,
     /// The Job failed or cannot be created. Contains the error message.
     Failed(String),
-}
-
-/// Obstacle to the update of a node. Each variant contains a message that identifies the obstacle.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PodBlocker {
-    /// A `PodDisruptionBudget` that allows no eviction. The message also names the pod.
-    Budget(String),
-    /// A pod that must not be disrupted, and therefore blocks the update of its node.
-    Pod(String),
-    /// A pod that cannot be evicted with the drain options in the spec. The message includes the
-    /// reason.
-    Unevictable(String),
-    /// A pod whose `PodDisruptionBudget` requires a replacement that no other node can run.
-    Irreplaceable(String),
-    /// A condition that normally ends by itself, such as a running Job or a terminating pod.
-    Transient(String),
-}
-
-impl PodBlocker {
-    /// Returns true if the obstacle defers the update before the cordon. The drain waits for any
-    /// other obstacle. `force_reboot` is the setting `drain.forceReboot`.
-    pub fn prevents_start(&self, force_reboot: bool) -> bool {
-        match self {
-            Self::Pod(_) => true,
-            Self::Unevictable(_) | Self::Irreplaceable(_) => !force_reboot,
-            Self::Budget(_) | Self::Transient(_) => false,
-        }
-    }
-
-    /// Returns the message that identifies the pod or `PodDisruptionBudget` that blocks the update.
-    pub fn as_str(&self) -> &str {
-        match self {
-            Self::Budget(message)
-            | Self::Pod(message)
-            | Self::Unevictable(message)
-            | Self::Irreplaceable(message)
-            | Self::Transient(message) => message,
-        }
-    }
 }

@@ -28,17 +28,15 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 
-pub use self::api_patch::{BanLists, ban_notes, bans_patch, oldest_ban, spec_patch, unban_patch};
+pub use self::api_patch::{bans_patch, oldest_ban, spec_patch, unban_patch};
 pub use self::assessment::assess_nodes;
 use self::context::PlanContext;
 pub use self::estimate::estimate_duration;
-pub use self::input::{
-    AlertState, DrainObservation, JobObservation, JobState, NodeCordon, NodeInput, OperationState,
-    PlanInput, PodBlocker, SlotLease,
-};
-pub use self::plan::{BanCause, CrashAttribution, NextStep, PlanAction, UpdatePlan, WaitReason};
+pub use self::input::{AlertState, JobObservation, JobState, NodeInput, OperationState, PlanInput};
+pub use self::plan::{BanCause, CrashAttribution, NextStep, PlanAction, UpdatePlan};
 pub use self::quorum_hold::{EtcdState, EtcdVoter};
 use crate::api::{Phase, Reason, UpdateManagerSpec};
+use crate::{NodeCordon, WaitReason};
 
 /// Returns true if a node in this phase is or may be unavailable to the cluster.
 fn is_down(phase: Phase) -> bool {

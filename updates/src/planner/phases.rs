@@ -7,9 +7,9 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::context::{FreeSlots, PlanContext};
-use super::input::{DrainObservation, JobState, NodeCordon, NodeInput, PodBlocker, SlotLease};
+use super::input::{JobState, NodeInput};
 use super::permission::Permission;
-use super::plan::{BanCause, CrashAttribution, NextStep, PlanAction, WaitReason};
+use super::plan::{BanCause, CrashAttribution, NextStep, PlanAction};
 use super::{backoff, eligibility};
 use crate::api::{
     AgentProgress, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots, RollbackOutcome,
@@ -17,7 +17,8 @@ use crate::api::{
 };
 use crate::builds::crash_hold::{self, HoldVerdict, ObservedCrash};
 use crate::{
-    CronJobName, NodeRequest, PackageName, PatchName, UpdateImpact, UpdateItem, WindowDuration,
+    CronJobName, DrainObservation, NodeCordon, NodeRequest, PackageName, PatchName, PodBlocker,
+    SlotLease, UpdateImpact, UpdateItem, WaitReason, WindowDuration,
 };
 
 /// Time that the update agent has to record a finished update in the node's history.

@@ -2,12 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use jiff::Timestamp;
-
 use crate::api::{
-    DownloadRequest, Reason, RolloutStatuses, UpdateBackoff, UpdateFailure, UpdateTransaction,
+    DownloadRequest, RolloutStatuses, UpdateBackoff, UpdateFailure, UpdateTransaction,
 };
-use crate::{CrashHold, CronJobName, UpdateItem};
+use crate::{CrashHold, CronJobName, UpdateItem, WaitReason};
 
 /// Result of one pass of the planner: the next action of each node, or the reason why the node
 /// waits.
@@ -37,28 +35,6 @@ pub enum NextStep {
     Wait(WaitReason),
     /// The node is up to date and needs no action.
     UpToDate,
-}
-
-/// Reason why the update of a node waits, with the end of the wait.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WaitReason {
-    /// Machine-readable reason why the update of the node waits.
-    pub reason: Reason,
-    /// Time when the node's wait ends, or `None` if the time is unknown.
-    pub until: Option<Timestamp>,
-}
-
-impl WaitReason {
-    pub(super) fn for_reason(reason: Reason) -> Self {
-        Self {
-            reason,
-            until: None,
-        }
-    }
-
-    pub(super) fn until(reason: Reason, until: Option<Timestamp>) -> Self {
-        Self { reason, until }
-    }
 }
 
 /// An action that the controller runs for a node. Every action is idempotent, and runs only if a

@@ -13,14 +13,14 @@ use super::eligibility::{self, Eligibility};
 use super::group_budget::GroupBudget;
 use super::input::NodeInput;
 use super::permission::Choice;
-use super::plan::{NextStep, PlanAction, WaitReason};
+use super::plan::{NextStep, PlanAction};
 use super::{backoff, estimate, group_observation, phases};
 use crate::api::{
     NodeUpdateSpec, NodeUpdateStatus, Phase, Reason, RolloutStatuses, UpdateFailure, Version,
 };
 use crate::node_status::{hold_end, hold_reasons, is_agent_silent};
 use crate::upgrade_plan::DuePlan;
-use crate::{NodeRequest, WindowGate};
+use crate::{NodeRequest, WaitReason, WindowGate};
 
 /// Time after which a request for an immediate update expires.
 const REQUEST_TTL: SignedDuration = SignedDuration::from_hours(1);

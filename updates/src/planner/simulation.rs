@@ -3,62 +3,40 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
 use super::assessment::report_fixes;
 use super::{
-    AlertState, DrainObservation, EtcdState, JobObservation, JobState, NextStep, NodeCordon,
-    NodeInput, OperationState, PlanAction, PlanInput, UpdatePlan, WaitReason, estimate_duration,
-    plan_updates,
+    AlertState, EtcdState, JobObservation, JobState, NextStep, NodeInput, OperationState,
+    PlanAction, PlanInput, UpdatePlan, estimate_duration, plan_updates,
 };
 use crate::api::{
     AgentProgress, AvailableUpdate, DownloadProgress, NodeUpdate, Outcome, Phase, Reason, Reboots,
     RolloutStatuses, Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun,
     UpdateTransaction,
 };
+use crate::forecast::{PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast};
 use crate::health::{Baseline, Verdict};
 use crate::{
-    BootId, CrashHold, FixReport, MaintenanceWindow, PackageName, PatchName, UpdateSlot,
-    UpdateStage, node_status,
+    CrashHold, DrainObservation, FixReport, MaintenanceWindow, NodeCordon, PackageName, UpdateSlot,
+    WaitReason, node_status,
 };
-use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use serde::Serialize;
 
-/// Current state of a node, as input for the simulation.
-#[derive(Debug, Clone)]
-pub struct SimulatedNode {
-    /// Name of the simulated node.
-    pub name: String,
-    /// UID of the Node object that the simulated node represents.
-    pub uid: String,
-    /// Kubernetes labels of the simulated node.
-    pub labels: BTreeMap<String, String>,
-    /// True if the simulated node is ready.
-    pub ready: bool,
-    /// True if the simulated node is a k3s server, and false if the node is an agent.
-    pub server: bool,
-    /// Whether the simulated node is cordoned, and whether smartup or someone else owns the cordon.
-    pub cordon: NodeCordon,
-    /// Time when a user requested an immediate update of the simulated node, or `None` if there is
-    /// no request.
-    pub run_requested: Option<Timestamp>,
-    /// The node's `NodeUpdate`, or `None` if the object does not exist.
-    pub update: Option<NodeUpdate>,
-}
-
-impl SimulatedNode {
+impl<'a> From<&'a SimulatedNode> for NodeInput<'a> {
     /// Returns the planner's input for the node, without observations of pods or Jobs.
-    pub(crate) fn input(&self) -> NodeInput<'_> {
-        NodeInput {
+    fn from(node: &'a SimulatedNode) -> Self {
+        Self {
             node: node_status::StatusInput {
-                name: &self.name,
-                labels: &self.labels,
-                update: self.update.as_ref(),
+                name: &node.name,
+                labels: &node.labels,
+                update: node.update.as_ref(),
             },
-            uid: &self.uid,
-            ready: self.ready,
-            server: self.server,
-            cordon: self.cordon,
-            run_requested: self.run_requested,
+            uid: &node.uid,
+            ready: node.ready,
+            server: node.server,
+            cordon: node.cordon,
+            run_requested: node.run_requested,
             drain_observation: None,
             baseline: None,
             health: None,
@@ -69,54 +47,6 @@ impl SimulatedNode {
             quiet_since: None,
         }
     }
-}
-
-/// An update that the simulation predicts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct PlannedUpdate {
-    /// Name of the node on which the predicted update runs.
-    pub node: String,
-    /// Update stage of the node on which the predicted update runs.
-    pub stage: UpdateStage,
-    /// Predicted start time of the update.
-    pub start_time: Timestamp,
-    /// Predicted end time of the update, based on the duration of previous updates.
-    pub end_time: Timestamp,
-    /// Packages that the predicted update installs.
-    pub packages: Vec<PackageName>,
-    /// Live patches that the predicted update installs.
-    pub patches: Vec<PatchName>,
-    /// True if the predicted update drains the node before the installation.
-    pub drain_first: bool,
-    /// Whether the predicted update reboots the host: no, only if needed, or yes.
-    pub reboot: PlannedReboot,
-    /// Boot ID of the host before a reboot-only update. `None` if the update installs anything.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub boot_id: Option<BootId>,
-}
-
-/// A prediction of whether an upcoming update reboots the host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum PlannedReboot {
-    /// The predicted update does not reboot the host.
-    No,
-    /// The predicted update reboots the host only if the installation requires a reboot.
-    IfNeeded,
-    /// The predicted update reboots the host in any case.
-    Yes,
-}
-
-/// Forecast of the upcoming updates.
-#[derive(Debug)]
-pub struct UpdateForecast {
-    /// Predicted updates, ordered by start time.
-    pub planned: Vec<PlannedUpdate>,
-    /// Name and current wait reason of each waiting node that has no predicted update.
-    pub waiting: Vec<(String, WaitReason)>,
-    /// True if the forecast was truncated, and more updates would follow.
-    pub more: bool,
 }
 
 /// Number of predicted updates after which the simulation starts no further updates.
@@ -209,7 +139,7 @@ pub fn current_fixes(
         holds: &stored.crash_holds,
         standings: &stored.standings,
         cluster_reports: &[],
-        nodes: &nodes.iter().map(SimulatedNode::input).collect::<Vec<_>>(),
+        nodes: &nodes.iter().map(NodeInput::from).collect::<Vec<_>>(),
         locks: &locks.iter().map(UpdateSlot::lock).collect::<Vec<_>>(),
         etcd: &EtcdState::External,
         operation: &OperationState::Idle,
@@ -325,7 +255,7 @@ impl Simulation<'_> {
                 baseline,
                 health,
                 job: self.jobs.get(&n.name),
-                ..n.input()
+                ..NodeInput::from(n)
             })
             .collect();
         let locks: Vec<_> = self.locks.iter().map(UpdateSlot::lock).collect();

@@ -7,8 +7,8 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use kube::ResourceExt as _;
 use serde::{Deserialize as _, Serialize};
 use serde_json::Value;
+use updates::PodBlocker;
 use updates::api::{NodeUpdate, NodeUpdateStatus, UpdateManagerSpec};
-use updates::planner::PodBlocker;
 
 use crate::updates::client::{UpdateObjects, api_error};
 

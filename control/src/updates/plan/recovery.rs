@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 use updates::PackageName;
 use updates::api::{NodeUpdateStatus, RollbackForecast, Rollbacks};
-use updates::planner::simulation::{PlannedUpdate, SimulatedNode};
+use updates::forecast::{PlannedUpdate, SimulatedNode};
 
 use crate::console::shorten_names;
 

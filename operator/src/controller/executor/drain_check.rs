@@ -7,8 +7,7 @@ use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
 use updates::api::{DrainSettings, UpdateManagerSpec, UpdateTransaction};
 use updates::health::is_pod_ready;
-use updates::planner::{DrainObservation, PodBlocker};
-use updates::{WindowDuration, names};
+use updates::{DrainObservation, PodBlocker, WindowDuration, names};
 
 /// Converts the drain settings, which mirror the options of `kubectl drain`, to the rules of the
 /// `k3s` crate.

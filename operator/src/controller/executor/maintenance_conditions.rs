@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
 use serde_json::{Value, json};
+use updates::NodeCordon;
 use updates::api::Phase;
-use updates::planner::NodeCordon;
 
 /// The first Kubernetes version that defines the maintenance conditions (core/v1,
 /// `NodeConditionType`).

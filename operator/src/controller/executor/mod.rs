@@ -38,11 +38,11 @@ use updates::api::{
     UpdateFailure, UpdateManagerSpec, UpdateTransaction,
 };
 use updates::planner::{
-    AlertState, CrashAttribution, DrainObservation, EtcdState, JobObservation, NextStep,
-    OperationState, PlanAction, PlanInput, UpdatePlan, assess_nodes, plan_updates,
+    AlertState, CrashAttribution, EtcdState, JobObservation, NextStep, OperationState, PlanAction,
+    PlanInput, UpdatePlan, assess_nodes, plan_updates,
 };
 use updates::upgrade_plan::{DuePlan, ObservedPlan, PlanRelease, PlanRun, due_plan, node_label};
-use updates::{NodeRequest, TransactionId, UpdateItem, names, node_status};
+use updates::{DrainObservation, NodeRequest, TransactionId, UpdateItem, names, node_status};
 
 pub(super) use self::etcd::etcd_state;
 pub(super) use self::events::{UpdateEvent, rollout_stopped};

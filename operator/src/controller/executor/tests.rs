@@ -3,8 +3,8 @@ use std::cell::Cell;
 use fake_api::{FakeApi, status};
 use serde_json::{Value, json};
 use updates::api::Notice;
-use updates::names;
-use updates::planner::{EtcdVoter, JobState, NodeCordon};
+use updates::planner::{EtcdVoter, JobState};
+use updates::{NodeCordon, names};
 
 use super::super::observed::NodeView;
 use super::*;

@@ -2,9 +2,10 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, from_value, json};
 
-use super::super::NodeCordon;
-use super::super::simulation::{SimulatedNode, current_fixes};
+use super::super::simulation::current_fixes;
 use super::*;
+use crate::NodeCordon;
+use crate::forecast::SimulatedNode;
 
 const NOW: &str = "2026-11-21T12:00:00Z";
 const OLD: &str = "2026-09-01T00:00:00Z";

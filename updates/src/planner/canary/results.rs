@@ -9,6 +9,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::versions;
+use crate::WaitReason;
 use crate::api::{
     CanaryStatus, DeferredReboot, Phase, Reason, Reboots, RollbackRecord, RollbackTrigger,
     StoppedUpdate, Tristate, UpdateFailure, UpdateTransaction, Version,
@@ -16,7 +17,7 @@ use crate::api::{
 use crate::planner::backoff;
 use crate::planner::context::PlanContext;
 use crate::planner::input::{NodeInput, PlanInput};
-use crate::planner::plan::{NextStep, PlanAction, WaitReason};
+use crate::planner::plan::{NextStep, PlanAction};
 
 /// Maximum number of versions in each list, as for `bannedPackages`. The lists share the 1.5 MB
 /// that etcd allows for the `UpdateManager`.

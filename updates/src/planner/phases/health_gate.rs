@@ -3,9 +3,10 @@
 use jiff::SignedDuration;
 
 use super::{ActiveUpdate, HISTORY_TIMEOUT, recovery, settle_time, truncate_message, wait_until};
+use crate::NodeCordon;
 use crate::api::{Outcome, Phase, Reason, RollbackOutcome, UpdateTransaction};
 use crate::health::Verdict;
-use crate::planner::input::{AlertState, JobState, NodeCordon};
+use crate::planner::input::{AlertState, JobState};
 use crate::planner::plan::{NextStep, PlanAction};
 
 /// Time without a report from the update agent after which a ready node is checked. The update

@@ -11,9 +11,8 @@ use crate::api::{
     RollbackTrigger, Rollbacks, TrialState, UpdateTransaction, Version,
 };
 use crate::health::Verdict;
-use crate::planner::input::NodeCordon;
 use crate::planner::plan::{BanCause, CrashAttribution, NextStep};
-use crate::{PackageName, UpdateImpact, UpdateItem};
+use crate::{NodeCordon, PackageName, UpdateImpact, UpdateItem};
 
 /// Returns true if a rollback is repairing a host, so that no obstacle may abort the transaction.
 /// A requested rollback of an idle node can be aborted until it modifies the host.

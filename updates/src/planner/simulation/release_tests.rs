@@ -224,7 +224,7 @@ impl<'a> Cluster<'a> {
 
     fn statuses(&self) -> Vec<PatchStatus> {
         let simulation = &self.simulation;
-        let nodes: Vec<_> = simulation.nodes.iter().map(SimulatedNode::input).collect();
+        let nodes: Vec<_> = simulation.nodes.iter().map(NodeInput::from).collect();
         let input = PlanInput {
             spec: Some(simulation.spec),
             holds: &[],

@@ -137,7 +137,7 @@ impl<'a> Rollout<'a> {
 
     fn check_health(&mut self, node: usize) -> (Option<Baseline>, Option<Verdict>) {
         let now = self.cluster.now;
-        let Some(t) = self.cluster.nodes[node].input().transaction() else {
+        let Some(t) = NodeInput::from(&self.cluster.nodes[node]).transaction() else {
             return (None, None);
         };
         if t.host_modified {

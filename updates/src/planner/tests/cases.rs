@@ -18,12 +18,13 @@ use crate::api::{CrashBans, NodeUpdate, RolloutStatuses, UpdateManagerSpec};
 use crate::health::{Baseline, Verdict};
 use crate::planner::simulation::finish_download;
 use crate::planner::{
-    AlertState, DrainObservation, EtcdState, JobObservation, JobState, NextStep, NodeCordon,
-    NodeInput, OperationState, PlanAction, PlanInput, PodBlocker, SlotLease, UpdatePlan,
-    plan_updates,
+    AlertState, EtcdState, JobObservation, JobState, NextStep, NodeInput, OperationState,
+    PlanAction, PlanInput, UpdatePlan, plan_updates,
 };
 use crate::upgrade_plan::{DuePlan, PlanRun};
-use crate::{CrashHold, NodeRequest, node_status};
+use crate::{
+    CrashHold, DrainObservation, NodeCordon, NodeRequest, PodBlocker, SlotLease, node_status,
+};
 
 fn now() -> Timestamp {
     "2026-11-21T12:00:00Z".parse().unwrap()

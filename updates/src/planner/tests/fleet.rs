@@ -16,14 +16,13 @@ use crate::health::{Baseline, Verdict};
 use crate::node_status::{self, desired_specs};
 use crate::planner::simulation::finish_download;
 use crate::planner::{
-    AlertState, CrashAttribution, DrainObservation, EtcdState, EtcdVoter, JobObservation, JobState,
-    NextStep, NodeCordon, NodeInput, OperationState, PlanAction, PlanInput, PodBlocker, SlotLease,
-    UpdatePlan, WaitReason, plan_updates,
+    AlertState, CrashAttribution, EtcdState, EtcdVoter, JobObservation, JobState, NextStep,
+    NodeInput, OperationState, PlanAction, PlanInput, UpdatePlan, plan_updates,
 };
 use crate::upgrade_plan::{DuePlan, PlanRun};
 use crate::{
-    IntOrPercent, MaintenanceWindow, NodeRequest, PackageName, PublicationDates, TransactionId,
-    WindowGate, window_gate,
+    DrainObservation, IntOrPercent, MaintenanceWindow, NodeCordon, NodeRequest, PackageName,
+    PodBlocker, PublicationDates, SlotLease, TransactionId, WaitReason, WindowGate, window_gate,
 };
 
 /// Features that a run of the randomized fleet test enables.

@@ -6,9 +6,11 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
+use crate::NodeCordon;
 use crate::api::{RolloutStatuses, UpdateManagerSpec, UpdateManagerStatus};
-use crate::planner::simulation::{SimulatedNode, simulate_updates};
-use crate::planner::{AlertState, EtcdState, NodeCordon, OperationState, PlanInput, plan_updates};
+use crate::forecast::SimulatedNode;
+use crate::planner::simulation::simulate_updates;
+use crate::planner::{AlertState, EtcdState, NodeInput, OperationState, PlanInput, plan_updates};
 
 fn now() -> Timestamp {
     "2026-11-21T12:00:00Z".parse().unwrap()
@@ -221,7 +223,7 @@ fn next_group_status(before: &Value, dev: Vec<SimulatedNode>) -> String {
         .into_iter()
         .chain([node("p1", &[], json!({}))])
         .collect();
-    let inputs: Vec<_> = nodes.iter().map(SimulatedNode::input).collect();
+    let inputs: Vec<_> = nodes.iter().map(NodeInput::from).collect();
     let input = PlanInput {
         spec: Some(&spec),
         holds: &[],

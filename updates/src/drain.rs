@@ -1,0 +1,79 @@
+//! The cordon of a node, and the pods that block the drain of a node.
+
+use jiff::Timestamp;
+
+use crate::names::UPDATE_CORDON_REASON;
+
+/// Owner of a node's cordon.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeCordon {
+    /// The node is not cordoned.
+    No,
+    /// smartup cordoned the node for an update.
+    Ours,
+    /// A user or another tool cordoned the node. The operator never removes such a cordon.
+    Theirs,
+}
+
+impl NodeCordon {
+    /// Returns the owner of a node's cordon. `annotation` is the value of smartup's cordon
+    /// annotation on the node.
+    pub fn of(unschedulable: bool, annotation: Option<&String>) -> Self {
+        match annotation {
+            _ if !unschedulable => Self::No,
+            Some(annotation) if annotation == UPDATE_CORDON_REASON => Self::Ours,
+            _ => Self::Theirs,
+        }
+    }
+}
+
+/// The controller's observation of the pods on a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DrainObservation {
+    /// Time when the controller observed the pods on the node.
+    pub at: Timestamp,
+    /// Pods that block the update of the node.
+    pub blockers: Vec<PodBlocker>,
+    /// Number of pods on the node that still have to be evicted or to terminate before the drain is
+    /// complete.
+    pub left: usize,
+}
+
+/// Obstacle to the update of a node. Each variant contains a message that identifies the obstacle.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PodBlocker {
+    /// A `PodDisruptionBudget` that allows no eviction. The message also names the pod.
+    Budget(String),
+    /// A pod that must not be disrupted, and therefore blocks the update of its node.
+    Pod(String),
+    /// A pod that cannot be evicted with the drain options in the spec. The message includes the
+    /// reason.
+    Unevictable(String),
+    /// A pod whose `PodDisruptionBudget` requires a replacement that no other node can run.
+    Irreplaceable(String),
+    /// A condition that normally ends by itself, such as a running Job or a terminating pod.
+    Transient(String),
+}
+
+impl PodBlocker {
+    /// Returns true if the obstacle defers the update before the cordon. The drain waits for any
+    /// other obstacle. `force_reboot` is the setting `drain.forceReboot`.
+    pub fn prevents_start(&self, force_reboot: bool) -> bool {
+        match self {
+            Self::Pod(_) => true,
+            Self::Unevictable(_) | Self::Irreplaceable(_) => !force_reboot,
+            Self::Budget(_) | Self::Transient(_) => false,
+        }
+    }
+
+    /// Returns the message that identifies the pod or `PodDisruptionBudget` that blocks the update.
+    pub fn as_str(&self) -> &str {
+        match self {
+            Self::Budget(message)
+            | Self::Pod(message)
+            | Self::Unevictable(message)
+            | Self::Irreplaceable(message)
+            | Self::Transient(message) => message,
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The input and the result of a forecast of the upcoming updates. The planner computes the forecast.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use serde::Serialize;
+
+use crate::api::NodeUpdate;
+use crate::{BootId, NodeCordon, PackageName, PatchName, UpdateStage, WaitReason};
+
+/// Current state of a node, as input for the simulation.
+#[derive(Debug, Clone)]
+pub struct SimulatedNode {
+    /// Name of the simulated node.
+    pub name: String,
+    /// UID of the Node object that the simulated node represents.
+    pub uid: String,
+    /// Kubernetes labels of the simulated node.
+    pub labels: BTreeMap<String, String>,
+    /// True if the simulated node is ready.
+    pub ready: bool,
+    /// True if the simulated node is a k3s server, and false if the node is an agent.
+    pub server: bool,
+    /// Whether the simulated node is cordoned, and whether smartup or someone else owns the cordon.
+    pub cordon: NodeCordon,
+    /// Time when a user requested an immediate update of the simulated node, or `None` if there is
+    /// no request.
+    pub run_requested: Option<Timestamp>,
+    /// The node's `NodeUpdate`, or `None` if the object does not exist.
+    pub update: Option<NodeUpdate>,
+}
+
+/// An update that the simulation predicts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PlannedUpdate {
+    /// Name of the node on which the predicted update runs.
+    pub node: String,
+    /// Update stage of the node on which the predicted update runs.
+    pub stage: UpdateStage,
+    /// Predicted start time of the update.
+    pub start_time: Timestamp,
+    /// Predicted end time of the update, based on the duration of previous updates.
+    pub end_time: Timestamp,
+    /// Packages that the predicted update installs.
+    pub packages: Vec<PackageName>,
+    /// Live patches that the predicted update installs.
+    pub patches: Vec<PatchName>,
+    /// True if the predicted update drains the node before the installation.
+    pub drain_first: bool,
+    /// Whether the predicted update reboots the host: no, only if needed, or yes.
+    pub reboot: PlannedReboot,
+    /// Boot ID of the host before a reboot-only update. `None` if the update installs anything.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub boot_id: Option<BootId>,
+}
+
+/// A prediction of whether an upcoming update reboots the host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PlannedReboot {
+    /// The predicted update does not reboot the host.
+    No,
+    /// The predicted update reboots the host only if the installation requires a reboot.
+    IfNeeded,
+    /// The predicted update reboots the host in any case.
+    Yes,
+}
+
+/// Forecast of the upcoming updates.
+#[derive(Debug)]
+pub struct UpdateForecast {
+    /// Predicted updates, ordered by start time.
+    pub planned: Vec<PlannedUpdate>,
+    /// Name and current wait reason of each waiting node that has no predicted update.
+    pub waiting: Vec<(String, WaitReason)>,
+    /// True if the forecast was truncated, and more updates would follow.
+    pub more: bool,
+}
