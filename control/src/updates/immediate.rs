@@ -10,6 +10,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use updates::UpdateStage;
 use updates::api::Reason;
+use updates::forecast::SimulateUpdates;
 use updates::names::{CHECK_ANNOTATION, INSTANCE, POLICY_LABEL, RUN_ANNOTATION};
 
 use super::client::{UpdateObjects, missing_manager};
@@ -59,6 +60,7 @@ pub async fn request_check(objects: &UpdateObjects, report: impl Fn(&str)) -> Re
 pub async fn request_update(
     objects: &UpdateObjects,
     nodes: &[String],
+    simulate: SimulateUpdates,
     report: impl Fn(&str),
 ) -> Result<()> {
     let mut manager = objects.read_manager_json().await?;
@@ -112,7 +114,7 @@ pub async fn request_update(
     }
 
     if objects.dry_run {
-        for blocker in blockers_of_run(objects, nodes).await? {
+        for blocker in blockers_of_run(objects, nodes, simulate).await? {
             report(&blocker.to_string());
         }
     }

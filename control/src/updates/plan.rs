@@ -16,8 +16,9 @@ use serde::{Deserialize as _, Serialize};
 use sha2::{Digest as _, Sha256};
 use updates::api::{Approval, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
 use updates::edit::ManagerEdit;
-use updates::forecast::{PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast};
-use updates::planner::simulation::{current_fixes, simulate_updates};
+use updates::forecast::{
+    CurrentFixes, PlannedReboot, PlannedUpdate, SimulateUpdates, SimulatedNode, UpdateForecast,
+};
 use updates::{
     BootId, FixReport, MaintenanceWindow, NodeCordon, PublicationDates, UpdateItem, UpdateSlot,
     names, time_format, window_at,
@@ -34,9 +35,9 @@ use crate::apply::operator_setup::describe_takeovers;
 /// # Errors
 /// Fails if the `UpdateManager` spec is invalid, if the cluster runs a third-party operator, or if
 /// an API request fails.
-pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
+pub async fn compute_plan(objects: &UpdateObjects, simulate: SimulateUpdates) -> Result<ShownPlan> {
     let sources = PlanSources::read(objects).await?;
-    let mut shown = ShownPlan::of(&sources, Timestamp::now());
+    let mut shown = ShownPlan::of(&sources, simulate, Timestamp::now());
     shown.blockers = find_blockers(objects, &sources.spec, disruptions(&shown.updates)).await?;
     Ok(shown)
 }
@@ -46,7 +47,10 @@ pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
 /// # Errors
 /// Fails if the `UpdateManager` spec is invalid, if the cluster runs a third-party operator, or if
 /// an API request fails.
-pub async fn read_fix_reports(objects: &UpdateObjects) -> Result<BTreeMap<String, FixReport>> {
+pub async fn read_fix_reports(
+    objects: &UpdateObjects,
+    current_fixes: CurrentFixes,
+) -> Result<BTreeMap<String, FixReport>> {
     let sources = PlanSources::read(objects).await?;
     Ok(current_fixes(
         &sources.spec,
@@ -62,9 +66,14 @@ pub async fn read_fix_reports(objects: &UpdateObjects) -> Result<BTreeMap<String
 ///
 /// # Errors
 /// Fails if the current plan has another ID, or if the plan cannot be computed or approved.
-pub async fn approve_plan(objects: &UpdateObjects, id: &str, report: impl Fn(&str)) -> Result<()> {
+pub async fn approve_plan(
+    objects: &UpdateObjects,
+    id: &str,
+    simulate: SimulateUpdates,
+    report: impl Fn(&str),
+) -> Result<()> {
     let sources = PlanSources::read(objects).await?;
-    let shown = ShownPlan::of(&sources, Timestamp::now());
+    let shown = ShownPlan::of(&sources, simulate, Timestamp::now());
     if shown.plan != id {
         return Err(Error::refused(format!(
             "the update plan has changed: the current plan ID is {}, not {id}",
@@ -160,13 +169,14 @@ impl PlanSources {
 pub(super) async fn blockers_of_run(
     objects: &UpdateObjects,
     nodes: &[String],
+    simulate: SimulateUpdates,
 ) -> Result<Vec<Blocker>> {
     let (mut sources, now) = (PlanSources::read(objects).await?, Timestamp::now());
     for node in sources.nodes.iter_mut().filter(|n| nodes.contains(&n.name)) {
         node.run_requested = Some(now);
     }
 
-    let mut updates = ShownPlan::of(&sources, now).updates;
+    let mut updates = ShownPlan::of(&sources, simulate, now).updates;
     updates.retain(|planned| nodes.contains(&planned.node));
     find_blockers(objects, &sources.spec, disruptions(&updates)).await
 }
@@ -261,7 +271,7 @@ impl WaitingNode {
 
 impl ShownPlan {
     /// Computes the update plan as if all updates were approved.
-    fn of(sources: &PlanSources, now: Timestamp) -> Self {
+    fn of(sources: &PlanSources, simulate: SimulateUpdates, now: Timestamp) -> Self {
         let spec = UpdateManagerSpec {
             approval: Approval::Automatic,
             groups: sources
@@ -275,7 +285,7 @@ impl ShownPlan {
             planned,
             waiting,
             more,
-        } = simulate_updates(
+        } = simulate(
             &spec,
             sources.status.clone(),
             sources.nodes.clone(),

@@ -5,6 +5,7 @@ use control::updates::client::REQUEST_TIMEOUT;
 use control::updates::plan::{approve_plan, compute_plan, format_plan};
 use engine::Result;
 use jiff::Zoned;
+use updates::planner::simulation::simulate_updates;
 
 use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;
@@ -25,7 +26,7 @@ pub struct ApproveCommand {
 impl PlanUpdatesCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        let plan = compute_plan(&objects).await?;
+        let plan = compute_plan(&objects, simulate_updates).await?;
         output::print_data(&plan, self.format.output, |plan| {
             format_plan(plan, &Zoned::now())
         })
@@ -35,6 +36,6 @@ impl PlanUpdatesCommand {
 impl ApproveCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        approve_plan(&objects, &self.plan, print_line).await
+        approve_plan(&objects, &self.plan, simulate_updates, print_line).await
     }
 }

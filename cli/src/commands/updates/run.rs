@@ -8,6 +8,7 @@ use control::updates::node_requests::select_nodes;
 use engine::Result;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates::api::{FixRequest, FixRollout, NodeUpdate};
+use updates::planner::simulation::simulate_updates;
 use updates::{CveId, NamePattern};
 
 use super::{parse_argument, print_line};
@@ -41,7 +42,7 @@ impl RunUpdateCommand {
             return self.install_fix(&objects).await;
         }
 
-        request_update(&objects, &self.nodes, print_line).await?;
+        request_update(&objects, &self.nodes, simulate_updates, print_line).await?;
         if !objects.dry_run {
             anstream::println!("Run `smartup updates status --watch` to follow the progress.");
         }

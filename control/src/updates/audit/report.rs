@@ -9,6 +9,7 @@ use lifecycle::job::audit::ListMissingUpdates;
 use operator::UpdateRecord;
 use serde::Serialize;
 use updates::api::{ChangeOutcome, Reason, State, UpdateListing};
+use updates::forecast::CurrentFixes;
 use updates::{FixReport, PackageName, PatchStatus};
 
 use super::sources::{AuditSources, NodeRecords};
@@ -169,10 +170,14 @@ fn installed_fixes(record: &UpdateRecord) -> impl Iterator<Item = InstalledEntry
 ///
 /// # Errors
 /// Fails like [`AuditSources::read_records`]. A failed check only makes its node unknown.
-pub async fn read_report(sources: &AuditSources, selected: &[String]) -> Result<Vec<NodeReport>> {
+pub async fn read_report(
+    sources: &AuditSources,
+    selected: &[String],
+    current_fixes: CurrentFixes,
+) -> Result<Vec<NodeReport>> {
     let nodes = sources.read_records(selected).await?;
     let mut planned = match &sources.api {
-        Some(api) => read_fix_reports(api).await?,
+        Some(api) => read_fix_reports(api, current_fixes).await?,
         None => BTreeMap::new(),
     };
 
