@@ -25,8 +25,10 @@ mod values;
 mod wait_reason;
 
 pub use bans::{BanLists, ban_notes};
-pub use builds::crash_hold::CrashHold;
-pub use builds::host_problem::{DAMAGED_STATE, TASK_START_FAILURE, is_host_problem};
+pub use builds::crash_hold::{self, CrashHold};
+pub use builds::host_problem::{
+    DAMAGED_STATE, TASK_START_FAILURE, is_host_problem, is_lock_conflict,
+};
 pub use builds::impact::UpdateImpact;
 pub use builds::item::{UpdateItem, suggest_item};
 pub use builds::k3s_update::K3sUpdate;
@@ -36,6 +38,7 @@ pub use builds::seen::{FoundUpdate, SeenUpdates};
 pub use drain::{DrainObservation, NodeCordon, PodBlocker};
 pub use maintenance_window::blackout::{Blackout, describe_blackouts};
 pub use maintenance_window::schedule::CronSchedule;
+pub use maintenance_window::suspension;
 pub use maintenance_window::time_zone::TimeZoneName;
 pub use maintenance_window::window::{
     MaintenanceWindow, WindowGate, WindowOpening, window_at, window_gate,

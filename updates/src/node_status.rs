@@ -11,8 +11,8 @@ use crate::api::{
     AGENTS_REPORTING, Installer, ItemsStatus, K3sRequest, NodeStatus, NodeSummary, NodeUpdate,
     NodeUpdateSpec, NodeUpdateStatus, Reason, SPEC_VALID, State, UpdateManagerSpec, make_condition,
 };
-use crate::maintenance_window::suspension::label_end;
 use crate::names::{POLICY_LABEL, SUSPEND_LABEL};
+use crate::suspension::label_end;
 use crate::{
     AGENT_REPORT_TIMEOUT, NodePolicy, PatchStatus, StageRequest, UpdateStage, assign_stages,
 };

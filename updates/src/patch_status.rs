@@ -150,7 +150,7 @@ pub struct MissingFix {
 
 impl MissingFix {
     /// Combines the builds of one package, oldest first. Returns `None` if no build is a fix.
-    pub(crate) fn of_builds(builds: &[AvailableUpdate<PackageName>]) -> Option<Self> {
+    pub fn of_builds(builds: &[AvailableUpdate<PackageName>]) -> Option<Self> {
         let newest = builds.iter().rfind(|build| build.security.is_some())?;
         let fixes = builds.iter().filter_map(|build| build.security.as_ref());
         let mut advisories: Vec<_> = fixes.flat_map(|fix| &fix.names).cloned().collect();
@@ -166,7 +166,8 @@ impl MissingFix {
         })
     }
 
-    pub(crate) fn of_blocked(blocked: &BlockedUpdate<PackageName>) -> Option<Self> {
+    /// Converts an update that the host cannot install. Returns `None` if the update is not a fix.
+    pub fn of_blocked(blocked: &BlockedUpdate<PackageName>) -> Option<Self> {
         Some(Self {
             block: Some((blocked.cause, blocked.message.clone())),
             ..Self::of_builds(std::slice::from_ref(&blocked.update))?
@@ -201,7 +202,7 @@ impl<T> UpdateListing<T> {
     }
 
     /// Returns the time since which the host has lacked its oldest missing fix.
-    pub(crate) fn oldest_missing_fix(&self) -> Option<Timestamp> {
+    pub fn oldest_missing_fix(&self) -> Option<Timestamp> {
         let blocked = self.blocked.iter().map(|blocked| &blocked.update);
         self.available
             .iter()
@@ -213,9 +214,7 @@ impl<T> UpdateListing<T> {
 
 impl UpdateListing<PackageName> {
     /// Returns the available builds of each package.
-    pub(crate) fn builds_by_package(
-        &self,
-    ) -> impl Iterator<Item = &[AvailableUpdate<PackageName>]> {
+    pub fn builds_by_package(&self) -> impl Iterator<Item = &[AvailableUpdate<PackageName>]> {
         self.available
             .chunk_by(|a, b| a.name.is_same_package(&b.name))
     }

@@ -34,22 +34,25 @@ pub enum Version {
 }
 
 impl Version {
-    pub(crate) fn of_plan(run: &PlanRun) -> Self {
+    /// Returns the version that identifies the release of an upgrade Plan.
+    pub fn of_plan(run: &PlanRun) -> Self {
         let prefix = plan_prefix(run);
         Self::Operation(format!("{prefix}{} ({:.12})", run.version, run.hash))
     }
 
-    pub(crate) fn of_kernel(release: &str) -> Self {
+    /// Returns the version that identifies the boot of a kernel release.
+    pub fn of_kernel(release: &str) -> Self {
         Self::Operation(format!("{KERNEL_PREFIX}{release}"))
     }
 
-    /// A request for several nodes has the same time on all nodes, which identifies the request.
-    pub(crate) fn of_request(request: &NodeRequest) -> Self {
+    /// Returns the version that identifies a request. A request for several nodes has the same time
+    /// on all nodes.
+    pub fn of_request(request: &NodeRequest) -> Self {
         Self::Operation(format!("{} at {}", request.describe(), request.at.0))
     }
 
     /// Returns true if this version is another revision of the same upgrade Plan as `run`.
-    pub(crate) fn is_replaced_by(&self, run: &PlanRun) -> bool {
+    pub fn is_replaced_by(&self, run: &PlanRun) -> bool {
         matches!(self, Self::Operation(text) if text.starts_with(&plan_prefix(run)))
             && *self != Self::of_plan(run)
     }

@@ -310,7 +310,7 @@ impl NodeUpdateStatus {
     }
 
     /// Returns the failure message if the host runs another kernel release than `intended`.
-    pub(crate) fn wrong_kernel(&self, intended: Option<&str>) -> Option<String> {
+    pub fn wrong_kernel(&self, intended: Option<&str>) -> Option<String> {
         let intended = intended.filter(|intended| *intended != self.kernel)?;
         // uname(2) limits a release to 64 characters.
         let running = &self.kernel;

@@ -432,7 +432,7 @@ pub struct PhaseTimeouts {
 impl PhaseTimeouts {
     /// Returns the limits that a host enforces without the controller. The controller has decided
     /// on a trial boot before the timer on the host expires.
-    pub(crate) fn host_limits(&self, only_server: bool) -> HostLimits {
+    pub fn host_limits(&self, only_server: bool) -> HostLimits {
         let seconds =
             |span: WindowDuration| u32::try_from(span.get().as_secs()).unwrap_or(u32::MAX);
         HostLimits {
@@ -562,11 +562,4 @@ impl NodeMetadata {
     pub fn is_empty(&self) -> bool {
         self.labels.is_empty() && self.annotations.is_empty()
     }
-}
-
-#[cfg(test)]
-impl CrashBans {
-    /// Settings that ban an update permanently after the first crash, as in Virtuozzo's manual
-    /// (section 7.4).
-    pub const REFERENCE: Self = Self { nodes: 1, days: 0 };
 }

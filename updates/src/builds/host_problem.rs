@@ -37,7 +37,7 @@ const LOCK_ERRORS: &[&str] = &[
 ];
 
 /// Returns true if an error reports that another process was using the package manager.
-pub(crate) fn is_lock_conflict(error: &str) -> bool {
+pub fn is_lock_conflict(error: &str) -> bool {
     LOCK_ERRORS.iter().any(|known| error.contains(known))
 }
 

@@ -1,6 +1,6 @@
 //! Package builds and live patches, with their impact, publication dates and crash holds.
 
-pub(crate) mod crash_hold;
+pub mod crash_hold;
 pub(crate) mod host_problem;
 pub(crate) mod impact;
 pub(crate) mod item;

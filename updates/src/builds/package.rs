@@ -116,7 +116,7 @@ impl PackageName {
     }
 
     /// Returns the package name and the architecture.
-    pub(crate) fn package(&self) -> (&str, Option<&str>) {
+    pub fn package(&self) -> (&str, Option<&str>) {
         match &*self.0 {
             NameForm::Rpm { name, arch, .. } => (name, Some(arch)),
             NameForm::Debian { name, arch, .. } => (name, arch.as_deref()),

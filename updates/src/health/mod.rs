@@ -9,7 +9,7 @@ mod finding;
 mod objects;
 mod snapshot;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod workloads;
 
 pub use baseline::{Baseline, WorkloadBaseline};

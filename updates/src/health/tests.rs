@@ -12,7 +12,7 @@ fn at(second: i64) -> Timestamp {
 }
 
 /// Returns a ready pod with a readiness probe that fails after 33 s.
-pub(crate) fn pod(name: &str, placement: Placement, created: i64) -> PodState {
+fn pod(name: &str, placement: Placement, created: i64) -> PodState {
     PodState {
         name: name.into(),
         uid: format!("{name}-{created}"),
@@ -33,7 +33,7 @@ fn unready(name: &str, placement: Placement, created: i64) -> PodState {
     }
 }
 
-pub(crate) fn workload(kind: &str, name: &str, pods: Vec<PodState>) -> Workload {
+fn workload(kind: &str, name: &str, pods: Vec<PodState>) -> Workload {
     Workload {
         name: WorkloadName {
             kind: kind.into(),
@@ -49,7 +49,7 @@ pub(crate) fn workload(kind: &str, name: &str, pods: Vec<PodState>) -> Workload 
 }
 
 /// Returns a working node with a database member and a `DaemonSet` pod.
-pub(crate) fn healthy() -> Snapshot {
+fn healthy() -> Snapshot {
     let members = vec![
         pod("db-0", Placement::Local, 0),
         pod("db-1", Placement::Remote, 0),

@@ -2,7 +2,7 @@
 
 pub(crate) mod blackout;
 pub(crate) mod schedule;
-pub(crate) mod suspension;
+pub mod suspension;
 pub(crate) mod time_zone;
 pub(crate) mod window;
 pub(crate) mod window_duration;

@@ -10,6 +10,6 @@ pub(crate) fn label_value(end: Timestamp) -> String {
 
 /// Returns the end of a suspension. Returns `None` for any other label value, which suspends the
 /// node indefinitely.
-pub(crate) fn label_end(value: &str) -> Option<Timestamp> {
+pub fn label_end(value: &str) -> Option<Timestamp> {
     value.strip_prefix("until-")?.parse().ok()
 }

@@ -9,9 +9,8 @@ use serde_json::{Map, Value, json};
 use super::plan::CrashAttribution;
 use crate::api::NodeUpdateSpec;
 use crate::edit::{EditRefusal, ManagerEdit, apply_edits};
-use crate::merge_patch::diff_patch;
 use crate::names::BANS_ANNOTATION;
-use crate::{UpdateItem, ban_notes};
+use crate::{UpdateItem, ban_notes, diff_patch};
 
 /// Returns the merge patch (RFC 7396) that changes the spec `before` into `after`, with `null` for
 /// removed fields. Returns `None` if the specs are equal.

@@ -3,9 +3,8 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use crate::WindowGate;
 use crate::api::{PhaseTimeouts, Reason, UpdateBackoff, UpdateFailure, UpdateRun};
-use crate::builds::host_problem::is_lock_conflict;
+use crate::{WindowGate, is_lock_conflict};
 
 /// Minimum delay before a failed update is retried (Virtuozzo's manual, section 7.4).
 const MIN_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(4);

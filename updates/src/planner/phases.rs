@@ -15,7 +15,7 @@ use crate::api::{
     AgentProgress, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots, RollbackOutcome,
     Tristate, UpdateFailure, UpdateTransaction,
 };
-use crate::builds::crash_hold::{self, HoldVerdict, ObservedCrash};
+use crate::crash_hold::{self, HoldVerdict, ObservedCrash};
 use crate::{
     CronJobName, DrainObservation, NodeCordon, NodeRequest, PackageName, PatchName, PodBlocker,
     SlotLease, UpdateImpact, UpdateItem, WaitReason, WindowDuration,

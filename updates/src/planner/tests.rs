@@ -10,6 +10,11 @@ use proptest::prelude::*;
 
 pub(super) use self::fleet::Dice;
 use self::fleet::{Fleet, Scenario};
+use crate::api::CrashBans;
+
+/// Settings that ban an update permanently after the first crash, as in Virtuozzo's manual (section
+/// 7.4).
+const IMMEDIATE_BANS: CrashBans = CrashBans { nodes: 1, days: 0 };
 
 /// Injects random events into a fleet, then stops the events and checks that every node is
 /// eventually updated.

@@ -61,7 +61,7 @@ matched!(
 
 impl TransactionId {
     /// Returns the transaction ID that consists of the first 16 hexadecimal digits of `digest`.
-    pub(crate) fn of_digest(digest: &[u8]) -> Self {
+    pub fn of_digest(digest: &[u8]) -> Self {
         Self(
             digest
                 .iter()

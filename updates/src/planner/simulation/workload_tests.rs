@@ -9,7 +9,7 @@ use serde_json::json;
 
 use self::apps::{App, Behavior, Kind};
 use super::*;
-use crate::health::{Comparison, Probe, ProbeResult, Scope, Snapshot};
+use crate::health::{Comparison, NodeState, Probe, ProbeResult, Scope, Snapshot};
 use crate::planner::tests::Dice;
 
 const TICK: SignedDuration = SignedDuration::from_secs(10);
@@ -119,10 +119,18 @@ impl<'a> Rollout<'a> {
     }
 
     fn snapshot(&self, node: usize) -> Snapshot {
-        let mut snapshot = crate::health::tests::healthy();
         let now = self.cluster.now.as_second();
-        snapshot.workloads = self.apps.iter().map(|app| app.observe(node, now)).collect();
-        snapshot.node.cordoned = self.cluster.nodes[node].cordon != NodeCordon::No;
+        let probes = Probe::ALL.iter().map(|probe| (*probe, ProbeResult::Passed));
+        let mut snapshot = Snapshot {
+            node: NodeState {
+                capacities: [("resource/example.com/gpu".into(), 2)].into(),
+                cordoned: self.cluster.nodes[node].cordon != NodeCordon::No,
+                ..NodeState::default()
+            },
+            probes: Some(probes.collect()),
+            workloads: self.apps.iter().map(|app| app.observe(node, now)).collect(),
+            ..Snapshot::default()
+        };
 
         match self.fault.filter(|_| self.installed_at.contains_key(&node)) {
             Some(Fault::Probe(probe)) => {

@@ -14,7 +14,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use super::fleet::describe_action;
-use crate::api::{CrashBans, NodeUpdate, RolloutStatuses, UpdateManagerSpec};
+use crate::api::{NodeUpdate, RolloutStatuses, UpdateManagerSpec};
 use crate::health::{Baseline, Verdict};
 use crate::planner::simulation::finish_download;
 use crate::planner::{
@@ -146,7 +146,7 @@ fn decided_during(
     let mut spec: UpdateManagerSpec = serde_json::from_value(spec.clone()).unwrap();
     // Only tests of crash holds keep the `crashBans` setting of the spec.
     if holds.is_none() {
-        spec.crash_bans = CrashBans::REFERENCE;
+        spec.crash_bans = super::IMMEDIATE_BANS;
     }
     let before = holds.as_deref().cloned().unwrap_or_default();
     let hosts = with_finished_downloads(&spec, &before, hosts);

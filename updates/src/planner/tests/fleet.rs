@@ -7,10 +7,9 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::api::{
-    AgentProgress, Approval, AvailableUpdate, CrashBans, DownloadProgress, DownloadRequest,
-    DrainSettings, MAX_HISTORY_LEN, NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase, Reason,
-    Reboots, RolloutStatuses, Tristate, UpdateListing, UpdateManagerSpec, UpdateRun,
-    UpdateTransaction,
+    AgentProgress, Approval, AvailableUpdate, DownloadProgress, DownloadRequest, DrainSettings,
+    MAX_HISTORY_LEN, NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots,
+    RolloutStatuses, Tristate, UpdateListing, UpdateManagerSpec, UpdateRun, UpdateTransaction,
 };
 use crate::health::{Baseline, Verdict};
 use crate::node_status::{self, desired_specs};
@@ -216,7 +215,7 @@ impl Fleet {
             external: false,
             attribution_streak: 0,
             spec: UpdateManagerSpec {
-                crash_bans: CrashBans::REFERENCE,
+                crash_bans: super::IMMEDIATE_BANS,
                 ..UpdateManagerSpec::default()
             },
             standings: RolloutStatuses::default(),

@@ -1,7 +1,8 @@
 //! A model of workload controllers, the scheduler and the kubelet. Times are in seconds.
 
-use crate::health::tests::{pod, workload};
-use crate::health::{Placement, PodState, Stability, Workload, WorkloadSpec};
+use jiff::Timestamp;
+
+use crate::health::{Placement, PodState, Stability, Workload, WorkloadName, WorkloadSpec};
 use crate::planner::tests::Dice;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -97,7 +98,14 @@ impl App {
                 Some(other) if other == node => Placement::Local,
                 Some(_) => Placement::Remote,
             };
+            let name = format!("{}-{}-{suffix}", self.name, p.index);
             PodState {
+                uid: format!("{name}-{}", p.created),
+                name,
+                created: Timestamp::from_second(p.created).unwrap(),
+                placement,
+                restarts: 0,
+                detection_seconds: 33,
                 has_volume_claim: self.name == "db",
                 unready: (!self.is_ready(p, now)).then(|| "probe".into()),
                 stability: if self.behavior == Behavior::Flapping {
@@ -105,11 +113,6 @@ impl App {
                 } else {
                     Stability::Steady
                 },
-                ..pod(
-                    &format!("{}-{}-{suffix}", self.name, p.index),
-                    placement,
-                    p.created,
-                )
             }
         };
 
@@ -124,15 +127,16 @@ impl App {
             self.replicas
         };
         Workload {
+            name: WorkloadName {
+                kind: format!("{:?}", self.kind),
+                namespace: "default".into(),
+                name: self.name.clone(),
+            },
+            pods: pods.map(state).collect(),
             spec: Some(WorkloadSpec {
                 replicas,
                 revision: self.revision.to_string(),
             }),
-            ..workload(
-                &format!("{:?}", self.kind),
-                &self.name,
-                pods.map(state).collect(),
-            )
         }
     }
 }
