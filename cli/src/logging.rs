@@ -11,7 +11,7 @@ use crate::commands::{Cli, LogFormat};
 use crate::output::{LogWriter, PlainLogFormat};
 
 /// The log targets of smartup's own code: the workspace crates that are linked into the binary.
-const CRATES: [&str; 14] = [
+const CRATES: [&str; 15] = [
     "cluster",
     "control",
     "engine",
@@ -22,6 +22,7 @@ const CRATES: [&str; 14] = [
     "lifecycle",
     "operator",
     "packages",
+    "planner",
     "safety",
     "smartup",
     "templates",

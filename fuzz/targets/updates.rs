@@ -11,6 +11,8 @@ use std::fmt::Debug;
 use fuzz::{round_trip, split_input};
 use jiff::{SignedDuration, Timestamp};
 use libfuzzer_sys::{Corpus, fuzz_target};
+use planner::node_status::StatusInput;
+use planner::{AlertState, EtcdState, NodeInput, OperationState, PlanInput, plan_updates};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use updates::api::{
@@ -18,8 +20,6 @@ use updates::api::{
     UpdateManagerStatus,
 };
 use updates::edit::{ManagerEdit, apply_edits};
-use updates::node_status::StatusInput;
-use updates::planner::{AlertState, EtcdState, NodeInput, OperationState, PlanInput, plan_updates};
 use updates::{
     AlertPattern, BootId, CronSchedule, HostCommand, HostPath, IntOrPercent, LabelValue,
     MaintenanceWindow, MetadataKey, NamePattern, NodeCordon, NodePolicy, PackageName, PatchName,

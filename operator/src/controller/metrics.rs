@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use jiff::Timestamp;
+use planner::node_status::summarize_nodes;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
@@ -13,7 +14,6 @@ use prometheus_client::registry::{Registry, Unit};
 use updates::api::{
     NodeStatus, NodeUpdate, StoppedUpdate, Tristate, UpdateManagerSpec, UpdateManagerStatus,
 };
-use updates::node_status::summarize_nodes;
 
 use super::executor::NodeDecisions;
 use super::observed::ObservedCluster;

@@ -37,6 +37,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::{Api, ApiResource, DynamicObject, Patch, PatchParams, PostParams, Request};
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Client, Resource as _};
+use planner::spec_patch;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::sync::Notify;
@@ -44,7 +45,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use updates::api::{NodeUpdate, UpdateManager, UpdateManagerStatus};
 use updates::names;
-use updates::planner::spec_patch;
 use updates::upgrade_plan::UpgradePlan;
 use updates::{PlanNamespace, UpdateSlot};
 

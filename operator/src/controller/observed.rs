@@ -8,13 +8,13 @@ use jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube::api::{DynamicObject, ObjectMeta};
 use kube::core::Object;
+use planner::oldest_ban;
 use serde::Deserialize;
 use serde_json::json;
 use updates::api::{
     ClusterReport, FixRollout, NodeUpdate, NodeUpdateStatus, Phase, StoredSnapshots,
     UpdateManagerSpec, UpdateManagerStatus,
 };
-use updates::planner::oldest_ban;
 use updates::{NodeCordon, NodeRequest, PublicationDates, names};
 
 use super::executor::MaintenanceConditions;

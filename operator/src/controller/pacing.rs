@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
+use planner::{NextStep, PlanAction};
 use updates::api::{Phase, Reason};
-use updates::planner::{NextStep, PlanAction};
 
 use crate::health_server::HEARTBEAT_INTERVAL;
 

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::shorten_list;
 use jiff::{SignedDuration, Timestamp};
+use planner::node_status::NodeAssessment;
 use updates::api::{Notice, NotifySettings, Reason};
-use updates::node_status::NodeAssessment;
 use updates::{FIX_OVERDUE_AGE, PatchStatus};
 
 use super::executor::UpdateEvent;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::ObjectMeta;
+use planner::node_status::{self, desired_specs, manager_conditions, summarize_nodes};
 use updates::api::{
     ALL_NODES_LISTED, BUDGETS_RESPECTED, NOTIFICATIONS_DELIVERED, NodeStatus, NodeUpdate,
     NodeUpdateSpec, Reason, RolloutStatuses, State, StoppedUpdate, UPDATES_ALLOWED,
     UpdateManagerSpec, UpdateManagerStatus, make_condition,
 };
 use updates::names;
-use updates::node_status::{self, desired_specs, manager_conditions, summarize_nodes};
 use updates::upgrade_plan::{ObservedPlan, PlanProgress, UpgradePlanStatus, plan_status};
 
 use super::executor::{NodeDecisions, UpdateEvent, rollout_stopped};

@@ -5,7 +5,7 @@ use control::updates::client::REQUEST_TIMEOUT;
 use control::updates::plan::{approve_plan, compute_plan, format_plan};
 use engine::Result;
 use jiff::Zoned;
-use updates::planner::simulation::simulate_updates;
+use planner::simulation::simulate_updates;
 
 use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{Args, ValueEnum};
 use control::updates::audit::{NodeReport, format_csv, format_report, read_report};
 use engine::{Error, Result};
-use updates::planner::simulation::current_fixes;
+use planner::simulation::current_fixes;
 
 use crate::commands::api_target::ApiTargetArgs;
 use crate::exit::success_code;

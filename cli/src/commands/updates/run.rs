@@ -7,8 +7,8 @@ use control::updates::immediate::request_update;
 use control::updates::node_requests::select_nodes;
 use engine::Result;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use planner::simulation::simulate_updates;
 use updates::api::{FixRequest, FixRollout, NodeUpdate};
-use updates::planner::simulation::simulate_updates;
 use updates::{CveId, NamePattern};
 
 use super::{parse_argument, print_line};

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use planner::AlertState;
 use serde::Deserialize;
 use updates::CaBundle;
 use updates::api::BlockingAlerts;
-use updates::planner::AlertState;
 
 use super::http_client::{error_causes, http_client};
 

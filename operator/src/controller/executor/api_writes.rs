@@ -6,14 +6,14 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
+use planner::spec_patch;
 use serde_json::json;
+use updates::UpdateSlot;
 use updates::api::{NodeUpdate, NodeUpdateSpec};
 use updates::names;
-use updates::planner::spec_patch;
 
 use super::metadata_changes::MetadataChanges;
 use super::slot_leases::{self};
-use updates::UpdateSlot;
 
 /// The identity and `NodeUpdate` spec of a node at the time of the planner's decision.
 #[derive(Debug, Clone, Copy)]

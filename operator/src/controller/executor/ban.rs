@@ -5,11 +5,11 @@ use engine::{Context as _, Error, Result};
 use jiff::{SignedDuration, Timestamp};
 use kube::Client;
 use kube::api::{Api, ApiResource, DynamicObject, Patch, PatchParams};
+use planner::{CrashAttribution, bans_patch, unban_patch};
 use serde_json::json;
 use updates::UpdateItem;
 use updates::api::{CrashBans, UpdateManager};
 use updates::names::{CONTROLLER_MANAGER, INSTANCE, NAMESPACE};
-use updates::planner::{CrashAttribution, bans_patch, unban_patch};
 
 /// The maximum number of attempts to write crash bans to the `UpdateManager` if the write conflicts
 /// with concurrent writes.
@@ -114,7 +114,7 @@ mod tests {
             .map(|i| i.parse::<UpdateItem>().unwrap())
             .to_vec();
         CrashAttribution {
-            cause: updates::planner::BanCause::Crash,
+            cause: planner::BanCause::Crash,
             bans,
             holds: Vec::new(),
             node: "h1".into(),

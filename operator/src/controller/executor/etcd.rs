@@ -9,7 +9,7 @@ use futures::StreamExt as _;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Endpoints;
 use kube::api::Api;
-use updates::planner::{EtcdState, EtcdVoter};
+use planner::{EtcdState, EtcdVoter};
 
 use super::super::observed::NodeView;
 use crate::client::ClusterClients;

@@ -1,11 +1,11 @@
 //! Builds the Events that report the progress of a node's update.
 
 use jiff::{SignedDuration, Timestamp};
+use planner::{BanCause, CrashAttribution, JobState};
 use updates::api::{
     NodeUpdateSpec, Notice, Phase, Reason, RollbackOutcome, StoppedUpdate, UpdateFailure,
     UpdateTransaction,
 };
-use updates::planner::{BanCause, CrashAttribution, JobState};
 
 /// An event in the update of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]

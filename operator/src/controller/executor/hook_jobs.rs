@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::{Container, EnvVar};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{Api, ObjectMeta, PostParams};
 use kube::{Client, ResourceExt as _};
+use planner::{JobObservation, JobState};
 use updates::api::{Phase, UpdateTransaction};
-use updates::planner::{JobObservation, JobState};
 use updates::{CronJobName, TransactionId, names};
 
 /// The environment variable that passes the node name to the containers of a hook Job.

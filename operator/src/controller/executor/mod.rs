@@ -1,4 +1,4 @@
-//! Executes the decisions of `updates::planner`. The executor passes the observed state to the
+//! Executes the decisions of `planner`. The executor passes the observed state to the
 //! planner and runs each step that the planner returns.
 //!
 //! The executor keeps no state that must survive a restart. After a restart, pod checks and drains
@@ -33,16 +33,16 @@ use jiff::{SignedDuration, Timestamp};
 use k3s::{DrainSession, OperationWatch};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use planner::{
+    AlertState, CrashAttribution, EtcdState, JobObservation, NextStep, OperationState, PlanAction,
+    PlanInput, UpdatePlan, assess_nodes, node_status, plan_updates,
+};
 use updates::api::{
     DownloadRequest, DrainSettings, NodeUpdateSpec, Phase, Reason, RolloutStatuses, UpdateBackoff,
     UpdateFailure, UpdateManagerSpec, UpdateTransaction,
 };
-use updates::planner::{
-    AlertState, CrashAttribution, EtcdState, JobObservation, NextStep, OperationState, PlanAction,
-    PlanInput, UpdatePlan, assess_nodes, plan_updates,
-};
 use updates::upgrade_plan::{DuePlan, ObservedPlan, PlanRelease, PlanRun, due_plan, node_label};
-use updates::{DrainObservation, NodeRequest, TransactionId, UpdateItem, names, node_status};
+use updates::{DrainObservation, NodeRequest, TransactionId, UpdateItem, names};
 
 pub(super) use self::etcd::etcd_state;
 pub(super) use self::events::{UpdateEvent, rollout_stopped};
@@ -296,9 +296,9 @@ fn input_nodes<'c>(
     executor: &'c Executor,
     plans: &'c BTreeMap<&str, DuePlan>,
     now: Timestamp,
-) -> Vec<updates::planner::NodeInput<'c>> {
+) -> Vec<planner::NodeInput<'c>> {
     let instant = Instant::now();
-    let node = |(name, node): (&'c String, &'c Arc<NodeView>)| updates::planner::NodeInput {
+    let node = |(name, node): (&'c String, &'c Arc<NodeView>)| planner::NodeInput {
         node: node_status::StatusInput {
             name,
             labels: &node.labels,

@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
 use kube::Client;
 use kube::api::Api;
+use planner::{JobObservation, JobState};
 use updates::api::{Phase, UpdateTransaction};
-use updates::planner::{JobObservation, JobState};
 use updates::upgrade_plan::{ObservedPlan, PlanRun, PlanStage, plan_job};
 
 use super::hook_jobs::{ensure_job, job_state};

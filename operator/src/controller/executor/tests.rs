@@ -1,9 +1,9 @@
 use std::cell::Cell;
 
 use fake_api::{FakeApi, status};
+use planner::{EtcdVoter, JobState};
 use serde_json::{Value, json};
 use updates::api::Notice;
-use updates::planner::{EtcdVoter, JobState};
 use updates::{NodeCordon, names};
 
 use super::super::observed::NodeView;
@@ -153,7 +153,7 @@ async fn a_rejected_ban_does_not_block_other_nodes() {
     let mut decisions = decisions([("h2".to_owned(), PlanAction::Uncordon)]);
     let bans = vec!["bash-5-1.noarch".parse().unwrap()];
     decisions.attribution = Some(CrashAttribution {
-        cause: updates::planner::BanCause::Crash,
+        cause: planner::BanCause::Crash,
         bans,
         holds: vec![],
         node: "h1".into(),
@@ -182,7 +182,7 @@ async fn a_crash_attribution_is_written_before_any_other_action() {
     let mut decisions = decisions([("h2".to_owned(), start(0))]);
     let bans = vec!["bash-5-1.noarch".parse().unwrap()];
     decisions.attribution = Some(CrashAttribution {
-        cause: updates::planner::BanCause::Crash,
+        cause: planner::BanCause::Crash,
         bans,
         holds: vec![],
         node: "h1".into(),

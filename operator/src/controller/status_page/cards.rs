@@ -4,10 +4,10 @@
 use cluster::shorten_list;
 use jiff::{SignedDuration, Timestamp};
 use k3s::Quorum;
+use planner::EtcdState;
 use templates::status_page::{HealthCard, Severity};
 use updates::FIX_OVERDUE_AGE;
 use updates::api::{Phase, StoppedUpdate};
-use updates::planner::EtcdState;
 use updates::time_format::{in_utc, time_ago};
 
 use super::super::observed::ObservedCluster;

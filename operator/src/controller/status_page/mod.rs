@@ -20,9 +20,9 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
+use planner::EtcdState;
 use templates::status_page::{SCRIPT, STYLE, StatusPage};
 use tokio::net::{TcpListener, TcpStream};
-use updates::planner::EtcdState;
 
 use super::executor::etcd_state;
 use super::observed::ObservedCluster;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use planner::EtcdVoter;
 use serde_json::{Value, from_value, json};
 use templates::status_page::Severity;
-use updates::planner::EtcdVoter;
 
 use super::super::observed::{ManagerView, NodeView};
 use super::super::{ControllerMetrics, NodeDecisions, plan_writes};

@@ -1,0 +1,332 @@
+//! Derives the [`PatchStatus`] of each node and fix from the planner's own permissions and steps.
+
+use jiff::Timestamp;
+use updates::api::{
+    AvailableUpdate, BlockCause, NodeUpdateStatus, Phase, Reason, UpdateListing, UpdateManagerSpec,
+};
+use updates::{FixReport, MissingFix, PackageName, PatchStatus};
+
+use super::canary::results::with_failures;
+use super::eligibility::wants_reboot;
+use super::filter::{NodeScope, UpdateFilter};
+use super::input::{NodeInput, PlanInput};
+use super::permission::Permission;
+use super::plan::{NextStep, PlanAction, UpdatePlan};
+use super::selection;
+use crate::node_status::{NodeAssessment, hold_end, hold_reasons, is_agent_silent};
+
+/// Assesses each node, in the order of the input. `plan` is the planner's result for `input`.
+pub fn assess_nodes(
+    input: &PlanInput<'_>,
+    plan: &UpdatePlan<'_>,
+    now: Timestamp,
+) -> Vec<NodeAssessment> {
+    map_nodes(input, plan, now, |node| node.assess())
+}
+
+/// Lists the missing fixes of each node, in the order of the input.
+pub(super) fn report_fixes(
+    input: &PlanInput<'_>,
+    plan: &UpdatePlan<'_>,
+    now: Timestamp,
+) -> Vec<FixReport> {
+    map_nodes(input, plan, now, |node| node.fix_report())
+}
+
+fn map_nodes<T>(
+    input: &PlanInput<'_>,
+    plan: &UpdatePlan<'_>,
+    now: Timestamp,
+    convert: impl Fn(Assessor<'_>) -> T,
+) -> Vec<T> {
+    let (default, canary) = (UpdateManagerSpec::default(), with_failures(input, now));
+    let rules = UpdateFilter::new(input.spec.unwrap_or(&default), input, &canary, now);
+
+    let nodes = input.nodes.iter().zip(&plan.nodes);
+    nodes
+        .map(|(node, (_, next))| {
+            let hold = hold_reasons(input.spec, &node.node, now).into_iter().next();
+            convert(Assessor {
+                node,
+                rules: &rules,
+                scope: rules.node_scope(node),
+                suspension: hold
+                    .map(|reason| PatchStatus::of(reason, hold_end(input.spec, &node.node, now))),
+                work: work_status(node, next),
+            })
+        })
+        .collect()
+}
+
+/// Returns the status of the installation, reboot or Plan that a node runs next, if there is any.
+fn work_status(node: &NodeInput<'_>, next: &NextStep) -> Option<PatchStatus> {
+    let reason = match (node.transaction(), next) {
+        (Some(t), _) if t.phase == Phase::Broken => Reason::Broken,
+        (
+            None,
+            NextStep::Act(PlanAction::SetDownload(Some(_)) | PlanAction::FailDownload { .. }),
+        ) => Reason::Downloading,
+        (None, NextStep::UpToDate | NextStep::Act(PlanAction::SetDownload(None))) => return None,
+        (Some(_), _) | (None, NextStep::Act(_)) => Reason::Updating,
+        (None, NextStep::Wait(wait)) => {
+            let status = PatchStatus::of(wait.reason.clone(), wait.until);
+            let is_idle = matches!(status, PatchStatus::Unknown(_))
+                || matches!(
+                    wait.reason,
+                    Reason::WaitingForStageDelay | Reason::Banned | Reason::HeldAfterCrash
+                );
+            return (!is_idle).then_some(status);
+        }
+    };
+    Some(PatchStatus::of(reason, None))
+}
+
+/// The available builds of one package, with the permissions that are closest to an installation.
+struct PackageBuilds<'a> {
+    builds: &'a [AvailableUpdate<PackageName>],
+    any: Option<Permission>,
+    /// Permission of the builds that contain a fix. `None` if the package has no fix.
+    fix: Option<Permission>,
+}
+
+/// The state from which the status of one node is derived.
+struct Assessor<'a> {
+    node: &'a NodeInput<'a>,
+    rules: &'a UpdateFilter<'a>,
+    scope: NodeScope<'a>,
+    suspension: Option<PatchStatus>,
+    work: Option<PatchStatus>,
+}
+
+impl Assessor<'_> {
+    fn assess(&self) -> NodeAssessment {
+        let patches = self.patches_status();
+        let packages = self.packages_status(patches == PatchStatus::UpToDate);
+        let available = self
+            .listing()
+            .into_iter()
+            .flat_map(UpdateListing::builds_by_package)
+            .filter(|builds| {
+                builds
+                    .iter()
+                    .any(|build| !self.rules.is_banned(&build.name))
+            });
+        let live_patches = self
+            .node
+            .status()
+            .and_then(|report| report.patches.as_ref());
+
+        NodeAssessment {
+            packages: self.suspension.clone().unwrap_or(packages),
+            patches: self.suspension.clone().unwrap_or(patches),
+            available: u32::try_from(available.count()).unwrap_or(u32::MAX),
+            unchecked: self
+                .unchecked_packages()
+                .or_else(|| live_patches?.unchecked_reason(self.rules.now)),
+            oldest_missing_fix: self.listing().and_then(UpdateListing::oldest_missing_fix),
+        }
+    }
+
+    fn fix_report(&self) -> FixReport {
+        let assessment = self.assess();
+        let available = self.package_builds().into_iter().filter_map(|package| {
+            let status = match &assessment.packages {
+                PatchStatus::Unknown(reason) if *reason != Reason::RepositoryUnreachable => {
+                    assessment.packages.clone()
+                }
+                _ => self
+                    .suspension
+                    .clone()
+                    .unwrap_or(self.permission_status(package.fix?)),
+            };
+            Some((MissingFix::of_builds(package.builds)?, status))
+        });
+        let listing = self.listing();
+        let blocked = listing
+            .iter()
+            .flat_map(|listing| &listing.blocked)
+            .filter_map(|blocked| {
+                Some((
+                    MissingFix::of_blocked(blocked)?,
+                    self.block_status(blocked.cause),
+                ))
+            });
+
+        FixReport {
+            fixes: available.chain(blocked).collect(),
+            status: assessment.packages,
+            unchecked: assessment.unchecked,
+            errors: listing
+                .into_iter()
+                .flat_map(UpdateListing::errors)
+                .cloned()
+                .collect(),
+            checked_at: listing.and_then(|listing| Some(listing.checked_at.as_ref()?.0)),
+        }
+    }
+
+    fn listing(&self) -> Option<&UpdateListing<PackageName>> {
+        self.node.status()?.packages.as_ref()
+    }
+
+    fn recent_report(&self) -> Result<&NodeUpdateStatus, Reason> {
+        match self.node.status() {
+            None => Err(Reason::NotReported),
+            Some(report) if is_agent_silent(report, self.rules.now) => {
+                Err(Reason::AgentNotReporting)
+            }
+            Some(report) => Ok(report),
+        }
+    }
+
+    fn unchecked_packages(&self) -> Option<Reason> {
+        match self.recent_report().map(|report| &report.packages) {
+            Err(reason) => Some(reason),
+            Ok(None) => Some(Reason::NotSupported),
+            Ok(Some(listing)) => listing.unchecked_reason(self.rules.now),
+        }
+    }
+
+    fn package_builds(&self) -> Vec<PackageBuilds<'_>> {
+        let Some(listing) = self.listing() else {
+            return Vec::new();
+        };
+        let mut decisions =
+            selection::decide(&listing.available, self.scope, self.rules).into_iter();
+
+        let packages = listing.builds_by_package().map(|builds| {
+            let (mut any, mut fix) = (None, None);
+            for (build, decision) in builds.iter().zip(&mut decisions) {
+                // The planner checks the delay first, but a ban outlasts the delay.
+                let permission = match decision.permission {
+                    Permission::TooNew(_) if self.rules.is_banned(&build.name) => {
+                        Permission::Banned
+                    }
+                    permission => permission,
+                };
+                let best =
+                    |before: Option<Permission>| before.into_iter().chain([permission]).min();
+                any = best(any);
+                if build.security.is_some() {
+                    fix = best(fix);
+                }
+            }
+            PackageBuilds { builds, any, fix }
+        });
+        packages.collect()
+    }
+
+    /// Returns the status of the next work, or else of the worst missing fix, or else of the next
+    /// ordinary update. A reboot or a Plan counts as package work if the node `has_all_patches`.
+    fn packages_status(&self, has_all_patches: bool) -> PatchStatus {
+        let packages = self.package_builds();
+        let next = packages.iter().filter_map(|package| package.any).min();
+        let has_work = next == Some(Permission::Yes) || has_all_patches && self.work.is_some();
+
+        match self.unchecked_packages() {
+            // The updates from the other repositories are still installed.
+            None | Some(Reason::RepositoryUnreachable) if has_work => return self.due_status(),
+            Some(reason) => return PatchStatus::Unknown(reason),
+            None => {}
+        }
+
+        if let Some(requested) = next.filter(|_| self.scope.fix.is_released()) {
+            return self.permission_status(requested);
+        }
+
+        let blocked = self
+            .listing()
+            .into_iter()
+            .flat_map(|listing| &listing.blocked);
+        let fixes = packages.iter().filter_map(|package| {
+            package
+                .fix
+                .or(package.any.filter(|_| self.has_banned_dependency(package)))
+        });
+        blocked
+            .filter(|blocked| blocked.is_missing())
+            .map(|blocked| self.block_status(blocked.cause))
+            .chain(fixes.map(|permission| self.permission_status(permission)))
+            .max()
+            .unwrap_or_else(|| self.ordinary_status(next))
+    }
+
+    /// Returns true if only the ban of another package prevents the upgrade of `package`. With
+    /// pacman, one ban prevents all upgrades.
+    fn has_banned_dependency(&self, package: &PackageBuilds<'_>) -> bool {
+        let mut builds = package.builds.iter();
+        package.any == Some(Permission::Banned)
+            && builds.any(|build| build.installed.is_some() && !self.rules.is_banned(&build.name))
+    }
+
+    fn patches_status(&self) -> PatchStatus {
+        let listing = match self.recent_report().map(|report| &report.patches) {
+            Err(reason) => return PatchStatus::Unknown(reason),
+            Ok(None) => return PatchStatus::UpToDate,
+            Ok(Some(listing)) => listing,
+        };
+        if let Some(reason) = listing.unchecked_reason(self.rules.now) {
+            return PatchStatus::Unknown(reason);
+        }
+
+        let patches = listing.available.iter();
+        self.ordinary_status(
+            patches
+                .map(|patch| self.rules.patch_permission(patch, self.scope))
+                .min(),
+        )
+    }
+
+    /// Returns the status of the next ordinary update. A node does not lack a banned ordinary update.
+    fn ordinary_status(&self, next: Option<Permission>) -> PatchStatus {
+        match next {
+            None | Some(Permission::Banned) => PatchStatus::UpToDate,
+            Some(permission) => self.permission_status(permission),
+        }
+    }
+
+    fn due_status(&self) -> PatchStatus {
+        self.work
+            .clone()
+            .unwrap_or_else(|| PatchStatus::of(Reason::Queued, None))
+    }
+
+    fn block_status(&self, cause: BlockCause) -> PatchStatus {
+        let reboots = self
+            .node
+            .status()
+            .is_some_and(|report| wants_reboot(report, self.scope));
+        if cause != BlockCause::NotRunning || !reboots {
+            cause.into()
+        } else if self.scope.reboot_hold == Some(Permission::Banned) {
+            self.permission_status(Permission::Banned)
+        } else {
+            self.due_status()
+        }
+    }
+
+    fn permission_status(&self, permission: Permission) -> PatchStatus {
+        let (reason, until) = match permission {
+            Permission::Yes => return self.due_status(),
+            Permission::Stopped => (Reason::VersionStopped, None),
+            Permission::NotApproved => (Reason::NotApproved, None),
+            Permission::CanaryMustReboot => (Reason::WaitingForCanary, None),
+            Permission::HeldAfterCrash(until) => (Reason::HeldAfterCrash, Some(until)),
+            Permission::Soaking(_) | Permission::WaitingForUpstream
+                if self.scope.group.is_upstream_unhealthy() =>
+            {
+                (Reason::UpstreamUnhealthy, None)
+            }
+            Permission::Soaking(until) => (Reason::WaitingForUpstream, Some(until)),
+            Permission::WaitingForUpstream => (Reason::WaitingForUpstream, None),
+            Permission::TooNew(until) => (Reason::WaitingForStageDelay, Some(until)),
+            Permission::Banned => (Reason::Banned, None),
+            Permission::AfterRequestedFix => (Reason::Queued, None),
+            Permission::HostManaged => (Reason::HostManaged, None),
+        };
+        PatchStatus::of(reason, until)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,124 @@
+//! Decides which nodes must let another node go first.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use updates::api::{Phase, Reason, Version};
+use updates::{NodePolicy, UpdateStage};
+
+use super::versions;
+use crate::context::PlanContext;
+use crate::input::NodeInput;
+
+/// Position of a node in the rollout of a version. A node waits only for nodes with a lower rank,
+/// so nodes never wait for each other.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    stage: UpdateStage,
+    is_server: bool,
+}
+
+impl Rank {
+    fn of(node: &NodeInput<'_>) -> Self {
+        // The server that holds the VIP goes last, unless an administrator has chosen its stage.
+        let goes_last = node.server
+            && node.status().is_some_and(|status| status.has_vip)
+            && node
+                .spec()
+                .is_some_and(|spec| spec.requested_stage == NodePolicy::Auto);
+        Self {
+            stage: if goes_last {
+                UpdateStage::Stable
+            } else {
+                node.update_stage()
+            },
+            is_server: node.server,
+        }
+    }
+}
+
+/// The order of the nodes for each version, during one pass of the planner.
+pub(crate) struct CanaryGate<'i> {
+    proven: &'i BTreeSet<Version>,
+    /// Lowest rank among the nodes that are installing each version or are able to.
+    first: HashMap<Version, Rank>,
+    /// Versions that a node has started.
+    started: HashSet<Version>,
+    /// True if a node holds a slot without a transaction. The watch may not have delivered the
+    /// transaction yet, so that node may have started any version.
+    has_unknown_start: bool,
+}
+
+impl<'i> CanaryGate<'i> {
+    pub(crate) fn new(ctx: &PlanContext<'_, 'i>) -> Self {
+        let mut gate = Self {
+            proven: &ctx.canary.proven,
+            first: HashMap::new(),
+            started: HashSet::new(),
+            has_unknown_start: false,
+        };
+
+        for node in ctx.input.nodes {
+            let Some(t) = node.transaction() else {
+                gate.has_unknown_start |= ctx.slots.contains_key(node.name());
+                continue;
+            };
+
+            // A broken node can stay broken, so the node hands over its role as the canary after a
+            // retry, or if the versions are not at fault.
+            let mut stops = ctx.canary.stopped.iter();
+            let is_retried = stops.any(|stop| stop.retried && stop.transaction == t.id);
+            let has_withdrawn = t.failure.as_ref().is_some_and(|failure| {
+                failure.reason == Reason::HostProblem || !t.host_modified && !t.rebooted
+            });
+            if !is_retried && !has_withdrawn {
+                gate.start(versions::of_transaction(t));
+            }
+            if t.failure.is_none() && t.phase != Phase::Broken {
+                gate.enqueue(node, versions::of_transaction(t));
+            }
+        }
+        gate
+    }
+
+    /// Records that `node` is able to install `versions`, so that nodes of a higher rank wait.
+    pub(crate) fn enqueue(
+        &mut self,
+        node: &NodeInput<'_>,
+        versions: impl Iterator<Item = Version>,
+    ) {
+        let rank = Rank::of(node);
+        for version in versions {
+            let first = self.first.entry(version).or_insert(rank);
+            *first = rank.min(*first);
+        }
+    }
+
+    /// Returns the reason why `node` must leave one of `versions` to a node of an earlier stage, or
+    /// to an agent node as the canary.
+    pub(crate) fn order_hold(
+        &self,
+        node: &NodeInput<'_>,
+        mut versions: impl Iterator<Item = Version>,
+    ) -> Option<Reason> {
+        let rank = Rank::of(node);
+        versions.find_map(|version| {
+            let first = *self.first.get(&version)?;
+            if first.stage < rank.stage {
+                return Some(Reason::WaitingForEarlierStage);
+            }
+            (first < rank && !self.proven.contains(&version)).then_some(Reason::WaitingForCanary)
+        })
+    }
+
+    /// Returns true if another node is the canary for one of `versions`.
+    pub(crate) fn has_canary(&self, versions: impl Iterator<Item = Version>) -> bool {
+        versions
+            .filter(|version| !self.proven.contains(version))
+            .any(|version| self.has_unknown_start || self.started.contains(&version))
+    }
+
+    /// Records that a node starts `versions`.
+    pub(crate) fn start(&mut self, versions: impl Iterator<Item = Version>) {
+        self.started.extend(versions);
+    }
+}

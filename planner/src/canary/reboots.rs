@@ -1,0 +1,77 @@
+//! Finds the pending reboots that must not happen, or that other nodes must not wait for.
+
+use updates::BannedPackages;
+use updates::api::{CanaryStatus, DeferredReboot, RecordState, StoppedUpdate, Version};
+
+use super::versions;
+use crate::input::NodeInput;
+use crate::permission::Permission;
+
+/// Returns the reason why `node` must not reboot with its installed versions. A ban takes precedence
+/// over a stop, because a retry does not lift the ban.
+pub(crate) fn hold(
+    node: &NodeInput<'_>,
+    results: &CanaryStatus,
+    bans: &BannedPackages<'_>,
+) -> Option<Permission> {
+    if is_banned(node, results, bans) {
+        Some(Permission::Banned)
+    } else {
+        is_stopped(node, results).then_some(Permission::Stopped)
+    }
+}
+
+/// Returns true if a reboot of `node` would activate a stopped version.
+fn is_stopped(node: &NodeInput<'_>, results: &CanaryStatus) -> bool {
+    results.active_stops().any(|stop| {
+        let kernel = versions::pending_kernel(node);
+        // The failed update itself may have installed the kernel.
+        if stop.node == node.name() && kernel.is_some() && !is_undone(node, stop) {
+            return true;
+        }
+
+        let own = results
+            .awaiting_reboot
+            .iter()
+            .filter(|d| d.node == node.name());
+        own.flat_map(|deferred| deferred.versions.iter().cloned())
+            .chain(
+                node.transaction()
+                    .into_iter()
+                    .flat_map(versions::of_transaction),
+            )
+            .chain(kernel.map(Version::of_kernel))
+            .any(|version| stop.versions.contains(&version))
+    })
+}
+
+/// Returns true if a reboot of `node` would start a kernel that was banned after its installation.
+fn is_banned(node: &NodeInput<'_>, results: &CanaryStatus, bans: &BannedPackages<'_>) -> bool {
+    let transaction = node.transaction().filter(|t| t.host_modified);
+    let recorded = transaction.and_then(|t| t.kernel.as_deref());
+    let Some(kernel) = versions::pending_kernel(node).or(recorded) else {
+        return false;
+    };
+
+    let deferred = results.awaiting_reboot.iter();
+    deferred
+        .filter(|d| d.node == node.name() && d.kernel.as_deref() == Some(kernel))
+        .flat_map(|d| d.versions.iter().cloned())
+        .chain(transaction.into_iter().flat_map(versions::of_transaction))
+        .any(|version| versions::is_banned_kernel(&version, bans))
+}
+
+/// Returns true if a rollback has removed the packages of a failed update from `node`.
+fn is_undone(node: &NodeInput<'_>, stop: &StoppedUpdate) -> bool {
+    let mut records = node.status().into_iter().flat_map(|s| &s.rollbacks);
+    records.any(|r| r.transaction == stop.transaction && r.state == RecordState::Restored)
+}
+
+/// Returns true if the host of a canary cannot reboot, or if its reboot was deferred again.
+pub(crate) fn is_stalled(node: &NodeInput<'_>, deferred: &DeferredReboot) -> bool {
+    node.status().is_some_and(|status| {
+        let runs = status.history.iter();
+        let mut later = runs.take_while(|run| run.transaction != deferred.transaction);
+        status.reboot.blocked_by.is_some() || later.any(|run| run.failure.is_some())
+    })
+}

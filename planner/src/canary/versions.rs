@@ -1,0 +1,71 @@
+//! The versions that a node installs or lacks.
+
+use std::collections::BTreeSet;
+
+use updates::api::{UpdateTransaction, Version};
+use updates::{BannedPackages, K3sUpdate, PackageName, UpdateImpact};
+
+use crate::input::NodeInput;
+
+/// Returns the version of a package, or `None` for a certificate renewal. A renewal installs
+/// nothing, and a stopped renewal would let the certificates of other nodes expire.
+pub(crate) fn of_package(package: &PackageName) -> Option<Version> {
+    (K3sUpdate::of_package(package) != Some(K3sUpdate::Renewal))
+        .then(|| Version::Package(package.clone()))
+}
+
+/// Returns the versions that the controller told a node to install or run.
+pub(crate) fn of_transaction(t: &UpdateTransaction) -> impl Iterator<Item = Version> {
+    let packages = t.packages.iter().filter_map(of_package);
+    packages
+        .chain(t.patches.iter().copied().map(Version::Patch))
+        .chain(t.plan.iter().map(Version::of_plan))
+        .chain(t.request.iter().map(Version::of_request))
+}
+
+/// Returns the versions of a transaction that the node did not skip. The node's report can only
+/// remove versions.
+pub(super) fn attempted(node: &NodeInput<'_>, t: &UpdateTransaction) -> BTreeSet<Version> {
+    let mut versions: BTreeSet<_> = of_transaction(t).collect();
+
+    let progress = node.status().and_then(|status| status.progress.as_ref());
+    if let Some(progress) = progress.filter(|progress| progress.transaction == t.id) {
+        for skipped in progress.skipped_packages.iter().filter_map(of_package) {
+            versions.remove(&skipped);
+        }
+        if progress.patches_skipped {
+            versions.retain(|version| !matches!(version, Version::Patch(_)));
+        }
+    }
+    versions
+}
+
+/// Returns the versions that a node lacks or is installing, whether or not the versions are due.
+pub(super) fn outstanding<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = Version> + use<'a> {
+    let packages = node.status().and_then(|status| status.packages.as_ref());
+    let packages = packages.into_iter().flat_map(|listing| &listing.available);
+    let patches = node.status().and_then(|status| status.patches.as_ref());
+    let patches = patches.into_iter().flat_map(|listing| &listing.available);
+
+    packages
+        .filter_map(|item| of_package(&item.name))
+        .chain(patches.map(|item| Version::Patch(item.name)))
+        .chain(node.plan.map(|plan| Version::of_plan(&plan.run)))
+        .chain(node.request.map(Version::of_request))
+        .chain(node.transaction().into_iter().flat_map(of_transaction))
+}
+
+/// Returns true if a version is a package that contains a kernel.
+pub(super) fn is_kernel(version: &Version) -> bool {
+    matches!(version, Version::Package(p) if UpdateImpact::of_package(p.name()) == Some(UpdateImpact::Kernel))
+}
+
+/// Returns true if a version is a kernel package that is banned or excluded.
+pub(super) fn is_banned_kernel(version: &Version, bans: &BannedPackages<'_>) -> bool {
+    is_kernel(version) && matches!(version, Version::Package(p) if bans.includes(p))
+}
+
+/// Returns the release of the new kernel that the next boot of a node starts.
+pub(super) fn pending_kernel<'a>(node: &NodeInput<'a>) -> Option<&'a str> {
+    node.status()?.reboot.kernel.as_deref()
+}

@@ -1,0 +1,476 @@
+//! Eligibility of a node for an update, and the transaction that is due on it.
+
+use std::collections::HashMap;
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use sha2::{Digest as _, Sha256};
+use updates::api::{
+    AvailableUpdate, NodeUpdateStatus, Phase, Reason, Reboots, Rollback, Tristate, UpdateBackoff,
+    UpdateListing, UpdateTransaction,
+};
+use updates::upgrade_plan::PlanRun;
+use updates::{NodeRequest, PackageName, PatchName, TransactionId, UpdateImpact, WaitReason};
+
+use super::backoff;
+use super::canary::versions;
+use super::filter::{NodeScope, UpdateFilter};
+use super::input::NodeInput;
+use super::permission::{Choice, Permission};
+use super::selection;
+
+/// Returns the available updates of a listing, or an empty slice if the last check for updates
+/// failed or has not run.
+pub(super) fn listed_updates<T>(listing: Option<&UpdateListing<T>>) -> &[AvailableUpdate<T>] {
+    listing
+        .filter(|l| l.error.is_none() && l.checked_at.is_some())
+        .map(|l| l.available.as_slice())
+        .unwrap_or_default()
+}
+
+/// Eligibility of a node for an update.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Eligibility {
+    /// A package or live patch is due on the node.
+    Due,
+    /// A reboot is due on the node, but no package or live patch is due.
+    Reboot,
+    /// No update is due, and the node waits for the given reason.
+    NotYet(WaitReason),
+    /// No update is available for the operator to install.
+    Current,
+}
+
+/// Returns true if the host reports a pending reboot, and the reboot policy of its group allows
+/// reboots.
+pub(super) fn wants_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> bool {
+    scope.group.reboot != Reboots::Never && status.reboot.needed == Tristate::Yes
+}
+
+/// Returns true if a node should reboot, and nothing on the host blocks the reboot.
+pub(super) fn needs_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>) -> bool {
+    wants_reboot(status, scope) && status.reboot.blocked_by.is_none()
+}
+
+/// Returns true if a reboot-only update of a node is allowed now.
+fn may_reboot(status: &NodeUpdateStatus, scope: NodeScope<'_>, rules: &UpdateFilter<'_>) -> bool {
+    let is_allowed = needs_reboot(status, scope)
+        && !scope.fix.holds_others
+        && status
+            .boot_id
+            .as_ref()
+            .is_some_and(|boot| rules.reboot_refusal(boot, scope).is_none());
+    is_allowed
+        && backoff::next_reboot_time(&status.history, &rules.spec.timeouts)
+            .is_none_or(|at| at <= rules.now)
+}
+
+/// Returns the backoff that currently delays the due updates of a node, if any.
+pub(super) fn active_backoff<'a>(
+    node: &NodeInput<'a>,
+    status: &NodeUpdateStatus,
+    rules: &UpdateFilter<'_>,
+) -> Option<&'a UpdateBackoff> {
+    let retry = node.spec()?.retry.as_ref()?;
+    let is_due = |digest: &TransactionId| *digest == due_digest(node, status, rules);
+    (retry.not_before.0 > rules.now && retry.due_digest.as_ref().is_none_or(is_due))
+        .then_some(retry)
+}
+
+/// Returns the digest of the packages and the live patch that are due on a node.
+pub(super) fn due_digest(
+    node: &NodeInput<'_>,
+    status: &NodeUpdateStatus,
+    rules: &UpdateFilter<'_>,
+) -> TransactionId {
+    let scope = rules.node_scope(node);
+    let packages: Vec<_> = due_packages(status, scope, rules).cloned().collect();
+    digest_of(&packages, due_patch(status, scope, rules).as_slice())
+}
+
+/// Returns the value of `UpdateBackoff::due_digest` for the given updates.
+pub(super) fn digest_of(packages: &[PackageName], patches: &[PatchName]) -> TransactionId {
+    salted_digest(Vec::new(), packages, patches)
+}
+
+/// Returns true if the backoff of a node records that an update attempt skipped all due updates.
+pub(super) fn were_updates_skipped(node: &NodeInput<'_>) -> bool {
+    node.spec()
+        .and_then(|spec| spec.retry.as_ref())
+        .is_some_and(|retry| retry.failure.reason == Reason::UpdatesSkipped)
+}
+
+/// Returns true if the next update only reboots the node, although packages are due. A reboot does
+/// not wait for packages that the host may skip or fail to download forever.
+pub(super) fn reboots_first(
+    node: &NodeInput<'_>,
+    status: &NodeUpdateStatus,
+    scope: NodeScope<'_>,
+    rules: &UpdateFilter<'_>,
+) -> bool {
+    let retry = node.spec().and_then(|spec| spec.retry.as_ref());
+    let keeps_failing =
+        retry.is_some_and(|r| r.failure.reason == Reason::DownloadFailed && r.failure_count > 1);
+    (were_updates_skipped(node) || keeps_failing) && may_reboot(status, scope, rules)
+}
+
+/// Checks whether an update is due on a node.
+pub(super) fn eligibility_of(
+    status: &NodeUpdateStatus,
+    scope: NodeScope<'_>,
+    rules: &UpdateFilter<'_>,
+) -> Eligibility {
+    // The wait reason is the most relevant refusal. Among updates that are still within their
+    // delay, the update that becomes due first is the most relevant.
+    let mut top_refusal: Option<Permission> = None;
+    let mut due = |permission: Permission| {
+        if permission == Permission::Yes {
+            return true;
+        }
+        top_refusal = Some(top_refusal.map_or(permission, |before| before.min(permission)));
+        false
+    };
+
+    let decisions = selection::decide(listed_updates(status.packages.as_ref()), scope, rules);
+    if let Some(choices) = scope.choices {
+        choices.get_or_init(|| decisions.iter().map(|decision| decision.choice).collect());
+    }
+    if decisions.iter().any(|decision| due(decision.permission))
+        || listed_updates(status.patches.as_ref())
+            .iter()
+            .any(|item| due(rules.patch_permission(item, scope)))
+    {
+        return Eligibility::Due;
+    }
+    if scope.fix.holds_others {
+        top_refusal.get_or_insert(Permission::AfterRequestedFix);
+    } else if needs_reboot(status, scope) {
+        let boot = status.boot_id.as_ref();
+        let refusal = boot.map_or(Some(Permission::NotApproved), |boot| {
+            rules.reboot_refusal(boot, scope)
+        });
+        return match refusal {
+            None => Eligibility::Reboot,
+            Some(Permission::Stopped) => {
+                Eligibility::NotYet(WaitReason::for_reason(Reason::VersionStopped))
+            }
+            Some(Permission::Banned) => Eligibility::NotYet(WaitReason::for_reason(Reason::Banned)),
+            Some(Permission::Soaking(until)) => wait_for_groups(scope, Some(until)),
+            Some(Permission::WaitingForUpstream) => wait_for_groups(scope, None),
+            Some(_) => Eligibility::NotYet(WaitReason::for_reason(Reason::NotApproved)),
+        };
+    } else if wants_reboot(status, scope) {
+        return Eligibility::NotYet(WaitReason::for_reason(Reason::RebootBlocked));
+    }
+    let reason = match top_refusal {
+        Some(Permission::TooNew(due)) => {
+            return Eligibility::NotYet(WaitReason::until(Reason::WaitingForStageDelay, Some(due)));
+        }
+        Some(Permission::HeldAfterCrash(until)) => {
+            return Eligibility::NotYet(WaitReason::until(Reason::HeldAfterCrash, Some(until)));
+        }
+        Some(Permission::Soaking(until)) => return wait_for_groups(scope, Some(until)),
+        Some(Permission::WaitingForUpstream) => return wait_for_groups(scope, None),
+        Some(Permission::Stopped) => Reason::VersionStopped,
+        Some(Permission::CanaryMustReboot) => Reason::WaitingForCanary,
+        Some(Permission::NotApproved) => Reason::NotApproved,
+        Some(Permission::AfterRequestedFix) => Reason::Queued,
+        Some(Permission::Banned) => Reason::Banned,
+        Some(Permission::HostManaged) => return Eligibility::Current,
+        Some(Permission::Yes) | None => match (&status.packages, &status.patches) {
+            (Some(l), _) if l.error.is_some() => Reason::CheckFailed,
+            (_, Some(l)) if l.error.is_some() => Reason::CheckFailed,
+            (Some(l), _) if l.checked_at.is_none() => Reason::NotReported,
+            (None, None) => Reason::NotSupported,
+            _ => return Eligibility::Current,
+        },
+    };
+    Eligibility::NotYet(WaitReason::for_reason(reason))
+}
+
+/// Returns the eligibility of a node that waits for earlier node groups or upstream clusters.
+/// `until` is the end of the wait, if known.
+fn wait_for_groups(scope: NodeScope<'_>, until: Option<Timestamp>) -> Eligibility {
+    Eligibility::NotYet(if scope.group.is_upstream_unhealthy() {
+        WaitReason::for_reason(Reason::UpstreamUnhealthy)
+    } else {
+        WaitReason::until(Reason::WaitingForUpstream, until)
+    })
+}
+
+/// Returns true if the due updates or a due reboot will require a drain of the node.
+pub(super) fn will_drain(
+    status: &NodeUpdateStatus,
+    scope: NodeScope<'_>,
+    rules: &UpdateFilter<'_>,
+) -> bool {
+    may_reboot(status, scope, rules)
+        || due_packages(status, scope, rules).any(|package| {
+            scope.group.reboot == Reboots::Always
+                || UpdateImpact::of_package(package.name()).is_some()
+        })
+}
+
+/// Returns the packages that are due on a node.
+pub(super) fn due_packages<'r>(
+    status: &'r NodeUpdateStatus,
+    scope: NodeScope<'r>,
+    rules: &'r UpdateFilter<'_>,
+) -> impl Iterator<Item = &'r PackageName> {
+    choices(status, scope, rules)
+        .filter_map(|(name, choice)| (choice != Choice::Omitted).then_some(name))
+}
+
+/// Returns the listed builds of a node, each with its choice. Reuses the result of
+/// [`eligibility_of`].
+pub(super) fn choices<'r>(
+    status: &'r NodeUpdateStatus,
+    scope: NodeScope<'r>,
+    rules: &'r UpdateFilter<'_>,
+) -> impl Iterator<Item = (&'r PackageName, Choice)> {
+    let listed = listed_updates(status.packages.as_ref());
+    let known = scope.choices.and_then(|choices| choices.get().cloned());
+    let choices = known.unwrap_or_else(|| {
+        let decisions = selection::decide(listed, scope, rules);
+        decisions.iter().map(|decision| decision.choice).collect()
+    });
+    listed.iter().map(|item| &item.name).zip(choices)
+}
+
+/// Returns the newest due live patch. Each live patch includes all earlier patches.
+pub(super) fn due_patch(
+    status: &NodeUpdateStatus,
+    scope: NodeScope<'_>,
+    rules: &UpdateFilter<'_>,
+) -> Option<PatchName> {
+    let due = listed_updates(status.patches.as_ref())
+        .iter()
+        .filter(|item| rules.patch_permission(item, scope) == Permission::Yes);
+    due.map(|item| item.name).max()
+}
+
+/// Returns a transaction in the `Checking` phase that contains all due updates of a node.
+pub(super) fn due_transaction(
+    node: &NodeInput<'_>,
+    status: &NodeUpdateStatus,
+    scope: NodeScope<'_>,
+    rules: &UpdateFilter<'_>,
+    now: Timestamp,
+) -> UpdateTransaction {
+    let (mut packages, mut patches) = (Vec::new(), Vec::new());
+    if !reboots_first(node, status, scope, rules) {
+        packages = due_packages(status, scope, rules).cloned().collect();
+        patches = due_patch(status, scope, rules).into_iter().collect();
+    }
+    UpdateTransaction {
+        drain_first: packages
+            .iter()
+            .any(|p| UpdateImpact::of_package(p.name()).is_some()),
+        reboot: scope.group.reboot,
+        ..new_transaction(node, status, packages, patches, now)
+    }
+}
+
+/// Returns a transaction in the `Checking` phase that runs a due upgrade Plan. The transaction does
+/// not reboot the host. A reboot that is required afterwards is handled separately.
+pub(super) fn plan_transaction(
+    node: &NodeInput<'_>,
+    status: &NodeUpdateStatus,
+    run: &PlanRun,
+    now: Timestamp,
+) -> UpdateTransaction {
+    UpdateTransaction {
+        plan: Some(run.clone()),
+        drain_first: run.drain.is_some(),
+        ..new_transaction(node, status, Vec::new(), Vec::new(), now)
+    }
+}
+
+/// Returns a transaction in the `Checking` phase that runs a user's `NodeRequest` on a node.
+pub(super) fn request_transaction(
+    node: &NodeInput<'_>,
+    status: &NodeUpdateStatus,
+    request: &NodeRequest,
+    scope: NodeScope<'_>,
+    now: Timestamp,
+) -> UpdateTransaction {
+    let rollback = request.rollback.as_ref().map(|_| Rollback {
+        request: Some(request.clone()),
+        ..Rollback::default()
+    });
+
+    UpdateTransaction {
+        reboot: rollback
+            .as_ref()
+            .map_or(Reboots::Never, |_| scope.group.reboot),
+        rollback,
+        request: Some(request.clone()),
+        drain_first: request.drains(),
+        ..new_transaction(node, status, Vec::new(), Vec::new(), now)
+    }
+}
+
+fn new_transaction(
+    node: &NodeInput<'_>,
+    status: &NodeUpdateStatus,
+    packages: Vec<PackageName>,
+    patches: Vec<PatchName>,
+    now: Timestamp,
+) -> UpdateTransaction {
+    UpdateTransaction {
+        id: transaction_id(node, &packages, &patches, now),
+        drain_first: false,
+        packages,
+        patches,
+        plan: None,
+        request: None,
+        reboot: Reboots::Never,
+        started_at: Time(now),
+        boot_id: status.boot_id.clone(),
+        phase: Phase::Checking,
+        since: Time(now),
+        deadline: None,
+        host_modified: false,
+        reboot_was_blocked: status.reboot.blocked_by.is_some(),
+        rebooted: false,
+        kernel: None,
+        limits: None,
+        rollback: None,
+        fault_observed: false,
+        baseline: None,
+        recovering: false,
+        keeps_pods: false,
+        waiting_for: None,
+        overwritten_metadata: Vec::new(),
+        remaining_pods: None,
+        failure: None,
+    }
+}
+
+/// Derives a transaction ID from the node's UID, the time and the updates. The ID differs for each
+/// attempt, but is the same for the same decision.
+pub(super) fn transaction_id(
+    node: &NodeInput<'_>,
+    packages: &[PackageName],
+    patches: &[PatchName],
+    now: Timestamp,
+) -> TransactionId {
+    salted_digest(
+        vec![node.uid.to_owned(), now.to_string()],
+        packages,
+        patches,
+    )
+}
+
+fn salted_digest(
+    salt: Vec<String>,
+    packages: &[PackageName],
+    patches: &[PatchName],
+) -> TransactionId {
+    let mut digest = Sha256::new();
+    let texts = packages
+        .iter()
+        .map(ToString::to_string)
+        .chain(patches.iter().map(ToString::to_string));
+    for text in salt.into_iter().chain(texts) {
+        digest.update(text);
+        digest.update([0]);
+    }
+    TransactionId::of_digest(&digest.finalize())
+}
+
+/// Returns the reason why the current spec aborts a transaction that has not modified the host yet,
+/// or `None` if the transaction may continue.
+pub(super) fn cancel_reason(
+    transaction: &UpdateTransaction,
+    status: Option<&NodeUpdateStatus>,
+    scope: NodeScope<'_>,
+    rules: &UpdateFilter<'_>,
+) -> Option<(Reason, String)> {
+    if rules.spec.suspend && rules.spec.abort_on_suspend {
+        return Some((
+            Reason::ClusterSuspended,
+            "updates are suspended with abortOnSuspend, and this update had not modified the host \
+             yet"
+            .into(),
+        ));
+    }
+    if let Some(version) = versions::of_transaction(transaction).find(|v| rules.is_stopped(v)) {
+        return spec_change(&version, Permission::Stopped);
+    }
+
+    let packages = status
+        .map(|s| listed_updates(s.packages.as_ref()))
+        .unwrap_or_default();
+    let patches = status
+        .map(|s| listed_updates(s.patches.as_ref()))
+        .unwrap_or_default();
+    let decisions: HashMap<_, _> = (packages.iter().map(|item| &item.name))
+        .zip(selection::decide(packages, scope, rules))
+        .collect();
+    transaction
+        .packages
+        .iter()
+        .find_map(|name| {
+            let permission = rules
+                .refusal(name, scope)
+                .or_else(|| Some(decisions.get(name)?.permission))?;
+            spec_change(name, permission)
+        })
+        .or_else(|| {
+            transaction
+                .patches
+                .iter()
+                .find_map(|name| spec_change(name, recheck_patch(*name, patches, scope, rules)?))
+        })
+}
+
+/// Returns the current permission for a live patch in a transaction, or `None` if the spec does not
+/// refuse the patch and the node no longer lists the patch.
+fn recheck_patch(
+    name: PatchName,
+    listed: &[AvailableUpdate<PatchName>],
+    scope: NodeScope<'_>,
+    rules: &UpdateFilter<'_>,
+) -> Option<Permission> {
+    rules.refuses_patch(name, scope).or_else(|| {
+        let item = listed.iter().find(|item| item.name == name)?;
+        Some(rules.patch_permission(item, scope))
+    })
+}
+
+/// Returns the reason and message for an item that may no longer be installed, or `None` if the
+/// item is still permitted.
+fn spec_change(item: &dyn std::fmt::Display, permission: Permission) -> Option<(Reason, String)> {
+    let explanation = match permission {
+        Permission::Yes | Permission::AfterRequestedFix => return None,
+        Permission::Stopped => {
+            return Some((
+                Reason::VersionStopped,
+                format!("{item} failed on another node"),
+            ));
+        }
+        Permission::CanaryMustReboot => {
+            let message = format!("another node must first reboot with {item}");
+            return Some((Reason::WaitingForCanary, message));
+        }
+        Permission::TooNew(due) => format!("is delayed until {due}"),
+        Permission::NotApproved => "is no longer approved".into(),
+        Permission::HeldAfterCrash(until) => format!(
+            "is blocked until {until} because the node \
+        crashed or became unhealthy with this update"
+        ),
+        Permission::Soaking(until) => {
+            format!(
+                "is delayed until {until}, so that it runs in earlier node groups or upstream \
+                clusters first"
+            )
+        }
+        Permission::WaitingForUpstream => {
+            "must first be installed in earlier node groups or upstream clusters".into()
+        }
+        Permission::Banned => "is now banned or excluded".into(),
+        Permission::HostManaged => "is now managed by the host's own updater".into(),
+    };
+    Some((Reason::SpecChanged, format!("{item} {explanation}")))
+}

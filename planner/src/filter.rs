@@ -1,0 +1,374 @@
+//! The rules of the `UpdateManager` spec, indexed for fast evaluation on thousands of nodes.
+
+mod requested_fix;
+
+use std::cell::OnceCell;
+use std::collections::{BTreeSet, HashMap, HashSet};
+
+use jiff::{SignedDuration, Timestamp};
+use updates::api::{
+    Approval, AvailableUpdate, CanaryStatus, Installer, StageDelays, UpdateManagerSpec, Version,
+};
+use updates::{BannedPackages, BootId, CrashHold, PackageName, PatchName, UpdateStage};
+
+use self::requested_fix::RequestedFix;
+use super::canary::reboots;
+use super::group_rules::{GroupRules, later};
+use super::input::{NodeInput, PlanInput};
+use super::permission::{Choice, Permission};
+use crate::node_status::{hold_reasons, is_agent_silent};
+
+/// Longest time that the replacement of a build in its repository adds to the stage delay, and to
+/// the soak times. A week includes one weekly maintenance window.
+const MAX_EXTRA_DELAY: SignedDuration = SignedDuration::from_hours(7 * 24);
+
+/// The rules of the `UpdateManager` spec that determine which updates may be installed, and when.
+pub(super) struct UpdateFilter<'a> {
+    pub(super) spec: &'a UpdateManagerSpec,
+    pub(super) bans: BannedPackages<'a>,
+    patch_bans: HashSet<PatchName>,
+    holds: HashMap<&'a str, Vec<&'a CrashHold>>,
+    approved: ApprovedItems<'a>,
+    /// Versions that no node may start because of their canary.
+    canary_holds: HashMap<&'a Version, Permission>,
+    proven: &'a BTreeSet<Version>,
+    /// The values of [`NodeScope::reboot_hold`], by node name.
+    reboot_holds: HashMap<&'a str, Permission>,
+    /// Rules for each node group, in the order of the spec.
+    groups: Vec<GroupRules<'a>>,
+    /// Update rules for the nodes that belong to no node group.
+    ungrouped: GroupRules<'a>,
+    security_delays: StageDelays,
+    /// Storage for [`NodeScope::choices`], by node name.
+    choices: HashMap<&'a str, OnceCell<Vec<Choice>>>,
+    pub(super) now: Timestamp,
+}
+
+struct ApprovedItems<'a> {
+    packages: HashSet<&'a PackageName>,
+    patches: HashSet<PatchName>,
+    boots: HashSet<&'a BootId>,
+}
+
+/// Properties of a node that determine which updates the node may install.
+#[derive(Clone, Copy)]
+pub(super) struct NodeScope<'h> {
+    pub(super) stage: UpdateStage,
+    pub(super) group: &'h GroupRules<'h>,
+    holds: &'h [&'h CrashHold],
+    /// `Banned` if a reboot would start a banned kernel. Otherwise, `Stopped` if a reboot would
+    /// activate a stopped version.
+    pub(super) reboot_hold: Option<Permission>,
+    /// Time when a user requested an immediate update of the node, or `None` if there is no
+    /// request.
+    requested: Option<Timestamp>,
+    pub(super) fix: RequestedFix<'h>,
+    /// The choice for each listed build, which a pass computes only once. `None` for a node that is
+    /// not part of the input.
+    pub(super) choices: Option<&'h OnceCell<Vec<Choice>>>,
+}
+
+impl NodeScope<'_> {
+    /// Returns true if updates and reboots of the node require approval.
+    fn is_manual(&self) -> bool {
+        self.group.approval == Approval::Manual
+    }
+
+    /// Returns `HeldAfterCrash` if the node has a crash hold for which `matches` returns true. A
+    /// user's update request overrides all earlier holds.
+    fn crash_hold(&self, matches: impl Fn(&CrashHold) -> bool) -> Option<Permission> {
+        self.holds
+            .iter()
+            .filter(|hold| self.requested.is_none_or(|at| at <= hold.at.0) && matches(hold))
+            .map(|hold| hold.until())
+            .max()
+            .map(Permission::HeldAfterCrash)
+    }
+}
+
+/// Returns the stopped versions, and the versions whose canary is expected to reboot. A canary that
+/// is suspended, down or unable to reboot does not hold up other nodes.
+fn canary_holds<'a>(
+    input: &PlanInput<'_>,
+    canary: &'a CanaryStatus,
+    reboot_holds: &HashMap<&str, Permission>,
+    now: Timestamp,
+) -> HashMap<&'a Version, Permission> {
+    let is_available = |node: &NodeInput<'_>| {
+        node.transaction().is_some()
+            || node.ready
+                && hold_reasons(input.spec, &node.node, now).is_empty()
+                && node.status().is_some_and(|s| !is_agent_silent(s, now))
+    };
+    let deferred = canary.awaiting_reboot.iter().filter(|deferred| {
+        let mut nodes = input.nodes.iter();
+        nodes.any(|node| {
+            node.name() == deferred.node
+                && is_available(node)
+                && !reboots::is_stalled(node, deferred)
+                && !reboot_holds.contains_key(node.name())
+        })
+    });
+
+    let stopped = canary.active_stops().flat_map(|stop| &stop.versions);
+    let stopped = stopped.chain(&canary.failed_requests);
+    deferred
+        .flat_map(|deferred| &deferred.versions)
+        .map(|version| (version, Permission::CanaryMustReboot))
+        .chain(stopped.map(|version| (version, Permission::Stopped)))
+        .collect()
+}
+
+impl<'a> UpdateFilter<'a> {
+    pub(super) fn new(
+        spec: &'a UpdateManagerSpec,
+        input: &PlanInput<'a>,
+        canary: &'a CanaryStatus,
+        now: Timestamp,
+    ) -> Self {
+        let (holds, standings) = (input.holds, input.standings);
+        let mut by_node: HashMap<_, Vec<_>> = HashMap::new();
+        for hold in holds.iter().filter(|hold| now < hold.until()) {
+            by_node.entry(hold.node.as_str()).or_default().push(hold);
+        }
+        let approved = ApprovedItems {
+            packages: spec.approved_packages.iter().collect(),
+            patches: spec.approved_patches.iter().copied().collect(),
+            boots: spec.approved_reboots.iter().collect(),
+        };
+
+        let bans = spec.blocked_packages();
+        let reboot_holds: HashMap<_, _> = (input.nodes.iter())
+            .filter_map(|node| Some((node.name(), reboots::hold(node, canary, &bans)?)))
+            .collect();
+
+        Self {
+            spec,
+            patch_bans: spec.banned_patches.iter().copied().collect(),
+            holds: by_node,
+            approved,
+            canary_holds: canary_holds(input, canary, &reboot_holds, now),
+            proven: &canary.proven,
+            reboot_holds,
+            bans,
+            groups: spec
+                .groups
+                .iter()
+                .map(|group| GroupRules::new(spec, Some(group), standings, now))
+                .collect(),
+            ungrouped: GroupRules::new(spec, None, standings, now),
+            security_delays: spec.security_delays.within(&spec.stage_delays),
+            choices: (input.nodes.iter())
+                .map(|node| (node.name(), OnceCell::new()))
+                .collect(),
+            now,
+        }
+    }
+
+    /// Returns true if the hosts' own updaters install the updates instead of the operator.
+    fn installs_nothing(&self) -> bool {
+        self.spec.host.installer == Installer::Host
+    }
+
+    /// Returns the stage, group rules and crash holds that apply to a node.
+    pub(super) fn node_scope<'s>(&'s self, node: &NodeInput<'s>) -> NodeScope<'s> {
+        let group = self.spec.groups.position_of(node.node.labels);
+        NodeScope {
+            stage: node.update_stage(),
+            group: self.groups.get(group).unwrap_or(&self.ungrouped),
+            holds: self.holds.get(node.name()).map_or(&[], Vec::as_slice),
+            reboot_hold: self.reboot_holds.get(node.name()).copied(),
+            requested: node.run_requested,
+            fix: RequestedFix::of(node, self.now).unwrap_or_default(),
+            choices: self.choices.get(node.name()),
+        }
+    }
+
+    /// Returns true if the host's own updater installs a package. The host's updater never installs
+    /// k3s.
+    fn is_host_managed(&self, package: &PackageName) -> bool {
+        self.installs_nothing() && !package.is_k3s_update()
+    }
+
+    /// Returns the time when the delay of an update ends. The security delay starts at `fix_since`.
+    fn due_at<T>(
+        &self,
+        stage: UpdateStage,
+        item: &AvailableUpdate<T>,
+        fix_since: Option<Timestamp>,
+    ) -> Timestamp {
+        let delay = self.spec.stage_delays.delay_of(stage);
+        let limit = delay.saturating_add(delay.min(MAX_EXTRA_DELAY));
+
+        let overdue = item.behind_since.as_ref().map(|at| later(at.0, limit));
+        let as_fix = fix_since.map(|at| later(at, self.security_delays.delay_of(stage)));
+        let earlier = overdue.into_iter().chain(as_fix);
+        earlier.fold(later(item.since.0, delay), Timestamp::min)
+    }
+
+    fn too_new<T>(&self, stage: UpdateStage, item: &AvailableUpdate<T>) -> Option<Permission> {
+        let due = self.due_at(stage, item, item.fix_since());
+        (due > self.now).then_some(Permission::TooNew(due))
+    }
+
+    /// Returns `TooNew` if a build would be within its delay without the fixes of older builds.
+    pub(super) fn own_delay(
+        &self,
+        item: &AvailableUpdate<PackageName>,
+        node: NodeScope<'_>,
+    ) -> Option<Permission> {
+        let own_fix = item.security.as_ref().filter(|fix| !fix.inherited);
+        let due = self.due_at(node.stage, item, own_fix.map(|_| item.since.0));
+        (due > self.now && !node.fix.selects(item)).then_some(Permission::TooNew(due))
+    }
+
+    /// Returns the time after which a node no longer waits for the soak time of a build, or `None`
+    /// if the build replaced no other build. Each replacement restarts the soak time.
+    pub(super) fn soak_deadline(
+        &self,
+        item: &AvailableUpdate<PackageName>,
+        node: NodeScope<'_>,
+    ) -> Option<Timestamp> {
+        item.behind_since.as_ref()?;
+        Some(self.soak_limit(item, node))
+    }
+
+    /// Returns true if a build is still missing a week after the limit on its soak times.
+    pub(super) fn is_overdue(
+        &self,
+        item: &AvailableUpdate<PackageName>,
+        node: NodeScope<'_>,
+    ) -> bool {
+        later(self.soak_limit(item, node), MAX_EXTRA_DELAY) <= self.now
+    }
+
+    fn soak_limit(&self, item: &AvailableUpdate<PackageName>, node: NodeScope<'_>) -> Timestamp {
+        let due = self.due_at(node.stage, item, item.fix_since());
+        let soak = node.group.total_soak_time();
+        later(later(due, soak), MAX_EXTRA_DELAY)
+    }
+
+    /// Returns the reason why a package is refused because of the installer setting, a ban, an
+    /// exclusion or a missing approval. Ignores the age of the package and earlier groups.
+    pub(super) fn refusal(&self, package: &PackageName, node: NodeScope<'_>) -> Option<Permission> {
+        if self.is_host_managed(package) {
+            return Some(Permission::HostManaged);
+        }
+        if self.bans.includes(package) {
+            return Some(Permission::Banned);
+        }
+        (node.is_manual() && !self.approved.packages.contains(package))
+            .then_some(Permission::NotApproved)
+    }
+
+    fn canary_hold(&self, version: &Version) -> Option<Permission> {
+        self.canary_holds.get(version).copied()
+    }
+
+    /// Returns true if a failure on any node has stopped a version.
+    pub(super) fn is_stopped(&self, version: &Version) -> bool {
+        self.canary_hold(version) == Some(Permission::Stopped)
+    }
+
+    pub(super) fn is_banned(&self, package: &PackageName) -> bool {
+        self.bans.includes(package)
+    }
+
+    pub(super) fn is_patch_banned(&self, patch: PatchName) -> bool {
+        self.patch_bans.contains(&patch)
+    }
+
+    pub(super) fn refuses_patch(
+        &self,
+        patch: PatchName,
+        node: NodeScope<'_>,
+    ) -> Option<Permission> {
+        if self.installs_nothing() {
+            return Some(Permission::HostManaged);
+        }
+        if self.patch_bans.contains(&patch) {
+            return Some(Permission::Banned);
+        }
+        (node.is_manual() && !self.approved.patches.contains(&patch))
+            .then_some(Permission::NotApproved)
+    }
+
+    /// Returns true if a node has completed an update with `package`.
+    pub(super) fn is_proven(&self, package: &PackageName) -> bool {
+        self.proven.contains(&Version::Package(package.clone()))
+    }
+
+    /// Returns the reason why a crash, a failure or an unfinished canary holds a package.
+    pub(super) fn failure_hold(
+        &self,
+        package: &PackageName,
+        node: NodeScope<'_>,
+    ) -> Option<Permission> {
+        node.crash_hold(|hold| hold.packages.contains(package))
+            .or_else(|| self.canary_hold(&Version::Package(package.clone())))
+    }
+
+    /// Returns the permission to install a package for its own sake, regardless of other builds.
+    pub(super) fn package_permission(
+        &self,
+        item: &AvailableUpdate<PackageName>,
+        node: NodeScope<'_>,
+    ) -> Permission {
+        if node.fix.selects(item) {
+            return self.dependency_permission(item, node);
+        }
+        if node.fix.holds_others {
+            return Permission::AfterRequestedFix;
+        }
+
+        // The age is checked first, because the check needs no lookup, and most updates that a
+        // slow stage lacks are still within their delay.
+        self.too_new(node.stage, item)
+            .filter(|_| !self.is_host_managed(&item.name))
+            .unwrap_or_else(|| self.dependency_permission(item, node))
+    }
+
+    /// Returns the permission to install a package that a due package requires. The age of a
+    /// dependency is irrelevant.
+    pub(super) fn dependency_permission(
+        &self,
+        item: &AvailableUpdate<PackageName>,
+        node: NodeScope<'_>,
+    ) -> Permission {
+        self.refusal(&item.name, node)
+            .or_else(|| self.failure_hold(&item.name, node))
+            .or_else(|| match node.group.package_hold(&item.name)? {
+                Permission::Soaking(_) if node.fix.is_released() => None,
+                hold => Some(hold),
+            })
+            .unwrap_or(Permission::Yes)
+    }
+
+    /// Returns the permission to install a live patch on a node.
+    pub(super) fn patch_permission(
+        &self,
+        item: &AvailableUpdate<PatchName>,
+        node: NodeScope<'_>,
+    ) -> Permission {
+        if node.fix.holds_others {
+            return Permission::AfterRequestedFix;
+        }
+
+        self.too_new(node.stage, item)
+            .filter(|_| !self.installs_nothing())
+            .or_else(|| self.refuses_patch(item.name, node))
+            .or_else(|| node.crash_hold(|hold| hold.patches.contains(&item.name)))
+            .or_else(|| self.canary_hold(&Version::Patch(item.name)))
+            .or_else(|| node.group.patch_hold(item.name))
+            .unwrap_or(Permission::Yes)
+    }
+
+    /// Returns the reason why a reboot-only update of the host with the boot ID `boot` is refused,
+    /// or `None` if the reboot is permitted.
+    pub(super) fn reboot_refusal(&self, boot: &BootId, node: NodeScope<'_>) -> Option<Permission> {
+        let lacks_approval = node.is_manual() && !self.approved.boots.contains(boot);
+        node.reboot_hold
+            .or(lacks_approval.then_some(Permission::NotApproved))
+            .or_else(|| node.group.reboot_hold())
+    }
+}

@@ -1,0 +1,587 @@
+//! Computes the rollout status of each node group: whether the nodes are healthy, and since when
+//! the nodes have had the updates that later groups wait for.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::Hash;
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates::api::{
+    GroupReboots, GroupStatus, GroupUpdates, Phase, Reason, RolloutStatuses, UpdateListing, Version,
+};
+use updates::{
+    AGENT_REPORT_TIMEOUT, GroupName, PackageName, PatchName, UpstreamCluster, WindowDuration,
+};
+
+use super::backoff;
+use super::context::PlanContext;
+use super::eligibility;
+use super::group_rules::overtaking::newest_tested;
+use super::group_rules::{find_group_status, soak_time, soaked_at};
+use super::input::NodeInput;
+use super::permission::Permission;
+use super::selection;
+use crate::node_status::{hold_reasons, is_agent_silent};
+
+/// Returns the current rollout status of all groups and clusters. `harmed` has one entry for each
+/// input node, which is true if the last update harmed the node.
+pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> RolloutStatuses {
+    let (groups, clusters) = (&ctx.spec.groups, &ctx.spec.upstream_clusters);
+    let before = ctx.input.standings;
+    if ctx.input.spec.is_none() {
+        let mut unknown = before.clone();
+        if let Some(cluster) = &mut unknown.cluster {
+            cluster.unhealthy_reason = Some("the UpdateManager spec is invalid".into());
+        }
+        return unknown;
+    }
+    let has_order = !groups.is_empty() || !clusters.is_empty();
+    if !has_order && !ctx.spec.share_rollout_status {
+        return RolloutStatuses::default();
+    }
+    let named = groups
+        .iter()
+        .map(|(group, wave)| GroupObservation::new(Some(&group.name), group.soak_time, wave));
+    let ungrouped = GroupObservation::new(None, None, groups.last_wave());
+    let mut observed: Vec<_> = named.chain([ungrouped]).collect();
+    for (node, harmed) in ctx.input.nodes.iter().zip(harmed) {
+        let group = observed.get_mut(groups.position_of(node.node.labels));
+        if let Some(group) = group.filter(|_| counts_for_group(node, ctx)) {
+            group.add_node(node, *harmed, ctx);
+        }
+    }
+    let all: Vec<_> = observed.iter().collect();
+    RolloutStatuses {
+        canary: ctx.canary.clone(),
+        groups: if has_order {
+            observed
+                .iter()
+                .map(|group| group.status_among(&observed, ctx))
+                .collect()
+        } else {
+            Vec::new()
+        },
+        upstream_clusters: clusters
+            .iter()
+            .map(|cluster| observe_cluster(cluster, &all, ctx))
+            .collect(),
+        cluster: ctx
+            .spec
+            .share_rollout_status
+            .then(|| cluster_status(&all, ctx)),
+    }
+}
+
+/// Returns the first wave that is blocked by an unhealthy earlier group or upstream cluster. All
+/// later waves are also blocked. Returns `None` if no wave is blocked.
+pub(super) fn first_held_wave(
+    ctx: &PlanContext<'_, '_>,
+    standings: &RolloutStatuses,
+) -> Option<usize> {
+    let clusters = standings.upstream_clusters.iter();
+    let of_clusters = clusters.filter(|c| c.unhealthy_reason.is_some()).map(|_| 0);
+    let groups = ctx.spec.groups.iter().filter(|(group, _)| {
+        let status = find_group_status(&standings.groups, Some(&group.name));
+        status.is_some_and(|status| status.unhealthy_reason.is_some())
+    });
+    of_clusters.chain(groups.map(|(_, wave)| wave + 1)).min()
+}
+
+/// Returns true if a node counts toward the status of its group. Individually suspended nodes do
+/// not count.
+fn counts_for_group(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> bool {
+    let reasons = hold_reasons(ctx.input.spec, &node.node, ctx.now);
+    reasons
+        .iter()
+        .all(|reason| *reason == Reason::ClusterSuspended)
+}
+
+/// Returns the rollout status of an upstream cluster, based on the last report from that cluster.
+fn observe_cluster(
+    cluster: &UpstreamCluster,
+    groups: &[&GroupObservation<'_>],
+    ctx: &PlanContext<'_, '_>,
+) -> GroupStatus {
+    let known = &ctx.input.standings.upstream_clusters;
+    let before = find_group_status(known, Some(&cluster.name));
+    let mut reports = ctx.input.cluster_reports.iter();
+    let Some(report) = reports.find(|report| report.name == cluster.name) else {
+        let reason = "no rollout status received yet";
+        return before
+            .cloned()
+            .unwrap_or_else(|| unknown_status(cluster, None, reason, ctx.now));
+    };
+    let reported = match &report.status {
+        Ok(reported) => reported,
+        // The previous progress is kept, so the rollout resumes when the cluster is reachable
+        // again.
+        Err(reason) => return unknown_status(cluster, before, reason, ctx.now),
+    };
+    let mut observed = GroupObservation::new(Some(&cluster.name), cluster.soak_time, 0);
+    observed.nodes = reported.nodes;
+    observed.problem = reported
+        .unhealthy_reason
+        .as_ref()
+        .map(|reason| HealthProblem {
+            reason: reason.chars().take(MAX_REASON_CHARS).collect(),
+            restarts_soak: reported.healthy_since.is_none(),
+        });
+    observed.healthy_since = reported.healthy_since.as_ref().map(|since| since.0);
+    observed.needs_reboot = reported.reboots.needed;
+    // Updates that no local node lists are ignored, regardless of the size of the upstream list.
+    for updates in &reported.updates {
+        let state = RolloutState::of(updates);
+        let listed = ListedUpdate {
+            lacks: state.since.is_none(),
+            installed: !state.untested,
+            upstream_state: state.since.map(|_| state),
+        };
+        let packages = updates
+            .packages
+            .iter()
+            .filter(|name| groups.iter().any(|g| g.packages.contains_key(name)));
+        observed
+            .packages
+            .extend(packages.map(|name| (name, listed)));
+        let patches = updates
+            .patches
+            .iter()
+            .filter(|name| groups.iter().any(|g| g.patches.contains_key(name)));
+        observed.patches.extend(patches.map(|name| (*name, listed)));
+    }
+    observed.group_status(groups, before, ctx)
+}
+
+/// Returns the rollout status of an upstream cluster without a usable report: the previous status
+/// `before` or an empty status, marked as unhealthy.
+fn unknown_status(
+    cluster: &UpstreamCluster,
+    before: Option<&GroupStatus>,
+    reason: &str,
+    now: Timestamp,
+) -> GroupStatus {
+    GroupStatus {
+        unhealthy_reason: Some(reason.chars().take(MAX_REASON_CHARS).collect()),
+        ..before.cloned().unwrap_or_else(|| GroupStatus {
+            name: Some(cluster.name.clone()),
+            nodes: 1,
+            healthy_since: None,
+            unhealthy_reason: None,
+            reboots: GroupReboots {
+                needed: true,
+                since: Time(now),
+            },
+            updates: Vec::new(),
+        })
+    }
+}
+
+/// Returns the combined rollout status of this cluster, which downstream clusters read.
+fn cluster_status(groups: &[&GroupObservation<'_>], ctx: &PlanContext<'_, '_>) -> GroupStatus {
+    let mut combined = GroupObservation::new(None, None, 0);
+    for group in groups {
+        combined.add_group(group);
+    }
+
+    // A node no longer lists a version that the node installed without completing the update.
+    let stopped = ctx.canary.active_stops().flat_map(|stop| &stop.versions);
+    let deferred = ctx.canary.awaiting_reboot.iter().flat_map(|d| &d.versions);
+    for version in stopped.chain(deferred) {
+        match version {
+            Version::Package(name) => combined.packages.entry(name).or_default().lacks = true,
+            Version::Patch(name) => combined.patches.entry(*name).or_default().lacks = true,
+            Version::Operation(_) => {}
+        }
+    }
+
+    if ctx.spec.is_suspended(ctx.now) {
+        combined.add_problem(HealthProblem {
+            reason: "updates are suspended for the cluster".into(),
+            restarts_soak: false,
+        });
+    }
+    combined.group_status(&[], ctx.input.standings.cluster.as_ref(), ctx)
+}
+
+/// Maximum length of `unhealthyReason`, in characters.
+const MAX_REASON_CHARS: usize = 1024;
+
+/// State of a package or live patch in a node group, according to the current reports of the nodes.
+#[derive(Debug, Clone, Copy, Default)]
+struct ListedUpdate {
+    /// True if a node of the group lacks the update and is able to install the update, or if a
+    /// transaction with the update has not ended yet.
+    lacks: bool,
+    /// True if a node of the group has installed the update and is in the `Verifying` or
+    /// `Finalizing` phase.
+    installed: bool,
+    /// Rollout state that an upstream cluster reports for the update. `None` for a local group, or
+    /// if a node of the upstream cluster lacks the update.
+    upstream_state: Option<RolloutState>,
+}
+
+impl ListedUpdate {
+    /// Merges the state of the same update on another node or in another group into this state.
+    fn add(&mut self, other: Self) {
+        self.lacks |= other.lacks;
+        self.installed |= other.installed;
+    }
+
+    /// Returns the initial rollout state of an update that was not tracked before, or `None` if
+    /// there is nothing to track.
+    fn initial_state(self) -> Option<RolloutState> {
+        let lacking = RolloutState {
+            since: None,
+            untested: !self.installed,
+        };
+        self.upstream_state.or(self.lacks.then_some(lacking))
+    }
+}
+
+/// Reason why a node group or an upstream cluster is unhealthy.
+#[derive(Debug, Clone)]
+struct HealthProblem {
+    reason: String,
+    /// True if the problem restarts the soak time. If false, later groups only wait until the
+    /// problem is resolved.
+    restarts_soak: bool,
+}
+
+/// Aggregated state of the nodes in a group or in an upstream cluster.
+struct GroupObservation<'a> {
+    name: Option<&'a GroupName>,
+    soak_time: Option<WindowDuration>,
+    wave: usize,
+    nodes: u32,
+    problem: Option<HealthProblem>,
+    /// Time since which an upstream cluster reports that it has been healthy. `None` for a local
+    /// node group, or if the cluster reports no such time.
+    healthy_since: Option<Timestamp>,
+    needs_reboot: bool,
+    packages: HashMap<&'a PackageName, ListedUpdate>,
+    patches: HashMap<PatchName, ListedUpdate>,
+}
+
+impl<'a> GroupObservation<'a> {
+    fn new(name: Option<&'a GroupName>, soak_time: Option<WindowDuration>, wave: usize) -> Self {
+        Self {
+            name,
+            soak_time,
+            wave,
+            nodes: 0,
+            problem: None,
+            healthy_since: None,
+            needs_reboot: false,
+            packages: HashMap::new(),
+            patches: HashMap::new(),
+        }
+    }
+
+    fn add_node(&mut self, node: &NodeInput<'a>, harmed: bool, ctx: &PlanContext<'_, '_>) {
+        self.nodes += 1;
+        if let Some((reason, restarts_soak)) = find_problem(node, harmed, ctx.now) {
+            let reason = format!("{}: {reason}", node.name());
+            self.add_problem(HealthProblem {
+                reason,
+                restarts_soak,
+            });
+        }
+        let Some(status) = node.status() else {
+            return;
+        };
+        let scope = ctx.rules.node_scope(node);
+        // A reboot requirement that persists after a reboot does not block later groups.
+        let reboot_delayed = backoff::next_reboot_time(&status.history, &ctx.spec.timeouts)
+            .is_some_and(|next_reboot| next_reboot > ctx.now);
+        self.needs_reboot |= eligibility::needs_reboot(status, scope) && !reboot_delayed;
+        // Updates that were due but skipped by the host do not block later groups either.
+        let skipped_attempt = node.spec().and_then(|spec| spec.retry.as_ref());
+        let skipped_attempt = skipped_attempt.filter(|_| eligibility::were_updates_skipped(node));
+        let could_install = |since: &Time, is_due: &dyn Fn() -> bool| {
+            skipped_attempt.is_none_or(|retry| since.0 > retry.failure.at.0 || !is_due())
+        };
+        // If the last check for updates failed, the previously known updates still count.
+        let packages = last_known(status.packages.as_ref());
+        let decisions = LazyCell::new(|| selection::decide(packages, scope, ctx.rules));
+        for (at, item) in packages.iter().enumerate() {
+            if !item.name.is_k3s_update() {
+                let is_due = || decisions.get(at).map(|d| d.permission) == Some(Permission::Yes);
+                let lacks = could_install(&item.since, &is_due);
+                let known = self.packages.entry(&item.name).or_default();
+                known.lacks |= lacks;
+            }
+        }
+        for item in last_known(status.patches.as_ref()) {
+            let is_due = || ctx.rules.patch_permission(item, scope) == Permission::Yes;
+            let lacks = could_install(&item.since, &is_due);
+            self.patches.entry(item.name).or_default().lacks |= lacks;
+        }
+        let Some(transaction) = node.transaction() else {
+            return;
+        };
+        // An update counts as missing until its transaction ends, because the update is not
+        // verified yet.
+        let listed = ListedUpdate {
+            lacks: true,
+            installed: transaction.failure.is_none()
+                && matches!(
+                    transaction.phase,
+                    Phase::Verifying | Phase::Confirming | Phase::Recovering | Phase::Finalizing
+                ),
+            upstream_state: None,
+        };
+        for name in &transaction.packages {
+            self.packages.entry(name).or_default().add(listed);
+        }
+        for name in &transaction.patches {
+            self.patches.entry(*name).or_default().add(listed);
+        }
+    }
+
+    /// Records why the group is unhealthy. A problem that restarts the soak time takes precedence.
+    fn add_problem(&mut self, problem: HealthProblem) {
+        let known = self.problem.as_ref();
+        if known.is_none_or(|known| problem.restarts_soak && !known.restarts_soak) {
+            self.problem = Some(problem);
+        }
+    }
+
+    /// Merges the observation of another group into this observation.
+    fn add_group(&mut self, group: &Self) {
+        self.nodes += group.nodes;
+        if let Some(problem) = &group.problem {
+            self.add_problem(problem.clone());
+        }
+        self.needs_reboot |= group.needs_reboot;
+        for (name, listed) in &group.packages {
+            self.packages.entry(*name).or_default().add(*listed);
+        }
+        for (name, listed) in &group.patches {
+            self.patches.entry(*name).or_default().add(*listed);
+        }
+    }
+
+    /// Returns the new rollout status of this node group. The groups of later waves in `all` are
+    /// the groups that wait for this group.
+    fn status_among(&self, all: &[Self], ctx: &PlanContext<'_, '_>) -> GroupStatus {
+        let later: Vec<_> = all.iter().filter(|other| other.wave > self.wave).collect();
+        let before = find_group_status(&ctx.input.standings.groups, self.name);
+        self.group_status(&later, before, ctx)
+    }
+
+    /// Returns the new rollout status of the group. `before` is the previous status, and `later`
+    /// contains the groups that wait for this group.
+    fn group_status(
+        &self,
+        later: &[&Self],
+        before: Option<&GroupStatus>,
+        ctx: &PlanContext<'_, '_>,
+    ) -> GroupStatus {
+        let now = ctx.now;
+        let known_since = before.and_then(|b| Some(b.healthy_since.as_ref()?.0));
+        let is_unhealthy = self.problem.as_ref().is_some_and(|t| t.restarts_soak);
+        let healthy_since = known_since.or(Some(now)).max(self.healthy_since);
+        let has_recovered = before.is_some() && !is_unhealthy && healthy_since != known_since;
+        let unchanged_reboots = before
+            .map(|before| &before.reboots)
+            .filter(|before| before.needed == self.needs_reboot);
+        let known = before.map_or(&[][..], |before| &before.updates);
+        let tracker = UpdateTracker {
+            known,
+            soak_time: self.soak_time,
+            recovered_at: healthy_since.filter(|_| has_recovered),
+            has_nodes: self.nodes > 0,
+            now,
+        };
+
+        // The newest tested build of an awaited package stays on record after its replacement.
+        let tested = newest_tested(known);
+        let packages = later
+            .iter()
+            .flat_map(|group| group.packages.keys().copied())
+            .flat_map(|name| [Some(name), tested.get(&name.package()).copied()])
+            .flatten();
+        let packages = tracker.rollout_states(&self.packages, packages.collect(), |updates| {
+            updates.packages.iter().collect()
+        });
+        let patches = later.iter().flat_map(|group| group.patches.keys().copied());
+        let patches = tracker.rollout_states(&self.patches, patches.collect(), |updates| {
+            updates.patches.clone()
+        });
+        let mut updates = BTreeMap::<RolloutState, GroupUpdates>::new();
+        for (name, state) in packages {
+            let entry = updates
+                .entry(state)
+                .or_insert_with(|| state.without_names());
+            entry.packages.push(name.clone());
+        }
+        for (name, state) in patches {
+            let entry = updates
+                .entry(state)
+                .or_insert_with(|| state.without_names());
+            entry.patches.push(name);
+        }
+        GroupStatus {
+            name: self.name.cloned(),
+            nodes: self.nodes,
+            healthy_since: healthy_since.filter(|_| !is_unhealthy).map(Time),
+            unhealthy_reason: self.problem.as_ref().map(|problem| problem.reason.clone()),
+            reboots: GroupReboots {
+                needed: self.needs_reboot,
+                since: unchanged_reboots.map_or(Time(now), |before| before.since.clone()),
+            },
+            updates: updates.into_values().collect(),
+        }
+    }
+}
+
+/// Returns the available updates that the last successful check on a node found, even if a later
+/// check failed.
+fn last_known<T>(listing: Option<&UpdateListing<T>>) -> &[updates::api::AvailableUpdate<T>] {
+    listing.map(|l| l.available.as_slice()).unwrap_or_default()
+}
+
+/// Rollout state of an update in a group. Updates that a node still lacks sort first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RolloutState {
+    since: Option<Timestamp>,
+    untested: bool,
+}
+
+impl RolloutState {
+    fn of(updates: &GroupUpdates) -> Self {
+        Self {
+            since: updates.since.as_ref().map(|since| since.0),
+            untested: updates.untested,
+        }
+    }
+
+    fn without_names(self) -> GroupUpdates {
+        GroupUpdates {
+            since: self.since.map(Time),
+            untested: self.untested,
+            packages: Vec::new(),
+            patches: Vec::new(),
+        }
+    }
+}
+
+/// The state that carries the rollout of a group's updates from one pass of the planner to the
+/// next.
+struct UpdateTracker<'k> {
+    known: &'k [GroupUpdates],
+    soak_time: Option<WindowDuration>,
+    /// Time when the group became healthy again, or `None` unless the group recovered in this pass.
+    /// The soak time of updates that have not finished soaking restarts at this time.
+    recovered_at: Option<Timestamp>,
+    has_nodes: bool,
+    now: Timestamp,
+}
+
+impl<'k> UpdateTracker<'k> {
+    /// Returns the rollout state, by name, of each update that the group lists, that `later` groups
+    /// list, or that was already tracked.
+    fn rollout_states<T: Copy + Ord + Hash>(
+        &self,
+        listed: &HashMap<T, ListedUpdate>,
+        later: BTreeSet<T>,
+        names: impl Fn(&'k GroupUpdates) -> Vec<T>,
+    ) -> BTreeMap<T, RolloutState> {
+        let mut all = BTreeMap::new();
+        let known = self.known.iter();
+        let known = known.flat_map(|updates| names(updates).into_iter().map(move |n| (n, updates)));
+        for (name, updates) in known {
+            let current = listed.get(&name).copied().unwrap_or_default();
+            let state = self.next(updates, current, later.contains(&name));
+            all.insert(name, state);
+        }
+        for (name, current) in listed {
+            all.entry(*name).or_insert(current.initial_state());
+        }
+        // An update that only later groups list is untested, because the update agents of this
+        // group may not have checked for updates yet.
+        let unseen = self.has_nodes.then_some(RolloutState {
+            since: Some(self.now),
+            untested: true,
+        });
+        for name in later {
+            let state = all.entry(name).or_insert(unseen);
+            *state = state.or(unseen);
+        }
+        let all = all.into_iter();
+        all.filter_map(|(name, state)| Some((name, state?)))
+            .collect()
+    }
+
+    /// Returns the next rollout state of a tracked update, or `None` if the update no longer needs
+    /// to be tracked.
+    fn next(
+        &self,
+        updates: &GroupUpdates,
+        current: ListedUpdate,
+        is_awaited: bool,
+    ) -> Option<RolloutState> {
+        let known = RolloutState::of(updates);
+        let untested = known.untested && !current.installed;
+        let soaked = soaked_at(updates, soak_time(self.soak_time));
+        let has_soaked = soaked.is_some_and(|at| at <= self.now);
+        // A tested update that has finished soaking keeps its state if a new node lacks the update,
+        // because later groups may have installed the update already.
+        if current.lacks && (known.untested || !has_soaked) {
+            let since = None;
+            return Some(RolloutState { since, untested });
+        }
+        if let Some(upstream_state) = current
+            .upstream_state
+            .filter(|_| known.untested || known.since.is_none())
+        {
+            return Some(upstream_state);
+        }
+        let Some(since) = known.since else {
+            let since = Some(self.now);
+            return Some(RolloutState { since, untested });
+        };
+        // All update agents of later groups check for updates within a day, so no group needs an
+        // older update that no later group lists.
+        if !is_awaited && self.now.duration_since(since) > AGENT_REPORT_TIMEOUT {
+            return None;
+        }
+        let recovered_at = self.recovered_at.filter(|_| !has_soaked);
+        let since = Some(since).max(recovered_at);
+        Some(RolloutState { since, untested })
+    }
+}
+
+/// Returns the reason why a node is unhealthy, and whether the problem restarts the soak time of
+/// the node's group. Returns `None` if the node is healthy or is being updated normally.
+fn find_problem(
+    node: &NodeInput<'_>,
+    harmed: bool,
+    now: Timestamp,
+) -> Option<(&'static str, bool)> {
+    match node.transaction() {
+        Some(t) if t.phase == Phase::Broken => {
+            return Some(("the node has not recovered from its update", true));
+        }
+        Some(_) if !harmed => return None,
+        _ if harmed => return Some(("the last update failed", true)),
+        _ => {}
+    }
+    let Some(status) = node.status() else {
+        return Some(("the update agent has not reported yet", false));
+    };
+    let listings = [
+        status.packages.as_ref().and_then(|l| l.error.as_ref()),
+        status.patches.as_ref().and_then(|l| l.error.as_ref()),
+    ];
+    if !node.ready {
+        Some(("the node is not ready", true))
+    } else if is_agent_silent(status, now) {
+        Some(("the update agent has stopped reporting", false))
+    } else if listings.iter().any(Option::is_some) {
+        Some(("the check for updates failed", false))
+    } else {
+        None
+    }
+}

@@ -1,0 +1,156 @@
+//! Input of the planner.
+
+use cluster::Role;
+use jiff::Timestamp;
+use updates::api::{
+    ClusterReport, NodeUpdateSpec, NodeUpdateStatus, RolloutStatuses, UpdateManagerSpec,
+    UpdateTransaction,
+};
+use updates::health::{Baseline, Verdict};
+use updates::upgrade_plan::DuePlan;
+use updates::{CrashHold, DrainObservation, NodeCordon, NodeRequest, SlotLease, UpdateStage};
+
+use super::quorum_hold::EtcdState;
+use crate::node_status;
+
+/// Cluster state that the planner reads.
+#[derive(Debug)]
+pub struct PlanInput<'a> {
+    /// The `UpdateManager` spec, or `None` if the spec is invalid. With an invalid spec, no update
+    /// starts, updates that have not modified their host are aborted, and the other updates
+    /// continue with the default settings.
+    pub spec: Option<&'a UpdateManagerSpec>,
+    /// Crash holds from the `UpdateManager` status.
+    pub holds: &'a [CrashHold],
+    /// Rollout status of groups and clusters from the `UpdateManager` status.
+    pub standings: &'a RolloutStatuses,
+    /// Latest report from each upstream cluster. Clusters that have not been queried yet have no
+    /// entry.
+    pub cluster_reports: &'a [ClusterReport],
+    /// The planner's view of every node in the cluster.
+    pub nodes: &'a [NodeInput<'a>],
+    /// All Leases that reserve update slots. Their names start with [`updates::names::LOCK_PREFIX`].
+    pub locks: &'a [SlotLease<'a>],
+    /// State of the etcd members. Must be current if a server may be updated next.
+    pub etcd: &'a EtcdState,
+    /// Whether a smartup operation is in progress on the cluster. Must be current if a server may
+    /// be updated next.
+    pub operation: &'a OperationState,
+    /// State of the blocking alerts. Must be current if the spec sets `blockingAlerts`.
+    pub alerts: &'a AlertState,
+}
+
+/// The state of one cluster node, as input to the planner.
+#[derive(Debug, Clone, Copy)]
+pub struct NodeInput<'a> {
+    /// Name, labels and `NodeUpdate` of the node. The `NodeUpdate` of a deleted node with the same
+    /// name counts as absent.
+    pub node: node_status::StatusInput<'a>,
+    /// UID of the Node object.
+    pub uid: &'a str,
+    /// True if the node's `Ready` condition is `True`.
+    pub ready: bool,
+    /// True if the node is a server, which is the k3s term for a control plane node.
+    pub server: bool,
+    /// Whether the node is cordoned, and whether smartup or someone else owns the cordon.
+    pub cordon: NodeCordon,
+    /// Time when a user requested an immediate update of the node, from
+    /// [`updates::names::RUN_ANNOTATION`]. `None` if there is no request.
+    pub run_requested: Option<Timestamp>,
+    /// The controller's latest observation of the node's pods.
+    pub drain_observation: Option<&'a DrainObservation>,
+    /// Baseline that the controller has just recorded, for a transaction that has none.
+    pub baseline: Option<&'a Baseline>,
+    /// Fresh result of the health checks in the current phase.
+    pub health: Option<&'a Verdict>,
+    /// Latest observation of the Job that the node's current phase waits for.
+    pub job: Option<&'a JobObservation>,
+    /// An administrator's request for the node, from [`updates::names::REQUEST_ANNOTATION`]. `None`
+    /// if there is no request.
+    pub request: Option<&'a NodeRequest>,
+    /// Upgrade Plan that is due on the node, or `None` if no Plan is due.
+    pub plan: Option<&'a DuePlan>,
+    /// Time since which the controller has observed no change in the node's `progress` or `ready`,
+    /// measured with the controller's clock. The time is never earlier than the start of the
+    /// controller's complete view of the cluster. `None` if the controller observes the node for
+    /// the first time.
+    pub quiet_since: Option<Timestamp>,
+    /// Time since which the controller has observed the node's update without an interruption.
+    /// `None` if the controller observes the update for the first time.
+    pub watched_since: Option<Timestamp>,
+}
+
+impl<'a> NodeInput<'a> {
+    pub(super) fn name(&self) -> &'a str {
+        self.node.name
+    }
+
+    pub(super) fn spec(&self) -> Option<&'a NodeUpdateSpec> {
+        self.node.update.map(|u| &u.spec)
+    }
+
+    pub(super) fn status(&self) -> Option<&'a NodeUpdateStatus> {
+        self.node.update?.status.as_ref()
+    }
+
+    pub(super) fn transaction(&self) -> Option<&'a UpdateTransaction> {
+        self.spec()?.transaction.as_ref()
+    }
+
+    /// Returns true if the node is a server that runs the Kubernetes API. A witness runs only etcd.
+    pub(super) fn runs_api(&self) -> bool {
+        let labels = self.node.labels;
+        let has_etcd = labels.contains_key("node-role.kubernetes.io/etcd");
+        self.server && (!has_etcd || Role::runs_api(labels))
+    }
+
+    /// Returns the update stage of the node, or stable if no stage is assigned yet.
+    pub(super) fn update_stage(&self) -> UpdateStage {
+        self.spec().map_or(UpdateStage::Stable, |spec| spec.stage)
+    }
+}
+
+/// State of the Lease that a smartup operation, such as an upgrade, holds while disrupting servers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OperationState {
+    /// No smartup operation is in progress.
+    Idle,
+    /// A smartup operation is in progress. Contains the holder identity of the Lease.
+    InProgress(String),
+    /// A smartup operation may be in progress, because the Lease cannot be read. Contains the error
+    /// message.
+    Unknown(String),
+}
+
+/// State of the alerts that block updates.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AlertState {
+    /// No blocking alert is firing.
+    Quiet,
+    /// Blocking alerts are firing. Contains the names of the alerts.
+    Firing(Vec<String>),
+    /// The state of the blocking alerts is unknown, because Prometheus cannot be queried. Contains
+    /// the error message.
+    Unknown(String),
+}
+
+/// The controller's observation of a Job that an update waits for: `preDrainJob`, `postUpdateJob`
+/// or the Job of an upgrade Plan.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JobObservation {
+    /// Time when the controller observed the Job.
+    pub at: Timestamp,
+    /// Observed state of the Job: running, succeeded or failed.
+    pub state: JobState,
+}
+
+/// State of a Kubernetes Job that the update of a node waits for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum JobState {
+    /// The Job has not finished.
+    Running,
+    /// The Job succeeded.
+    Done,
+    /// The Job failed or cannot be created. Contains the error message.
+    Failed(String),
+}

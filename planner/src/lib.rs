@@ -1,0 +1,132 @@
+//! The planner decides which nodes are updated next, and the next step of each update in progress.
+//! The planner is a pure function that receives the current time as an argument.
+//!
+//! docs/development/updates.md describes the phases and the effects of restarts.
+
+mod api_patch;
+mod assessment;
+mod backoff;
+mod canary;
+mod context;
+mod download;
+mod eligibility;
+mod estimate;
+mod filter;
+mod group_budget;
+mod group_observation;
+mod group_rules;
+mod input;
+pub mod node_status;
+mod permission;
+mod phases;
+mod plan;
+mod quorum_hold;
+mod scheduler;
+mod selection;
+pub mod simulation;
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use updates::api::{Phase, Reason, UpdateManagerSpec};
+use updates::{NodeCordon, WaitReason};
+
+pub use self::api_patch::{bans_patch, oldest_ban, spec_patch, unban_patch};
+pub use self::assessment::assess_nodes;
+use self::context::PlanContext;
+pub use self::estimate::estimate_duration;
+pub use self::input::{AlertState, JobObservation, JobState, NodeInput, OperationState, PlanInput};
+pub use self::plan::{BanCause, CrashAttribution, NextStep, PlanAction, UpdatePlan};
+pub use self::quorum_hold::{EtcdState, EtcdVoter};
+
+/// Returns true if a node in this phase is or may be unavailable to the cluster.
+fn is_down(phase: Phase) -> bool {
+    matches!(
+        phase,
+        Phase::ReleasingVip
+            | Phase::PreparingDrain
+            | Phase::Draining
+            | Phase::Installing
+            | Phase::Rebooting
+            | Phase::RollingBack
+    )
+}
+
+/// Returns the next step for every node. The planner keeps no state. Call this function again after
+/// applying the plan to get the following steps.
+pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a> {
+    let empty = UpdateManagerSpec::default();
+    let spec = input.spec.unwrap_or(&empty);
+    let canary = canary::results::with_failures(input, now);
+    let rules = filter::UpdateFilter::new(spec, input, &canary, now);
+    let nodes: BTreeMap<_, _> = input.nodes.iter().map(|n| (n.name(), n)).collect();
+    let slots = input
+        .locks
+        .iter()
+        .filter(|lock| nodes.get(lock.node).is_some_and(|n| n.uid == lock.uid))
+        .map(|lock| (lock.node, lock.slot))
+        .collect();
+    let ctx = PlanContext {
+        input,
+        spec,
+        rules: &rules,
+        canary: &canary,
+        nodes,
+        slots,
+        now,
+    };
+
+    let mut decision = UpdatePlan {
+        unlock: phases::orphaned_slots(&ctx),
+        ..UpdatePlan::default()
+    };
+    let mut slots = ctx.free_slots();
+    // Only one server at a time may enter a disruptive phase, even if several servers have a
+    // transaction.
+    let mut server = input
+        .nodes
+        .iter()
+        .find(|node| node.server && node.transaction().is_some_and(|t| is_down(t.phase)))
+        .map(NodeInput::name);
+    let mut in_progress = BTreeMap::new();
+    for node in input.nodes {
+        let Some(transaction) = node.transaction() else {
+            // A cordon without a transaction means that the NodeUpdate was deleted during an
+            // update.
+            if node.cordon == NodeCordon::Ours {
+                in_progress.insert(node.name(), NextStep::Act(PlanAction::Uncordon));
+            }
+            continue;
+        };
+        let (mut next, attribution) = phases::next(node, transaction, &ctx, &mut slots);
+        decision.attribution = decision.attribution.or(attribution);
+        if node.server
+            && matches!(&next, NextStep::Act(PlanAction::SetTransaction(to)) if is_down(to.phase))
+        {
+            let first = *server.get_or_insert(node.name());
+            if first != node.name() {
+                next = NextStep::Wait(WaitReason::for_reason(Reason::TooManyUnavailable));
+            }
+        }
+        in_progress.insert(node.name(), next);
+    }
+    decision.attribution = decision.attribution.or_else(|| phases::prune_holds(&ctx));
+    // No update starts while a crash attribution is pending, because its packages may be about to
+    // be banned.
+    let starts = decision.attribution.is_none();
+    let results = canary::results::with_completions(&ctx, &mut in_progress);
+    let queue = scheduler::schedule_updates(&ctx, &in_progress, starts, &mut slots);
+    decision.standings = queue.standings;
+    decision.standings.canary = results;
+    decision.awaiting_drain = queue.awaiting_drain;
+    decision.nodes = input
+        .nodes
+        .iter()
+        .zip(queue.nodes)
+        .map(|(node, next)| (node.name(), next))
+        .collect();
+    decision
+}
+
+#[cfg(test)]
+mod tests;

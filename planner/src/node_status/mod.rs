@@ -1,0 +1,362 @@
+//! Computes the values that the controller writes to the spec of each `NodeUpdate` and to the
+//! status of the `UpdateManager`.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use sha2::{Digest as _, Sha256};
+use updates::api::{
+    AGENTS_REPORTING, Installer, ItemsStatus, K3sRequest, NodeStatus, NodeSummary, NodeUpdate,
+    NodeUpdateSpec, NodeUpdateStatus, Reason, SPEC_VALID, State, UpdateManagerSpec, make_condition,
+};
+use updates::names::{POLICY_LABEL, SUSPEND_LABEL};
+use updates::suspension::label_end;
+use updates::{
+    AGENT_REPORT_TIMEOUT, NodePolicy, PatchStatus, StageRequest, UpdateStage, assign_stages,
+};
+
+/// Returns true if the last report of an update agent is older than [`AGENT_REPORT_TIMEOUT`].
+pub(crate) fn is_agent_silent(status: &NodeUpdateStatus, now: Timestamp) -> bool {
+    now.duration_since(status.reported_at.0) > AGENT_REPORT_TIMEOUT
+}
+
+/// Data about a node from which the controller computes the `NodeUpdate` spec and the node status.
+#[derive(Debug, Clone, Copy)]
+pub struct StatusInput<'a> {
+    /// Name of the node.
+    pub name: &'a str,
+    /// Labels of the node.
+    pub labels: &'a BTreeMap<String, String>,
+    /// `NodeUpdate` of the node. `None` if the object does not exist yet.
+    pub update: Option<&'a NodeUpdate>,
+}
+
+impl<'a> StatusInput<'a> {
+    /// Returns the stage that the node label requests. If the label is unset, returns the stage of
+    /// the node's group, or `auto` if there is none. Returns `None` if the label value is invalid.
+    fn requested_policy(&self, spec: Option<&UpdateManagerSpec>) -> Option<NodePolicy> {
+        match self.labels.get(POLICY_LABEL) {
+            Some(label) => label.parse().ok(),
+            None => Some(self.group_policy(spec).unwrap_or_default()),
+        }
+    }
+
+    /// Returns the stage that the node's group requests, if any.
+    fn group_policy(&self, spec: Option<&UpdateManagerSpec>) -> Option<NodePolicy> {
+        spec?.groups.group_of(self.labels)?.stage
+    }
+
+    /// Returns the node's requested stage and previously assigned stage, as input for
+    /// [`assign_stages`].
+    fn stage_request(&self, spec: Option<&UpdateManagerSpec>) -> StageRequest {
+        StageRequest {
+            policy: self.requested_policy(spec).unwrap_or_default(),
+            previous_stage: self.assigned_stage(),
+        }
+    }
+
+    fn assigned_stage(&self) -> Option<UpdateStage> {
+        self.update
+            .map(|u| &u.spec)
+            .filter(|spec| spec.requested_stage == NodePolicy::Auto)
+            .map(|spec| spec.stage)
+    }
+
+    fn report(&self) -> Option<&'a NodeUpdateStatus> {
+        self.update?.status.as_ref()
+    }
+}
+
+/// Returns the desired `NodeUpdate` spec of each node, keyed by node name.
+///
+/// `check_requested` is the value of [`updates::names::CHECK_ANNOTATION`] on the `UpdateManager`. If
+/// `spec` is `None` (missing or invalid), no new check for updates is triggered. `k3s` maps node
+/// names to the next k3s release. If `k3s` is `None`, each node keeps the current k3s request.
+pub fn desired_specs<'a>(
+    spec: Option<&UpdateManagerSpec>,
+    check_requested: Option<&str>,
+    nodes: &[StatusInput<'a>],
+    k3s: Option<&BTreeMap<String, K3sRequest>>,
+) -> BTreeMap<&'a str, NodeUpdateSpec> {
+    let stage_requests: BTreeMap<_, _> = nodes
+        .iter()
+        .map(|node| (node.name, node.stage_request(spec)))
+        .collect();
+    let stages = assign_stages(&stage_requests);
+    let check = spec.map(|spec| check_token(spec, check_requested));
+    let desired_spec = |node: &StatusInput<'a>| {
+        let k3s = match k3s {
+            Some(all) => all.get(node.name).cloned(),
+            None => node.update.and_then(|u| u.spec.k3s.clone()),
+        };
+        // A new k3s release changes the token, so that the node lists the release immediately.
+        let check = check
+            .as_ref()
+            .map(|check| match &k3s {
+                Some(request) => format!("{check}-{}", request.release),
+                None => check.clone(),
+            })
+            .or_else(|| node.update.map(|u| u.spec.check.clone()))
+            .unwrap_or_else(|| INITIAL_CHECK_TOKEN.into());
+        let (before, stage, policy) = (
+            node.update.map(|u| &u.spec),
+            *stages.get(node.name)?,
+            stage_requests.get(node.name)?.policy,
+        );
+        // `plan_updates` manages the updates in progress. An invalid spec must not change the host
+        // settings.
+        let mut host = spec
+            .map(|s| &s.host)
+            .or(before.map(|b| &b.host))
+            .cloned()
+            .unwrap_or_default();
+        // The operator does not update this host, so the host's own updater must stay enabled.
+        if node.report().is_some_and(|report| report.reboot_only) {
+            host.installer = Installer::Host;
+        }
+        let (download, transaction, retry, plan_backoffs) = before
+            .map(|b| {
+                (
+                    b.download.clone(),
+                    b.transaction.clone(),
+                    b.retry.clone(),
+                    b.plan_backoffs.clone(),
+                )
+            })
+            .unwrap_or_default();
+        Some((
+            node.name,
+            NodeUpdateSpec {
+                stage,
+                requested_stage: policy,
+                check,
+                host,
+                k3s,
+                fix: None,
+                download,
+                transaction,
+                retry,
+                plan_backoffs,
+            },
+        ))
+    };
+    nodes.iter().filter_map(desired_spec).collect()
+}
+
+/// Value of `spec.check` for a new `NodeUpdate` while no valid `UpdateManager` exists. Strings in
+/// the API are never empty, because a Kubernetes 1.20 API server built with a newer Go treats an
+/// empty string as null (observed in the lab).
+const INITIAL_CHECK_TOKEN: &str = "none";
+
+/// Returns a token that changes whenever nodes must check for updates immediately. The token
+/// depends on the requested check and on both ban lists (Virtuozzo's manual, section 7.4).
+fn check_token(spec: &UpdateManagerSpec, requested: Option<&str>) -> String {
+    let mut digest = Sha256::new();
+    let mut add = |text: &str| {
+        digest.update(text);
+        digest.update([0]);
+    };
+    spec.banned_packages
+        .iter()
+        .for_each(|p| add(&p.to_string()));
+    add("");
+    spec.banned_patches.iter().for_each(|p| add(&p.to_string()));
+    add("");
+    add(requested.unwrap_or_default());
+    digest
+        .finalize()
+        .iter()
+        .take(8)
+        .fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
+}
+
+/// Returns every reason why no update starts automatically on a node. The node status shows the
+/// first reason.
+pub fn hold_reasons(
+    spec: Option<&UpdateManagerSpec>,
+    node: &StatusInput<'_>,
+    now: Timestamp,
+) -> Vec<Reason> {
+    let suspension = node.labels.get(SUSPEND_LABEL);
+    let by_label = [
+        (
+            suspension.is_some_and(|value| label_end(value).is_none_or(|end| now < end)),
+            Reason::ManuallySuspended,
+        ),
+        (node.requested_policy(spec).is_none(), Reason::InvalidStage),
+    ];
+    let by_spec = match spec {
+        Some(spec) => vec![
+            (spec.is_suspended(now), Reason::ClusterSuspended),
+            (
+                spec.suspend_storage_nodes && serves_storage(spec, node),
+                Reason::StorageNode,
+            ),
+        ],
+        None => vec![(true, Reason::InvalidSpec)],
+    };
+    by_label
+        .into_iter()
+        .chain(by_spec)
+        .filter(|(holds, _)| *holds)
+        .map(|(_, reason)| reason)
+        .collect()
+}
+
+/// Returns the time at which all [`hold_reasons`] of a node have expired. Returns `None` if the
+/// node has no hold, or a hold without an end.
+pub fn hold_end(
+    spec: Option<&UpdateManagerSpec>,
+    node: &StatusInput<'_>,
+    now: Timestamp,
+) -> Option<Timestamp> {
+    let of_node = node.labels.get(SUSPEND_LABEL).and_then(|v| label_end(v));
+    let end = of_node.max(spec?.suspension_end())?;
+    (now < end && hold_reasons(spec, node, end).is_empty()).then_some(end)
+}
+
+fn serves_storage(spec: &UpdateManagerSpec, node: &StatusInput<'_>) -> bool {
+    if spec.storage_node_selector.is_empty() {
+        node.report()
+            .is_some_and(|report| !report.storage_services.is_empty())
+    } else {
+        spec.storage_node_selector
+            .iter()
+            .all(|(key, value)| node.labels.get(key) == Some(value))
+    }
+}
+
+/// The planner's assessment of the updates that a node lacks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeAssessment {
+    /// Status of the packages, including a due reboot.
+    pub packages: PatchStatus,
+    /// Status of the live patches. A host without a live patching tool lacks no patch.
+    pub patches: PatchStatus,
+    /// Number of packages with an available update that is not banned or excluded.
+    pub available: u32,
+    /// Reason why the node may lack unknown fixes. A suspension or a wait never hides this reason.
+    pub unchecked: Option<Reason>,
+    /// Time since which the oldest known security fix has been missing.
+    pub oldest_missing_fix: Option<Timestamp>,
+}
+
+impl NodeAssessment {
+    /// Returns the worse of the statuses of the packages and the live patches.
+    pub fn status(&self) -> &PatchStatus {
+        (&self.packages).max(&self.patches)
+    }
+}
+
+/// Returns the entry of a node in the status of the `UpdateManager`.
+pub fn node_status(
+    spec: Option<&UpdateManagerSpec>,
+    node: &StatusInput<'_>,
+    assessment: &NodeAssessment,
+) -> NodeStatus {
+    let items = |status: &PatchStatus| ItemsStatus {
+        status: status.state(),
+        reason: status.reason().cloned(),
+        // The API stores whole seconds. A fraction would cause a write in every pass.
+        until: status.until().and_then(whole_seconds),
+        number_of_packages_to_update: None,
+    };
+
+    let mut ready_kernel = items(&assessment.patches);
+    if node.report().is_some_and(|report| report.patches.is_none()) {
+        ready_kernel.reason.get_or_insert(Reason::NotSupported);
+    }
+
+    NodeStatus {
+        id: node.name.to_owned(),
+        kernel: node.report().map(|r| r.kernel.clone()),
+        ready_kernel,
+        rpm_packages: ItemsStatus {
+            number_of_packages_to_update: Some(assessment.available).filter(|n| *n > 0),
+            ..items(&assessment.packages)
+        },
+        stage_name: node.update.map(|update| update.spec.stage),
+        group: spec.and_then(|spec| Some(spec.groups.group_of(node.labels)?.name.clone())),
+    }
+}
+
+fn whole_seconds(at: Timestamp) -> Option<Time> {
+    Timestamp::from_second(at.as_second()).ok().map(Time)
+}
+
+/// Counts the nodes in each state, and the nodes that are known to have all security fixes.
+pub fn summarize_nodes<'n>(nodes: impl IntoIterator<Item = &'n NodeAssessment>) -> NodeSummary {
+    let mut summary = NodeSummary::default();
+    for node in nodes {
+        summary.nodes += 1;
+        *match node.status().state() {
+            State::UpToDate => &mut summary.up_to_date,
+            State::Pending => &mut summary.pending,
+            State::Blocked => &mut summary.blocked,
+            State::Suspended => &mut summary.suspended,
+            State::Unknown | State::Other(_) => &mut summary.unknown,
+        } += 1;
+
+        let oldest = node.oldest_missing_fix.and_then(whole_seconds);
+        summary.unchecked += u32::from(node.unchecked.is_some());
+        summary.with_all_fixes += u32::from(node.unchecked.is_none() && oldest.is_none());
+        summary.oldest_missing_fix = oldest.into_iter().chain(summary.oldest_missing_fix).min();
+    }
+    summary
+}
+
+/// Returns the `SpecValid` and `AgentsReporting` conditions of the `UpdateManager`. `before`
+/// contains the current conditions. `spec_error` is the reason why the spec is invalid, if any.
+pub fn manager_conditions(
+    before: &[Condition],
+    spec_error: Option<&str>,
+    nodes: &[StatusInput<'_>],
+    generation: Option<i64>,
+    now: Timestamp,
+) -> Vec<Condition> {
+    let silent: Vec<_> = nodes
+        .iter()
+        .filter(|node| node.report().is_none_or(|r| is_agent_silent(r, now)))
+        .map(|n| n.name)
+        .collect();
+    let valid = match spec_error {
+        None => ("ValidSpec", "the spec is valid".to_owned()),
+        Some(message) => (
+            "InvalidSpec",
+            format!("no update starts until the spec is fixed: {message}"),
+        ),
+    };
+    let reporting = if silent.is_empty() {
+        let message = "the update agents on all nodes are reporting";
+        ("AllAgentsReporting", message.to_owned())
+    } else {
+        let names = cluster::shorten_list(&silent, MAX_LISTED_NODES, ", ");
+        (
+            "AgentsNotReporting",
+            format!("no recent report from the update agent on {names}"),
+        )
+    };
+    vec![
+        make_condition(
+            before,
+            (SPEC_VALID, spec_error.is_none()),
+            valid,
+            generation,
+            now,
+        ),
+        make_condition(
+            before,
+            (AGENTS_REPORTING, silent.is_empty()),
+            reporting,
+            generation,
+            now,
+        ),
+    ]
+}
+
+/// Maximum number of node names in a condition message.
+const MAX_LISTED_NODES: usize = 10;
+
+#[cfg(test)]
+mod tests;

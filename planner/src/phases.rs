@@ -1,0 +1,1266 @@
+//! State machine that determines the next step of a node with an update in progress.
+
+mod health_gate;
+mod recovery;
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates::api::{
+    AgentProgress, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots, RollbackOutcome,
+    Tristate, UpdateFailure, UpdateTransaction,
+};
+use updates::crash_hold::{self, HoldVerdict, ObservedCrash};
+use updates::{
+    CronJobName, DrainObservation, NodeCordon, NodeRequest, PackageName, PatchName, PodBlocker,
+    SlotLease, UpdateImpact, UpdateItem, WaitReason, WindowDuration,
+};
+
+use super::context::{FreeSlots, PlanContext};
+use super::input::{JobState, NodeInput};
+use super::permission::Permission;
+use super::plan::{BanCause, CrashAttribution, NextStep, PlanAction};
+use super::{backoff, eligibility};
+
+/// Time that the update agent has to record a finished update in the node's history.
+const HISTORY_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
+/// Maximum number of blocking pods that a message lists.
+const MAX_LISTED_PODS: usize = 3;
+/// Failure message for an update in which the host skipped all packages, if the update agent
+/// reports no reason.
+pub(super) const SKIPPED_MESSAGE: &str = "the host skipped all due updates";
+/// Failure message for an update whose kernel was banned between the installation and the reboot.
+const BANNED_KERNEL_MESSAGE: &str =
+    "the reboot would start a kernel that is now banned or excluded";
+/// Maximum length of a failure message in a `NodeUpdate`, in characters.
+const MAX_MESSAGE_CHARS: usize = 1024;
+
+/// Returns the next step of a node's update, and any crash attribution that must be written first.
+pub(super) fn next<'i>(
+    node: &NodeInput<'i>,
+    transaction: &'i UpdateTransaction,
+    ctx: &PlanContext<'i, '_>,
+    slots: &mut FreeSlots,
+) -> (NextStep, Option<CrashAttribution>) {
+    let update = ActiveUpdate::new(node, transaction, ctx);
+    // A node may be disrupted only while the node holds an update slot.
+    if transaction.phase != Phase::Finalizing && !update.is_locked() {
+        if let Some(slot) = slots.reacquire(node) {
+            return (NextStep::Act(PlanAction::ReacquireSlot { slot }), None);
+        }
+        if update.is_untouched() {
+            return (
+                update.abort_update(
+                    Reason::TooManyUnavailable,
+                    "the node lost its update slot (a Lease that limits concurrent updates), and \
+                     no other slot is free",
+                ),
+                None,
+            );
+        }
+    }
+    match update
+        .attribute_crash()
+        .or_else(|| update.bans_after_rollback())
+    {
+        // Without a valid spec, the existing bans are unknown, so the attribution is withheld.
+        Some(attribution) => (
+            update.keep_waiting(),
+            Some(attribution).filter(|_| ctx.input.spec.is_some()),
+        ),
+        None => (update.advance(), None),
+    }
+}
+
+/// Returns the numbers of the update slots whose node was deleted, has no transaction or already
+/// uses another slot.
+pub(super) fn orphaned_slots(ctx: &PlanContext<'_, '_>) -> Vec<u32> {
+    ctx.input
+        .locks
+        .iter()
+        .filter(|lock| !is_slot_in_use(ctx, lock))
+        .map(|lock| lock.slot)
+        .collect()
+}
+
+/// Returns true if a Lease is the update slot of a node that has a transaction.
+fn is_slot_in_use(ctx: &PlanContext<'_, '_>, lock: &SlotLease<'_>) -> bool {
+    // If a node has two Leases, only one counts as in use.
+    ctx.slots.get(lock.node) == Some(&lock.slot)
+        && ctx
+            .nodes
+            .get(lock.node)
+            .is_some_and(|n| n.transaction().is_some())
+}
+
+/// Returns an attribution that removes obsolete crash holds, or `None` if no hold is obsolete. A
+/// hold is obsolete if its node was deleted, if its updates are banned for all nodes, or if the
+/// hold has expired and the node no longer lists the packages.
+pub(super) fn prune_holds(ctx: &PlanContext<'_, '_>) -> Option<CrashAttribution> {
+    let holds = ctx.input.holds;
+    let first = holds.first().filter(|_| ctx.input.spec.is_some())?;
+    let mut remaining = holds.to_vec();
+    remaining.retain_mut(|hold| {
+        let is_expired = hold.until() <= ctx.now;
+        hold.packages.retain(|p| !ctx.rules.is_banned(p));
+        hold.patches.retain(|p| !ctx.rules.is_patch_banned(*p));
+        let Some(node) = ctx.nodes.get(hold.node.as_str()) else {
+            return false;
+        };
+        if is_expired {
+            hold.packages.retain(|p| !is_unlisted(node, p));
+            hold.patches.clear();
+        }
+        !hold.packages.is_empty() || !hold.patches.is_empty()
+    });
+    (remaining != holds).then(|| CrashAttribution {
+        cause: BanCause::Crash,
+        bans: Vec::new(),
+        holds: remaining,
+        node: first.node.clone(),
+        message: "removed obsolete entries from the list of updates that nodes skip after a \
+            crash"
+            .into(),
+    })
+}
+
+/// Returns true if a node's last check for updates succeeded and did not list `package`.
+fn is_unlisted(node: &NodeInput<'_>, package: &PackageName) -> bool {
+    let listing = node
+        .status()
+        .and_then(|s| s.packages.as_ref())
+        .filter(|l| l.error.is_none());
+    listing.is_some_and(|l| l.available.iter().all(|item| item.name != *package))
+}
+
+/// Returns true if a package belongs to the given part of an installation (OS packages or k3s), or
+/// if the part is unknown.
+fn belongs_to_part(package: &PackageName, part: Option<Part>) -> bool {
+    match part {
+        None => true,
+        Some(Part::Patches) => false,
+        Some(Part::Packages) => !package.is_k3s_update(),
+        Some(Part::K3s) => package.is_k3s_update(),
+    }
+}
+
+/// Returns the transaction after moving to `phase` now, with the deadline of that phase.
+pub(super) fn enter_phase(
+    node: &NodeInput<'_>,
+    transaction: UpdateTransaction,
+    phase: Phase,
+    ctx: &PlanContext<'_, '_>,
+) -> UpdateTransaction {
+    let deadline = phase_timeout(&transaction, phase, ctx)
+        .and_then(|timeout| ctx.now.checked_add(timeout).ok());
+    let api_servers = ctx.input.nodes.iter().filter(|node| node.runs_api());
+    let only_server = node.runs_api() && api_servers.count() == 1;
+
+    UpdateTransaction {
+        phase,
+        since: Time(ctx.now),
+        deadline: deadline.map(Time),
+        recovering: transaction.recovering || phase == Phase::Recovering,
+        waiting_for: None,
+        limits: Some(ctx.spec.timeouts.host_limits(only_server)),
+        ..transaction
+    }
+}
+
+fn phase_timeout(
+    transaction: &UpdateTransaction,
+    phase: Phase,
+    ctx: &PlanContext<'_, '_>,
+) -> Option<SignedDuration> {
+    let timeouts = &ctx.spec.timeouts;
+    let delays = &ctx.spec.drain;
+    let plan = transaction.plan.as_ref();
+    let drain = plan.and_then(|run| run.drain_seconds);
+    let span = match phase {
+        Phase::Draining if drain.is_some() => {
+            return drain.map(|seconds| SignedDuration::from_secs(seconds.into()));
+        }
+        // The Job of an upgrade Plan has its own deadline.
+        Phase::Installing if plan.is_some() => return None,
+        Phase::Checking => timeouts.check,
+        Phase::Downloading => timeouts.download,
+        Phase::ReleasingVip | Phase::PreparingDrain => timeouts.pre_drain,
+        // The node stays faulty during this drain, which the fault itself can block.
+        Phase::Draining
+            if recovery::is_repair(transaction)
+                && transaction.rollback_outcome() == Some(RollbackOutcome::Pending) =>
+        {
+            let timeout = timeouts.drain.get().min(timeouts.pre_drain.get());
+            return Some(timeout.saturating_add(delay_of(delays.drain_delay)));
+        }
+        // The delays are added so that the pods get the full drain timeout.
+        Phase::Draining => {
+            return Some(
+                timeouts
+                    .drain
+                    .get()
+                    .saturating_add(delay_of(delays.drain_delay))
+                    .saturating_add(delay_of(delays.reboot_delay)),
+            );
+        }
+        Phase::Installing | Phase::RollingBack => timeouts.install,
+        Phase::Rebooting => timeouts.reboot,
+        Phase::Verifying | Phase::Confirming => timeouts.verify,
+        Phase::Recovering => {
+            return Some(
+                timeouts
+                    .workloads
+                    .get()
+                    .saturating_add(settle_time(transaction, ctx)),
+            );
+        }
+        Phase::Broken => return None,
+        Phase::Finalizing => return Some(HISTORY_TIMEOUT),
+    };
+    Some(span.get())
+}
+
+/// Returns the duration of an optional delay from the spec, or zero if the delay is unset.
+fn delay_of(delay: Option<WindowDuration>) -> SignedDuration {
+    delay.map_or(SignedDuration::ZERO, WindowDuration::get)
+}
+
+/// Returns the time for which a node is observed after its update. Returns zero if the update
+/// failed or changed nothing.
+fn settle_time(transaction: &UpdateTransaction, ctx: &PlanContext<'_, '_>) -> SignedDuration {
+    let settles =
+        transaction.failure.is_none() && (transaction.host_modified || transaction.rebooted);
+    if !settles {
+        return SignedDuration::ZERO;
+    }
+    let of_plan = transaction
+        .plan
+        .as_ref()
+        .map_or(0, |run| run.settle_seconds);
+    delay_of(ctx.spec.settle_time).max(SignedDuration::from_secs(of_plan.into()))
+}
+
+/// The planner's view of a node with an update in progress, from which the next step is determined.
+struct ActiveUpdate<'i, 'w> {
+    node: &'w NodeInput<'i>,
+    transaction: &'i UpdateTransaction,
+    status: Option<&'i NodeUpdateStatus>,
+    /// Progress that the update agent reports for the current transaction and phase.
+    progress: Option<&'i AgentProgress>,
+    ctx: &'w PlanContext<'i, 'w>,
+}
+
+impl<'i, 'w> ActiveUpdate<'i, 'w> {
+    fn new(
+        node: &'w NodeInput<'i>,
+        transaction: &'i UpdateTransaction,
+        ctx: &'w PlanContext<'i, 'w>,
+    ) -> Self {
+        let status = node.status();
+        let progress = status.and_then(|s| s.progress.as_ref());
+        let progress =
+            progress.filter(|p| p.transaction == transaction.id && p.phase == transaction.phase);
+        Self {
+            node,
+            transaction,
+            status,
+            progress,
+            ctx,
+        }
+    }
+
+    fn advance(&self) -> NextStep {
+        if let Some((reason, message)) = self.cancel_reason() {
+            return self.abort_update(reason, &message);
+        }
+        if let Some(step) = self
+            .interrupt_for_rollback()
+            .or_else(|| self.reject_wrong_kernel())
+        {
+            return step;
+        }
+        match self.transaction.phase {
+            Phase::Checking => self.on_checking(),
+            Phase::Downloading => self.on_downloading(),
+            Phase::ReleasingVip => self.on_releasing_vip(),
+            Phase::PreparingDrain => self.on_preparing_drain(),
+            Phase::Draining => self.on_draining(),
+            Phase::Installing => self.on_installing(),
+            Phase::Rebooting => self.on_rebooting(),
+            Phase::Confirming => self.on_confirming(),
+            Phase::RollingBack => self.on_rolling_back(),
+            Phase::Recovering => self.on_recovering(),
+            Phase::Broken if self.transaction.recovering => self.on_recovering(),
+            Phase::Verifying | Phase::Broken => self.verify_node(),
+            Phase::Finalizing => self.on_finalizing(),
+        }
+    }
+
+    fn on_checking(&self) -> NextStep {
+        // The reboot blockers in the status are current only after the update agent has reported.
+        if self.transaction.is_reboot_only()
+            && self.agent_outcome() == Outcome::Done
+            && let Some(refusal) = self.refuse_reboot()
+        {
+            return refusal;
+        }
+        if let Some(step) = self.check_pods() {
+            return step;
+        }
+
+        let t = self.transaction;
+        if !self.node.ready {
+            return self.abort_update(Reason::NodeNotReady, "the node is not ready");
+        }
+        if let Some((reason, message)) = self
+            .alert_hold()
+            .or_else(|| self.ctx.server_hold(self.node))
+        {
+            return self.abort_update(reason, &message);
+        }
+
+        // The inhibitor locks in the status are current only after the update agent has reported.
+        // A package update gets that report in `Downloading`.
+        if t.is_for_reboot() {
+            if self.agent_outcome() != Outcome::Done {
+                let message = self.agent_message("the update agent has not checked the host");
+                return if self.is_past_deadline() {
+                    self.abort_update(Reason::PrecheckTimedOut, &message)
+                } else {
+                    self.keep_waiting()
+                };
+            }
+            if let Some(deferral) = self.defer_for_inhibitor() {
+                return deferral;
+            }
+        }
+
+        let downloads = t.plan.as_ref().is_none_or(|run| run.has_prepare) && t.request.is_none();
+        if t.is_reboot_only() || !downloads {
+            self.begin_disruption(t.clone())
+        } else {
+            self.move_to(t.clone(), Phase::Downloading)
+        }
+    }
+
+    /// Returns the step that observes the pods or defers the update, or `None` if an observation
+    /// from the current phase shows that no pod prevents the update.
+    fn check_pods(&self) -> Option<NextStep> {
+        let Some(observation) = self.drain_observation() else {
+            return Some(if self.is_past_deadline() {
+                self.abort_update(Reason::PrecheckTimedOut, "the pre-update checks timed out")
+            } else {
+                NextStep::Act(PlanAction::ObservePods)
+            });
+        };
+
+        let force_reboot = self.ctx.spec.drain.force_reboot;
+        let blockers = observation.blockers.iter();
+        let (reason, message) = blocked_by(blockers.filter(|b| b.prevents_start(force_reboot)))?;
+        Some(self.abort_update(reason, &message))
+    }
+
+    /// Returns the step that defers the update if the update may reboot the host, and the host
+    /// reports an inhibitor lock. A rollback checks the locks only before its reboot.
+    fn defer_for_inhibitor(&self) -> Option<NextStep> {
+        let t = self.transaction;
+        let inhibitor = self.status?.reboot_inhibitor.as_ref()?;
+        if t.rollback.is_some() || (t.reboot == Reboots::Never && !t.is_for_reboot()) {
+            return None;
+        }
+
+        let not_rebooted = UpdateTransaction {
+            rebooted: false,
+            ..t.clone()
+        };
+        let update = ActiveUpdate {
+            transaction: &not_rebooted,
+            ..*self
+        };
+        Some(update.abort_update(Reason::RebootInhibited, inhibitor))
+    }
+
+    /// Returns the next step while the `prepare` or `upgrade` Job of an upgrade Plan runs. Calls
+    /// `done` after the Job has succeeded.
+    fn on_plan_job(&self, done: impl FnOnce() -> NextStep) -> NextStep {
+        match self.job_state() {
+            JobState::Done => done(),
+            JobState::Failed(message) => self.abort_update(Reason::PlanFailed, message),
+            JobState::Running if self.is_past_deadline() => {
+                self.abort_update(Reason::PlanFailed, "the Job of the upgrade Plan timed out")
+            }
+            JobState::Running => NextStep::Act(PlanAction::RunPlanJob),
+        }
+    }
+
+    fn on_downloading(&self) -> NextStep {
+        if self.transaction.plan.is_some() {
+            return self.on_plan_job(|| match self.ctx.alert_hold() {
+                Some((reason, message)) => self.abort_update(reason, &message),
+                None => self.begin_disruption(self.transaction.clone()),
+            });
+        }
+        match self.agent_outcome() {
+            Outcome::Done if self.is_all_skipped() => {
+                self.abort_update(Reason::UpdatesSkipped, &self.agent_message(SKIPPED_MESSAGE))
+            }
+            Outcome::Done => {
+                // The alerts are checked again, because the download may have taken an hour.
+                if let Some((reason, message)) = self.ctx.alert_hold() {
+                    return self.abort_update(reason, &message);
+                }
+
+                let t = self.transaction;
+                let is_blocked = self.status.is_some_and(|s| s.reboot.blocked_by.is_some());
+                let host_requires_drain = self.progress.is_some_and(|p| p.drain_first);
+                let drains = (t.drain_first || host_requires_drain)
+                    && !(is_blocked && drains_only_for_kernel(t));
+                if drains && let Some(deferral) = self.defer_for_inhibitor() {
+                    return deferral;
+                }
+
+                // Only the host knows whether a kernel leaves the running kernel alone.
+                let drain_first = drains && (host_requires_drain || !drains_only_for_kernel(t));
+                self.begin_disruption(UpdateTransaction {
+                    drain_first,
+                    reboot_was_blocked: t.reboot_was_blocked || is_blocked,
+                    ..self.transaction.clone()
+                })
+            }
+            Outcome::Failed | Outcome::Crashed => self.abort_update(
+                Reason::DownloadFailed,
+                &self.agent_message("the download failed"),
+            ),
+            Outcome::Running if self.is_past_deadline() => {
+                self.abort_update(Reason::DownloadFailed, "the download timed out")
+            }
+            Outcome::Running => self.keep_waiting(),
+        }
+    }
+
+    fn on_releasing_vip(&self) -> NextStep {
+        match self.agent_outcome() {
+            _ if self.status.is_some_and(|s| !s.has_vip) => {
+                self.continue_without_vip(self.transaction.clone())
+            }
+            Outcome::Failed | Outcome::Crashed => self.abort_update(
+                Reason::PreDrainFailed,
+                &self.agent_message("cannot move the VIP to another server"),
+            ),
+            _ if self.is_past_deadline() => self.abort_update(
+                Reason::PreDrainFailed,
+                &self.agent_message("timed out moving the VIP to another server"),
+            ),
+            _ => self.keep_waiting(),
+        }
+    }
+
+    fn on_preparing_drain(&self) -> NextStep {
+        if self.ctx.spec.host.pre_drain_command.is_none() {
+            return self.on_pre_drain_job();
+        }
+        match self.agent_outcome() {
+            Outcome::Done => self.on_pre_drain_job(),
+            Outcome::Failed | Outcome::Crashed => self.abort_update(
+                Reason::PreDrainFailed,
+                &self.agent_message("cannot run the pre-drain command"),
+            ),
+            Outcome::Running if self.is_past_deadline() => self.abort_update(
+                Reason::PreDrainFailed,
+                &self.agent_message("the pre-drain command timed out"),
+            ),
+            Outcome::Running => self.keep_waiting(),
+        }
+    }
+
+    /// Returns the next step for the pre-drain Job, and starts the drain once the Job has succeeded
+    /// or if no Job is configured. The Job runs after the pre-drain command, so the Job can rely on
+    /// the command.
+    fn on_pre_drain_job(&self) -> NextStep {
+        let job = self.ctx.spec.pre_drain_job.as_ref();
+        match job.map_or(&JobState::Done, |_| self.job_state()) {
+            JobState::Done => {
+                self.enter_disruptive_phase(self.transaction.clone(), Phase::Draining)
+            }
+            JobState::Failed(message) => self.abort_update(Reason::PreDrainFailed, message),
+            JobState::Running if self.is_past_deadline() => {
+                self.abort_update(Reason::PreDrainFailed, "the pre-drain Job timed out")
+            }
+            JobState::Running => self.run_job(job),
+        }
+    }
+
+    /// Returns the state of the Job that the current phase waits for. Observations from an earlier
+    /// phase are ignored.
+    fn job_state(&self) -> &JobState {
+        let seen = self
+            .node
+            .job
+            .filter(|job| job.at >= self.transaction.since.0);
+        seen.map_or(&JobState::Running, |job| &job.state)
+    }
+
+    fn run_job(&self, job: Option<&CronJobName>) -> NextStep {
+        job.map_or_else(
+            || self.keep_waiting(),
+            |job| NextStep::Act(PlanAction::RunJob(job.clone())),
+        )
+    }
+
+    fn on_draining(&self) -> NextStep {
+        if self.transaction.skips_drain() {
+            let plan = self.transaction.plan.as_ref();
+            let cordons = plan.is_some_and(|run| run.cordon);
+            return if cordons && self.node.cordon == NodeCordon::No {
+                NextStep::Act(PlanAction::Cordon)
+            } else {
+                self.after_drain(self.transaction.clone())
+            };
+        }
+        if !self.is_locked() {
+            return if self.is_past_deadline() {
+                self.on_drain_timeout()
+            } else {
+                self.keep_waiting()
+            };
+        }
+
+        // A download or an installation may have run since `Checking`, so the checks are repeated.
+        if self.node.cordon != NodeCordon::Ours
+            && let Some(step) = self.defer_for_inhibitor().or_else(|| self.check_pods())
+        {
+            return step;
+        }
+        if self.node.cordon == NodeCordon::No {
+            return if self.is_past_deadline() {
+                self.on_drain_timeout()
+            } else {
+                NextStep::Act(PlanAction::Cordon)
+            };
+        }
+        if recovery::is_repair(self.transaction)
+            && !self.node.ready
+            && self.transaction.rollback_outcome() == Some(RollbackOutcome::Pending)
+        {
+            return self.pass_obstacle(Reason::DrainFailed, "the node is not ready");
+        }
+
+        let delays = &self.ctx.spec.drain;
+        if let Some(until) = self.pending_until(self.transaction.since.0, delays.drain_delay) {
+            return wait_until(until);
+        }
+        match self.drain_observation() {
+            Some(observation) if observation.left == 0 => {
+                match self.pending_until(observation.at, delays.reboot_delay) {
+                    Some(until) => wait_until(until),
+                    None => self.after_drain(self.transaction.clone()),
+                }
+            }
+            _ if self.is_past_deadline() => self.on_drain_timeout(),
+            observation => {
+                let evict = NextStep::Act(PlanAction::Evict);
+                match observation.and_then(|o| blocked_by(o.blockers.iter())) {
+                    Some((_, message)) => self.report_wait(&message, evict),
+                    None => evict,
+                }
+            }
+        }
+    }
+
+    /// Returns the end of a delay that started at `since`, or `None` if the delay is unset or has
+    /// elapsed.
+    fn pending_until(&self, since: Timestamp, delay: Option<WindowDuration>) -> Option<Timestamp> {
+        let until = since.saturating_add(delay?.get()).ok()?;
+        (self.ctx.now < until).then_some(until)
+    }
+
+    /// Returns the next step after the drain has finished or was skipped.
+    fn after_drain(&self, transaction: UpdateTransaction) -> NextStep {
+        // A repair attempts to move the VIP only once.
+        if self.must_release_vip() && !recovery::is_repair(&transaction) {
+            // The VIP moved to this server during the drain, or the status was outdated in
+            // `Checking`, which does not wait for a report from the update agent.
+            self.begin_disruption(self.transaction.clone())
+        } else if transaction.rollback.is_some() {
+            self.after_rollback_drain(transaction)
+        } else if transaction.is_reboot_only() || transaction.host_modified {
+            self.begin_reboot(transaction)
+        } else {
+            self.enter_disruptive_phase(transaction, Phase::Installing)
+        }
+    }
+
+    fn on_drain_timeout(&self) -> NextStep {
+        let blockers = self
+            .drain_observation()
+            .map(|observation| observation.blockers.as_slice())
+            .unwrap_or_default();
+        let (reason, message) = blocked_by(blockers.iter())
+            .unwrap_or((Reason::DrainFailed, "the drain timed out".into()));
+        if self.ctx.spec.drain.force_reboot && self.is_locked() {
+            return self.after_drain(UpdateTransaction {
+                remaining_pods: Some(truncate_message(&message)),
+                ..self.transaction.clone()
+            });
+        }
+        self.abort_update(reason, &message)
+    }
+
+    /// Returns the next step while a command that a user requested runs.
+    fn on_command(&self, request: &NodeRequest) -> NextStep {
+        match self.agent_outcome() {
+            Outcome::Done if request.reboot => self.begin_reboot(self.transaction.clone()),
+            Outcome::Done => self.move_to(self.transaction.clone(), Phase::Verifying),
+            Outcome::Failed | Outcome::Crashed => {
+                self.fail_command("the command failed without an error message")
+            }
+            Outcome::Running if self.is_past_deadline() => {
+                self.fail_command("the command timed out")
+            }
+            Outcome::Running => self.keep_waiting(),
+        }
+    }
+
+    /// Records the failure of a requested command, with the update agent's message or `default`.
+    fn fail_command(&self, default: &str) -> NextStep {
+        let message = self.agent_message(default);
+        self.fail_with(Reason::CommandFailed, &message, Phase::Verifying)
+    }
+
+    fn on_installing(&self) -> NextStep {
+        if self.transaction.plan.is_some() {
+            return self.on_plan_job(|| self.move_to(self.transaction.clone(), Phase::Verifying));
+        }
+        if let Some(request) = &self.transaction.request {
+            return self.on_command(request);
+        }
+        match self.agent_outcome() {
+            Outcome::Done if self.is_all_skipped() => self.fail_with(
+                Reason::UpdatesSkipped,
+                &self.agent_message(SKIPPED_MESSAGE),
+                Phase::Verifying,
+            ),
+            Outcome::Done if self.wants_reboot() && self.is_drained() => {
+                self.begin_reboot(self.transaction.clone())
+            }
+            Outcome::Done if self.wants_reboot() => self.refuse_reboot().unwrap_or_else(|| {
+                self.begin_disruption(self.with_pending_kernel(self.transaction.clone()))
+            }),
+            Outcome::Done => self.move_to(self.transaction.clone(), Phase::Verifying),
+            _ if self.has_host_problem() => self.fail_with(
+                Reason::HostProblem,
+                &self.agent_message("the installation failed"),
+                Phase::Verifying,
+            ),
+            Outcome::Failed => self.fail_with(
+                Reason::InstallFailed,
+                &self.agent_message("the installation failed"),
+                Phase::Verifying,
+            ),
+            Outcome::Crashed => self.fail_with(
+                Reason::Crashed,
+                &self.agent_message("the host crashed during the installation"),
+                Phase::Verifying,
+            ),
+            Outcome::Running if !self.is_silent() => self.await_agent(),
+            // The installation may have cut the network, even if the host later reports a success.
+            Outcome::Running if !self.node.ready && self.has_started_install() => self.fail_with(
+                Reason::NodeNotReady,
+                "the node became not ready during the installation",
+                Phase::Broken,
+            ),
+            Outcome::Running if self.has_started_install() => self.fail_with(
+                Reason::Hung,
+                &self.with_failed_checks("the installation stopped making progress"),
+                Phase::Broken,
+            ),
+            Outcome::Running => self.fail_with(
+                Reason::HostProblem,
+                "the update agent did not start the installation",
+                Phase::Broken,
+            ),
+        }
+    }
+
+    /// Returns the step that fails the update if the host has booted another kernel than intended.
+    /// An administrator can boot the old kernel in any phase after the reboot.
+    fn reject_wrong_kernel(&self) -> Option<NextStep> {
+        let t = self.transaction;
+        // After a power cut between the installation and the trial, the old kernel is expected.
+        if t.failure.is_some() || self.awaits_kernel_reboot() || !self.has_new_boot_id() {
+            return None;
+        }
+
+        let message = self.status?.wrong_kernel(t.kernel.as_deref())?;
+        let phase = match t.phase {
+            Phase::Rebooting | Phase::Confirming => Phase::Verifying,
+            phase => phase,
+        };
+        Some(self.fail_with(Reason::RebootFailed, &message, phase))
+    }
+
+    fn on_rebooting(&self) -> NextStep {
+        if self.agent_outcome() == Outcome::Failed
+            && !self.has_new_boot_id()
+            && let Some(deferral) = self.defer_for_inhibitor()
+        {
+            return deferral;
+        }
+
+        match self.agent_outcome() {
+            _ if self.has_new_boot_id() => self.move_to(self.transaction.clone(), Phase::Verifying),
+            Outcome::Failed | Outcome::Crashed if self.transaction.rollback.is_some() => self
+                .abandon_reboot(
+                    Reason::RebootFailed,
+                    &self.agent_message("the command failed"),
+                ),
+            Outcome::Failed | Outcome::Crashed => self.fail_with(
+                Reason::RebootFailed,
+                &self.agent_message("the host did not reboot"),
+                Phase::Verifying,
+            ),
+            _ => self.await_reboot(),
+        }
+    }
+
+    /// Returns an OS package that the host lacks after an apparently successful update. For
+    /// example, an administrator has downgraded the package.
+    fn missing_package(&self) -> Option<PackageName> {
+        let (t, status) = (self.transaction, self.status?);
+        let has_succeeded = t.host_modified && t.failure.is_none();
+        // In `Finalizing`, the update agent reports `Done` only with a new listing.
+        if !has_succeeded || self.agent_outcome() != Outcome::Done {
+            return None;
+        }
+
+        let listed = eligibility::listed_updates(status.packages.as_ref());
+        let mut attempted = self.installable_packages().into_iter();
+        attempted.find(|p| !p.is_k3s_update() && listed.iter().any(|item| item.name == *p))
+    }
+
+    /// Returns true if the update has failed, but the history still shows a success.
+    fn is_history_outdated(&self) -> bool {
+        let t = self.transaction;
+        let mut runs = self.status.iter().flat_map(|status| &status.history);
+        t.failure.is_some() && runs.any(|run| run.transaction == t.id && run.failure.is_none())
+    }
+
+    fn on_finalizing(&self) -> NextStep {
+        let t = self.transaction;
+        if self.node.cordon == NodeCordon::Ours {
+            return NextStep::Act(PlanAction::Uncordon);
+        }
+        let job = self
+            .ctx
+            .spec
+            .post_update_job
+            .as_ref()
+            .filter(|_| !t.recovering);
+        if job.is_some() && *self.job_state() == JobState::Running && !self.is_past_deadline() {
+            return self.run_job(job);
+        }
+        let is_recorded = self.agent_outcome() == Outcome::Done && !self.is_history_outdated();
+        if !is_recorded && !self.is_past_deadline() {
+            return self.keep_waiting();
+        }
+        if let Some(package) = self.missing_package() {
+            let message = format!("{package} is not installed at the end of the update");
+            return self.fail_with(Reason::HealthCheckFailed, &message, Phase::Finalizing);
+        }
+        let before = self.node.spec().and_then(|spec| spec.backoff_of(t));
+        let failure = t.failure.as_ref();
+        let mut retry = failure
+            .and_then(|f| backoff::backoff_after(f, before, &self.ctx.spec.timeouts, self.ctx.now));
+        if let Some(retry) = &mut retry
+            && let Some(digest) = self.delayed_updates()
+        {
+            retry.due_digest = Some(digest);
+        }
+        NextStep::Act(PlanAction::Finish { retry })
+    }
+
+    /// Returns the digest of the updates that must wait after this failed update, or `None` if the
+    /// failure would also affect other updates.
+    fn delayed_updates(&self) -> Option<updates::TransactionId> {
+        let t = self.transaction;
+        let is_stopped = self.ctx.canary.stopped.iter().any(|stop| {
+            stop.transaction == t.id && stop.versions.iter().any(|v| v.to_item().is_some())
+        });
+
+        match t.failure.as_ref()?.reason {
+            Reason::DownloadFailed | Reason::UpdatesSkipped => {
+                Some(eligibility::digest_of(&t.packages, &t.patches))
+            }
+            Reason::HostProblem => None,
+            // The stop holds the failed versions until a retry or a ban, so only a reboot waits.
+            _ => is_stopped.then(|| eligibility::digest_of(&[], &[])),
+        }
+    }
+
+    /// Returns the first step toward an installation or a reboot. If the node holds the VIP and
+    /// another server can take over, the first step moves the VIP.
+    fn begin_disruption(&self, transaction: UpdateTransaction) -> NextStep {
+        if transaction.baseline.is_none() {
+            self.record_baseline(transaction)
+        } else if self.must_release_vip() {
+            self.enter_disruptive_phase(transaction, Phase::ReleasingVip)
+        } else {
+            self.continue_without_vip(transaction)
+        }
+    }
+
+    /// Returns true if the node holds the VIP, and another server can take over.
+    fn must_release_vip(&self) -> bool {
+        self.node.server
+            && self.status.is_some_and(|s| s.has_vip)
+            && self.ctx.has_other_api_server(self.node)
+    }
+
+    /// Returns the next step if the node has no VIP to release: the installation, the pre-drain
+    /// hooks or the drain.
+    fn continue_without_vip(&self, transaction: UpdateTransaction) -> NextStep {
+        let spec = self.ctx.spec;
+        let installs = !transaction.packages.is_empty() || !transaction.patches.is_empty();
+        let has_hook = spec.host.pre_drain_command.is_some() || spec.pre_drain_job.is_some();
+        let is_repair = recovery::is_repair(&transaction);
+        let phase = if is_repair && self.node.cordon == NodeCordon::Ours {
+            // The pre-drain hooks of the earlier drain are still in effect.
+            Phase::Draining
+        } else if installs && !is_repair && !transaction.drain_first && !transaction.host_modified {
+            Phase::Installing
+        } else if has_hook && !transaction.skips_drain() {
+            Phase::PreparingDrain
+        } else {
+            Phase::Draining
+        };
+        self.enter_disruptive_phase(transaction, phase)
+    }
+
+    /// Returns the step that enters the `Rebooting` phase, or that aborts the update if the host
+    /// reports a reboot blocker. A rollback does not use this function, because a rollback boots
+    /// the previous system.
+    fn begin_reboot(&self, transaction: UpdateTransaction) -> NextStep {
+        let transaction = self.with_pending_kernel(transaction);
+        self.refuse_reboot()
+            .unwrap_or_else(|| self.enter_disruptive_phase(transaction, Phase::Rebooting))
+    }
+
+    /// Returns the transaction with the kernel that its reboot must start. A host that has restarted
+    /// during the drain has not checked its kernels again, so the earlier result then remains.
+    fn with_pending_kernel(&self, mut transaction: UpdateTransaction) -> UpdateTransaction {
+        if let Some(reboot) = self.status.map(|status| &status.reboot)
+            && (reboot.kernel.is_some() || reboot.needed != Tristate::Unknown)
+        {
+            transaction.kernel.clone_from(&reboot.kernel);
+        }
+        transaction
+    }
+
+    /// Returns the step that aborts the update because of a reboot blocker, a banned kernel or a
+    /// stopped version, or `None` if the host may reboot. A blocker that appears with an installation
+    /// counts as a failed installation, so that the same update reaches no other node.
+    fn refuse_reboot(&self) -> Option<NextStep> {
+        let t = self.transaction;
+        let Some(blocker) = &self.status?.reboot.blocked_by else {
+            if self.reboot_hold() == Some(Permission::Banned) {
+                return Some(self.abort_update(Reason::SpecChanged, BANNED_KERNEL_MESSAGE));
+            }
+
+            let message = "the reboot would activate a version that a failure has stopped";
+            return (self.reboot_hold() == Some(Permission::Stopped))
+                .then(|| self.abort_update(Reason::VersionStopped, message));
+        };
+
+        let reason = if t.host_modified && t.request.is_none() && !t.reboot_was_blocked {
+            Reason::InstallFailed
+        } else {
+            Reason::RebootBlocked
+        };
+        Some(self.abort_update(reason, &format!("the reboot is blocked: {blocker}")))
+    }
+
+    /// Enters a phase that disrupts the node. If the node has no update slot or etcd quorum is at
+    /// risk, waits until the deadline of the current phase and then aborts the update.
+    fn enter_disruptive_phase(&self, transaction: UpdateTransaction, phase: Phase) -> NextStep {
+        // Only the reboot of a repair can make the node less available than it already is.
+        if recovery::is_repair(&transaction) && phase != Phase::Rebooting {
+            return self.move_to(transaction, phase);
+        }
+
+        let hold = if self.is_locked() {
+            self.ctx.quorum_hold(self.node)
+        } else {
+            Some((
+                Reason::TooManyUnavailable,
+                "the node lost its update slot (a Lease that limits concurrent updates)".into(),
+            ))
+        };
+        if let Some((reason, message)) = hold {
+            return if self.is_past_deadline() {
+                self.abort_update(reason, &message)
+            } else {
+                NextStep::Wait(WaitReason::until(reason, self.phase_deadline()))
+            };
+        }
+        let boot_id = self
+            .status
+            .and_then(|s| s.boot_id.clone())
+            .or(transaction.boot_id);
+        let host_modified =
+            transaction.host_modified || matches!(phase, Phase::Installing | Phase::RollingBack);
+        let rebooted = transaction.rebooted || phase == Phase::Rebooting;
+        self.move_to(
+            UpdateTransaction {
+                boot_id,
+                host_modified,
+                rebooted,
+                ..transaction
+            },
+            phase,
+        )
+    }
+
+    fn move_to(&self, transaction: UpdateTransaction, phase: Phase) -> NextStep {
+        NextStep::Act(PlanAction::SetTransaction(Box::new(enter_phase(
+            self.node,
+            transaction,
+            phase,
+            self.ctx,
+        ))))
+    }
+
+    fn fail_with(&self, reason: Reason, message: &str, phase: Phase) -> NextStep {
+        self.move_to(self.failed(reason, message), phase)
+    }
+
+    /// Returns the transaction with a failure.
+    fn failed(&self, reason: Reason, message: &str) -> UpdateTransaction {
+        // The first failure is kept, because the first failure is the root cause. A deferred drain
+        // or reboot causes no harm, and must not hide the harm of the installation before it. A
+        // host that was cut off only appeared not to start the installation.
+        let is_superseded = |first: &Reason| {
+            backoff::is_blocker(first) && backoff::is_harmful(&reason)
+                || *first == Reason::HostProblem && reason == Reason::RolledBack
+        };
+
+        let mut t = self.transaction.clone();
+        if t.failure.as_ref().is_none_or(|f| is_superseded(&f.reason)) {
+            t.failure = Some(UpdateFailure {
+                reason,
+                message: truncate_message(message),
+                at: Time(self.ctx.now),
+            });
+        }
+        t
+    }
+
+    /// Returns the step that aborts the update of the node. A host that was already modified is
+    /// verified before the update is finalized.
+    fn abort_update(&self, reason: Reason, message: &str) -> NextStep {
+        if recovery::is_repair(self.transaction) {
+            return self.pass_obstacle(reason, message);
+        }
+
+        let mut t = self.failed(reason, message);
+        if t.rollback.is_some() {
+            t = recovery::with_outcome(t, RollbackOutcome::Failed, Some(message));
+        }
+        self.move_to(
+            t,
+            if self.transaction.host_modified {
+                Phase::Verifying
+            } else if self.transaction.baseline.is_some() && self.node.cordon != NodeCordon::No {
+                // The next drain must also wait for the pods that an aborted drain has evicted.
+                Phase::Recovering
+            } else {
+                Phase::Finalizing
+            },
+        )
+    }
+
+    /// Returns the reason why alerts hold the update. A requested rollback ignores alerts, which
+    /// may fire until every node is rolled back.
+    fn alert_hold(&self) -> Option<(Reason, String)> {
+        let hold = self.ctx.alert_hold();
+        hold.filter(|_| self.transaction.rollback_request().is_none())
+    }
+
+    fn keep_waiting(&self) -> NextStep {
+        let reason = if self.transaction.phase == Phase::Broken {
+            Reason::Broken
+        } else {
+            Reason::Updating
+        };
+        NextStep::Wait(WaitReason::until(reason, self.phase_deadline()))
+    }
+
+    fn phase_deadline(&self) -> Option<Timestamp> {
+        self.transaction.deadline.as_ref().map(|d| d.0)
+    }
+
+    fn is_past_deadline(&self) -> bool {
+        self.phase_deadline()
+            .is_some_and(|deadline| self.ctx.now >= deadline)
+    }
+
+    /// Returns true if the node has reported no change for longer than `timeouts.install`. The time
+    /// is measured with the controller's clock from the controller's own observations, because a
+    /// host's clock may be wrong and the API may have been unavailable.
+    fn is_silent(&self) -> bool {
+        self.node.quiet_since.is_some_and(|since| {
+            let since = since.max(self.transaction.since.0);
+            self.ctx.now.duration_since(since) >= self.ctx.spec.timeouts.install.get()
+        })
+    }
+
+    /// Returns true if the update agent has reported the start of the installation.
+    fn has_started_install(&self) -> bool {
+        self.progress.is_some_and(|p| p.part.is_some())
+    }
+
+    /// Returns true if an installation has started and stopped making progress, although the node
+    /// is ready.
+    fn is_hanging(&self) -> bool {
+        self.is_silent() && self.node.ready && self.has_started_install()
+    }
+
+    /// Returns true if the installation failed for a reason that is unrelated to its versions.
+    fn has_host_problem(&self) -> bool {
+        matches!(self.agent_outcome(), Outcome::Failed | Outcome::Crashed)
+            && updates::is_host_problem(&self.agent_message(""))
+    }
+
+    fn agent_outcome(&self) -> Outcome {
+        self.progress.map_or(Outcome::Running, |p| p.outcome)
+    }
+
+    fn is_locked(&self) -> bool {
+        self.ctx.slots.contains_key(self.node.name())
+    }
+
+    /// Returns true if the update has not modified the host and is in a phase before the
+    /// installation or the reboot.
+    fn is_untouched(&self) -> bool {
+        let phase = self.transaction.phase;
+        matches!(
+            phase,
+            Phase::Checking
+                | Phase::Downloading
+                | Phase::ReleasingVip
+                | Phase::PreparingDrain
+                | Phase::Draining
+        ) && !self.transaction.host_modified
+            && !recovery::is_repair(self.transaction)
+    }
+
+    /// Returns true if the node was drained before the installation and is still cordoned.
+    fn is_drained(&self) -> bool {
+        self.transaction.drain_first && self.node.cordon != NodeCordon::No
+    }
+
+    /// Returns the packages of the transaction that the update agent did not skip.
+    fn installable_packages(&self) -> Vec<PackageName> {
+        let skipped = self
+            .progress
+            .map(|p| p.skipped_packages.as_slice())
+            .unwrap_or_default();
+        self.transaction
+            .packages
+            .iter()
+            .filter(|p| !skipped.contains(p))
+            .cloned()
+            .collect()
+    }
+
+    fn is_all_skipped(&self) -> bool {
+        let patches = !self.transaction.patches.is_empty()
+            && !self.progress.is_some_and(|p| p.patches_skipped);
+        !patches && self.installable_packages().is_empty()
+    }
+
+    fn agent_message(&self, default: &str) -> String {
+        self.progress
+            .and_then(|p| p.message.clone())
+            .unwrap_or_else(|| default.to_owned())
+    }
+
+    /// Returns the latest observation of the node's pods, unless the observation predates the
+    /// current phase.
+    fn drain_observation(&self) -> Option<&DrainObservation> {
+        self.node
+            .drain_observation
+            .filter(|observation| observation.at >= self.transaction.since.0)
+    }
+
+    /// Returns true between the installation of a kernel and its reboot.
+    fn awaits_kernel_reboot(&self) -> bool {
+        let t = self.transaction;
+        let precedes_reboot = matches!(
+            t.phase,
+            Phase::ReleasingVip | Phase::PreparingDrain | Phase::Draining
+        );
+        precedes_reboot && t.kernel.is_some() && t.rollback.is_none()
+    }
+
+    /// Returns the ban or the stop that prevents the reboot. A requested reboot ignores both.
+    fn reboot_hold(&self) -> Option<Permission> {
+        let hold = self.ctx.rules.node_scope(self.node).reboot_hold;
+        hold.filter(|_| self.transaction.request.is_none())
+    }
+
+    /// Returns the reason to abort an update that has not modified the host or booted its kernel
+    /// yet, or `None` if the update may continue.
+    fn cancel_reason(&self) -> Option<(Reason, String)> {
+        match self.ctx.input.spec {
+            Some(spec) if spec.suspend && spec.abort_on_suspend && self.awaits_kernel_reboot() => {
+                let message = "updates are suspended with abortOnSuspend, and the host has not \
+                               booted the new kernel";
+                Some((Reason::ClusterSuspended, message.into()))
+            }
+            _ if self.awaits_kernel_reboot() && self.reboot_hold() == Some(Permission::Banned) => {
+                Some((Reason::SpecChanged, BANNED_KERNEL_MESSAGE.into()))
+            }
+            _ if !self.is_untouched() || self.transaction.is_requested_rollback() => None,
+            None => Some((
+                Reason::InvalidSpec,
+                "the UpdateManager spec is invalid".into(),
+            )),
+            Some(_) => eligibility::cancel_reason(
+                self.transaction,
+                self.status,
+                self.ctx.rules.node_scope(self.node),
+                self.ctx.rules,
+            ),
+        }
+    }
+
+    fn has_new_boot_id(&self) -> bool {
+        let current = self.status.and_then(|s| s.boot_id.as_ref());
+        current.is_some() && current != self.transaction.boot_id.as_ref()
+    }
+
+    fn wants_reboot(&self) -> bool {
+        let needed = self
+            .status
+            .is_some_and(|s| s.reboot.needed == Tristate::Yes);
+        match self.transaction.reboot {
+            Reboots::Never => false,
+            Reboots::WhenNeeded => needed,
+            Reboots::Always => needed || !self.transaction.packages.is_empty(),
+        }
+    }
+
+    /// Returns the changes to bans and crash holds that follow from the outcome of the
+    /// installation, or `None` if there are no unwritten changes.
+    fn attribute_crash(&self) -> Option<CrashAttribution> {
+        let t = self.transaction;
+        if t.plan.is_some() || t.request.is_some() {
+            return None;
+        }
+        if t.phase != Phase::Installing || self.has_host_problem() {
+            return None;
+        }
+        let tried = self.installable_packages();
+        let (holds, name) = (self.ctx.input.holds, self.node.name());
+        let outcome = if self.is_hanging() {
+            Outcome::Crashed
+        } else {
+            self.agent_outcome()
+        };
+        let attribution = match outcome {
+            Outcome::Crashed => self.bans_and_holds_after_crash(&tried),
+            Outcome::Done if !tried.is_empty() => CrashAttribution {
+                cause: BanCause::Crash,
+                bans: Vec::new(),
+                holds: crash_hold::after_success(holds, name, &tried),
+                node: name.to_owned(),
+                message: "the packages were installed without a crash".into(),
+            },
+            _ => return None,
+        };
+        (!attribution.bans.is_empty() || attribution.holds != holds).then_some(attribution)
+    }
+
+    /// Returns the bans and holds that follow from a crash during the installation of `tried`.
+    fn bans_and_holds_after_crash(&self, tried: &[PackageName]) -> CrashAttribution {
+        let (t, rules, name) = (self.transaction, self.ctx.rules, self.node.name());
+        let part = self.progress.and_then(|p| p.part);
+        // The parts run in order, so the live patches are not at fault if a later part has started.
+        let patches: Vec<PatchName> = if part.is_some_and(|part| part > Part::Patches) {
+            Vec::new()
+        } else {
+            t.patches
+                .iter()
+                .copied()
+                .filter(|patch| !rules.is_patch_banned(*patch))
+                .collect()
+        };
+        let packages: Vec<PackageName> = tried
+            .iter()
+            .filter(|package| belongs_to_part(package, part))
+            .cloned()
+            .collect();
+        let packages = packages.as_slice();
+        let banned = |p: &PackageName| rules.is_banned(p);
+        let crash = ObservedCrash {
+            node: name,
+            transaction: &t.id,
+            now: self.ctx.now,
+            packages,
+            patches: &patches,
+        };
+        // A crash on a single node must not ban an update for all nodes, unless `crashBans.nodes`
+        // is 1.
+        let HoldVerdict {
+            packages,
+            patches,
+            holds,
+        } = crash_hold::after_crash(
+            self.ctx.input.holds,
+            crash,
+            self.ctx.spec.crash_bans.nodes,
+            banned,
+        );
+        let patches = patches.into_iter().map(UpdateItem::Patch);
+        let packages = packages.into_iter().filter(|p| !banned(p));
+        CrashAttribution {
+            cause: BanCause::Crash,
+            bans: patches.chain(packages.map(UpdateItem::Package)).collect(),
+            holds,
+            node: name.to_owned(),
+            message: self.agent_message("the host crashed or hung during the installation"),
+        }
+    }
+}
+
+/// Returns true if no package except a kernel requires a drain. A new kernel affects no pod until
+/// the reboot, unless that kernel replaces the files of the running kernel.
+fn drains_only_for_kernel(t: &UpdateTransaction) -> bool {
+    let mut impacts = t
+        .packages
+        .iter()
+        .filter_map(|p| UpdateImpact::of_package(p.name()));
+    t.packages.iter().any(recovery::is_kernel) && impacts.all(|i| i == UpdateImpact::Kernel)
+}
+
+/// Returns a step that leaves the updating node unchanged until the given time.
+fn wait_until(until: Timestamp) -> NextStep {
+    NextStep::Wait(WaitReason::until(Reason::Updating, Some(until)))
+}
+
+/// Truncates a failure message to 1024 characters, the maximum length in a `NodeUpdate`.
+pub(super) fn truncate_message(message: &str) -> String {
+    message.chars().take(MAX_MESSAGE_CHARS).collect()
+}
+
+/// Returns the reason and message for the pods that block an update, or `None` if no pod blocks the
+/// update.
+fn blocked_by<'b>(blockers: impl Iterator<Item = &'b PodBlocker>) -> Option<(Reason, String)> {
+    let all: Vec<_> = blockers.collect();
+    let reason = match all.first()? {
+        PodBlocker::Budget(_) | PodBlocker::Irreplaceable(_) => Reason::PodDisruptionBudget,
+        PodBlocker::Pod(_) => Reason::BlockingPod,
+        PodBlocker::Unevictable(_) | PodBlocker::Transient(_) => Reason::DrainFailed,
+    };
+    let texts: Vec<_> = all.into_iter().map(PodBlocker::as_str).collect();
+    Some((reason, cluster::shorten_list(&texts, MAX_LISTED_PODS, "; ")))
+}

@@ -1,0 +1,118 @@
+//! Output of the planner: the next step of each node.
+
+use std::collections::BTreeSet;
+
+use updates::api::{
+    DownloadRequest, RolloutStatuses, UpdateBackoff, UpdateFailure, UpdateTransaction,
+};
+use updates::{CrashHold, CronJobName, UpdateItem, WaitReason};
+
+/// Result of one pass of the planner: the next action of each node, or the reason why the node
+/// waits.
+#[derive(Debug, Default, PartialEq)]
+pub struct UpdatePlan<'a> {
+    /// Name and next step of each node, in the order of the input.
+    pub nodes: Vec<(&'a str, NextStep)>,
+    /// Numbers of the orphaned update slots. The controller deletes the Lease of each slot after a
+    /// fresh read confirms that the Lease is orphaned.
+    pub unlock: Vec<u32>,
+    /// Pending changes to bans and crash holds. The controller writes the changes before any other
+    /// action.
+    pub attribution: Option<CrashAttribution>,
+    /// New rollout status of the groups and clusters, to be written to the `UpdateManager` status.
+    pub standings: RolloutStatuses,
+    /// Queued nodes that will be drained for their update, and that new pods should avoid until
+    /// then. Empty if no rollout is in progress, or if `drain.preferNoScheduleTaint` is false.
+    pub awaiting_drain: BTreeSet<&'a str>,
+}
+
+/// The planner's decision for a node: an action, a reason to wait, or nothing to do.
+#[derive(Debug, Clone, PartialEq)]
+pub enum NextStep {
+    /// The controller runs this action for the node now.
+    Act(PlanAction),
+    /// The controller takes no action for the node, and the node waits for the contained reason.
+    Wait(WaitReason),
+    /// The node is up to date and needs no action.
+    UpToDate,
+}
+
+/// An action that the controller runs for a node. Every action is idempotent, and runs only if a
+/// fresh read confirms the state that the decision was based on.
+#[derive(Debug, Clone, PartialEq)]
+pub enum PlanAction {
+    /// Writes a download request to `spec.download` of the `NodeUpdate`. `None` withdraws the
+    /// request.
+    SetDownload(Option<DownloadRequest>),
+    /// Ends a download that cannot lead to an update: clears `spec.download` and sets `spec.retry`
+    /// in one write.
+    FailDownload {
+        /// Failure of this download. `retry` can hold an older, more serious failure instead.
+        failure: UpdateFailure,
+        /// Backoff before the next attempt to download and update, which is written to
+        /// `spec.retry`.
+        retry: UpdateBackoff,
+    },
+    /// Starts the update: creates the Lease of the slot, applies `nodeMetadataBefore` to the node,
+    /// and writes the transaction. The same write clears `spec.download`.
+    Start {
+        /// Number of the update slot to acquire.
+        slot: u32,
+        /// Transaction to write to the `NodeUpdate`.
+        transaction: Box<UpdateTransaction>,
+    },
+    /// Acquires a new update slot for a node that lost its Lease. This action precedes all other
+    /// actions on the node.
+    ReacquireSlot {
+        /// Number of the update slot to acquire.
+        slot: u32,
+    },
+    /// Replaces the transaction of the node, which moves the update to another phase.
+    SetTransaction(Box<UpdateTransaction>),
+    /// Inspects the pods on the node to find pods that block the update.
+    ObservePods,
+    /// Compares the node with the baseline of the transaction, or records a missing baseline.
+    CheckHealth,
+    /// Creates the Job of the current phase from this `CronJob` unless the Job exists, and observes
+    /// the state of the Job.
+    RunJob(CronJobName),
+    /// Creates and observes the Job of the transaction's upgrade Plan: `prepare` in the
+    /// `Downloading` phase, and `upgrade` in the `Installing` phase.
+    RunPlanJob,
+    /// Cordons the node, and records in an annotation that smartup owns the cordon.
+    Cordon,
+    /// Evicts the pods that must leave the node, and observes the remaining pods.
+    Evict,
+    /// Uncordons the node, and removes smartup's cordon annotation.
+    Uncordon,
+    /// Ends the update: removes the transaction and sets `spec.retry` in one write. After a
+    /// successful update, also applies `nodeMetadataAfter` to the node.
+    Finish {
+        /// Backoff after a failure, or `None` if the next update needs no delay.
+        retry: Option<UpdateBackoff>,
+    },
+}
+
+/// Event that leads to an automatic ban.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BanCause {
+    /// Hosts crashed or hung during the installation.
+    Crash,
+    /// A node failed with the update, and was healthy after the rollback.
+    Rollback,
+}
+
+/// Changes to bans and crash holds, usually as the result of a crash or a rollback.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CrashAttribution {
+    /// Event that leads to `bans`.
+    pub cause: BanCause,
+    /// Packages and live patches to ban for all nodes.
+    pub bans: Vec<UpdateItem>,
+    /// Complete new list of crash holds for the `UpdateManager` status.
+    pub holds: Vec<CrashHold>,
+    /// Name of the node that caused the change to the bans and crash holds.
+    pub node: String,
+    /// Human-readable reason for the change to the bans and crash holds.
+    pub message: String,
+}

@@ -1,0 +1,681 @@
+//! The scheduler decides which nodes start an update, and why the other nodes wait.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use jiff::{SignedDuration, Timestamp};
+use updates::api::{
+    NodeUpdateSpec, NodeUpdateStatus, Phase, Reason, RolloutStatuses, UpdateFailure, Version,
+};
+use updates::upgrade_plan::DuePlan;
+use updates::{NodeRequest, WaitReason, WindowGate};
+
+use super::canary::gate::CanaryGate;
+use super::canary::versions;
+use super::context::{FreeSlots, PlanContext};
+use super::download::{self, DownloadBudget};
+use super::eligibility::{self, Eligibility};
+use super::group_budget::GroupBudget;
+use super::input::NodeInput;
+use super::permission::Choice;
+use super::plan::{NextStep, PlanAction};
+use super::{backoff, estimate, group_observation, phases};
+use crate::node_status::{hold_end, hold_reasons, is_agent_silent};
+
+/// Time after which a request for an immediate update expires.
+const REQUEST_TTL: SignedDuration = SignedDuration::from_hours(1);
+/// Time after an update attempt during which a rollout still counts as in progress. The time covers
+/// a download, or an alert that a reboot caused, so that the taints stay between two updates.
+const ROLLOUT_IDLE_TIMEOUT: SignedDuration = SignedDuration::from_mins(10);
+
+/// Result of the scheduler. `nodes` contains the next step of each node, in the order of the input.
+pub(super) struct ScheduleResult<'a> {
+    pub(super) nodes: Vec<NextStep>,
+    pub(super) standings: RolloutStatuses,
+    pub(super) awaiting_drain: BTreeSet<&'a str>,
+}
+
+/// Work that a node runs instead of package updates: an administrator's request or an upgrade Plan.
+#[derive(Debug, Clone, Copy)]
+enum NodeTask<'a> {
+    /// An administrator's request, which has priority and ignores the maintenance windows.
+    Request(&'a NodeRequest),
+    /// An upgrade Plan, which runs if no update can start on the node.
+    Plan(&'a DuePlan),
+}
+
+/// A node on which an update, a Plan or a request is due.
+struct UpdateCandidate<'a, 'i> {
+    at: usize,
+    node: &'i NodeInput<'a>,
+    status: &'a NodeUpdateStatus,
+    /// Request or upgrade Plan that runs instead of package updates.
+    task: Option<NodeTask<'a>>,
+    requested: bool,
+    /// True if the node installs only a requested fix.
+    is_fix: bool,
+    /// Reason why the node cannot start its update now, apart from its download and its position in
+    /// the queue. `None` if there is no such reason.
+    hold: Option<WaitReason>,
+    /// Reason why another node must install the same versions first.
+    order_hold: Option<Reason>,
+    may_download: bool,
+    /// Step that the node's package download requires, or `None` if the download requires no step.
+    /// If `may_download` is false, the step only withdraws an obsolete download request, which the
+    /// start of an update also does.
+    download_step: Option<NextStep>,
+}
+
+impl<'a> UpdateCandidate<'a, '_> {
+    /// Returns true if the node cannot start its update until its package download has succeeded.
+    fn awaits_download(&self) -> bool {
+        self.may_download && self.download_step.is_some()
+    }
+
+    fn plan(&self) -> Option<&'a DuePlan> {
+        match self.task {
+            Some(NodeTask::Plan(plan)) => Some(plan),
+            _ => None,
+        }
+    }
+
+    /// Returns the versions that the node would start.
+    fn versions<'s>(&'s self, ctx: &'s PlanContext<'_, '_>) -> impl Iterator<Item = Version> + 's {
+        let (status, rules) = (self.status, ctx.rules);
+        let scope = rules.node_scope(self.node);
+        let installs =
+            self.task.is_none() && !eligibility::reboots_first(self.node, status, scope, rules);
+        let updates = installs.then(|| {
+            eligibility::due_packages(status, scope, rules)
+                .filter_map(versions::of_package)
+                .chain(eligibility::due_patch(status, scope, rules).map(Version::Patch))
+        });
+
+        let task = self.task.map(|task| match task {
+            NodeTask::Request(request) => Version::of_request(request),
+            NodeTask::Plan(plan) => Version::of_plan(&plan.run),
+        });
+        updates.into_iter().flatten().chain(task)
+    }
+
+    /// Returns true if the node is the server that holds the VIP.
+    fn has_vip(&self) -> bool {
+        self.node.server && self.status.has_vip
+    }
+
+    /// Returns the sort key: requested updates first, then the nodes with the oldest last attempt,
+    /// then by name. Sorting by the last attempt prevents a node that never installs anything from
+    /// starving the nodes behind it.
+    fn priority_key(&self) -> (Reverse<bool>, Option<Timestamp>, &'a str) {
+        (
+            Reverse(self.requested),
+            self.status.last_attempt_at(),
+            self.node.name(),
+        )
+    }
+}
+
+/// Returns true if a user requested the update of a node, and the request has neither expired nor
+/// been attempted.
+fn is_requested(node: &NodeInput<'_>, status: &NodeUpdateStatus, now: Timestamp) -> bool {
+    node.run_requested.is_some_and(|at| {
+        let fresh = at <= now && now.duration_since(at) <= REQUEST_TTL;
+        let tried = status
+            .history
+            .first()
+            .is_some_and(|run| run.started_at.0 >= at);
+        let failed = node
+            .spec()
+            .and_then(|s| s.retry.as_ref())
+            .is_some_and(|r| r.failure.at.0 >= at);
+        fresh && !tried && !failed
+    })
+}
+
+/// Decides which of the nodes without a transaction start an update, and why the others wait.
+/// `in_progress` contains the next step of all other nodes.
+pub(super) fn schedule_updates<'a>(
+    ctx: &PlanContext<'a, '_>,
+    in_progress: &BTreeMap<&'a str, NextStep>,
+    starts: bool,
+    slots: &mut FreeSlots,
+) -> ScheduleResult<'a> {
+    let nodes = ctx.input.nodes;
+    let eligibilities: Vec<_> = nodes
+        .iter()
+        .map(|node| {
+            let status = node
+                .status()
+                .filter(|_| !in_progress.contains_key(node.name()));
+            status.map(|status| {
+                let scope = ctx.rules.node_scope(node);
+                eligibility::eligibility_of(status, scope, ctx.rules)
+            })
+        })
+        .collect();
+    let harmed = harmed_nodes(ctx, &eligibilities);
+    let standings = group_observation::observe_groups(ctx, &harmed);
+    let held_wave = group_observation::first_held_wave(ctx, &standings);
+    let fleet = ctx.spec.fit_window.then(|| estimate::of_fleet(nodes));
+
+    let mut next = Vec::with_capacity(nodes.len());
+    let mut candidates = Vec::new();
+    let mut queued = Vec::new();
+    for (at, (node, eligibility)) in nodes.iter().zip(eligibilities).enumerate() {
+        if let Some(done) = in_progress.get(node.name()) {
+            next.push(done.clone());
+            continue;
+        }
+        let (status, task) = match due_work(node, eligibility, ctx) {
+            Ok(work) => work,
+            Err(reason) => {
+                if reason.as_ref().map(|wait| &wait.reason) == Some(&Reason::UpstreamUnhealthy) {
+                    queued.push((node, None));
+                }
+                let obstacle = reason.map_or(NextStep::UpToDate, NextStep::Wait);
+                next.push(download::withdraw_request(node).unwrap_or(obstacle));
+                continue;
+            }
+        };
+        let is_fix = task.is_none() && ctx.rules.node_scope(node).fix.is_released();
+        let requested = is_fix
+            || matches!(task, Some(NodeTask::Request(_)))
+            || is_requested(node, status, ctx.now);
+        // The stored group status that the rules use can be older than the failure.
+        let is_wave_held = task.is_none()
+            && held_wave.is_some_and(|held| ctx.rules.node_scope(node).group.wave >= held);
+        let wave_hold = is_wave_held.then(|| WaitReason::for_reason(Reason::UpstreamUnhealthy));
+        candidates.push(UpdateCandidate {
+            at,
+            node,
+            status,
+            task,
+            requested,
+            is_fix,
+            hold: start_hold(node, task, requested, fleet, ctx).or(wave_hold),
+            order_hold: None,
+            may_download: task.is_none()
+                && !is_wave_held
+                && download::may_download(node, status, requested, ctx),
+            download_step: None,
+        });
+        next.push(NextStep::Wait(WaitReason::for_reason(Reason::Queued)));
+    }
+    let canaries = order_candidates(&mut candidates, held_wave, ctx);
+    candidates.sort_unstable_by_key(|c| (c.order_hold.is_some(), c.priority_key()));
+    let mut downloads = DownloadBudget::new(ctx, starts);
+    for candidate in &mut candidates {
+        candidate.download_step = if candidate.may_download {
+            downloads.next_step(candidate.node, candidate.status, candidate.requested, ctx)
+        } else {
+            download::withdraw_request(candidate.node)
+        };
+        if let (Some(hold), Some(step)) = (&candidate.hold, next.get_mut(candidate.at)) {
+            let download_step = candidate.download_step.take();
+            *step = download_step.unwrap_or_else(|| NextStep::Wait(hold.clone()));
+        }
+    }
+    let is_queued = |candidate: &&UpdateCandidate<'_, '_>| {
+        let hold = candidate.hold.as_ref().map(|hold| &hold.reason);
+        !matches!(hold, Some(Reason::WindowClosed | Reason::WindowTooShort))
+    };
+    let due = candidates.iter().filter(is_queued);
+    queued.extend(due.map(|candidate| (candidate.node, candidate.task)));
+    // Nodes that still download remain candidates, so that the VIP holder waits for other servers.
+    candidates.retain(|candidate| candidate.hold.is_none());
+    let mut budget = StartBudget::new(ctx, in_progress, canaries);
+    for (at, scheduled) in budget.schedule_starts(&candidates, starts, ctx, slots) {
+        if let Some(slot) = next.get_mut(at) {
+            *slot = scheduled;
+        }
+    }
+    let awaiting_drain = nodes_awaiting_drain(queued, &next, ctx);
+    ScheduleResult {
+        nodes: next,
+        standings,
+        awaiting_drain,
+    }
+}
+
+/// Returns the `queued` nodes whose work requires a drain, if a rollout is in progress.
+///
+/// `queued` includes the nodes that wait for the health of the cluster, because any reboot can
+/// cause such a wait. Otherwise, each update could rewrite the taints of all nodes. `queued` also
+/// includes the nodes that start now, which would otherwise attract pods that tolerate the cordon.
+fn nodes_awaiting_drain<'a>(
+    queued: Vec<(&NodeInput<'a>, Option<NodeTask<'_>>)>,
+    next: &[NextStep],
+    ctx: &PlanContext<'_, '_>,
+) -> BTreeSet<&'a str> {
+    let is_start = |step: &NextStep| matches!(step, NextStep::Act(PlanAction::Start { .. }));
+    let is_active = |node: &NodeInput<'_>| {
+        let finished = node.status().and_then(NodeUpdateStatus::last_attempt_at);
+        let retry = node.spec().and_then(|spec| spec.retry.as_ref());
+        let mut attempts = finished.into_iter().chain(retry.map(|r| r.failure.at.0));
+        node.transaction().is_some_and(|t| t.phase != Phase::Broken)
+            || attempts.any(|at| ctx.now.duration_since(at).abs() < ROLLOUT_IDLE_TIMEOUT)
+    };
+    let is_in_progress = next.iter().any(is_start) || ctx.input.nodes.iter().any(is_active);
+    if !ctx.spec.drain.prefer_no_schedule_taint || !is_in_progress {
+        return BTreeSet::new();
+    }
+
+    let drained = queued.into_iter().filter(|(node, task)| match task {
+        Some(NodeTask::Request(request)) => request.drains(),
+        Some(NodeTask::Plan(plan)) => plan.run.drain.is_some(),
+        None => node.status().is_some_and(|status| {
+            eligibility::will_drain(status, ctx.rules.node_scope(node), ctx.rules)
+        }),
+    });
+    drained.map(|(node, _)| node.name()).collect()
+}
+
+/// Sets the `order_hold` of each candidate, and returns the gate for the starts of this pass. Plans
+/// and requests follow no stages, and `smartup updates run NODE` chooses the canary.
+fn order_candidates<'a: 'i, 'i>(
+    candidates: &mut [UpdateCandidate<'a, 'i>],
+    held_wave: Option<usize>,
+    ctx: &PlanContext<'a, 'i>,
+) -> CanaryGate<'i> {
+    let mut gate = CanaryGate::new(ctx);
+    if candidates.iter().all(|c| c.hold.is_some()) {
+        return gate;
+    }
+
+    // A requested fix keeps the order, but only among the nodes that ignore their windows too.
+    let mut fix_gate = CanaryGate::new(ctx);
+
+    // The repository may replace an overdue build again before another node's window opens.
+    let overdue: HashSet<_> = candidates
+        .iter()
+        .filter(|c| c.task.is_none() && c.hold.is_none())
+        .flat_map(|c| eligibility::choices(c.status, ctx.rules.node_scope(c.node), ctx.rules))
+        .filter(|(_, choice)| *choice == Choice::Overdue)
+        .filter_map(|(name, _)| versions::of_package(name))
+        .collect();
+
+    // Other nodes wait only for a node that will start without the help of an administrator.
+    let is_broken =
+        |node: &NodeInput<'_>| node.transaction().is_some_and(|t| t.phase == Phase::Broken);
+    let has_broken_server = ctx.input.nodes.iter().any(|n| n.server && is_broken(n));
+    let groups = GroupBudget::new(ctx, is_broken);
+    for candidate in candidates.iter().filter(|c| c.task.is_none()) {
+        let node = candidate.node;
+        let is_blocked = node.server && has_broken_server
+            || ctx.cluster_hold(node).is_some()
+            || groups.hold(node, false, ctx).is_some()
+            || held_wave.is_some_and(|held| ctx.rules.node_scope(node).group.wave >= held);
+        // A node that is deferred in each of its windows must not block nodes with other windows.
+        let missed_window =
+            candidate.hold.is_some() && node.spec().is_some_and(|s| s.retry.is_some());
+        if !is_blocked && !missed_window {
+            let hold = candidate.hold.as_ref();
+            let is_closed = hold.is_some_and(|hold| hold.reason == Reason::WindowClosed);
+            let due = candidate.versions(ctx);
+            gate.enqueue(node, due.filter(|v| !is_closed || !overdue.contains(v)));
+            if candidate.is_fix {
+                fix_gate.enqueue(node, candidate.versions(ctx));
+            }
+        }
+    }
+
+    for candidate in candidates
+        .iter_mut()
+        .filter(|c| c.task.is_none() && (c.is_fix || !c.requested))
+    {
+        let gate = if candidate.is_fix { &fix_gate } else { &gate };
+        candidate.order_hold = gate.order_hold(candidate.node, candidate.versions(ctx));
+    }
+    gate
+}
+
+/// Returns true if the last update harmed a node that has not recovered. A node without a due
+/// update no longer counts, for example because the harmful packages are now banned.
+fn is_harmed(spec: &NodeUpdateSpec, is_due: bool) -> bool {
+    let is_harmful = |failure: &UpdateFailure| backoff::is_harmful(&failure.reason);
+    let transaction = spec.transaction.as_ref();
+    transaction
+        .is_some_and(|t| t.phase == Phase::Broken || t.failure.as_ref().is_some_and(is_harmful))
+        || is_due && spec.retry.as_ref().is_some_and(|r| is_harmful(&r.failure))
+}
+
+/// Returns one flag for each node, in the order of the input. A flag is true if the last update
+/// harmed the node, and the node has not recovered.
+fn harmed_nodes(ctx: &PlanContext<'_, '_>, eligibilities: &[Option<Eligibility>]) -> Vec<bool> {
+    let nodes = ctx.input.nodes.iter().zip(eligibilities);
+    nodes
+        .map(|(node, eligibility)| {
+            let is_due = match eligibility {
+                None | Some(Eligibility::Due | Eligibility::Reboot) => true,
+                // A node that cannot reboot or retry has not recovered from its update.
+                Some(Eligibility::NotYet(wait)) => {
+                    matches!(wait.reason, Reason::RebootBlocked | Reason::VersionStopped)
+                }
+                Some(Eligibility::Current) => false,
+            };
+            node.spec().is_some_and(|spec| is_harmed(spec, is_due))
+        })
+        .collect()
+}
+
+/// Checks whether work is due on a node, regardless of maintenance windows and the health of the
+/// cluster. Returns the node's status and the task that runs instead of updates, or the reason to
+/// wait if the node has nothing to start. The reason is `None` if the node is up to date.
+fn due_work<'a>(
+    node: &NodeInput<'a>,
+    eligibility: Option<Eligibility>,
+    ctx: &PlanContext<'_, '_>,
+) -> Result<(&'a NodeUpdateStatus, Option<NodeTask<'a>>), Option<WaitReason>> {
+    let wait = |reason| Err(Some(WaitReason::for_reason(reason)));
+    let request = node
+        .request
+        .filter(|r| node.status().is_some_and(|s| is_open(r, s, ctx)));
+
+    // An administrator typically suspends updates first, and then rolls back.
+    let is_rollback = ctx.input.spec.is_some() && request.is_some_and(|r| r.rollback.is_some());
+    let holds = hold_reasons(ctx.input.spec, &node.node, ctx.now);
+    if let Some(reason) = holds.into_iter().next().filter(|_| !is_rollback) {
+        let end = hold_end(ctx.input.spec, &node.node, ctx.now);
+        return Err(Some(WaitReason::until(reason, end)));
+    }
+    let Some(status) = node.status() else {
+        return wait(Reason::NotReported);
+    };
+    if is_agent_silent(status, ctx.now) {
+        return wait(Reason::AgentNotReporting);
+    }
+    let only_reboot = eligibility == Some(Eligibility::Reboot);
+    let idle_reason = match eligibility {
+        Some(Eligibility::Due | Eligibility::Reboot) => None,
+        Some(Eligibility::NotYet(wait_reason)) => Some(Some(wait_reason)),
+        Some(Eligibility::Current) => Some(None),
+        None => return wait(Reason::NotReported),
+    };
+    let plan = node
+        .plan
+        .filter(|plan| !ctx.rules.is_stopped(&Version::of_plan(&plan.run)));
+    if let (Some(idle_reason), None, None) = (&idle_reason, plan, request) {
+        return match node.plan {
+            Some(_) => wait(Reason::VersionStopped),
+            None => Err(idle_reason.clone()),
+        };
+    }
+    // The boot ID is required to distinguish a crash from a success.
+    if status.boot_id.is_none() {
+        return wait(Reason::NotReported);
+    }
+    if !node.ready {
+        return wait(Reason::NodeNotReady);
+    }
+    if let Some(request) = request {
+        return Ok((status, Some(NodeTask::Request(request))));
+    }
+    let requested =
+        is_requested(node, status, ctx.now) || ctx.rules.node_scope(node).fix.is_released();
+    // An upgrade Plan does not wait for the retry of failed updates.
+    let held = if idle_reason.is_none() {
+        updates_hold(node, status, only_reboot, requested, ctx)
+    } else {
+        None
+    };
+    if let (Some(held), None) = (&held, plan) {
+        return Err(Some(held.clone()));
+    }
+    // A Plan also does not wait for packages that the host may skip forever.
+    let was_skipped = !only_reboot && eligibility::were_updates_skipped(node);
+    let plan_goes_first = idle_reason.is_some() || held.is_some() || was_skipped;
+    let plan = plan.filter(|_| plan_goes_first);
+    Ok((status, plan.map(NodeTask::Plan)))
+}
+
+/// Returns the reason why the maintenance windows or the health of the cluster prevent a node from
+/// starting an update, or `None` if neither does. A `requested` node ignores the windows. `fleet`
+/// is the cluster-wide estimate of the update duration if `fitWindow` is set.
+fn start_hold(
+    node: &NodeInput<'_>,
+    task: Option<NodeTask<'_>>,
+    requested: bool,
+    fleet: Option<SignedDuration>,
+    ctx: &PlanContext<'_, '_>,
+) -> Option<WaitReason> {
+    let group = ctx.rules.node_scope(node).group;
+    match group.gate {
+        _ if requested => {}
+        WindowGate::Closed(opens) => return Some(WaitReason::until(Reason::WindowClosed, opens)),
+        WindowGate::Open(end) => {
+            let duration = fleet.map(|fleet| estimate::of_node(node, fleet));
+            let remaining = end.duration_since(ctx.now);
+            if duration
+                .is_some_and(|duration| !estimate::fits_windows(duration, remaining, group.windows))
+            {
+                return Some(WaitReason::for_reason(Reason::WindowTooShort));
+            }
+        }
+        WindowGate::Always => {}
+    }
+
+    let (reason, _) = match task {
+        // The update that is rolled back may be the cause of the alerts.
+        Some(NodeTask::Request(request)) if request.rollback.is_some() => ctx.server_hold(node),
+        _ => ctx.cluster_hold(node),
+    }?;
+    Some(WaitReason::for_reason(reason))
+}
+
+/// Returns the reason why the due updates of a node must not start now: a retry delay, a reboot
+/// delay or an unhealthy earlier group. Returns `None` if none applies.
+fn updates_hold(
+    node: &NodeInput<'_>,
+    status: &NodeUpdateStatus,
+    only_reboot: bool,
+    requested: bool,
+    ctx: &PlanContext<'_, '_>,
+) -> Option<WaitReason> {
+    let retry = eligibility::active_backoff(node, status, ctx.rules).filter(|_| !requested);
+    if let Some(retry) = retry {
+        let reason = &retry.failure.reason;
+        let reason = if backoff::is_failure(reason) && *reason != Reason::UpdatesSkipped {
+            Reason::RetryLater
+        } else {
+            reason.clone()
+        };
+        return Some(WaitReason::until(reason, Some(retry.not_before.0)));
+    }
+    let next_reboot = backoff::next_reboot_time(&status.history, &ctx.spec.timeouts)
+        .filter(|at| only_reboot && !requested && *at > ctx.now);
+    if next_reboot.is_some() {
+        return Some(WaitReason::until(Reason::RebootStillRequired, next_reboot));
+    }
+    let waits = ctx.rules.node_scope(node).group.is_upstream_unhealthy();
+    waits.then(|| WaitReason::for_reason(Reason::UpstreamUnhealthy))
+}
+
+/// Returns true if a request is currently valid, has not been attempted on this node, and has not
+/// failed on any node.
+fn is_open(request: &NodeRequest, status: &NodeUpdateStatus, ctx: &PlanContext<'_, '_>) -> bool {
+    let tried = status.history.iter().any(|run| run.is_result_of(request));
+    request.is_valid_at(ctx.now) && !tried && !ctx.rules.is_stopped(&Version::of_request(request))
+}
+
+/// Returns the name of the upgrade Plan that is in progress on a node.
+fn plan_of<'a>(node: &NodeInput<'a>) -> Option<&'a str> {
+    Some(node.transaction()?.plan.as_ref()?.name.as_str())
+}
+
+/// Remaining capacity for starting updates on more nodes, in addition to the updates in progress.
+struct StartBudget<'i> {
+    /// Number of additional nodes that `maxUnavailable` allows to start an update.
+    free: usize,
+    /// True if no update can start because nodes that are not ready use up the rest of
+    /// `maxUnavailable`.
+    blocked_by_unready: bool,
+    /// True if a server has an update in progress.
+    server: bool,
+    /// Names of the upgrade Plans in progress, with one entry for each node that runs a Plan.
+    plans: Vec<&'i str>,
+    /// True if an upgrade Plan is due or in progress on a server. The Plans of agent nodes wait for
+    /// the servers, and may depend on that order.
+    server_plan: bool,
+    /// Remaining capacity of the node groups and topology domains.
+    groups: GroupBudget<'i>,
+    canaries: CanaryGate<'i>,
+}
+
+impl<'i> StartBudget<'i> {
+    fn new<'a: 'i>(
+        ctx: &PlanContext<'a, 'i>,
+        in_progress: &BTreeMap<&'a str, NextStep>,
+        canaries: CanaryGate<'i>,
+    ) -> Self {
+        let nodes = ctx.input.nodes;
+        let busy = |node: &&NodeInput<'_>| {
+            in_progress.contains_key(node.name()) || ctx.slots.contains_key(node.name())
+        };
+        let allowed = ctx.spec.max_unavailable.count_of(nodes.len());
+        let taken = nodes.iter().filter(busy).count();
+        let unready = nodes
+            .iter()
+            .filter(|node| !node.ready && !busy(node))
+            .count();
+        Self {
+            free: allowed.saturating_sub(taken + unready),
+            blocked_by_unready: taken < allowed && taken + unready >= allowed,
+            server: nodes.iter().filter(busy).any(|node| node.server),
+            plans: nodes.iter().filter_map(plan_of).collect(),
+            server_plan: nodes
+                .iter()
+                .any(|node| node.runs_api() && (node.plan.is_some() || plan_of(node).is_some())),
+            groups: GroupBudget::new(ctx, |node| busy(&node)),
+            canaries,
+        }
+    }
+
+    /// Returns true if the upgrade Plan of a candidate has reached its concurrency limit, or must
+    /// wait for the servers.
+    fn is_plan_held(&self, candidate: &UpdateCandidate<'_, '_>) -> bool {
+        candidate.plan().is_some_and(|plan| {
+            let running = self.plans.iter().filter(|name| **name == plan.run.name);
+            u32::try_from(running.count()).unwrap_or(u32::MAX) >= plan.concurrency
+                || self.server_plan && !candidate.node.runs_api()
+        })
+    }
+
+    /// Returns the reason why node groups or topology domains prevent a candidate from starting
+    /// now.
+    fn group_hold(
+        &self,
+        candidate: &UpdateCandidate<'_, 'i>,
+        ctx: &PlanContext<'_, 'i>,
+    ) -> Option<Reason> {
+        let is_update = candidate.task.is_none();
+        self.groups.hold(candidate.node, is_update, ctx)
+    }
+
+    /// Chooses the candidate nodes that start an update, and returns the input index and the next
+    /// step of each candidate. `candidates` must be sorted by priority.
+    fn schedule_starts<'a>(
+        &mut self,
+        candidates: &[UpdateCandidate<'a, 'i>],
+        starts: bool,
+        ctx: &PlanContext<'a, 'i>,
+        slots: &mut FreeSlots,
+    ) -> Vec<(usize, NextStep)> {
+        if !starts {
+            self.free = 0;
+        }
+        // If the server that holds the VIP is next in the queue, another server starts instead, so
+        // that the VIP moves only once.
+        let substitute = candidates
+            .iter()
+            .enumerate()
+            .filter(|(_, c)| c.node.server && !c.has_vip() && self.group_hold(c, ctx).is_none())
+            .filter(|(_, c)| c.order_hold.is_none())
+            .min_by_key(|(_, c)| c.awaits_download())
+            .map(|(index, _)| index);
+        let mut started = BTreeSet::new();
+        let mut passed_over = None;
+        let mut behind_canary = BTreeSet::new();
+        for (index, candidate) in candidates.iter().enumerate() {
+            if started.len() >= self.free {
+                break;
+            }
+            if candidate.awaits_download() || candidate.order_hold.is_some() {
+                continue;
+            }
+            let index = match substitute.filter(|_| candidate.has_vip() && !self.server) {
+                Some(other) if !started.contains(&other) => {
+                    passed_over = Some(index);
+                    other
+                }
+                _ => index,
+            };
+            let Some(candidate) = candidates.get(index).filter(|c| !c.awaits_download()) else {
+                continue;
+            };
+            if started.contains(&index)
+                || (candidate.node.server && self.server)
+                || self.is_plan_held(candidate)
+                || self.group_hold(candidate, ctx).is_some()
+            {
+                self.groups
+                    .pass_over(candidate.node, candidate.task.is_none(), ctx);
+                continue;
+            }
+            if self.canaries.has_canary(candidate.versions(ctx)) {
+                behind_canary.insert(index);
+                continue;
+            }
+
+            self.canaries.start(candidate.versions(ctx));
+            self.plans
+                .extend(candidate.plan().map(|plan| plan.run.name.as_str()));
+            self.server |= candidate.node.server;
+            self.groups
+                .take(candidate.node, candidate.task.is_none(), ctx);
+            started.insert(index);
+        }
+        let mut next = Vec::with_capacity(candidates.len());
+        for (index, candidate) in candidates.iter().enumerate() {
+            let start = started.contains(&index).then(|| slots.acquire()).flatten();
+            let next_step = if let Some(slot) = start {
+                let UpdateCandidate {
+                    node, status, task, ..
+                } = candidate;
+                let scope = ctx.rules.node_scope(node);
+                let transaction = match task {
+                    Some(NodeTask::Request(request)) => {
+                        eligibility::request_transaction(node, status, request, scope, ctx.now)
+                    }
+                    Some(NodeTask::Plan(plan)) => {
+                        eligibility::plan_transaction(node, status, &plan.run, ctx.now)
+                    }
+                    None => eligibility::due_transaction(node, status, scope, ctx.rules, ctx.now),
+                };
+                NextStep::Act(PlanAction::Start {
+                    slot,
+                    transaction: Box::new(phases::enter_phase(
+                        node,
+                        transaction,
+                        Phase::Checking,
+                        ctx,
+                    )),
+                })
+            } else if let Some(step) = &candidate.download_step {
+                step.clone()
+            } else {
+                let reason = match () {
+                    () if self.blocked_by_unready => Reason::TooManyUnavailable,
+                    () if passed_over == Some(index) => Reason::HoldsVirtualIP,
+                    () if behind_canary.contains(&index) => Reason::WaitingForCanary,
+                    () => self
+                        .group_hold(candidate, ctx)
+                        .or_else(|| candidate.order_hold.clone())
+                        .unwrap_or(Reason::Queued),
+                };
+                NextStep::Wait(WaitReason::for_reason(reason))
+            };
+            next.push((candidate.at, next_step));
+        }
+        next
+    }
+}

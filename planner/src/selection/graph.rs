@@ -1,0 +1,61 @@
+//! The dependencies between the builds of a listing. A build is identified by its position.
+
+use crate::permission::Permission;
+
+/// For each build, the builds that are installed together with that build.
+pub(super) struct Graph(pub(super) Vec<Vec<usize>>);
+
+impl Graph {
+    pub(super) fn edges(&self, from: usize) -> impl Iterator<Item = usize> {
+        self.0.get(from).into_iter().flatten().copied()
+    }
+
+    /// Returns, for each build, the value of the first root that is or requires that build.
+    pub(super) fn spread<T: Copy>(
+        &self,
+        roots: impl IntoIterator<Item = (usize, T)>,
+    ) -> Vec<Option<T>> {
+        let mut values = vec![None; self.0.len()];
+        let mut pending = Vec::new();
+        for (root, value) in roots {
+            pending.push(root);
+            while let Some(at) = pending.pop() {
+                if let Some(slot @ None) = values.get_mut(at) {
+                    *slot = Some(value);
+                    pending.extend(self.edges(at));
+                }
+            }
+        }
+        values
+    }
+
+    /// Returns, for each build, the strongest refusal among the `permissions` of that build and of
+    /// all its dependencies. A soak time is the weakest refusal.
+    pub(super) fn refusals(
+        &self,
+        permissions: impl Iterator<Item = Permission>,
+    ) -> Vec<Option<Permission>> {
+        let mut refused: Vec<_> = permissions
+            .enumerate()
+            .filter(|(_, permission)| *permission != Permission::Yes)
+            .collect();
+        if refused.is_empty() {
+            return vec![None; self.0.len()];
+        }
+        refused.sort_by_key(|(_, p)| (!matches!(p, Permission::Soaking(_)), *p));
+        self.reversed().spread(refused.into_iter().rev())
+    }
+
+    /// Returns the graph that leads from each build to its dependents.
+    pub(super) fn reversed(&self) -> Self {
+        let mut dependents = vec![Vec::new(); self.0.len()];
+        for from in 0..self.0.len() {
+            for to in self.edges(from) {
+                if let Some(list) = dependents.get_mut(to) {
+                    list.push(from);
+                }
+            }
+        }
+        Self(dependents)
+    }
+}

@@ -1,0 +1,807 @@
+//! Forecasts upcoming updates by running the planner's decisions in memory, on simulated hosts
+//! where every step succeeds. The simulation has no side effects.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates::api::{
+    AgentProgress, AvailableUpdate, DownloadProgress, NodeUpdate, Outcome, Phase, Reason, Reboots,
+    RolloutStatuses, Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun,
+    UpdateTransaction,
+};
+use updates::forecast::{PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast};
+use updates::health::{Baseline, Verdict};
+use updates::{
+    CrashHold, DrainObservation, FixReport, MaintenanceWindow, NodeCordon, PackageName, UpdateSlot,
+    WaitReason,
+};
+
+use super::assessment::report_fixes;
+use super::{
+    AlertState, EtcdState, JobObservation, JobState, NextStep, NodeInput, OperationState,
+    PlanAction, PlanInput, UpdatePlan, estimate_duration, plan_updates,
+};
+use crate::node_status;
+
+impl<'a> From<&'a SimulatedNode> for NodeInput<'a> {
+    /// Returns the planner's input for the node, without observations of pods or Jobs.
+    fn from(node: &'a SimulatedNode) -> Self {
+        Self {
+            node: node_status::StatusInput {
+                name: &node.name,
+                labels: &node.labels,
+                update: node.update.as_ref(),
+            },
+            uid: &node.uid,
+            ready: node.ready,
+            server: node.server,
+            cordon: node.cordon,
+            run_requested: node.run_requested,
+            drain_observation: None,
+            baseline: None,
+            health: None,
+            job: None,
+            request: None,
+            plan: None,
+            watched_since: None,
+            quiet_since: None,
+        }
+    }
+}
+
+/// Number of predicted updates after which the simulation starts no further updates.
+const MAX_PLANNED_UPDATES: usize = 100;
+/// Length of the period that the forecast of upcoming updates covers.
+const FORECAST_PERIOD: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// Duration that the simulation assumes for an update if no node has a successful update in its
+/// history.
+const DEFAULT_DURATION: SignedDuration = SignedDuration::from_hours(1);
+/// Interval by which the simulated time advances during an installation, a reboot or the
+/// finalization.
+const STEP_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
+/// Maximum number of planner passes, which guarantees that the simulation terminates.
+const MAX_ROUNDS: usize = 200_000;
+
+struct Simulation<'a> {
+    spec: &'a UpdateManagerSpec,
+    holds: Vec<CrashHold>,
+    standings: RolloutStatuses,
+    nodes: Vec<SimulatedNode>,
+    locks: Vec<UpdateSlot>,
+    drain_observations: BTreeMap<String, DrainObservation>,
+    jobs: BTreeMap<String, JobObservation>,
+    default_duration: SignedDuration,
+    now: Timestamp,
+    planned: Vec<PlannedUpdate>,
+}
+
+/// Simulates the updates of the next seven days, starting at `now`.
+pub fn simulate_updates(
+    spec: &UpdateManagerSpec,
+    UpdateManagerStatus {
+        crash_holds: holds,
+        standings,
+        ..
+    }: UpdateManagerStatus,
+    nodes: Vec<SimulatedNode>,
+    locks: Vec<UpdateSlot>,
+    now: Timestamp,
+) -> UpdateForecast {
+    let histories = nodes
+        .iter()
+        .filter_map(|n| n.update.as_ref()?.status.as_ref())
+        .map(|s| s.history.as_slice());
+    let default_duration = histories
+        .filter_map(estimate_duration)
+        .max()
+        .unwrap_or(DEFAULT_DURATION);
+    // Simulated downloads take no time, so a limit would only add rounds.
+    let mut spec = spec.clone();
+    spec.download.max_concurrent = u32::MAX;
+    let mut simulation = Simulation {
+        spec: &spec,
+        holds,
+        standings,
+        nodes,
+        locks,
+        drain_observations: BTreeMap::new(),
+        jobs: BTreeMap::new(),
+        default_duration,
+        now,
+        planned: Vec::new(),
+    };
+    let horizon = now
+        .saturating_add(FORECAST_PERIOD)
+        .unwrap_or(Timestamp::MAX);
+    let (first, more) = simulation.run_until(horizon);
+    let waiting = first
+        .into_iter()
+        .filter(|(name, _)| !simulation.planned.iter().any(|p| p.node == *name))
+        .collect();
+    UpdateForecast {
+        planned: simulation.planned,
+        waiting,
+        more,
+    }
+}
+
+/// Returns the missing security fixes of each node at `now`, by node name. Only the controller
+/// observes alerts, etcd and cluster operations, so such a cause comes from the `stored` status.
+pub fn current_fixes(
+    spec: &UpdateManagerSpec,
+    stored: &UpdateManagerStatus,
+    nodes: &[SimulatedNode],
+    locks: &[UpdateSlot],
+    now: Timestamp,
+) -> BTreeMap<String, FixReport> {
+    let input = PlanInput {
+        spec: Some(spec),
+        holds: &stored.crash_holds,
+        standings: &stored.standings,
+        cluster_reports: &[],
+        nodes: &nodes.iter().map(NodeInput::from).collect::<Vec<_>>(),
+        locks: &locks.iter().map(UpdateSlot::lock).collect::<Vec<_>>(),
+        etcd: &EtcdState::External,
+        operation: &OperationState::Idle,
+        alerts: &AlertState::Quiet,
+    };
+    let mut plan = plan_updates(&input, now);
+
+    let reasons: BTreeMap<_, _> = stored
+        .nodes
+        .iter()
+        .map(|node| (node.id.as_str(), &node.rpm_packages.reason))
+        .collect();
+    for (name, next) in &mut plan.nodes {
+        if let Some(Some(
+            reason @ (Reason::AlertsFiring
+            | Reason::QuorumAtRisk
+            | Reason::QuorumUnknown
+            | Reason::OperationInProgress),
+        )) = reasons.get(name)
+        {
+            *next = NextStep::Wait(WaitReason::for_reason(reason.clone()));
+        }
+    }
+
+    let names = nodes.iter().map(|node| node.name.clone());
+    names.zip(report_fixes(&input, &plan, now)).collect()
+}
+
+/// An owned copy of the planner's decision, so that the simulated state can be mutated while the
+/// decision is applied.
+struct SimulatedDecision {
+    acts: Vec<(usize, PlanAction)>,
+    waiting: Vec<(String, WaitReason)>,
+    unlock: Vec<u32>,
+    standings: RolloutStatuses,
+    /// New list of crash holds from the planner's decision, or `None` if the decision contains no
+    /// crash attribution.
+    holds: Option<Vec<CrashHold>>,
+}
+
+impl SimulatedDecision {
+    fn from_plan(decision: UpdatePlan<'_>) -> Self {
+        let (mut acts, mut waiting) = (Vec::new(), Vec::new());
+        for (at, (name, next)) in decision.nodes.into_iter().enumerate() {
+            match next {
+                // A forecast assumes that the health checks pass.
+                NextStep::Act(PlanAction::CheckHealth) | NextStep::UpToDate => {}
+                NextStep::Act(action) => acts.push((at, action)),
+                NextStep::Wait(wait) => waiting.push((name.to_owned(), wait)),
+            }
+        }
+        Self {
+            acts,
+            waiting,
+            unlock: decision.unlock,
+            standings: decision.standings,
+            holds: decision.attribution.map(|a| a.holds),
+        }
+    }
+
+    fn starts_updates(&self) -> bool {
+        self.acts
+            .iter()
+            .any(|(_, action)| matches!(action, PlanAction::Start { .. }))
+    }
+}
+
+impl Simulation<'_> {
+    /// Runs the updates until `horizon`. Returns the initial wait reasons of the nodes, and whether
+    /// the simulation ended at [`MAX_PLANNED_UPDATES`].
+    fn run_until(&mut self, horizon: Timestamp) -> (Vec<(String, WaitReason)>, bool) {
+        let mut first = None;
+        let mut more = false;
+        for _ in 0..MAX_ROUNDS {
+            let decided = self.decide_next();
+            if self.complete_downloads(&decided) {
+                continue;
+            }
+            first.get_or_insert_with(|| decided.waiting.clone());
+            if self.planned.len() >= MAX_PLANNED_UPDATES && decided.starts_updates() {
+                more = true;
+                break;
+            }
+            let observed = self.observe_groups(&decided);
+            let acted = self.apply_actions(&decided) | self.run_hosts();
+            if acted | observed {
+                continue;
+            }
+            match self.next_time(&decided).filter(|at| *at <= horizon) {
+                Some(at) => self.advance_to(at),
+                None => break,
+            }
+        }
+        (first.unwrap_or_default(), more)
+    }
+
+    fn decide_next(&self) -> SimulatedDecision {
+        let baseline = Baseline::empty(self.now);
+        self.decide_with(|_| (Some(&baseline), Some(&Verdict::Passed)))
+    }
+
+    /// Runs the planner. `health` returns the baseline and the verdict for the node at an index.
+    fn decide_with<'h>(
+        &self,
+        health: impl Fn(usize) -> (Option<&'h Baseline>, Option<&'h Verdict>),
+    ) -> SimulatedDecision {
+        let nodes: Vec<_> = self
+            .nodes
+            .iter()
+            .zip((0..).map(health))
+            .map(|(n, (baseline, health))| NodeInput {
+                drain_observation: self.drain_observations.get(&n.name),
+                baseline,
+                health,
+                job: self.jobs.get(&n.name),
+                ..NodeInput::from(n)
+            })
+            .collect();
+        let locks: Vec<_> = self.locks.iter().map(UpdateSlot::lock).collect();
+        let (etcd, alerts) = (EtcdState::External, AlertState::Quiet);
+        let input = PlanInput {
+            spec: Some(self.spec),
+            holds: &self.holds,
+            standings: &self.standings,
+            cluster_reports: &[],
+            nodes: &nodes,
+            locks: &locks,
+            etcd: &etcd,
+            operation: &OperationState::Idle,
+            alerts: &alerts,
+        };
+        SimulatedDecision::from_plan(plan_updates(&input, self.now))
+    }
+
+    /// Applies only the download actions of the planner's decision, and finishes all simulated
+    /// downloads. Returns true if anything changed, in which case `decided` is outdated.
+    fn complete_downloads(&mut self, decided: &SimulatedDecision) -> bool {
+        let mut changed = false;
+        for (at, action) in &decided.acts {
+            if matches!(
+                action,
+                PlanAction::SetDownload(_) | PlanAction::FailDownload { .. }
+            ) {
+                self.apply_action(*at, action);
+                changed = true;
+            }
+        }
+        for update in self.nodes.iter_mut().filter_map(|n| n.update.as_mut()) {
+            changed |= finish_download(update);
+        }
+        changed
+    }
+
+    /// Stores the rollout status of the groups from the planner's decision in the simulation.
+    /// Returns true if the status changed.
+    fn observe_groups(&mut self, decided: &SimulatedDecision) -> bool {
+        let is_new = self.standings != decided.standings;
+        self.standings.clone_from(&decided.standings);
+        is_new
+    }
+
+    /// Applies the planner's decision to the simulated cluster in the same way as the controller.
+    /// Returns true if anything changed.
+    fn apply_actions(&mut self, decided: &SimulatedDecision) -> bool {
+        self.locks
+            .retain(|lock| !decided.unlock.contains(&lock.number));
+        if let Some(holds) = &decided.holds {
+            // A forecast cannot predict crashes. The holds of a pending attribution are treated as
+            // written.
+            if self.holds == *holds {
+                return false;
+            }
+            self.holds.clone_from(holds);
+            return true;
+        }
+        for (at, action) in &decided.acts {
+            self.apply_action(*at, action);
+        }
+        !decided.acts.is_empty() || !decided.unlock.is_empty()
+    }
+
+    fn apply_action(&mut self, at: usize, action: &PlanAction) {
+        let Some(node) = self.nodes.get_mut(at) else {
+            return;
+        };
+        let Some(update) = &mut node.update else {
+            return;
+        };
+        let observation = DrainObservation {
+            at: self.now,
+            blockers: Vec::new(),
+            left: 0,
+        };
+        match action {
+            PlanAction::SetDownload(request) => update.spec.download.clone_from(request),
+            PlanAction::FailDownload { retry, .. } => {
+                update.spec.download = None;
+                update.spec.retry = Some(retry.clone());
+            }
+            PlanAction::Start { slot, .. } | PlanAction::ReacquireSlot { slot } => {
+                self.locks.push(UpdateSlot {
+                    number: *slot,
+                    node: node.name.clone(),
+                    uid: node.uid.clone(),
+                });
+                if let PlanAction::Start { transaction, .. } = action {
+                    update.spec.download = None;
+                    update.spec.transaction = Some(transaction.as_ref().clone());
+                    self.planned
+                        .push(planned_update(&node.name, update, transaction, self.now));
+                }
+            }
+            PlanAction::SetTransaction(transaction) => {
+                update.spec.transaction = Some(transaction.as_ref().clone());
+            }
+            PlanAction::ObservePods | PlanAction::Evict => {
+                drop(
+                    self.drain_observations
+                        .insert(node.name.clone(), observation),
+                );
+            }
+            PlanAction::RunJob(_) | PlanAction::RunPlanJob => {
+                let job = JobObservation {
+                    at: self.now,
+                    state: JobState::Done,
+                };
+                drop(self.jobs.insert(node.name.clone(), job));
+            }
+            PlanAction::CheckHealth => {}
+            PlanAction::Cordon => node.cordon = NodeCordon::Ours,
+            PlanAction::Uncordon => node.cordon = NodeCordon::No,
+            PlanAction::Finish { retry } => {
+                update.spec = update.spec.after_update(retry.clone());
+                self.drain_observations.remove(&node.name);
+                self.jobs.remove(&node.name);
+                let (name, now) = (&node.name, self.now);
+                if let Some(planned) = self.planned.iter_mut().rfind(|p| p.node == *name) {
+                    planned.end_time = now;
+                }
+            }
+        }
+    }
+
+    /// Simulates the update agents of all hosts. Returns true if any host made progress.
+    fn run_hosts(&mut self) -> bool {
+        let (now, default_duration) = (self.now, self.default_duration);
+        self.nodes
+            .iter_mut()
+            .filter_map(|n| n.update.as_mut())
+            .fold(false, |changed, update| {
+                simulate_host(update, now, default_duration) | changed
+            })
+    }
+
+    /// Advances the simulated time to `at`. Update agents that were reporting continue to report.
+    fn advance_to(&mut self, at: Timestamp) {
+        let before = std::mem::replace(&mut self.now, at);
+        for status in self
+            .nodes
+            .iter_mut()
+            .filter_map(|n| n.update.as_mut()?.status.as_mut())
+        {
+            if !node_status::is_agent_silent(status, before) {
+                status.reported_at = Time(at);
+            }
+        }
+    }
+
+    /// Returns the next simulated time at which the planner's decision can change, or `None` if
+    /// there is no such time.
+    fn next_time(&self, decided: &SimulatedDecision) -> Option<Timestamp> {
+        let mut transactions = self
+            .nodes
+            .iter()
+            .filter_map(|n| n.update.as_ref()?.spec.transaction.as_ref());
+        // These phases complete as time passes. In all other phases, the host has finished its
+        // work, and the update waits for a deadline or another event.
+        if transactions.any(|t| {
+            matches!(
+                t.phase,
+                Phase::Installing | Phase::Rebooting | Phase::Finalizing
+            )
+        }) {
+            return self.now.checked_add(STEP_INTERVAL).ok();
+        }
+        let waits = decided.waiting.iter().filter_map(|(_, wait)| wait.until);
+        let of_groups = self.spec.groups.iter();
+        let openings = of_groups
+            .flat_map(|(group, _)| &group.maintenance_windows)
+            .chain(&self.spec.maintenance_windows)
+            .flat_map(|w: &MaintenanceWindow| {
+                w.openings_outside(&self.spec.blackouts, self.now).take(1)
+            })
+            .map(|o| o.from);
+        waits.chain(openings).filter(|at| *at > self.now).min()
+    }
+}
+
+fn planned_update(
+    node: &str,
+    update: &NodeUpdate,
+    transaction: &UpdateTransaction,
+    now: Timestamp,
+) -> PlannedUpdate {
+    let is_reboot_only = transaction.packages.is_empty() && transaction.patches.is_empty();
+    let needed = update
+        .status
+        .as_ref()
+        .is_some_and(|s| s.reboot.needed == Tristate::Yes);
+    let reboot = match transaction.reboot {
+        Reboots::Never => PlannedReboot::No,
+        _ if is_reboot_only || needed => PlannedReboot::Yes,
+        Reboots::Always if !transaction.packages.is_empty() => PlannedReboot::Yes,
+        Reboots::WhenNeeded if !transaction.packages.is_empty() => PlannedReboot::IfNeeded,
+        Reboots::Always | Reboots::WhenNeeded => PlannedReboot::No,
+    };
+    PlannedUpdate {
+        node: node.to_owned(),
+        stage: update.spec.stage,
+        start_time: now,
+        end_time: now,
+        packages: transaction.packages.clone(),
+        patches: transaction.patches.clone(),
+        drain_first: transaction.drain_first,
+        reboot,
+        boot_id: if is_reboot_only {
+            transaction.boot_id.clone()
+        } else {
+            None
+        },
+    }
+}
+
+/// Simulates the successful end of a node's unfinished download in the `NodeUpdate` status. Returns
+/// true if there was such a download.
+pub(super) fn finish_download(update: &mut NodeUpdate) -> bool {
+    let (Some(request), Some(status)) = (&update.spec.download, &mut update.status) else {
+        return false;
+    };
+    let progress = status.download.as_ref();
+    if progress.is_some_and(|p| p.id == request.id && p.outcome != Outcome::Running) {
+        return false;
+    }
+    status.download = Some(DownloadProgress {
+        id: request.id.clone(),
+        outcome: Outcome::Done,
+        message: None,
+        skipped_packages: Vec::new(),
+    });
+    true
+}
+
+/// Simulates the update agent of one host: runs the current phase and reports the progress in the
+/// `NodeUpdate` status. Returns true if the host completed a phase.
+fn simulate_host(
+    update: &mut NodeUpdate,
+    now: Timestamp,
+    default_duration: SignedDuration,
+) -> bool {
+    let (Some(transaction), Some(status)) = (&update.spec.transaction, &mut update.status) else {
+        return false;
+    };
+    let duration = estimate_duration(&status.history).unwrap_or(default_duration);
+    let is_done = status.progress.as_ref().is_some_and(|p| {
+        p.transaction == transaction.id
+            && p.phase == transaction.phase
+            && p.outcome == Outcome::Done
+    });
+    if is_done || transaction.phase == Phase::Draining {
+        return false;
+    }
+    // The entire estimated duration is spent in the installation or the reboot.
+    let busy = now.duration_since(transaction.started_at.0) < duration;
+    let is_near_deadline = transaction
+        .deadline
+        .as_ref()
+        .is_some_and(|deadline| deadline.0.duration_since(now) <= STEP_INTERVAL);
+    match transaction.phase {
+        Phase::Installing if busy => {
+            status.progress = Some(agent_progress(transaction, Outcome::Running, now));
+            return false;
+        }
+        Phase::Rebooting if busy && !transaction.host_modified && !is_near_deadline => {
+            return false;
+        }
+        _ => {}
+    }
+    match transaction.phase {
+        Phase::ReleasingVip => status.has_vip = false,
+        Phase::Confirming => status.boot = None,
+        Phase::Installing => {
+            if let Some(listing) = &mut status.packages {
+                remove_installed(&mut listing.available, &transaction.packages);
+            }
+            if let Some(listing) = &mut status.patches {
+                listing
+                    .available
+                    .retain(|item| !transaction.patches.contains(&item.name));
+            }
+        }
+        Phase::Rebooting => {
+            status.boot_id = SIMULATED_BOOT_IDS
+                .iter()
+                .filter_map(|b| b.parse().ok())
+                .find(|b| Some(b) != status.boot_id.as_ref());
+            status.reboot.needed = Tristate::No;
+            status.reboot.kernel = None;
+            if let Some(kernel) = &transaction.kernel {
+                status.kernel.clone_from(kernel);
+            }
+        }
+        Phase::Finalizing => {
+            let run = UpdateRun::of_transaction(transaction, now);
+            status.history.insert(0, run);
+            status.last_update = Some(Time(now));
+        }
+        _ => {}
+    }
+    status.reported_at = Time(now);
+    status.progress = Some(agent_progress(transaction, Outcome::Done, now));
+    true
+}
+
+/// Predicts the available builds after the installation of `packages`.
+fn remove_installed(available: &mut Vec<AvailableUpdate<PackageName>>, packages: &[PackageName]) {
+    let mut unneeded = BTreeSet::new();
+    available.retain_mut(|item| {
+        let Some(installed) = packages.iter().find(|p| p.is_same_package(&item.name)) else {
+            return true;
+        };
+        if item.name.cmp_version(installed).is_le() {
+            unneeded.extend(item.requires.drain(..));
+            return false;
+        }
+
+        item.security.take_if(|fix| fix.inherited);
+        if let Some(fix) = &mut item.security {
+            fix.since = None;
+        }
+        true
+    });
+
+    // The new dependencies of a skipped build disappear together with that build.
+    while let Some(name) = unneeded.pop_first() {
+        if !available.iter().any(|item| item.requires.contains(&name)) {
+            let orphans = available.extract_if(.., |i| i.name == name && i.installed.is_none());
+            unneeded.extend(orphans.flat_map(|item| item.requires));
+        }
+    }
+}
+
+/// Returns the progress that an update agent would report for the current phase of a transaction.
+fn agent_progress(
+    transaction: &UpdateTransaction,
+    outcome: Outcome,
+    now: Timestamp,
+) -> AgentProgress {
+    AgentProgress {
+        transaction: transaction.id.clone(),
+        phase: transaction.phase,
+        outcome,
+        at: Time(now),
+        message: None,
+        part: None,
+        skipped_packages: Vec::new(),
+        patches_skipped: false,
+        drain_first: transaction.drain_first,
+    }
+}
+
+/// Boot IDs for simulated reboots. At least one of the two differs from the current boot ID.
+const SIMULATED_BOOT_IDS: [&str; 2] = [
+    "00000000-0000-0000-0000-000000000001",
+    "00000000-0000-0000-0000-000000000002",
+];
+
+#[cfg(test)]
+mod release_tests;
+#[cfg(test)]
+mod workload_tests;
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    pub(super) fn node(name: &str, server: bool, status: &Value) -> SimulatedNode {
+        let mut all = json!({
+            "agentVersion": "1", "reportedAt": "2026-11-21T11:00:00Z", "kernel": "6.1", "check": "a",
+            "bootId": "6a8e1b6c-0b0e-4b0e-9d3b-0123456789ab",
+            "packages": { "checkedAt": "2026-11-21T11:00:00Z", "available": [{ "name": "bash-5-1.noarch", "since": "2026-11-01T00:00:00Z" }] },
+        });
+        all.as_object_mut()
+            .unwrap()
+            .extend(status.as_object().unwrap().clone());
+        let spec = json!({ "stage": "fast", "requestedStage": "fast", "check": "a" });
+        let update = json!({ "apiVersion": "maintenance.virtuozzo.io/v1", "kind": "NodeUpdate", "metadata": { "name": name }, "spec": spec, "status": all });
+        SimulatedNode {
+            name: name.into(),
+            uid: format!("uid-{name}"),
+            labels: BTreeMap::new(),
+            ready: true,
+            server,
+            cordon: NodeCordon::No,
+            run_requested: None,
+            update: serde_json::from_value(update).unwrap(),
+        }
+    }
+
+    fn forecast(spec: Value, nodes: Vec<SimulatedNode>) -> (Vec<String>, Vec<String>) {
+        let spec: UpdateManagerSpec = serde_json::from_value(spec).unwrap();
+        let found = simulate_updates(
+            &spec,
+            UpdateManagerStatus::default(),
+            nodes,
+            Vec::new(),
+            "2026-11-21T12:00:00Z".parse().unwrap(),
+        );
+        let planned = |p: &PlannedUpdate| {
+            let items = p.packages.len() + p.patches.len();
+            format!(
+                "{} {}-{} {items} {:?}",
+                p.node,
+                p.start_time.strftime("%d %H:%M"),
+                p.end_time.strftime("%d %H:%M"),
+                p.reboot
+            )
+        };
+        let waiting = |(name, wait): &(String, WaitReason)| format!("{name} {}", wait.reason);
+        (
+            found.planned.iter().map(planned).collect(),
+            found.waiting.iter().map(waiting).collect(),
+        )
+    }
+
+    #[test]
+    fn forecasts_one_update_at_a_time_within_the_windows() {
+        let run = |minutes: &str| json!({ "transaction": "0123456789abcdef", "startedAt": "2026-10-01T01:00:00Z", "finishedAt": format!("2026-10-01T01:{minutes}:00Z"), "packages": 1, "patches": 0, "rebooted": false });
+        let nodes = || {
+            vec![
+                node("h1", true, &json!({ "hasVip": true })),
+                node(
+                    "h2",
+                    true,
+                    &json!({ "history": [run("20")], "lastUpdate": "2026-10-01T01:20:00Z" }),
+                ),
+                node(
+                    "h4",
+                    false,
+                    &json!({ "reboot": { "needed": "yes" }, "packages": null }),
+                ),
+                node("h5", false, &json!({ "packages": null })),
+                node(
+                    "h6",
+                    false,
+                    &json!({ "packages": { "checkedAt": "2026-11-21T11:00:00Z", "available": [{ "name": "old-1-1.noarch", "since": "2026-11-01T00:00:00Z" }] } }),
+                ),
+            ]
+        };
+        let (at_once, waiting) = forecast(json!({ "bannedPackages": ["old-1-1.noarch"] }), nodes());
+        assert_eq!(waiting, ["h5 NotSupported", "h6 Banned"]);
+        let window = json!([{ "schedule": "0 1 * * *", "duration": "30m" }]);
+        let (later, _) = forecast(
+            json!({ "maintenanceWindows": window, "bannedPackages": ["old-1-1.noarch"] }),
+            nodes(),
+        );
+        insta::assert_snapshot!(format!("{}\n--\n{}", at_once.join("\n"), later.join("\n")), @r#"
+        h2 21 12:00-21 12:20 1 IfNeeded
+        h1 21 12:20-21 12:40 1 IfNeeded
+        h4 21 12:40-21 12:59 0 Yes
+        --
+        h2 22 01:00-22 01:20 1 IfNeeded
+        h1 22 01:20-22 01:40 1 IfNeeded
+        h4 23 01:00-23 01:19 0 Yes
+        "#);
+        let (planned, waiting) = forecast(json!({ "suspend": true }), nodes());
+        assert_eq!(
+            (planned, waiting.first().map(String::as_str)),
+            (vec![], Some("h1 ClusterSuspended"))
+        );
+    }
+
+    #[test]
+    fn forecasts_the_canary_before_the_other_nodes() {
+        let status = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
+        let nodes = ["h1", "h2", "h3"].map(|name| node(name, name == "h1", &status));
+        let (planned, _) = forecast(json!({ "maxUnavailable": 3 }), nodes.into());
+        insta::assert_snapshot!(planned.join("\n"), @r"
+        h2 21 12:00-21 13:00 1 Yes
+        h1 21 13:00-21 14:00 1 Yes
+        h3 21 13:00-21 14:00 1 Yes
+        ");
+    }
+
+    #[test]
+    fn truncates_the_forecast_for_many_nodes() {
+        let nodes = (0..120)
+            .map(|n| node(&format!("n{n:03}"), false, &json!({})))
+            .collect();
+        let spec: UpdateManagerSpec =
+            serde_json::from_value(json!({ "maxUnavailable": "10%" })).unwrap();
+        let found = simulate_updates(
+            &spec,
+            UpdateManagerStatus::default(),
+            nodes,
+            Vec::new(),
+            "2026-11-21T12:00:00Z".parse().unwrap(),
+        );
+        assert!(
+            found.more && (MAX_PLANNED_UPDATES..120).contains(&found.planned.len()),
+            "{}",
+            found.planned.len()
+        );
+    }
+
+    #[test]
+    fn an_unready_node_is_not_simulated_minute_by_minute() {
+        for (phase, steps) in [("Verifying", 2), ("Broken", 1)] {
+            let mut unready = node("h1", false, &json!({}));
+            unready.ready = false;
+            let transaction = json!({
+                "id": "0123456789abcdef", "packages": ["bash-5-1.noarch"], "reboot": "never", "startedAt": "2026-11-21T11:00:00Z",
+                "phase": phase, "since": "2026-11-21T11:50:00Z", "hostModified": true,
+                "deadline": if phase == "Verifying" { json!("2026-11-21T12:10:00Z") } else { Value::Null },
+            });
+            unready.update.as_mut().unwrap().spec.transaction =
+                serde_json::from_value(transaction).unwrap();
+            let spec = UpdateManagerSpec::default();
+            let mut simulation = Simulation {
+                spec: &spec,
+                holds: Vec::new(),
+                standings: RolloutStatuses::default(),
+                nodes: vec![unready, node("h2", false, &json!({}))],
+                locks: vec![UpdateSlot {
+                    number: 0,
+                    node: "h1".into(),
+                    uid: "uid-h1".into(),
+                }],
+                drain_observations: BTreeMap::new(),
+                jobs: BTreeMap::new(),
+                default_duration: DEFAULT_DURATION,
+                now: "2026-11-21T12:00:00Z".parse().unwrap(),
+                planned: Vec::new(),
+            };
+            let mut waits = 0;
+            loop {
+                let decided = simulation.decide_next();
+                if simulation.complete_downloads(&decided) {
+                    continue;
+                }
+                if simulation.apply_actions(&decided) | simulation.run_hosts() {
+                    continue;
+                }
+                waits += 1;
+                match simulation.next_time(&decided) {
+                    Some(at) if waits < 100 => simulation.advance_to(at),
+                    _ => break,
+                }
+            }
+            assert_eq!((waits, simulation.planned.len()), (steps, 0), "{phase}");
+        }
+    }
+}

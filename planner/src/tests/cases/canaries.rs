@@ -1,0 +1,700 @@
+//! Canaries, the order of the stages, and stops after a failure.
+
+use updates::UpdateStage;
+use updates::api::{Reason, Version};
+
+use super::*;
+
+const NEW_BOOT: &str = "00000000-0000-0000-0000-000000000002";
+
+/// A cluster with enough slots for all nodes, whose controller stores the results of each pass.
+struct Cluster {
+    spec: UpdateManagerSpec,
+    stored: RolloutStatuses,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        Self {
+            spec: serde_json::from_value(
+                json!({ "maxUnavailable": 9, "stageDelays": { "slow": 0, "stable": 0 } }),
+            )
+            .unwrap(),
+            stored: RolloutStatuses::default(),
+        }
+    }
+
+    /// Finishes the downloads and runs one pass. Returns the steps without slots and versions.
+    fn pass(&mut self, hosts: &[Host]) -> String {
+        let plan = |hosts: &[Host]| {
+            let state = (&AlertState::Quiet, &OperationState::Idle);
+            with_stored_plan(state, &self.stored, &[], &self.spec, hosts, |plan| {
+                let steps: Vec<_> = plan.nodes.into_iter().map(|(_, next)| next).collect();
+                (steps, plan.standings)
+            })
+        };
+        let mut hosts = hosts.to_vec();
+        for at in (0..hosts.len()).cycle().take(2 * hosts.len()) {
+            if let NextStep::Act(PlanAction::SetDownload(request)) = plan(&hosts).0.remove(at) {
+                hosts[at].update.spec.download = request;
+                finish_download(&mut hosts[at].update);
+            }
+        }
+
+        let (steps, standings) = plan(&hosts);
+        self.stored = serde_json::from_value(json!(standings)).unwrap();
+        let steps = steps.iter().map(|step| match step {
+            NextStep::Act(PlanAction::Start { .. }) => "starts".into(),
+            NextStep::Act(action) => describe_action(action),
+            NextStep::Wait(wait) => wait.reason.to_string(),
+            NextStep::UpToDate => "rests".into(),
+        });
+        steps.collect::<Vec<_>>().join(", ")
+    }
+
+    fn retry(&mut self) -> String {
+        let annotation = self.stored.canary.retry_annotation();
+        self.stored.canary.apply_retry(&annotation);
+        annotation
+    }
+
+    fn stopped(&self) -> Vec<String> {
+        let stops = self.stored.canary.active_stops();
+        stops
+            .flat_map(|stop| &stop.versions)
+            .map(Version::to_string)
+            .collect()
+    }
+}
+
+fn idle(name: &'static str) -> Host {
+    host(name, &lacks(&["a"]))
+}
+
+fn in_stage(mut host: Host, stage: UpdateStage) -> Host {
+    host.update.spec.stage = stage;
+    host
+}
+
+fn server(host: Host) -> Host {
+    Host {
+        server: true,
+        ..host
+    }
+}
+
+fn suspended(mut host: Host) -> Host {
+    host.labels
+        .insert(updates::names::SUSPEND_LABEL.into(), String::new());
+    host
+}
+
+fn failure(reason: &str) -> Value {
+    json!({ "reason": reason, "message": "network/dns: timed out", "at": now() })
+}
+
+/// Returns the node h1 at the end of an update.
+fn ending(status: &Value, packages: &[&str], mut transaction: Value) -> Host {
+    transaction["hostModified"] = json!(true);
+    host("h1", status)
+        .in_phase("Finalizing", packages, &transaction)
+        .reports("Done", &json!({}))
+}
+
+fn failed(packages: &[&str], reason: &str) -> Host {
+    ending(&json!({}), packages, json!({ "failure": failure(reason) }))
+}
+
+#[test]
+fn one_node_completes_a_version_first() {
+    let mut cluster = Cluster::new();
+    let mut pass = |h1| cluster.pass(&[h1, idle("h2"), idle("h3")]);
+    let done = ending(&json!({}), &["a"], json!({}));
+
+    assert_eq!(
+        pass(idle("h1")),
+        "starts, WaitingForCanary, WaitingForCanary"
+    );
+    // The watch has delivered the Lease, but not the transaction.
+    assert!(
+        !pass(Host {
+            locked: true,
+            ..idle("h1")
+        })
+        .contains("starts")
+    );
+    assert_eq!(
+        pass(done.clone()),
+        "Updating, WaitingForCanary, WaitingForCanary"
+    );
+    assert_eq!(pass(done), "ends None, starts, starts");
+
+    cluster.pass(&[host("h1", &json!({}))]);
+    assert_eq!(cluster.stored, RolloutStatuses::default());
+}
+
+#[test]
+fn stages_go_in_order_and_an_agent_node_is_the_canary() {
+    let pass = |hosts: &[Host]| Cluster::new().pass(hosts);
+    let stable = || in_stage(idle("h1"), UpdateStage::Stable);
+    assert_eq!(
+        pass(&[stable(), server(idle("h2"))]),
+        "WaitingForEarlierStage, starts"
+    );
+    assert_eq!(
+        pass(&[server(idle("h1")), idle("h2")]),
+        "WaitingForCanary, starts"
+    );
+
+    let requested = Host {
+        run_requested: Some(now()),
+        ..stable()
+    };
+    assert_eq!(pass(&[requested, idle("h2")]), "starts, WaitingForCanary");
+}
+
+#[test]
+fn the_server_with_the_vip_goes_first_only_in_a_chosen_stage() {
+    let mut hosts = [idle("h1"), in_stage(idle("h2"), UpdateStage::Stable)].map(server);
+    hosts[0].update.status.as_mut().unwrap().has_vip = true;
+    assert_eq!(
+        Cluster::new().pass(&hosts),
+        "starts, WaitingForEarlierStage"
+    );
+
+    hosts[0].update.spec.requested_stage = updates::NodePolicy::Auto;
+    assert_eq!(Cluster::new().pass(&hosts), "HoldsVirtualIP, starts");
+}
+
+#[test]
+fn a_canary_that_cannot_start_holds_up_no_other_node() {
+    let stable = || in_stage(idle("h1"), UpdateStage::Stable);
+    let mut deferred = idle("h2");
+    let retry = json!({ "failure": failure("DrainFailed"), "notBefore": "2027-01-01T00:00:00Z", "failureCount": 1 });
+    deferred.update.spec.retry = serde_json::from_value(retry).unwrap();
+    let down = Host {
+        ready: false,
+        ..idle("h2")
+    };
+    for fast in [
+        suspended(idle("h2")),
+        down,
+        deferred,
+        host("h2", &lacks(&["b"])),
+    ] {
+        assert!(Cluster::new().pass(&[stable(), fast]).starts_with("starts"));
+    }
+
+    let mut cluster = Cluster::new();
+    cluster.spec.stage_delays.fast = 100;
+    assert_eq!(
+        cluster.pass(&[stable(), idle("h2")]),
+        "starts, WaitingForStageDelay"
+    );
+}
+
+#[test]
+fn a_failure_stops_its_versions_until_a_retry() {
+    for reason in ["InstallFailed", "Crashed", "Hung", "HealthCheckFailed"] {
+        let mut cluster = Cluster::new();
+        cluster
+            .stored
+            .canary
+            .proven
+            .insert(package("a").parse().unwrap());
+        let untouched = idle("h3").in_phase("Downloading", &["a"], &json!({}));
+        assert_eq!(
+            cluster.pass(&[
+                failed(&["a"], reason),
+                idle("h2"),
+                untouched,
+                host("h4", &lacks(&["b"]))
+            ]),
+            "Updating, VersionStopped, goes to Finalizing Some(VersionStopped), starts"
+        );
+
+        // The failed node is deleted, and `smartup updates run` does not override the stop.
+        let rest = [
+            Host {
+                run_requested: Some(now()),
+                ..idle("h2")
+            },
+            idle("h3"),
+        ];
+        assert_eq!(cluster.pass(&rest), "VersionStopped, VersionStopped");
+        cluster.retry();
+        assert_eq!(cluster.pass(&rest), "starts, WaitingForCanary");
+    }
+}
+
+#[test]
+fn a_retry_releases_a_failure_in_progress_but_no_later_failure() {
+    let mut cluster = Cluster::new();
+    let mut hosts = [failed(&["a"], "InstallFailed"), idle("h2")];
+    cluster.pass(&hosts);
+    let annotation = cluster.retry();
+    for _ in 0..2 {
+        assert!(cluster.pass(&hosts).ends_with("starts"));
+    }
+
+    hosts[0].update.spec.transaction.as_mut().unwrap().id = "1111111111111111".parse().unwrap();
+    cluster.pass(&hosts);
+    cluster.stored.canary.apply_retry(&annotation);
+    assert!(cluster.pass(&hosts).ends_with("VersionStopped"));
+}
+
+#[test]
+fn a_ban_resolves_only_the_banned_version() {
+    let mut cluster = Cluster::new();
+    cluster.pass(&[failed(&["a", "b"], "HealthCheckFailed")]);
+    cluster
+        .spec
+        .banned_packages
+        .push(package("b").parse().unwrap());
+    assert_eq!(cluster.pass(&[idle("h2")]), "VersionStopped");
+
+    let stop = &cluster.stored.canary.stopped[0];
+    assert_eq!(stop.failed_check(), Some("network/dns"));
+    insta::assert_snapshot!(stop.describe(), @"stopped a-1-1.noarch after a failure on node h1 (HealthCheckFailed: network/dns: timed out). To continue with one node, run `smartup updates retry`. To skip the version, run `smartup updates ban a-1-1.noarch`");
+
+    cluster
+        .spec
+        .banned_packages
+        .push(package("a").parse().unwrap());
+    assert_eq!(cluster.pass(&[idle("h2")]), "Banned");
+    assert!(cluster.stored.canary.stopped.is_empty());
+}
+
+#[test]
+fn only_attempted_versions_are_proven_or_stopped() {
+    let skips = |host: Host| host.reports("Done", &json!({ "skippedPackages": [package("a")] }));
+    let mut cluster = Cluster::new();
+    cluster.pass(&[
+        skips(ending(&json!({}), &["a", "b"], json!({}))),
+        idle("h2"),
+    ]);
+    assert_eq!(
+        cluster.pass(&[idle("h2"), idle("h3")]),
+        "starts, WaitingForCanary"
+    );
+
+    let packages = [
+        package("a"),
+        package("b"),
+        "k3s-certificates=2027.03.01".into(),
+    ];
+    let transaction = json!({ "packages": packages, "failure": failure("InstallFailed") });
+    cluster.pass(&[skips(ending(&lacks(&["c"]), &[], transaction))]);
+    assert_eq!(cluster.stopped(), [package("b")]);
+}
+
+#[test]
+fn a_problem_of_the_host_neither_stops_nor_proves_a_version() {
+    let mut cluster = Cluster::new();
+    let full = idle("h1")
+        .in_phase("Installing", &["a"], &json!({ "hostModified": true }))
+        .reports(
+            "Failed",
+            &json!({ "message": "failed to write (No space left on device)" }),
+        );
+    assert_eq!(cluster.pass(&[full]), "goes to Verifying Some(HostProblem)");
+
+    cluster.pass(&[failed(&["a"], "HostProblem"), idle("h2")]);
+    assert_eq!(
+        cluster.pass(&[idle("h2"), idle("h3")]),
+        "starts, WaitingForCanary"
+    );
+}
+
+#[test]
+fn invented_versions_do_not_displace_a_stop() {
+    let mut cluster = Cluster::new();
+    for n in 0..100 {
+        let name = if n == 80 { "a".into() } else { format!("p{n}") };
+        let transaction = json!({ "id": format!("{n:016}"), "failure": failure("InstallFailed") });
+        cluster.pass(&[ending(&json!({}), &[&name], transaction), idle("h2")]);
+    }
+    assert_eq!(cluster.stopped().len(), 64);
+    assert_eq!(cluster.pass(&[idle("h2")]), "VersionStopped");
+}
+
+#[test]
+fn a_deferred_reboot_decides_the_result() {
+    let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
+    let after = |h1: Host| {
+        let mut cluster = Cluster::new();
+        cluster.pass(&[ending(
+            &pending,
+            &["a"],
+            json!({ "failure": failure("DrainFailed") }),
+        )]);
+        let hosts = [idle("h2"), idle("h3"), h1];
+        cluster.pass(&hosts);
+        cluster.pass(&hosts).rsplit_once(", ").unwrap().0.to_owned()
+    };
+    let booted = |kernel| json!({ "bootId": NEW_BOOT, "kernel": kernel });
+    let reboot = |failure: Value| {
+        ending(
+            &booted("6.2"),
+            &[],
+            json!({ "id": "1111111111111111", "rebooted": true, "deadline": now(), "failure": failure }),
+        )
+    };
+
+    assert_eq!(
+        after(host("h1", &pending)),
+        "WaitingForCanary, WaitingForCanary"
+    );
+    assert_eq!(
+        after(suspended(host("h1", &pending))),
+        "starts, WaitingForCanary"
+    );
+    assert_eq!(after(reboot(Value::Null)), "starts, starts");
+    assert_eq!(
+        after(reboot(failure("RebootFailed"))),
+        "VersionStopped, VersionStopped"
+    );
+
+    // An administrator reboots the host.
+    assert_eq!(
+        after(host("h1", &booted("6.2"))),
+        "starts, WaitingForCanary"
+    );
+    assert_eq!(
+        after(host("h1", &booted("6.1"))),
+        "VersionStopped, VersionStopped"
+    );
+}
+
+#[test]
+fn a_rescue_with_the_old_kernel_fails_the_update() {
+    let next = |h1: Host| {
+        let spec = UpdateManagerSpec::default();
+        with_plan(
+            &AlertState::Quiet,
+            &OperationState::Idle,
+            &[],
+            &spec,
+            &[h1],
+            |mut plan| match plan.nodes.remove(0).1 {
+                NextStep::Act(PlanAction::SetTransaction(transaction)) => *transaction,
+                other => panic!("{other:?}"),
+            },
+        )
+    };
+    let installed = host(
+        "h1",
+        &json!({ "reboot": { "needed": "yes", "kernel": "6.2" } }),
+    )
+    .in_phase(
+        "Installing",
+        &["a"],
+        &json!({ "hostModified": true, "drainFirst": true }),
+    )
+    .reports("Done", &json!({}));
+    let rebooting = next(Host {
+        cordon: NodeCordon::Ours,
+        ..installed
+    });
+    let booted = |kernel: &str, phase: &str| {
+        let mut transaction = json!(rebooting);
+        transaction["phase"] = json!(phase);
+        host("h1", &json!({ "bootId": NEW_BOOT, "kernel": kernel })).in_phase(
+            phase,
+            &[],
+            &transaction,
+        )
+    };
+
+    assert_eq!(next(booted("6.2", "Rebooting")).failure, None);
+    for phase in ["Rebooting", "Verifying", "Recovering", "Finalizing"] {
+        let mut h1 = booted("6.1", phase);
+        let transaction = next(h1.clone());
+        assert_eq!(
+            transaction.failure.as_ref().unwrap().reason,
+            Reason::RebootFailed
+        );
+        h1.update.spec.transaction = Some(transaction);
+
+        let mut cluster = Cluster::new();
+        cluster.spec.share_rollout_status = true;
+        cluster.pass(&[h1]);
+        cluster.pass(&[host("h1", &json!({}))]);
+        assert_eq!(cluster.stopped(), [package("a")]);
+        // Downstream clusters wait, although no node lists the version.
+        assert_eq!(cluster.stored.cluster.unwrap().updates[0].since, None);
+    }
+}
+
+#[test]
+fn plans_and_requests_have_a_canary_and_stop_at_the_first_failure() {
+    let plan = DuePlan {
+        concurrency: 9,
+        ..due_plan("p")
+    };
+    let request: NodeRequest =
+        serde_json::from_value(json!({ "at": now(), "command": "clean" })).unwrap();
+    let node = |name| host(name, &json!({}));
+    let planned = ["h2", "h3"].map(|name| Host {
+        plan: Some(plan.clone()),
+        ..node(name)
+    });
+    let requested = ["h2", "h3"].map(|name| Host {
+        request: Some(request.clone()),
+        ..node(name)
+    });
+
+    for (mut hosts, mut transaction, reason, stopped, revised) in [
+        (
+            planned,
+            json!({ "plan": plan.run }),
+            "PlanFailed",
+            "VersionStopped, VersionStopped",
+            "starts, WaitingForCanary",
+        ),
+        (
+            requested,
+            json!({ "request": request }),
+            "CommandFailed",
+            "rests, rests",
+            "rests, rests",
+        ),
+    ] {
+        let mut cluster = Cluster::new();
+        assert_eq!(cluster.pass(&hosts), "starts, WaitingForCanary");
+        cluster.pass(&[ending(&json!({}), &[], transaction.clone())]);
+        assert_eq!(cluster.pass(&hosts), "starts, starts");
+
+        transaction["failure"] = failure(reason);
+        cluster.pass(&[ending(&json!({}), &[], transaction)]);
+        assert_eq!(cluster.pass(&hosts), stopped);
+
+        for plan in hosts.iter_mut().filter_map(|host| host.plan.as_mut()) {
+            plan.run.hash = "new".into();
+        }
+        assert_eq!(cluster.pass(&hosts), revised);
+        assert!(cluster.stopped().is_empty());
+    }
+}
+
+fn history(id: &str, failure: &Value) -> Value {
+    json!([{ "transaction": id, "startedAt": now(), "finishedAt": now(), "packages": 0, "patches": 0, "rebooted": false, "failure": failure }])
+}
+
+#[test]
+fn a_package_that_is_expected_in_the_listing_is_no_failure() {
+    let renewal = "k3s-certificates=2027.03.01";
+    let mut k3s = lacks(&["a"]);
+    k3s["packages"]["available"][0]["name"] = json!(renewal);
+    let listed = || ending(&lacks(&["a"]), &["a", "b"], json!({ "deadline": now() }));
+
+    for h1 in [
+        ending(&k3s, &[], json!({ "packages": [renewal] })),
+        listed().reports("Done", &json!({ "skippedPackages": [package("a")] })),
+        listed().reports("Running", &json!({})),
+    ] {
+        let (mut cluster, hosts) = (Cluster::new(), [h1]);
+        cluster.pass(&hosts);
+        assert_eq!(cluster.pass(&hosts), "ends None");
+    }
+}
+
+#[test]
+fn a_late_failure_reaches_the_history() {
+    let late = failure("HealthCheckFailed");
+    let mut cluster = Cluster::new();
+    for recorded in [&Value::Null, &Value::Null, &late] {
+        let status = json!({ "history": history("0123456789abcdef", recorded) });
+        let step = cluster.pass(&[ending(&status, &["a"], json!({ "failure": late }))]);
+        assert_eq!(step == "Updating", recorded.is_null());
+    }
+}
+
+#[test]
+fn an_earlier_reboot_blocker_holds_no_version() {
+    let status = json!({ "reboot": { "needed": "yes", "blockedBy": "no initrd" } });
+    let transaction = json!({ "hostModified": true, "rebootWasBlocked": true });
+    let h1 = host("h1", &status).in_phase("Installing", &["a"], &transaction);
+    let mut cluster = Cluster::new();
+    assert_eq!(
+        cluster.pass(&[h1.reports("Done", &json!({}))]),
+        "goes to Verifying Some(RebootBlocked)"
+    );
+
+    cluster.pass(&[ending(
+        &status,
+        &["a"],
+        json!({ "failure": failure("RebootBlocked") }),
+    )]);
+    assert_eq!(
+        cluster.pass(&[host("h1", &status), idle("h2")]),
+        "RebootBlocked, starts"
+    );
+}
+
+#[test]
+fn a_canary_that_is_deferred_again_hands_over_and_respects_a_stop() {
+    let mut status = json!({ "reboot": { "needed": "yes" } });
+    let deferral = failure("DrainFailed");
+    let mut cluster = Cluster::new();
+    cluster.pass(&[ending(&status, &["a"], json!({ "failure": deferral }))]);
+    for (id, step) in [
+        ("0123456789abcdef", "WaitingForCanary"),
+        ("1111111111111111", "starts"),
+    ] {
+        status["history"] = history(id, &deferral);
+        assert!(
+            cluster
+                .pass(&[host("h1", &status), idle("h2")])
+                .ends_with(step)
+        );
+    }
+
+    let h2 = Host {
+        name: "h2",
+        ..failed(&["a"], "HealthCheckFailed")
+    };
+    assert_eq!(
+        cluster.pass(&[host("h1", &status), h2]),
+        "VersionStopped, Updating"
+    );
+}
+
+#[test]
+fn a_failed_kernel_stops_automatic_reboots() {
+    let pending = |kernel| {
+        host(
+            "h2",
+            &json!({ "reboot": { "needed": "yes", "kernel": kernel } }),
+        )
+    };
+    for packages in [&[][..], &["a"]] {
+        let mut cluster = Cluster::new();
+        let transaction =
+            json!({ "rebooted": true, "kernel": "6.2", "failure": failure("RebootFailed") });
+        cluster.pass(&[
+            ending(&json!({ "bootId": NEW_BOOT }), packages, transaction),
+            pending("6.2"),
+        ]);
+        assert_eq!(cluster.pass(&[pending("6.2")]), "VersionStopped");
+        assert_eq!(cluster.pass(&[pending("6.3")]), "starts");
+
+        let h2 = pending("6.2").in_phase("Installing", &["b"], &json!({ "hostModified": true }));
+        assert_eq!(
+            cluster.pass(&[h2.reports("Done", &json!({}))]),
+            "goes to Verifying Some(VersionStopped)"
+        );
+        cluster.retry();
+        assert_eq!(cluster.pass(&[pending("6.2")]), "starts");
+    }
+}
+
+#[test]
+fn a_banned_kernel_prevents_automatic_reboots_until_a_newer_kernel_is_installed() {
+    let pending = |kernel: &str| json!({ "reboot": { "needed": "yes", "kernel": kernel } });
+    for is_proven in [false, true] {
+        let mut cluster = Cluster::new();
+        let banned = package("kernel");
+        cluster.spec.banned_packages.push(banned.parse().unwrap());
+        if is_proven {
+            cluster.stored.canary.proven.insert(banned.parse().unwrap());
+        }
+
+        let aborted = json!({ "failure": failure("SpecChanged") });
+        cluster.pass(&[ending(&pending("6.2"), &["a", "kernel"], aborted)]);
+        assert_eq!(
+            cluster.pass(&[host("h1", &pending("6.2")), idle("h2")]),
+            "Banned, starts"
+        );
+
+        let id = "1111111111111111";
+        let deferred = json!({ "id": id, "failure": failure("DrainFailed") });
+        let h1 = ending(&pending("6.3"), &["kernel-rt"], deferred);
+        cluster.pass(&[h1.reports("Done", &json!({ "transaction": id }))]);
+        assert_eq!(cluster.pass(&[host("h1", &pending("6.3"))]), "starts");
+    }
+}
+
+#[test]
+fn a_reboot_that_is_both_stopped_and_banned_waits_for_the_ban() {
+    let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
+    let mut cluster = Cluster::new();
+    let deferred = json!({ "failure": failure("DrainFailed") });
+    cluster.pass(&[ending(&pending, &["a", "kernel"], deferred)]);
+
+    let failed = json!({ "hostModified": true, "failure": failure("InstallFailed") });
+    let h2 = host("h2", &lacks(&["a"])).in_phase("Verifying", &["a"], &failed);
+    let hosts = [host("h1", &pending), h2];
+    assert!(cluster.pass(&hosts).starts_with("VersionStopped,"));
+
+    let banned = package("kernel");
+    cluster.spec.banned_packages.push(banned.parse().unwrap());
+    assert!(cluster.pass(&hosts).starts_with("Banned,"));
+}
+
+#[test]
+fn a_host_problem_on_a_second_node_stops_the_common_versions() {
+    let mut cluster = Cluster::new();
+    for id in ["1111111111111111", "2222222222222222"] {
+        let transaction = json!({ "id": id, "failure": failure("HostProblem") });
+        cluster.pass(&[ending(&json!({}), &["a"], transaction)]);
+        assert!(cluster.stopped().is_empty());
+    }
+
+    cluster.pass(&[Host {
+        name: "h2",
+        ..failed(&["a", "b"], "HostProblem")
+    }]);
+    assert_eq!(cluster.stopped(), [package("a")]);
+}
+
+#[test]
+fn locks_and_damaged_state_are_host_problems() {
+    for error in [
+        "E: Could not get lock /var/lib/dpkg/lock-frontend",
+        "error: can't create transaction lock on /var/lib/rpm/.rpm.lock",
+        "E: dpkg was interrupted",
+        updates::DAMAGED_STATE,
+    ] {
+        assert!(updates::is_host_problem(error), "{error}");
+    }
+    assert!(!updates::is_host_problem(
+        "Waiting for cache lock: Could not get lock"
+    ));
+}
+
+#[test]
+fn only_the_stop_delays_the_failed_node() {
+    let after = |reason, packages: &[&str]| {
+        let mut h1 = host("h1", &lacks(packages));
+        h1.update.spec.retry = resulting_backoff(failed(&["a"], reason));
+        [h1]
+    };
+    let mut cluster = Cluster::new();
+    cluster.pass(&[failed(&["a"], "InstallFailed")]);
+
+    assert_eq!(
+        cluster.pass(&after("InstallFailed", &["a"])),
+        "VersionStopped"
+    );
+    assert_eq!(cluster.pass(&after("InstallFailed", &["a", "b"])), "starts");
+    cluster.retry();
+    assert_eq!(cluster.pass(&after("InstallFailed", &["a"])), "starts");
+    assert_eq!(cluster.pass(&after("HostProblem", &["b"])), "RetryLater");
+}
+
+#[test]
+fn power_cut_before_a_trial_boot_stops_no_version() {
+    for (boot, is_stopped) in [(json!({}), false), (json!({ "noFallback": "LVM" }), true)] {
+        let mut cluster = Cluster::new();
+        let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
+        let blocked = json!({ "failure": failure("PodDisruptionBudget") });
+        cluster.pass(&[ending(&pending, &["a"], blocked), idle("h2")]);
+        assert_eq!(cluster.stored.canary.awaiting_reboot.len(), 1);
+
+        let restarted = host("h1", &json!({ "bootId": NEW_BOOT, "boot": boot }));
+        cluster.pass(&[restarted, idle("h2")]);
+        assert_eq!(cluster.stopped().is_empty(), !is_stopped);
+        assert_eq!(cluster.stored.canary.awaiting_reboot.is_empty(), is_stopped);
+    }
+}

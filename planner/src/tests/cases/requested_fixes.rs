@@ -1,0 +1,127 @@
+//! Requests for specific fixes.
+
+use updates::UpdateStage;
+
+use super::*;
+
+const AT: &str = "2026-11-21T11:30:00Z";
+
+/// Returns a stable node with a request for `fix`, which requires `lib`. Both builds are within
+/// their delay. `old` is due, and the host requires a reboot.
+fn requested(name: &'static str) -> Host {
+    let status = json!({
+        "packages": { "checkedAt": AT, "available": [
+            { "name": "fix=2", "installed": "fix=1", "since": AT, "requires": ["lib=2"] },
+            { "name": "lib=2", "installed": "lib=1", "since": AT },
+            { "name": "old=2", "installed": "old=1", "since": "2026-01-01T00:00:00Z" },
+            { "name": "young=2", "installed": "young=1", "since": AT },
+        ] },
+        "reboot": { "needed": "yes" },
+        "fix": { "request": AT, "targets": [{ "target": "fix", "missing": ["fix=2"] }] },
+    });
+    let request = json!({ "at": AT, "packages": ["fix"], "install": true });
+
+    let mut host = host(name, &status);
+    host.update.spec.stage = UpdateStage::Stable;
+    host.update.spec.fix = serde_json::from_value(request).unwrap();
+    host
+}
+
+/// Returns the packages that each node starts or its wait reason, while the window is closed.
+fn steps(mut spec: Value, hosts: &[Host]) -> Vec<String> {
+    spec["maintenanceWindows"] = json!([{ "schedule": "0 3 * * *", "duration": "1h" }]);
+    spec["maxUnavailable"] = 9.into();
+    let spec = serde_json::from_value(spec).unwrap();
+    let hosts = with_finished_downloads(&spec, &[], hosts);
+
+    let describe = |(_, step): &(&str, NextStep)| match step {
+        NextStep::Act(PlanAction::Start { transaction, .. }) => {
+            let names = transaction.packages.iter().map(updates::PackageName::name);
+            names.collect::<Vec<_>>().join("+")
+        }
+        NextStep::Act(action) => describe_action(action),
+        NextStep::Wait(wait) => wait.reason.to_string(),
+        NextStep::UpToDate => "rests".into(),
+    };
+    let (alerts, operation) = (AlertState::Quiet, OperationState::Idle);
+    with_plan(&alerts, &operation, &[], &spec, &hosts, |plan| {
+        plan.nodes.iter().map(describe).collect()
+    })
+}
+
+#[test]
+fn only_the_fix_starts_and_a_selected_agent_node_is_the_canary() {
+    let mut hosts = ["h1", "h2", "h3", "h4"].map(requested);
+    hosts[0].server = true;
+    hosts[3].update.spec.fix = None;
+    hosts[3].update.spec.stage = UpdateStage::Fast;
+
+    let waits = "WaitingForCanary";
+    let expected = [waits, "fix+lib", waits, "WindowClosed"];
+    assert_eq!(steps(json!({}), &hosts), expected);
+}
+
+#[test]
+fn a_refused_fix_starts_neither_another_update_nor_a_reboot() {
+    for (spec, reason) in [
+        (json!({ "bannedPackages": ["fix=2"] }), "Banned"),
+        (json!({ "bannedPackages": ["lib=2"] }), "Banned"),
+        (json!({ "approval": "manual" }), "NotApproved"),
+        (json!({ "suspend": true }), "ClusterSuspended"),
+    ] {
+        assert_eq!(steps(spec, &[requested("h1")]), [reason]);
+    }
+}
+
+#[test]
+fn a_request_overrides_an_earlier_backoff_for_one_attempt() {
+    let after_failure = |at: &str| {
+        let failure = json!({ "reason": "DrainFailed", "message": "m", "at": at });
+        let retry =
+            json!({ "failure": failure, "failureCount": 1, "notBefore": "2026-11-22T00:00:00Z" });
+        let mut host = requested("h1");
+        host.update.spec.retry = serde_json::from_value(retry).unwrap();
+        steps(json!({}), &[host])
+    };
+    assert_eq!(after_failure("2026-11-21T11:00:00Z"), ["fix+lib"]);
+    assert_eq!(after_failure("2026-11-21T11:45:00Z"), ["DrainFailed"]);
+}
+
+#[test]
+fn a_deferral_ends_the_request_while_an_earlier_failure_stays_on_record() {
+    let failure = |reason: &str, at: &str| json!({ "reason": reason, "message": "m", "at": at });
+    let retry = json!({
+        "failure": failure("InstallFailed", "2026-11-20T00:00:00Z"),
+        "failureCount": 1, "notBefore": "2026-11-22T00:00:00Z",
+    });
+    let history = json!([{
+        "transaction": "0123456789abcdef", "startedAt": AT, "finishedAt": AT,
+        "packages": 2, "patches": 0, "rebooted": false, "failure": failure("DrainFailed", AT),
+    }]);
+
+    let mut host = requested("h1");
+    host.update.spec.retry = serde_json::from_value(retry).unwrap();
+    assert_eq!(steps(json!({}), std::slice::from_ref(&host)), ["fix+lib"]);
+
+    host.update.status.as_mut().unwrap().history = serde_json::from_value(history).unwrap();
+    assert_eq!(steps(json!({}), &[host]), ["RetryLater"]);
+}
+
+#[test]
+fn the_window_applies_again_after_the_installation() {
+    let mut host = requested("h1");
+    let listing = host.update.status.as_mut().unwrap().packages.as_mut();
+    let fix = &mut listing.unwrap().available[0];
+    (fix.name, fix.installed) = ("fix=3".parse().unwrap(), "fix=2".parse().ok());
+    assert_eq!(steps(json!({}), &[host]), ["WindowClosed"]);
+}
+
+#[test]
+fn an_update_in_progress_continues() {
+    for packages in [json!(["old=2"]), json!(["fix=2", "lib=2"])] {
+        let host = requested("h1")
+            .in_phase("Downloading", &[], &json!({ "packages": packages }))
+            .reports("Done", &json!({}));
+        assert_eq!(steps(json!({}), &[host]), ["goes to Installing None"]);
+    }
+}
