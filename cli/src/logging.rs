@@ -11,7 +11,7 @@ use crate::commands::{Cli, LogFormat};
 use crate::output::{LogWriter, PlainLogFormat};
 
 /// The log targets of smartup's own code: the workspace crates that are linked into the binary.
-const CRATES: [&str; 15] = [
+const CRATES: [&str; 16] = [
     "cluster",
     "control",
     "engine",
@@ -20,6 +20,7 @@ const CRATES: [&str; 15] = [
     "k3s",
     "keepalived",
     "lifecycle",
+    "maintenance",
     "operator",
     "packages",
     "planner",

@@ -35,13 +35,15 @@ pub async fn uncordon(client: &Client, node: &str, dry_run: bool) -> Result<bool
 /// Returns `Refused` if the operator is updating `node`, because the operator sets and removes the
 /// cordon of that node.
 pub async fn refuse_while_updating(client: &Client, node: &str) -> Result<()> {
-    let updating = operator::updating_nodes(client).await.map_err(|e| {
-        Error::failed(format!(
-            "cannot determine whether {node} is being updated: {}",
-            k3s::describe_api_error(&e)
-        ))
-        .hint("run `smartup status --local` on a server to check the Kubernetes API")
-    })?;
+    let updating = maintenance::slot_leases::updating_nodes(client)
+        .await
+        .map_err(|e| {
+            Error::failed(format!(
+                "cannot determine whether {node} is being updated: {}",
+                k3s::describe_api_error(&e)
+            ))
+            .hint("run `smartup status --local` on a server to check the Kubernetes API")
+        })?;
     if updating.iter().all(|name| name != node) {
         return Ok(());
     }

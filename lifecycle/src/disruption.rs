@@ -177,7 +177,7 @@ pub(crate) async fn report_full_etcd(k3s: &K3sHost, host: &Host, parts: &SetupPa
 
 /// Refuses if smart updates are in progress on a server other than `except`.
 async fn refuse_during_updates(client: &Client, except: Option<&str>) -> Result<()> {
-    let updating = operator::updating_nodes(client)
+    let updating = maintenance::slot_leases::updating_nodes(client)
         .await
         .map_err(|e| unknown_updates_error(&e))?;
     if updating.iter().all(|node| Some(node.as_str()) == except) {

@@ -6,7 +6,7 @@ use cluster::ContainerRuntime;
 use engine::{Error, ErrorKind, Host, Machine, Result, RunMode, StepPlan, StepRun};
 use fleet::upload::BinarySet;
 use k3s::K3sHost;
-use operator::image::{ImageStep, OperatorImage, StaticBinary};
+use maintenance::image::{ImageStep, OperatorImage, StaticBinary};
 
 use crate::lock::lock_host;
 use crate::membership::Membership;

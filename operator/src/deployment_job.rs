@@ -8,13 +8,11 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Resource as _;
 use kube::api::{Api, ListParams, ObjectList, ObjectMeta, Request};
+use maintenance::{ClusterClients, LEASE};
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 use updates::api::{NodeUpdate, crds};
 use updates::names;
-
-use crate::LEASE;
-use crate::client::ClusterClients;
 
 /// The minimum interval between two checks of the operator's readiness by the deployment Job.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);

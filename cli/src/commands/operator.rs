@@ -7,8 +7,8 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand, ValueEnum};
 use engine::{Context as _, Machine, Result};
 use lifecycle::operator_image::operator_image;
-use operator::image::ImageReference;
-use operator::{ManifestOptions, PodContext};
+use maintenance::image::ImageReference;
+use maintenance::{ManifestOptions, PodContext};
 use updates::PlanNamespace;
 
 use crate::signals::stop_on_signal;
@@ -93,7 +93,7 @@ Examples:
     #[command(hide = true)]
     Probe {
         /// Probes to run, as JSON
-        request: operator::ProbeRequest,
+        request: maintenance::health::ProbeRequest,
     },
     /// Watch an unverified update (inside a systemd unit on the host)
     #[command(hide = true)]
@@ -147,7 +147,7 @@ fn image_or_default(requested: Option<ImageReference>) -> Result<ImageReference>
 /// Creates `directory` and writes the operator's Helm chart into the new directory. Fails if the
 /// directory already exists.
 fn write_chart(directory: &Path, image: &ImageReference) -> Result<()> {
-    let files = operator::render_chart(image)?;
+    let files = maintenance::render_chart(image)?;
     let message = format!("cannot write the chart to {}", directory.display());
     std::fs::create_dir(directory).context(&message)?;
     for name in ["crds", "templates"] {
@@ -186,9 +186,9 @@ impl OperatorCommand {
                     plans,
                 };
                 if let Some(namespace) = &options.plans {
-                    anstream::println!("{}---", operator::render_plans_manifest(namespace)?);
+                    anstream::println!("{}---", maintenance::render_plans_manifest(namespace)?);
                 }
-                anstream::print!("{}", operator::render_manifest(&image, &options)?);
+                anstream::print!("{}", maintenance::render_manifest(&image, &options)?);
             }
             OperatorAction::Chart { directory, image } => {
                 write_chart(&directory, &image_or_default(image)?)?;
@@ -200,7 +200,7 @@ impl OperatorCommand {
                 Box::pin(operator::run_agent(&pod.into(), &stop_on_signal()?)).await?;
             }
             OperatorAction::Guard => Box::pin(operator::run_guard()).await?,
-            OperatorAction::Probe { request } => operator::run_probe(&request).await?,
+            OperatorAction::Probe { request } => maintenance::health::run_probe(&request).await?,
             OperatorAction::WaitReady { operator_version } => {
                 operator::run_job(&operator_version, &stop_on_signal()?).await?;
             }

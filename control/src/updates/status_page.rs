@@ -14,7 +14,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client};
-use operator::{LEASE, STATUS_PAGE_PORT};
+use maintenance::{LEASE, STATUS_PAGE_PORT};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use updates::names::NAMESPACE;

@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{DeleteParams, ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client, CustomResourceExt as _, Resource as _, ResourceExt as _};
-use operator::HealthGate;
+use maintenance::health::HealthGate;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use updates::api::{UpdateManager, UpdateManagerSpec};

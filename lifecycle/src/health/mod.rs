@@ -21,7 +21,7 @@ use cluster::{ApiHost, HEALTH_PORT};
 use engine::Result;
 use http::StatusCode;
 use k3s::K3sHost;
-use operator::probe_server::{self, ProbeResponse};
+use maintenance::probe_server::{self, ProbeResponse};
 
 use self::monitor::ApiMonitor;
 use self::paths::stop_marker;

@@ -1,6 +1,5 @@
 //! Uninstalls the operator and all objects that were installed with the operator.
 
-use crate::operator_install::choose_manifest;
 use std::time::Duration;
 
 use engine::{Context as _, Error, Host, ProbeResult, Result};
@@ -11,7 +10,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::ResourceExt as _;
 use kube::api::{Api, DynamicObject, ListParams, Patch, PatchParams};
 use kube::core::GroupVersionKind;
-use operator::ManifestOptions;
+use maintenance::ManifestOptions;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
@@ -23,6 +22,7 @@ use super::labels::{UpdateLabels, classify_labels};
 use super::manifest::{ManifestObject, OperatorManifest};
 use super::plans::current_namespace;
 use crate::disruption;
+use crate::operator_install::choose_manifest;
 
 /// The result of disabling smart updates.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -166,7 +166,7 @@ async fn installed_manifest(
 
 /// Returns a placeholder for the operator's image. The image does not affect which objects are
 /// deleted.
-fn placeholder_image() -> Result<operator::image::ImageReference> {
+fn placeholder_image() -> Result<maintenance::image::ImageReference> {
     "smartup.local/operator:any"
         .parse()
         .map_err(|e: cluster::InvalidInput| Error::failed(e.to_string()))
@@ -327,14 +327,14 @@ async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) ->
         if node
             .annotations()
             .get(k3s::CORDON)
-            .is_some_and(|reason| reason == operator::UPDATE_CORDON_REASON)
+            .is_some_and(|reason| reason == names::UPDATE_CORDON_REASON)
         {
             if !dry_run.is_active() {
                 k3s::uncordon_for(
                     &objects.client,
                     &name,
                     node.metadata.uid.as_deref(),
-                    operator::UPDATE_CORDON_REASON,
+                    names::UPDATE_CORDON_REASON,
                 )
                 .await?;
             }
@@ -345,7 +345,7 @@ async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) ->
             && taints.is_some_and(|all| all.iter().any(|t| t.key == names::PENDING_TAINT))
         {
             if !dry_run.is_active() {
-                operator::set_pending_taint(&objects.client, &name, uid, false).await?;
+                maintenance::set_pending_taint(&objects.client, &name, uid, false).await?;
             }
             result.deleted.push(format!("taint on node {name}"));
         }

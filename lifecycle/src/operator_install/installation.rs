@@ -6,7 +6,7 @@ use cluster::json::{lenient, spec_of};
 use engine::{Error, Host, Machine, Result, StateChange};
 use k3s::K3sHost;
 use kube::api::{Api, DynamicObject};
-use operator::ManifestOptions;
+use maintenance::ManifestOptions;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use updates::{MaintenanceWindow, PlanNamespace, names};

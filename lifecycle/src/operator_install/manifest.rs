@@ -252,7 +252,8 @@ mod tests {
     fn builtin_manifest() -> OperatorManifest {
         let image = "registry.example.com/operator:1".parse().unwrap();
         OperatorManifest::parse(
-            &operator::render_manifest(&image, &operator::ManifestOptions::default()).unwrap(),
+            &maintenance::render_manifest(&image, &maintenance::ManifestOptions::default())
+                .unwrap(),
         )
         .unwrap()
     }

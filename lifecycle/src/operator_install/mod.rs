@@ -22,7 +22,7 @@ pub use plans::PlansRequest;
 
 use engine::{Context as _, Machine, Result};
 use kube::core::GroupVersionKind;
-use operator::ManifestOptions;
+use maintenance::ManifestOptions;
 use updates::names;
 
 /// The start of the manifests that smartup's own packages install at the vendor's paths. These
@@ -51,11 +51,11 @@ fn choose_manifest(
     machine: &Machine,
     custom: Option<&str>,
     options: &ManifestOptions,
-    image: impl FnOnce() -> Result<operator::image::ImageReference>,
+    image: impl FnOnce() -> Result<maintenance::image::ImageReference>,
 ) -> Result<OperatorManifest> {
     match read_custom_manifest(machine, custom, names::OPERATOR_MANIFEST)? {
         Some(text) => OperatorManifest::parse(&text),
-        None => OperatorManifest::parse(&operator::render_manifest(&image()?, options)?),
+        None => OperatorManifest::parse(&maintenance::render_manifest(&image()?, options)?),
     }
 }
 

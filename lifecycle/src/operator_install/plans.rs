@@ -5,7 +5,7 @@ use engine::Result;
 use k8s_openapi::api::rbac::v1::Role;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{Api, ListParams};
-use operator::ManifestOptions;
+use maintenance::ManifestOptions;
 use updates::{PlanNamespace, names};
 
 use super::api::ApiObjects;
@@ -62,7 +62,7 @@ pub(super) async fn apply_plan_objects(
     namespace: &PlanNamespace,
     enabled: &mut EnableResult,
 ) -> Result<()> {
-    let manifest = OperatorManifest::parse(&operator::render_plans_manifest(namespace)?)?;
+    let manifest = OperatorManifest::parse(&maintenance::render_plans_manifest(namespace)?)?;
     for object in manifest.in_order() {
         if object.is_crd() && is_foreign_crd(objects, &object.name).await? {
             continue;

@@ -23,7 +23,7 @@ const COMPONENTS: [&str; 5] = [
     firewall::JOURNAL_COMPONENT,
     "k3s",
     k3s::ImagesStep::COMPONENT,
-    operator::image::JOURNAL_COMPONENT,
+    maintenance::image::JOURNAL_COMPONENT,
     operator::auto_updates::JOURNAL_COMPONENT,
 ];
 
@@ -361,7 +361,7 @@ pub(crate) async fn roll_back_adoption(k3s: &K3sHost, host: &mut Host) -> Result
 
 /// True for the changes that `enable-updates` and the operator can make before an adoption.
 fn is_operator_component(component: &str) -> bool {
-    component == operator::image::JOURNAL_COMPONENT
+    component == maintenance::image::JOURNAL_COMPONENT
         || component == operator::auto_updates::JOURNAL_COMPONENT
 }
 
@@ -433,7 +433,7 @@ async fn undo_other(
         firewall::JOURNAL_COMPONENT => firewall::undo_change(host, data).await,
         "k3s" => k3s::undo_k3s(k3s, host, data).await,
         k3s::ImagesStep::COMPONENT => k3s::ImagesStep::remove_archives(k3s),
-        operator::image::JOURNAL_COMPONENT => operator::image::undo_image(k3s, data).await,
+        maintenance::image::JOURNAL_COMPONENT => maintenance::image::undo_image(k3s, data).await,
         operator::auto_updates::JOURNAL_COMPONENT => operator::auto_updates::undo_hold(host, data),
         other => Err(unknown_component_error(other)),
     }
@@ -458,7 +458,9 @@ pub fn describe_change(undo: &UndoRecord) -> String {
         UndoRecord::Other { component, .. } if component == k3s::ImagesStep::COMPONENT => {
             "image archives".into()
         }
-        UndoRecord::Other { component, .. } if component == operator::image::JOURNAL_COMPONENT => {
+        UndoRecord::Other { component, .. }
+            if component == maintenance::image::JOURNAL_COMPONENT =>
+        {
             "operator image".into()
         }
         UndoRecord::Other { component, data }

@@ -27,7 +27,7 @@ use engine::{
 use firewall::FirewallRules;
 use fleet::snapshot::ScheduleWire;
 use k3s::{ClusterNetwork, ClusterPreflight, ImageSources, K3sFlags, K3sHost};
-use operator::image::ImageStep;
+use maintenance::image::ImageStep;
 
 use crate::availability::settings::{SettingsRequest, SettingsStep};
 use crate::health;

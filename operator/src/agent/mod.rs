@@ -31,6 +31,8 @@ use k8s_openapi::api::apps::v1::DaemonSet;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
 use kube::runtime::{WatchStreamExt as _, watcher};
+use maintenance::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry, time_metric};
+use maintenance::{AGENT_VERSION_FILE, AGENTS, ClusterClients, PodContext};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -62,9 +64,6 @@ use self::update_check::{
 };
 use self::vip::{ServerAddress, VipLocation, VipProbe};
 use crate::auto_updates::{self, AutoUpdateHold};
-use crate::client::ClusterClients;
-use crate::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry, time_metric};
-use crate::{AGENT_VERSION_FILE, AGENTS, PodContext};
 
 pub use self::history::{StoredHistory, UpdateRecord};
 pub use self::recovery::{LocalRollback, remove_recovery_files, run_guard};

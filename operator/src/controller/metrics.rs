@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use jiff::Timestamp;
+use maintenance::health_server::time_metric;
 use planner::node_status::summarize_nodes;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
@@ -17,7 +18,6 @@ use updates::api::{
 
 use super::executor::NodeDecisions;
 use super::observed::ObservedCluster;
-use crate::health_server::time_metric;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct StageLabel {

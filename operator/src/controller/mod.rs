@@ -37,6 +37,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::{Api, ApiResource, DynamicObject, Patch, PatchParams, PostParams, Request};
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Client, Resource as _};
+use maintenance::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry};
+use maintenance::{ClusterClients, LEASE, PodContext, slot_leases};
 use planner::spec_patch;
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -65,11 +67,6 @@ use self::status_patch::StatusPatch;
 use self::status_throttle::{StatusThrottle, json_size};
 use self::store::ObjectStore;
 use self::upstream_clusters::UpstreamClusters;
-use crate::client::ClusterClients;
-use crate::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry};
-use crate::{LEASE, PodContext};
-
-pub use self::executor::{observe_pods, updating_nodes};
 
 /// The timeout in seconds after which a watch is restarted. Without a timeout, a watch on a failed
 /// API server would hang forever.
@@ -213,7 +210,7 @@ impl LeadingController {
         let api = Api::<Lease>::namespaced(watch_client.clone(), names::NAMESPACE);
         slots.follow_watch(
             "Leases",
-            watcher::watcher(api, config.clone().labels(executor::LABEL)).default_backoff(),
+            watcher::watcher(api, config.clone().labels(slot_leases::LABEL)).default_backoff(),
             executor::slot_of,
             &changed,
         );

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
+use maintenance::health_server::HEARTBEAT_INTERVAL;
 use planner::{NextStep, PlanAction};
 use updates::api::{Phase, Reason};
-
-use crate::health_server::HEARTBEAT_INTERVAL;
 
 /// The debounce time per node before a reconcile pass. A pass plans for all nodes, so a larger
 /// cluster collects more changes for one pass.

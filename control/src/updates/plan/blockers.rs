@@ -87,7 +87,7 @@ pub(crate) async fn find_blockers(
 
     let check_node = async |(node, disruption): (&str, Disruption)| {
         let drain = (disruption >= Disruption::Drain).then_some(&spec.drain);
-        let pods = operator::observe_pods(&client, node, spec, drain)
+        let pods = maintenance::drain_check::observe_pods(&client, node, spec, drain)
             .await
             .map_err(|e| api_error(format!("cannot check the pods on node {node}"), e))?;
         let rebooted = statuses

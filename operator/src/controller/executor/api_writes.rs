@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
+use maintenance::slot_leases;
 use planner::spec_patch;
 use serde_json::json;
 use updates::UpdateSlot;
@@ -13,7 +14,6 @@ use updates::api::{NodeUpdate, NodeUpdateSpec};
 use updates::names;
 
 use super::metadata_changes::MetadataChanges;
-use super::slot_leases::{self};
 
 /// The identity and `NodeUpdate` spec of a node at the time of the planner's decision.
 #[derive(Debug, Clone, Copy)]

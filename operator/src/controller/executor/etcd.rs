@@ -9,10 +9,10 @@ use futures::StreamExt as _;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Endpoints;
 use kube::api::Api;
+use maintenance::ClusterClients;
 use planner::{EtcdState, EtcdVoter};
 
 use super::super::observed::NodeView;
-use crate::client::ClusterClients;
 
 /// The maximum number of servers whose etcd health is probed concurrently.
 const MAX_CONCURRENT_PROBES: usize = 8;

@@ -5,10 +5,9 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use kube::Client;
+use maintenance::health::HealthGate;
 use updates::api::{UpdateManagerSpec, UpdateTransaction};
 use updates::health::{Baseline, Scope, Verdict};
-
-use crate::HealthGate;
 
 /// The time for which the planner may use a result.
 const RESULT_TTL: Duration = Duration::from_secs(20);

@@ -7,7 +7,6 @@
 mod alerts;
 mod api_writes;
 mod ban;
-mod drain_check;
 mod etcd;
 mod events;
 mod health_checks;
@@ -20,7 +19,6 @@ mod notify;
 mod notify_url;
 mod phase_entry;
 mod plan_jobs;
-mod slot_leases;
 mod stall_detector;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +31,7 @@ use jiff::{SignedDuration, Timestamp};
 use k3s::{DrainSession, OperationWatch};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use maintenance::{ClusterClients, drain_check};
 use planner::{
     AlertState, CrashAttribution, EtcdState, JobObservation, NextStep, OperationState, PlanAction,
     PlanInput, UpdatePlan, assess_nodes, node_status, plan_updates,
@@ -41,31 +40,24 @@ use updates::api::{
     DownloadRequest, DrainSettings, NodeUpdateSpec, Phase, Reason, RolloutStatuses, UpdateBackoff,
     UpdateFailure, UpdateManagerSpec, UpdateTransaction,
 };
+use updates::names::UPDATE_CORDON_REASON;
 use updates::upgrade_plan::{DuePlan, ObservedPlan, PlanRelease, PlanRun, due_plan, node_label};
-use updates::{DrainObservation, NodeRequest, TransactionId, UpdateItem, names};
+use updates::{DrainObservation, NodeRequest, TransactionId, UpdateItem, UpdateSlot, names};
 
+use self::api_writes::WriteResult;
 pub(super) use self::etcd::etcd_state;
 pub(super) use self::events::{UpdateEvent, rollout_stopped};
+use self::health_checks::HealthChecks;
 #[cfg(test)]
 pub(super) use self::http_client::tests as http_tests;
 pub(super) use self::http_client::{error_causes, http_client};
 pub(super) use self::maintenance_conditions::MaintenanceConditions;
-pub(super) use self::slot_leases::LABEL;
-use updates::UpdateSlot;
-
-use self::api_writes::WriteResult;
-use self::health_checks::HealthChecks;
 use self::maintenance_conditions::{supports_conditions, write_conditions};
 use self::metadata_changes::MetadataChanges;
 use self::notifier::{Notifier, WebhookStatus};
 use self::stall_detector::StallDetector;
 use super::observed::{NodeView, ObservedCluster};
 use super::plan_watch::ReleasedPlan;
-use crate::UPDATE_CORDON_REASON;
-use crate::client::ClusterClients;
-
-pub use self::drain_check::observe_pods;
-pub use self::slot_leases::updating_nodes;
 
 /// The cache lifetime of a healthy etcd state and of the alert state.
 const CACHE_TTL: Duration = Duration::from_secs(5);
@@ -555,7 +547,7 @@ impl Executor {
         }
         let taints = decided.taints.iter().filter_map(|(name, pending)| {
             let node = cluster.nodes.get(name)?;
-            Some(crate::set_pending_taint(client, name, &node.uid, *pending).left_future())
+            Some(maintenance::set_pending_taint(client, name, &node.uid, *pending).left_future())
         });
         let conditions = decided.conditions.iter().filter_map(|(name, desired)| {
             let node = cluster.nodes.get(name)?;
@@ -867,7 +859,7 @@ impl NodeTransition<'_> {
             (PlanAction::ObservePods, transaction) => {
                 let drains = transaction.iter().any(UpdateTransaction::will_drain);
                 let settings = drains.then(|| self.drain_settings());
-                match observe_pods(client, &node, self.spec, settings).await {
+                match drain_check::observe_pods(client, &node, self.spec, settings).await {
                     Ok(found) => {
                         observation = Some(found);
                         Ok(None)

@@ -1,6 +1,7 @@
 use std::cell::Cell;
 
 use fake_api::{FakeApi, status};
+use maintenance::slot_leases::{self, LABEL};
 use planner::{EtcdVoter, JobState};
 use serde_json::{Value, json};
 use updates::api::Notice;

@@ -20,14 +20,13 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
+use maintenance::{ClusterClients, STATUS_PAGE_PORT};
 use planner::EtcdState;
 use templates::status_page::{SCRIPT, STYLE, StatusPage};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::executor::etcd_state;
 use super::observed::ObservedCluster;
-use crate::STATUS_PAGE_PORT;
-use crate::client::ClusterClients;
 
 /// The maximum number of connections that the status page server handles concurrently.
 const MAX_CONNECTIONS: usize = 16;

@@ -188,7 +188,10 @@ fn cards_and_metrics_are_green_only_after_a_clean_check() {
         assert_eq!(page.cards[1].severity == Severity::Ok, is_clean, "{field}");
         assert_eq!(page.activity[1].rows.is_empty(), is_clean, "{field}");
 
-        let (mut registry, mut text) = (crate::health_server::metrics_registry(), String::new());
+        let (mut registry, mut text) = (
+            maintenance::health_server::metrics_registry(),
+            String::new(),
+        );
         ControllerMetrics::new(&mut registry).record_patching(&decided);
         prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
         assert_eq!(

@@ -11,11 +11,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The Kubernetes API clients for the cluster in which this pod runs.
 #[derive(Clone)]
-pub(crate) struct ClusterClients {
+pub struct ClusterClients {
     /// The Kubernetes API client for requests other than watches, with a read timeout of 5 seconds.
-    pub(crate) request_client: Client,
+    pub request_client: Client,
     /// The Kubernetes API client for watches, which can be idle for minutes.
-    pub(crate) watch_client: Client,
+    pub watch_client: Client,
     config: Config,
 }
 
@@ -24,7 +24,7 @@ impl ClusterClients {
     ///
     /// # Errors
     /// Fails if the process does not run in a pod.
-    pub(crate) fn in_cluster() -> Result<Self> {
+    pub fn in_cluster() -> Result<Self> {
         let message = "cannot load the in-cluster configuration (this command must run in a pod)";
         let mut config = Config::incluster().context(message)?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
@@ -49,7 +49,7 @@ impl ClusterClients {
     ///
     /// # Errors
     /// Fails if the address is invalid.
-    pub(crate) fn for_server(&self, address: &str, port: u16) -> Result<Client> {
+    pub fn for_server(&self, address: &str, port: u16) -> Result<Client> {
         let host = if address.contains(':') {
             format!("[{address}]")
         } else {
@@ -61,13 +61,10 @@ impl ClusterClients {
         config.tls_server_name = Some("kubernetes.default.svc".into());
         Ok(k3s::client_builder(config).context(message)?.build())
     }
-}
 
-#[cfg(test)]
-impl ClusterClients {
     /// Creates the clients for a test from the client of a mock API. Clients for individual servers
     /// are not functional.
-    pub(crate) fn for_test(client: Client) -> Self {
+    pub fn for_test(client: Client) -> Self {
         let config = Config::new(http::Uri::from_static("https://127.0.0.1:1"));
         Self {
             request_client: client.clone(),

@@ -39,7 +39,7 @@ const CONTROLLER_SELECTOR: &str = "app.kubernetes.io/component=controller";
 ///
 /// # Errors
 /// Fails if the controller's pods cannot be listed.
-pub(super) async fn session_rules(
+pub async fn session_rules(
     client: &Client,
     node: &str,
     (spec, drain): (&UpdateManagerSpec, &DrainSettings),
@@ -151,10 +151,7 @@ fn is_finished(pod: &Pod) -> bool {
 }
 
 /// Converts the result of one drain round to an observation for the planner.
-pub(super) fn observation_after(
-    round: engine::Result<DrainProgress>,
-    at: Timestamp,
-) -> DrainObservation {
+pub fn observation_after(round: engine::Result<DrainProgress>, at: Timestamp) -> DrainObservation {
     match round {
         Ok(progress) => DrainObservation {
             at,

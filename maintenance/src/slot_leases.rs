@@ -10,7 +10,7 @@ use updates::{UpdateSlot, names};
 
 /// The label of the Leases that represent update slots. Selecting by this label excludes the leader
 /// election Lease, whose constant renewals are irrelevant.
-pub(in super::super) const LABEL: &str = "maintenance.virtuozzo.io/update-lock";
+pub const LABEL: &str = "maintenance.virtuozzo.io/update-lock";
 
 fn slot_leases(client: &Client) -> Api<Lease> {
     Api::namespaced(client.clone(), names::NAMESPACE)
@@ -21,7 +21,7 @@ fn lease_name(number: u32) -> String {
 }
 
 /// Lists the occupied update slots, sorted by slot number.
-pub(super) async fn taken_slots(client: &Client) -> kube::Result<Vec<UpdateSlot>> {
+pub async fn taken_slots(client: &Client) -> kube::Result<Vec<UpdateSlot>> {
     let all = slot_leases(client)
         .list(&ListParams::default().labels(LABEL))
         .await?;
@@ -45,11 +45,7 @@ pub async fn updating_nodes(client: &Client) -> kube::Result<Vec<String>> {
 ///
 /// # Errors
 /// Fails with HTTP 409 if the slot is occupied.
-pub(super) async fn take_slot(
-    client: &Client,
-    slot: &UpdateSlot,
-    now: Timestamp,
-) -> kube::Result<()> {
+pub async fn take_slot(client: &Client, slot: &UpdateSlot, now: Timestamp) -> kube::Result<()> {
     let owner = OwnerReference {
         api_version: "v1".into(),
         kind: "Node".into(),
@@ -86,7 +82,7 @@ pub(super) async fn take_slot(
 ///
 /// # Errors
 /// Fails if the API is unreachable or rejects the request.
-pub(super) async fn free_slot(
+pub async fn free_slot(
     client: &Client,
     number: u32,
     is_free: impl AsyncFn(&UpdateSlot) -> kube::Result<bool>,

@@ -43,7 +43,7 @@ struct OwnerStatus {
 
 /// Returns the workloads of `baseline` that still exist. Without a baseline, returns the workloads
 /// that have a pod on `node`. The operator is not a workload, because it reports for itself.
-pub(crate) async fn workloads(
+pub async fn workloads(
     client: &Client,
     node: &str,
     baseline: Option<&Baseline>,

@@ -330,7 +330,7 @@ fn probe_pod(observed: &Node, host: &AgentPod, request: &ProbeRequest) -> kube::
 }
 
 /// Returns the security context of a probe pod, for the Pod Security Standard `restricted`.
-pub(crate) fn pod_security_context() -> Value {
+pub fn pod_security_context() -> Value {
     json!({
         "runAsNonRoot": true,
         "runAsUser": 65534,
@@ -339,7 +339,7 @@ pub(crate) fn pod_security_context() -> Value {
 }
 
 /// Returns the security context of the container in a probe pod.
-pub(crate) fn container_security_context() -> Value {
+pub fn container_security_context() -> Value {
     json!({
         "allowPrivilegeEscalation": false,
         "readOnlyRootFilesystem": true,

@@ -18,14 +18,14 @@ use crate::probe_server::{self, ProbeResponse};
 /// kubelet restarts the container.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum interval between two heartbeats of an idle main loop.
-pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// The path at which probe pods download [`PAYLOAD_BYTES`] bytes.
 pub(crate) const PAYLOAD_PATH: &str = "/payload";
 /// The size of a probe's request and response. The size exceeds a jumbo frame of 9000 bytes.
 pub(crate) const PAYLOAD_BYTES: usize = 10_000;
 
 /// The liveness, readiness and metrics that an operator pod serves over HTTP.
-pub(crate) struct Heartbeat {
+pub struct Heartbeat {
     started_at: Instant,
     /// The time of the main loop's last heartbeat.
     beat: Mutex<Instant>,
@@ -36,7 +36,7 @@ pub(crate) struct Heartbeat {
 impl Heartbeat {
     /// Creates the health state of a new process that is not ready yet. Adds `version` to the
     /// metrics in `registry`.
-    pub(crate) fn new(mut registry: Registry, version: &str) -> Arc<Self> {
+    pub fn new(mut registry: Registry, version: &str) -> Arc<Self> {
         registry.register(
             "build",
             "Version of the operator",
@@ -51,18 +51,18 @@ impl Heartbeat {
     }
 
     /// Records a heartbeat to show that the main loop is making progress.
-    pub(crate) fn beat(&self) {
+    pub fn beat(&self) {
         *self.beat.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
     /// Marks the process as ready and records a heartbeat.
-    pub(crate) fn set_ready(&self) {
+    pub fn set_ready(&self) {
         self.beat();
         self.ready.store(true, Ordering::Relaxed);
     }
 
     /// Marks the process as not ready because the process is shutting down.
-    pub(crate) fn set_stopping(&self) {
+    pub fn set_stopping(&self) {
         self.ready.store(false, Ordering::Relaxed);
     }
 
@@ -105,7 +105,7 @@ impl Heartbeat {
     ///
     /// # Errors
     /// Fails if the port is in use.
-    pub(crate) async fn serve(self: &Arc<Self>) -> Result<()> {
+    pub async fn serve(self: &Arc<Self>) -> Result<()> {
         let listener = probe_server::listen(PORT).await?;
         let heartbeat = Arc::clone(self);
         tokio::spawn(probe_server::serve(listener, move |path: &str| {
@@ -122,12 +122,12 @@ impl Heartbeat {
 }
 
 /// Returns an empty metrics registry with the prefix `smartup_`.
-pub(crate) fn metrics_registry() -> Registry {
+pub fn metrics_registry() -> Registry {
     Registry::with_prefix("smartup")
 }
 
 /// Registers and returns a gauge for a Unix timestamp in seconds.
-pub(crate) fn time_metric(registry: &mut Registry, name: &str, help: &str) -> Gauge {
+pub fn time_metric(registry: &mut Registry, name: &str, help: &str) -> Gauge {
     let gauge = Gauge::default();
     registry.register_with_unit(name, help, Unit::Seconds, gauge.clone());
     gauge

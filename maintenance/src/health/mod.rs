@@ -23,8 +23,8 @@ use updates::health::{
 
 pub use self::network_probe::{ProbeRequest, run_probe};
 use self::probe_pods::Prober;
-pub(crate) use probe_pods::{container_security_context, pod_security_context};
-pub(crate) use queries::workloads;
+pub use self::probe_pods::{container_security_context, pod_security_context};
+pub use self::queries::workloads;
 
 /// The timeout for all queries of one snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
