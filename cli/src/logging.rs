@@ -11,7 +11,7 @@ use crate::commands::{Cli, LogFormat};
 use crate::output::{LogWriter, PlainLogFormat};
 
 /// The log targets of smartup's own code: the workspace crates that are linked into the binary.
-const CRATES: [&str; 16] = [
+const CRATES: [&str; 17] = [
     "cluster",
     "control",
     "engine",
@@ -27,6 +27,7 @@ const CRATES: [&str; 16] = [
     "safety",
     "smartup",
     "templates",
+    "update_agent",
     "updates",
 ];
 

@@ -197,30 +197,30 @@ impl OperatorCommand {
                 operator::run_controller(&pod.into(), plans.as_ref(), &stop_on_signal()?).await?;
             }
             OperatorAction::Agent(pod) => {
-                Box::pin(operator::run_agent(&pod.into(), &stop_on_signal()?)).await?;
+                Box::pin(update_agent::run_agent(&pod.into(), &stop_on_signal()?)).await?;
             }
-            OperatorAction::Guard => Box::pin(operator::run_guard()).await?,
+            OperatorAction::Guard => Box::pin(update_agent::run_guard()).await?,
             OperatorAction::Probe { request } => maintenance::health::run_probe(&request).await?,
             OperatorAction::WaitReady { operator_version } => {
                 operator::run_job(&operator_version, &stop_on_signal()?).await?;
             }
             OperatorAction::RunTask {
                 unit: TaskUnitArg::Update,
-            } => Box::pin(run_task(machine, operator::TaskUnit::Update)).await?,
+            } => Box::pin(run_task(machine, update_agent::TaskUnit::Update)).await?,
             OperatorAction::RunTask {
                 unit: TaskUnitArg::Check,
-            } => Box::pin(run_task(machine, operator::TaskUnit::Check)).await?,
+            } => Box::pin(run_task(machine, update_agent::TaskUnit::Check)).await?,
         }
         Ok(ExitCode::SUCCESS)
     }
 }
 
-async fn run_task(machine: &Machine, unit: operator::TaskUnit) -> Result<()> {
+async fn run_task(machine: &Machine, unit: update_agent::TaskUnit) -> Result<()> {
     // Packages must be repairable while D-Bus is broken. Only a change of k3s requires the
     // installation.
     let host = crate::local::undiscovered_host(machine);
     let host = host.rediscover().await.unwrap_or(host);
     let change_k3s = async |task| lifecycle::change_k3s(&host.rediscover().await?, task).await;
 
-    operator::run_task(&host, unit, change_k3s).await
+    update_agent::run_task(&host, unit, change_k3s).await
 }

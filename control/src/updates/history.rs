@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 
 use jiff::tz::TimeZone;
 use lifecycle::format_table;
-use operator::UpdateRecord;
 use serde::Serialize;
+use update_agent::UpdateRecord;
 use updates::api::RollbackOutcome;
 use updates::{PackageName, time_format};
 

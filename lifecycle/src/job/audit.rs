@@ -1,9 +1,9 @@
 //! Jobs that report the installed and the missing updates of a host. The jobs need no cluster.
 
 use engine::{Error, Result};
-use operator::StoredHistory;
 use packages::HostAccess;
 use serde::{Deserialize, Serialize};
+use update_agent::StoredHistory;
 use updates::PackageName;
 use updates::api::{PackageSelection, UpdateListing};
 
@@ -44,6 +44,6 @@ impl Job for ListMissingUpdates {
     const RUNS_IN_ANY_CLUSTER: bool = true;
 
     async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        operator::check_packages(&HostAccess::this_host(), &PackageSelection::default()).await
+        update_agent::check_packages(&HostAccess::this_host(), &PackageSelection::default()).await
     }
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use cluster::ContainerRuntime;
 use engine::{Context as _, Result};
-use operator::auto_updates::{describe_takeover, held_services};
 use serde::{Deserialize, Serialize};
+use update_agent::auto_updates::{describe_takeover, held_services};
 use updates::api::HostRules;
 
 use super::{Job, JobContext};

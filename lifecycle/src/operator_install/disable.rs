@@ -370,8 +370,8 @@ pub async fn release_host(host: &Host) -> Result<Vec<String>> {
     if !host.facts.root {
         return Err(Error::failed("smartup must run as root").hint("run the command with sudo"));
     }
-    operator::remove_recovery_files(host)?;
-    let released = operator::auto_updates::release_services(host).await?;
+    update_agent::remove_recovery_files(host)?;
+    let released = update_agent::auto_updates::release_services(host).await?;
     if let Some(kept) = boot::restore(host).await? {
         host.reporter.warn(kept, None);
     }

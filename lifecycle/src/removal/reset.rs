@@ -24,7 +24,7 @@ const COMPONENTS: [&str; 5] = [
     "k3s",
     k3s::ImagesStep::COMPONENT,
     maintenance::image::JOURNAL_COMPONENT,
-    operator::auto_updates::JOURNAL_COMPONENT,
+    update_agent::auto_updates::JOURNAL_COMPONENT,
 ];
 
 /// The mode of a host reset, which depends on whether the cluster keeps running, is deleted, or has
@@ -272,7 +272,7 @@ pub(crate) async fn undo_changes(
         k3s::stop_all_units(k3s, host).await?;
     }
 
-    operator::remove_recovery_files(host)?;
+    update_agent::remove_recovery_files(host)?;
 
     // This directory holds the binaries that `smartup apply` uploaded. The current process keeps
     // running even if its own binary is deleted.
@@ -362,7 +362,7 @@ pub(crate) async fn roll_back_adoption(k3s: &K3sHost, host: &mut Host) -> Result
 /// True for the changes that `enable-updates` and the operator can make before an adoption.
 fn is_operator_component(component: &str) -> bool {
     component == maintenance::image::JOURNAL_COMPONENT
-        || component == operator::auto_updates::JOURNAL_COMPONENT
+        || component == update_agent::auto_updates::JOURNAL_COMPONENT
 }
 
 /// Reloads a keepalived that ran before smartup. Otherwise, keepalived would keep running smartup's
@@ -434,7 +434,9 @@ async fn undo_other(
         "k3s" => k3s::undo_k3s(k3s, host, data).await,
         k3s::ImagesStep::COMPONENT => k3s::ImagesStep::remove_archives(k3s),
         maintenance::image::JOURNAL_COMPONENT => maintenance::image::undo_image(k3s, data).await,
-        operator::auto_updates::JOURNAL_COMPONENT => operator::auto_updates::undo_hold(host, data),
+        update_agent::auto_updates::JOURNAL_COMPONENT => {
+            update_agent::auto_updates::undo_hold(host, data)
+        }
         other => Err(unknown_component_error(other)),
     }
 }
@@ -464,7 +466,7 @@ pub fn describe_change(undo: &UndoRecord) -> String {
             "operator image".into()
         }
         UndoRecord::Other { component, data }
-            if component == operator::auto_updates::JOURNAL_COMPONENT =>
+            if component == update_agent::auto_updates::JOURNAL_COMPONENT =>
         {
             format!(
                 "override that disables {}",

@@ -8,8 +8,8 @@ use std::time::Duration;
 use cluster::{K3sSource, K3sVersion, ReleaseReference};
 use engine::{Error, ErrorKind, EventReporter, Host, Machine, Result, RetryPolicy, RunEvent};
 use k3s::K3sHost;
-use operator::K3sTask;
 use tokio_util::sync::CancellationToken;
+use update_agent::K3sTask;
 use updates::K3sUpdate;
 
 use crate::lock::lock_host;

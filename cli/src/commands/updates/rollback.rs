@@ -10,8 +10,8 @@ use control::updates::node_requests::format_results;
 use control::updates::rollback::RollbackPlan;
 use engine::platform::require_linux;
 use engine::{Machine, Result};
-use operator::LocalRollback;
 use serde::Serialize;
+use update_agent::LocalRollback;
 use updates::PackageName;
 
 use super::{EditArgs, parse_argument};

@@ -7,8 +7,8 @@ use engine::{Error, ErrorReason, Result};
 use kube::api::ObjectMeta;
 use lifecycle::job::Job;
 use lifecycle::job::audit::GetUpdateHistory;
-use operator::{StoredHistory, UpdateRecord};
 use serde::Deserialize;
+use update_agent::{StoredHistory, UpdateRecord};
 use updates::api::UpdateRun;
 
 use crate::console::Console;

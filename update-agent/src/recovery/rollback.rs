@@ -8,16 +8,16 @@ use packages::{HostAccess, PackageManager};
 use updates::TransactionId;
 use updates::api::{HostRules, RollbackRecord, RollbackTrigger};
 
-use crate::agent::history;
-use crate::agent::outdated_services::restart_outdated_services;
-use crate::agent::packet_filters::request_reboot_for_filters;
-use crate::agent::state_dir::StateDir;
+use crate::history;
+use crate::outdated_services::restart_outdated_services;
+use crate::packet_filters::request_reboot_for_filters;
+use crate::state_dir::StateDir;
 
 const LOCK_DIRECTORY: &str = "/run/smartup";
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Acquires the lock that serializes update tasks and rollbacks. Returns `None` if the lock is held.
-pub(in crate::agent) fn try_lock(machine: &Machine) -> Result<Option<HostLock>> {
+pub(crate) fn try_lock(machine: &Machine) -> Result<Option<HostLock>> {
     machine
         .fs
         .create_dir_all(LOCK_DIRECTORY)
@@ -30,7 +30,7 @@ pub(in crate::agent) fn try_lock(machine: &Machine) -> Result<Option<HostLock>> 
 }
 
 /// Waits for the lock of [`try_lock`], without a timeout.
-pub(in crate::agent) async fn wait_for_lock(machine: &Machine) -> Result<HostLock> {
+pub(crate) async fn wait_for_lock(machine: &Machine) -> Result<HostLock> {
     loop {
         if let Some(lock) = try_lock(machine)? {
             return Ok(lock);
@@ -48,7 +48,7 @@ pub(super) fn records(root: &Path) -> Result<Vec<RollbackRecord>> {
 
 /// Restores the packages from before `update` on this host, and restarts the affected services. The
 /// caller must hold the lock of [`try_lock`].
-pub(in crate::agent) async fn roll_back(
+pub(crate) async fn roll_back(
     host: &HostAccess,
     rules: &HostRules,
     update: &TransactionId,
@@ -103,7 +103,7 @@ async fn start_stopped_services(machine: &Machine, update: &TransactionId) -> Re
 
 /// Removes a rolled-back kernel that no longer runs, and ends an unneeded override of the default
 /// kernel. The caller must hold the lock of [`try_lock`].
-pub(in crate::agent) async fn release_kernels(machine: &Machine, host: &HostAccess) -> Result<()> {
+pub(crate) async fn release_kernels(machine: &Machine, host: &HostAccess) -> Result<()> {
     if let Ok(manager) = PackageManager::detect(host) {
         Box::pin(packages::rollback::finish(host, manager)).await;
     }

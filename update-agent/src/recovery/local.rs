@@ -9,9 +9,9 @@ use updates::api::{RecordState, RollbackRecord, RollbackTrigger};
 use updates::{BannedPackages, PackageName};
 
 use super::rollback;
-use crate::agent::outdated_services::{OutdatedServices, with_outdated_services};
-use crate::agent::state_dir::StateDir;
-use crate::agent::task::TaskUnit;
+use crate::outdated_services::{OutdatedServices, with_outdated_services};
+use crate::state_dir::StateDir;
+use crate::task::TaskUnit;
 
 /// The time to wait for the lock, which an idle host guard holds only briefly.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@ use super::{
     AgentStep, HostAction, Observed, TaskState, TaskUnitState, TransactionView, other_work,
     progress_report,
 };
-use crate::agent::task::{BootTarget, TaskKind, TaskResult, TaskUnit};
+use crate::task::{BootTarget, TaskKind, TaskResult, TaskUnit};
 
 /// Returns true if the timer of a trial boot runs although a reboot would disrupt workloads or
 /// interrupt a rollback.

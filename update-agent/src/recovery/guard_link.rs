@@ -14,9 +14,9 @@ use updates::api::{
     UpdateTransaction,
 };
 
-use crate::agent::host::HostHandle;
-use crate::agent::state_dir::StateDir;
-use crate::agent::task::host_uptime;
+use crate::host::HostHandle;
+use crate::state_dir::StateDir;
+use crate::task::host_uptime;
 
 const UNIT: &str = "smartup-guard.service";
 pub(super) const UNIT_FILE: &str = "/etc/systemd/system/smartup-guard.service";
@@ -25,12 +25,12 @@ const ORDERS_FILE: &str = "guard.json";
 const CONTACT_FILE: &str = "contact.json";
 
 /// The interval between two checks of the connection. The shortest `timeouts.verify` is a minute.
-pub(in crate::agent) const CONTACT_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const CONTACT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The instructions for the host guard. The guard exits when the file no longer exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(in crate::agent) struct GuardOrders {
+pub(crate) struct GuardOrders {
     pub node: String,
     /// The update to roll back after a loss of contact. `None` if the guard only watches a trial.
     pub update: Option<TransactionId>,
@@ -46,10 +46,7 @@ impl GuardOrders {
     }
 
     /// Returns the orders for the current phase, or `None` if the host needs no guard.
-    pub(in crate::agent) fn of_node(
-        object: &NodeUpdate,
-        trial: Option<TrialState>,
-    ) -> Option<Self> {
+    pub(crate) fn of_node(object: &NodeUpdate, trial: Option<TrialState>) -> Option<Self> {
         let (t, rules) = (object.spec.transaction.as_ref()?, &object.spec.host);
 
         let has_installed = (t.host_modified || t.phase == Phase::Installing)
@@ -92,7 +89,7 @@ impl GuardOrders {
 /// update can change the clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(in crate::agent) struct Contact {
+pub(crate) struct Contact {
     /// The uptime at which the update agent last reached the API.
     pub api: SignedDuration,
     /// The uptime by which a working controller ends the phase. `None` without a deadline.
@@ -107,7 +104,7 @@ impl Contact {
     }
 
     /// Returns the contact after the API has returned `transaction` at `uptime`.
-    pub(in crate::agent) fn renewed(
+    pub(crate) fn renewed(
         before: Option<Self>,
         transaction: &UpdateTransaction,
         uptime: SignedDuration,
@@ -126,19 +123,19 @@ impl Contact {
     }
 
     /// Returns the last uptime at which both the API and the controller appeared to work.
-    pub(in crate::agent) fn last_complete(&self) -> SignedDuration {
+    pub(crate) fn last_complete(&self) -> SignedDuration {
         self.controller_due
             .map_or(self.api, |due| due.min(self.api))
     }
 }
 
 /// Returns true unless the host at `root` is known to have no guard.
-pub(in crate::agent) fn is_armed(root: &Path) -> bool {
+pub(crate) fn is_armed(root: &Path) -> bool {
     !matches!(GuardOrders::read(&StateDir::in_root(root)), Ok(None))
 }
 
 /// Records that the API has just returned `current`.
-pub(in crate::agent) fn record_contact(root: &Path, current: &NodeUpdate) -> Result<()> {
+pub(crate) fn record_contact(root: &Path, current: &NodeUpdate) -> Result<()> {
     let Some(transaction) = &current.spec.transaction else {
         return remove_guard(&Machine::at(root));
     };
@@ -149,7 +146,7 @@ pub(in crate::agent) fn record_contact(root: &Path, current: &NodeUpdate) -> Res
 }
 
 /// Starts, updates or removes the host guard, as the transaction requires.
-pub(in crate::agent) async fn sync_guard(
+pub(crate) async fn sync_guard(
     host: &HostHandle,
     object: &NodeUpdate,
     trial: Option<TrialState>,

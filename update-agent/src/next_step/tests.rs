@@ -6,7 +6,7 @@ use updates::api::{RebootNeed, Reboots};
 use updates::{HostCommand, PackageName};
 
 use super::*;
-use crate::agent::task::BootTarget;
+use crate::task::BootTarget;
 
 const TIMEOUT: SignedDuration = SignedDuration::from_mins(30);
 

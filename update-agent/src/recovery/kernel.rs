@@ -7,8 +7,8 @@ use engine::{Machine, Result};
 use packages::PackageTransaction;
 use updates::api::{HostRules, Trial, TrialBoots, TrialState};
 
-use crate::agent::state_dir::StateDir;
-use crate::agent::task::{BootTarget, shorten_text};
+use crate::state_dir::StateDir;
+use crate::task::{BootTarget, shorten_text};
 
 /// The state file that records whether the only server's API failed to start in the last trial.
 const API_FAILURE_FILE: &str = "trial-api-failed.json";
@@ -43,7 +43,7 @@ pub(super) fn record_api_failure(machine: &Machine, has_failed: bool) -> Result<
 }
 
 /// Returns the reason why a new kernel boots without a trial, or `None` if the host has a fallback.
-pub(in crate::agent) async fn no_fallback(machine: &Machine, rules: &HostRules) -> Option<String> {
+pub(crate) async fn no_fallback(machine: &Machine, rules: &HostRules) -> Option<String> {
     if rules.trial_boot == TrialBoots::Never {
         return Some("trialBoot is set to never".into());
     }
@@ -57,7 +57,7 @@ pub(in crate::agent) async fn no_fallback(machine: &Machine, rules: &HostRules) 
 
 /// Returns true if the node must be drained before `transaction` is installed. An additional kernel
 /// needs no drain if [`protect`] keeps that kernel from booting until its trial.
-pub(in crate::agent) async fn requires_drain(
+pub(crate) async fn requires_drain(
     machine: &Machine,
     rules: &HostRules,
     transaction: &PackageTransaction,
@@ -70,7 +70,7 @@ pub(in crate::agent) async fn requires_drain(
 }
 
 /// Keeps the running kernel as the default during an installation.
-pub(in crate::agent) async fn protect(machine: &Machine, rules: &HostRules) -> Result<()> {
+pub(crate) async fn protect(machine: &Machine, rules: &HostRules) -> Result<()> {
     match no_fallback(machine, rules).await {
         None => boot::protect(machine).await,
         Some(_) => Ok(()),
@@ -78,7 +78,7 @@ pub(in crate::agent) async fn protect(machine: &Machine, rules: &HostRules) -> R
 }
 
 /// Configures the boot loader, so that the next boot starts `target`.
-pub(in crate::agent) async fn select(
+pub(crate) async fn select(
     machine: &Machine,
     rules: &HostRules,
     target: &BootTarget,

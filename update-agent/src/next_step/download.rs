@@ -6,7 +6,7 @@ use updates::{PackageName, TransactionId};
 use super::{
     HostAction, Observed, TaskState, TaskUnitSnapshot, TaskUnitState, other_work, start_failure,
 };
-use crate::agent::task::{TaskKind, TaskOutput, TaskResult, TaskUnit, shorten_text};
+use crate::task::{TaskKind, TaskOutput, TaskResult, TaskUnit, shorten_text};
 
 /// The state of the download for a request or a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,7 +75,7 @@ pub(super) fn download_ahead(case: &Observed<'_>, request: &DownloadRequest) -> 
 
 /// Returns the progress of a download request for `status.download`. The progress is derived from
 /// the task files, so that a restarted update agent reports the same value.
-pub(in crate::agent) fn download_progress(
+pub(crate) fn download_progress(
     request: &DownloadRequest,
     update: &TaskUnitSnapshot<'_>,
 ) -> DownloadProgress {

@@ -18,10 +18,10 @@ use updates::api::{RecordState, RollbackTrigger, TrialState};
 
 use super::guard_link::{CONTACT_INTERVAL, Contact, GuardOrders};
 use super::{kernel, rollback};
-use crate::agent::host::HostHandle;
-use crate::agent::host_command::{REBOOT_TIMEOUT, run_host_command};
-use crate::agent::state_dir::StateDir;
-use crate::agent::task::{TaskUnit, host_uptime};
+use crate::host::HostHandle;
+use crate::host_command::{REBOOT_TIMEOUT, run_host_command};
+use crate::state_dir::StateDir;
+use crate::task::{TaskUnit, host_uptime};
 
 /// The state of the node, as the kubelet's credentials show it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! The update agent. Reports the node's status in the `NodeUpdate`, applies the `NodeUpdate` spec
 //! to the host, and disables the host's own automatic updates.
 
+pub mod auto_updates;
 mod history;
 mod host;
 mod host_command;
@@ -45,6 +46,7 @@ use updates::api::{
 };
 use updates::{BootId, TransactionId, diff_patch, names};
 
+use self::auto_updates::AutoUpdateHold;
 use self::host::{HostHandle, OwnedUnitSnapshot, storage_services};
 use self::next_step::{
     AgentStep, HostAction, Observed, ProgressReport, TaskState, TaskUnitSnapshot,
@@ -63,7 +65,6 @@ use self::update_check::{
     CheckHistory, CheckRequest, HostFingerprint, StartedCheck, failed_listing, with_k3s,
 };
 use self::vip::{ServerAddress, VipLocation, VipProbe};
-use crate::auto_updates::{self, AutoUpdateHold};
 
 pub use self::history::{StoredHistory, UpdateRecord};
 pub use self::recovery::{LocalRollback, remove_recovery_files, run_guard};

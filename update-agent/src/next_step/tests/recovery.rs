@@ -4,7 +4,7 @@ use updates::api::{HostLimits, NodeUpdate, NodeUpdateSpec, Rollback, Rollbacks};
 use updates::{NodePolicy, UpdateStage};
 
 use super::*;
-use crate::agent::recovery::guard_link::{Contact, GuardOrders};
+use crate::recovery::guard_link::{Contact, GuardOrders};
 
 const LIMITS: HostLimits = HostLimits {
     trial_seconds: 1800,

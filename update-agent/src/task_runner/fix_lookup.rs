@@ -6,7 +6,7 @@ use engine::{Error, Result};
 use packages::{HostAccess, PackageManager};
 use updates::api::FixLookup;
 
-use crate::agent::task::{CheckResult, FixTask};
+use crate::task::{CheckResult, FixTask};
 
 /// The timeout for a lookup. The rest of the 15 minutes of a check is for the listing.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10 * 60);

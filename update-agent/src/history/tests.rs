@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use updates::api::ChangeOutcome;
 
 use super::*;
-use crate::agent::state_dir::StateDir;
+use crate::state_dir::StateDir;
 
 const ID: &str = "0123456789abcdef";
 const AT: &str = "2026-11-21T01:00:00Z";
