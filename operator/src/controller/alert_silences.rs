@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use updates::CaBundle;
 use updates::api::{AlertSilences, Phase};
 
-use super::executor::{error_causes, http_client};
+use super::http_client::{error_causes, http_client};
 use super::observed::ObservedCluster;
 
 /// The time after which an Alertmanager silence expires unless renewed.
@@ -324,7 +324,7 @@ impl<'a> AlertmanagerApi<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::executor::http_tests::{install_provider, serve_responses};
+    use super::super::http_client::tests::{install_provider, serve_responses};
     use super::*;
 
     #[tokio::test]

@@ -8,7 +8,7 @@ use k3s::ReleaseChannels;
 use tokio::sync::Notify;
 use updates::CaBundle;
 
-use super::executor::http_client;
+use super::http_client::http_client;
 use super::k3s_rollout::KnownChannels;
 
 /// The interval between two queries of the release channels. k3s publishes a release every few

@@ -8,7 +8,9 @@
 mod alert_silences;
 mod channel_watch;
 mod executor;
+mod http_client;
 mod k3s_rollout;
+mod maintenance_conditions;
 mod metrics;
 mod observed;
 mod pacing;

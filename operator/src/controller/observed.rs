@@ -17,7 +17,7 @@ use updates::api::{
 };
 use updates::{NodeCordon, NodeRequest, PublicationDates, names};
 
-use super::executor::MaintenanceConditions;
+use super::maintenance_conditions::MaintenanceConditions;
 use super::plan_watch::ReleasedPlan;
 
 /// The subset of a Node that the controller uses. The other fields, especially the image list, are

@@ -19,7 +19,7 @@ use updates::upgrade_plan::{
 };
 use updates::{CaBundle, PlanNamespace};
 
-use super::executor::{error_causes, http_client};
+use super::http_client::{error_causes, http_client};
 use super::store::ObjectStore;
 
 /// The interval between two queries of an upgrade Plan's channel URL. Matches the default of
@@ -198,7 +198,7 @@ async fn newest_version(url: &str, ca_bundle: Option<&CaBundle>) -> ChannelResul
 
 #[cfg(test)]
 mod tests {
-    use super::super::executor::http_tests::{install_provider, serve_responses};
+    use super::super::http_client::tests::{install_provider, serve_responses};
     use super::*;
 
     #[tokio::test]

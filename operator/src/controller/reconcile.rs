@@ -424,6 +424,7 @@ mod tests {
     use updates::{NodeCordon, NodePolicy, UpdateStage};
 
     use super::*;
+    use crate::controller::maintenance_conditions::MaintenanceConditions;
 
     fn view(name: &str, labels: BTreeMap<String, String>) -> NodeView {
         let uid = format!("uid-{name}");
@@ -437,7 +438,7 @@ mod tests {
             address: None,
             cordon: NodeCordon::No,
             awaits_drain: false,
-            maintenance: crate::controller::executor::MaintenanceConditions::default(),
+            maintenance: MaintenanceConditions::default(),
             run_requested: None,
             request: None,
             version: String::new(),

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use updates::CaBundle;
 use updates::api::BlockingAlerts;
 
-use super::http_client::{error_causes, http_client};
+use crate::controller::http_client::{error_causes, http_client};
 
 /// The response to an instant query from Prometheus or a compatible server (Prometheus
 /// documentation, "HTTP API", instant queries).
@@ -96,8 +96,8 @@ async fn query_alerts(
 mod tests {
     use serde_json::json;
 
-    use super::super::http_client::tests::{install_provider, serve_responses};
     use super::*;
+    use crate::controller::http_client::tests::{install_provider, serve_responses};
 
     fn rules(url: &str) -> BlockingAlerts {
         serde_json::from_value(

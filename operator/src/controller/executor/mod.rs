@@ -11,8 +11,6 @@ mod etcd;
 mod events;
 mod health_checks;
 mod hook_jobs;
-mod http_client;
-mod maintenance_conditions;
 mod metadata_changes;
 mod notifier;
 mod notify;
@@ -48,14 +46,10 @@ use self::api_writes::WriteResult;
 pub(super) use self::etcd::etcd_state;
 pub(super) use self::events::{UpdateEvent, rollout_stopped};
 use self::health_checks::HealthChecks;
-#[cfg(test)]
-pub(super) use self::http_client::tests as http_tests;
-pub(super) use self::http_client::{error_causes, http_client};
-pub(super) use self::maintenance_conditions::MaintenanceConditions;
-use self::maintenance_conditions::{supports_conditions, write_conditions};
 use self::metadata_changes::MetadataChanges;
 use self::notifier::{Notifier, WebhookStatus};
 use self::stall_detector::StallDetector;
+use super::maintenance_conditions::{MaintenanceConditions, supports_conditions, write_conditions};
 use super::observed::{NodeView, ObservedCluster};
 use super::plan_watch::ReleasedPlan;
 

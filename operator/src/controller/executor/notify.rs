@@ -14,8 +14,8 @@ use serde_json::json;
 use updates::api::{Notice, NotifySettings, UpdateManagerSpec};
 use updates::{CaBundle, NotifyValues, WebUrl, names};
 
-use super::http_client::http_client;
 use super::notify_url::parse_service_url;
+use crate::controller::http_client::http_client;
 
 /// The name of the Secret that contains the webhook URL.
 const SECRET_NAME: &str = "smartup-notify";
@@ -295,8 +295,8 @@ impl Webhook {
 mod tests {
     use fake_api::FakeApi;
 
-    use super::super::http_client::tests::{install_provider, serve_responses};
     use super::*;
+    use crate::controller::http_client::tests::{install_provider, serve_responses};
 
     fn update() -> NotifiedUpdate {
         NotifiedUpdate {

@@ -9,6 +9,7 @@ use updates::{NodeCordon, names};
 
 use super::super::observed::NodeView;
 use super::*;
+use crate::controller::http_client;
 
 const OPERATOR_API: &str = "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/vz-maintenance-operator/leases";

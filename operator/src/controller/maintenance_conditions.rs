@@ -17,24 +17,24 @@ const MIN_VERSION: (u64, u64) = (1, 37);
 /// The maintenance conditions of a node. A field is true if the condition has the status `True`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a condition")]
-pub(in super::super) struct MaintenanceConditions {
+pub(super) struct MaintenanceConditions {
     /// True if the node has the condition `MaintenancePlanned`, which means that the node will be
     /// updated.
-    pub(in super::super) planned: bool,
+    pub(super) planned: bool,
     /// True if the node has the condition `MaintenanceInProgress`, which means that the node is
     /// being updated.
-    pub(in super::super) in_progress: bool,
+    pub(super) in_progress: bool,
     /// True if the node has the condition `DrainInProgress`, which means that the node's pods are
     /// being evicted.
-    pub(in super::super) draining: bool,
+    pub(super) draining: bool,
     /// True if the node has the condition `Drained`, which means that the node's pods have been
     /// evicted.
-    pub(in super::super) drained: bool,
+    pub(super) drained: bool,
 }
 
 impl MaintenanceConditions {
     /// The reason of all node conditions that smartup sets.
-    pub(in super::super) const REASON: &str = "SmartupUpdate";
+    pub(super) const REASON: &str = "SmartupUpdate";
 
     /// Returns the conditions for a node whose update is in `phase`. `awaits_drain` is true for a
     /// node that is queued for an update with a drain.
@@ -59,7 +59,7 @@ impl MaintenanceConditions {
     }
 
     /// Builds the conditions from the types of the node conditions that smartup has set to `True`.
-    pub(in super::super) fn from_types<'a>(types: impl Iterator<Item = &'a str>) -> Self {
+    pub(super) fn from_types<'a>(types: impl Iterator<Item = &'a str>) -> Self {
         let mut found = Self::default();
         for name in types {
             match name {

@@ -11,7 +11,7 @@ use updates::CaBundle;
 ///
 /// # Errors
 /// Fails if `ca_bundle` contains an invalid certificate.
-pub(in super::super) fn http_client(ca_bundle: Option<&CaBundle>) -> Result<Client> {
+pub(super) fn http_client(ca_bundle: Option<&CaBundle>) -> Result<Client> {
     let error_context = "cannot create an HTTP client with spec.caBundle";
     let mut roots: Vec<_> = webpki_root_certs::TLS_SERVER_ROOT_CERTS
         .iter()
@@ -25,7 +25,7 @@ pub(in super::super) fn http_client(ca_bundle: Option<&CaBundle>) -> Result<Clie
 
 /// Formats an error with all underlying causes, which reqwest's message omits. Removes the URL,
 /// which may contain a token.
-pub(in super::super) fn error_causes(error: reqwest::Error) -> String {
+pub(super) fn error_causes(error: reqwest::Error) -> String {
     let error = error.without_url();
     let mut text = error.to_string();
     let mut next = std::error::Error::source(&error);
@@ -37,7 +37,7 @@ pub(in super::super) fn error_causes(error: reqwest::Error) -> String {
 }
 
 #[cfg(test)]
-pub(in super::super) mod tests {
+pub(super) mod tests {
     use std::collections::VecDeque;
     use std::sync::{Arc, Mutex};
 
@@ -50,14 +50,14 @@ pub(in super::super) mod tests {
 
     /// Installs the rustls crypto provider, which every HTTP client requires. smartup's `main` also
     /// installs the provider.
-    pub(in super::super::super) fn install_provider() {
+    pub(in super::super) fn install_provider() {
         let _ = rustls::crypto::ring::default_provider().install_default();
     }
 
     /// Starts an HTTP server that sends the given responses in order and then stops. Returns the
     /// server's URL and the recorded requests. Every response has a `Location` header for testing
     /// redirects.
-    pub(in super::super::super) async fn serve_responses(
+    pub(in super::super) async fn serve_responses(
         responses: Vec<(u16, String)>,
     ) -> (String, Arc<Mutex<Vec<String>>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
