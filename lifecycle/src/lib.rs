@@ -23,6 +23,7 @@ pub mod operator_install;
 pub mod payload;
 pub mod removal;
 pub mod restart;
+mod restore;
 pub mod secrets;
 pub mod setup;
 pub mod snapshot;

@@ -11,6 +11,7 @@ use k3s::SnapshotName;
 use serde::{Deserialize, Serialize};
 
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
+use crate::restore;
 use crate::snapshot::{self, BackupReport, ListedSnapshot, RestoreResult, RestoreState};
 
 /// The etcd snapshots on a server, with the ID of the server's cluster.
@@ -94,7 +95,7 @@ impl Job for ExamineRestore {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let token = snapshot::parse_token(self.token)?;
-        snapshot::examine_restore(
+        restore::examine_restore(
             &context.k3s,
             &context.open_host(DEFAULT_TIMEOUT).await?,
             &self.snapshot,
@@ -113,7 +114,7 @@ impl Job for StopForRestore {
     const INSTALLS_SMARTUP: bool = true;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        snapshot::stop_for_restore(&context.k3s, &context.open_host(DEFAULT_TIMEOUT).await?).await
+        restore::stop_for_restore(&context.k3s, &context.open_host(DEFAULT_TIMEOUT).await?).await
     }
 }
 
@@ -140,7 +141,7 @@ impl Job for RestoreSnapshot {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let host = context.open_host(self.timeout).await?;
         let token = snapshot::parse_token(self.token)?;
-        snapshot::restore_snapshot(&context.k3s, &host, &self.snapshot, token, &self.servers).await
+        restore::restore_snapshot(&context.k3s, &host, &self.snapshot, token, &self.servers).await
     }
 }
 
@@ -166,7 +167,7 @@ impl Job for RejoinCluster {
             .join_token
             .map(|text| JoinCredentials::parse(&text.0))
             .transpose()?;
-        snapshot::rejoin_cluster(&context.k3s, &host, credentials, self.finish).await
+        restore::rejoin_cluster(&context.k3s, &host, credentials, self.finish).await
     }
 }
 
@@ -208,7 +209,7 @@ impl Job for FinishRestore {
     type Output = Vec<String>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        snapshot::finish_restore(
+        restore::finish_restore(
             &context.k3s,
             &context.open_host(DEFAULT_TIMEOUT).await?,
             &self.stale_nodes,
