@@ -22,7 +22,6 @@ use tokio::time::Instant;
 use super::cluster::cluster_nodes;
 use super::describe::api_port;
 use super::{Job, JobContext};
-use crate::disruption::{Disruption, is_disruptive, report_full_etcd, will_affect};
 use crate::lock::lock_host;
 use crate::membership::{Membership, ca_hash};
 use crate::operator_image::check_build;
@@ -30,6 +29,7 @@ use crate::removal::reset::roll_back_adoption;
 use crate::secrets::encryption;
 use crate::secrets::join_token::issue_tokens_for_all_roles;
 use crate::setup::planned_installation::{is_adopting, node_address};
+use crate::setup::restarts::{begin_setup, is_disruptive, report_full_etcd, will_affect};
 use crate::setup::rollback::Reconfiguration;
 use crate::setup::{self, HostSetup, SetupParts, SetupRequest, VrrpChoice};
 
@@ -227,7 +227,7 @@ pub(super) async fn change_host(
         Some(moving) => Box::pin(moving.reachable(k3s, &membership)).await,
         None => membership.clone(),
     };
-    let mut disruption = Disruption::begin_setup(k3s, host, &reachable, &parts).await?;
+    let mut disruption = begin_setup(k3s, host, &reachable, &parts).await?;
     let result = match Box::pin(apply(host, setup, parts, ignore, servers, timeout, context)).await
     {
         // An interrupted adoption keeps its changes, so that the next run can resume.

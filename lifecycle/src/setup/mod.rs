@@ -9,6 +9,7 @@ pub(crate) mod kernel_settings;
 pub(crate) mod planned_installation;
 pub(crate) mod planned_membership;
 mod resolve;
+pub(crate) mod restarts;
 pub(crate) mod rollback;
 pub(crate) mod source_address;
 mod writable;
