@@ -33,8 +33,15 @@ mod table;
 mod upgrade;
 pub mod version;
 
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Node;
+
 pub use lock::lock_host;
 pub use membership::Membership;
 pub use node_filter::follow_nodes;
 pub use table::format_table;
 pub use upgrade::k3s_update::change_k3s;
+
+/// All Nodes of the cluster, as [`k3s::watch_nodes`] provides them.
+type Nodes = Vec<Arc<Node>>;

@@ -178,7 +178,7 @@ impl Membership {
         if self.vrrp.is_some() {
             Some(keepalived::paths::UNIT)
         } else {
-            self.serves_health().then_some(crate::health::paths::UNIT)
+            self.serves_health().then_some(templates::health::UNIT)
         }
     }
 
@@ -414,7 +414,7 @@ mod tests {
     fn an_endpoint_replaces_keepalived_with_the_health_unit() {
         let mut options = HostOptions::new(Role::Server, endpoint("lb:6443"));
         let server = planned(&options).decide().unwrap();
-        assert_eq!(server.api_unit(), Some(crate::health::paths::UNIT));
+        assert_eq!(server.api_unit(), Some(templates::health::UNIT));
         assert_eq!(server.kubeconfig_url(), "https://lb:6443");
         let rules = server.firewall_rules(&Machine::local());
         assert!(rules.health && !rules.vrrp);

@@ -16,11 +16,10 @@ use k3s::K3sHost;
 use k3s::restore::{RestoreMarker, RestoreStage};
 use tokio::sync::watch;
 
-use crate::availability::{self, Nodes};
 use crate::binary_copy::BinaryCopyStep;
 use crate::error_log::ErrorLog;
-use crate::health;
 use crate::membership::Membership;
+use crate::{Nodes, availability, health};
 
 /// The path of the copy of smartup that the systemd unit of the node filter runs.
 pub(crate) const BINARY_PATH: &str = "/usr/local/sbin/smartup-node-filter";

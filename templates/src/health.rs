@@ -4,6 +4,9 @@ use serde::Serialize;
 
 use crate::{RenderError, render_template};
 
+/// The name of the systemd unit that serves the health endpoint.
+pub const UNIT: &str = "smartup-health.service";
+
 /// The template context of the systemd unit that serves the health endpoint for load balancers.
 #[derive(Debug, Serialize)]
 pub struct HealthService<'a> {

@@ -9,17 +9,16 @@ pub mod handover;
 pub(crate) mod settings;
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::Role;
 use engine::Result;
 use k3s::K3sHost;
-use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use tokio::sync::watch;
 
 use self::settings::AvailabilitySettings;
+use crate::Nodes;
 use crate::error_log::ErrorLog;
 use crate::membership::Membership;
 
@@ -27,9 +26,6 @@ use crate::membership::Membership;
 const RESYNC_INTERVAL: Duration = Duration::from_secs(15);
 /// The shortest time between two checks of the cluster DNS, and the delay after a failed check.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-
-/// All Nodes of the cluster, as [`k3s::watch_nodes`] provides them.
-pub(crate) type Nodes = Vec<Arc<Node>>;
 
 /// Scales the cluster DNS and withdraws dead nodes, as far as the settings of the cluster allow.
 /// `nodes` is `None` until the API has responded. Returns immediately on an agent node. On a

@@ -1,7 +1,7 @@
 //! The systemd unit and the files of the health endpoint.
 
-/// The unit that serves the health endpoint.
-pub(crate) const UNIT: &str = "smartup-health.service";
+pub(crate) use templates::health::UNIT;
+
 /// The path of the copy of the smartup binary that serves the health endpoint.
 pub(crate) const BINARY_PATH: &str = "/usr/local/sbin/smartup-health";
 /// The directory, relative to `/run`, of the marker file that makes the health endpoint fail when

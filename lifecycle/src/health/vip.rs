@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use super::cluster_ca::check_cluster_ca;
 use super::monitor::ApiMonitor;
 use super::state::{Health, VIP_UNREADY_TIMEOUT};
-use crate::availability::Nodes;
+use crate::Nodes;
 use crate::error_log::ErrorLog;
 
 /// Checks the API server, and updates keepalived's files. Logs errors, and never returns.

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::liveness::Liveness;
-use crate::availability::Nodes;
+use crate::Nodes;
 
 /// The time between two rounds of echo requests while all nodes respond.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
