@@ -11,7 +11,8 @@ use crate::commands::{Cli, LogFormat};
 use crate::output::{LogWriter, PlainLogFormat};
 
 /// The log targets of smartup's own code: the workspace crates that are linked into the binary.
-const CRATES: [&str; 17] = [
+const CRATES: [&str; 18] = [
+    "boot",
     "cluster",
     "control",
     "engine",
@@ -119,6 +120,7 @@ mod tests {
     #[test]
     fn two_verbose_flags_enable_debug_logs_for_smartup_only() {
         for target in [
+            "boot",
             "fleet::remote",
             "control",
             "operator",
