@@ -5,7 +5,9 @@ use std::path::PathBuf;
 
 use control::hosts::deployment::Goal;
 use engine::RunMode;
-use simulation::{A1, A2, NAMES, NODES, S1, S2, S3, SPARE, State, Sweep, World};
+use simulation::{A1, A2, HostId, NAMES, NODES, S1, S2, S3, SPARE, State, Sweep, World};
+
+use crate::diagnosis::failure;
 
 fn is_only_cluster(state: &State) -> Result<(), String> {
     match state.clusters.len() {
@@ -134,7 +136,7 @@ fn an_omitted_port_selects_the_default() {
     let record = record.replace("\"port\": 9443", "\"port\": 6443");
     world.disk(A1).write(path, record);
 
-    crate::diagnosis::failure(world.run(World::apply), "keep the current value");
+    failure(world.run(World::apply), "keep the current value");
 }
 
 #[test]
@@ -191,4 +193,103 @@ fn a_server_joins_an_existing_cluster() {
         .state()
         .check_healthy(&[S1, S2, S3, A1, A2, SPARE])
         .unwrap();
+}
+
+#[test]
+fn an_unreachable_agent_node_does_not_block_a_new_host() {
+    let world = World::cluster();
+    world.power_off(A1);
+    world.edit_config(|yaml| format!("{yaml}  - {{host: 10.79.0.16, role: agent}}\n"));
+
+    failure(world.run(World::apply), "cannot connect to 10.79.0.14");
+    assert!(world.state().node("s4").is_some());
+}
+
+#[test]
+fn five_servers_restart_with_one_server_down_but_not_with_two() {
+    let world = World::empty();
+    world.edit_config(|yaml| yaml.replace("role: agent", "role: server"));
+    world.run(World::apply).unwrap();
+    let assert_running_with = |hosts: &[HostId], argument: &str| {
+        for &host in hosts {
+            assert_eq!(running_values(&world, host, "kubelet-arg"), [argument]);
+        }
+    };
+
+    world.power_off(A2);
+    world.wait(60);
+    world.edit_config(|yaml| format!("{yaml}k3sArgs: [--kubelet-arg=max-pods=50]\n"));
+    failure(world.run(World::apply), "cannot connect to 10.79.0.15");
+    assert_running_with(&[S1, S2, S3, A1], "max-pods=50");
+
+    world.power_off(A1);
+    world.wait(60);
+    world.edit_config(|yaml| yaml.replace("max-pods=50", "max-pods=60"));
+    failure(world.run(World::apply), "5 members, 3 healthy, 3 required");
+    assert_running_with(&[S1, S2, S3], "max-pods=50");
+    world.assert_safe();
+}
+
+/// Returns the values of a setting of the k3s process on `host`.
+fn running_values(world: &World, host: HostId, key: &str) -> Vec<String> {
+    let process = world.state().hosts[host].k3s.clone();
+    process.unwrap().settings.values(key)
+}
+
+#[test]
+fn a_server_flag_reaches_only_servers_and_a_misspelled_flag_reaches_no_host() {
+    let world = World::cluster();
+    let original = world.workstation().read("cluster.yaml").unwrap();
+    let valid = format!("{original}k3sArgs: [--disable=traefik]\n");
+
+    world.edit_config(|_| valid.replace(".14,", ".14, k3sArgs: [--disabel=traefik],"));
+    failure(world.run(World::apply), "--disabel");
+    assert!(running_values(&world, S1, "disable").is_empty());
+
+    world.edit_config(|_| valid);
+    world.run(World::apply).unwrap();
+    assert_eq!(running_values(&world, S1, "disable"), ["traefik"]);
+    assert!(running_values(&world, A1, "disable").is_empty());
+
+    world.edit_config(|_| original);
+    world.run(World::apply).unwrap();
+    assert!(running_values(&world, S1, "disable").is_empty());
+}
+
+#[test]
+fn labels_and_taints_follow_the_config_without_a_restart() {
+    const ATTRIBUTES: &str = ".14, labels: {disk: ssd}, taints: ['gpu:NoSchedule'],";
+    let world = World::cluster();
+    let apply = || {
+        let changes = world.changes_of(World::apply);
+        assert!(!changes.iter().any(|change| change.contains("restart k3s")));
+        world.state().node("a1").cloned().unwrap()
+    };
+
+    world.edit_config(|yaml| yaml.replace(".14,", ATTRIBUTES));
+    let node = apply();
+    assert_eq!(node["metadata"]["labels"]["disk"], "ssd");
+    assert_eq!(node["spec"]["taints"][0]["key"], "gpu");
+
+    world.edit_config(|yaml| yaml.replace(ATTRIBUTES, ".14,"));
+    let node = apply();
+    assert!(node["metadata"]["labels"]["disk"].is_null());
+    assert!(node["spec"]["taints"][0].is_null());
+}
+
+#[test]
+fn the_registries_file_follows_the_config() {
+    const KEY: &str = "registries: ./registries.yaml\n";
+    let registries = "mirrors:\n  docker.io: {endpoint: ['https://mirror.example.org']}\n";
+    let world = crate::identity::single_server();
+    let installed = || world.disk(S1).read(k3s::paths::REGISTRIES);
+
+    world.workstation().write("registries.yaml", registries);
+    world.edit_config(|yaml| format!("{yaml}{KEY}"));
+    world.run(World::apply).unwrap();
+    assert_eq!(installed().as_deref(), Some(registries));
+
+    world.edit_config(|yaml| yaml.replace(KEY, ""));
+    world.run(World::apply).unwrap();
+    assert_eq!(installed(), None);
 }

@@ -1,9 +1,9 @@
-//! Executes the hints for an encryption of Secrets that smartup cannot complete.
+//! Enables the encryption of Secrets, and executes the hints if smartup cannot complete that change.
 
 use std::time::Duration;
 
 use k3s::SecretsEncryption;
-use simulation::{DATA, S1, S3, SERVERS, World};
+use simulation::{DATA, Layer, S1, S2, S3, SERVERS, World};
 
 use crate::diagnosis::{assert_apply_repairs, failure, follow};
 
@@ -87,4 +87,15 @@ fn a_server_with_another_key_is_removed_and_joins_again() {
 
     assert_encrypts(&world);
     world.state().check_healthy(&simulation::NODES).unwrap();
+}
+
+#[test]
+fn an_interrupted_encryption_is_resumed() {
+    let world = unencrypted_cluster();
+    world.interrupt_at(S2, Layer::Systemd, "restart k3s");
+    world.run(World::apply).unwrap_err();
+    world.wait(60);
+
+    assert_apply_repairs(&world);
+    assert_encrypts(&world);
 }

@@ -2,12 +2,16 @@
 
 use cluster::{ApiAddress, HostOptions, HostPayload, K3sConfig, K3sSource, Role};
 use control::hosts::deployment::Goal;
+use control::removal::cluster_reset::survey_for_reset;
 use engine::{Error, ErrorKind, Result, RunMode};
 use lifecycle::job::single_host::SetUpHost;
 use lifecycle::setup::{SetupRequest, VrrpChoice};
 use simulation::{
     A1, DATA, HostId, K3S_VERSION, Layer, NODES, S1, S2, S3, State, Sweep, VIP, World, k3s_binary,
 };
+
+use crate::secrets::{renew_on, rotate};
+use crate::upgrade::upgrade;
 
 pub(crate) const PINNED_NAME: &str = "/etc/rancher/k3s/config.yaml.d/zz-smartup-name.yaml";
 const FIRST_ERROR: &str = "failed to start the first time";
@@ -520,4 +524,43 @@ fn the_repair_of_emptied_files_takes_the_lease_before_k3s_stops() {
             .expect(text)
     };
     assert!(first("/leases") < first("stop k3s"), "{changes:?}");
+}
+
+#[test]
+fn no_command_changes_a_host_of_another_cluster() {
+    let world = single_server();
+    world
+        .run(async |w| init_on(w, S2, K3sConfig::default()).await)
+        .unwrap();
+    world.power_off(S2);
+    world.run(World::apply).unwrap();
+    world.power_on(S2);
+    world.wait(60);
+
+    // The new flag would restart k3s on s1 if `apply` did not check s2 first.
+    let additions = "  - {host: 10.79.0.12, role: server}\nk3sArgs: [--kubelet-arg=max-pods=50]\n";
+    world.edit_config(|yaml| format!("{yaml}{additions}"));
+    let observe = || {
+        let state = world.state();
+        let started = [S1, S2].map(|host| state.hosts[host].k3s.as_ref().unwrap().started);
+        (started, state.inventory())
+    };
+    let before = observe();
+
+    for result in [
+        world.run(World::apply),
+        world.run(upgrade),
+        world.run(rotate),
+        world.run(async |w| renew_on(&w.hosts()?).await),
+        world.run(async |w| survey_for_reset(&w.hosts()?).await.map(drop)),
+        world.execute(S1, "smartup remove -f FILE 10.79.0.12"),
+    ] {
+        let report = result.unwrap_err().chain();
+        let causes = ["another cluster", "different clusters"];
+        assert!(
+            causes.iter().any(|cause| report.contains(cause)),
+            "{report}"
+        );
+    }
+    assert_eq!(observe(), before);
 }

@@ -14,6 +14,8 @@ use simulation::{
     remove,
 };
 
+use crate::identity::{adopt, installed_server, single_server};
+
 const SUSPEND: &str = "maintenance.virtuozzo.io/suspend";
 
 pub(crate) fn address(host: HostId) -> String {
@@ -595,4 +597,61 @@ fn the_status_arrives_with_its_known_and_unknown_parts() {
     let reports = json!(reports.unwrap());
     assert_eq!(reports[0]["api"]["reachable"], true);
     assert!(reports[0]["etcd"].is_array() && reports[1]["etcd"]["unknown"].is_string());
+}
+
+#[test]
+fn a_stopped_server_is_pruned_before_a_new_server_joins() {
+    let world = World::cluster();
+    world.execute(S3, "systemctl stop k3s-server").unwrap();
+    world.wait(60);
+    world.edit_config(|yaml| yaml.replace(&address(S3), &address(SPARE)));
+
+    let goal = Goal::Cluster { prune: true };
+    world
+        .run(async |w| w.deploy(goal, RunMode::Apply).await)
+        .unwrap();
+
+    world
+        .state()
+        .check_healthy(&[S1, S2, SPARE, A1, A2])
+        .unwrap();
+    assert!(!world.disk(S3).exists(DATA));
+    world.assert_safe();
+}
+
+#[test]
+fn the_only_server_is_replaced_with_unicast_vrrp() {
+    let world = single_server();
+    world.edit_config(|yaml| yaml.replace("hosts:", "vrrp: {unicast: true}\nhosts:"));
+    world.run(World::apply).unwrap();
+
+    let replaced = world.run(async |w| {
+        let [old, new] = [S1, S2].map(|host| address(host).parse().unwrap());
+        let plan = ReplacementPlan::new(w.hosts()?, &old, &new, REMOVAL_OPTIONS).await?;
+        Box::pin(plan.run(PROGRESS)).await
+    });
+    replaced.unwrap();
+    world.wait(30);
+
+    world.state().check_healthy(&[S2]).unwrap();
+    assert!(!world.disk(S1).exists(DATA));
+}
+
+#[test]
+fn a_removed_adopted_server_stays_stopped_and_loses_its_token() {
+    let world = installed_server();
+    world.run(adopt).unwrap();
+    world.edit_config(|yaml| format!("{yaml}  - {{host: {}, role: server}}\n", address(S2)));
+    world.run(World::apply).unwrap();
+
+    world.run(async |w| remove_listed(w, S1).await).unwrap();
+    world.power_off(S1);
+    world.power_on(S1);
+    world.wait(60);
+
+    let disk = world.disk(S1);
+    let unit = disk.read("/etc/systemd/system/k3s.service").unwrap();
+    assert!(!unit.contains("s3cret") && !disk.exists(format!("{DATA}/server/token")));
+    assert!(world.state().hosts[S1].k3s.is_none());
+    world.state().check_healthy(&[S2]).unwrap();
 }

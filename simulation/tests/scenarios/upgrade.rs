@@ -7,7 +7,7 @@ use control::hosts::set::HostSet;
 use control::restore::snapshot_restore::SnapshotRestore;
 use control::upgrade::cluster_upgrade::ClusterUpgrade;
 use control::upgrade::upgrade_releases::OfferedReleases;
-use engine::{ErrorReason, Result, RunMode};
+use engine::{ErrorKind, ErrorReason, Result, RunMode};
 use k3s::paths::DEFAULT_BINARY;
 use simulation::{
     A1, DATA, K3S_VERSION, Layer, NAMES, NODES, PROGRESS, S1, S2, S3, SERVERS, State, Sweep,
@@ -265,4 +265,45 @@ fn a_plan_of_an_upgrade_changes_nothing() {
     };
 
     assert_eq!(cluster_with(NEXT_MINOR).changes_of(plan), [""; 0]);
+}
+
+#[test]
+fn a_downgrade_or_a_skipped_minor_version_changes_no_host() {
+    for version in ["v1.36.1+k3s1", "v1.38.0+k3s1"] {
+        let world = cluster_with(version);
+
+        for result in [world.run(upgrade), world.run(World::apply)] {
+            let error = result.unwrap_err();
+            assert_eq!(error.kind, ErrorKind::Refused, "{version}: {error}");
+        }
+        check_version(&world.state(), K3S_VERSION).unwrap();
+    }
+}
+
+#[test]
+fn an_upgrade_across_two_minor_versions_resumes_after_a_kill() {
+    let target = "v1.38.0+k3s1";
+    let world = World::cluster();
+    for version in [NEXT_MINOR, target] {
+        let path = format!("releases/k3s-{version}");
+        world
+            .workstation()
+            .write_executable(path, k3s_binary(version));
+    }
+    let upgrade_to_newest = async |w: &World| {
+        let directory = w.workstation().path("releases");
+        let releases = OfferedReleases::of_path(&w.machine(WORKSTATION), &directory).await?;
+        upgrade_on(&w.deployment(Goal::Hosts)?, releases).await
+    };
+
+    // The agent nodes skip the intermediate release, so the servers already run the target.
+    world.interrupt_at(A1, Layer::File, "write /usr/local/bin/");
+    world.run(upgrade_to_newest).unwrap_err();
+    let versions = [S1, A1].map(|host| world.state().k3s_version_of(host, DEFAULT_BINARY).unwrap());
+    assert_eq!(versions, [target, K3S_VERSION]);
+
+    world.wait(60);
+    world.run(upgrade_to_newest).unwrap();
+    check_version(&world.state(), target).unwrap();
+    world.assert_safe();
 }
