@@ -65,8 +65,16 @@ fn from_one_file() -> Result<()> {
     let [from_server, from_store] =
         steps(include_str!("../../../docs/guides/disaster-recovery.md"))?;
     laptop.write("/root/key.txt", 0o600, IDENTITY)?;
+    common::create_secret(server, "kept")?;
     smartup_ok(server, &["snapshot", "save", "--upload"])?;
     let file = stored(laptop)?.pop().context("no snapshot")?;
+
+    // The restore starts from an empty host, which has a new SSH host key.
+    server.power_cut()?;
+    server.wipe()?;
+    server.power_on()?;
+    server.wait_ready()?;
+    Control::on(&lab, laptop.name(), &yaml(&schedule, &CLUSTER[..1]))?;
     reader.run_page_with(
         &from_store,
         &[(
@@ -74,6 +82,9 @@ fn from_one_file() -> Result<()> {
             file.trim_end_matches(".tar.age"),
         )],
     )?;
+    wait_for_healthy_cluster(&[server], &[])?;
+    common::ensure_secret_readable(server, "kept")?;
+
     control.write_config(&yaml("", &CLUSTER[..1]))?;
     control.apply_ok(&[])?;
     smartup_ok(server, &["snapshot", "save", "--name", "mine"])?;

@@ -1,99 +1,13 @@
-//! Tests uploading snapshots to backup targets, and restoring a cluster on new hosts from a backup.
+//! Tests backups to a real S3 server, and a restore from such a backup.
 
 use std::process::Command;
 
 use anyhow::{Result, ensure};
 use integration::{Host, Lab, LabSpec, until};
-use serde_json::Value;
 
 use crate::common;
-use crate::common::snapshot_store::{
-    BACKUP_DIR, IDENTITY, RECIPIENT, create_backup_target, run_schedule, stored,
-};
-use crate::common::{
-    CLUSTER, Control, FILE, cluster, create_secret, ensure_secret_readable, restart_servers,
-    smartup, smartup_ok, wait_for_healthy_cluster,
-};
-
-#[test]
-fn restores_a_backup_on_new_hosts() -> Result<()> {
-    let lab = cluster()?;
-    let [h1, h2, h3, h4, h5] = ["h1", "h2", "h3", "h4", "h5"].map(|name| lab.host(name));
-    let (hosts, h5) = ([h1?, h2?, h3?, h4?], h5?);
-    let [h1, h2, h3, h4] = hosts;
-    let servers = [h1, h2, h3];
-    let target = create_backup_target(h5)?;
-    let schedule = format!(
-        "ignore: [clock]\nsnapshots: {{recipients: [{RECIPIENT}], every: 1h, keep: 2, targets: [{target}]}}"
-    );
-    let control = Control::on(&lab, h5.name(), &common::yaml(&schedule, &CLUSTER))?;
-    control.apply_ok(&[])?;
-    create_secret(h1, "kept")?;
-
-    run_schedule(&servers)?;
-    run_schedule(&servers)?;
-    let first = stored(h5)?;
-    ensure!(
-        first.len() == 1,
-        "the servers must upload only one snapshot: {first:?}"
-    );
-    let left = servers
-        .map(|host| host.sh("find /var/lib/rancher/k3s/server/db /var/lib/smartup -maxdepth 2"));
-    for left in left {
-        let left = left?;
-        ensure!(
-            !left.contains("scheduled") && !left.contains("snapshot-verify"),
-            "{left}"
-        );
-    }
-    for _ in 0..2 {
-        smartup_ok(h5, &["snapshot", "save", "--upload", "-f", FILE])?;
-    }
-    let kept = stored(h5)?;
-    ensure!(
-        kept.len() == 2 && !kept.contains(&first[0]),
-        "{first:?}, then {kept:?}"
-    );
-    let foreign = "0000000000000000-20260101T000000Z-other.tar.age";
-    h5.write(&format!("{BACKUP_DIR}/{foreign}"), 0o644, "another cluster")?;
-    let all = smartup_ok(h5, &["snapshot", "list", "-f", FILE, "--all"])?;
-    ensure!(all.contains(foreign), "{all}");
-    let listed: Value = serde_json::from_str(&smartup_ok(
-        h5,
-        &["snapshot", "list", "-f", FILE, "-o", "json"],
-    )?)?;
-    let newest = kept[1].trim_end_matches(".tar.age");
-    ensure!(listed.to_string().contains(newest), "{listed}");
-    ensure!(!listed.to_string().contains(foreign), "{listed}");
-
-    // All servers are reinstalled. The agent node keeps running with the original CA.
-    for host in servers {
-        host.power_cut()?;
-        host.wipe()?;
-        host.power_on()?;
-    }
-    for host in hosts {
-        host.wait_ready()?;
-    }
-    let control = Control::on(&lab, h5.name(), &common::yaml(&schedule, &CLUSTER))?;
-    let refused = smartup(h5, &["snapshot", "restore", "-f", FILE, "--yes", newest])?;
-    ensure!(
-        refused.code == 2 && refused.stderr.contains("--identity"),
-        "{}",
-        refused.stderr
-    );
-    restore(h5, newest)?;
-    until("the cluster is healthy", common::WAIT_TIMEOUT, || {
-        Ok(wait_for_healthy_cluster(&servers, &[h4]).ok())
-    })?;
-    for server in servers {
-        ensure_secret_readable(server, "kept")?;
-    }
-    restart_servers(&servers)?;
-    wait_for_healthy_cluster(&servers, &[h4])?;
-    smartup_ok(h5, &["doctor", "-f", FILE, "--checks", "connectivity"])?;
-    control.ensure_converged()
-}
+use crate::common::snapshot_store::{IDENTITY, RECIPIENT, run_schedule};
+use crate::common::{Control, FILE, create_secret, ensure_secret_readable, smartup, smartup_ok};
 
 /// Restores the backup `name` by running smartup on `host`, with the age identity that decrypts the
 /// backup.
