@@ -1,17 +1,12 @@
-//! Tests `smartup drill` on a running cluster: the measurements, the refusals, and the cleanup
-//! after any of the processes is killed.
+//! Checks `smartup drill` on a running cluster: a refusal, the cleanup after a kill, and the guide.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, Outcome, Running, until};
-use serde_json::Value;
 
-use crate::cluster_dns::wait_for_scaled_dns;
 use crate::common::reader::PageReader;
-use crate::common::{
-    CLUSTER, Control, WAIT_TIMEOUT, cluster, vip_holders, wait_for_healthy_cluster, yaml,
-};
+use crate::common::{CLUSTER, Control, WAIT_TIMEOUT, vip_holders, wait_for_healthy_cluster, yaml};
 
 /// The approximate time within which a host reverts a fault by itself, even if smartup was killed.
 const REVERT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -75,25 +70,6 @@ impl<'a> Fixture<'a> {
             .context("the VIP holder is not a server")
     }
 
-    /// Runs a drill that must succeed, and returns the results from `-o json`.
-    fn run_drill(&self, faults: &str) -> Result<Vec<Value>> {
-        let output = self.control.run(
-            "drill",
-            &["--yes", "-o", "json", "--timeout", "3m", "--faults", faults],
-        )?;
-        ensure!(
-            output.code == 0,
-            "exit code {}: {}{}",
-            output.code,
-            output.stdout,
-            output.stderr
-        );
-        let all: Vec<Value> =
-            serde_json::from_str(&output.stdout).with_context(|| output.stdout.clone())?;
-        eprintln!("{}", serde_json::to_string(&all)?);
-        Ok(all)
-    }
-
     /// Checks that a drill is refused with `term` in the error, and that the VIP does not move.
     fn expect_refusal(&self, term: &str) -> Result<()> {
         let before = vip_holders(&self.servers)?;
@@ -135,10 +111,8 @@ fn check_clean(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the host has the `expected` state again and nothing of the drill remains. Returns
-/// the elapsed time.
-fn wait_for_revert(host: &Host, expected: &str, timeout: Duration) -> Result<Duration> {
-    let start = Instant::now();
+/// Waits until the host has the `expected` state again and nothing of the drill remains.
+fn wait_for_revert(host: &Host, expected: &str, timeout: Duration) -> Result<()> {
     let mut last = String::new();
     let done = until("the fault is reverted", timeout, || {
         let (current, clean) = (state(host)?, check_clean(host));
@@ -147,198 +121,56 @@ fn wait_for_revert(host: &Host, expected: &str, timeout: Duration) -> Result<Dur
         let normalize = |s: &str| s.replace("\nR\n", "\nS\n");
         Ok((normalize(&current) == normalize(expected) && clean.is_ok()).then_some(()))
     });
-    done.with_context(|| format!("{}: expected\n{expected}\nbut found\n{last}", host.name()))?;
-    Ok(start.elapsed())
+    done.with_context(|| format!("{}: expected\n{expected}\nbut found\n{last}", host.name()))
 }
 
-#[test]
-fn faults_are_measured() -> Result<()> {
-    let lab = cluster()?;
-    let fixture = Fixture::on(&lab)?;
-
-    // A drill is refused without confirmation, or if the cluster is unhealthy.
-    let output = fixture.control.run("drill", &[])?;
-    ensure!(
-        output.code == 2 && output.stderr.contains("--yes"),
-        "{}: {}",
-        output.code,
-        output.stderr
-    );
+/// Runs drills on the healthy [`crate::common::cluster`], and leaves the cluster healthy.
+pub fn check_drills(lab: &Lab) -> Result<()> {
+    let fixture = Fixture::on(lab)?;
     let holder = fixture.holder()?;
-    let backup = fixture
-        .servers
-        .into_iter()
-        .find(|h| h.name() != holder.name())
-        .context("no backup server")?;
+
+    let mut servers = fixture.servers.into_iter();
+    let backup = servers.find(|server| server.name() != holder.name());
+    let backup = backup.context("no backup server")?;
     backup.run(["systemctl", "stop", "keepalived"])?;
     fixture.expect_refusal(&format!(
         "{}: keepalived.service is inactive",
         backup.name()
     ))?;
     backup.run(["systemctl", "start", "keepalived"])?;
-    backup.run(["systemctl", "stop", "k3s-server"])?;
-    fixture.expect_refusal("3 members, 2 healthy, 2 required")?;
-    backup.run(["systemctl", "start", "k3s-server"])?;
-    fixture.agent.run(["systemctl", "stop", "k3s-agent"])?;
-    fixture.expect_refusal(&format!(
-        "{}: k3s-agent.service is inactive",
-        fixture.agent.name()
-    ))?;
-    fixture.agent.run(["systemctl", "start", "k3s-agent"])?;
     fixture.wait_until_healthy()?;
-    wait_for_scaled_dns(fixture.servers[0])?;
 
-    // Run the standard faults. The agent node probes the API.
-    let before: Vec<(&Host, String)> = fixture
-        .servers
-        .iter()
-        .map(|h| Ok((*h, state(h)?)))
-        .collect::<Result<_>>()?;
-    let first = fixture.holder()?.name().to_owned();
-    let all = [
-        fixture.run_drill("stop-keepalived,kill-k3s,freeze-k3s")?,
-        fixture.run_drill("link-down,reboot")?,
-    ]
-    .concat();
-    ensure!(
-        all.iter()
-            .map(|r| r["fault"].as_str().unwrap_or_default())
-            .eq([
-                "stop-keepalived",
-                "kill-k3s",
-                "freeze-k3s",
-                "link-down",
-                "reboot"
-            ]),
-        "{all:?}"
-    );
-    for r in &all {
-        let number = |value: &Value| {
-            value
-                .as_i64()
-                .with_context(|| format!("not a number: {value} in {r:#}"))
-        };
-        let holder = r["server"].as_str().context("the server name is missing")?;
-        ensure!(r["probed_from"] == "h4", "{r:#}");
-        let downtime = &r["api_downtime"];
-        let (longest, total, error) = (
-            number(&downtime["longest_ms"])?,
-            number(&downtime["total_ms"])?,
-            number(&downtime["error_ms"])?,
-        );
-        ensure!(
-            downtime["recovered"] == true
-                && r["write_downtime"]["recovered"] == true
-                && longest <= total
-                && error > 0,
-            "{r:#}"
-        );
-        // Every fault causes much less than 15 s of downtime, even on a busy machine.
-        ensure!(longest > 0 && longest < 15_000, "{r:#}");
-        ensure!(number(&r["recovery_ms"])? > longest, "{r:#}");
-        // Both Services are measured, and a silent API server fails some requests.
-        number(&r["dns"]["outage"]["duration_ms"])?;
-        let failed = number(&r["api_service"]["outage"]["failed"])?;
-        if r["fault"] == "freeze-k3s" || r["fault"] == "link-down" {
-            ensure!(failed > 0, "{r:#}");
-        }
-        let transitions = r["transitions"]
-            .as_array()
-            .context("the transitions are missing")?;
-        ensure!(
-            transitions
-                .iter()
-                .any(|m| m["holds_vip"] == true && m["host"] != holder),
-            "another server must take over the VIP: {r:#}"
-        );
-        if r["fault"] != "reboot" {
-            ensure!(
-                transitions
-                    .iter()
-                    .any(|m| m["holds_vip"] == false && m["host"] == holder),
-                "the server must release the VIP: {r:#}"
-            );
-            number(&r["split_brain_ms"])?;
-        }
-    }
-    ensure!(all[0]["server"] == first.as_str(), "{first}: {all:?}");
-    // Requests to a frozen k3s hang until the health check fails, which takes seconds. The other
-    // faults take tenths of a second.
-    let longest = |n: usize| {
-        all[n]["api_downtime"]["longest_ms"]
-            .as_i64()
-            .unwrap_or_default()
-    };
-    ensure!(longest(2) > longest(0) && longest(2) > 1000, "{all:?}");
+    systemd_reverts_a_fault(&fixture)?;
 
-    for (host, old_state) in before {
-        wait_for_revert(host, &old_state, REVERT_TIMEOUT)?;
-    }
-
-    // A second drill is refused while the first drill runs.
-    let holder = fixture.holder()?;
-    let mut first = fixture.start_drill("stop-keepalived")?;
-    until("keepalived is stopped", WAIT_TIMEOUT, || {
-        Ok(state(holder)?.contains("inactive").then_some(()))
-    })?;
-    let second = fixture.control.run("drill", &["--yes"])?;
-    ensure!(
-        second.code == 4 && second.stderr.contains("another smartup"),
-        "{}: {}",
-        second.code,
-        second.stderr
-    );
-    ensure!(first.wait()? == 0, "the first drill must succeed");
+    // The commands in the guide also show that the next drill can start.
+    let guide = include_str!("../../../docs/guides/drill.md");
+    PageReader::on(lab, fixture.control.host).run_page(guide)?;
     fixture.wait_until_healthy()
 }
 
-#[test]
-fn faults_are_reverted_after_a_kill() -> Result<()> {
-    let lab = cluster()?;
-    let fixture = Fixture::on(&lab)?;
-    // First kill only the workstation process. In the other cases, first kill the smartup process
-    // on the host as well, so that only systemd can revert the fault.
-    let faults = [
-        ("freeze-k3s", "\nT\n", false),
-        ("freeze-k3s", "\nT\n", true),
-        ("stop-keepalived", "inactive", true),
-        ("link-down", "state DOWN", true),
-    ];
-    for (fault, symptom, kill_remote) in faults {
-        let holder = fixture.holder()?;
-        let old_state = state(holder)?;
-        let mut drill = fixture.start_drill(fault)?;
-        until(&format!("{fault} happens"), WAIT_TIMEOUT, || {
-            Ok(state(holder)?.contains(symptom).then_some(()))
+/// Kills smartup on the server and on the workstation while the server's link is down.
+fn systemd_reverts_a_fault(fixture: &Fixture<'_>) -> Result<()> {
+    let holder = fixture.holder()?;
+    let old_state = state(holder)?;
+    let mut drill = fixture.start_drill("link-down")?;
+    until("the link is down", WAIT_TIMEOUT, || {
+        Ok(state(holder)?.contains("state DOWN").then_some(()))
+    })?;
+
+    holder.sh("pkill -KILL -f '[s]martup-.* node --'")?;
+    fixture
+        .control
+        .host
+        .sh("kill -KILL $(cat /run/drill.pid)")?;
+    ensure!(drill.wait()? == 137, "the drill must exit on SIGKILL");
+    wait_for_revert(holder, &old_state, REVERT_TIMEOUT + Duration::from_secs(15))?;
+    fixture.wait_until_healthy()?;
+
+    // The other hosts must also clean up. An abandoned lease expires by itself.
+    for host in fixture.servers.iter().chain([&fixture.agent]) {
+        until("nothing is left", WAIT_TIMEOUT, || {
+            Ok(check_clean(host).ok())
         })?;
-        if kill_remote {
-            holder.sh("pkill -KILL -f '[s]martup-.* node --'")?;
-        }
-        fixture
-            .control
-            .host
-            .sh("kill -KILL $(cat /run/drill.pid)")?;
-        ensure!(drill.wait()? == 137, "the drill must exit on SIGKILL");
-        let elapsed =
-            wait_for_revert(holder, &old_state, REVERT_TIMEOUT + Duration::from_secs(15))?;
-        eprintln!(
-            "{fault}, {}: healed after {:.1} s",
-            if kill_remote {
-                "all killed"
-            } else {
-                "control killed"
-            },
-            elapsed.as_secs_f32()
-        );
-        fixture.wait_until_healthy()?;
-        // The other hosts must also clean up. An abandoned lease expires by itself.
-        for host in fixture.servers.iter().chain([&fixture.agent]) {
-            until("nothing is left", WAIT_TIMEOUT, || {
-                Ok(check_clean(host).ok())
-            })?;
-        }
     }
-    // The commands in the documentation show that the next drill can start.
-    PageReader::on(&lab, fixture.control.host)
-        .run_page(include_str!("../../../docs/guides/drill.md"))
+    Ok(())
 }

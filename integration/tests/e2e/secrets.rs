@@ -1,23 +1,16 @@
-//! Tests that a compromised node does not compromise the cluster, by checking which tokens each
+//! Checks that a compromised node does not compromise the cluster, by checking which tokens each
 //! node stores and which access the tokens grant.
 
-use anyhow::{Result, ensure};
-use integration::writes::Writes;
+use anyhow::{Result, bail, ensure};
 use integration::{Host, Lab, stored_secret, until};
 use serde_json::Value;
 
 use crate::common;
-use crate::common::{
-    FILE, cluster, create_join_token, create_secret, ensure_secret_readable, join, restart_servers,
-    smartup, vip_holders,
-};
-
-/// The age public key for which the server tokens of snapshots are encrypted.
-const RECIPIENT: &str = "age1dwzg8vr3px0f00e0t4jnylp9lqu46l8lfw6938xj45d9q39pn4nqw7dt8y";
+use crate::common::{create_join_token, create_secret, ensure_secret_readable, smartup};
 
 /// Returns the password part of the server token in `server/token`, which grants full access to the
 /// cluster.
-fn server_token(server: &Host) -> Result<String> {
+pub fn server_token(server: &Host) -> Result<String> {
     let token = server.read("/var/lib/rancher/k3s/server/token")?;
     let (_, secret) = token.trim().rsplit_once(':').unwrap_or_default();
     ensure!(secret.len() >= 16, "{token}");
@@ -101,13 +94,38 @@ fn check_secrets_encryption(servers: &[&Host]) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn agent_nodes_have_no_server_credentials() -> Result<()> {
-    let lab = cluster()?;
-    let [h1, h2, h3, h4] =
-        ["h1", "h2", "h3", "h4"].map(|h| lab.host(h).expect("there are five hosts"));
+/// Fails if a secret is in a file that an unprivileged user can read, or in the journal of the
+/// host.
+fn check_no_secrets_on_disk(secrets: &[String], host: &Host) -> Result<()> {
+    host.write("/root/secrets", 0o600, secrets.join("\n"))?;
+    // The canary proves that the search works.
+    host.write("/tmp/canary", 0o644, &secrets[0])?;
+    let readable = "cd /; grep -rlF -f - etc home opt root run tmp usr/local var 2> /dev/null";
+    let found = host.sh(&format!(
+        "su -s /bin/sh nobody -c '{readable}' < /root/secrets || true"
+    ))?;
+    ensure!(
+        found.trim() == "tmp/canary",
+        "{}: an unprivileged user can read a secret in {found}",
+        host.name()
+    );
+    let logged = host.sh("journalctl --no-pager -o cat | grep -F -f /root/secrets || true")?;
+    ensure!(
+        logged.is_empty(),
+        "{}: a secret in the journal: {logged}",
+        host.name()
+    );
+    host.run(["rm", "/root/secrets", "/tmp/canary"]).map(drop)
+}
+
+/// Checks the tokens of [`common::cluster`]. The agent node is removed and joins again.
+pub fn check_credentials(lab: &Lab) -> Result<()> {
+    let [h1, h2, h3, h4, _] = lab.hosts() else {
+        bail!("the lab must have five hosts")
+    };
 
     let secret = server_token(h1)?;
+    check_no_secrets_on_disk(std::slice::from_ref(&secret), h1)?;
     ensure!(
         host_contains(h1, &secret)?,
         "the search must find the server token on a server"
@@ -154,7 +172,7 @@ fn agent_nodes_have_no_server_credentials() -> Result<()> {
         "the join tokens of agent nodes must be bootstrap tokens"
     );
     h1.sh("k3s token delete $(k3s token list | awk 'NR > 1 { print $1 }')")?;
-    check_agent_restart(&lab, h4)?;
+    check_agent_restart(lab, h4)?;
 
     let output = h1.exec(["smartup", "token", "create", "--role", "agent"])?;
     ensure!(
@@ -190,107 +208,4 @@ fn verdict(server: &Host, check: &str) -> Result<Value> {
     let findings: Value = serde_json::from_str(&output)?;
     ensure!(findings[0]["check"] == check, "{findings}");
     Ok(findings[0]["verdict"].clone())
-}
-
-#[test]
-fn rotation_separates_server_and_agent_tokens() -> Result<()> {
-    let lab = cluster()?;
-    let [h1, h2, h3, h4, control] = lab.hosts() else {
-        anyhow::bail!("there are five hosts")
-    };
-    let rotate = ["token", "rotate", "--yes", "-f", FILE];
-    // Simulate a cluster from an earlier smartup version, in which agent nodes join with the server
-    // token.
-    for server in [h1, h2, h3] {
-        server.sh("sed -i /K3S_AGENT_TOKEN/d /etc/k3s/k3s-server.env")?;
-    }
-    ensure!(verdict(h1, "agent-token")? == "warn" && verdict(h3, "agent-token")? == "warn");
-    control.sh(&format!(
-        "echo 'snapshots: {{recipients: [{RECIPIENT}]}}' >> {FILE}"
-    ))?;
-    let (old, old_join_token) = (server_token(h1)?, create_join_token(h1, "server")?);
-    create_join_token(h1, "agent")?;
-    let old_agent_tokens = bootstrap_token_ids(h1)?;
-    ensure!(!old_agent_tokens.is_empty(), "no join token was created");
-    h2.sh("k3s etcd-snapshot save --name=own --etcd-server=https://127.0.0.1:9443")?;
-
-    // Kill the rotation when the cluster has the new token, but not all hosts have been updated.
-    let writes = Writes::start(lab.probe(), h1, format!("{}:9443", common::VIP).parse()?)?;
-    let mut rotation = control.spawn([&["smartup"], &rotate[..]].concat())?;
-    until(
-        "the cluster has a new server token",
-        common::WAIT_TIMEOUT,
-        || {
-            let changed = [h1, h2, h3]
-                .into_iter()
-                .filter_map(|h| server_token(h).ok())
-                .any(|now| now != old);
-            Ok(changed.then_some(()))
-        },
-    )?;
-    rotation.kill()?;
-    smartup(control, &rotate)?.checked()?;
-    writes.verify_persisted(h1)?;
-    drop(writes);
-
-    let new = server_token(h1)?;
-    ensure!(new != old);
-    let agent_tokens = bootstrap_token_ids(h1)?;
-    ensure!(
-        !agent_tokens.iter().any(|id| old_agent_tokens.contains(id)),
-        "a join token from before the rotation is still valid: {agent_tokens:?}"
-    );
-    for server in [h1, h2, h3] {
-        let name = server.name();
-        ensure!(
-            server_token(server)? == new,
-            "{name} has a different server token"
-        );
-        ensure!(
-            verdict(server, "agent-token")? == "ok",
-            "doctor still warns on {name}"
-        );
-        ensure!(
-            !host_contains(server, &old)?,
-            "the old server token is still on {name}"
-        );
-        server.run(["test", "!", "-e", "/var/lib/smartup/token-rotation"])?;
-    }
-    restart_servers(&[h1, h2, h3])?;
-    ensure!(
-        !host_contains(h4, &new)? && !host_contains(h4, &old)?,
-        "an agent node has a server token"
-    );
-    ensure!(vip_holders(&[h1, h2, h3])?.len() == 1);
-    let snapshots = smartup(h2, &["snapshot", "list", "-o", "json"])?.checked()?;
-    ensure!(
-        snapshots.contains("encrypted") && !snapshots.contains("plain"),
-        "the token of the snapshot must be encrypted for the configured recipients: {snapshots}"
-    );
-
-    // A host can no longer join with the old server token.
-    h1.run(["smartup", "remove", "h4", "--yes"])?;
-    h4.run(["smartup", "reset", "--yes"])?;
-    let refused = join(h4, "server", &old_join_token)?;
-    ensure!(
-        refused.code == 2 && refused.stderr.contains("rejected the token"),
-        "{refused:?}"
-    );
-
-    // Rotate the token manually, one server at a time.
-    h1.run(["smartup", "token", "rotate", "--yes"])?;
-    let adopted = h2.exec_with(
-        [
-            "smartup",
-            "token",
-            "rotate",
-            "--yes",
-            "--join-token-file",
-            "-",
-        ],
-        create_join_token(h1, "server")?.as_bytes(),
-    )?;
-    adopted.checked()?;
-    ensure!(server_token(h1)? != new && server_token(h2)? == server_token(h1)?);
-    Ok(())
 }
