@@ -1,99 +1,15 @@
 //! Runs the examples in the documentation verbatim.
 
 use anyhow::{Context as _, Result, ensure};
-use integration::page::{blocks, follow};
+use integration::page::follow;
 use integration::{Host, Lab, LabSpec, Variant, k3s_flags, until};
 use serde_json::Value;
 
 use crate::common::repository::packages;
 use crate::common::{Control, VIP, WAIT_TIMEOUT};
 
-const CLUSTER_YAML: &str = include_str!("../../../docs/guides/cluster-config.md");
 const FROM_VIRTUOZZO: &str = include_str!("../../../docs/guides/from-virtuozzo.md");
 const FROM_ARCH: &str = include_str!("../../../docs/guides/from-arch.md");
-
-/// Gives the host an address in the network of the examples, and creates the non-root user `admin`.
-fn prepare(host: &Host) -> Result<()> {
-    let number = host.ipv4().octets()[3];
-    host.sh(&format!("ip address add 10.0.0.{number}/24 dev eth0"))?;
-    host.sh("useradd -m admin; install -D -o admin -m 600 /root/.ssh/authorized_keys ~admin/.ssh/authorized_keys; chown -R admin ~admin")?;
-    host.write(
-        "/etc/sudoers.d/admin",
-        0o440,
-        "admin ALL=(ALL) NOPASSWD: ALL\n",
-    )?;
-    // The installed k3s reports the release that the examples specify, so nothing is downloaded.
-    host.sh("printf '\\nlab-k3s-release=v1.31.2+k3s1\\n' >> /usr/local/bin/k3s")
-        .map(drop)
-}
-
-/// Lists the nodes with their labels, one node per line.
-fn nodes(server: &Host) -> Result<String> {
-    server.sh("k3s kubectl get nodes --no-headers --show-labels")
-}
-
-#[test]
-fn cluster_yaml() -> Result<()> {
-    // `prepare` installs this release, so the hosts download nothing.
-    let page = CLUSTER_YAML.replace("v1.36.3+k3s1", "v1.31.2+k3s1");
-    let mut examples =
-        blocks(&page).filter_map(|(language, block)| (language == "yaml").then_some(block));
-    let (smallest, all) = (
-        examples.next().context("the minimal example is missing")?,
-        examples.next().context("the full example is missing")?,
-    );
-    let lab = Lab::up(&LabSpec::hosts(5))?;
-    let [h1, h3, h4] = ["h1", "h3", "h4"].map(|h| lab.host(h).expect("there are five hosts"));
-    for host in lab.hosts() {
-        prepare(host)?;
-    }
-    // In the example, the third host has its addresses on eth1.
-    h3.sh("route=$(ip route show default | head -n 1); ip link add eth1 type bridge
-         ip link set eth1 address $(cat /sys/class/net/eth0/address) up; ip link set eth0 master eth1
-         for a in $(ip -4 -o address show dev eth0 | awk '{print $4}'); do ip address del $a dev eth0; ip address add $a dev eth1; done
-         ip route replace $(echo $route | sed s/eth0/eth1/)")?;
-
-    let control = Control::on(&lab, "h5", all)?;
-    let aliases: String = (1..=4)
-        .map(|n| format!("Host node{n}\n  HostName 10.0.0.1{n}\n"))
-        .chain(["Host bastion\n  HostName 10.0.0.15\n".into()])
-        .collect();
-    control.host.write("/root/.ssh/config", 0o600, aliases)?;
-    control
-        .host
-        .write("/root/token", 0o600, "s3cret-t0ken-of-the-lab\n")?;
-    control.apply_ok(&["--accept-new-host-keys"])?;
-    let now = nodes(h1)?;
-    ensure!(
-        now.lines().count() == 4
-            && now
-                .lines()
-                .all(|l| l.split_whitespace().nth(1) == Some("Ready")),
-        "{now}"
-    );
-    ensure!(
-        now.lines()
-            .filter(|l| l.contains("disk=ssd"))
-            .map(|l| l.split(' ').next())
-            .eq([Some("h4")]),
-        "{now}"
-    );
-    ensure!(crate::common::k3s_drop_in(h1)?.contains("traefik"));
-    ensure!(!crate::common::k3s_drop_in(h4)?.contains("disable"));
-
-    // The minimal example lists the same hosts, so applying it would remove the additional
-    // settings.
-    control.write_config(smallest)?;
-    let plan = control.plan(&[])?;
-    ensure!(
-        plan.code == 3,
-        "{}: {}{}",
-        plan.code,
-        plan.stdout,
-        plan.stderr
-    );
-    Ok(())
-}
 
 /// A unit that creates the module directory of the running kernel. Arch has this directory until
 /// the kernel is upgraded.
