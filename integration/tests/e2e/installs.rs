@@ -46,8 +46,8 @@ const STORAGE_CLASS: &str = "apiVersion: storage.k8s.io/v1\nkind: StorageClass\n
 #[test]
 fn every_case_has_a_test() -> Result<()> {
     let tests = [
-        include_str!("adopt.rs"),
         include_str!("installs.rs"),
+        include_str!("node_filter.rs"),
         include_str!("own_cni.rs"),
         include_str!("../../../k3s/src/config_plan/tests.rs"),
     ]

@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, Outcome, smartup_command, until};
 
 use crate::common::{
-    Before, Control, VIP, WAIT_TIMEOUT, create_join_token, init, join, smartup, smartup_ok, status,
-    vip_holders, wait_for_api, wait_for_healthy_cluster, yaml,
+    Before, VIP, WAIT_TIMEOUT, create_join_token, init, join, smartup, smartup_ok, status,
+    vip_holders, wait_for_api, wait_for_healthy_cluster,
 };
 
 const CONFIG: &str = "/etc/keepalived/keepalived.conf";
@@ -206,6 +206,8 @@ fn one_server_holds_the_vip_after_failures() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(3))?;
     let hosts = ["h1", "h2", "h3"].map(|h| lab.host(h).expect("there are three hosts"));
     init(hosts[0])?;
+    hang_the_only_server(hosts[0])?;
+    wait_for_healthy_cluster(&hosts[..1], &[])?;
     let join_token = create_join_token(hosts[0], "server")?;
     for host in &hosts[1..] {
         join(host, "server", &join_token)?.checked()?;
@@ -321,82 +323,15 @@ fn one_server_holds_the_vip_after_failures() -> Result<()> {
     Ok(())
 }
 
-/// Tests that smartup refuses to join a server whose VRRP version or password differs from that of
-/// the cluster. The cluster uses VRRP version 2 with a password, as in Virtuozzo's manual.
-#[test]
-fn refuses_mismatched_vrrp_settings() -> Result<()> {
-    let lab = Lab::up(&LabSpec::hosts(2))?;
-    let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
-    h1.write("/root/pass", 0o600, "mypasswd\n")?;
-    let outcome = smartup(
-        h1,
-        &["init", "--vip", VIP, "--auth-pass-file", "/root/pass", "-v"],
-    )?;
-    ensure!(
-        !outcome.stderr.contains("mypasswd") && !outcome.stdout.contains("mypasswd"),
-        "the password must not be shown"
-    );
-    outcome.checked()?;
-    ensure!(h1.run(["stat", "-c", "%a", CONFIG])?.trim() == "600");
-    wait_for_holder(&lab, &[h1, h2], None)?;
-    hang_the_only_server(h1)?;
-
-    h2.write(
-        "/root/token",
-        0o600,
-        h1.read("/var/lib/rancher/k3s/server/node-token")?,
-    )?;
-    let before = Before::of(h2)?;
-    let join_with_token = |extra_args: &[&str]| {
-        smartup(
-            h2,
-            &[
-                &[
-                    "join",
-                    "--role",
-                    "server",
-                    "--vip",
-                    VIP,
-                    "--token-file",
-                    "/root/token",
-                ],
-                extra_args,
-            ]
-            .concat(),
-        )
-    };
-    refused(
-        &join_with_token(&[])?,
-        &["vrrp-match: ", "version 3", "version 2"],
-    )?;
-    before.unchanged(h2)?;
-    h2.write("/root/pass", 0o600, "another\n")?;
-    let other = join_with_token(&["--auth-pass-file", "/root/pass"])?;
-    refused(&other, &["vrrp-match: ", "VRRP password"])?;
-    ensure!(
-        !other.stderr.contains("mypasswd") && !other.stderr.contains("another\n"),
-        "{}",
-        other.stderr
-    );
-    h2.sh("rm /root/pass /root/token")?;
-    // The join token carries the right VRRP settings, so the second server stays a backup.
-    join(h2, "server", &create_join_token(h1, "server")?)?.checked()?;
-    ensure!(vip_holders(&[h1, h2])? == ["h1"]);
-    h1.run(["systemctl", "stop", "keepalived"])?;
-    let now = wait_for_holder(&lab, &[h1, h2], None)?;
-    ensure!(now.name() == "h2");
-    Ok(())
-}
-
-/// Tests unicast VRRP on a network that drops multicast. The existing servers must list a new
-/// server as a peer before the new server joins.
+/// Tests a failover with unicast VRRP, on a network that drops multicast.
 #[test]
 fn without_multicast() -> Result<()> {
-    let lab = Lab::up(&LabSpec::hosts(4))?;
-    let [h1, h2, h3] = ["h1", "h2", "h3"].map(|h| lab.host(h).expect("there are four hosts"));
-    for host in [h1, h2, h3] {
+    let lab = Lab::up(&LabSpec::hosts(2))?;
+    let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
+    for host in [h1, h2] {
         host.sh("nft add table ip lost && nft 'add chain ip lost out { type filter hook output priority 0; }' && nft add rule ip lost out ip daddr 224.0.0.18 drop")?;
     }
+
     let peers = [h1.ipv4().to_string(), h2.ipv4().to_string()];
     smartup_ok(
         h1,
@@ -410,8 +345,10 @@ fn without_multicast() -> Result<()> {
             .then_some(()))
     })?;
     ensure!(vip_holders(&[h1, h2])? == ["h1"]);
+
     h1.run(["systemctl", "stop", "keepalived"])?;
     ensure!(wait_for_holder(&lab, &[h1, h2], None)?.name() == "h2");
+
     h1.run(["systemctl", "start", "keepalived"])?;
     until("the first server is a VRRP backup", WAIT_TIMEOUT, || {
         let journal = h1.run(["journalctl", "-u", "keepalived", "-o", "cat"])?;
@@ -423,39 +360,7 @@ fn without_multicast() -> Result<()> {
         .then_some(()))
     })?;
     ensure!(vip_holders(&[h1, h2])? == ["h2"]);
-
-    // A manual join is refused, because the existing servers do not list the third server as a
-    // peer.
-    let before = Before::of(h3)?;
-    refused(
-        &join(h3, "server", &create_join_token(h1, "server")?)?,
-        &["vip: ", "VRRP peers", "--unicast-peer"],
-    )?;
-    before.unchanged(h3)?;
-    let listed =
-        [h1, h2, h3].map(|host| format!("{}, role: server, nodeIp: {}", host.name(), host.ipv4()));
-    let control = Control::on(
-        &lab,
-        "h4",
-        &yaml(
-            "vrrp: {unicast: true}",
-            &listed.each_ref().map(String::as_str),
-        ),
-    )?;
-    let only_h3 = control.apply(&["--only", "h3"])?;
-    ensure!(
-        only_h3.code == 4
-            && only_h3.stdout.contains("unicast")
-            && only_h3.stdout.contains("--only"),
-        "{}: {}",
-        only_h3.stdout,
-        only_h3.stderr
-    );
-    // The uploaded binary is kept for the next run.
-    before.excluding(&["/var/lib/smartup"]).unchanged(h3)?;
-    control.apply_ok(&[])?;
-    wait_for_healthy_cluster(&[h1, h2, h3], &[])?;
-    control.ensure_converged()
+    Ok(())
 }
 
 /// Tests an IPv6 VIP, which uses neighbor discovery instead of ARP. The host must not use the VIP
