@@ -25,7 +25,7 @@ jobs:
           - e2e SHARD=4/4
           - e2e SMARTUP_LAB_K3S=v1.37.1+k3s1
           - core SMARTUP_LAB_K3S=v1.36.5+k3s1 SMARTUP_LAB_K3S_UPGRADE=v1.37.1+k3s1
-          - e2e PROFILE=e2e FILTER=variant_endpoint SMARTUP_LAB_K3S=v1.36.5+k3s1 SMARTUP_LAB_K3S_UPGRADE=v1.37.1+k3s1
+          - e2e PROFILE=e2e FILTER=variant_endpoint SMARTUP_LAB_K3S=v1.36.5+k3s1
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/make

@@ -32,7 +32,7 @@ pub use control::{
 };
 pub use failover::failover;
 pub use repository::install;
-pub use site::{DNS_NAME, Site};
+pub use site::Site;
 pub use updaters::Updater;
 pub use watch::{arguments, longest_api_outage};
 

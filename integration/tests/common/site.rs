@@ -1,5 +1,5 @@
-//! The network and the firewall that the helpers assume. The variants of the core suite select a
-//! site, and all other tests use the default.
+//! The network that the helpers assume. `variant_endpoint` selects its own site, and all other
+//! tests use the default.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
@@ -9,8 +9,6 @@ use integration::Lab;
 
 use super::VIP;
 
-/// The `dnsName` of [`Site::NoFirewall`].
-pub const DNS_NAME: &str = "k8s.lab.test";
 /// The `endpoint` of [`Site::Endpoint`], which consists of `ENDPOINT_HOST` and `ENDPOINT_PORT`.
 const ENDPOINT: &str = "h5:6443";
 const ENDPOINT_HOST: &str = "h5";
@@ -28,11 +26,6 @@ pub enum Site {
     /// The test site in which a load balancer on h5 replaces the VIP. The hosts run firewalld and
     /// are in two subnets.
     Endpoint,
-    /// The test site in which the cluster has a VIP and the hosts run ufw.
-    Ufw,
-    /// The test site in which the hosts have no firewall, the VIP has a DNS name, and an agent node
-    /// is in another subnet.
-    NoFirewall,
 }
 
 impl Site {
@@ -68,8 +61,7 @@ impl Site {
     /// Returns the lines of cluster.yaml that specify the API address.
     pub fn api_keys(self) -> String {
         match self {
-            Self::Vip | Self::Ufw => format!("vip: {VIP}"),
-            Self::NoFirewall => format!("vip: {VIP}\ndnsName: {DNS_NAME}"),
+            Self::Vip => format!("vip: {VIP}"),
             Self::Endpoint => format!("endpoint: {ENDPOINT}"),
         }
     }

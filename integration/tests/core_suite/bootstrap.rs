@@ -104,7 +104,7 @@ pub fn apply(lab: &Lab, control: &Control<'_>, nodes: &Nodes<'_>) -> Result<()> 
     check_debug_log(&log, nodes.servers[0])?;
     nodes.wait_until_healthy()?;
     nodes.servers.into_iter().try_for_each(check_status)?;
-    sites::check_nodes(lab, nodes)?;
+    sites::check_nodes(nodes)?;
 
     // The node filter opens the kubelet's port to nodes only.
     let connect = "exec 3<>/dev/tcp/10.79.0.11/10250";

@@ -7,14 +7,13 @@ use serde_json::Value;
 
 use crate::Nodes;
 use crate::common::{Control, WAIT_TIMEOUT, health_status, http_status, in_parallel, install};
-use crate::rolling_update::NODE_PORT;
 
 const PAGE: &str = include_str!("../../../docs/guides/load-balancer.md");
 /// The example addresses of the three servers in the load balancer guide ([`PAGE`]). The test
 /// replaces these addresses with those of the lab hosts.
 const DOCUMENTED_SERVERS: [&str; 3] = ["10.0.0.11", "10.0.1.12", "10.0.2.13"];
 
-/// Installs haproxy on a `Plain` host, for the API and for the application's `NodePort`.
+/// Installs haproxy on a `Plain` host.
 pub fn start(host: &Host, nodes: &Nodes<'_>) -> Result<()> {
     let block = blocks(PAGE).find(|(language, _)| *language == "haproxy");
     let mut config = block.context("the page has no haproxy block")?.1.to_owned();
@@ -22,17 +21,7 @@ pub fn start(host: &Host, nodes: &Nodes<'_>) -> Result<()> {
         ensure!(config.contains(documented), "the page lacks {documented}");
         config = config.replace(documented, &server.ipv4().to_string());
     }
-    let backends = nodes
-        .all()
-        .map(|node| format!("    server {} {}:{NODE_PORT}\n", node.name(), node.ipv4()))
-        .concat();
-    let config = format!(
-        "{config}listen application
-    bind :{NODE_PORT}
-    timeout connect 500ms
-    default-server check inter 1s fall 1 rise 2
-{backends}"
-    );
+
     install(host, &["haproxy"])?;
     host.write("/etc/haproxy/haproxy.cfg", 0o644, config)?;
     host.sh("systemctl restart haproxy || { journalctl -u haproxy -n 20; exit 1; }")

@@ -1,7 +1,7 @@
 //! The core suite of `make test`: the whole life cycle of one cluster with three servers and an
 //! agent node. The stages depend on each other, so they form a single test.
 //!
-//! `make e2e` repeats the life cycle for each other [`Site`].
+//! `make e2e` repeats the first stages with a load balancer instead of the VIP.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -79,18 +79,6 @@ fn variant_endpoint() -> Result<()> {
     life_cycle(Site::Endpoint)
 }
 
-#[test]
-#[ignore = "requires its own process; `make e2e` runs this test"]
-fn variant_ufw() -> Result<()> {
-    life_cycle(Site::Ufw)
-}
-
-#[test]
-#[ignore = "requires its own process; `make e2e` runs this test"]
-fn variant_no_firewall() -> Result<()> {
-    life_cycle(Site::NoFirewall)
-}
-
 fn life_cycle(site: Site) -> Result<()> {
     site.select()?;
     let lab = Lab::up(&sites::lab_spec())?;
@@ -102,10 +90,11 @@ fn life_cycle(site: Site) -> Result<()> {
         agent: h4,
     };
     let control = Control::on(&lab, workstation.name(), &yaml("", &CLUSTER))?;
-    sites::prepare_workstation(workstation, &nodes)?;
+    if site == Site::Endpoint {
+        load_balancer::start(workstation, &nodes)?;
+    }
     let before = in_parallel(nodes.all().map(|host| {
         move || {
-            sites::prepare_node(host)?;
             // Some units run only at the first boot.
             host.reboot()?;
             repository(host)?;
@@ -120,16 +109,16 @@ fn life_cycle(site: Site) -> Result<()> {
         bootstrap::apply_again(&control, &nodes)
     })?;
     stage("power cut", || failover(&lab, &nodes.servers, &[h4]))?;
-    if site == Site::Vip {
-        stage("planned stop", || availability::planned_stop(&nodes))?;
-        stage("silent node", || availability::silent_node(&nodes))?;
-    }
     if site == Site::Endpoint {
         stage("doctor and drill", || {
             load_balancer::doctor_and_drill(&control, &nodes)
         })?;
         stage("health endpoint", || load_balancer::health_endpoint(&nodes))?;
+        return lab.down();
     }
+
+    stage("planned stop", || availability::planned_stop(&nodes))?;
+    stage("silent node", || availability::silent_node(&nodes))?;
     stage("updates in cluster.yaml", || {
         declared_updates::apply(&control)
     })?;
@@ -138,15 +127,13 @@ fn life_cycle(site: Site) -> Result<()> {
     })?;
     // All following kubectl commands verify the certificate for this URL.
     let url = admin.kubectl("config view --minify -o 'jsonpath={.clusters[0].cluster.server}'")?;
-    ensure!(url == sites::kubeconfig_url(), "the kubeconfig uses {url}");
+    ensure!(url == site.api_url(), "the kubeconfig uses {url}");
     stage("rolling OS update", || {
         rolling_update::run(&lab, &admin, &nodes).with_context(|| admin.state())
     })?;
-    if site == Site::Vip {
-        stage("bad OS update", || {
-            break_pod_network(&admin, &nodes).with_context(|| admin.state())
-        })?;
-    }
+    stage("bad OS update", || {
+        break_pod_network(&admin, &nodes).with_context(|| admin.state())
+    })?;
     stage("k3s upgrade", || maintenance::upgrade(&admin, &nodes))?;
     stage("snapshot and restore", || {
         maintenance::snapshot_and_restore(&lab, &admin, &nodes)

@@ -1,5 +1,5 @@
 //! Installs a kernel on every node, with drains and reboots, while clients use the API and an
-//! application through the VIP or the load balancer, and pods use DNS and a Service.
+//! application through the VIP, and pods use DNS and a Service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -30,7 +30,7 @@ const MAX_API_OUTAGE: Duration = Duration::from_secs(6);
 /// requires a second election.
 const MAX_WRITE_OUTAGE: Duration = Duration::from_secs(20);
 /// The application's `NodePort` in `fixtures/web.yaml`.
-pub const NODE_PORT: u16 = 30080;
+const NODE_PORT: u16 = 30080;
 /// The maximum percentage of application requests that may fail during the rolling update. A
 /// request can fail when the VIP moves while its connection is open. Losing one of the three pods
 /// without a drain would fail a third of the requests until the pod is replaced.
@@ -85,8 +85,8 @@ impl Observer {
     }
 
     /// Checks the invariants of the rolling update once, records any violations, and returns
-    /// whether all nodes are updated. `watch` is `None` if the cluster has no VIP.
-    fn observe(&mut self, admin: &Admin<'_>, watch: Option<&Watch>) -> Result<bool> {
+    /// whether all nodes are updated.
+    fn observe(&mut self, admin: &Admin<'_>, watch: &Watch) -> Result<bool> {
         // kubectl lists the kinds in this order. The next node takes longer than one listing to
         // acquire its Lease and to be cordoned, so the listing cannot mix two updates.
         let objects = admin.items("-A nodeupdates,leases,nodes,poddisruptionbudgets")?;
@@ -110,7 +110,7 @@ impl Observer {
                 continue;
             }
             disrupted.entry(node).or_default().push(phase);
-            let holders = watch.map(Watch::holders).unwrap_or_default();
+            let holders = watch.holders();
             let holds_vip = holders.iter().any(|holder| holder == node);
             let entered = self.record_phase(update, holds_vip);
             if ["Draining", "Installing", "Rebooting"].contains(&phase) {
@@ -171,7 +171,7 @@ impl Observer {
     }
 }
 
-/// Returns the application's address on the VIP or on the load balancer.
+/// Returns the application's address on the VIP.
 fn application_address(lab: &Lab) -> Result<SocketAddr> {
     let api = Site::current().api_address(lab)?;
     Ok(SocketAddr::new(api.ip(), NODE_PORT))
@@ -209,9 +209,7 @@ pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     let clients = PodClients::start(admin, &hosts)?;
     let writes = common::writes(lab, hosts[0])?;
     let vip: IpAddr = VIP.parse()?;
-    let watch = Site::current()
-        .has_vip()
-        .then(|| Watch::start(&nodes.servers.map(Clone::clone), vip));
+    let watch = Watch::start(&nodes.servers.map(Clone::clone), vip);
     wait_for_writes(&writes, Duration::ZERO)?;
 
     let (start, mut observer) = (now(), Observer::default());
@@ -219,7 +217,7 @@ pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     let ((), requests) = requests::during(lab.probe(), application, || {
         admin.updates(&["resume"])?;
         until("all nodes are updated", ROLLOUT_TIMEOUT, || {
-            let finished = observer.observe(admin, watch.as_ref())?;
+            let finished = observer.observe(admin, &watch)?;
             Ok((finished || !observer.violations.is_empty()).then_some(()))
         })
         .with_context(|| format!("{:#?}", observer.runs))
@@ -232,9 +230,7 @@ pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     );
     wait_for_writes(&writes, now())?;
     observer.check_each_node_ran_once()?;
-    if let Some(watch) = &watch {
-        observer.check_order(nodes.agent, taken(&watch.changes(), start, now()))?;
-    }
+    observer.check_order(nodes.agent, taken(&watch.changes(), start, now()))?;
     check_downtime(&writes, &requests, start)?;
     writes.verify_persisted(hosts[0])?;
 
@@ -258,7 +254,7 @@ pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     admin.wait_until_idle()?;
     check_history(admin)?;
     nodes.wait_until_healthy()?;
-    sites::check_nodes(lab, nodes)?;
+    sites::check_nodes(nodes)?;
     admin.control.ensure_converged()
 }
 
