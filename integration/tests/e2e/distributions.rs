@@ -65,6 +65,7 @@ fn ubuntu_like_servers_share_the_vip_and_restart_no_other_service() -> Result<()
 
     control.run("reset", &["--yes", "--packages"])?.checked()?;
     ensure!(storage_pid()? == pid, "`reset` has restarted a service");
+    h2.sh("! command -v keepalived")?;
     let left = firewall.diff(&h2.firewall_snapshot()?);
     ensure!(left.is_empty(), "{left}");
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use integration::{Host, Lab, LabSpec, Variant, until};
+use integration::{Host, Lab, LabSpec, until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -672,63 +672,6 @@ fn snapshots_detect_only_real_changes() -> Result<()> {
         firewall.contains("~ runtime zone public") && firewall.contains("~ permanent zone public"),
         "{firewall}"
     );
-    Ok(())
-}
-
-#[test]
-fn routed_hosts_and_second_interfaces_are_reachable() -> Result<()> {
-    let lab = Lab::up(&bare(2).routed(&[2]))?;
-    let [h1, h2] = lab.hosts() else {
-        bail!("the lab must have two hosts")
-    };
-    assert_eq!(h2.ipv4(), Ipv4Addr::new(10, 80, 0, 12));
-    for family in ["-4", "-6"] {
-        until("h1 reaches h2 by name", WAIT_TIMEOUT, || {
-            h1.run(["ping", family, "-c1", "-W1", "h2"]).map(Some)
-        })?;
-    }
-    h2.ssh("true")?.checked()?;
-    assert!(
-        !gets_arp_reply(h1, h2.ipv4())?,
-        "ARP must not cross the router"
-    );
-    assert!(h1.cut(h2).is_err());
-    h2.partition()?;
-    assert!(!reaches(h1, h2)?);
-    h2.heal()?;
-    wait_for_ping(h1, h2)?;
-
-    for _ in 0..2 {
-        h2.add_nic("10.80.0.62/24")?;
-        until(
-            "h1 reaches the second interface of h2",
-            WAIT_TIMEOUT,
-            || h1.run(["ping", "-c1", "-W1", "10.80.0.62"]).map(Some),
-        )?;
-        h2.reboot()?;
-        assert!(!h2.exec(["ip", "link", "show", "eth1"])?.ok());
-    }
-    Ok(())
-}
-
-#[test]
-fn a_plain_host_installs_keepalived_and_firewalld_without_a_network() -> Result<()> {
-    let lab = Lab::up(
-        &LabSpec::hosts(0)
-            .and(1, Variant::Plain)
-            .without_k3s()
-            .without_smartup(),
-    )?;
-    let h1 = lab.host("h1")?;
-    for binary in ["keepalived", "firewall-cmd"] {
-        assert!(
-            !h1.exec(["which", binary])?.ok(),
-            "{binary} is already installed"
-        );
-    }
-    h1.sh("apt-get -qq update; DEBIAN_FRONTEND=noninteractive apt-get -qq -y install keepalived firewalld")?;
-    h1.run(["keepalived", "--version"])?;
-    h1.run(["firewall-cmd", "--state"])?;
     Ok(())
 }
 

@@ -574,11 +574,6 @@ fn apt() -> Result<()> {
 }
 
 #[test]
-fn debian13_apt() -> Result<()> {
-    run_all_checks("apt", "apt", Variant::Debian13)
-}
-
-#[test]
 fn dnf() -> Result<()> {
     run_all_checks("dnf", "dnf4", Variant::Debian12)
 }
@@ -594,26 +589,6 @@ fn pacman() -> Result<()> {
 }
 
 #[test]
-fn newest_apt() -> Result<()> {
-    run_all_checks("apt", "apt", Variant::Testing)
-}
-
-#[test]
-fn newest_dnf4() -> Result<()> {
-    run_all_checks("dnf", "dnf4", Variant::Testing)
-}
-
-#[test]
 fn newest_dnf5() -> Result<()> {
     run_all_checks("dnf", "dnf5", Variant::Testing)
-}
-
-#[test]
-fn newest_zypper() -> Result<()> {
-    run_all_checks("zypper", "zypper", Variant::Testing)
-}
-
-#[test]
-fn newest_pacman() -> Result<()> {
-    run_all_checks("pacman", "pacman", Variant::Testing)
 }

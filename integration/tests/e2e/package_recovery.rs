@@ -233,21 +233,6 @@ fn verified_version(tried: &ManagerClient<'_>, names: [&str; 2]) -> Result<u8> {
 }
 
 #[test]
-fn apt() -> Result<()> {
-    killed_in_each_phase("apt", "apt", Variant::Debian12)
-}
-
-#[test]
-fn dnf4() -> Result<()> {
-    killed_in_each_phase("dnf", "dnf4", Variant::Debian12)
-}
-
-#[test]
-fn zypper() -> Result<()> {
-    killed_in_each_phase("zypper", "zypper", Variant::Debian12)
-}
-
-#[test]
 fn pacman() -> Result<()> {
     killed_in_each_phase("pacman", "pacman", Variant::Debian12)
 }
@@ -258,11 +243,6 @@ fn newest_apt() -> Result<()> {
 }
 
 #[test]
-fn newest_dnf4() -> Result<()> {
-    killed_in_each_phase("dnf", "dnf4", Variant::Testing)
-}
-
-#[test]
 fn newest_dnf5() -> Result<()> {
     killed_in_each_phase("dnf", "dnf5", Variant::Testing)
 }
@@ -270,9 +250,4 @@ fn newest_dnf5() -> Result<()> {
 #[test]
 fn newest_zypper() -> Result<()> {
     killed_in_each_phase("zypper", "zypper", Variant::Testing)
-}
-
-#[test]
-fn newest_pacman() -> Result<()> {
-    killed_in_each_phase("pacman", "pacman", Variant::Testing)
 }

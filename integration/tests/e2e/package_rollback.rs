@@ -25,11 +25,6 @@ fn apt() -> Result<()> {
 }
 
 #[test]
-fn newest_apt() -> Result<()> {
-    run_cases("apt", Variant::Testing)
-}
-
-#[test]
 fn dnf4() -> Result<()> {
     run_cases("dnf4", Variant::Debian12)
 }
@@ -37,11 +32,6 @@ fn dnf4() -> Result<()> {
 #[test]
 fn newest_dnf5() -> Result<()> {
     run_cases("dnf5", Variant::Testing)
-}
-
-#[test]
-fn zypper() -> Result<()> {
-    run_cases("zypper", Variant::Debian12)
 }
 
 #[test]

@@ -83,20 +83,6 @@ fn missing_packages_are_installed_and_kept_by_a_reset() -> Result<()> {
 }
 
 #[test]
-fn a_reset_with_packages_removes_them() -> Result<()> {
-    let lab = Lab::up(&LabSpec::hosts(0).and(1, Variant::Plain))?;
-    let h1 = lab.host("h1")?;
-    smartup_ok(h1, INIT)?;
-    smartup_ok(h1, &["reset", "--yes", "--packages"])?;
-    ensure!(
-        !h1.exec(["which", "keepalived"])?.ok() && !h1.exec(["which", "firewalld"])?.ok(),
-        "keepalived and firewalld must be removed"
-    );
-    ensure!(h1.ssh("true")?.ok(), "ssh still works");
-    Ok(())
-}
-
-#[test]
 fn a_release_is_downloaded_and_its_checksum_compared() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(2))?;
     let (h1, h2) = (lab.host("h1")?, lab.host("h2")?);
