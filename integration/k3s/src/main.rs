@@ -39,7 +39,6 @@ COMMANDS:
    ctr              Run ctr
    token            Manage tokens
    etcd-snapshot    Trigger an immediate etcd snapshot
-   certificate      Manage K3s certificates
 
 GLOBAL OPTIONS:
    --help, -h     show help
@@ -81,7 +80,6 @@ fn dispatch() -> Result<()> {
         "agent" => run(Command::Agent, rest),
         "etcd-snapshot" => run(Command::Snapshot, rest),
         "token" => run(Command::Token, rest),
-        "certificate" => run(Command::Certificate, rest),
         "kubectl" => kubectl(&rest),
         "ctr" => ctr(&rest),
         "--version" | "-v" => {
@@ -165,7 +163,6 @@ fn run(command: Command, mut args: Vec<String>) -> Result<()> {
             Command::Agent => Box::pin(join(&flags, &reported)).await,
             Command::Snapshot => datastore::snapshot::command(&verb, &flags).await,
             Command::Token => security::tokens::command(&verb, &flags).await,
-            Command::Certificate => security::certificates::command(&verb, &flags),
         }
     };
     // Spawn the work on a worker thread. Child processes are killed when the thread that started

@@ -10,11 +10,6 @@ use super::{Site, WAIT_TIMEOUT, health_status, smartup, status, vip_holders};
 
 /// The path of cluster.yaml on the control host.
 pub const FILE: &str = "/root/cluster.yaml";
-/// A fragment of the error message for a host that another smartup process has locked. Tests match
-/// this text because other refusals have the same exit code.
-pub const HOST_LOCKED: &str = "in progress on this host";
-/// The file that contains the process ID of the background `smartup apply`.
-const PID: &str = "/run/apply.pid";
 
 /// The control host, a lab host on which tests run smartup against the other hosts. The control
 /// host has the lab's SSH key and trusts the SSH host keys of the other hosts.
@@ -75,26 +70,6 @@ impl<'a> Control<'a> {
         Ok(stdout + &stderr)
     }
 
-    /// Runs `smartup apply --yes`, and returns stdout. Fails unless the exit code is `code`, the
-    /// report starts with `prefix`, and a run that changed a host explains how to resume.
-    pub fn apply_expecting_failure(&self, code: i32, prefix: &str) -> Result<String> {
-        let Outcome {
-            code: actual,
-            stdout,
-            stderr,
-        } = self.apply(&[])?;
-        ensure!(
-            actual == code && stdout.starts_with(prefix),
-            "expected exit code {code} and the prefix '{prefix}', got {actual}:\n{stdout}\n{stderr}"
-        );
-        let last_line = stdout.lines().last().unwrap_or_default();
-        ensure!(
-            last_line.contains("resume") || !last_line.contains(" changed"),
-            "{stdout}"
-        );
-        Ok(stdout)
-    }
-
     /// Runs `smartup plan --exit-code` with `args`.
     pub fn plan(&self, args: &[&str]) -> Result<Outcome> {
         smartup(
@@ -106,22 +81,6 @@ impl<'a> Control<'a> {
     /// Runs `smartup COMMAND -f cluster.yaml` with `args`.
     pub fn run(&self, command: &str, args: &[&str]) -> Result<Outcome> {
         smartup(self.host, &[&[command, "-f", FILE], args].concat())
-    }
-
-    /// Starts `smartup apply` in the background. The process prints one JSON event per line.
-    pub fn start(&self, args: &[&str]) -> Result<Running> {
-        let script = format!("echo $$ > {PID}; exec \"$@\"");
-        let command = [
-            "sh", "-c", &script, "sh", "smartup", "apply", "--yes", "-f", FILE, "--events", "json",
-        ];
-        self.host.spawn([&command, args].concat())
-    }
-
-    /// Sends the signal `name` to the most recently started background `smartup apply`.
-    pub fn signal(&self, name: &str) -> Result<()> {
-        self.host
-            .sh(&format!("kill -{name} $(cat {PID})"))
-            .map(drop)
     }
 
     /// Fails unless `smartup plan` reports no changes.
@@ -177,20 +136,6 @@ pub fn remaining_events(run: &mut Running) -> Result<Vec<Value>> {
     Ok(events)
 }
 
-/// Returns the first line of a host's error in the text report of `apply`, or an empty string.
-pub fn host_error<'a>(report: &'a str, host: &str) -> &'a str {
-    let prefix = format!("{host}: ");
-    let error = report.lines().find_map(|line| line.strip_prefix(&prefix));
-    error.unwrap_or_default()
-}
-
-/// Returns true if the text report of `apply` shows that the connection to `host` failed or timed
-/// out.
-pub fn is_unreachable(report: &str, host: &str) -> bool {
-    let error = host_error(report, host);
-    error.contains("connect") && error.contains(&format!(" to {host}"))
-}
-
 /// Parses a report from `-o json`, and returns the outcome of each host by host name.
 pub fn outcomes(report: &str) -> Result<BTreeMap<String, String>> {
     let report: Value =
@@ -207,13 +152,6 @@ pub fn outcomes(report: &str) -> Result<BTreeMap<String, String>> {
         .flatten()
         .map(|h| parse_host(h).with_context(|| format!("invalid host entry: {h}")))
         .collect()
-}
-
-/// Returns the host name of `event` if the event has the given `kind` and `step`.
-pub fn host_at<'a>(event: &'a Value, kind: &str, step: &str) -> Option<&'a str> {
-    (event["event"] == kind && event["step"] == step)
-        .then(|| event["host"].as_str())
-        .flatten()
 }
 
 /// Waits until the hosts form a single healthy cluster that exactly one server initialized. Retries

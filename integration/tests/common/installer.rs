@@ -76,20 +76,6 @@ pub fn allow_all_traffic(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Deletes and recreates the unit and its environment file, like a second run of the install
-/// script. Does not restart k3s.
-pub fn rewrite_unit(host: &Host, unit: &str) -> Result<()> {
-    host.sh(&format!(
-        "cd /etc/systemd/system
-         systemctl disable -q {unit}
-         mv {unit} {unit}.env /run/
-         mv /run/{unit} /run/{unit}.env .
-         systemctl enable -q {unit}
-         systemctl daemon-reload"
-    ))
-    .map(drop)
-}
-
 /// Returns the kubelet arguments that this machine requires, as a line of a k3s config file.
 pub fn kubelet_settings() -> String {
     let arguments: Vec<&str> = k3s_flags()

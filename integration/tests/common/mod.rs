@@ -27,14 +27,14 @@ use integration::{Host, Lab, LabSpec, Outcome, smartup_command, until};
 use serde_json::Value;
 
 pub use control::{
-    Control, FILE, HOST_LOCKED, events, follow, host_at, host_error, is_unreachable, outcomes,
-    remaining_events, wait_for_healthy_cluster, wait_for_healthy_members, yaml,
+    Control, FILE, events, follow, outcomes, remaining_events, wait_for_healthy_cluster,
+    wait_for_healthy_members, yaml,
 };
 pub use failover::failover;
 pub use repository::install;
 pub use site::Site;
 pub use updaters::Updater;
-pub use watch::{arguments, longest_api_outage};
+pub use watch::arguments;
 
 /// The virtual IP (VIP) of the test clusters.
 pub const VIP: &str = "10.79.0.200";
@@ -296,14 +296,6 @@ pub fn k3s_arguments(server: &Host, flag: &str) -> Result<String> {
     )
 }
 
-/// The path of the k3s config drop-in file in which smartup stores the user's k3s settings.
-pub const K3S_DROP_IN: &str = "/etc/rancher/k3s/config.yaml.d/zz-smartup-config.yaml";
-
-/// Returns the content of [`K3S_DROP_IN`], which is empty if the file does not exist.
-pub fn k3s_drop_in(host: &Host) -> Result<String> {
-    host.sh(&format!("test ! -e {K3S_DROP_IN} || cat {K3S_DROP_IN}"))
-}
-
 /// Creates a Secret whose key `word` has the value `plain-text`.
 pub fn create_secret(server: &Host, name: &str) -> Result<()> {
     server.sh(&format!(
@@ -318,19 +310,6 @@ pub fn ensure_secret_readable(server: &Host, name: &str) -> Result<()> {
         "k3s kubectl get secret {name} -o jsonpath='{{.data.word}}' | base64 -d"
     ))?;
     ensure!(word == "plain-text", "{}: {name}: {word}", server.name());
-    Ok(())
-}
-
-/// Restarts k3s on one server at a time, in two rounds. Only the second restart reveals problems
-/// with the state that the first restart leaves behind.
-pub fn restart_servers(servers: &[&Host]) -> Result<()> {
-    for server in servers.iter().chain(servers) {
-        server.sh("systemctl restart k3s-server || { journalctl -u k3s-server -n 20; exit 1; }")?;
-    }
-    // The unit becomes active before the API server has run its post-start hooks.
-    for server in servers {
-        integration::wait_for_readyz(server)?;
-    }
     Ok(())
 }
 

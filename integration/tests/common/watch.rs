@@ -2,12 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use integration::Lab;
-
-use super::api_responds;
 
 /// Runs `work`, and calls `check` repeatedly in another thread until `work` returns. Sleeps for
 /// `interval` between two checks.
@@ -32,22 +29,6 @@ fn poll_during<T>(
             .map_err(|_| anyhow!("the watcher panicked"))??;
         result
     })
-}
-
-/// Runs `work`, and returns the result together with the longest gap between two API responses
-/// through the API address.
-pub fn longest_api_outage<T>(lab: &Lab, work: impl FnOnce() -> Result<T>) -> Result<(T, Duration)> {
-    let (mut last, mut longest) = (Instant::now(), Duration::ZERO);
-    let check = || {
-        if api_responds(lab)? {
-            longest = longest.max(last.elapsed());
-            last = Instant::now();
-        }
-        Ok(())
-    };
-    let result = poll_during(Duration::from_millis(50), check, work)?;
-    // The final gap also counts, because the API may still be unavailable.
-    Ok((result, longest.max(last.elapsed())))
 }
 
 /// Runs `work`, and returns the result together with the command lines of all processes that were

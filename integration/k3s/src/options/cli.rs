@@ -235,24 +235,6 @@ const TOKEN: &[Flag] = &[
     flag("new-token", Kind::One),
 ];
 
-const CERTIFICATE: &[Flag] = &[
-    DATA_DIR,
-    Flag {
-        name: "service",
-        alias: "s",
-        kind: Kind::Many,
-        env: "",
-        value: "",
-    },
-    Flag {
-        name: "output",
-        alias: "o",
-        kind: Kind::One,
-        env: "",
-        value: "text",
-    },
-];
-
 /// A k3s subcommand whose flags the stand-in parses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command {
@@ -264,8 +246,6 @@ pub enum Command {
     Snapshot,
     /// The `k3s token` subcommand.
     Token,
-    /// The `k3s certificate` subcommand.
-    Certificate,
 }
 
 impl Command {
@@ -276,7 +256,6 @@ impl Command {
             Self::Agent => "agent",
             Self::Snapshot => "etcd-snapshot",
             Self::Token => "token",
-            Self::Certificate => "certificate",
         }
     }
 
@@ -296,7 +275,6 @@ impl Command {
             Self::Agent => (NODE, &[]),
             Self::Snapshot => (SNAPSHOT, &[]),
             Self::Token => (CLIENT, TOKEN),
-            Self::Certificate => (CERTIFICATE, &[]),
         };
         a.iter().chain(b)
     }

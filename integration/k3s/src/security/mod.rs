@@ -1,7 +1,6 @@
 //! Certificates, tokens, passwords and encryption keys.
 
 pub(crate) mod bootstrap;
-pub(crate) mod certificates;
 pub(crate) mod encryption;
 pub(crate) mod identity;
 pub(crate) mod kubeconfig;

@@ -283,18 +283,6 @@ fn validity(params: &mut CertificateParams, lifetime: time::Duration) {
     params.not_after = now + lifetime;
 }
 
-/// Returns the lifetime of new certificates: a year, or the number of days in
-/// `CATTLE_NEW_SIGNED_CERT_EXPIRATION_DAYS`. Unlike k3s, the stand-in accepts fractional days, so
-/// that a test can wait for the expiry.
-fn lifetime() -> Result<time::Duration> {
-    const VARIABLE: &str = "CATTLE_NEW_SIGNED_CERT_EXPIRATION_DAYS";
-    let days: f64 = match std::env::var(VARIABLE) {
-        Ok(days) => days.parse().with_context(|| format!("{VARIABLE}={days}"))?,
-        Err(_) => 365.0,
-    };
-    Ok(time::Duration::seconds_f64(days * 86_400.0))
-}
-
 fn generate_ca(name: &str) -> Result<(String, String)> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::default();
@@ -356,7 +344,7 @@ pub fn sign(
         params.extended_key_usages.push(Usage::ClientAuth);
     }
     params.use_authority_key_identifier_extension = true;
-    validity(&mut params, lifetime()?);
+    validity(&mut params, time::Duration::days(365));
     Ok(params.signed_by(key, &issuer)?.pem() + &ca)
 }
 
