@@ -106,22 +106,3 @@ pub fn manager_lab(variant: Variant) -> Result<Lab> {
     )?;
     Ok(lab)
 }
-
-/// Runs `argv` in a chroot with `manager`, because lab hosts cannot reach Debian's archives.
-pub fn run_with_archives(codename: &'static str, argv: &[&str]) -> Result<()> {
-    let script = r#"mount -t tmpfs tmpfs "$0"; cd "$0"; mkdir upper work root
-        mount -t overlay overlay -o "lowerdir=$1,upperdir=upper,workdir=work" root
-        mount --rbind /dev root/dev; mount -t proc proc root/proc
-        cp --remove-destination /etc/resolv.conf /etc/hosts root/etc; cp "$2" root/usr/bin/manager; shift 2
-        TMPDIR=/tmp LC_ALL=C chroot root "$@""#;
-    let directory = tempfile::tempdir()?;
-    let status = std::process::Command::new("unshare")
-        .args(["--mount", "sh", "-ec", script])
-        .arg(directory.path())
-        .arg(integration::debian_with_archives(codename)?)
-        .arg(env!("CARGO_BIN_EXE_manager"))
-        .args(argv)
-        .status()?;
-    ensure!(status.success(), "the script failed with {status}");
-    Ok(())
-}

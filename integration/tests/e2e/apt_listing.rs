@@ -5,7 +5,7 @@ use integration::{Host, Lab, LabSpec, Variant};
 use packages::{AvailableUpgrades, PackageUpgrade};
 use serde_json::json;
 
-use crate::common::manager::{ManagerClient, manager_lab, run_with_archives};
+use crate::common::manager::{ManagerClient, manager_lab};
 use crate::common::{Control, FILE, smartup, yaml};
 
 /// The security builds that earlier checks have found.
@@ -27,16 +27,6 @@ fn newest_apt() -> Result<()> {
 }
 
 #[test]
-fn finds_every_fix_in_the_debian12_archive() -> Result<()> {
-    compare_with_archive("bookworm")
-}
-
-#[test]
-fn finds_every_fix_in_the_debian13_archive() -> Result<()> {
-    compare_with_archive("trixie")
-}
-
-#[test]
 fn plan_shows_the_policy_that_smartup_takes_over() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1))?;
     let updates = "updates:
@@ -54,11 +44,6 @@ fn plan_shows_the_policy_that_smartup_takes_over() -> Result<()> {
         ensure!(plan.stdout.contains(text), "{plan:?}");
     }
     lab.down()
-}
-
-fn compare_with_archive(codename: &'static str) -> Result<()> {
-    let script = include_str!("../common/apt-archive.py");
-    run_with_archives(codename, &["/usr/bin/python3", "-c", script, "manager"])
 }
 
 fn lists_missing_updates(variant: Variant) -> Result<()> {

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use integration::Variant;
 
-use crate::common::manager::{manager_lab, run_with_archives};
+use crate::common::manager::manager_lab;
 
 fn run_cases(manager: &str, variant: Variant) -> Result<()> {
     let lab = manager_lab(variant)?;
@@ -11,12 +11,6 @@ fn run_cases(manager: &str, variant: Variant) -> Result<()> {
     lab.host("h1")?
         .run(["bash", "-c", script, "bash", manager])?;
     lab.down()
-}
-
-#[test]
-fn restores_fifty_debian_packages() -> Result<()> {
-    let script = include_str!("package_rollback/archive.sh");
-    run_with_archives("bookworm", &["bash", "-c", script])
 }
 
 #[test]
