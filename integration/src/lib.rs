@@ -27,6 +27,7 @@ mod recipe;
 pub mod report;
 pub mod requests;
 mod sandbox;
+pub mod simulated_fleet;
 pub mod snapshot;
 mod template;
 mod util;

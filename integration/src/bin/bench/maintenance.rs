@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use integration::clock::now;
 use integration::report::{Table, mebibytes, median_f64, row, spread};
+use integration::simulated_fleet::AUDIT;
 use integration::{Host, Lab, LabSpec, smartup_command};
 
 use crate::binary::Binary;
@@ -27,15 +28,6 @@ const ARGUMENTS: [&str; 4] = [
     "--k3s-arg=--kube-apiserver-arg=audit-policy-file=/etc/audit.yaml",
     "--k3s-arg=--kube-apiserver-arg=audit-log-path=/var/log/audit.log",
 ];
-/// An audit policy that logs each request of the operator once.
-pub const AUDIT: &str = "
-apiVersion: audit.k8s.io/v1
-kind: Policy
-omitStages: [RequestReceived, ResponseStarted]
-rules:
-- {level: Metadata, userGroups: [\"system:serviceaccounts:vz-maintenance-operator\"]}
-- {level: None}
-";
 /// An `UpdateManager` that suspends updates, because the simulated nodes have no update agent.
 const UPDATE_MANAGER: &str = "
 apiVersion: maintenance.virtuozzo.io/v1

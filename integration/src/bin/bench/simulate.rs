@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use futures::{StreamExt as _, TryStreamExt as _};
+use integration::simulated_fleet::{CONCURRENCY, kind, name, package, with_retries};
 use kube::api::{
-    Api, ApiResource, DynamicObject, GroupVersionKind, ListParams, PartialObjectMeta, Patch,
-    PatchParams, PostParams,
+    Api, DynamicObject, ListParams, PartialObjectMeta, Patch, PatchParams, PostParams,
 };
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::runtime::WatchStreamExt as _;
@@ -22,9 +22,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use updates::names;
 
-/// The maximum number of concurrent API requests. The limit keeps thousands of simulated update
-/// agents from overloading the small machine.
-pub const CONCURRENCY: usize = 48;
 /// The number of package updates that each simulated node reports as available.
 const UPDATES_PER_NODE: usize = 80;
 /// The number of distinct package updates across all simulated nodes.
@@ -33,9 +30,6 @@ const TOTAL_UPDATES: usize = 120;
 /// megabyte.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
-/// The maximum number of attempts for a request that receives no response.
-const MAX_ATTEMPTS: u32 = 10;
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Simulate nodes (internal)
 #[derive(Debug, Args)]
@@ -124,16 +118,6 @@ struct PackageStatus {
     number_of_packages_to_update: Option<u32>,
 }
 
-/// Returns the API resource of `kind` in version v1 of `group`.
-pub fn kind(group: &str, kind: &str) -> ApiResource {
-    ApiResource::from_gvk(&GroupVersionKind::gvk(group, "v1", kind))
-}
-
-/// Returns the name of the simulated node `n`.
-pub fn name(n: usize) -> String {
-    format!("node{n:05}.example.local")
-}
-
 /// Returns the pod CIDR of node `n`, which is a /29 block in 10.42.0.0/16. The first block belongs
 /// to the server.
 fn pod_cidr(n: usize) -> String {
@@ -143,33 +127,6 @@ fn pod_cidr(n: usize) -> String {
 
 fn boot_id(n: usize) -> String {
     format!("{n:08x}-0000-4000-8000-000000000000")
-}
-
-/// Calls `request`, and retries if no response arrives. Does not retry if the API returns an error.
-pub async fn with_retries<T>(request: impl AsyncFn() -> kube::Result<T>) -> Result<T> {
-    let mut attempts = 1;
-    loop {
-        match request().await {
-            Ok(response) => return Ok(response),
-            Err(e) if attempts >= MAX_ATTEMPTS || matches!(e, kube::Error::Api(_)) => {
-                return Err(e.into());
-            }
-            Err(e) => eprintln!("retrying after error: {e}"),
-        }
-        attempts += 1;
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
-}
-
-/// Returns the name of the simulated package update `n`.
-pub fn package(n: usize) -> String {
-    format!(
-        "library{n:03}-common-{}.{}.{}-{}.el9.x86_64",
-        n % 7,
-        n % 13,
-        n % 5,
-        n % 31
-    )
 }
 
 impl Simulator {

@@ -1,23 +1,16 @@
 //! Measures a complete rollout with health checks in a large fleet. The API server and the
 //! controller are real, and the nodes and their pods are simulated.
 
-mod agent;
-mod objects;
-mod server;
-mod simulator;
-
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow};
 use clap::{Args, value_parser};
 use integration::report::{Table, row};
+use integration::simulated_fleet::{Memory, PODS_PER_NODE, Server, Simulator, add_nodes};
 use integration::{Lab, LabSpec};
 use kube::Client;
 
-use self::objects::PODS_PER_NODE;
-use self::server::{Memory, Server};
-use self::simulator::Simulator;
 use crate::binary::Binary;
 use crate::cluster::median_of;
 
@@ -90,7 +83,7 @@ pub fn measure(binary: &Binary, args: &FleetArgs, results: &mut Vec<Rollout>) ->
         let mut existing = 0;
         for nodes in sizes {
             let added = std::mem::replace(&mut existing, nodes)..nodes;
-            runtime.block_on(simulator::add_nodes(&client, added, args.evicted_pods))?;
+            runtime.block_on(add_nodes(&client, added, args.evicted_pods))?;
 
             let rollout = runtime.block_on(roll_out(&server, &client, binary, nodes, args));
             let rollout = rollout.with_context(|| server.controller_log())?;
@@ -115,7 +108,7 @@ async fn roll_out(
     args: &FleetArgs,
 ) -> Result<Rollout> {
     let updated_nodes = args.updated_nodes.map_or(nodes, |limit| limit.min(nodes));
-    server.install_operator(binary, MAX_UNAVAILABLE.min(nodes / 2))?;
+    server.install_operator(&binary.content, MAX_UNAVAILABLE.min(nodes / 2))?;
 
     let mut memory = Memory::default();
     let mut sample = || server.sample_memory(&mut memory);

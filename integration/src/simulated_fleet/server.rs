@@ -4,15 +4,22 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use integration::{Host, uses_stand_in, wait_for_readyz};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
 use updates::names::{GROUP, NAMESPACE, PROBE_NAMESPACE};
 
 use super::objects::IMAGE;
-use crate::binary::Binary;
-use crate::maintenance::AUDIT;
+use crate::{Host, uses_stand_in, wait_for_readyz};
 
+/// An audit policy that logs each request of the operator once.
+pub const AUDIT: &str = "
+apiVersion: audit.k8s.io/v1
+kind: Policy
+omitStages: [RequestReceived, ResponseStarted]
+rules:
+- {level: Metadata, userGroups: [\"system:serviceaccounts:vz-maintenance-operator\"]}
+- {level: None}
+";
 const KUBECONFIG: &str = "/etc/rancher/k3s/k3s.yaml";
 const AUDIT_LOG: &str = "/var/log/audit.log";
 /// The k3s flags for a server with only an API server and etcd. The disabled admission plugins
@@ -77,7 +84,7 @@ impl<'a> Server<'a> {
 
     /// Applies the manifest of `binary`, and starts the controller with the credentials that its pod
     /// would have. Updates are suspended until [`Self::resume_updates`].
-    pub fn install_operator(&self, binary: &Binary, max_unavailable: u16) -> Result<()> {
+    pub fn install_operator(&self, binary: &[u8], max_unavailable: u16) -> Result<()> {
         let manager = serde_json::json!({
             "apiVersion": format!("{GROUP}/v1"),
             "kind": "UpdateManager",
@@ -91,7 +98,7 @@ impl<'a> Server<'a> {
         });
         let host = self.0;
         host.write("/root/manager.json", 0o600, manager.to_string())?;
-        host.write("/usr/local/bin/smartup", 0o755, &binary.content)?;
+        host.write("/usr/local/bin/smartup", 0o755, binary)?;
 
         host.sh(&format!(
             "smartup operator manifest --image {IMAGE} > /root/operator.yaml

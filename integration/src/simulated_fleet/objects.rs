@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use updates::health::{Probe, ProbeResult, ProbeResults};
 use updates::names;
 
-use crate::simulate::{name, with_retries};
+use super::{name, with_retries};
 
 /// The number of pods on each node when the node is created.
 pub const PODS_PER_NODE: usize = 30;

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::simulate::package;
+use super::package;
 
 const KERNEL: &str = "kernel-core-5.14.0-503.2.1.el9.x86_64";
 /// The number of package updates in addition to the kernel.

@@ -19,7 +19,7 @@ use updates::names;
 
 use super::agent::Agent;
 use super::objects::{self, APP_LABEL, NODE_LABEL, Write};
-use crate::simulate::{CONCURRENCY, kind, name, with_retries};
+use super::{CONCURRENCY, kind, name, with_retries};
 
 /// The interval between two progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
