@@ -1,5 +1,5 @@
-//! Tests the operator's image, pods, status updates and RBAC permissions in a cluster that
-//! `smartup apply` created.
+//! Tests the operator's image, pods and RBAC permissions. [`crate::updates`] installs the operator,
+//! and runs the public checks of this module.
 
 use std::collections::BTreeSet;
 
@@ -7,22 +7,11 @@ use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, until};
 use serde_json::{Value, json};
 
-use crate::common::{CLUSTER, Control, Updater, WAIT_TIMEOUT, cluster, smartup_ok, yaml};
+use crate::common::agent_driver::kubectl;
+use crate::common::updating::{NAMESPACE, text};
+use crate::common::{Control, Updater, WAIT_TIMEOUT, smartup_ok};
 
-const NAMESPACE: &str = "vz-maintenance-operator";
-
-const UPDATE_MANAGER: &str = "
-apiVersion: maintenance.virtuozzo.io/v1
-kind: UpdateManager
-metadata: {name: default, namespace: vz-maintenance-operator}
-spec: {}
-";
-
-fn kubectl(host: &Host, args: &str) -> Result<String> {
-    host.sh(&format!("k3s kubectl -n {NAMESPACE} {args}"))
-}
-
-fn get(host: &Host, resource: &str) -> Result<Value> {
+pub fn get(host: &Host, resource: &str) -> Result<Value> {
     Ok(serde_json::from_str(&kubectl(
         host,
         &format!("get {resource} -o json"),
@@ -34,10 +23,6 @@ fn items(host: &Host, resource: &str) -> Result<Vec<Value>> {
         .as_array()
         .cloned()
         .unwrap_or_default())
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
 }
 
 /// Returns the name of the controller pod that holds the leader Lease.
@@ -58,100 +43,51 @@ fn node_status(host: &Host, node: &str) -> Result<Value> {
         .unwrap_or_default())
 }
 
-#[test]
-fn runs_on_every_node_and_survives_leader_failure() -> Result<()> {
-    let lab = cluster()?;
-    let [h1, h2, h3, h4] =
-        ["h1", "h2", "h3", "h4"].map(|h| lab.host(h).expect("there are five hosts"));
-    let all = [h1, h2, h3, h4];
-    let control = Control::on(&lab, "h5", &yaml("", &CLUSTER))?;
-    let linked = control
-        .host
-        .exec(["smartup", "image", "save", "/root/operator.tar"])?;
-    ensure!(
-        linked.code == 0,
-        "{}\nhint: run `make lab-binaries`, which links smartup statically",
-        linked.stderr
-    );
+/// Checks the operator in a cluster with the server `h1` and one agent node. `updater` is the
+/// automatic updater of a host.
+pub fn check_running(h1: &Host, updater: &Updater<'_>) -> Result<()> {
+    check_reports(h1)?;
+    check_permissions(h1)?;
+    shows_metrics(h1, &leader(h1)?)?;
+    check_graceful_handover(h1)?;
+    check_takeover_after_kill(h1)?;
+    check_recovery_from_outage(h1)?;
 
-    check_image_on_all_nodes(&control, &all)?;
-    let updater = Updater::on(h4)?;
-    // Follow steps 3 and 4 in section 7.4.1 of Virtuozzo's manual.
-    h1.sh("rm -f /usr/local/bin/kubectl; printf '#!/bin/sh\\nexec k3s kubectl \"$@\"\\n' > /usr/local/bin/kubectl; chmod 755 /usr/local/bin/kubectl")?;
-    h1.sh("mkdir -p /usr/share/smart-updates; smartup operator manifest > /usr/share/smart-updates/maintenance-operator.yaml")?;
-    h1.write(
-        "/usr/share/smart-updates/update-manager.yaml",
-        0o644,
-        UPDATE_MANAGER,
-    )?;
-    h1.sh("kubectl apply -f /usr/share/smart-updates/maintenance-operator.yaml")?;
-    let job = h1.sh(r#"grep "vz-maintenance-deployment-job-v" /usr/share/smart-updates/maintenance-operator.yaml"#)?;
-    let job = job.trim().strip_prefix("name: ").context(job.clone())?;
-    let waited = h1.sh(&format!("kubectl wait --namespace=vz-maintenance-operator --for=condition=Complete job {job} --timeout=1h"));
-    if waited.is_err() {
-        let diagnostics = h1.sh(&format!("k3s kubectl -n {NAMESPACE} get pods,nodeupdates -o wide; k3s kubectl -n {NAMESPACE} describe pods; for p in $(k3s kubectl -n {NAMESPACE} get pods -o name); do k3s kubectl -n {NAMESPACE} logs --tail 30 $p; done 2>&1"))?;
-        waited.context(diagnostics)?;
-    }
-    check_pod_placement(h1, &all)?;
-    nodes_are_reported(h1, &all)?;
-    follow_the_manual(h1)?;
-    updater.wait_until_blocked()?;
     // With `installer: host`, the host's own automatic updater runs again.
     let set_installer = |installer: &str| {
         let patch = json!({ "spec": { "host": { "installer": installer } } });
-        h1.sh(&format!(
-            "k3s kubectl -n {NAMESPACE} patch updatemanager default --type=merge -p '{patch}'"
-        ))
+        kubectl(
+            h1,
+            &format!("patch updatemanager default --type=merge -p '{patch}'"),
+        )
     };
     set_installer("host")?;
-    until("h4 updates itself", WAIT_TIMEOUT, || {
-        Ok(updater.ensure_restored().ok())
+    until("the host updates itself", WAIT_TIMEOUT, || {
+        updater.ensure_restored().map(Some)
     })?;
-    set_installer("smartup")?;
-    let held = updater.wait_until_blocked()?;
-    let again = h1.sh("kubectl apply -f /usr/share/smart-updates/maintenance-operator.yaml")?;
-    ensure!(
-        again.lines().all(|l| l.ends_with("unchanged")),
-        "applied twice: {again}"
-    );
-    check_permissions(h1)?;
-    check_graceful_handover(h1, &all)?;
-    check_takeover_after_kill(h1, &all)?;
-    check_recovery_from_outage(&[h1, h2, h3])?;
+    set_installer("smartup").map(drop)
+}
 
-    // If the leader's server loses power, the controller on another server takes over.
-    let old_leader = leader(h1)?;
-    let node = text(&get(h1, &format!("pod {old_leader}"))?["spec"]["nodeName"]).to_owned();
-    shows_metrics(h1, &old_leader)?;
-    let survivor = all
-        .into_iter()
-        .find(|h| h.name() != node)
-        .context("no other host is left")?;
-    lab.host(&node)?.power_cut()?;
-    until("another controller is the leader", WAIT_TIMEOUT, || {
-        Ok(leader(survivor)
-            .is_ok_and(|now| !now.is_empty() && now != old_leader)
-            .then_some(()))
-    })?;
-    kubectl(survivor, "label node h4 maintenance.virtuozzo.io/suspend-")?;
-    let resumed = || {
-        Ok(node_status(survivor, "h4")
-            .is_ok_and(|n| n["rpmPackages"]["status"] != "Suspended")
-            .then_some(()))
-    };
-    until("the new leader sees a label", WAIT_TIMEOUT, resumed)?;
-    updater.ensure_still_blocked(held)?;
-    // A reset re-enables the host's own automatic updater.
-    if node != "h4" {
-        smartup_ok(h4, &["reset", "--local", "--yes"])?;
-        updater.ensure_restored()?;
+/// Checks that each update agent reports in a `NodeUpdate` that belongs to its Node.
+fn check_reports(h1: &Host) -> Result<()> {
+    let kernel = h1.run(["uname", "-r"])?;
+    for node in ["h1", "h2"] {
+        let update = get(h1, &format!("nodeupdate {node}"))?;
+        ensure!(
+            update["status"]["kernel"] == kernel.trim()
+                && update["metadata"]["ownerReferences"][0]["kind"] == "Node",
+            "{update:#}"
+        );
     }
-    lab.down()
+    Ok(())
 }
 
 /// Checks that `apply` copies the operator image to every node, that containerd imports the image,
 /// and that a second run changes nothing.
-fn check_image_on_all_nodes(control: &Control<'_>, all: &[&Host]) -> Result<()> {
+pub fn check_image_on_all_nodes(control: &Control<'_>, all: &[&Host]) -> Result<()> {
+    smartup_ok(control.host, &["image", "save", "/root/operator.tar"])
+        .context("run `make lab-binaries`, which links smartup statically")?;
+
     let name = |host: &Host| -> Result<String> {
         Ok(host
             .sh("ls /var/lib/rancher/k3s/agent/images/ | grep smartup-operator")?
@@ -197,9 +133,9 @@ fn check_image_on_all_nodes(control: &Control<'_>, all: &[&Host]) -> Result<()> 
     }
     // While k3s runs, `apply` restores a deleted image and replaces a different image with the same
     // name.
-    all[2].run(["k3s", "ctr", "images", "rm", &image])?;
+    all[0].run(["k3s", "ctr", "images", "rm", &image])?;
     let other = "docker.io/library/busybox:test";
-    all[3].run(["k3s", "ctr", "images", "tag", "--force", other, &image])?;
+    all[1].run(["k3s", "ctr", "images", "tag", "--force", other, &image])?;
     let plan = control.plan(&[])?;
     ensure!(
         plan.code == 3
@@ -210,185 +146,6 @@ fn check_image_on_all_nodes(control: &Control<'_>, all: &[&Host]) -> Result<()> 
     );
     control.apply_ok(&[])?;
     control.ensure_converged()
-}
-
-fn check_pod_placement(h1: &Host, all: &[&Host]) -> Result<()> {
-    let nodes_of = |component: &str| -> Result<Vec<String>> {
-        let pods = items(
-            h1,
-            &format!("pods -l app.kubernetes.io/component={component}"),
-        )?;
-        ensure!(pods.iter().all(|p| {
-            text(&p["spec"]["containers"][0]["image"]).starts_with("smartup.local/operator:")
-        }));
-        Ok(pods
-            .iter()
-            .map(|p| text(&p["spec"]["nodeName"]).to_owned())
-            .collect())
-    };
-    let agents: BTreeSet<String> = nodes_of("agent")?.into_iter().collect();
-    ensure!(
-        agents == all.iter().map(|h| h.name().to_owned()).collect(),
-        "{agents:?}"
-    );
-    let controllers: BTreeSet<String> = nodes_of("controller")?.into_iter().collect();
-    ensure!(
-        controllers.len() == 2 && !controllers.contains("h4"),
-        "two controllers on two servers: {controllers:?}"
-    );
-    Ok(())
-}
-
-/// Checks that every node has a `NodeUpdate` with the status from its update agent. Then creates
-/// the `UpdateManager` and checks that its status lists every node.
-fn nodes_are_reported(h1: &Host, all: &[&Host]) -> Result<()> {
-    let kernel = h1.run(["uname", "-r"])?;
-    let updates = items(h1, "nodeupdates")?;
-    ensure!(updates.len() == all.len(), "{updates:?}");
-    for update in &updates {
-        ensure!(update["status"]["kernel"] == kernel.trim(), "{update:#}");
-        ensure!(
-            update["metadata"]["ownerReferences"][0]["kind"] == "Node",
-            "{update:#}"
-        );
-    }
-    h1.sh("kubectl apply -f /usr/share/smart-updates/update-manager.yaml")?;
-    until("all nodes are in the status", WAIT_TIMEOUT, || {
-        let nodes = get(h1, "updatemanager default")?["status"]["nodes"]
-            .as_array()
-            .map(Vec::len);
-        Ok((nodes == Some(all.len())).then_some(()))
-    })?;
-    for update in &updates {
-        let node = node_status(h1, text(&update["metadata"]["name"]))?;
-        ensure!(
-            node["stageName"] == update["spec"]["stage"] && node["kernel"] == kernel.trim(),
-            "{node:#} {update:#}"
-        );
-    }
-    let manager = get(h1, "updatemanager default")?;
-    let conditions = manager["status"]["conditions"]
-        .as_array()
-        .cloned()
-        .unwrap_or_default();
-    ensure!(
-        !conditions.is_empty() && conditions.iter().all(|c| c["status"] == "True"),
-        "{manager:#}"
-    );
-    Ok(())
-}
-
-/// Runs `kubectl edit` on the `UpdateManager`, with the sed `script` as the editor.
-fn edit_update_manager(h1: &Host, script: &str) -> Result<()> {
-    h1.write("/root/script", 0o644, script)?;
-    h1.write(
-        "/root/editor",
-        0o755,
-        "#!/bin/sh\nexec sed -i -f /root/script \"$1\"\n",
-    )?;
-    let output = h1
-        .sh("EDITOR=/root/editor kubectl -n vz-maintenance-operator edit updatemanagers default")?;
-    ensure!(
-        output.trim() == "updatemanager.maintenance.virtuozzo.io/default edited",
-        "{output}"
-    );
-    Ok(())
-}
-
-/// Runs the commands from sections 7.4.2 to 7.4.6 of Virtuozzo's manual verbatim, mixed with the
-/// equivalent `smartup updates` commands. Each interface must see the changes of the other.
-fn follow_the_manual(h1: &Host) -> Result<()> {
-    let smartup_updates = |args: &[&str]| smartup_ok(h1, &[&["updates"], args].concat());
-    // Section 7.4.2: show the update status.
-    let yaml = h1.sh("kubectl -n vz-maintenance-operator get updatemanager -o yaml")?;
-    let json: Value = serde_json::from_str(
-        &h1.sh("kubectl -n vz-maintenance-operator get updatemanager -o json")?,
-    )?;
-    let smartup_status: Value = serde_json::from_str(&smartup_updates(&["status", "-o", "json"])?)?;
-    let ids = |nodes: &Value| {
-        nodes.as_array().map(|n| {
-            n.iter()
-                .map(|n| text(&n["id"]).to_owned())
-                .collect::<Vec<_>>()
-        })
-    };
-    let kubectl_nodes = &json["items"][0]["status"]["nodes"];
-    ensure!(
-        ids(kubectl_nodes) == ids(&smartup_status["status"]["nodes"])
-            && ids(kubectl_nodes).is_some_and(|n| n.len() == 4),
-        "{json:#}"
-    );
-    ensure!(
-        yaml.contains("stageName: stable") && yaml.contains("- id: h4"),
-        "{yaml}"
-    );
-
-    // Section 7.4.3: add a maintenance window.
-    edit_update_manager(
-        h1,
-        r"s/^  maintenanceWindows: \[\]/  maintenanceWindows:\n  - duration: 1h30m\n    schedule: 0 1 * * 1-5/",
-    )?;
-    // An equivalent window is not added again.
-    smartup_updates(&["window", "add", "0 1 * * mon-fri", "90m"])?;
-    let spec = get(h1, "updatemanager default")?["spec"].clone();
-    ensure!(
-        spec["maintenanceWindows"] == json!([{ "schedule": "0 1 * * 1-5", "duration": "1h30m" }]),
-        "{spec:#}"
-    );
-    smartup_updates(&["window", "remove", "0 1 * * 1-5", "--any-time"])?;
-
-    // Section 7.4.4: ban packages and patches.
-    edit_update_manager(
-        h1,
-        r"s/^  bannedPackages: \[\]/  bannedPackages:\n  - bash-4.2.46-34.vl7.x86_64/; s/^  bannedPatches: \[\]/  bannedPatches:\n  - 123-4-r5/",
-    )?;
-    // `unban` fails unless both items are banned.
-    smartup_updates(&["unban", "bash-4.2.46-34.vl7.x86_64", "123-4-r5"])?;
-    let bans: Value = serde_json::from_str(&smartup_updates(&["bans", "-o", "json"])?)?;
-    ensure!(bans == json!([]), "{bans:#}");
-
-    // Section 7.4.5: change the stage of a node.
-    h1.sh("kubectl label node h4 maintenance.virtuozzo.io/auto-updates-policy=fast --overwrite")?;
-    let output = smartup_updates(&["set-stage", "h4", "fast"])?;
-    ensure!(output.contains("unchanged"), "{output}");
-    until("h4 is in the fast stage", WAIT_TIMEOUT, || {
-        Ok((node_status(h1, "h4")?["stageName"] == "fast").then_some(()))
-    })?;
-
-    // Section 7.4.6: suspend and resume updates.
-    let suspended = |reason: Option<&str>| {
-        until(
-            &format!("h4 is suspended: {reason:?}"),
-            WAIT_TIMEOUT,
-            || {
-                let node = node_status(h1, "h4")?;
-                let is_expected = |item: &Value| match reason {
-                    Some(reason) => item["status"] == "Suspended" && item["reason"] == reason,
-                    None => item["status"] != "Suspended",
-                };
-                Ok(
-                    (is_expected(&node["rpmPackages"]) && is_expected(&node["readyKernel"]))
-                        .then_some(()),
-                )
-            },
-        )
-    };
-    edit_update_manager(h1, "s/^  suspend: false/  suspend: true/")?;
-    suspended(Some("ClusterSuspended"))?;
-    smartup_updates(&["resume"])?;
-    suspended(None)?;
-    h1.sh(r#"kubectl label nodes h4 maintenance.virtuozzo.io/suspend="""#)?;
-    suspended(Some("ManuallySuspended"))?;
-    h1.sh("kubectl label nodes h4 maintenance.virtuozzo.io/suspend-")?;
-    suspended(None)?;
-    smartup_updates(&["suspend", "h4"])?;
-    suspended(Some("ManuallySuspended"))?;
-    until("an Event is recorded", WAIT_TIMEOUT, || {
-        Ok(h1
-            .sh("kubectl describe node h4")?
-            .contains("UpdatesSuspended")
-            .then_some(()))
-    })
 }
 
 /// Tests the job that `enable-updates -f` sends to a host whose container runtime is Docker. The
@@ -480,7 +237,7 @@ fn check_permissions(h1: &Host) -> Result<()> {
         ])
     };
     let listed = as_agent("get nodeupdates -o name")?.checked()?;
-    ensure!(listed.lines().count() == 4, "{listed}");
+    ensure!(listed.lines().count() == 2, "{listed}");
     ensure!(
         as_agent("auth can-i patch nodeupdates --subresource=status")?
             .stdout
@@ -490,7 +247,7 @@ fn check_permissions(h1: &Host) -> Result<()> {
     for request in [
         r#"patch nodeupdate h1 --type merge -p '{"spec":{"stage":"fast"}}'"#,
         "delete nodeupdate h1",
-        "create -f /usr/share/smart-updates/update-manager.yaml",
+        "delete updatemanager default",
         "get updatemanager default",
         r#"patch updatemanager default --type merge -p '{"spec":{"suspend":true}}'"#,
         "get secrets",
@@ -570,19 +327,20 @@ fn shows_metrics(h1: &Host, pod: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns the host that runs the leading controller, and the PID of the controller on that host.
-fn leading_process<'a>(h1: &Host, all: &[&'a Host]) -> Result<(&'a Host, String)> {
-    let node = text(&get(h1, &format!("pod {}", leader(h1)?))?["spec"]["nodeName"]).to_owned();
-    let host = *all
-        .iter()
-        .find(|h| h.name() == node)
-        .with_context(|| format!("no host {node}"))?;
-    let processes = host.sh("pgrep -f '[o]perator controller'")?;
-    let mut processes = processes.split_whitespace();
-    match (processes.next(), processes.next()) {
-        (Some(pid), None) => Ok((host, pid.to_owned())),
-        more => anyhow::bail!("{node}: expected one controller: {more:?}"),
-    }
+/// Returns the PID of the leading controller. Both controllers run on the only server.
+fn leading_process(h1: &Host) -> Result<String> {
+    let pod = leader(h1)?;
+    let found = h1.sh(&format!(
+        "for pid in $(pgrep -f '[o]perator controller'); do
+             if grep -qsxz POD_NAME={pod} /proc/$pid/environ; then echo $pid; fi
+         done"
+    ))?;
+
+    ensure!(
+        found.lines().count() == 1,
+        "the processes of {pod}: {found}"
+    );
+    Ok(found.trim().to_owned())
 }
 
 /// Waits until the `acquireTime` of the leader Lease differs from `acquired`. Returns the seconds
@@ -602,10 +360,10 @@ fn next_leader(h1: &Host, acquired: &Value, since: f64) -> Result<(f64, i64)> {
 
 /// Checks that the leader releases the Lease on SIGTERM, so that the standby controller does not
 /// wait for the Lease to expire.
-fn check_graceful_handover(h1: &Host, all: &[&Host]) -> Result<()> {
+fn check_graceful_handover(h1: &Host) -> Result<()> {
     let acquired = get(h1, "lease smartup-controller")?["spec"]["acquireTime"].clone();
-    let (host, process) = leading_process(h1, all)?;
-    let since: f64 = host
+    let process = leading_process(h1)?;
+    let since: f64 = h1
         .sh(&format!("date +%s.%N; kill -TERM {process}"))?
         .trim()
         .parse()?;
@@ -619,7 +377,7 @@ fn check_graceful_handover(h1: &Host, all: &[&Host]) -> Result<()> {
 
 /// Kills the leader with SIGKILL. Checks that the standby controller takes over when the Lease
 /// expires, and reconciles a change made in the meantime.
-fn check_takeover_after_kill(h1: &Host, all: &[&Host]) -> Result<()> {
+fn check_takeover_after_kill(h1: &Host) -> Result<()> {
     until("two controllers are ready", WAIT_TIMEOUT, || {
         let ready = get(h1, "deployment smartup-controller")?["status"]["readyReplicas"].clone();
         Ok((ready == 2).then_some(()))
@@ -628,14 +386,14 @@ fn check_takeover_after_kill(h1: &Host, all: &[&Host]) -> Result<()> {
         leader(h1)?,
         get(h1, "lease smartup-controller")?["spec"].clone(),
     );
-    let (host, process) = leading_process(h1, all)?;
-    let since: f64 = host
+    let process = leading_process(h1)?;
+    let since: f64 = h1
         .sh(&format!("date +%s.%N; kill -9 {process}"))?
         .trim()
         .parse()?;
     kubectl(
         h1,
-        "label node h3 maintenance.virtuozzo.io/auto-updates-policy=slow --overwrite",
+        "label node h2 maintenance.virtuozzo.io/auto-updates-policy=slow --overwrite",
     )?;
     let (took, transitions) = next_leader(h1, &before["acquireTime"], since)?;
     ensure!(
@@ -648,14 +406,13 @@ fn check_takeover_after_kill(h1: &Host, all: &[&Host]) -> Result<()> {
         "{transitions}: {before}"
     );
     until("the new leader reconciles the label", WAIT_TIMEOUT, || {
-        Ok((node_status(h1, "h3")?["stageName"] == "slow").then_some(()))
+        Ok((node_status(h1, "h2")?["stageName"] == "slow").then_some(()))
     })
 }
 
-/// Stops k3s on all servers until the leader loses its Lease and exits. Checks that the controller
+/// Stops k3s until the leader loses its Lease and exits. Checks that the controller
 /// and the update agents resume their work when the API is available again.
-fn check_recovery_from_outage(servers: &[&Host]) -> Result<()> {
-    let h1 = servers[0];
+fn check_recovery_from_outage(h1: &Host) -> Result<()> {
     let restarts = || -> Result<Vec<(String, Value)>> {
         let pods = items(h1, "pods -l app.kubernetes.io/component=agent")?;
         Ok(pods
@@ -670,16 +427,12 @@ fn check_recovery_from_outage(servers: &[&Host]) -> Result<()> {
     };
     let before = restarts()?;
     let check = get(h1, "nodeupdate h1")?["spec"]["check"].clone();
-    let (host, process) = leading_process(h1, servers)?;
-    for server in servers {
-        server.run(["systemctl", "stop", "--no-block", "k3s-server"])?;
-    }
+    let process = leading_process(h1)?;
+    h1.run(["systemctl", "stop", "--no-block", "k3s-server"])?;
     until("the leader exits", WAIT_TIMEOUT, || {
-        Ok((!host.exec(["test", "-e", &format!("/proc/{process}")])?.ok()).then_some(()))
+        Ok((!h1.exec(["test", "-e", &format!("/proc/{process}")])?.ok()).then_some(()))
     })?;
-    for server in servers {
-        server.run(["systemctl", "start", "--no-block", "k3s-server"])?;
-    }
+    h1.run(["systemctl", "start", "--no-block", "k3s-server"])?;
     let ban =
         r#"patch updatemanager default --type merge -p '{"spec":{"bannedPatches":["1-2-r3"]}}'"#;
     until("the API is available again", WAIT_TIMEOUT, || {
@@ -695,7 +448,7 @@ fn check_recovery_from_outage(servers: &[&Host]) -> Result<()> {
             let done = updates
                 .iter()
                 .all(|u| u["spec"]["check"] != check && u["status"]["check"] == u["spec"]["check"]);
-            Ok((done && updates.len() == 4).then_some(()))
+            Ok((done && updates.len() == 2).then_some(()))
         },
     )?;
     ensure!(

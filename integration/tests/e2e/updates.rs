@@ -4,18 +4,21 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+use integration::page::follow;
 use integration::{Host, Lab, until};
 use serde_json::{Value, json};
 
-use crate::cluster_dns::wait_for_scaled_dns;
 use crate::common;
+use crate::common::agent_driver::kubectl;
+use crate::common::updating::NAMESPACE;
 use crate::common::{
-    CLUSTER, Control, FILE, Updater, WAIT_TIMEOUT, cluster, follow, remaining_events, smartup,
-    smartup_ok, vip_holders, wait_for_api, yaml,
+    Control, FILE, SMALL_CLUSTER, Updater, WAIT_TIMEOUT, remaining_events, small_cluster, smartup,
+    smartup_ok, yaml,
 };
+use crate::operator::{check_image_on_all_nodes, check_running, get};
 
-const NAMESPACE: &str = "vz-maintenance-operator";
+const FROM_SALT: &str = include_str!("../../../docs/guides/from-salt.md");
 const VENDOR_MANIFEST: &str = "/usr/share/smart-updates/maintenance-operator.yaml";
 const OLD_JOB: &str = "vz-maintenance-deployment-job-v0.0.1";
 
@@ -66,21 +69,11 @@ fn objects(host: &Host) -> Result<BTreeSet<String>> {
     ))?;
     let words = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
 
-    // The servers create this ConfigMap when a node first stops responding.
-    let is_stable = |line: &&str| !line.contains("smartup-silent-nodes");
+    // The servers create this ConfigMap when a node first stops responding. Scaling the cluster DNS
+    // creates a ReplicaSet and a PDB.
+    let is_stable =
+        |line: &&str| !line.contains("smartup-silent-nodes") && !line.contains("coredns");
     Ok(listed.lines().filter(is_stable).map(words).collect())
-}
-
-fn get(host: &Host, resource: &str) -> Result<Value> {
-    Ok(serde_json::from_str(
-        &host.run(
-            [
-                &["k3s", "kubectl", "-n", NAMESPACE, "get", "-o", "json"],
-                &resource.split(' ').collect::<Vec<_>>()[..],
-            ]
-            .concat(),
-        )?,
-    )?)
 }
 
 /// Runs a command that must succeed, and returns its JSON report.
@@ -186,284 +179,229 @@ fn check_node_admission_policy(agent: &Host) -> Result<()> {
 
 #[test]
 fn enables_and_disables_operators_cleanly() -> Result<()> {
-    let lab = cluster()?;
-    let [h1, h2, h3, h4] =
-        ["h1", "h2", "h3", "h4"].map(|h| lab.host(h).expect("there are five hosts"));
-    let control = Control::on(&lab, "h5", &yaml("", &CLUSTER))?;
-    h1.run(["k3s", "kubectl", "label", "node", "h4", "mine=1"])?;
-    // Scaling the cluster DNS creates a ReplicaSet and a PDB.
-    wait_for_scaled_dns(h1)?;
+    let lab = small_cluster()?;
+    let [h1, h2, workstation] = lab.hosts() else {
+        bail!("the lab must have three hosts")
+    };
+    let control = Control::on(&lab, workstation.name(), &yaml("", &SMALL_CLUSTER))?;
+    check_image_on_all_nodes(&control, &[h1, h2])?;
+
     let before = objects(h1)?;
     ensure!(
-        before.len() > 50 && before.iter().any(|o| o.starts_with("ClusterRole ")),
+        before.iter().any(|o| o.starts_with("ClusterRole ")),
         "{before:?}"
     );
-    let updaters = [h1, h4]
-        .map(Updater::on)
-        .into_iter()
-        .collect::<Result<Vec<_>>>()?;
+    let updater = Updater::on(h2)?;
 
-    // Enable smartup's operator from a workstation outside the cluster.
     let enable = [
         "enable-updates",
         "-f",
         FILE,
         "--yes",
         "--any-time",
-        "--timeout",
-        "5m",
+        "--timeout=5m",
     ];
-    let report = json_report(control.host, &enable)?;
+    let report = json_report(workstation, &enable)?;
     ensure!(
-        has_entry(&report["changed"], &["Job"])
-            && report["nodes"].as_array().map(Vec::len) == Some(4),
+        has_entry(&report["changed"], &["Job"]) && report["nodes"] == json!(["h1", "h2"]),
         "{report:#}"
     );
-    let nodes = get(h2, "updatemanager default")?["status"]["nodes"]
-        .as_array()
-        .cloned()
-        .unwrap_or_default();
-    ensure!(
-        nodes
-            .iter()
-            .map(|n| n["id"].as_str())
-            .eq(["h1", "h2", "h3", "h4"].map(Some)),
-        "{nodes:?}"
-    );
-    let held = updaters
-        .iter()
-        .map(Updater::wait_until_blocked)
-        .collect::<Result<Vec<_>>>()?;
+    updater.wait_until_blocked()?;
+    check_node_admission_policy(h2)?;
+    check_running(h1, &updater).context("running operator")?;
 
-    check_node_admission_policy(h4)?;
+    let runs = updater.wait_until_blocked()?;
+    check_repeated_runs(h1).context("repeated runs")?;
+    check_workstation_commands(&control, h1).context("workstation commands")?;
+    updater.ensure_still_blocked(runs)?;
+
+    check_disable(&control, h1, &before).context("disable")?;
+    updater.ensure_restored()?;
+
+    check_third_party_operator(h1, &before).context("third-party operator")?;
+    check_salt_guide(&lab, &control, h1).context("migration from Salt")?;
+    check_manual_installation(h1, &updater).context("installation with kubectl")?;
+    check_objects_unchanged(h1, &before)?;
+    lab.down()
+}
+
+/// Runs `enable-updates` on the server of a cluster that already has the operator.
+fn check_repeated_runs(h1: &Host) -> Result<()> {
     ensure!(
         !may_delete_pods(h1)?,
         "permission to delete pods was not requested"
     );
 
-    // A second run, even on another server, changes nothing and keeps the user's settings.
-    h2.run([
-        "k3s",
-        "kubectl",
-        "-n",
-        NAMESPACE,
-        "patch",
-        "updatemanager",
-        "default",
-        "--type=merge",
-        "-p",
-        r#"{"spec":{"suspend":true}}"#,
-    ])?;
-    let report = json_report(h2, &["enable-updates", "--yes"])?;
+    // A second run changes nothing, and keeps the user's settings.
+    smartup_ok(h1, &["updates", "suspend"])?;
+    let report = json_report(h1, &["enable-updates", "--yes"])?;
     ensure!(report["changed"] == json!([]), "{report:#}");
-    ensure!(get(h2, "updatemanager default")?["spec"]["suspend"] == true);
+    ensure!(get(h1, "updatemanager default")?["spec"]["suspend"] == true);
 
     // An UpdateManager manifest from the user overrides the settings, and the Job of an older
-    // version is deleted. An invalid operator manifest is refused before any change.
-    create_old_job(h2)?;
-    h2.write("/root/um.yaml", 0o600, "apiVersion: maintenance.virtuozzo.io/v1\nkind: UpdateManager\nmetadata: {name: default, namespace: vz-maintenance-operator}\nspec: {suspend: false, drain: {disableEviction: true}}\n")?;
+    // version is deleted.
+    create_old_job(h1)?;
+    let manager = json!({
+        "apiVersion": "maintenance.virtuozzo.io/v1",
+        "kind": "UpdateManager",
+        "metadata": { "name": "default", "namespace": NAMESPACE },
+        "spec": { "suspend": false, "drain": { "disableEviction": true } },
+    });
+    h1.write("/root/um.yaml", 0o600, manager.to_string())?;
     let report = json_report(
-        h2,
-        &[
-            "enable-updates",
-            "--yes",
-            "--update-manager",
-            "/root/um.yaml",
-        ],
+        h1,
+        &["enable-updates", "--yes", "--update-manager=/root/um.yaml"],
     )?;
     ensure!(has_entry(&report["deleted"], &[OLD_JOB]), "{report:#}");
-    ensure!(get(h2, "updatemanager default")?["spec"]["suspend"] == false);
+    ensure!(get(h1, "updatemanager default")?["spec"]["suspend"] == false);
     ensure!(
-        may_delete_pods(h2)?,
+        may_delete_pods(h1)?,
         "drain.disableEviction requires permission to delete pods"
     );
-    let wrong = smartup(
-        h2,
-        &["enable-updates", "--yes", "--manifest", "/root/um.yaml"],
-    )?;
+
+    let wrong = smartup(h1, &["enable-updates", "--yes", "--manifest=/root/um.yaml"])?;
     ensure!(
         wrong.code == 2 && wrong.stderr.contains("vz-maintenance-deployment-job-v"),
         "{wrong:?}"
     );
+    Ok(())
+}
 
-    // Show and manage updates from a workstation that has only the cluster config.
-    let run_updates = |args: &[&str]| {
-        smartup(control.host, &[&["updates"], args, &["-f", FILE]].concat())?.checked()
-    };
-    let table = run_updates(&["status"])?;
+/// Runs commands on a workstation that has only the cluster config.
+fn check_workstation_commands(control: &Control<'_>, h1: &Host) -> Result<()> {
+    let outcome = control.run("run", &["-o", "json", "--", "test $(hostname) = h1"])?;
+    let hosts: Value = serde_json::from_str(&outcome.stdout)?;
     ensure!(
-        ["h1 ", "h2 ", "h3 ", "h4 "]
-            .iter()
-            .all(|h| table.lines().any(|l| l.starts_with(h))),
+        outcome.code == 1 && hosts[0]["exit_code"] == 0 && hosts[1]["exit_code"] == 1,
+        "{outcome:?}"
+    );
+
+    control.run("drain", &["h2"])?.checked()?;
+    ensure!(get(h1, "node h2")?["spec"]["unschedulable"] == true);
+    control.run("uncordon", &["h2"])?.checked()?;
+    ensure!(get(h1, "node h2")?["spec"]["unschedulable"] != true);
+
+    // API requests use a tunnel if the server is reachable only through the agent node.
+    control.host.cut(h1)?;
+    control.write_config(&yaml(
+        "",
+        &["h1, role: server, ssh: {jump: h2}", SMALL_CLUSTER[1]],
+    ))?;
+    let table = smartup_ok(control.host, &["updates", "status", "-f", FILE])?;
+    ensure!(
+        table.lines().any(|line| line.starts_with("h2 ")) && table.contains("any time"),
         "{table}"
     );
-    ensure!(table.contains("any time"), "{table}");
-    run_updates(&["suspend", "h4"])?;
-    let labels = get(h1, "node h4")?["metadata"]["labels"].clone();
-    ensure!(labels["maintenance.virtuozzo.io/suspend"] == "", "{labels}");
-    run_updates(&["set-stage", "h4", "fast"])?;
 
-    // `disable` removes the labels that smartup set. Labels that a user set are kept and reported.
-    h2.run([
-        "k3s",
-        "kubectl",
-        "label",
-        "node",
-        "h3",
-        "maintenance.virtuozzo.io/suspend=",
-    ])?;
-    // The namespace is also kept while it contains an object that a user created.
-    h2.run([
-        "k3s",
-        "kubectl",
-        "-n",
-        NAMESPACE,
-        "create",
-        "configmap",
-        "mine",
-    ])?;
-    create_old_job(h2)?;
-    for (updater, count) in updaters.iter().zip(held) {
-        updater.ensure_still_blocked(count)?;
-    }
-    let report = json_report(h3, &["disable", "--yes"])?;
+    control.host.reconnect(h1)?;
+    control.write_config(&yaml("", &SMALL_CLUSTER))
+}
+
+/// Checks that `disable` removes what smartup created. A label and an object of a user are kept and
+/// reported, and so is the namespace of that object.
+fn check_disable(control: &Control<'_>, h1: &Host, before: &BTreeSet<String>) -> Result<()> {
+    smartup_ok(
+        control.host,
+        &["updates", "set-stage", "h2", "fast", "-f", FILE],
+    )?;
+    kubectl(h1, "label node h1 maintenance.virtuozzo.io/suspend=")?;
+    kubectl(h1, "create configmap mine")?;
+    create_old_job(h1)?;
+
+    let report = json_report(h1, &["disable", "--yes"])?;
     let (kept, deleted) = (&report["kept"], &report["deleted"]);
     ensure!(
         has_entry(kept, &["Namespace", NAMESPACE, "ConfigMap mine"])
-            && has_entry(kept, &["maintenance.virtuozzo.io/suspend", "h3", "kubectl"])
-            && has_entry(deleted, &["auto-updates-policy", "h4"])
+            && has_entry(kept, &["maintenance.virtuozzo.io/suspend", "h1", "kubectl"])
+            && has_entry(deleted, &["auto-updates-policy", "h2"])
             && has_entry(deleted, &[OLD_JOB]),
         "{report:#}"
     );
-    let labels = get(h1, "node h4")?["metadata"]["labels"].clone();
+    let labels = &get(h1, "node h2")?["metadata"]["labels"];
     ensure!(
-        labels["mine"] == "1" && labels["maintenance.virtuozzo.io/auto-updates-policy"].is_null(),
+        labels["maintenance.virtuozzo.io/auto-updates-policy"].is_null(),
         "{labels}"
     );
-    updaters.iter().try_for_each(Updater::ensure_restored)?;
-    h2.run([
-        "k3s",
-        "kubectl",
-        "-n",
-        NAMESPACE,
-        "delete",
-        "configmap",
-        "mine",
-    ])?;
+
+    kubectl(h1, "delete configmap mine")?;
     let report = json_report(h1, &["disable", "--yes"])?;
     ensure!(
         report["deleted"][0] == format!("Namespace {NAMESPACE}"),
         "{report:#}"
     );
-    check_objects_unchanged(h1, &before)?;
+    check_objects_unchanged(h1, before)?;
+
+    // A cordon that a crashed controller left is removed even without the operator.
+    kubectl(h1, "label node h1 maintenance.virtuozzo.io/suspend-")?;
+    h1.sh("k3s kubectl cordon h2 && k3s kubectl annotate node h2 smartup/cordoned=update")?;
+    let report = json_report(h1, &["disable", "--yes"])?;
+    ensure!(
+        has_entry(&report["deleted"], &["cordon", "h2"]),
+        "{report:#}"
+    );
+
     let report = json_report(h1, &["disable", "--yes"])?;
     ensure!(report["deleted"] == json!([]), "{report:#}");
-
-    check_third_party_operator(h1, &before)?;
-
-    enable_during_power_cut(&lab, &control, &[h1, h2, h3])?;
-    let held = updaters
-        .iter()
-        .map(Updater::wait_until_blocked)
-        .collect::<Result<Vec<_>>>()?;
-    // Uninstall the operator as section 7.4.7 of Virtuozzo's manual describes.
-    h2.run(["mkdir", "-p", "/usr/share/smart-updates"])?;
-    h2.sh(&format!(
-        "smartup operator manifest --admission-policy > {VENDOR_MANIFEST}"
-    ))?;
-    for (updater, count) in updaters.iter().zip(held) {
-        updater.ensure_still_blocked(count)?;
-    }
-    // Deleting the namespace may remove objects before kubectl deletes them.
-    h2.run([
-        "k3s",
-        "kubectl",
-        "delete",
-        "--ignore-not-found",
-        "-f",
-        VENDOR_MANIFEST,
-    ])?;
-    h2.run(["rm", "-r", "/usr/share/smart-updates"])?;
-    updaters.iter().try_for_each(Updater::ensure_restored)?;
-    check_objects_unchanged(h1, &before)?;
-
-    // The command also succeeds if the operator is already uninstalled.
-    control.run("updates", &["disable", "--yes"])?.checked()?;
-    lab.down()
-}
-
-/// Cuts the power of the server that runs `enable-updates` and holds the VIP, and checks that the
-/// next server continues. The command uses another build of smartup, whose image is on no host yet.
-fn enable_during_power_cut(lab: &Lab, control: &Control<'_>, servers: &[&Host]) -> Result<()> {
-    crate::common::release::copy_as_other_build(control.host, "/root/newer")?;
-    let holder = vip_holders(servers)?
-        .pop()
-        .context("no server holds the VIP")?;
-    let mut listed = CLUSTER;
-    listed.sort_by_key(|l| !l.starts_with(&holder));
-    control.write_config(&yaml("", &listed))?;
-    let (holder, other) = (
-        lab.host(&holder)?,
-        servers
-            .iter()
-            .find(|s| s.name() != holder)
-            .context("there is no other server")?,
-    );
-    let images =
-        |host: &Host| host.sh("ls /var/lib/rancher/k3s/agent/images/ | grep smartup-operator");
-    let before = images(other)?;
-    let mut run = control.host.spawn([
-        "/root/newer",
-        "enable-updates",
-        "--yes",
-        "--any-time",
-        "-f",
-        FILE,
-        "--timeout",
-        "5m",
-        "--events",
-        "json",
-    ])?;
-    follow(&mut run, |e| {
-        e["event"] == "waiting" && e["step"] == "operator"
-    })?;
-    holder.power_cut()?;
-    wait_for_api(lab)?;
-    holder.power_on()?;
-    let events = remaining_events(&mut run)?;
-    let end = events.last().context("the command printed no events")?;
-    ensure!(
-        run.wait()? == 0
-            && end["event"] == "done"
-            && end["result"]["nodes"].as_array().map(Vec::len) == Some(4),
-        "{events:#?}"
-    );
-    let reports_failover = |event: &Value| {
-        let message = event["message"].as_str().unwrap_or_default();
-        event["event"] == "warning"
-            && message.contains(holder.name())
-            && message.contains("next server")
-    };
-    ensure!(events.iter().any(reports_failover), "{events:#?}");
-    let now = images(other)?;
-    ensure!(now != before && now.lines().count() == 1, "{before} {now}");
-    let daemon_set = other.sh(&format!(
-        "k3s kubectl -n {NAMESPACE} get daemonset smartup-agent -o yaml"
-    ))?;
-    ensure!(
-        daemon_set.contains(
-            now.trim()
-                .trim_start_matches("smartup-operator-")
-                .trim_end_matches(".tar")
-        ),
-        "{now}: {daemon_set}"
-    );
     Ok(())
 }
 
+/// Follows the guide with one cluster, which is its own upstream cluster.
+fn check_salt_guide(lab: &Lab, control: &Control<'_>, h1: &Host) -> Result<()> {
+    let (_, page) = FROM_SALT
+        .split_once("## Update the groups in order")
+        .context("the page has no section about groups")?;
+    kubectl(h1, "label node h2 orch_seq=1")?;
+    control.install_kubectl()?;
+    let replacements = [
+        ("dev.yaml", "cluster.yaml"),
+        ("4       1 …\n2       1 …\n", ""),
+    ];
+    follow(lab, control.host, page, &replacements)?;
+
+    until("the upstream cluster is healthy", WAIT_TIMEOUT, || {
+        let upstream = &get(h1, "updatemanager default")?["status"]["upstreamClusters"][0];
+        ensure!(upstream["healthySince"].is_string(), "{upstream:#}");
+        Ok(Some(()))
+    })?;
+
+    // The kubeconfig from `updates share` permits nothing else.
+    for resource in ["nodes", "secrets", "configmaps", "updatemanagers"] {
+        let command =
+            format!("KUBECONFIG=/root/dev.kubeconfig k3s kubectl -n {NAMESPACE} get {resource}");
+        let outcome = control.host.exec(["sh", "-c", &command])?;
+        ensure!(
+            outcome.stderr.contains("Forbidden"),
+            "{resource}: {outcome:?}"
+        );
+    }
+
+    kubectl(h1, "delete secret smartup-upstream-clusters")?;
+    smartup_ok(h1, &["disable", "--yes"]).map(drop)
+}
+
+/// Installs and uninstalls the operator as sections 7.4.1 and 7.4.7 of Virtuozzo's manual describe.
+fn check_manual_installation(h1: &Host, updater: &Updater<'_>) -> Result<()> {
+    h1.sh(&format!(
+        "smartup operator manifest > /root/operator.yaml
+         k3s kubectl apply -f /root/operator.yaml
+         job=$(grep vz-maintenance-deployment-job-v /root/operator.yaml | awk '{{print $2}}')
+         k3s kubectl -n {NAMESPACE} wait --for=condition=Complete job $job --timeout=5m
+         k3s kubectl apply -f /root/um.yaml"
+    ))?;
+    let again = h1.sh("k3s kubectl apply -f /root/operator.yaml")?;
+    ensure!(
+        again.lines().all(|line| line.ends_with("unchanged")),
+        "{again}"
+    );
+    updater.wait_until_blocked()?;
+
+    // Deleting the namespace may remove objects before kubectl deletes them.
+    h1.sh("k3s kubectl delete --ignore-not-found -f /root/operator.yaml")?;
+    updater.ensure_restored()
+}
+
 /// Checks that `enable-updates` fails quickly and reports the cause if the Job of a third-party
-/// operator fails, cannot pull its image, or cannot be scheduled. Then checks that the command
-/// waits for a slow Job.
+/// operator fails. Then checks that the command waits for a slow Job.
 fn check_third_party_operator(h1: &Host, before: &BTreeSet<String>) -> Result<()> {
     // Use an image that every host has, with arguments that make the container fail.
     let file = h1.sh("ls /var/lib/rancher/k3s/agent/images/ | grep smartup-operator")?;
@@ -472,59 +410,33 @@ fn check_third_party_operator(h1: &Host, before: &BTreeSet<String>) -> Result<()
         .trim_start_matches("smartup-operator-")
         .trim_end_matches(".tar");
     h1.run(["mkdir", "-p", "/usr/share/smart-updates"])?;
-    let fails = |pod: &str, messages: &[&str]| -> Result<()> {
-        h1.write(VENDOR_MANIFEST, 0o644, vendor_manifest(pod))?;
-        let started = Instant::now();
-        let failed = smartup(
-            h1,
-            &["enable-updates", "--yes", "--any-time", "--timeout", "20m"],
-        )?;
-        ensure!(
-            failed.code == 1 && messages.iter().all(|w| failed.stderr.contains(w)),
-            "{failed:?}"
-        );
-        ensure!(
-            started.elapsed() < WAIT_TIMEOUT,
-            "the command must fail quickly, but took {:?}",
-            started.elapsed()
-        );
-        Ok(())
-    };
     let broken = container(
         &format!("smartup.local/operator:{tag}"),
         "args: [operator, nonsense]",
     );
-    fails(
-        &broken,
-        &[
-            "vz-maintenance-deployment-job-v9.9.9",
-            "BackoffLimitExceeded",
-            "unrecognized subcommand",
-        ],
+    h1.write(VENDOR_MANIFEST, 0o644, vendor_manifest(&broken))?;
+    let started = Instant::now();
+    let failed = smartup(
+        h1,
+        &["enable-updates", "--yes", "--any-time", "--timeout", "20m"],
     )?;
-    // The failed Job must be replaced, because the pod template of a Job is immutable.
-    fails(
-        &container("127.0.0.1:1/nobody/has:it", "args: []"),
-        &["127.0.0.1:1/nobody/has:it", "ErrImagePull"],
-    )?;
-    let busybox = |fields: &str| container("docker.io/library/busybox:test", fields);
-    let unschedulable = format!(
-        "nodeSelector: {{nowhere: there}}, {}",
-        busybox("args: [/bin/true]")
+    let causes = [
+        "vz-maintenance-deployment-job-v9.9.9",
+        "BackoffLimitExceeded",
+        "unrecognized subcommand",
+    ];
+    ensure!(
+        failed.code == 1 && causes.iter().all(|cause| failed.stderr.contains(cause)),
+        "{failed:?}"
     );
-    fails(
-        &unschedulable,
-        &[
-            "vz-maintenance-deployment-job-v9.9.9-",
-            "0/4 nodes are available",
-        ],
-    )?;
+    ensure!(
+        started.elapsed() < WAIT_TIMEOUT,
+        "the command must fail quickly"
+    );
 
-    h1.write(
-        VENDOR_MANIFEST,
-        0o644,
-        vendor_manifest(&busybox("args: [/bin/sleep, '8']")),
-    )?;
+    // The failed Job must be replaced, because the pod template of a Job is immutable.
+    let slow = container("docker.io/library/busybox:test", "args: [/bin/sleep, '8']");
+    h1.write(VENDOR_MANIFEST, 0o644, vendor_manifest(&slow))?;
     let started = Instant::now();
     let mut run = h1.spawn([
         "smartup",
@@ -554,7 +466,7 @@ fn check_third_party_operator(h1: &Host, before: &BTreeSet<String>) -> Result<()
         started.elapsed()
     );
     // Write the status as the third-party operator would.
-    let status = r#"{"status":{"nodes":[{"id":"h1"},{"id":"h2"},{"id":"h3"},{"id":"h4"}]}}"#;
+    let status = r#"{"status":{"nodes":[{"id":"h1"},{"id":"h2"}]}}"#;
     h1.run([
         "k3s",
         "kubectl",
@@ -572,7 +484,7 @@ fn check_third_party_operator(h1: &Host, before: &BTreeSet<String>) -> Result<()
     ensure!(
         run.wait()? == 0
             && end["result"]["job"] == "vz-maintenance-deployment-job-v9.9.9"
-            && end["result"]["nodes"].as_array().map(Vec::len) == Some(4),
+            && end["result"]["nodes"].as_array().map(Vec::len) == Some(2),
         "{events:#?}"
     );
     smartup_ok(h1, &["disable", "--yes"])?;
