@@ -6,11 +6,11 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 use updates::NodeCordon;
-use updates::api::{RolloutStatuses, UpdateManagerSpec, UpdateManagerStatus};
+use updates::api::{ClusterReport, RolloutStatuses, UpdateManagerSpec, UpdateManagerStatus};
 use updates::forecast::SimulatedNode;
 
 use crate::simulation::simulate_updates;
-use crate::{AlertState, EtcdState, NodeInput, OperationState, PlanInput, plan_updates};
+use crate::{AlertState, EtcdState, NextStep, NodeInput, OperationState, PlanInput, plan_updates};
 
 fn now() -> Timestamp {
     "2026-11-21T12:00:00Z".parse().unwrap()
@@ -129,6 +129,65 @@ fn production_waits_for_the_soak_time_of_development() {
         node("p1", &[], json!({})),
     ];
     insta::assert_snapshot!(forecast(json!({ "groups": groups }), nodes), @"34:00 p1");
+}
+
+/// Returns true if a node starts to download its package after the upstream cluster has reported
+/// `updates`. An error means that the upstream cluster is unreachable.
+fn follows_upstream(updates: Result<Value, String>) -> bool {
+    let spec = json!({ "upstreamClusters": [{ "name": "dev", "soakTime": "24h" }] });
+    let spec: UpdateManagerSpec = serde_json::from_value(spec).unwrap();
+    let long_ago = now() - SignedDuration::from_hours(100);
+    let status = updates.map(|updates| {
+        let status = json!({
+            "nodes": 1, "healthySince": long_ago, "updates": [updates],
+            "reboots": { "needed": false, "since": long_ago },
+        });
+        serde_json::from_value(status).unwrap()
+    });
+    let reports = [ClusterReport {
+        name: "dev".parse().unwrap(),
+        status,
+    }];
+
+    let node = node("p1", &[], json!({}));
+    let nodes = [NodeInput::from(&node)];
+    let run_planner = |standings: &RolloutStatuses| {
+        let input = PlanInput {
+            spec: Some(&spec),
+            holds: &[],
+            standings,
+            cluster_reports: &reports,
+            nodes: &nodes,
+            locks: &[],
+            etcd: &EtcdState::External,
+            operation: &OperationState::Idle,
+            alerts: &AlertState::Quiet,
+        };
+        let plan = plan_updates(&input, now());
+        let acts = plan
+            .nodes
+            .iter()
+            .any(|(_, next)| matches!(next, NextStep::Act(_)));
+        (plan.standings, acts)
+    };
+
+    // A report takes effect in the pass after the one that stores the report.
+    let (stored, _) = run_planner(&RolloutStatuses::default());
+    run_planner(&stored).1
+}
+
+#[test]
+fn a_cluster_waits_for_the_soak_time_of_its_upstream_cluster() {
+    let packages = ["bash-5-1.noarch"];
+    let installed = |hours| {
+        let since = now() - SignedDuration::from_hours(hours);
+        Ok(json!({ "packages": packages, "since": since }))
+    };
+
+    assert!(!follows_upstream(Err("unreachable".into())));
+    assert!(!follows_upstream(Ok(json!({ "packages": packages }))));
+    assert!(!follows_upstream(installed(5)));
+    assert!(follows_upstream(installed(30)));
 }
 
 #[test]
