@@ -1,9 +1,16 @@
-//! A simulated update agent, whose work succeeds immediately.
+//! A simulated update agent, whose work succeeds immediately unless a test overrides the result.
 
+use anyhow::{Context as _, Result};
 use jiff::Timestamp;
+use serde::Deserialize as _;
 use serde_json::{Value, json};
+use updates::api::{MAX_HISTORY_LEN, Phase, UpdateRun, UpdateTransaction};
 
 use super::package;
+
+/// The annotation of a `NodeUpdate` that overrides fields of `status.progress`. The value is a JSON
+/// object by phase. For example, `{"Rebooting": {"outcome": "Running"}}` holds a node in that phase.
+pub const PROGRESS_ANNOTATION: &str = "simulated-progress";
 
 const KERNEL: &str = "kernel-core-5.14.0-503.2.1.el9.x86_64";
 /// The number of package updates in addition to the kernel.
@@ -14,23 +21,88 @@ const OTHER_PACKAGES: usize = 4;
 pub struct Agent {
     /// The step that the agent has last reported, or `None` before the first report.
     reported_step: Option<Value>,
+    history: Vec<UpdateRun>,
 }
 
 impl Agent {
     /// Returns the merge patch for the status that responds to the `spec` of a `NodeUpdate`, or
-    /// `None` if the agent has nothing new to report. If `is_outdated`, the host lacks a kernel.
-    pub fn report(&mut self, spec: &Value, is_outdated: bool, now: Timestamp) -> Option<Value> {
+    /// `None` if the agent has nothing new to report. `overrides` is the value of
+    /// [`PROGRESS_ANNOTATION`]. If `is_outdated`, the host lacks a kernel.
+    pub fn report(
+        &mut self,
+        spec: &Value,
+        overrides: &Value,
+        is_outdated: bool,
+        now: Timestamp,
+    ) -> Result<Option<Value>> {
         let (download, transaction) = (&spec["download"]["id"], &spec["transaction"]);
-        let step = json!([download, transaction["id"], transaction["phase"]]);
-        let mut status = match self.reported_step.replace(step.clone()) {
-            None => first_report(&spec["check"], is_outdated, now),
-            Some(reported) if reported == step => return None,
-            Some(_) if download.is_null() => progress(transaction, now)?,
-            Some(_) => json!({ "download": { "id": download, "outcome": "Done" } }),
+        let overrides = &overrides[transaction["phase"].as_str().unwrap_or_default()];
+        let step = json!([download, transaction["id"], transaction["phase"], overrides]);
+
+        let status = match self.reported_step.replace(step.clone()) {
+            None => Some(first_report(&spec["check"], is_outdated, now)),
+            Some(reported) if reported == step => None,
+            Some(_) if !transaction.is_null() => self.progress(transaction, overrides, now)?,
+            Some(_) if download.is_null() => None,
+            Some(_) => Some(json!({ "download": { "id": download, "outcome": "Done" } })),
+        };
+        Ok(status.map(|mut status| {
+            status["reportedAt"] = json!(now);
+            status
+        }))
+    }
+
+    /// Returns the result of the current phase, or `None` if the phase has no work for the agent.
+    fn progress(
+        &mut self,
+        transaction: &Value,
+        overrides: &Value,
+        now: Timestamp,
+    ) -> Result<Option<Value>> {
+        let transaction =
+            UpdateTransaction::deserialize(transaction).context("invalid transaction")?;
+        let mut progress = json!({
+            "transaction": transaction.id, "phase": transaction.phase, "outcome": "Done", "at": now,
+        });
+        for (field, value) in overrides.as_object().into_iter().flatten() {
+            progress[field] = value.clone();
+        }
+
+        let installs = !transaction.packages.is_empty();
+        let mut status = match transaction.phase {
+            Phase::Checking if !transaction.is_for_reboot() => return Ok(None),
+            Phase::Draining | Phase::Recovering => return Ok(None),
+            _ if progress["outcome"] != "Done" => json!({}),
+            Phase::Installing if installs => json!({ "reboot": { "needed": "yes" } }),
+            Phase::Rebooting => {
+                let id = transaction.id.to_string();
+                let (head, tail) = id.split_at(4);
+                json!({
+                    "bootId": format!("00000002-0000-4000-{head}-{tail}"),
+                    "kernel": "5.14.0-503.2.1.el9.x86_64",
+                    "reboot": { "needed": "no" },
+                })
+            }
+            Phase::Finalizing => self.finalize(&transaction, now),
+            _ => json!({ "download": null }),
         };
 
-        status["reportedAt"] = json!(now);
-        Some(status)
+        status["progress"] = progress;
+        Ok(Some(status))
+    }
+
+    fn finalize(&mut self, transaction: &UpdateTransaction, now: Timestamp) -> Value {
+        self.history.retain(|run| run.transaction != transaction.id);
+        self.history
+            .insert(0, UpdateRun::of_transaction(transaction, now));
+        self.history.truncate(MAX_HISTORY_LEN);
+
+        let mut status = json!({ "history": self.history });
+        if transaction.failure.is_none() && !transaction.packages.is_empty() {
+            status["packages"] = json!({ "checkedAt": now, "available": [] });
+            status["lastUpdate"] = json!(now);
+        }
+        status
     }
 }
 
@@ -51,32 +123,6 @@ fn first_report(check: &Value, is_outdated: bool, now: Timestamp) -> Value {
     })
 }
 
-/// Returns the result of the current phase, or `None` if the phase has no work for the agent.
-fn progress(transaction: &Value, now: Timestamp) -> Option<Value> {
-    let (id, phase) = (&transaction["id"], transaction["phase"].as_str()?);
-    let mut status = match phase {
-        "Checking" | "Draining" | "Recovering" => return None,
-        "Installing" => json!({ "reboot": { "needed": "yes" } }),
-        "Rebooting" => json!({
-            "bootId": "00000002-0000-4000-8000-000000000000",
-            "kernel": "5.14.0-503.2.1.el9.x86_64",
-            "reboot": { "needed": "no" },
-        }),
-        "Finalizing" => json!({
-            "packages": { "checkedAt": now, "available": [] },
-            "lastUpdate": now,
-            "history": [{
-                "transaction": id, "startedAt": transaction["startedAt"], "finishedAt": now,
-                "packages": OTHER_PACKAGES + 1, "patches": 0, "rebooted": transaction["rebooted"],
-            }],
-        }),
-        _ => json!({ "download": null }),
-    };
-
-    status["progress"] = json!({ "transaction": id, "phase": phase, "outcome": "Done", "at": now });
-    Some(status)
-}
-
 #[cfg(test)]
 mod tests {
     use updates::api::{NodeUpdateStatus, Outcome};
@@ -87,14 +133,15 @@ mod tests {
     fn each_step_is_reported_once_and_gives_a_valid_status() {
         let (id, now) = ("0123456789abcdef", Timestamp::UNIX_EPOCH);
         let phases = ["Downloading", "Installing", "Rebooting", "Verifying", "Finalizing"].map(|phase| {
-            json!({ "transaction": { "id": id, "phase": phase, "startedAt": now, "rebooted": true } })
+            json!({ "transaction": { "id": id, "phase": phase, "reboot": "never", "startedAt": now, "since": now } })
         });
         let before = [json!({ "check": "a" }), json!({ "download": { "id": id } })];
 
         let (mut agent, mut merged) = (Agent::default(), serde_json::Map::new());
         for spec in before.iter().chain(&phases) {
-            let patch = agent.report(spec, true, now).unwrap();
-            assert_eq!(agent.report(spec, true, now), None);
+            let mut report = || agent.report(spec, &Value::Null, true, now).unwrap();
+            let patch = report().unwrap();
+            assert_eq!(report(), None);
 
             merged.extend(patch.as_object().unwrap().clone());
             let status: NodeUpdateStatus = serde_json::from_value(json!(merged)).unwrap();

@@ -10,7 +10,8 @@ use std::time::Duration;
 use anyhow::Result;
 use kube::api::{ApiResource, GroupVersionKind};
 
-pub use objects::PODS_PER_NODE;
+pub use agent::PROGRESS_ANNOTATION;
+pub use objects::{NODE_LABEL, PODS_PER_NODE};
 pub use server::{AUDIT, Memory, Server};
 pub use simulator::{Simulator, add_nodes};
 

@@ -62,13 +62,13 @@ impl<'a> Server<'a> {
             "firewall-cmd --set-default-zone=trusted
             mkdir -p /var/lib/rancher/k3s/server/db
             mount -t tmpfs tmpfs /var/lib/rancher/k3s/server/db
-            systemd-run --unit=bench-k3s --setenv=GOGC=200 k3s server --node-ip={} \
+            systemd-run --unit=fleet-k3s --setenv=GOGC=200 k3s server --node-ip={} \
                 {K3S_FLAGS} {real_flags} --kube-apiserver-arg=audit-log-path={AUDIT_LOG}",
             host.ipv4()
         ))?;
 
         let server = Self(host);
-        wait_for_readyz(host).with_context(|| server.log("bench-k3s"))?;
+        wait_for_readyz(host).with_context(|| server.log("fleet-k3s"))?;
         Ok(server)
     }
 
@@ -82,9 +82,9 @@ impl<'a> Server<'a> {
         Ok(Client::try_from(config)?)
     }
 
-    /// Applies the manifest of `binary`, and starts the controller with the credentials that its pod
+    /// Applies the operator's manifest, and starts the controller with the credentials that its pod
     /// would have. Updates are suspended until [`Self::resume_updates`].
-    pub fn install_operator(&self, binary: &[u8], max_unavailable: u16) -> Result<()> {
+    pub fn install_operator(&self, max_unavailable: u16) -> Result<()> {
         let manager = serde_json::json!({
             "apiVersion": format!("{GROUP}/v1"),
             "kind": "UpdateManager",
@@ -98,7 +98,6 @@ impl<'a> Server<'a> {
         });
         let host = self.0;
         host.write("/root/manager.json", 0o600, manager.to_string())?;
-        host.write("/usr/local/bin/smartup", 0o755, binary)?;
 
         host.sh(&format!(
             "smartup operator manifest --image {IMAGE} > /root/operator.yaml
@@ -111,13 +110,32 @@ impl<'a> Server<'a> {
             k3s kubectl -n {NAMESPACE} create token smartup-controller --duration=24h > /root/token
             tr -d '\\n' < /root/token > token
             printf {NAMESPACE} > namespace
-            cp /var/lib/rancher/k3s/server/tls/server-ca.crt ca.crt
-            systemd-run --unit=bench-controller --collect --service-type=exec \
+            cp /var/lib/rancher/k3s/server/tls/server-ca.crt ca.crt"
+        ))?;
+        self.start_controller("first")
+    }
+
+    /// Starts a controller whose pod has the name `pod`. Fails if a controller is running.
+    pub fn start_controller(&self, pod: &str) -> Result<()> {
+        let command = format!(
+            "systemd-run --unit=fleet-controller --collect --service-type=exec \
                 --setenv=KUBERNETES_SERVICE_HOST=127.0.0.1 --setenv=KUBERNETES_SERVICE_PORT=6443 \
-                smartup --verbose operator controller --pod-name=bench --node-name=h1 --operator-version={}",
+                smartup --verbose operator controller --pod-name={pod} --node-name=h1 --operator-version={}",
             env!("CARGO_PKG_VERSION")
-        ))
-        .map(drop)
+        );
+        self.0.sh(&command).map(drop)
+    }
+
+    /// Kills the controller, which leaves its leader Lease behind.
+    pub fn kill_controller(&self) -> Result<()> {
+        self.0
+            .sh("systemctl kill -s KILL fleet-controller")
+            .map(drop)
+    }
+
+    /// Replaces the smartup binary of the host.
+    pub fn install_binary(&self, content: &[u8]) -> Result<()> {
+        self.0.write("/usr/local/bin/smartup", 0o755, content)
     }
 
     /// Stops the controller, and deletes the state of its rollout. The namespaces remain, because
@@ -125,7 +143,7 @@ impl<'a> Server<'a> {
     pub fn remove_operator(&self) -> Result<()> {
         self.0
             .sh(&format!(
-                "systemctl stop bench-controller || true
+                "systemctl stop fleet-controller || true
                 k3s kubectl delete crd updatemanagers.{GROUP} nodeupdates.{GROUP}
                 k3s kubectl -n {NAMESPACE} delete jobs,leases --all
                 k3s kubectl -n {PROBE_NAMESPACE} delete pods --all --force"
@@ -146,7 +164,7 @@ impl<'a> Server<'a> {
     pub fn sample_memory(&self, peak: &mut Memory) -> Result<()> {
         let status = self
             .0
-            .sh("cat /proc/$(systemctl show --value --property=MainPID bench-controller)/status")
+            .sh("cat /proc/$(systemctl show --value --property=MainPID fleet-controller)/status")
             .context("the controller has exited")?;
         let mebibytes = |field: &str| -> Result<f64> {
             let line = status.lines().find_map(|line| line.strip_prefix(field));
@@ -190,7 +208,7 @@ impl<'a> Server<'a> {
 
     /// Returns the end of the controller's log, for an error message.
     pub fn controller_log(&self) -> String {
-        self.log("bench-controller")
+        self.log("fleet-controller")
     }
 
     fn log(&self, unit: &str) -> String {

@@ -14,10 +14,11 @@ use kube::api::{Api, DynamicObject, PartialObjectMeta};
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Client, Resource as _, ResourceExt as _};
+use serde_json::Value;
 use updates::api::NodeUpdate;
 use updates::names;
 
-use super::agent::Agent;
+use super::agent::{Agent, PROGRESS_ANNOTATION};
 use super::objects::{self, APP_LABEL, NODE_LABEL, Write};
 use super::{CONCURRENCY, kind, name, with_retries};
 
@@ -76,6 +77,7 @@ pub struct Simulator {
     client: Client,
     nodes: BTreeMap<String, Node>,
     has_listed_pods: bool,
+    tolerates_failures: bool,
     changes: LocalBoxStream<'static, watcher::Result<Change>>,
     queued: VecDeque<Write>,
     sending: FuturesUnordered<LocalBoxFuture<'static, Result<()>>>,
@@ -112,10 +114,18 @@ impl Simulator {
                 .map(|n| (name(n), node(n)))
                 .collect(),
             has_listed_pods: false,
+            tolerates_failures: false,
             changes: changes.boxed_local(),
             queued: VecDeque::new(),
             sending: FuturesUnordered::new(),
         }
+    }
+
+    /// Continues the simulation after an update fails or is deferred.
+    #[must_use]
+    pub fn tolerating_failures(mut self) -> Self {
+        self.tolerates_failures = true;
+        self
     }
 
     /// Returns true if the simulator knows all pods, and every update agent has reported.
@@ -134,7 +144,7 @@ impl Simulator {
     /// Fails if an update fails or is deferred, if the rollout is stuck, or if a write is rejected.
     pub async fn run_until(
         &mut self,
-        is_done: fn(&Self) -> bool,
+        is_done: impl Fn(&Self) -> bool,
         mut on_progress: impl FnMut() -> Result<()>,
     ) -> Result<()> {
         let start = Instant::now();
@@ -201,7 +211,8 @@ impl Simulator {
             &update.data["status"],
         );
         ensure!(
-            spec["transaction"]["failure"].is_null() && spec["retry"].is_null(),
+            self.tolerates_failures
+                || spec["transaction"]["failure"].is_null() && spec["retry"].is_null(),
             "the update of {name} did not succeed: {spec}"
         );
 
@@ -211,7 +222,14 @@ impl Simulator {
         node.has_reported = !status.is_null();
         node.is_updated = node.phase.is_none() && status["history"][0]["rebooted"] == true;
 
-        if let Some(report) = node.agent.report(spec, node.is_outdated, Timestamp::now()) {
+        let overrides = match update.annotations().get(PROGRESS_ANNOTATION) {
+            Some(text) => serde_json::from_str(text)?,
+            None => Value::Null,
+        };
+        let report = node
+            .agent
+            .report(spec, &overrides, node.is_outdated, Timestamp::now())?;
+        if let Some(report) = report {
             let path = NodeUpdate::url_path(&(), Some(names::NAMESPACE));
             self.queued.push_back(Write::status(path, name, report));
         }

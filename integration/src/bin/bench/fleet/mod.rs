@@ -108,7 +108,8 @@ async fn roll_out(
     args: &FleetArgs,
 ) -> Result<Rollout> {
     let updated_nodes = args.updated_nodes.map_or(nodes, |limit| limit.min(nodes));
-    server.install_operator(&binary.content, MAX_UNAVAILABLE.min(nodes / 2))?;
+    server.install_binary(&binary.content)?;
+    server.install_operator(MAX_UNAVAILABLE.min(nodes / 2))?;
 
     let mut memory = Memory::default();
     let mut sample = || server.sample_memory(&mut memory);
