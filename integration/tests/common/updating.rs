@@ -68,24 +68,6 @@ pub fn install_release(host: &Host, package: &str, version: u32, script: &str) -
     })
 }
 
-/// Publishes a package version with `condition` as the `preinst` script. dpkg does not unpack the
-/// package until that script succeeds. The `postinst` script does nothing.
-pub fn release_with_preinst(
-    host: &Host,
-    package: &str,
-    version: u32,
-    condition: &str,
-) -> Result<()> {
-    host.run([
-        "/root/release",
-        package,
-        &version.to_string(),
-        "true",
-        condition,
-    ])
-    .map(drop)
-}
-
 /// Returns the version and the dpkg state of a package, for example `2 installed`.
 pub fn version(host: &Host, package: &str) -> Result<String> {
     host.run([

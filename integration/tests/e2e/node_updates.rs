@@ -124,6 +124,7 @@ fn reports_failures_hangs_and_crashes() -> Result<()> {
     hanging_script(&mut node)?;
     rebooting_script(&mut node)?;
     requested_reboot(&mut node)?;
+    blocked_reboot(&node)?;
     lab.down()
 }
 
@@ -423,5 +424,23 @@ fn requested_reboot(node: &mut Node<'_>) -> Result<()> {
     node.finish_update(&[])?;
     until("no reboot is needed any more", WAIT_TIMEOUT, || {
         Ok((node.status()?["reboot"]["needed"] != "yes").then_some(()))
+    })
+}
+
+/// Checks that the check before a reboot finds a missing disk and an inhibitor lock.
+fn blocked_reboot(node: &Node<'_>) -> Result<()> {
+    node.host
+        .sh("echo '/dev/vdz /data ext4 defaults' >> /etc/fstab
+         systemd-run --unit=backup systemd-inhibit --what=shutdown --who=backup sleep 1d")?;
+    node.enter_phase("Checking", &[], 300)?;
+
+    until("both blockers are reported", WAIT_TIMEOUT, || {
+        let status = node.status()?;
+        ensure!(
+            text(&status["reboot"]["blockedBy"]).contains("nofail")
+                && text(&status["rebootInhibitor"]).contains("backup"),
+            "{status:#}"
+        );
+        Ok(Some(()))
     })
 }
