@@ -35,10 +35,8 @@ pub struct BadUpdate {
     /// A package from `fixtures/apt-repository.sh`. The name decides whether the node is drained.
     pub package: &'static str,
     pub postinst: String,
-    /// A script that reverts the effect of `postinst`.
+    /// A script that reverts the effect of `postinst`. The previous version runs the script.
     pub repair: String,
-    /// True if the previous version runs `repair`. Otherwise, the rollback does not help.
-    pub is_reversible: bool,
     /// The expected reason of the failure.
     pub reason: &'static str,
     /// The text with which the status must name the cause, such as the name of a check.
@@ -52,7 +50,6 @@ impl BadUpdate {
             package: "other",
             postinst: postinst.to_owned(),
             repair: repair.to_owned(),
-            is_reversible: true,
             reason: "HealthCheckFailed",
             cause: check,
         }
@@ -63,22 +60,13 @@ impl BadUpdate {
     pub fn run(&self, admin: &Admin<'_>, nodes: &[&Host], number: u32) -> Result<String> {
         let build = format!("{}={number}", self.package);
         let only_host = || self.only_host_with(nodes, number);
-        let repair = if self.is_reversible {
-            &self.repair
-        } else {
-            "true"
-        };
+        let repair = &self.repair;
         for host in nodes {
             install_release(host, self.package, number - 1, &format!("{repair}; true"))?;
         }
 
         let postinst = format!("touch {}\n{}", self.marker(number), self.postinst);
         admin.spec(&json!({ "timeouts": { "verify": "1m", "workloads": "1m" } }))?;
-        if !self.is_reversible {
-            // A fault that keeps pods from stopping or starting delays each drain and each reboot
-            // until its timeout.
-            admin.spec(&json!({ "reboot": "never", "timeouts": { "preDrain": "1m" } }))?;
-        }
         admin.publish(nodes, self.package, number, &postinst)?;
 
         let host = until("a node installs the update", WAIT_TIMEOUT, only_host)?;
@@ -96,9 +84,6 @@ impl BadUpdate {
         let node = admin.get(&format!("node {}", host.name()))?;
         ensure!(is_ready(&node), "the node must stay Ready: {node:#}");
 
-        if !self.is_reversible {
-            self.repair_broken_node(admin, host, &build)?;
-        }
         wait_until_quiet(admin, || only_host().map(drop))?;
 
         let run = admin.last_run(host)?;
@@ -108,10 +93,6 @@ impl BadUpdate {
             "{run:#}"
         );
 
-        if !self.is_reversible {
-            admin.updates(&["ban", &build])?;
-            admin.spec(&json!({ "reboot": null }))?;
-        }
         let bans = admin.updates(&["bans"])?;
         ensure!(bans.contains(&build), "{bans}");
 
@@ -141,26 +122,6 @@ impl BadUpdate {
         let names: Vec<_> = hosts.iter().map(|host| host.name()).collect();
         invariant!(hosts.len() <= 1, "the bad update reached {names:?}");
         Ok(hosts.pop())
-    }
-
-    /// Waits until the status explains why the node is `Broken`, and then repairs the host.
-    fn repair_broken_node(&self, admin: &Admin<'_>, host: &Host, build: &str) -> Result<()> {
-        until("the node is Broken", WAIT_TIMEOUT * 3, || {
-            let update = admin.update_of(host)?;
-            Ok((update["spec"]["transaction"]["phase"] == "Broken").then_some(()))
-        })?;
-
-        until("the status explains the failure", WAIT_TIMEOUT, || {
-            let status = admin.updates(&["status"])?;
-            let expected = [build, self.cause, "did not help"];
-            ensure!(
-                expected.iter().all(|text| status.contains(text)),
-                "{status}"
-            );
-            Ok(Some(()))
-        })?;
-
-        host.sh(&self.repair).map(drop)
     }
 }
 

@@ -1,173 +1,215 @@
-//! Publishes different bad updates to one cluster. Each update must stop at the first node, and be
-//! rolled back. A good update must then reach all nodes.
-
-use std::time::{Duration, Instant};
+//! Tests that the health checks detect real faults of a node, and that a host rolls back on request
+//! and without the Kubernetes API. The core suite tests the rollback after a failed check.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use integration::{Host, Lab, LabSpec, invariant, until};
 use serde_json::{Value, json};
 
-use crate::common::bad_update::{ALLOW_PACKETS, BadUpdate, VXLAN, drop_packets};
+use crate::common::bad_update::{ALLOW_PACKETS, VXLAN, drop_packets};
 use crate::common::pod_clients::wait_for_dns;
-use crate::common::updating::{Admin, KERNEL, REQUEST_REBOOT, repository, version};
-use crate::common::{Control, ONLY_COREDNS, WAIT_TIMEOUT, wait_for_healthy_cluster, yaml};
+use crate::common::updating::{Admin, install_release, release, repository, text, version};
+use crate::common::{
+    Control, FILE, ONLY_COREDNS, SMALL_CLUSTER, WAIT_TIMEOUT, smartup, smartup_ok,
+    wait_for_healthy_cluster, yaml,
+};
 
-const HOSTS: [&str; 3] = ["h1, role: server", "h2, role: agent", "h3, role: agent"];
 /// A script that makes the pods of `fixtures/host-dependent.yaml` on a host ready.
 const MAKE_READY: &str = "mkdir -p /srv/ready; touch /srv/ready/driver /srv/ready/web";
-/// The version of the good update, which is higher than the version of every bad update.
-const GOOD_VERSION: u32 = 100;
-/// The timeout for updating all three nodes on a busy machine.
-const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[test]
-fn each_bad_update_stops_at_one_node() -> Result<()> {
-    // For example, `SMARTUP_LAB_FIRST_CASE=5` skips five cases.
-    let first: usize =
-        std::env::var("SMARTUP_LAB_FIRST_CASE").map_or(Ok(0), |text| text.parse())?;
-
-    let lab = Lab::up(&LabSpec::hosts(4).with_fastest_kubernetes())?;
-    let [h1, h2, h3, workstation] = lab.hosts() else {
-        bail!("the lab must have four hosts")
+fn faults_are_detected_and_rolled_back() -> Result<()> {
+    let lab = Lab::up(&LabSpec::hosts(3).with_fastest_kubernetes())?;
+    let [server, agent, workstation] = lab.hosts() else {
+        bail!("the lab must have three hosts")
     };
-    let nodes = [h1, h2, h3];
-    for host in nodes {
-        repository(host)?;
+    for host in [server, agent] {
         host.sh(MAKE_READY)?;
+        repository(host)?;
     }
+    // A rollback to this version reverts `drop_packets`.
+    install_release(agent, "other", 2, &format!("{ALLOW_PACKETS}; true"))?;
 
-    let control = Control::on(&lab, workstation.name(), &yaml(ONLY_COREDNS, &HOSTS))?;
+    let control = Control::on(
+        &lab,
+        workstation.name(),
+        &yaml(ONLY_COREDNS, &SMALL_CLUSTER),
+    )?;
     control.apply_ok(&[])?;
-    wait_for_healthy_cluster(&[h1], &[h2, h3])?;
+    wait_for_healthy_cluster(&[server], &[agent])?;
     let workloads = include_str!("../../fixtures/host-dependent.yaml");
     let admin = Admin::enable_with_workload(control, workloads)?;
-    admin.spec(&json!({ "crashBans": null }))?;
     admin.kubectl("rollout status -n default daemonset driver --timeout=120s")?;
-    wait_for_dns(&admin, &nodes)?;
+    wait_for_dns(&admin, &[server, agent])?;
 
-    for (number, (name, update)) in (3..).step_by(2).zip(bad_updates()).skip(first) {
-        case(&admin, name, || update.run(&admin, &nodes, number))?;
-    }
-    case(&admin, "good update", || good_update(&admin, &nodes))?;
+    let run_all = || {
+        detect_faults(&admin, agent).context("health checks")?;
+        roll_back_a_version(&admin, agent).context("rollback of a version")?;
+        roll_back_offline(&admin, agent).context("offline rollback")?;
+        refuse_without_the_previous_package(&admin, agent).context("impossible rollback")?;
+
+        admin.spec(&json!({ "timeouts": { "verify": "1m" } }))?;
+        update(&admin, agent, "other", 5, &drop_packets("tcp sport 9443"))?;
+        ensure_rolled_back(&admin, agent, 5).context("rollback without the API")
+    };
+    run_all().with_context(|| admin.state())?;
     lab.down()
 }
 
-/// Runs a case, and prints its duration and result.
-fn case(admin: &Admin<'_>, name: &str, run: impl FnOnce() -> Result<String>) -> Result<()> {
-    let start = Instant::now();
-    let result = run().with_context(|| format!("{}\ncase '{name}' failed", admin.state()))?;
-    eprintln!("{:>4} s  {name}: {result}", start.elapsed().as_secs());
-    Ok(())
-}
+/// Installs `other=3`, and causes one fault after another while the update is being verified. The
+/// update must wait for each fault, although the node stays Ready.
+fn detect_faults(admin: &Admin<'_>, host: &Host) -> Result<()> {
+    let wait_for = |cause: &str| {
+        until(
+            &format!("the update waits for {cause}"),
+            WAIT_TIMEOUT,
+            || {
+                let update = admin.update_of(host)?;
+                invariant!(
+                    update["status"]["history"].is_null(),
+                    "the update has ended: {update:#}"
+                );
+                let transaction = &update["spec"]["transaction"];
+                ensure!(
+                    text(&transaction["waitingFor"]).contains(cause),
+                    "{transaction:#}"
+                );
+                Ok(Some(()))
+            },
+        )
+    };
 
-fn bad_updates() -> [(&'static str, BadUpdate); 8] {
-    let drops =
-        |check, packets: &str| BadUpdate::failing(check, &drop_packets(packets), ALLOW_PACKETS);
-    let deletes =
-        |check, file: &str| BadUpdate::failing(check, &format!("rm /srv/ready/{file}"), MAKE_READY);
+    // The workloads are repaired last, so that the checks cannot pass between two other faults.
+    let large_packets = drop_packets(&format!("{VXLAN} meta length gt 1000"));
+    admin.publish(
+        &[host],
+        "other",
+        3,
+        &format!("rm /srv/ready/*; {large_packets}"),
+    )?;
+    wait_for("network/pods")?;
 
     // The existing pods are exempt, because the update agent reports through a Service.
     let old_pods = "$(ls /var/lib/cni/networks/cbr0 | grep ^10 | paste -sd,)";
     let services = format!("ip daddr 10.43.0.0/16 ip saddr != {{ {old_pods} }}");
-    let large_packets = format!("{VXLAN} meta length gt 1000");
-
-    [
-        ("failing postinst", failing_postinst()),
-        ("no VXLAN after a reboot", no_vxlan_after_reboot()),
-        ("no DNS", drops("network/dns", "udp dport 53")),
-        ("no Services", drops("network/services", &services)),
-        ("no large packets", drops("network/pods", &large_packets)),
-        ("missing CNI plugin", missing_cni_plugin()),
-        (
-            "DaemonSet not ready",
-            deletes("DaemonSet/default/driver", "driver"),
-        ),
-        (
-            "application not ready",
-            deletes("Deployment/default/web", "web"),
-        ),
-    ]
-}
-
-fn failing_postinst() -> BadUpdate {
-    BadUpdate {
-        package: "risky",
-        postinst: "false".into(),
-        repair: "true".into(),
-        is_reversible: true,
-        reason: "InstallFailed",
-        cause: "risky",
+    for (packets, cause) in [
+        ("udp dport 53", "network/dns"),
+        (services.as_str(), "network/services"),
+    ] {
+        host.sh(&format!("{ALLOW_PACKETS}; {}", drop_packets(packets)))?;
+        wait_for(cause)?;
     }
-}
 
-fn no_vxlan_after_reboot() -> BadUpdate {
-    let unit = format!(
-        "[Service]\nType=oneshot\nExecStart={}\n[Install]\nWantedBy=multi-user.target",
-        drop_packets(VXLAN)
-    );
-    let postinst = format!(
-        "echo '{unit}' > /etc/systemd/system/bad-update.service
-         systemctl enable bad-update; {REQUEST_REBOOT}"
-    );
-
-    BadUpdate {
-        package: KERNEL,
-        // Only another reboot removes the rule.
-        ..BadUpdate::failing("network/pods", &postinst, "systemctl disable bad-update")
-    }
-}
-
-/// containerd uses the first network configuration, and does not check that its plugins exist.
-/// The file survives the rollback.
-fn missing_cni_plugin() -> BadUpdate {
+    // containerd uses the first network configuration, and does not check that its plugins exist.
     let file = "/var/lib/rancher/k3s/agent/etc/cni/net.d/00-bad-update.conflist";
     let config =
         json!({ "cniVersion": "0.3.1", "name": "bad", "plugins": [{ "type": "missing" }] });
-    let postinst = format!("echo '{config}' > {file}");
+    host.sh(&format!("{ALLOW_PACKETS}; echo '{config}' > {file}"))?;
+    wait_for("pod-start: a new pod")?;
 
-    BadUpdate {
-        is_reversible: false,
-        ..BadUpdate::failing("pod-start", &postinst, &format!("rm {file}"))
-    }
+    host.run(["rm", file])?;
+    wait_for("DaemonSet/default/driver")?;
+    host.sh("touch /srv/ready/driver")?;
+    wait_for("Deployment/default/web")?;
+
+    host.sh(MAKE_READY)?;
+    let run = admin.wait_for_update(host, &Value::Null)?;
+    ensure!(run["failure"].is_null(), "{run:#}");
+    Ok(())
 }
 
-/// Checks that a kernel reaches all nodes despite the objects in `fixtures/false-alarms.yaml`.
-fn good_update(admin: &Admin<'_>, nodes: &[&Host]) -> Result<String> {
-    admin.deploy(include_str!("../../fixtures/false-alarms.yaml"))?;
+/// Publishes a version on one host, and waits for the end of the update.
+fn update(admin: &Admin<'_>, host: &Host, package: &str, number: u32, script: &str) -> Result<()> {
+    let before = admin.last_run(host)?;
+    admin.end_backoff(host)?;
+    admin.publish(&[host], package, number, script)?;
+    admin.wait_for_update(host, &before).map(drop)
+}
+
+fn ensure_rolled_back(admin: &Admin<'_>, host: &Host, number: u32) -> Result<()> {
+    let (run, bans) = (admin.last_run(host)?, admin.updates(&["bans"])?);
+    ensure!(run["rollback"]["outcome"] == "Succeeded", "{run:#}");
+    ensure!(version(host, "other")? == "2 installed");
+    ensure!(bans.contains(&format!("other={number}")), "{bans}\n{run:#}");
+    admin.wait_until_unlocked()
+}
+
+fn ensure_refused(admin: &Admin<'_>, host: &Host, reason: &str) -> Result<()> {
+    let args = ["updates", "rollback", host.name(), "--yes", "-f", FILE];
+    let outcome = smartup(admin.control.host, &args)?;
+    ensure!(
+        outcome.code == 4 && outcome.stderr.contains(reason),
+        "{outcome:?}"
+    );
+    Ok(())
+}
+
+fn roll_back_a_version(admin: &Admin<'_>, host: &Host) -> Result<()> {
+    // The mirror drops the previous version.
+    host.sh("mv /srv/repo/other_2.deb /root")?;
+
+    let preview = admin.updates(&["rollback", "--package", "other=3", "--dry-run"])?;
+    ensure!(
+        preview.contains("roll back other=3 to other=2"),
+        "{preview}"
+    );
+    ensure!(!admin.updates(&["bans"])?.contains("other=3"));
+
+    admin.updates(&["suspend"])?;
+    admin.updates(&["rollback", "--package", "other=3", "--yes"])?;
+    ensure_rolled_back(admin, host, 3)?;
+    ensure_refused(admin, host, "already rolled back")?;
+    host.sh("mv /root/other_2.deb /srv/repo")?;
+
+    let history = admin.updates(&["history"])?;
+    ensure!(history.contains("RolledBack"), "{history}");
+    Ok(())
+}
+
+fn refuse_without_the_previous_package(admin: &Admin<'_>, host: &Host) -> Result<()> {
+    let before = admin.last_run(host)?;
+    admin.spec(&json!({ "approval": "manual" }))?;
+    admin.end_backoff(host)?;
+    release(host, "risky", 2, "true")?;
+    admin.updates(&["check"])?;
+
     until(
-        "the Job has finished, and the pods crash",
+        "the plan predicts that no rollback is possible",
         WAIT_TIMEOUT,
         || {
-            let restarts =
-                |pod: &Value| pod["status"]["containerStatuses"][0]["restartCount"].as_u64();
-            let pods = admin.items("-n default pods -l app=crashing")?;
-            let crashed = pods.iter().filter(|pod| restarts(pod) > Some(0)).count();
-            let job = admin.get("-n default job finished")?;
-            Ok((crashed == nodes.len() && job["status"]["succeeded"] == 1).then_some(()))
+            let plan = admin.updates(&["plan"])?;
+            ensure!(
+                plan.contains("no package rollback") && plan.contains("no kernel fallback"),
+                "{plan}"
+            );
+            Ok(Some(()))
         },
     )?;
 
-    admin.publish(nodes, KERNEL, GOOD_VERSION, REQUEST_REBOOT)?;
-    until("all nodes are updated", ROLLOUT_TIMEOUT, || {
-        let mut is_finished = true;
-        for host in nodes {
-            is_finished &= version(host, KERNEL)? == format!("{GOOD_VERSION} installed");
-            let transaction = &admin.update_of(host)?["spec"]["transaction"];
-            invariant!(transaction["failure"].is_null(), "{transaction:#}");
-            is_finished &= transaction.is_null();
-        }
-        Ok(is_finished.then_some(()))
+    admin.spec(&json!({ "approval": null }))?;
+    admin.wait_for_update(host, &before)?;
+    ensure!(version(host, "risky")? == "2 installed");
+    ensure_refused(admin, host, "risky")
+}
+
+fn roll_back_offline(admin: &Admin<'_>, host: &Host) -> Result<()> {
+    update(admin, host, "other", 4, "true")?;
+    host.partition()?;
+    let preview = smartup_ok(host, &["updates", "rollback", "--offline", "--dry-run"])?;
+    ensure!(
+        preview.contains("other=4 to 2") && version(host, "other")? == "4 installed",
+        "{preview}"
+    );
+
+    let binary = "/var/lib/smartup/updates/smartup";
+    host.run([binary, "updates", "rollback", host.name(), "--yes"])?;
+    host.heal()?;
+    admin.updates(&["check"])?;
+    until("the version is stopped", WAIT_TIMEOUT, || {
+        let status = admin.get("updatemanager default")?["status"].to_string();
+        ensure!(status.contains("VersionStopped"), "{status}");
+        Ok(Some(()))
     })?;
 
-    for host in nodes {
-        // The banned versions must not accompany the kernel.
-        let run = admin.last_run(host)?;
-        ensure!(
-            run["failure"].is_null() && run["rebooted"] == true && run["packages"] == 1,
-            "{}: {run:#}",
-            host.name()
-        );
-    }
-    admin.wait_until_idle()?;
-    Ok(format!("{KERNEL}={GOOD_VERSION} reached all nodes"))
+    ensure!(version(host, "other")? == "2 installed");
+    admin.updates(&["ban", "other=4"]).map(drop)
 }

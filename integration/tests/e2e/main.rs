@@ -41,7 +41,6 @@ mod reference;
 mod refusals;
 mod release_packages;
 mod reset;
-mod rollbacks;
 mod rollouts;
 mod rpm_listing;
 mod scripts;
