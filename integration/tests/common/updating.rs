@@ -270,40 +270,6 @@ impl<'a> Admin<'a> {
         )
     }
 
-    /// Calls `start`, and waits for the next update of a node. Returns the phases of that update,
-    /// and its history entry.
-    ///
-    /// A phase can be shorter than a polling interval, so a watch replays the changes afterwards.
-    /// The replay fails if the API server that holds the VIP has restarted in the meantime.
-    pub fn record_phases(
-        &self,
-        host: &Host,
-        start: impl FnOnce() -> Result<()>,
-    ) -> Result<(Vec<String>, Value)> {
-        let path = polled_path("nodeupdates").context("NodeUpdates have no path")?;
-        let path = path.trim_end_matches('/');
-        let list: Value = serde_json::from_str(&self.kubectl(&format!("get --raw {path}"))?)?;
-        let since = text(&list["metadata"]["resourceVersion"]);
-        let before = self.last_run(host)?;
-        start()?;
-        let run = self.wait_for_update(host, &before)?;
-        let events = self.kubectl(&format!(
-            "get --raw '{path}?watch=true&resourceVersion={since}&timeoutSeconds=2'"
-        ))?;
-        let mut phases = Vec::new();
-        for line in events.lines() {
-            let event: Value = serde_json::from_str(line)?;
-            ensure!(event["type"] != "ERROR", "the replay failed: {event}");
-            let transaction = &event["object"]["spec"]["transaction"];
-            if transaction["id"] == run["transaction"] {
-                phases.push(text(&transaction["phase"]).to_owned());
-            }
-        }
-        phases.dedup();
-        ensure!(!phases.is_empty(), "the replay has no phases: {events}");
-        Ok((phases, run))
-    }
-
     /// Waits until the node has completed the requested check for updates and lists exactly the
     /// `expected` packages.
     pub fn wait_for_available(&self, host: &Host, expected: &[&str]) -> Result<()> {

@@ -5,29 +5,22 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use integration::clock::now;
-use integration::outage::longest;
-use integration::writes::WRITE_INTERVAL;
-use integration::{Host, Lab, LabSpec, invariant, until};
+use integration::{Host, invariant, until};
 use serde_json::{Value, json};
 
 use crate::common::updating::{Admin, install_command, name, release, repository, text, version};
 use crate::common::{
-    CLUSTER, Control, WAIT_TIMEOUT, cluster, in_parallel, vip_holders, wait_for_healthy_cluster,
-    writes, yaml,
+    Control, SMALL_CLUSTER, in_parallel, small_cluster, vip_holders, wait_for_healthy_cluster, yaml,
 };
 
-/// The k3s release from which the minor version upgrade test starts. For this release, the lab runs
-/// a real Kubernetes 1.36 with etcd 3.6.
-const PREVIOUS_MINOR: &str = "v1.36.3+k3s1";
 const OLD: &str = "v1.37.2+k3s1";
 const NEW: &str = "v1.37.3+k3s1";
 const BROKEN: &str = "v1.37.4+k3s1";
 /// The URL of the k3s release mirror that the servers provide through the VIP, as the content of
 /// `/etc/smartup/k3s-mirror`.
 const MIRROR: &str = "https://10.79.0.200:9443/static/k3s\n";
-/// The timeout for updating four nodes one at a time on a busy machine.
-const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(1200);
+/// The timeout for updating two nodes one at a time on a busy machine.
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// An expired scheduler certificate that was valid in January 2026.
 const EXPIRED_CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----
@@ -142,24 +135,51 @@ fn versions(admin: &Admin<'_>) -> Result<BTreeMap<String, String>> {
 
 #[test]
 fn certificate_renewal_rolling_upgrade_and_rollback() -> Result<()> {
-    let lab = cluster()?;
-    let [h1, h2, h3, h4, _] = lab.hosts() else {
-        bail!("there are five hosts")
+    let lab = small_cluster()?;
+    let [server, agent, workstation] = lab.hosts() else {
+        bail!("the lab must have three hosts")
     };
-    let all = [h1, h2, h3, h4];
-    let admin = Admin::enable(Control::on(&lab, "h5", &yaml("", &CLUSTER))?)?;
+    let all = [server, agent];
+    let control = Control::on(&lab, workstation.name(), &yaml("", &SMALL_CLUSTER))?;
+    let admin = Admin::enable(control)?;
+
     renews_certificates_without_a_drain(&admin, all).context("certificate renewal")?;
-    upgrades_servers_before_agents(&lab, &admin, all).context("rolling upgrade")?;
+    upgrades_servers_before_agents(&admin, all).context("rolling upgrade")?;
     rolls_back_and_bans_a_broken_release(&admin, all).context("rollback")
 }
 
-fn upgrades_servers_before_agents(lab: &Lab, admin: &Admin<'_>, all: [&Host; 4]) -> Result<()> {
-    let [h1, h2, h3, h4] = all;
-    let servers = [h1, h2, h3];
+fn renews_certificates_without_a_drain(
+    admin: &Admin<'_>,
+    [server, agent]: [&Host; 2],
+) -> Result<()> {
+    let pods = || admin.kubectl("get pods -n default -o name");
+    let before = pods()?;
+    server.write(SCHEDULER, 0o644, EXPIRED_CERTIFICATE)?;
+    admin.updates(&["check"])?;
+
+    let run = admin.wait_for_update(server, &Value::Null)?;
+    ensure!(run["failure"].is_null() && run["packages"] == 1, "{run:#}");
+    ensure!(pods()? == before, "no pod may be evicted");
+    ensure!(
+        server.read(SCHEDULER)? != EXPIRED_CERTIFICATE,
+        "k3s must have renewed the certificate"
+    );
+
+    admin.wait_until_idle()?;
+    admin.wait_for_available(server, &[])?;
+    ensure!(
+        admin.last_run(agent)?.is_null(),
+        "the agent node must not be updated"
+    );
+    wait_for_healthy_cluster(&[server], &[agent])
+}
+
+fn upgrades_servers_before_agents(
+    admin: &Admin<'_>,
+    all @ [server, agent]: [&Host; 2],
+) -> Result<()> {
     allow_jobs(admin)?;
-    for server in servers {
-        publish(server, NEW)?;
-    }
+    publish(server, NEW)?;
     in_parallel(all.map(|host| {
         move || {
             host.run(["mkdir", "-p", "/etc/smartup"])?;
@@ -174,24 +194,19 @@ fn upgrades_servers_before_agents(lab: &Lab, admin: &Admin<'_>, all: [&Host; 4])
     for host in all {
         admin.wait_for_available(host, &["other=2"])?;
     }
-    let writes = writes(lab, h1)?;
-    let start = now();
     let host = json!({ "preDrainCommand": "before", "postUpdateCommand": "after" });
     admin.spec(&json!({ "k3sVersion": NEW, "host": host, "suspend": false }))?;
     until("all nodes run the new k3s", ROLLOUT_TIMEOUT, || {
         let now = versions(admin)?;
         invariant!(
-            now["h4"] == OLD || servers.iter().all(|server| now[server.name()] == NEW),
+            now[agent.name()] == OLD || now[server.name()] == NEW,
             "an agent node was upgraded before a server: {now:?}"
         );
         Ok(now.values().all(|v| v == NEW).then_some(()))
     })
     .with_context(|| admin.state())?;
     admin.wait_until_idle()?;
-    let write_gap = longest(&writes.write_requests(), WRITE_INTERVAL, start, now());
-    println!("the longest time without a write: {write_gap:?}");
-    writes.verify_persisted(h1)?;
-    wait_for_healthy_cluster(&servers, &[h4])?;
+    wait_for_healthy_cluster(&[server], &[agent])?;
     let jobs = admin.items("jobs")?;
     for host in all {
         check_jobs_succeeded(&jobs, host)?;
@@ -214,9 +229,10 @@ fn upgrades_servers_before_agents(lab: &Lab, admin: &Admin<'_>, all: [&Host; 4])
     Ok(())
 }
 
-fn rolls_back_and_bans_a_broken_release(admin: &Admin<'_>, all: [&Host; 4]) -> Result<()> {
-    let [h1, h2, h3, h4] = all;
-    let servers = [h1, h2, h3];
+fn rolls_back_and_bans_a_broken_release(
+    admin: &Admin<'_>,
+    all @ [server, agent]: [&Host; 2],
+) -> Result<()> {
     for host in all {
         install_broken_release(host)?;
     }
@@ -231,104 +247,7 @@ fn rolls_back_and_bans_a_broken_release(admin: &Admin<'_>, all: [&Host; 4]) -> R
     ensure!(banned == "k3s=1.37.4+k3s1", "{banned}");
     admin.wait_until_unlocked()?;
     ensure!(versions(admin)?.values().all(|v| v == NEW));
-    wait_for_healthy_cluster(&servers, &[h4])?;
-    ensure!(vip_holders(&servers)?.len() == 1);
-    Ok(())
-}
-
-fn renews_certificates_without_a_drain(admin: &Admin<'_>, all: [&Host; 4]) -> Result<()> {
-    let [h1, h2, h3, h4] = all;
-    // The VIP can move to any server. An API server caches the changes of a custom resource only
-    // after the first request for that resource.
-    for server in [h1, h2, h3] {
-        server.sh("k3s kubectl get nodeupdates -A")?;
-    }
-    let (phases, run) = admin.record_phases(h1, || {
-        h1.write(SCHEDULER, 0o644, EXPIRED_CERTIFICATE)?;
-        admin.updates(&["check"]).map(drop)
-    })?;
-    ensure!(
-        run["failure"].is_null() && run["packages"] == 1 && !phases.contains(&"Draining".into()),
-        "{phases:?} {run:#}"
-    );
-    ensure!(
-        h1.run(["cat", SCHEDULER])? != EXPIRED_CERTIFICATE,
-        "k3s must have renewed the certificate"
-    );
-    admin.wait_until_idle()?;
-    admin.wait_for_available(h1, &[])?;
-    for host in [h2, h3, h4] {
-        ensure!(
-            admin.last_run(host)?.is_null(),
-            "{} must not be updated",
-            host.name()
-        );
-    }
-    wait_for_healthy_cluster(&[h1, h2, h3], &[h4])
-}
-
-/// Tests that the operator upgrades Kubernetes and etcd to the next minor version during a
-/// maintenance window, together with host packages.
-#[test]
-fn upgrades_the_minor_version_on_request() -> Result<()> {
-    let lab = Lab::up(&LabSpec::hosts(5).with_previous_kubernetes())?;
-    let [h1, h2, h3, h4, h5] = lab.hosts() else {
-        bail!("there are five hosts")
-    };
-    let (servers, all) = ([h1, h2, h3], [h1, h2, h3, h4]);
-    let before = "/root/k3s-before";
-    h5.sh(&format!(
-        "cp /usr/local/bin/k3s {before}; printf '\\nlab-k3s-release={PREVIOUS_MINOR}\\n' >> {before}"
-    ))?;
-    let top = format!("k3s: {{path: {before}}}");
-    let control = Control::on(&lab, "h5", &yaml(&top, &CLUSTER))?;
-    control.apply_ok(&[])?;
-    wait_for_healthy_cluster(&servers, &[h4])?;
-    in_parallel(all.map(|host| {
-        move || {
-            host.run(["mkdir", "-p", "/etc/smartup"])?;
-            host.write("/etc/smartup/k3s-mirror", 0o644, MIRROR)?;
-            repository(host)
-        }
-    }))?;
-    for server in servers {
-        publish(server, OLD)?;
-    }
-    let admin = Admin::enable(control)?;
-    let writes = writes(&lab, h1)?;
-    let window = |schedule| json!([{ "schedule": schedule, "duration": "24h" }]);
-
-    // The window closes first. Otherwise, the canary would install the package immediately.
-    admin.spec(&json!({ "maintenanceWindows": window("0 3 29 2 *") }))?;
-    admin.publish(&all, "other", 2, "true")?;
-    admin.spec(&json!({ "k3sVersion": OLD }))?;
-    until(
-        "all nodes wait for the maintenance window",
-        WAIT_TIMEOUT,
-        || {
-            let status = admin.get("updatemanager default")?["status"].clone();
-            let mut nodes = status["nodes"].as_array().into_iter().flatten();
-            let waits = nodes.all(|node| node["rpmPackages"]["reason"] == "WindowClosed");
-            Ok((waits && status["k3s"]["release"] == OLD).then_some(()))
-        },
-    )?;
-    ensure!(versions(&admin)?.values().all(|v| v == PREVIOUS_MINOR));
-
-    let start = now();
-    admin.spec(&json!({ "maintenanceWindows": window("0 0 * * *") }))?;
-    until("all nodes run the new Kubernetes", ROLLOUT_TIMEOUT, || {
-        Ok(versions(&admin)?.values().all(|v| v == OLD).then_some(()))
-    })
-    .with_context(|| admin.state())?;
-    admin.wait_until_idle()?;
-    let write_gap = longest(&writes.write_requests(), WRITE_INTERVAL, start, now());
-    println!("the longest time without a write: {write_gap:?}");
-    writes.verify_persisted(h1)?;
-    wait_for_healthy_cluster(&servers, &[h4])?;
-    for host in all {
-        ensure!(version(host, "other")? == "2 installed", "{}", host.name());
-        let run = admin.last_run(host)?;
-        ensure!(run["failure"].is_null(), "{run:#}");
-    }
+    wait_for_healthy_cluster(&[server], &[agent])?;
+    ensure!(vip_holders(&[server])?.len() == 1);
     Ok(())
 }

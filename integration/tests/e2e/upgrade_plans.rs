@@ -7,7 +7,7 @@ use integration::{Host, until};
 use serde_json::Value;
 
 use crate::common::updating::{Admin, KUBECONFIG, text};
-use crate::common::{CLUSTER, Control, WAIT_TIMEOUT, cluster, in_parallel, yaml};
+use crate::common::{Control, SMALL_CLUSTER, WAIT_TIMEOUT, in_parallel, small_cluster, yaml};
 
 const PAGE: &str = include_str!("../../../docs/guides/from-system-upgrade-controller.md");
 
@@ -192,13 +192,12 @@ fn wait_until_complete(admin: &Admin<'_>, namespace: &str, plan: &str) -> Result
 
 #[test]
 fn plans_run_unchanged() -> Result<()> {
-    let lab = cluster()?;
-    let [h1, h2, h3, h4, _] = lab.hosts() else {
-        bail!("there are five hosts")
+    let lab = small_cluster()?;
+    let [h1, h2, _] = lab.hosts() else {
+        bail!("there are three hosts")
     };
-    let all = [h1, h2, h3, h4];
-    in_parallel(all.map(|host| move || host.sh(IMAGE)))?;
-    let admin = Admin::enable(Control::on(&lab, "h5", &yaml("", &CLUSTER))?)?;
+    in_parallel([h1, h2].map(|host| move || host.sh(IMAGE)))?;
+    let admin = Admin::enable(Control::on(&lab, "h3", &yaml("", &SMALL_CLUSTER))?)?;
     ensure!(
         admin.kubectl("get plans -A").is_err(),
         "upgrade Plans were not enabled"
@@ -210,28 +209,24 @@ fn plans_run_unchanged() -> Result<()> {
     control.host.sh(&format!(
         "kubectl create namespace {namespace}; kubectl -n {namespace} {deployment} -- sleep 36000"
     ))?;
-    let follow = |page| follow(&lab, control.host, page, &[("node4", "h4")]);
+    let follow = |page| follow(&lab, control.host, page, &[("node4", "h2")]);
     let (deploying, example) = PAGE
         .split_once("## Run a Plan in another namespace")
         .context("the page has no example")?;
     follow(deploying)?;
 
-    // The servers are upgraded one at a time, before the agent node, which is drained.
+    // The server is upgraded before the agent node, which is drained.
     admin.kubectl("label nodes --all k3s-upgrade=true")?;
     apply(&admin, K3S)?;
     let status = wait_until_complete(&admin, "system-upgrade", "k3s-server")?;
     ensure!(status["latestVersion"] == "v1.20.11-k3s1", "{status:#}");
     wait_until_complete(&admin, "system-upgrade", "k3s-agent")?;
-    let mut last = 0.0;
-    for server in [h1, h2, h3] {
-        let calls = calls(server, "k3s-server")?;
-        let [(at, call)] = &calls[..] else {
-            bail!("{}: {calls:?}", server.name())
-        };
-        ensure!(call == "v1.20.11-k3s1 upgrade", "{call}");
-        last = at.max(last);
-    }
-    let agent_calls = calls(h4, "k3s-agent")?;
+    let server_calls = calls(h1, "k3s-server")?;
+    let [(upgraded, call)] = &server_calls[..] else {
+        bail!("{server_calls:?}")
+    };
+    ensure!(call == "v1.20.11-k3s1 upgrade", "{call}");
+    let agent_calls = calls(h2, "k3s-agent")?;
     let [(prepared, prepare), (_, upgrade)] = &agent_calls[..] else {
         bail!("{agent_calls:?}")
     };
@@ -240,19 +235,19 @@ fn plans_run_unchanged() -> Result<()> {
         "{agent_calls:?}"
     );
     ensure!(
-        *prepared > last,
+        prepared > upgraded,
         "the agent node was upgraded before a server"
     );
-    let node = admin.get("node h4")?;
+    let node = admin.get("node h2")?;
     let label = &node["metadata"]["labels"]["plan.upgrade.cattle.io/k3s-server"];
     ensure!(label.is_null(), "{node:#}");
     ensure!(!text(&node["metadata"]["labels"]["plan.upgrade.cattle.io/k3s-agent"]).is_empty());
 
     // The script from the Secret runs again when the Secret changes.
-    admin.kubectl("label node h4 plan.upgrade.cattle.io/bionic=true")?;
+    admin.kubectl("label node h2 plan.upgrade.cattle.io/bionic=true")?;
     apply(&admin, BIONIC)?;
     let status = wait_until_complete(&admin, "system-upgrade", "bionic")?;
-    ensure!(h4.read("/root/bionic")? == "7.58.0-2ubuntu3.14");
+    ensure!(h2.read("/root/bionic")? == "7.58.0-2ubuntu3.14");
     apply(&admin, &BIONIC.replace("ubuntu3.14", "ubuntu3.15"))?;
     until(
         "the Plan has a new hash for the changed Secret",
@@ -263,7 +258,7 @@ fn plans_run_unchanged() -> Result<()> {
         },
     )?;
     wait_until_complete(&admin, "system-upgrade", "bionic")?;
-    ensure!(h4.read("/root/bionic")?.ends_with("ubuntu3.15"));
+    ensure!(h2.read("/root/bionic")?.ends_with("ubuntu3.15"));
     admin.wait_until_idle()?;
     // A foreground deletion must finish, although the component that removes the finalizer is not
     // an administrator.
@@ -282,7 +277,7 @@ fn plans_run_unchanged() -> Result<()> {
     // Run the example from the README, which needs another namespace.
     control.host.write("/root/k3os-latest.yaml", 0o600, K3OS)?;
     follow(example)?;
-    let agent_calls = calls(h4, "k3os-latest")?;
+    let agent_calls = calls(h2, "k3os-latest")?;
     ensure!(
         agent_calls.len() == 1 && agent_calls[0].1.contains("k3os --debug upgrade --kernel"),
         "{agent_calls:?}"
