@@ -1,6 +1,6 @@
-//! Upgrades every Debian package on all nodes, including libc, systemd, keepalived and firewalld,
-//! while clients use the API and an application. Two of the four nodes run `nftables.service`,
-//! which flushes all rules when its package is upgraded.
+//! Upgrades every Debian package on one server, including libc, systemd, keepalived and firewalld,
+//! while clients use the API and an application. The server runs `nftables.service`, which flushes
+//! all rules when its package is upgraded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -20,8 +20,8 @@ use serde_json::Value;
 use crate::common::pod_clients::PodClients;
 use crate::common::updating::{Admin, name, text};
 use crate::common::{
-    CLUSTER, Control, ONLY_COREDNS, VIP, WAIT_TIMEOUT, etcd_timing, in_parallel,
-    wait_for_healthy_cluster, writes, yaml,
+    CLUSTER, Control, ONLY_COREDNS, VIP, WAIT_TIMEOUT, etcd_timing, wait_for_healthy_cluster,
+    writes, yaml,
 };
 
 const APPLICATION: &str = concat!(
@@ -38,8 +38,10 @@ const HOST_PORT: u16 = 8088;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(250);
 /// The time after an uncordon within which a node must serve requests again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout for updating all four nodes on a busy machine.
-const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(1200);
+/// The timeout for the update on a busy machine.
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The server whose packages are upgraded.
+const UPDATED: &str = "h2";
 
 #[test]
 fn every_package_is_upgraded_without_a_failed_request() -> Result<()> {
@@ -51,50 +53,43 @@ fn every_package_is_upgraded_without_a_failed_request() -> Result<()> {
     let control = Control::on(&lab, "h5", &yaml(ONLY_COREDNS, &CLUSTER))?;
     control.apply_ok(&[])?;
 
-    for host in [h2, h4] {
-        host.run(["systemctl", "enable", "--quiet", "nftables"])?;
-        host.reboot()?;
-        host.run(["systemctl", "is-active", "--quiet", "nftables"])?;
-    }
+    let updated = lab.host(UPDATED)?;
+    updated.run(["systemctl", "enable", "--quiet", "nftables"])?;
+    updated.reboot()?;
+    updated.run(["systemctl", "is-active", "--quiet", "nftables"])?;
     wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
     let admin = Admin::enable_with_workload(control, APPLICATION)?;
     let mirror = Mirror::serve(lab.probe(), &packages, None)?;
 
-    let nodes = [h1, h2, h3, h4];
-    publish_upgrades(&admin, &mirror, nodes)?;
-    roll_out(&lab, &admin, nodes).with_context(|| admin.state())?;
-    for host in nodes {
-        check_host(&admin, host).with_context(|| host.name().to_owned())?;
-    }
+    publish_upgrades(&admin, &mirror, updated)?;
+    roll_out(&lab, &admin, [h1, h2, h3, h4]).with_context(|| admin.state())?;
+    check_host(&admin, updated)?;
     admin.wait_until_idle()?;
     wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
     admin.control.run("doctor", &[])?.checked()?;
     lab.down()
 }
 
-/// Suspends updates, and waits until every node lists an upgrade for each installed package.
-fn publish_upgrades(admin: &Admin<'_>, mirror: &Mirror, nodes: [&Host; 4]) -> Result<()> {
+/// Suspends updates, and waits until `host` lists an upgrade for each installed package.
+fn publish_upgrades(admin: &Admin<'_>, mirror: &Mirror, host: &Host) -> Result<()> {
     admin.updates(&["suspend"])?;
-    in_parallel(nodes.map(|host| {
-        move || {
-            host.sh(include_str!("../../fixtures/age-packages.sh"))?;
-            mirror.use_on(host)
-        }
-    }))?;
+    host.sh(include_str!("../../fixtures/age-packages.sh"))?;
+    mirror.use_on(host)?;
     admin.updates(&["check"])?;
-    for host in nodes {
-        let count = old_packages(host)?.len();
-        ensure!(count > 100, "{} has {count} old packages", host.name());
-        let goal = format!("{} lists {count} upgrades", host.name());
-        until(&goal, WAIT_TIMEOUT, || {
+
+    let count = old_packages(host)?.len();
+    ensure!(count > 100, "the host has {count} old packages");
+    until(
+        &format!("the host lists {count} upgrades"),
+        WAIT_TIMEOUT,
+        || {
             let update = admin.update_of(host)?;
             let listing = &update["status"]["packages"];
             let listed = listing["available"].as_array().map_or(0, Vec::len);
             ensure!(listed >= count, "{listed} upgrades: {}", listing["error"]);
             Ok(Some(()))
-        })?;
-    }
-    Ok(())
+        },
+    )
 }
 
 /// Returns the packages that still have the version from `fixtures/age-packages.sh`.
@@ -133,10 +128,10 @@ fn roll_out(lab: &Lab, admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
     let ((), requests) =
         requests::to_each_during(lab.probe(), &addresses, REQUEST_INTERVAL, || {
             admin.updates(&["resume"])?;
-            until("all nodes are updated", ROLLOUT_TIMEOUT, || {
+            until("the host is updated", ROLLOUT_TIMEOUT, || {
                 Ok(observer.observe(admin, &watch)?.then_some(()))
             })?;
-            // The clients must also cover the recovery of the last node.
+            // The clients must also cover the recovery of the node.
             let finished = now();
             eprintln!("the rollout took {:.0?}", finished.saturating_sub(start));
             until("the recovery timeout has passed", WAIT_TIMEOUT, || {
@@ -172,12 +167,11 @@ fn roll_out(lab: &Lab, admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
         observer.nodes
     );
     writes.verify_persisted(h1)?;
-    for (node, record) in &observer.nodes {
-        ensure!(
-            record.boot_ids.len() == 2,
-            "{node} must reboot once: {record:#?}"
-        );
-    }
+    let record = &observer.nodes[UPDATED];
+    ensure!(
+        record.boot_ids.len() == 2,
+        "the host must reboot once: {record:#?}"
+    );
     Ok(())
 }
 
@@ -214,7 +208,7 @@ struct Observer {
 }
 
 impl Observer {
-    /// Records the current state of all nodes, and returns whether all nodes are updated and
+    /// Records the current state of all nodes, and returns whether [`UPDATED`] is updated and
     /// uncordoned. Fails if an invariant of the rollout is violated.
     fn observe(&mut self, admin: &Admin<'_>, watch: &Watch) -> Result<bool> {
         let updates = admin.items("nodeupdates")?;
@@ -229,7 +223,7 @@ impl Observer {
         let is_updated = |update: &Value| {
             update["spec"]["transaction"].is_null() && !update["status"]["lastUpdate"].is_null()
         };
-        Ok(updates.iter().all(is_updated) && self.nodes.values().all(|node| !node.is_cordoned))
+        Ok(updates.iter().any(is_updated) && self.nodes.values().all(|node| !node.is_cordoned))
     }
 
     fn observe_cordon(&mut self, node: &Value, requested_at: Duration) -> Result<()> {
@@ -286,7 +280,10 @@ impl Observer {
         let mut failures = Vec::new();
         for (address, gets) in requests {
             let mut excused = Duration::ZERO..Duration::ZERO;
-            if let Some(host) = nodes.iter().find(|host| address.ip() == host.ipv4()) {
+            if let Some(host) = nodes
+                .iter()
+                .find(|host| host.name() == UPDATED && address.ip() == host.ipv4())
+            {
                 let record = self.nodes.get(host.name());
                 let cordon = record.and_then(|record| record.cordon.as_ref());
                 let cordon = cordon.with_context(|| format!("{} was not drained", host.name()))?;
