@@ -32,8 +32,6 @@ enum K3s {
     /// without kine.
     Fastest,
     Current,
-    /// k3s with Kubernetes and etcd of both the current and the previous minor version.
-    CurrentAndPrevious,
 }
 
 /// The name and setup function of a disk template.
@@ -103,15 +101,6 @@ impl LabSpec {
     #[must_use]
     pub fn with_fastest_kubernetes(mut self) -> Self {
         self.k3s = K3s::Fastest;
-        self
-    }
-
-    /// Adds Kubernetes and etcd of the previous minor version (`kubernetes/before/go.mod`), so that
-    /// the k3s stand-in can also run as that release. The first use builds both, which takes
-    /// minutes.
-    #[must_use]
-    pub fn with_previous_kubernetes(mut self) -> Self {
-        self.k3s = K3s::CurrentAndPrevious;
         self
     }
 
@@ -410,9 +399,6 @@ fn plan(spec: &LabSpec, k3s: &[(String, PathBuf)]) -> Result<Plan> {
         } else {
             recipes.extend([recipe::KUBERNETES, recipe::KINE]);
         }
-    }
-    if spec.k3s == K3s::CurrentAndPrevious {
-        recipes.push(recipe::PREVIOUS_KUBERNETES);
     }
     let count = recipes.len();
     recipes.extend(spec.hosts.iter().map(|variant| variant.recipe()));

@@ -133,19 +133,6 @@ pub(crate) const KINE: Recipe<'static> = Recipe {
     ],
 };
 
-/// The recipe for Kubernetes and etcd of the previous minor version. The hosts also need
-/// [`KUBERNETES`].
-pub(crate) const PREVIOUS_KUBERNETES: Recipe<'static> = Recipe {
-    name: "before",
-    script: include_str!("../recipes/kubernetes-before.sh"),
-    arguments: &[],
-    files: &[
-        ("main.go", include_str!("../kubernetes/main.go")),
-        ("go.mod", include_str!("../kubernetes/before/go.mod")),
-        ("go.sum", include_str!("../kubernetes/before/go.sum")),
-    ],
-};
-
 /// The recipe for the disk of the lab's VM.
 pub(crate) const VM: Recipe<'static> = Recipe {
     name: "vm",
@@ -218,7 +205,7 @@ pub(crate) fn select(names: &[String]) -> Result<Vec<Recipe<'static>>> {
         Variant::UbuntuLike,
         Variant::RhelLike,
     ];
-    let known: Vec<_> = [KUBERNETES, KINE, PREVIOUS_KUBERNETES, IMAGES, COREDNS, VM]
+    let known: Vec<_> = [KUBERNETES, KINE, IMAGES, COREDNS, VM]
         .into_iter()
         .chain(variants.map(Variant::recipe))
         .map(|recipe| (recipe.name, recipe))

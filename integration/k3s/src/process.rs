@@ -15,16 +15,9 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 
 /// Returns the path of a binary that a real k3s bundles: a Kubernetes component, etcd, containerd,
-/// runc or a CNI plugin. Prefers a subdirectory that is named after the minor version of the
-/// release, because a host may also have the binaries of an earlier minor version.
+/// runc or a CNI plugin.
 pub fn kubernetes(binary: &str) -> PathBuf {
-    let versioned = Path::new(KUBERNETES).join(release::minor());
-    let directory = if versioned.is_dir() {
-        versioned
-    } else {
-        PathBuf::from(KUBERNETES)
-    };
-    directory.join(binary)
+    Path::new(KUBERNETES).join(binary)
 }
 
 /// Creates the `data` directory that a real k3s extracts at startup. The link `current` points to

@@ -3,8 +3,7 @@
 //! By default, the release has the version of the host's Kubernetes and the revision `k3s1`. To
 //! simulate another release, append a line to a copy of the binary:
 //! `cp k3s other; printf '\nlab-k3s-release=v1.37.3+k3s1\n' >> other`. The copy runs the same
-//! Kubernetes, unless the host has the release of `integration/kubernetes/before/go.mod`. The
-//! prebuilt Kubernetes accepts only another revision, such as `k3s2`.
+//! Kubernetes. The prebuilt Kubernetes accepts only another revision, such as `k3s2`.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
@@ -29,7 +28,7 @@ pub fn name() -> &'static str {
 }
 
 /// Returns the minor version of the k3s release, for example `v1.37`.
-pub fn minor() -> &'static str {
+fn minor() -> &'static str {
     let name = name();
     name.match_indices('.')
         .nth(1)
