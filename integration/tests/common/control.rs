@@ -114,19 +114,6 @@ pub fn events(lines: &str) -> Result<Vec<Value>> {
         .collect()
 }
 
-/// Reads the events of a running command, and returns the first event that satisfies `predicate`.
-/// Fails if the output ends without such an event.
-pub fn follow(run: &mut Running, mut predicate: impl FnMut(&Value) -> bool) -> Result<Value> {
-    while let Some(line) = run.line()? {
-        let event: Value =
-            serde_json::from_str(&line).with_context(|| format!("invalid event: {line}"))?;
-        if predicate(&event) {
-            return Ok(event);
-        }
-    }
-    anyhow::bail!("the command exited before the expected event")
-}
-
 /// Reads and returns all remaining events of a running command.
 pub fn remaining_events(run: &mut Running) -> Result<Vec<Value>> {
     let mut events = Vec::new();

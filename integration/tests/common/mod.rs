@@ -27,7 +27,7 @@ use integration::{Host, Lab, LabSpec, Outcome, smartup_command, until};
 use serde_json::Value;
 
 pub use control::{
-    Control, FILE, events, follow, outcomes, remaining_events, wait_for_healthy_cluster,
+    Control, FILE, events, outcomes, remaining_events, wait_for_healthy_cluster,
     wait_for_healthy_members, yaml,
 };
 pub use failover::failover;

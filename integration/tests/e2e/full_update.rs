@@ -59,7 +59,7 @@ fn every_package_is_upgraded_without_a_failed_request() -> Result<()> {
     updated.run(["systemctl", "is-active", "--quiet", "nftables"])?;
     wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
     let admin = Admin::enable_with_workload(control, APPLICATION)?;
-    let mirror = Mirror::serve(lab.probe(), &packages, None)?;
+    let mirror = Mirror::serve(lab.probe(), &packages)?;
 
     publish_upgrades(&admin, &mirror, updated)?;
     roll_out(&lab, &admin, [h1, h2, h3, h4]).with_context(|| admin.state())?;
