@@ -49,6 +49,7 @@ pub fn bans_patch(
     let Some(mut patch) = apply_edits(manager, &edits)?.patch else {
         return Ok(None);
     };
+
     let mut notes = ban_notes(manager);
     for item in &attribution.bans {
         let note = json!({
@@ -59,6 +60,7 @@ pub fn bans_patch(
         });
         notes.insert(item.to_string(), note);
     }
+
     write_notes(&mut patch, newest_notes(notes, MAX_NOTES_BYTES));
     Ok(Some(patch))
 }
@@ -112,6 +114,7 @@ pub fn unban_patch(
     if edits.is_empty() {
         return Ok(None);
     }
+
     let Some(mut patch) = apply_edits(manager, &edits)?.patch else {
         return Ok(None);
     };

@@ -109,6 +109,7 @@ pub(super) fn next_backoff(
     now: Timestamp,
 ) -> UpdateBackoff {
     let kind = FailureKind::of(&failure.reason);
+
     // Downloads are retried within minutes, so their count would inflate the longer delays.
     let is_download =
         |f: &UpdateFailure| matches!(f.reason, Reason::DownloadFailed | Reason::UpdatesSkipped);
@@ -126,6 +127,7 @@ pub(super) fn next_backoff(
         attempts,
     );
     let not_before = Time(now.saturating_add(delay).unwrap_or(Timestamp::MAX));
+
     // A harmful failure stays on record, because a deferred attempt does not fix the update.
     // `UpdatesSkipped` replaces the record, because skipped packages cannot harm the node.
     let replaces_record = is_harmful(&failure.reason) || failure.reason == Reason::UpdatesSkipped;

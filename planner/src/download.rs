@@ -79,6 +79,7 @@ impl DownloadBudget {
             }
             return Some(self.request_download(node, status, ctx));
         };
+
         let progress = progress_of(node);
         let message = progress.and_then(|progress| progress.message.as_deref());
         let (reason, message) = match outcome_of(node) {
@@ -101,6 +102,7 @@ impl DownloadBudget {
             ),
             Outcome::Done => return None,
         };
+
         if awaits_other_server(node, status, ctx) {
             return withdraw_request(node);
         }
@@ -127,6 +129,7 @@ impl DownloadBudget {
                 NextStep::Wait(WaitReason::for_reason(Reason::Downloading))
             };
         }
+
         self.running = others + 1;
         let scope = ctx.rules.node_scope(node);
         let packages: Vec<_> = eligibility::due_packages(status, scope, ctx.rules)

@@ -142,6 +142,7 @@ pub(super) fn eligibility_of(
     {
         return Eligibility::Due;
     }
+
     if scope.fix.holds_others {
         top_refusal.get_or_insert(Permission::AfterRequestedFix);
     } else if needs_reboot(status, scope) {
@@ -162,6 +163,7 @@ pub(super) fn eligibility_of(
     } else if wants_reboot(status, scope) {
         return Eligibility::NotYet(WaitReason::for_reason(Reason::RebootBlocked));
     }
+
     let reason = match top_refusal {
         Some(Permission::TooNew(due)) => {
             return Eligibility::NotYet(WaitReason::until(Reason::WaitingForStageDelay, Some(due)));
@@ -257,7 +259,8 @@ pub(super) fn due_transaction(
     rules: &UpdateFilter<'_>,
     now: Timestamp,
 ) -> UpdateTransaction {
-    let (mut packages, mut patches) = (Vec::new(), Vec::new());
+    let mut packages = Vec::new();
+    let mut patches = Vec::new();
     if !reboots_first(node, status, scope, rules) {
         packages = due_packages(status, scope, rules).cloned().collect();
         patches = due_patch(status, scope, rules).into_iter().collect();
@@ -405,6 +408,7 @@ pub(super) fn cancel_reason(
     let patches = status
         .map(|s| listed_updates(s.patches.as_ref()))
         .unwrap_or_default();
+
     let decisions: HashMap<_, _> = (packages.iter().map(|item| &item.name))
         .zip(selection::decide(packages, scope, rules))
         .collect();

@@ -126,11 +126,13 @@ impl<'a> UpdateFilter<'a> {
         canary: &'a CanaryStatus,
         now: Timestamp,
     ) -> Self {
-        let (holds, standings) = (input.holds, input.standings);
+        let holds = input.holds;
+        let standings = input.standings;
         let mut by_node: HashMap<_, Vec<_>> = HashMap::new();
         for hold in holds.iter().filter(|hold| now < hold.until()) {
             by_node.entry(hold.node.as_str()).or_default().push(hold);
         }
+
         let approved = ApprovedItems {
             packages: spec.approved_packages.iter().collect(),
             patches: spec.approved_patches.iter().copied().collect(),

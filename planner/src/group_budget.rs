@@ -39,6 +39,7 @@ impl<'i> GroupBudget<'i> {
             free: Vec::new(),
             domains: BTreeSet::new(),
         };
+
         for node in ctx.input.nodes {
             let is_unavailable = busy(node) || !node.ready;
             let index = groups.position_of(node.node.labels);
@@ -46,9 +47,11 @@ impl<'i> GroupBudget<'i> {
                 *nodes += 1;
                 *unavailable += usize::from(is_unavailable);
             }
+
             if is_unavailable {
                 budget.domains.extend(domains_of(node, ctx));
             }
+
             // A broken node does not keep its wave active. Such a node waits for an administrator,
             // and already blocks later groups.
             let updates = node
@@ -58,6 +61,7 @@ impl<'i> GroupBudget<'i> {
                 budget.waves.insert(ctx.rules.node_scope(node).group.wave);
             }
         }
+
         let free = groups
             .iter()
             .zip(counts)

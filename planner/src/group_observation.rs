@@ -27,8 +27,10 @@ use crate::node_status::{hold_reasons, is_agent_silent};
 /// Returns the current rollout status of all groups and clusters. `harmed` has one entry for each
 /// input node, which is true if the last update harmed the node.
 pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> RolloutStatuses {
-    let (groups, clusters) = (&ctx.spec.groups, &ctx.spec.upstream_clusters);
+    let groups = &ctx.spec.groups;
+    let clusters = &ctx.spec.upstream_clusters;
     let before = ctx.input.standings;
+
     if ctx.input.spec.is_none() {
         let mut unknown = before.clone();
         if let Some(cluster) = &mut unknown.cluster {
@@ -40,17 +42,20 @@ pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Roll
     if !has_order && !ctx.spec.share_rollout_status {
         return RolloutStatuses::default();
     }
+
     let named = groups
         .iter()
         .map(|(group, wave)| GroupObservation::new(Some(&group.name), group.soak_time, wave));
     let ungrouped = GroupObservation::new(None, None, groups.last_wave());
     let mut observed: Vec<_> = named.chain([ungrouped]).collect();
+
     for (node, harmed) in ctx.input.nodes.iter().zip(harmed) {
         let group = observed.get_mut(groups.position_of(node.node.labels));
         if let Some(group) = group.filter(|_| counts_for_group(node, ctx)) {
             group.add_node(node, *harmed, ctx);
         }
     }
+
     let all: Vec<_> = observed.iter().collect();
     RolloutStatuses {
         canary: ctx.canary.clone(),
@@ -112,12 +117,14 @@ fn observe_cluster(
             .cloned()
             .unwrap_or_else(|| unknown_status(cluster, None, reason, ctx.now));
     };
+
     let reported = match &report.status {
         Ok(reported) => reported,
         // The previous progress is kept, so the rollout resumes when the cluster is reachable
         // again.
         Err(reason) => return unknown_status(cluster, before, reason, ctx.now),
     };
+
     let mut observed = GroupObservation::new(Some(&cluster.name), cluster.soak_time, 0);
     observed.nodes = reported.nodes;
     observed.problem = reported
@@ -129,6 +136,7 @@ fn observe_cluster(
         });
     observed.healthy_since = reported.healthy_since.as_ref().map(|since| since.0);
     observed.needs_reboot = reported.reboots.needed;
+
     // Updates that no local node lists are ignored, regardless of the size of the upstream list.
     for updates in &reported.updates {
         let state = RolloutState::of(updates);
@@ -137,6 +145,7 @@ fn observe_cluster(
             installed: !state.untested,
             upstream_state: state.since.map(|_| state),
         };
+
         let packages = updates
             .packages
             .iter()
@@ -150,6 +159,7 @@ fn observe_cluster(
             .filter(|name| groups.iter().any(|g| g.patches.contains_key(name)));
         observed.patches.extend(patches.map(|name| (*name, listed)));
     }
+
     observed.group_status(groups, before, ctx)
 }
 
@@ -287,20 +297,24 @@ impl<'a> GroupObservation<'a> {
                 restarts_soak,
             });
         }
+
         let Some(status) = node.status() else {
             return;
         };
         let scope = ctx.rules.node_scope(node);
+
         // A reboot requirement that persists after a reboot does not block later groups.
         let reboot_delayed = backoff::next_reboot_time(&status.history, &ctx.spec.timeouts)
             .is_some_and(|next_reboot| next_reboot > ctx.now);
         self.needs_reboot |= eligibility::needs_reboot(status, scope) && !reboot_delayed;
+
         // Updates that were due but skipped by the host do not block later groups either.
         let skipped_attempt = node.spec().and_then(|spec| spec.retry.as_ref());
         let skipped_attempt = skipped_attempt.filter(|_| eligibility::were_updates_skipped(node));
         let could_install = |since: &Time, is_due: &dyn Fn() -> bool| {
             skipped_attempt.is_none_or(|retry| since.0 > retry.failure.at.0 || !is_due())
         };
+
         // If the last check for updates failed, the previously known updates still count.
         let packages = last_known(status.packages.as_ref());
         let decisions = LazyCell::new(|| selection::decide(packages, scope, ctx.rules));
@@ -312,11 +326,13 @@ impl<'a> GroupObservation<'a> {
                 known.lacks |= lacks;
             }
         }
+
         for item in last_known(status.patches.as_ref()) {
             let is_due = || ctx.rules.patch_permission(item, scope) == Permission::Yes;
             let lacks = could_install(&item.since, &is_due);
             self.patches.entry(item.name).or_default().lacks |= lacks;
         }
+
         let Some(transaction) = node.transaction() else {
             return;
         };
@@ -383,9 +399,11 @@ impl<'a> GroupObservation<'a> {
         let is_unhealthy = self.problem.as_ref().is_some_and(|t| t.restarts_soak);
         let healthy_since = known_since.or(Some(now)).max(self.healthy_since);
         let has_recovered = before.is_some() && !is_unhealthy && healthy_since != known_since;
+
         let unchanged_reboots = before
             .map(|before| &before.reboots)
             .filter(|before| before.needed == self.needs_reboot);
+
         let known = before.map_or(&[][..], |before| &before.updates);
         let tracker = UpdateTracker {
             known,
@@ -405,10 +423,12 @@ impl<'a> GroupObservation<'a> {
         let packages = tracker.rollout_states(&self.packages, packages.collect(), |updates| {
             updates.packages.iter().collect()
         });
+
         let patches = later.iter().flat_map(|group| group.patches.keys().copied());
         let patches = tracker.rollout_states(&self.patches, patches.collect(), |updates| {
             updates.patches.clone()
         });
+
         let mut updates = BTreeMap::<RolloutState, GroupUpdates>::new();
         for (name, state) in packages {
             let entry = updates
@@ -422,6 +442,7 @@ impl<'a> GroupObservation<'a> {
                 .or_insert_with(|| state.without_names());
             entry.patches.push(name);
         }
+
         GroupStatus {
             name: self.name.cloned(),
             nodes: self.nodes,
@@ -496,9 +517,11 @@ impl<'k> UpdateTracker<'k> {
             let state = self.next(updates, current, later.contains(&name));
             all.insert(name, state);
         }
+
         for (name, current) in listed {
             all.entry(*name).or_insert(current.initial_state());
         }
+
         // An update that only later groups list is untested, because the update agents of this
         // group may not have checked for updates yet.
         let unseen = self.has_nodes.then_some(RolloutState {
@@ -509,6 +532,7 @@ impl<'k> UpdateTracker<'k> {
             let state = all.entry(name).or_insert(unseen);
             *state = state.or(unseen);
         }
+
         let all = all.into_iter();
         all.filter_map(|(name, state)| Some((name, state?)))
             .collect()
@@ -526,27 +550,32 @@ impl<'k> UpdateTracker<'k> {
         let untested = known.untested && !current.installed;
         let soaked = soaked_at(updates, soak_time(self.soak_time));
         let has_soaked = soaked.is_some_and(|at| at <= self.now);
+
         // A tested update that has finished soaking keeps its state if a new node lacks the update,
         // because later groups may have installed the update already.
         if current.lacks && (known.untested || !has_soaked) {
             let since = None;
             return Some(RolloutState { since, untested });
         }
+
         if let Some(upstream_state) = current
             .upstream_state
             .filter(|_| known.untested || known.since.is_none())
         {
             return Some(upstream_state);
         }
+
         let Some(since) = known.since else {
             let since = Some(self.now);
             return Some(RolloutState { since, untested });
         };
+
         // All update agents of later groups check for updates within a day, so no group needs an
         // older update that no later group lists.
         if !is_awaited && self.now.duration_since(since) > AGENT_REPORT_TIMEOUT {
             return None;
         }
+
         let recovered_at = self.recovered_at.filter(|_| !has_soaked);
         let since = Some(since).max(recovered_at);
         Some(RolloutState { since, untested })
@@ -568,6 +597,7 @@ fn find_problem(
         _ if harmed => return Some(("the last update failed", true)),
         _ => {}
     }
+
     let Some(status) = node.status() else {
         return Some(("the update agent has not reported yet", false));
     };

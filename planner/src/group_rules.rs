@@ -84,6 +84,7 @@ impl<'a> GroupRules<'a> {
         });
         let common = &spec.maintenance_windows[..];
         let windows = group.map_or(common, |group| group.windows(common));
+
         Self {
             wave,
             windows,
@@ -97,11 +98,13 @@ impl<'a> GroupRules<'a> {
                         find_group_status(&standings.upstream_clusters, Some(&cluster.name));
                     (cluster.soak_time, status, Precedence::Upstream)
                 });
+
                 let before = spec.groups.iter().filter(|(_, other)| *other < wave);
                 let before = before.map(|(group, _)| {
                     let status = find_group_status(&standings.groups, Some(&group.name));
                     (group.soak_time, status, precedence_of(group, spec, now))
                 });
+
                 EarlierGroups::new(clusters.chain(before), own, now)
             },
             now,
@@ -192,6 +195,7 @@ impl<'a> EarlierGroups<'a> {
         let is_done = |updates: &GroupUpdates| {
             soaked_at(updates, SignedDuration::ZERO).is_some_and(|at| at <= now)
         };
+
         for (soak, status, precedence) in earlier {
             let all = all.get_or_insert_with(|| Self {
                 reboots: Some(Timestamp::MIN),
@@ -211,6 +215,7 @@ impl<'a> EarlierGroups<'a> {
                 break;
             }
         }
+
         all
     }
 
@@ -221,10 +226,12 @@ impl<'a> EarlierGroups<'a> {
         self.groups += group_count;
         self.soak_time = self.soak_time.saturating_add(soak);
         self.unhealthy |= status.unhealthy_reason.is_some();
+
         if group_count > 0 {
             let rebooted = own.and_then(|own| rebooted_at(status, own, soak));
             self.reboots = self.reboots.zip(rebooted).map(|(a, b)| a.max(b));
         }
+
         for updates in &status.updates {
             let Some(from) = soaked_at(updates, soak) else {
                 continue;
@@ -235,6 +242,7 @@ impl<'a> EarlierGroups<'a> {
                 from,
                 without_soak,
             };
+
             for name in &updates.packages {
                 let proven = self.packages.entry(name).or_insert(first);
                 proven.add_groups(group_count, first);
@@ -296,7 +304,8 @@ pub(super) fn soaked_at(updates: &GroupUpdates, soak: SignedDuration) -> Option<
 /// reboot, only the soak time applies. Otherwise, the wait is also long enough for all update
 /// agents to detect a required reboot.
 fn rebooted_at(group: &GroupStatus, own: &GroupStatus, soak: SignedDuration) -> Option<Timestamp> {
-    let (group, own) = (&group.reboots, &own.reboots);
+    let group = &group.reboots;
+    let own = &own.reboots;
     if group.needed {
         return None;
     }

@@ -59,6 +59,7 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
     let spec = input.spec.unwrap_or(&empty);
     let canary = canary::results::with_failures(input, now);
     let rules = filter::UpdateFilter::new(spec, input, &canary, now);
+
     let nodes: BTreeMap<_, _> = input.nodes.iter().map(|n| (n.name(), n)).collect();
     let slots = input
         .locks
@@ -81,6 +82,7 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
         ..UpdatePlan::default()
     };
     let mut slots = ctx.free_slots();
+
     // Only one server at a time may enter a disruptive phase, even if several servers have a
     // transaction.
     let mut server = input
@@ -88,6 +90,7 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
         .iter()
         .find(|node| node.server && node.transaction().is_some_and(|t| is_down(t.phase)))
         .map(NodeInput::name);
+
     let mut in_progress = BTreeMap::new();
     for node in input.nodes {
         let Some(transaction) = node.transaction() else {
@@ -98,8 +101,10 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
             }
             continue;
         };
+
         let (mut next, attribution) = phases::next(node, transaction, &ctx, &mut slots);
         decision.attribution = decision.attribution.or(attribution);
+
         if node.server
             && matches!(&next, NextStep::Act(PlanAction::SetTransaction(to)) if is_down(to.phase))
         {
@@ -108,14 +113,18 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
                 next = NextStep::Wait(WaitReason::for_reason(Reason::TooManyUnavailable));
             }
         }
+
         in_progress.insert(node.name(), next);
     }
+
     decision.attribution = decision.attribution.or_else(|| phases::prune_holds(&ctx));
+
     // No update starts while a crash attribution is pending, because its packages may be about to
     // be banned.
     let starts = decision.attribution.is_none();
     let results = canary::results::with_completions(&ctx, &mut in_progress);
     let queue = scheduler::schedule_updates(&ctx, &in_progress, starts, &mut slots);
+
     decision.standings = queue.standings;
     decision.standings.canary = results;
     decision.awaiting_drain = queue.awaiting_drain;

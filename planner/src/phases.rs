@@ -42,6 +42,7 @@ pub(super) fn next<'i>(
     slots: &mut FreeSlots,
 ) -> (NextStep, Option<CrashAttribution>) {
     let update = ActiveUpdate::new(node, transaction, ctx);
+
     // A node may be disrupted only while the node holds an update slot.
     if transaction.phase != Phase::Finalizing && !update.is_locked() {
         if let Some(slot) = slots.reacquire(node) {
@@ -58,6 +59,7 @@ pub(super) fn next<'i>(
             );
         }
     }
+
     match update
         .attribute_crash()
         .or_else(|| update.bans_after_rollback())
@@ -98,11 +100,13 @@ fn is_slot_in_use(ctx: &PlanContext<'_, '_>, lock: &SlotLease<'_>) -> bool {
 pub(super) fn prune_holds(ctx: &PlanContext<'_, '_>) -> Option<CrashAttribution> {
     let holds = ctx.input.holds;
     let first = holds.first().filter(|_| ctx.input.spec.is_some())?;
+
     let mut remaining = holds.to_vec();
     remaining.retain_mut(|hold| {
         let is_expired = hold.until() <= ctx.now;
         hold.packages.retain(|p| !ctx.rules.is_banned(p));
         hold.patches.retain(|p| !ctx.rules.is_patch_banned(*p));
+
         let Some(node) = ctx.nodes.get(hold.node.as_str()) else {
             return false;
         };
@@ -112,6 +116,7 @@ pub(super) fn prune_holds(ctx: &PlanContext<'_, '_>) -> Option<CrashAttribution>
         }
         !hold.packages.is_empty() || !hold.patches.is_empty()
     });
+
     (remaining != holds).then(|| CrashAttribution {
         cause: BanCause::Crash,
         bans: Vec::new(),
@@ -175,6 +180,7 @@ fn phase_timeout(
     let delays = &ctx.spec.drain;
     let plan = transaction.plan.as_ref();
     let drain = plan.and_then(|run| run.drain_seconds);
+
     let span = match phase {
         Phase::Draining if drain.is_some() => {
             return drain.map(|seconds| SignedDuration::from_secs(seconds.into()));
@@ -516,6 +522,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 self.after_drain(self.transaction.clone())
             };
         }
+
         if !self.is_locked() {
             return if self.is_past_deadline() {
                 self.on_drain_timeout()
@@ -530,6 +537,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         {
             return step;
         }
+
         if self.node.cordon == NodeCordon::No {
             return if self.is_past_deadline() {
                 self.on_drain_timeout()
@@ -537,6 +545,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 NextStep::Act(PlanAction::Cordon)
             };
         }
+
         if recovery::is_repair(self.transaction)
             && !self.node.ready
             && self.transaction.rollback_outcome() == Some(RollbackOutcome::Pending)
@@ -548,6 +557,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         if let Some(until) = self.pending_until(self.transaction.since.0, delays.drain_delay) {
             return wait_until(until);
         }
+
         match self.drain_observation() {
             Some(observation) if observation.left == 0 => {
                 match self.pending_until(observation.at, delays.reboot_delay) {
@@ -725,7 +735,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// Returns an OS package that the host lacks after an apparently successful update. For
     /// example, an administrator has downgraded the package.
     fn missing_package(&self) -> Option<PackageName> {
-        let (t, status) = (self.transaction, self.status?);
+        let t = self.transaction;
+        let status = self.status?;
         let has_succeeded = t.host_modified && t.failure.is_none();
         // In `Finalizing`, the update agent reports `Done` only with a new listing.
         if !has_succeeded || self.agent_outcome() != Outcome::Done {
@@ -749,6 +760,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         if self.node.cordon == NodeCordon::Ours {
             return NextStep::Act(PlanAction::Uncordon);
         }
+
         let job = self
             .ctx
             .spec
@@ -758,14 +770,17 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         if job.is_some() && *self.job_state() == JobState::Running && !self.is_past_deadline() {
             return self.run_job(job);
         }
+
         let is_recorded = self.agent_outcome() == Outcome::Done && !self.is_history_outdated();
         if !is_recorded && !self.is_past_deadline() {
             return self.keep_waiting();
         }
+
         if let Some(package) = self.missing_package() {
             let message = format!("{package} is not installed at the end of the update");
             return self.fail_with(Reason::HealthCheckFailed, &message, Phase::Finalizing);
         }
+
         let before = self.node.spec().and_then(|spec| spec.backoff_of(t));
         let failure = t.failure.as_ref();
         let mut retry = failure
@@ -822,6 +837,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         let installs = !transaction.packages.is_empty() || !transaction.patches.is_empty();
         let has_hook = spec.host.pre_drain_command.is_some() || spec.pre_drain_job.is_some();
         let is_repair = recovery::is_repair(&transaction);
+
         let phase = if is_repair && self.node.cordon == NodeCordon::Ours {
             // The pre-drain hooks of the earlier drain are still in effect.
             Phase::Draining
@@ -901,6 +917,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 NextStep::Wait(WaitReason::until(reason, self.phase_deadline()))
             };
         }
+
         let boot_id = self
             .status
             .and_then(|s| s.boot_id.clone())
@@ -1159,13 +1176,16 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         if t.phase != Phase::Installing || self.has_host_problem() {
             return None;
         }
+
         let tried = self.installable_packages();
-        let (holds, name) = (self.ctx.input.holds, self.node.name());
+        let holds = self.ctx.input.holds;
+        let name = self.node.name();
         let outcome = if self.is_hanging() {
             Outcome::Crashed
         } else {
             self.agent_outcome()
         };
+
         let attribution = match outcome {
             Outcome::Crashed => self.bans_and_holds_after_crash(&tried),
             Outcome::Done if !tried.is_empty() => CrashAttribution {
@@ -1182,8 +1202,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
     /// Returns the bans and holds that follow from a crash during the installation of `tried`.
     fn bans_and_holds_after_crash(&self, tried: &[PackageName]) -> CrashAttribution {
-        let (t, rules, name) = (self.transaction, self.ctx.rules, self.node.name());
+        let t = self.transaction;
+        let rules = self.ctx.rules;
+        let name = self.node.name();
         let part = self.progress.and_then(|p| p.part);
+
         // The parts run in order, so the live patches are not at fault if a later part has started.
         let patches: Vec<PatchName> = if part.is_some_and(|part| part > Part::Patches) {
             Vec::new()
@@ -1201,6 +1224,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             .collect();
         let packages = packages.as_slice();
         let banned = |p: &PackageName| rules.is_banned(p);
+
         let crash = ObservedCrash {
             node: name,
             transaction: &t.id,
@@ -1220,6 +1244,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             self.ctx.spec.crash_bans.nodes,
             banned,
         );
+
         let patches = patches.into_iter().map(UpdateItem::Patch);
         let packages = packages.into_iter().filter(|p| !banned(p));
         CrashAttribution {

@@ -38,6 +38,7 @@ impl EtcdState {
                 return Some((Reason::QuorumUnknown, message));
             }
         };
+
         let needed = if voters.len() < 3 {
             voters.len().saturating_sub(1)
         } else {

@@ -81,7 +81,8 @@ impl<'a> UpdateCandidate<'a, '_> {
 
     /// Returns the versions that the node would start.
     fn versions<'s>(&'s self, ctx: &'s PlanContext<'_, '_>) -> impl Iterator<Item = Version> + 's {
-        let (status, rules) = (self.status, ctx.rules);
+        let status = self.status;
+        let rules = ctx.rules;
         let scope = rules.node_scope(self.node);
         let installs =
             self.task.is_none() && !eligibility::reboots_first(self.node, status, scope, rules);
@@ -153,6 +154,7 @@ pub(super) fn schedule_updates<'a>(
             })
         })
         .collect();
+
     let harmed = harmed_nodes(ctx, &eligibilities);
     let standings = group_observation::observe_groups(ctx, &harmed);
     let held_wave = group_observation::first_held_wave(ctx, &standings);
@@ -166,6 +168,7 @@ pub(super) fn schedule_updates<'a>(
             next.push(done.clone());
             continue;
         }
+
         let (status, task) = match due_work(node, eligibility, ctx) {
             Ok(work) => work,
             Err(reason) => {
@@ -177,14 +180,17 @@ pub(super) fn schedule_updates<'a>(
                 continue;
             }
         };
+
         let is_fix = task.is_none() && ctx.rules.node_scope(node).fix.is_released();
         let requested = is_fix
             || matches!(task, Some(NodeTask::Request(_)))
             || is_requested(node, status, ctx.now);
+
         // The stored group status that the rules use can be older than the failure.
         let is_wave_held = task.is_none()
             && held_wave.is_some_and(|held| ctx.rules.node_scope(node).group.wave >= held);
         let wave_hold = is_wave_held.then(|| WaitReason::for_reason(Reason::UpstreamUnhealthy));
+
         candidates.push(UpdateCandidate {
             at,
             node,
@@ -201,8 +207,10 @@ pub(super) fn schedule_updates<'a>(
         });
         next.push(NextStep::Wait(WaitReason::for_reason(Reason::Queued)));
     }
+
     let canaries = order_candidates(&mut candidates, held_wave, ctx);
     candidates.sort_unstable_by_key(|c| (c.order_hold.is_some(), c.priority_key()));
+
     let mut downloads = DownloadBudget::new(ctx, starts);
     for candidate in &mut candidates {
         candidate.download_step = if candidate.may_download {
@@ -215,12 +223,14 @@ pub(super) fn schedule_updates<'a>(
             *step = download_step.unwrap_or_else(|| NextStep::Wait(hold.clone()));
         }
     }
+
     let is_queued = |candidate: &&UpdateCandidate<'_, '_>| {
         let hold = candidate.hold.as_ref().map(|hold| &hold.reason);
         !matches!(hold, Some(Reason::WindowClosed | Reason::WindowTooShort))
     };
     let due = candidates.iter().filter(is_queued);
     queued.extend(due.map(|candidate| (candidate.node, candidate.task)));
+
     // Nodes that still download remain candidates, so that the VIP holder waits for other servers.
     candidates.retain(|candidate| candidate.hold.is_none());
     let mut budget = StartBudget::new(ctx, in_progress, canaries);
@@ -229,6 +239,7 @@ pub(super) fn schedule_updates<'a>(
             *slot = scheduled;
         }
     }
+
     let awaiting_drain = nodes_awaiting_drain(queued, &next, ctx);
     ScheduleResult {
         nodes: next,
@@ -299,6 +310,7 @@ fn order_candidates<'a: 'i, 'i>(
         |node: &NodeInput<'_>| node.transaction().is_some_and(|t| t.phase == Phase::Broken);
     let has_broken_server = ctx.input.nodes.iter().any(|n| n.server && is_broken(n));
     let groups = GroupBudget::new(ctx, is_broken);
+
     for candidate in candidates.iter().filter(|c| c.task.is_none()) {
         let node = candidate.node;
         let is_blocked = node.server && has_broken_server
@@ -326,6 +338,7 @@ fn order_candidates<'a: 'i, 'i>(
         let gate = if candidate.is_fix { &fix_gate } else { &gate };
         candidate.order_hold = gate.order_hold(candidate.node, candidate.versions(ctx));
     }
+
     gate
 }
 
@@ -378,12 +391,14 @@ fn due_work<'a>(
         let end = hold_end(ctx.input.spec, &node.node, ctx.now);
         return Err(Some(WaitReason::until(reason, end)));
     }
+
     let Some(status) = node.status() else {
         return wait(Reason::NotReported);
     };
     if is_agent_silent(status, ctx.now) {
         return wait(Reason::AgentNotReporting);
     }
+
     let only_reboot = eligibility == Some(Eligibility::Reboot);
     let idle_reason = match eligibility {
         Some(Eligibility::Due | Eligibility::Reboot) => None,
@@ -391,6 +406,7 @@ fn due_work<'a>(
         Some(Eligibility::Current) => Some(None),
         None => return wait(Reason::NotReported),
     };
+
     let plan = node
         .plan
         .filter(|plan| !ctx.rules.is_stopped(&Version::of_plan(&plan.run)));
@@ -400,6 +416,7 @@ fn due_work<'a>(
             None => Err(idle_reason.clone()),
         };
     }
+
     // The boot ID is required to distinguish a crash from a success.
     if status.boot_id.is_none() {
         return wait(Reason::NotReported);
@@ -407,9 +424,11 @@ fn due_work<'a>(
     if !node.ready {
         return wait(Reason::NodeNotReady);
     }
+
     if let Some(request) = request {
         return Ok((status, Some(NodeTask::Request(request))));
     }
+
     let requested =
         is_requested(node, status, ctx.now) || ctx.rules.node_scope(node).fix.is_released();
     // An upgrade Plan does not wait for the retry of failed updates.
@@ -421,6 +440,7 @@ fn due_work<'a>(
     if let (Some(held), None) = (&held, plan) {
         return Err(Some(held.clone()));
     }
+
     // A Plan also does not wait for packages that the host may skip forever.
     let was_skipped = !only_reboot && eligibility::were_updates_skipped(node);
     let plan_goes_first = idle_reason.is_some() || held.is_some() || was_skipped;
@@ -481,11 +501,13 @@ fn updates_hold(
         };
         return Some(WaitReason::until(reason, Some(retry.not_before.0)));
     }
+
     let next_reboot = backoff::next_reboot_time(&status.history, &ctx.spec.timeouts)
         .filter(|at| only_reboot && !requested && *at > ctx.now);
     if next_reboot.is_some() {
         return Some(WaitReason::until(Reason::RebootStillRequired, next_reboot));
     }
+
     let waits = ctx.rules.node_scope(node).group.is_upstream_unhealthy();
     waits.then(|| WaitReason::for_reason(Reason::UpstreamUnhealthy))
 }
@@ -537,6 +559,7 @@ impl<'i> StartBudget<'i> {
             .iter()
             .filter(|node| !node.ready && !busy(node))
             .count();
+
         Self {
             free: allowed.saturating_sub(taken + unready),
             blocked_by_unready: taken < allowed && taken + unready >= allowed,
@@ -583,6 +606,7 @@ impl<'i> StartBudget<'i> {
         if !starts {
             self.free = 0;
         }
+
         // If the server that holds the VIP is next in the queue, another server starts instead, so
         // that the VIP moves only once.
         let substitute = candidates
@@ -592,6 +616,7 @@ impl<'i> StartBudget<'i> {
             .filter(|(_, c)| c.order_hold.is_none())
             .min_by_key(|(_, c)| c.awaits_download())
             .map(|(index, _)| index);
+
         let mut started = BTreeSet::new();
         let mut passed_over = None;
         let mut behind_canary = BTreeSet::new();
@@ -602,6 +627,7 @@ impl<'i> StartBudget<'i> {
             if candidate.awaits_download() || candidate.order_hold.is_some() {
                 continue;
             }
+
             let index = match substitute.filter(|_| candidate.has_vip() && !self.server) {
                 Some(other) if !started.contains(&other) => {
                     passed_over = Some(index);
@@ -612,6 +638,7 @@ impl<'i> StartBudget<'i> {
             let Some(candidate) = candidates.get(index).filter(|c| !c.awaits_download()) else {
                 continue;
             };
+
             if started.contains(&index)
                 || (candidate.node.server && self.server)
                 || self.is_plan_held(candidate)
@@ -634,6 +661,7 @@ impl<'i> StartBudget<'i> {
                 .take(candidate.node, candidate.task.is_none(), ctx);
             started.insert(index);
         }
+
         let mut next = Vec::with_capacity(candidates.len());
         for (index, candidate) in candidates.iter().enumerate() {
             let start = started.contains(&index).then(|| slots.acquire()).flatten();
@@ -674,6 +702,7 @@ impl<'i> StartBudget<'i> {
                 };
                 NextStep::Wait(WaitReason::for_reason(reason))
             };
+
             next.push((candidate.at, next_step));
         }
         next

@@ -96,6 +96,7 @@ pub fn simulate_updates(
         .filter_map(estimate_duration)
         .max()
         .unwrap_or(DEFAULT_DURATION);
+
     // Simulated downloads take no time, so a limit would only add rounds.
     let mut spec = spec.clone();
     spec.download.max_concurrent = u32::MAX;
@@ -111,6 +112,7 @@ pub fn simulate_updates(
         now,
         planned: Vec::new(),
     };
+
     let horizon = now
         .saturating_add(FORECAST_PERIOD)
         .unwrap_or(Timestamp::MAX);
@@ -183,7 +185,8 @@ struct SimulatedDecision {
 
 impl SimulatedDecision {
     fn from_plan(decision: UpdatePlan<'_>) -> Self {
-        let (mut acts, mut waiting) = (Vec::new(), Vec::new());
+        let mut acts = Vec::new();
+        let mut waiting = Vec::new();
         for (at, (name, next)) in decision.nodes.into_iter().enumerate() {
             match next {
                 // A forecast assumes that the health checks pass.
@@ -216,24 +219,29 @@ impl Simulation<'_> {
         let mut more = false;
         for _ in 0..MAX_ROUNDS {
             let decided = self.decide_next();
+
             if self.complete_downloads(&decided) {
                 continue;
             }
             first.get_or_insert_with(|| decided.waiting.clone());
+
             if self.planned.len() >= MAX_PLANNED_UPDATES && decided.starts_updates() {
                 more = true;
                 break;
             }
+
             let observed = self.observe_groups(&decided);
             let acted = self.apply_actions(&decided) | self.run_hosts();
             if acted | observed {
                 continue;
             }
+
             match self.next_time(&decided).filter(|at| *at <= horizon) {
                 Some(at) => self.advance_to(at),
                 None => break,
             }
         }
+
         (first.unwrap_or_default(), more)
     }
 
@@ -260,7 +268,7 @@ impl Simulation<'_> {
             })
             .collect();
         let locks: Vec<_> = self.locks.iter().map(UpdateSlot::lock).collect();
-        let (etcd, alerts) = (EtcdState::External, AlertState::Quiet);
+
         let input = PlanInput {
             spec: Some(self.spec),
             holds: &self.holds,
@@ -268,9 +276,9 @@ impl Simulation<'_> {
             cluster_reports: &[],
             nodes: &nodes,
             locks: &locks,
-            etcd: &etcd,
+            etcd: &EtcdState::External,
             operation: &OperationState::Idle,
-            alerts: &alerts,
+            alerts: &AlertState::Quiet,
         };
         SimulatedDecision::from_plan(plan_updates(&input, self.now))
     }
@@ -329,6 +337,7 @@ impl Simulation<'_> {
         let Some(update) = &mut node.update else {
             return;
         };
+
         let observation = DrainObservation {
             at: self.now,
             blockers: Vec::new(),
@@ -376,7 +385,9 @@ impl Simulation<'_> {
                 update.spec = update.spec.after_update(retry.clone());
                 self.drain_observations.remove(&node.name);
                 self.jobs.remove(&node.name);
-                let (name, now) = (&node.name, self.now);
+
+                let name = &node.name;
+                let now = self.now;
                 if let Some(planned) = self.planned.iter_mut().rfind(|p| p.node == *name) {
                     planned.end_time = now;
                 }
@@ -386,7 +397,8 @@ impl Simulation<'_> {
 
     /// Simulates the update agents of all hosts. Returns true if any host made progress.
     fn run_hosts(&mut self) -> bool {
-        let (now, default_duration) = (self.now, self.default_duration);
+        let now = self.now;
+        let default_duration = self.default_duration;
         self.nodes
             .iter_mut()
             .filter_map(|n| n.update.as_mut())
@@ -426,6 +438,7 @@ impl Simulation<'_> {
         }) {
             return self.now.checked_add(STEP_INTERVAL).ok();
         }
+
         let waits = decided.waiting.iter().filter_map(|(_, wait)| wait.until);
         let of_groups = self.spec.groups.iter();
         let openings = of_groups
@@ -457,6 +470,7 @@ fn planned_update(
         Reboots::WhenNeeded if !transaction.packages.is_empty() => PlannedReboot::IfNeeded,
         Reboots::Always | Reboots::WhenNeeded => PlannedReboot::No,
     };
+
     PlannedUpdate {
         node: node.to_owned(),
         stage: update.spec.stage,
@@ -503,6 +517,7 @@ fn simulate_host(
     let (Some(transaction), Some(status)) = (&update.spec.transaction, &mut update.status) else {
         return false;
     };
+
     let duration = estimate_duration(&status.history).unwrap_or(default_duration);
     let is_done = status.progress.as_ref().is_some_and(|p| {
         p.transaction == transaction.id
@@ -512,6 +527,7 @@ fn simulate_host(
     if is_done || transaction.phase == Phase::Draining {
         return false;
     }
+
     // The entire estimated duration is spent in the installation or the reboot.
     let busy = now.duration_since(transaction.started_at.0) < duration;
     let is_near_deadline = transaction
@@ -528,6 +544,7 @@ fn simulate_host(
         }
         _ => {}
     }
+
     match transaction.phase {
         Phase::ReleasingVip => status.has_vip = false,
         Phase::Confirming => status.boot = None,
@@ -559,6 +576,7 @@ fn simulate_host(
         }
         _ => {}
     }
+
     status.reported_at = Time(now);
     status.progress = Some(agent_progress(transaction, Outcome::Done, now));
     true

@@ -39,7 +39,8 @@ fn map_nodes<T>(
     now: Timestamp,
     convert: impl Fn(Assessor<'_>) -> T,
 ) -> Vec<T> {
-    let (default, canary) = (UpdateManagerSpec::default(), with_failures(input, now));
+    let default = UpdateManagerSpec::default();
+    let canary = with_failures(input, now);
     let rules = UpdateFilter::new(input.spec.unwrap_or(&default), input, &canary, now);
 
     let nodes = input.nodes.iter().zip(&plan.nodes);
@@ -141,6 +142,7 @@ impl Assessor<'_> {
             };
             Some((MissingFix::of_builds(package.builds)?, status))
         });
+
         let listing = self.listing();
         let blocked = listing
             .iter()
@@ -195,7 +197,8 @@ impl Assessor<'_> {
             selection::decide(&listing.available, self.scope, self.rules).into_iter();
 
         let packages = listing.builds_by_package().map(|builds| {
-            let (mut any, mut fix) = (None, None);
+            let mut any = None;
+            let mut fix = None;
             for (build, decision) in builds.iter().zip(&mut decisions) {
                 // The planner checks the delay first, but a ban outlasts the delay.
                 let permission = match decision.permission {
@@ -211,6 +214,7 @@ impl Assessor<'_> {
                     fix = best(fix);
                 }
             }
+
             PackageBuilds { builds, any, fix }
         });
         packages.collect()

@@ -67,6 +67,7 @@ pub(crate) fn with_completions(
     let stored = &ctx.input.standings.canary;
     let has_new_stops = results.stopped != stored.stopped;
     let has_new_results = has_new_stops || results != *stored && ctx.input.spec.is_some();
+
     for (name, step) in steps {
         // After `Broken`, a reboot that timed out looks like a reboot that the host refused.
         let phase = ctx
@@ -79,6 +80,7 @@ pub(crate) fn with_completions(
             *step = NextStep::Wait(WaitReason::for_reason(Reason::Updating));
         }
     }
+
     results
 }
 
@@ -188,6 +190,7 @@ fn record_manual_reboot(results: &mut CanaryStatus, node: &NodeInput<'_>, now: T
             && status.boot_id.as_ref() != Some(&deferred.boot_id)
             && !awaits_trial
     });
+
     for deferred in rebooted {
         if let Some(message) = status.wrong_kernel(deferred.kernel.as_deref()) {
             results.stopped.push(StoppedUpdate {

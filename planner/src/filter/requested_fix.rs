@@ -20,7 +20,8 @@ impl<'a> RequestedFix<'a> {
     /// Returns the state of the node's request, or `None` if the node has no request, has nothing
     /// to install for the request, or has failed its single attempt.
     pub(super) fn of(node: &NodeInput<'a>, now: Timestamp) -> Option<Self> {
-        let (spec, status) = (node.spec()?, node.status()?);
+        let spec = node.spec()?;
+        let status = node.status()?;
         let request = spec.fix.as_ref()?;
         if now >= request.expires_at() || spec.fix_failure(status).is_some() {
             return None;

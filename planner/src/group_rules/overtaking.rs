@@ -72,6 +72,7 @@ impl<'a> Progress<'a> {
                 }
             }
         }
+
         Self {
             tested,
             lacked,

@@ -85,11 +85,13 @@ pub fn desired_specs<'a>(
         .collect();
     let stages = assign_stages(&stage_requests);
     let check = spec.map(|spec| check_token(spec, check_requested));
+
     let desired_spec = |node: &StatusInput<'a>| {
         let k3s = match k3s {
             Some(all) => all.get(node.name).cloned(),
             None => node.update.and_then(|u| u.spec.k3s.clone()),
         };
+
         // A new k3s release changes the token, so that the node lists the release immediately.
         let check = check
             .as_ref()
@@ -99,13 +101,13 @@ pub fn desired_specs<'a>(
             })
             .or_else(|| node.update.map(|u| u.spec.check.clone()))
             .unwrap_or_else(|| INITIAL_CHECK_TOKEN.into());
-        let (before, stage, policy) = (
-            node.update.map(|u| &u.spec),
-            *stages.get(node.name)?,
-            stage_requests.get(node.name)?.policy,
-        );
+
+        let stage = *stages.get(node.name)?;
+        let policy = stage_requests.get(node.name)?.policy;
+
         // `plan_updates` manages the updates in progress. An invalid spec must not change the host
         // settings.
+        let before = node.update.map(|u| &u.spec);
         let mut host = spec
             .map(|s| &s.host)
             .or(before.map(|b| &b.host))
@@ -115,6 +117,7 @@ pub fn desired_specs<'a>(
         if node.report().is_some_and(|report| report.reboot_only) {
             host.installer = Installer::Host;
         }
+
         let (download, transaction, retry, plan_backoffs) = before
             .map(|b| {
                 (
@@ -141,6 +144,7 @@ pub fn desired_specs<'a>(
             },
         ))
     };
+
     nodes.iter().filter_map(desired_spec).collect()
 }
 
@@ -157,6 +161,7 @@ fn check_token(spec: &UpdateManagerSpec, requested: Option<&str>) -> String {
         digest.update(text);
         digest.update([0]);
     };
+
     spec.banned_packages
         .iter()
         .for_each(|p| add(&p.to_string()));
@@ -164,6 +169,7 @@ fn check_token(spec: &UpdateManagerSpec, requested: Option<&str>) -> String {
     spec.banned_patches.iter().for_each(|p| add(&p.to_string()));
     add("");
     add(requested.unwrap_or_default());
+
     digest
         .finalize()
         .iter()
@@ -186,6 +192,7 @@ pub fn hold_reasons(
         ),
         (node.requested_policy(spec).is_none(), Reason::InvalidStage),
     ];
+
     let by_spec = match spec {
         Some(spec) => vec![
             (spec.is_suspended(now), Reason::ClusterSuspended),
@@ -196,6 +203,7 @@ pub fn hold_reasons(
         ],
         None => vec![(true, Reason::InvalidSpec)],
     };
+
     by_label
         .into_iter()
         .chain(by_spec)
@@ -327,6 +335,7 @@ pub fn manager_conditions(
             format!("no update starts until the spec is fixed: {message}"),
         ),
     };
+
     let reporting = if silent.is_empty() {
         let message = "the update agents on all nodes are reporting";
         ("AllAgentsReporting", message.to_owned())
@@ -337,6 +346,7 @@ pub fn manager_conditions(
             format!("no recent report from the update agent on {names}"),
         )
     };
+
     vec![
         make_condition(
             before,

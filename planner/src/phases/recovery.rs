@@ -66,7 +66,8 @@ impl ActiveUpdate<'_, '_> {
 
     /// Starts a requested rollback within this transaction, which might otherwise never end.
     fn accept_request(&self) -> Option<NextStep> {
-        let (t, request) = (self.transaction, self.node.request?);
+        let t = self.transaction;
+        let request = self.node.request?;
         let is_own = request.rollback.as_ref()?.transaction == t.id;
         let is_verifying = matches!(t.phase, Phase::Verifying | Phase::Recovering);
         let may_start = t.phase == Phase::Broken || is_own && is_verifying && !is_repair(t);
@@ -184,7 +185,8 @@ impl ActiveUpdate<'_, '_> {
     /// Returns true if this controller has seen the node fail for at least half of its timeout. A
     /// deadline also passes during an outage, after which every node needs time to recover.
     fn is_failure_lasting(&self) -> bool {
-        let (t, timeouts) = (self.transaction, &self.ctx.spec.timeouts);
+        let t = self.transaction;
+        let timeouts = &self.ctx.spec.timeouts;
         let timeout = if t.recovering {
             timeouts.workloads
         } else {
@@ -370,7 +372,8 @@ impl ActiveUpdate<'_, '_> {
     /// Returns the unwritten bans of a node that failed with an update and is healthy without it.
     /// Any other version of the update remains stopped.
     pub(super) fn bans_after_rollback(&self) -> Option<CrashAttribution> {
-        let (t, name) = (self.transaction, self.node.name());
+        let t = self.transaction;
+        let name = self.node.name();
         // A crash can be a power failure, so `crashBans` applies instead.
         let failure = t.failure.as_ref().filter(|f| f.reason != Reason::Crashed)?;
         if !t.fault_observed

@@ -139,6 +139,7 @@ fn dependencies(builds: &[Build<'_>]) -> Graph {
             .find(|(at, build)| *at == first || ignores_age || build.permission == Permission::Yes);
         Some(usable.map_or(first, |(at, _)| at))
     };
+
     let edges = builds.iter().map(|Build { item, .. }| {
         let names = item.requires.iter();
         names
