@@ -55,9 +55,11 @@ fn missing_part(found: &OperatorState) -> Option<String> {
     {
         return Some(format!("CRD {crd} is not established"));
     }
+
     if !found.has_leader {
         return Some("the controller has no leader yet".into());
     }
+
     let unreported: Vec<&str> = found
         .nodes
         .iter()
@@ -78,6 +80,7 @@ fn missing_part(found: &OperatorState) -> Option<String> {
             cluster::pluralize(found.nodes.len(), "node")
         ));
     }
+
     None
 }
 
@@ -110,14 +113,17 @@ pub async fn run_job(version: &str, stop: &CancellationToken) -> Result<()> {
                 k3s::describe_api_error(&e)
             )),
         };
+
         let Some(missing) = missing else {
             tracing::info!(version, "the operator is ready on all nodes");
             return Ok(());
         };
+
         if missing != last_status {
             tracing::info!("waiting for the operator: {missing}");
             last_status = missing;
         }
+
         tokio::select! {
             () = tokio::time::sleep(interval) => {}
             () = stop.cancelled() => {
@@ -133,6 +139,7 @@ async fn observe_operator(
     previous_lease: &mut Option<LeaseSpec>,
 ) -> Result<OperatorState, kube::Error> {
     let client = &clients.request_client;
+
     let crd_api = Api::<CustomResourceDefinition>::all(client.clone());
     let mut established = Vec::new();
     for name in crds().iter().map(kube::ResourceExt::name_any) {
@@ -148,6 +155,7 @@ async fn observe_operator(
             established.push(name);
         }
     }
+
     let lease = Api::<Lease>::namespaced(client.clone(), names::NAMESPACE)
         .get_opt(LEASE)
         .await?
@@ -161,6 +169,7 @@ async fn observe_operator(
     if !has_leader {
         *previous_lease = previous_lease.take().or(lease);
     }
+
     let nodes = Api::<Node>::all(client.clone())
         .list_metadata(&ListParams::default())
         .await?;
@@ -169,6 +178,7 @@ async fn observe_operator(
         .iter()
         .map(kube::ResourceExt::name_any)
         .collect();
+
     let reported = if established.len() == crds().len() {
         let request = Request::new(NodeUpdate::url_path(&(), Some(names::NAMESPACE)))
             .list(&ListParams::default());
@@ -184,6 +194,7 @@ async fn observe_operator(
     } else {
         Vec::new()
     };
+
     Ok(OperatorState {
         established,
         has_leader,

@@ -195,6 +195,7 @@ async fn sync_silences(mut changes: watch::Receiver<Option<DesiredSilences>>) {
                 Some(RETRY_DELAY)
             }
         };
+
         let timer = async {
             match pause {
                 Some(pause) => tokio::time::sleep(pause).await,
@@ -223,6 +224,7 @@ impl SilenceSet {
         let settings = desired.map(|w| (w.settings.clone(), w.ca_bundle.clone()));
         let keys = desired.map(DesiredSilences::silences).unwrap_or_default();
         let mut result = Ok(());
+
         // If no silence exists, the previous settings may contain an unusable CA bundle.
         if let Some((before, ca_bundle)) = &self.settings
             && !self.silences.is_empty()
@@ -239,10 +241,12 @@ impl SilenceSet {
                 }
             }
         }
+
         self.settings = settings;
         let Some(desired) = desired.filter(|_| !keys.is_empty()) else {
             return result;
         };
+
         let api = AlertmanagerApi::new(&desired.settings, desired.ca_bundle.as_ref())?;
         for key in keys {
             let existing = self.silences.get(&key).cloned();
@@ -251,6 +255,7 @@ impl SilenceSet {
                 Err(reason) => result = result.and(Err(reason)),
             }
         }
+
         result
     }
 }
@@ -291,6 +296,7 @@ impl<'a> AlertmanagerApi<'a> {
             created_by: AUTHOR,
             comment: format!("smartup is updating node {}", key.node),
         };
+
         let request = self.http.post(self.url("silences")).json(&silence);
         let response = request.send().await.map_err(error_causes)?;
         match response.status() {

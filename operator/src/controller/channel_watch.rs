@@ -44,9 +44,11 @@ impl ChannelWatch {
         } else {
             RETRY_DELAY
         };
+
         if self.queried_at.is_none_or(|at| at.elapsed() >= interval) {
             self.queried_at = Some(Instant::now());
-            let (known, changed) = (Arc::clone(&self.known), Arc::clone(&self.changed));
+            let known = Arc::clone(&self.known);
+            let changed = Arc::clone(&self.changed);
             let ca_bundle = ca_bundle.cloned();
             tokio::spawn(async move {
                 let result = fetch_channels(ca_bundle.as_ref()).await;

@@ -76,12 +76,14 @@ pub(super) fn plan_rollout(
     if *channels == KnownChannels::Pending {
         return None;
     }
+
     let nodes = running_nodes(cluster);
     let found = nodes.and_then(|nodes| {
         let release = release_of(target, channels, &nodes)?;
         let next = next_releases(&nodes, &release, channels)?;
         Ok((release, next))
     });
+
     Some(match found {
         Ok((release, next)) => {
             let release = Some(release);
@@ -193,6 +195,7 @@ fn next_releases(
     if nodes.iter().any(|node| node.version > *target) {
         return Ok(BTreeMap::new());
     }
+
     let releases = channels.releases();
     let offered = releases.iter().map(|release| release.version().clone());
     let mut offered: Vec<K3sVersion> = offered.collect();
@@ -201,9 +204,11 @@ fn next_releases(
         KnownChannels::Unknown(reason) => e.because(reason.clone()),
         KnownChannels::Pending | KnownChannels::Known(_) => e,
     })?;
+
     let Some(hop) = path.first() else {
         return Ok(BTreeMap::new());
     };
+
     let servers_first = *oldest_server(nodes)? < hop.version;
     let upgrades_now = |node: &&RunningNode| {
         let is_eligible = match node.role {
@@ -212,6 +217,7 @@ fn next_releases(
         };
         is_eligible && node.version < hop.version
     };
+
     let release = as_release(&hop.version)?;
     let names = nodes
         .iter()

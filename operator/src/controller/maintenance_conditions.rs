@@ -123,7 +123,8 @@ pub(super) async fn write_conditions(
 ) -> Result<()> {
     let patch = after.status_patch(uid, before, now);
     let nodes = Api::<Node>::all(client.clone());
-    let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
+    let params = PatchParams::default();
+    let patch = Patch::Strategic(patch);
     match nodes.patch_status(name, &params, &patch).await {
         Ok(_) => Ok(()),
         // The node was deleted, or was recreated with another UID.

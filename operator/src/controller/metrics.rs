@@ -158,6 +158,7 @@ impl ControllerMetrics {
             ),
             failed_nodes: OptionalGauge::default(),
         };
+
         // Initialize the counters to 0. Prometheus sees no increase for a counter that first
         // appears at 1.
         for event in [
@@ -172,6 +173,7 @@ impl ControllerMetrics {
                 .get_or_create(&EventLabel { event })
                 .inc_by(0);
         }
+
         registry.register(
             "controller_is_leader",
             "1 if this controller is the leader, otherwise 0",
@@ -248,6 +250,7 @@ impl ControllerMetrics {
             "Number of nodes whose last update failed or was deferred and will be retried",
             metrics.failed_nodes.clone(),
         );
+
         metrics
     }
 
@@ -299,6 +302,7 @@ impl ControllerMetrics {
     pub(super) fn record_updates<'u>(&self, updates: impl Iterator<Item = &'u NodeUpdate>) {
         self.reboots.clear();
         self.phases.clear();
+
         for update in updates {
             if let Some(transaction) = &update.spec.transaction {
                 self.phases
@@ -307,6 +311,7 @@ impl ControllerMetrics {
                     })
                     .inc();
             }
+
             let needed = update.status.as_ref().map(|s| s.reboot.needed);
             let (Some(name), Some(needed @ (Tristate::Yes | Tristate::No))) =
                 (&update.metadata.name, needed)
@@ -325,11 +330,13 @@ impl ControllerMetrics {
         self.node_status.clear();
         self.held_back.clear();
         self.stopped.clear();
+
         for stop in status.standings.canary.active_stops() {
             self.stopped
                 .get_or_create(&StopLabel::of(stop))
                 .set(i64::try_from(stop.versions.len()).unwrap_or(i64::MAX));
         }
+
         for hold in &status.crash_holds {
             let items = hold.packages.len() + hold.patches.len();
             let node = hold.node.clone();
@@ -337,6 +344,7 @@ impl ControllerMetrics {
                 .get_or_create(&NodeLabel { node })
                 .inc_by(i64::try_from(items).unwrap_or(i64::MAX));
         }
+
         for NodeStatus {
             stage_name,
             ready_kernel,
@@ -346,6 +354,7 @@ impl ControllerMetrics {
         {
             let stage = stage_name.map_or_else(|| "none".into(), |s| s.to_string());
             self.stages.get_or_create(&StageLabel { stage }).inc();
+
             for (kind, items) in [("packages", rpm_packages), ("patches", ready_kernel)] {
                 let reason = items
                     .reason

@@ -88,10 +88,12 @@ pub async fn run_controller(
     stop: &CancellationToken,
 ) -> Result<()> {
     let clients = ClusterClients::in_cluster()?;
+
     let mut registry = metrics_registry();
     let metrics = ControllerMetrics::new(&mut registry);
     let heartbeat = Heartbeat::new(registry, &pod.version);
     heartbeat.serve().await?;
+
     tracing::info!(
         pod = pod.name,
         node = pod.node,
@@ -99,6 +101,7 @@ pub async fn run_controller(
         "controller started"
     );
     heartbeat.set_ready();
+
     let mut election = std::pin::pin!(ClusterLease::acquire_leadership(
         &clients.request_client,
         &clients.watch_client,
@@ -113,8 +116,10 @@ pub async fn run_controller(
             () = tokio::time::sleep(HEARTBEAT_INTERVAL) => heartbeat.beat(),
         }
     };
+
     tracing::info!("acquired the leader Lease");
     metrics.is_leader.set(1);
+
     let mut executor = Executor::new(&clients);
     let leader = LeadingController::new(&clients, pod, metrics, heartbeat.clone());
     let plans = plans.map(|namespace| {
@@ -125,6 +130,7 @@ pub async fn run_controller(
             WATCH_TIMEOUT_SECONDS,
         )
     });
+
     let result = tokio::select! {
         () = leader.reconcile_loop(&lease, &mut executor, plans, stop) => Ok(()),
         never = status_page::serve_page(&clients, || leader.watched_cluster()) => match never {},
@@ -132,6 +138,7 @@ pub async fn run_controller(
             "lost leadership: cannot renew the leader Lease",
         )),
     };
+
     heartbeat.set_stopping();
     // Release the Lease, so that the next leader does not have to wait for the expiry.
     lease.release().await;
@@ -187,12 +194,11 @@ impl LeadingController {
     ) -> Self {
         let watch_client = &clients.watch_client;
         let changed = Arc::new(Notify::new());
-        let (nodes, updates, managers, slots) = (
-            ObjectStore::new(),
-            ObjectStore::new(),
-            ObjectStore::new(),
-            ObjectStore::new(),
-        );
+        let nodes = ObjectStore::new();
+        let updates = ObjectStore::new();
+        let managers = ObjectStore::new();
+        let slots = ObjectStore::new();
+
         let config = watcher::Config::default().timeout(WATCH_TIMEOUT_SECONDS);
         let api =
             Api::<PartialNode>::all_with(watch_client.clone(), &ApiResource::erase::<Node>(&()));
@@ -202,6 +208,7 @@ impl LeadingController {
             NodeView::of,
             &changed,
         );
+
         let api = Api::<NodeUpdate>::namespaced(watch_client.clone(), names::NAMESPACE);
         updates.follow_watch(
             "NodeUpdates",
@@ -209,6 +216,7 @@ impl LeadingController {
             node_updates(),
             &changed,
         );
+
         let api = Api::<Lease>::namespaced(watch_client.clone(), names::NAMESPACE);
         slots.follow_watch(
             "Leases",
@@ -216,6 +224,7 @@ impl LeadingController {
             executor::slot_of,
             &changed,
         );
+
         let api = Api::<DynamicObject>::namespaced_with(
             watch_client.clone(),
             names::NAMESPACE,
@@ -228,6 +237,7 @@ impl LeadingController {
             ManagerView::of,
             &changed,
         );
+
         Self {
             nodes,
             updates,
@@ -252,11 +262,13 @@ impl LeadingController {
         mut plans: Option<PlanWatch>,
         stop: &CancellationToken,
     ) {
-        let (mut pace, mut throttle) = (Pace::STARTING, StatusThrottle::default());
+        let mut pace = Pace::STARTING;
+        let mut throttle = StatusThrottle::default();
         let mut channels = ChannelWatch::new(&self.changed);
         let mut upstream = UpstreamClusters::new(&self.client, &self.changed);
         let mut publisher = RolloutStatusPublisher::default();
         let mut alarms = PatchAlarms::default();
+
         loop {
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -267,6 +279,7 @@ impl LeadingController {
             if stop.is_cancelled() {
                 return;
             }
+
             self.heartbeat.beat();
             let cluster = self.observed_cluster(plans.as_mut(), &mut upstream);
             let pass = self.reconcile_once(
@@ -278,6 +291,7 @@ impl LeadingController {
                 &mut alarms,
             );
             let pass = Box::pin(pass).instrument(tracing::debug_span!("reconcile"));
+
             pace = match shutdown::finish_pass(pass, stop).await {
                 None => return,
                 Some(Ok(pace)) => pace,
@@ -335,23 +349,24 @@ impl LeadingController {
         let Some((cluster, slots)) = cluster.zip(self.slots.current_objects()) else {
             return Ok(Pace::STARTING);
         };
+
         self.silences.follow(&cluster);
         if let Some(manager) = &cluster.manager {
             executor.notifier.follow(manager);
         }
 
-        let (started, now, slots) = (
-            Instant::now(),
-            Timestamp::now(),
-            executor::seen_slots(&slots),
-        );
+        let started = Instant::now();
+        let now = Timestamp::now();
+        let slots = executor::seen_slots(&slots);
         let decided = executor.decide_next(&cluster, &slots, now).await;
         let rollout = k3s_rollout(&cluster, channels, now);
         let mut plan = plan_writes(&cluster, &decided, rollout.as_ref(), now);
         self.metrics.passes.observe(started.elapsed().as_secs_f64());
+
         if let Some(rollout_status) = &decided.standings.cluster {
             publisher.publish(&self.client, rollout_status, now).await;
         }
+
         if let Some(status) = plan
             .status_write
             .as_ref()
@@ -367,12 +382,14 @@ impl LeadingController {
             .record_updates(cluster.updates.values().map(AsRef::as_ref));
         self.metrics.record_deadlines(&cluster, now);
         self.metrics.record_patching(&decided);
+
         self.announce_alarms(&cluster, &decided, executor, alarms)
             .await;
 
         let delay = throttle.remaining_delay(Instant::now());
         let is_throttled =
             !delay.is_zero() && plan.status_write.take_if(|s| !s.spec_changed).is_some();
+
         let pace = |has_new_result| {
             let nodes = decided.nodes.iter().map(|(name, next)| NodeStep {
                 next,
@@ -388,9 +405,11 @@ impl LeadingController {
             };
             Pace::after_pass(nodes, &pass)
         };
+
         if plan.is_empty() && decided.is_idle() {
             return Ok(pace(false));
         }
+
         lease.ensure_held().await?;
         let mut executed = executor
             .execute_decisions(&cluster, &slots, &decided, now, || self.heartbeat.beat())
@@ -400,10 +419,12 @@ impl LeadingController {
             // the new holds.
             plan.status_write = None;
         }
+
         let written = self
             .write_changes(&cluster, &plan, throttle, &mut executed)
             .await;
         self.announce_events(&cluster, executor, &executed).await;
+
         written.map_err(|e| {
             Error::failed(format!(
                 "cannot write all changes to the Kubernetes API: {}",
@@ -454,6 +475,7 @@ impl LeadingController {
         for event in &executed.update_events {
             self.heartbeat.beat();
             self.metrics.count_event(event.reason);
+
             executor.notifier.notify(event);
             let UpdateEvent {
                 node, reason, note, ..
@@ -469,6 +491,7 @@ impl LeadingController {
             )
             .await;
         }
+
         if !executed.unbanned.is_empty() {
             let expired: Vec<_> = executed.unbanned.iter().map(ToString::to_string).collect();
             self.write_event(
@@ -486,6 +509,7 @@ impl LeadingController {
             )
             .await;
         }
+
         if let Some(note) = &executed.banned {
             self.write_event(
                 cluster,
@@ -519,6 +543,7 @@ impl LeadingController {
         for plan in &plan.plans {
             status_result = status_result.and(self.write_plan_status(plan).await);
         }
+
         let writes = plan
             .create
             .iter()
@@ -535,6 +560,7 @@ impl LeadingController {
                 std::future::ready(Ok(first.and(result)))
             })
             .await;
+
         status_result.and(others.and_then(|result| result))
     }
 
@@ -548,16 +574,17 @@ impl LeadingController {
         let manager = cluster.manager.as_ref();
         let unknown = UpdateManagerStatus::default();
         let before = manager.map_or(&unknown, |m| &m.status);
-        let (params, patch) = (
-            PatchParams::apply(names::CONTROLLER_MANAGER),
-            StatusPatch::new(before, &write.status).map_err(kube::Error::SerdeError)?,
-        );
+
+        let params = PatchParams::apply(names::CONTROLLER_MANAGER);
+        let patch = StatusPatch::new(before, &write.status).map_err(kube::Error::SerdeError)?;
         let request = api
             .patch_subresource("status", names::INSTANCE, &params, &Patch::Merge(patch))
             .map_err(kube::Error::BuildRequest)?;
+
         // Ignore the response, which is as large as the status. The watch delivers the same object.
         self.count_write(self.client.request::<IgnoredAny>(request).await.map(drop))?;
         throttle.record_write(json_size(&write.status), Instant::now());
+
         futures::stream::iter(&write.events)
             .for_each_concurrent(MAX_CONCURRENT_WRITES, |record| {
                 self.write_event(cluster, record)
@@ -608,8 +635,10 @@ impl LeadingController {
                     .map(drop)
             }
         };
+
         self.heartbeat.beat();
         self.count_write(result)?;
+
         if let PendingWrite::Change(SpecChange {
             event: Some(record),
             ..

@@ -110,9 +110,11 @@ pub(super) struct NodeView {
 
 impl NodeView {
     pub(super) fn of(node: &PartialNode) -> Self {
-        let (labels, annotations) = (node.labels(), node.annotations());
+        let labels = node.labels();
+        let annotations = node.annotations();
         let status = node.status.as_ref();
         let etcd = labels.contains_key(ETCD_LABEL);
+
         Self {
             uid: node.uid().unwrap_or_default(),
             ready: status.is_some_and(|s| {
@@ -162,10 +164,12 @@ pub(super) fn node_updates() -> impl FnMut(&NodeUpdate) -> NodeUpdate {
             creation_timestamp,
             ..
         } = object.metadata.clone();
+
         let mut status = object.status.clone();
         if let Some(status) = &mut status {
-            let (node, created_at) = (name.as_deref().unwrap_or_default(), creation_timestamp);
-            builds.settle_dates(node, status, created_at.map(|t| t.0), Timestamp::now());
+            let node = name.as_deref().unwrap_or_default();
+            let created_at = creation_timestamp.map(|t| t.0);
+            builds.settle_dates(node, status, created_at, Timestamp::now());
             for run in &mut status.history {
                 run.changes = Vec::new();
             }
@@ -173,10 +177,12 @@ pub(super) fn node_updates() -> impl FnMut(&NodeUpdate) -> NodeUpdate {
                 builds.share_names(&mut download.skipped_packages);
             }
         }
+
         let mut spec = object.spec.clone();
         if let Some(download) = &mut spec.download {
             builds.share_names(&mut download.packages);
         }
+
         NodeUpdate {
             metadata: ObjectMeta {
                 name,

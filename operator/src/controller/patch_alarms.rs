@@ -93,7 +93,9 @@ impl PatchAlarms {
         }
 
         let before = std::mem::take(&mut self.stopped_since);
-        let (mut stopped, mut overdue) = (BTreeMap::new(), BTreeMap::new());
+        let mut stopped = BTreeMap::new();
+        let mut overdue = BTreeMap::new();
+
         for (name, node) in nodes {
             if let Some((reason, delay)) = stop_cause(node) {
                 let since = before.get(name).copied().unwrap_or(now);
@@ -102,6 +104,7 @@ impl PatchAlarms {
                     stopped.insert(name.as_str(), reason);
                 }
             }
+
             if node
                 .oldest_missing_fix
                 .is_some_and(|since| now.duration_since(since) > FIX_OVERDUE_AGE)
@@ -119,6 +122,7 @@ impl PatchAlarms {
             );
             alarms.push(alarm(Notice::Stopped, "PatchingStopped", &stopped, note));
         }
+
         if self.overdue.admit(&overdue, now) {
             let note = format!(
                 "a security fix is overdue: it has been missing for more than {} days. Run `smartup updates report` for the cause",
@@ -126,6 +130,7 @@ impl PatchAlarms {
             );
             alarms.push(alarm(Notice::Overdue, "SecurityFixOverdue", &overdue, note));
         }
+
         alarms
     }
 }

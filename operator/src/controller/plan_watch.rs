@@ -51,8 +51,10 @@ impl PlanWatch {
         seconds: u32,
     ) -> Self {
         let config = watcher::Config::default().timeout(seconds);
-        let (plans, secrets, foreign_controllers) =
-            (ObjectStore::new(), ObjectStore::new(), ObjectStore::new());
+        let plans = ObjectStore::new();
+        let secrets = ObjectStore::new();
+        let foreign_controllers = ObjectStore::new();
+
         let kind = ApiResource::erase::<UpgradePlan>(&());
         let api = Api::<DynamicObject>::namespaced_with(client.clone(), namespace.as_str(), &kind);
         plans.follow_watch(
@@ -61,6 +63,7 @@ impl PlanWatch {
             |plan: &DynamicObject| ObservedPlan::from_object(json!(plan)),
             changed,
         );
+
         let api = Api::<Secret>::namespaced(client.clone(), namespace.as_str());
         secrets.follow_watch(
             "the Secrets of upgrade Plans",
@@ -68,6 +71,7 @@ impl PlanWatch {
             secret_digest,
             changed,
         );
+
         let api = Api::<Deployment>::namespaced(client.clone(), namespace.as_str());
         let by_name = config.fields(&format!("metadata.name={FOREIGN_CONTROLLER}"));
         foreign_controllers.follow_watch(
@@ -79,6 +83,7 @@ impl PlanWatch {
             },
             changed,
         );
+
         Self {
             plans,
             secrets,
@@ -108,6 +113,7 @@ impl PlanWatch {
         if foreign.values().any(|replicas| **replicas > 0) {
             return BTreeMap::new();
         }
+
         let digests = secrets
             .iter()
             .map(|(name, digest)| (name.clone(), digest.to_string()))
@@ -142,18 +148,23 @@ impl ChannelCache {
             let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
             known.get(url).cloned()
         };
+
         let interval = match cached {
             Some(Err(_)) => RETRY_INTERVAL,
             Some(Ok(_)) | None => POLL_INTERVAL,
         };
+
         if self
             .queried_at
             .get(url)
             .is_none_or(|at| at.elapsed() >= interval)
         {
             self.queried_at.insert(url.to_owned(), Instant::now());
-            let (known, changed) = (Arc::clone(&self.known), Arc::clone(&self.changed));
-            let (url, ca_bundle) = (url.to_owned(), ca_bundle.cloned());
+            let known = Arc::clone(&self.known);
+            let changed = Arc::clone(&self.changed);
+            let url = url.to_owned();
+            let ca_bundle = ca_bundle.cloned();
+
             tokio::spawn(async move {
                 let result = newest_version(&url, ca_bundle.as_ref()).await;
                 let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
@@ -165,6 +176,7 @@ impl ChannelCache {
                 changed.notify_one();
             });
         }
+
         cached
     }
 }
@@ -175,6 +187,7 @@ impl ChannelCache {
 async fn newest_version(url: &str, ca_bundle: Option<&CaBundle>) -> ChannelResult {
     let client = http_client(ca_bundle).map_err(|e| e.chain())?;
     let response = client.get(url).send().await.map_err(error_causes)?;
+
     let status = response.status();
     let location = if status.is_redirection() {
         let location = response.headers().get(http::header::LOCATION);
@@ -184,6 +197,7 @@ async fn newest_version(url: &str, ca_bundle: Option<&CaBundle>) -> ChannelResul
     } else {
         return Err(format!("the channel URL returned HTTP {status}"));
     };
+
     let path = location.unwrap_or_default().split(['?', '#']).next();
     let last = path.unwrap_or_default().trim_end_matches('/').rsplit('/');
     match last.into_iter().next() {

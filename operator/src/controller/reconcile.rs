@@ -102,6 +102,7 @@ pub(super) fn plan_writes(
         .collect();
     let manager = cluster.manager.as_deref();
     let spec = manager.and_then(|m| m.spec.as_ref().ok());
+
     let mut desired = desired_specs(
         spec,
         manager.and_then(|m| m.check_requested.as_deref()),
@@ -120,6 +121,7 @@ pub(super) fn plan_writes(
         plans: changed_plans(cluster, now),
         ..PendingWrites::default()
     };
+
     for (name, spec) in &desired {
         match cluster.updates.get(*name) {
             None => plan.create.extend(
@@ -147,6 +149,7 @@ pub(super) fn plan_writes(
             }
         }
     }
+
     if let Some(manager) = manager {
         let before = &manager.status;
         let statuses = nodes
@@ -163,6 +166,7 @@ pub(super) fn plan_writes(
         if let Some(rollout) = rollout {
             status.k3s.clone_from(&rollout.status);
         }
+
         if status != *before {
             let spec_changed = status.observed_generation != before.observed_generation;
             plan.status_write = Some(StatusWrite {
@@ -173,6 +177,7 @@ pub(super) fn plan_writes(
             });
         }
     }
+
     plan
 }
 
@@ -214,7 +219,8 @@ fn manager_status(
     mut statuses: Vec<NodeStatus>,
     now: Timestamp,
 ) -> UpdateManagerStatus {
-    let (before, generation) = (&manager.status.conditions, manager.generation);
+    let before = &manager.status.conditions;
+    let generation = manager.generation;
     let summary = summarize_nodes(decided.assessments.values());
     let mut conditions = manager_conditions(
         before,
@@ -223,6 +229,7 @@ fn manager_status(
         generation,
         now,
     );
+
     let blocked = blocked_reason(manager, &decided.standings, now);
     conditions.push(make_condition(
         before,
@@ -238,10 +245,12 @@ fn manager_status(
         generation,
         now,
     ));
+
     if let Some(message) = manager.spec.as_ref().ok().and_then(ignored_budgets) {
         let condition = (BUDGETS_RESPECTED, false);
         conditions.push(make_condition(before, condition, message, generation, now));
     }
+
     if let Some(failure) = decided.webhook.failure() {
         let condition = (NOTIFICATIONS_DELIVERED, false);
         conditions.push(make_condition(before, condition, failure, generation, now));
@@ -249,7 +258,8 @@ fn manager_status(
 
     let standings = &decided.standings;
     let used_bytes = manager.spec.as_ref().map_or(0, json_size) + json_size(standings);
-    let (total, listed) = (statuses.len(), fitting_count(&statuses, used_bytes));
+    let total = statuses.len();
+    let listed = fitting_count(&statuses, used_bytes);
     if listed < total {
         statuses.truncate(listed);
         let message = format!(
@@ -264,6 +274,7 @@ fn manager_status(
             now,
         ));
     }
+
     UpdateManagerStatus {
         observed_generation: generation,
         summary,
@@ -354,6 +365,7 @@ fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> V
     let was: BTreeMap<&str, &NodeStatus> =
         before.nodes.iter().map(|n| (n.id.as_str(), n)).collect();
     let mut events = Vec::new();
+
     for node in &after.nodes {
         let Some(was) = was.get(node.id.as_str()) else {
             continue;
@@ -374,6 +386,7 @@ fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> V
             }),
             (None, None) => {}
         }
+
         if has_unreachable_repository(node) && !has_unreachable_repository(was) {
             events.push(EventRecord {
                 node: Some(node.id.clone()),
@@ -385,6 +398,7 @@ fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> V
             });
         }
     }
+
     for condition in &after.conditions {
         let was = before
             .conditions
@@ -399,6 +413,7 @@ fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> V
             });
         }
     }
+
     events
 }
 

@@ -51,7 +51,8 @@ impl<T: PartialEq> ObjectStore<T> {
         let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match event {
             Event::Apply(object) => {
-                let (name, now) = (object.name_any(), Arc::new(transform(&object)));
+                let name = object.name_any();
+                let now = Arc::new(transform(&object));
                 inner
                     .objects
                     .insert(name, Arc::clone(&now))
@@ -89,7 +90,8 @@ impl<T: PartialEq> ObjectStore<T> {
         K: Resource + Send + 'static,
         T: Send + Sync + 'static,
     {
-        let (store, changed) = (self.clone(), Arc::clone(changed));
+        let store = self.clone();
+        let changed = Arc::clone(changed);
         tokio::spawn(async move {
             let mut watch = std::pin::pin!(watch);
             while let Some(event) = watch.next().await {

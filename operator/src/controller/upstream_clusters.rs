@@ -55,8 +55,10 @@ impl UpstreamClusters {
                 .iter()
                 .map(|cluster| cluster.name.clone())
                 .collect();
-            let (client, reports) = (self.client.clone(), Arc::clone(&self.reports));
+            let client = self.client.clone();
+            let reports = Arc::clone(&self.reports);
             let changed = Arc::clone(&self.changed);
+
             tokio::spawn(async move {
                 let latest = fetch_reports(&client, names).await;
                 let mut reports = lock(&reports);
@@ -66,6 +68,7 @@ impl UpstreamClusters {
                 }
             });
         }
+
         lock(&self.reports).clone()
     }
 }
@@ -117,6 +120,7 @@ async fn fetch_status(kubeconfig: &[u8]) -> Result<GroupStatus> {
     let error_context = "invalid kubeconfig for the upstream cluster";
     let text = std::str::from_utf8(kubeconfig).context(error_context)?;
     let kubeconfig = sanitize_kubeconfig(Kubeconfig::from_yaml(text).context(error_context)?);
+
     let options = KubeConfigOptions::default();
     let mut config = Config::from_custom_kubeconfig(kubeconfig, &options)
         .await
@@ -125,6 +129,7 @@ async fn fetch_status(kubeconfig: &[u8]) -> Result<GroupStatus> {
     config.read_timeout = Some(REQUEST_TIMEOUT);
     config.default_retry = false;
     let client = k3s::client_builder(config).context(error_context)?.build();
+
     let maps = Api::<ConfigMap>::namespaced(client, names::NAMESPACE);
     let map = maps.get(names::ROLLOUT_CONFIG_MAP).await.map_err(|e| {
         Error::failed(format!(
@@ -162,8 +167,10 @@ fn parse_status(map: &ConfigMap, now: Timestamp) -> Result<GroupStatus> {
     let text = map.data.as_ref().and_then(|data| data.get(STATUS_KEY));
     let text =
         text.ok_or_else(|| Error::failed("the upstream cluster has not published a status yet"))?;
+
     let error_context = "cannot parse the status of the upstream cluster";
     let status: PublishedRolloutStatus = serde_json::from_str(text).context(error_context)?;
+
     if now.duration_since(status.at.0) > MAX_STATUS_AGE {
         let since = status.at.0;
         return Err(Error::failed(format!(

@@ -63,6 +63,7 @@ async fn query_alerts(
         "{}{FIRING_ALERTS_PATH}",
         rules.prometheus_url.as_str().trim_end_matches('/')
     );
+
     let mut response = http.get(url).send().await.map_err(error_causes)?;
     let status = response.status();
     if status.is_redirection() {
@@ -73,6 +74,7 @@ async fn query_alerts(
     if !status.is_success() {
         return Err(format!("Prometheus returned HTTP {status}"));
     }
+
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(error_causes)? {
         body.extend_from_slice(&chunk);
@@ -82,6 +84,7 @@ async fn query_alerts(
             ));
         }
     }
+
     let QueryResponse { data } = serde_json::from_slice(&body)
         .map_err(|_| "the response is not a valid Prometheus query result".to_owned())?;
     Ok(data

@@ -65,6 +65,7 @@ pub(super) async fn write_spec(
     let Some(found) = found.filter(|f| f.spec == *decided.spec && f.belongs_to(decided.uid)) else {
         return Ok(WriteResult::Stale);
     };
+
     let Some(mut patch) = spec_patch(&found.spec, after) else {
         return Ok(WriteResult::Written);
     };
@@ -77,6 +78,7 @@ pub(super) async fn write_spec(
             }),
         );
     }
+
     let params = PatchParams::apply(names::CONTROLLER_MANAGER);
     write_result(
         error_context,
@@ -156,6 +158,7 @@ pub(super) async fn patch_node_metadata(
     if changes.is_empty() {
         return Ok(None);
     }
+
     let patch = json!({
         "metadata": {
             "uid": decided.uid,

@@ -41,9 +41,11 @@ pub(super) async fn write_bans(
             k3s::describe_api_error(&e)
         ))
     };
+
     for _ in 0..MAX_ATTEMPTS {
         let manager = serde_json::to_value(api.get(INSTANCE).await.map_err(to_error)?)
             .context("cannot serialize the UpdateManager")?;
+
         let patch =
             bans_patch(&manager, attribution, now).map_err(|e| Error::failed(e.to_string()))?;
         if let Some(patch) = patch {
@@ -53,6 +55,7 @@ pub(super) async fn write_bans(
                 Err(e) => return Err(to_error(e)),
             }
         }
+
         let status = json!({ "status": { "crashHolds": attribution.holds } });
         return api
             .patch_status(INSTANCE, &params, &Patch::Merge(status))
@@ -60,6 +63,7 @@ pub(super) async fn write_bans(
             .map(drop)
             .map_err(to_error);
     }
+
     Err(Error::failed(format!(
         "cannot record a crash: the UpdateManager was modified concurrently {MAX_ATTEMPTS} times"
     )))
@@ -88,12 +92,14 @@ pub(super) async fn remove_expired_bans(
             k3s::describe_api_error(&e)
         ))
     };
+
     let manager = serde_json::to_value(api.get(INSTANCE).await.map_err(to_error)?)
         .context("cannot serialize the UpdateManager")?;
     let found = unban_patch(&manager, until).map_err(|e| Error::failed(e.to_string()))?;
     let Some((expired, patch)) = found else {
         return Ok(Vec::new());
     };
+
     let params = PatchParams::apply(CONTROLLER_MANAGER);
     api.patch(INSTANCE, &params, &Patch::Merge(patch))
         .await

@@ -29,6 +29,7 @@ pub(in super::super) async fn etcd_state<'n>(
     if servers.is_empty() {
         return state_without_labels(&clients.request_client).await;
     }
+
     let port = match api_port(clients).await {
         Ok(Some(port)) => port,
         Ok(None) => return EtcdState::Unknown,
@@ -40,6 +41,7 @@ pub(in super::super) async fn etcd_state<'n>(
             return EtcdState::Unknown;
         }
     };
+
     let probes = servers
         .into_iter()
         .map(|(name, node)| probe_voter(clients, name, node, port));

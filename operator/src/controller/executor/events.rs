@@ -108,12 +108,14 @@ pub(super) fn update_failed(
         reason,
         Reason::SpecChanged | Reason::ClusterSuspended | Reason::VersionStopped
     );
+
     let has_changed = after.host_modified || after.rebooted;
     let (event_reason, outcome) = if has_changed && *reason != Reason::RebootInhibited {
         ("UpdateFailed", "failed")
     } else {
         ("UpdateDeferred", "deferred")
     };
+
     let text = format!(
         "update {outcome} ({}): {reason}: {message}",
         describe_work(after)
@@ -313,6 +315,7 @@ pub(super) fn update_succeeded(
     } else {
         ""
     };
+
     let text = format!(
         "update succeeded ({}{rebooted}) in {}",
         describe_work(transaction),

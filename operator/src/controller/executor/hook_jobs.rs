@@ -42,6 +42,7 @@ pub(super) async fn run_job(
         let found = templates.get_opt(template.as_str()).await?;
         Ok(found.map(|template| build_job(&name, node, template)))
     };
+
     let state = match ensure_job(&jobs, &name, build).await {
         Ok(Some(job)) => job_state(&name, &job),
         Ok(None) => JobState::Failed(format!(
@@ -113,8 +114,10 @@ fn build_job(name: &str, node: &str, template: CronJob) -> Job {
         .map(|spec| spec.job_template)
         .unwrap_or_default();
     let metadata = template.metadata.unwrap_or_default();
+
     let mut annotations = metadata.annotations.unwrap_or_default();
     annotations.insert(NODE_ANNOTATION.into(), node.into());
+
     let mut spec: JobSpec = template.spec.unwrap_or_default();
     spec.ttl_seconds_after_finished
         .get_or_insert(JOB_TTL_SECONDS);
@@ -124,6 +127,7 @@ fn build_job(name: &str, node: &str, template: CronJob) -> Job {
             .chain(pod.init_containers.iter_mut().flatten())
             .for_each(|container| set_node_env(container, node));
     }
+
     Job {
         metadata: ObjectMeta {
             name: Some(name.into()),

@@ -124,6 +124,7 @@ impl NodeDecisions {
             standings,
             awaiting_drain,
         } = decision;
+
         let conditions = |(name, node): (&String, &Arc<NodeView>)| {
             let phase = cluster.phase_of(name);
             let pending = awaiting_drain.contains(name.as_str());
@@ -132,11 +133,13 @@ impl NodeDecisions {
                 .then(|| (name.clone(), desired))
         };
         let conditions = cluster.nodes.iter().filter_map(conditions).collect();
+
         let taint = |(name, node): (&String, &Arc<NodeView>)| {
             let pending = awaiting_drain.contains(name.as_str());
             (pending != node.awaits_drain && !is_undrained(cluster, name))
                 .then(|| (name.clone(), pending))
         };
+
         Self {
             nodes: nodes
                 .into_iter()
@@ -369,6 +372,7 @@ impl Executor {
             transaction_of(cluster, name).is_some_and(|t| t.id == *id && t.phase == Phase::Draining)
         });
         self.stalls.observe_nodes(cluster, Instant::now());
+
         let spec = spec_of(cluster);
         let preliminary = self.plan_nodes(
             cluster,
@@ -380,6 +384,7 @@ impl Executor {
             ),
             now,
         );
+
         let needs_alerts = preliminary
             .nodes
             .iter()
@@ -391,9 +396,11 @@ impl Executor {
             .nodes
             .iter()
             .any(|(name, next)| is_updating_server(cluster, name, next));
+
         if rules.is_none() && !updates_server {
             return preliminary;
         }
+
         // Reuse the cached results until the results expire.
         self.etcd = self
             .etcd
@@ -408,12 +415,14 @@ impl Executor {
             let state = etcd::etcd_state(&self.clients, nodes).await;
             self.etcd = Some((etcd_expiry(&state, started, Instant::now()), state));
         }
+
         // Never cache this query. The result must be newer than the server's update slot.
         let operation = if updates_server {
             self.operation_state().await
         } else {
             OperationState::Idle
         };
+
         self.alerts = self
             .alerts
             .take()
@@ -425,6 +434,7 @@ impl Executor {
                 alerts::firing_alerts(ca_bundle, rules).await,
             ));
         }
+
         let etcd = self
             .etcd
             .as_ref()
@@ -515,6 +525,7 @@ impl Executor {
     ) -> ExecutionResult {
         let client = &self.clients.request_client.clone();
         let mut executed = ExecutionResult::default();
+
         if let Some(attribution) = &decided.attribution
             && executed
                 .keep_failure(ban::write_bans(client, attribution, now).await)
@@ -524,10 +535,12 @@ impl Executor {
             executed.banned = events::describe_bans(attribution);
             return executed;
         }
+
         if let Some(until) = decided.expired_bans {
             let expired = ban::remove_expired_bans(client, until).await;
             executed.unbanned = executed.keep_failure(expired).unwrap_or_default();
         }
+
         // Even if the crash attribution could not be written, updates in progress on other nodes
         // continue. The planner starts no new update in that case.
         let mut slots = slots.to_vec();
@@ -539,24 +552,29 @@ impl Executor {
             }
             beat();
         }
+
         let taints = decided.taints.iter().filter_map(|(name, pending)| {
             let node = cluster.nodes.get(name)?;
             Some(maintenance::set_pending_taint(client, name, &node.uid, *pending).left_future())
         });
         let conditions = decided.conditions.iter().filter_map(|(name, desired)| {
             let node = cluster.nodes.get(name)?;
-            let (uid, before) = (node.uid.as_str(), node.maintenance);
+            let uid = node.uid.as_str();
+            let before = node.maintenance;
             Some(write_conditions(client, (name, uid), before, *desired, now).right_future())
         });
+
         let mut written =
             futures::stream::iter(taints.chain(conditions)).buffer_unordered(MAX_CONCURRENT_NODES);
         while let Some(written) = written.next().await {
             beat();
             executed.keep_failure(written);
         }
+
         let taken = self
             .take_slots(cluster, &slots, decided, now, &mut executed)
             .await;
+
         let empty = UpdateManagerSpec::default();
         let spec = spec_of(cluster).unwrap_or(&empty);
         let mut steps = Vec::new();
@@ -570,10 +588,12 @@ impl Executor {
             if required_slot(action).is_some() && !taken.contains(name.as_str()) {
                 continue;
             }
+
             if matches!(action, PlanAction::Cordon) {
                 // New pods may have been scheduled since the last pod check.
                 self.drain_observations.remove(name);
             }
+
             let step = NodeTransition {
                 node: api_writes::DecidedNode {
                     node: name,
@@ -590,6 +610,7 @@ impl Executor {
             let evicts = matches!(action, PlanAction::Evict);
             steps.push((step, evicts.then(|| self.drains.remove(name)).flatten()));
         }
+
         let work = steps
             .into_iter()
             .map(|(step, drain)| step.execute(client, drain));
@@ -605,6 +626,7 @@ impl Executor {
             beat();
             let event = executed.keep_failure(result).flatten();
             executed.update_events.extend(event);
+
             if let Some(observation) = observation {
                 let is_drained = observation.left == 0;
                 let before = self.drain_observations.insert(node.clone(), observation);
@@ -614,6 +636,7 @@ impl Executor {
                     _ => is_drained && before.is_none_or(|before| before.left > 0),
                 };
             }
+
             self.job_observations
                 .extend(job.map(|job| (node.clone(), job)));
             self.drains.extend(drain.map(|drain| (node, drain)));
@@ -641,6 +664,7 @@ impl Executor {
             .filter_map(|(name, next)| Some((slot_to_take(cluster, name, next)?, name.as_str())))
             .collect();
         required.sort_unstable();
+
         let mut taken = BTreeSet::new();
         let client = &self.clients.request_client;
         if required.is_empty()
@@ -649,6 +673,7 @@ impl Executor {
         {
             return taken;
         }
+
         for (slot, name) in required.iter().take(MAX_STARTS_PER_PASS) {
             if executed.keep_failure(api_writes::take_slot(client, slot, now).await)
                 != Some(WriteResult::Written)
@@ -657,6 +682,7 @@ impl Executor {
             }
             taken.insert(*name);
         }
+
         taken
     }
 }
@@ -846,9 +872,14 @@ impl NodeTransition<'_> {
         client: &kube::Client,
         drain: Option<(TransactionId, DrainSession)>,
     ) -> TransitionResult {
+        let node = self.node.node.to_owned();
         // Pass the UID, so that a recreated node with the same name is not changed.
-        let (node, uid) = (self.node.node.to_owned(), Some(self.node.uid));
-        let (mut observation, mut job, mut drain_session) = (None, None, None);
+        let uid = Some(self.node.uid);
+
+        let mut observation = None;
+        let mut job = None;
+        let mut drain_session = None;
+
         let result = match (self.action, &self.node.spec.transaction) {
             (PlanAction::ObservePods, transaction) => {
                 let drains = transaction.iter().any(UpdateTransaction::will_drain);
@@ -929,6 +960,7 @@ impl NodeTransition<'_> {
                 None,
             ) => Ok(None),
         };
+
         TransitionResult {
             node,
             result,
@@ -965,8 +997,10 @@ impl NodeTransition<'_> {
                     })?;
             DrainSession::new(client, self.node.node, &rules)
         };
+
         let at = Timestamp::now();
         let round = session.advance().await;
+
         let event = round.as_ref().ok().and_then(|round| {
             events::jobs_evicted(self.node.node, transaction, &round.evicted_jobs)
                 .or_else(|| events::surge_skipped(self.node.node, transaction, &round.not_replaced))
@@ -980,7 +1014,8 @@ impl NodeTransition<'_> {
         before: &UpdateTransaction,
         after: &UpdateTransaction,
     ) -> Result<Option<UpdateEvent>> {
-        let (node, mut after) = (self.node.node, after.clone());
+        let node = self.node.node;
+        let mut after = after.clone();
         if after.phase != before.phase {
             phase_entry::observe(client, node, &mut after, self.now).await?;
         }
@@ -997,11 +1032,13 @@ impl NodeTransition<'_> {
                     ))
                 })?;
         }
+
         let mut refused = None;
         if matches!(after.phase, Phase::Recovering | Phase::Finalizing) {
             let before = MetadataChanges::restore(&std::mem::take(&mut after.overwritten_metadata));
             refused = api_writes::patch_node_metadata(client, self.node, &before).await?;
         }
+
         let write =
             api_writes::write_spec(client, self.node, &self.spec_with(Some(after.clone()))).await?;
         tracing::info!(
@@ -1015,9 +1052,11 @@ impl NodeTransition<'_> {
         if write == WriteResult::Stale {
             return Ok(None);
         }
+
         if is_draining {
             refused = self.apply_metadata_during(client, &after).await?;
         }
+
         Ok(events::rollback_changed(node, before, &after)
             .or_else(|| events::update_failed(node, before, &after))
             .or_else(|| events::health_unknown(node, before, &after))
@@ -1053,13 +1092,16 @@ impl NodeTransition<'_> {
             UPDATE_CORDON_REASON,
         )
         .await?;
+
         let completion = self.completion_metadata(transaction);
         let mut refused = api_writes::patch_node_metadata(client, self.node, &completion).await?;
+
         let mut retry = retry;
         if let (Some(_), Some(error)) = (&transaction.plan, &refused) {
             // Without the label, the upgrade Plan would be due again immediately.
             retry = retry.or_else(|| Some(self.label_failure_backoff(error)));
         }
+
         if transaction.failure.is_none() {
             let mut metadata =
                 MetadataChanges::default().with_metadata(&self.spec.node_metadata_after);
@@ -1069,8 +1111,10 @@ impl NodeTransition<'_> {
             let rejected = api_writes::patch_node_metadata(client, self.node, &metadata).await?;
             refused = refused.or(rejected);
         }
+
         let after = self.node.spec.after_update(retry);
         let result = api_writes::write_spec(client, self.node, &after).await?;
+
         let event = if result == WriteResult::Written {
             events::update_succeeded(self.node.node, transaction, self.now)
         } else {

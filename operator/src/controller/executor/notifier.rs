@@ -105,7 +105,9 @@ impl Notifier {
 
         match self.webhook.clone() {
             None => {
-                (status.url_error, status.delivery_error, self.url_checked_at) = (None, None, None);
+                status.url_error = None;
+                status.delivery_error = None;
+                self.url_checked_at = None;
             }
             Some(webhook)
                 if self
@@ -162,7 +164,8 @@ impl Notifier {
             let (Ok((task, result)), Some(status)) = (finished, &mut self.status) else {
                 continue;
             };
-            let (before, error) = (status.failure(), result.err());
+            let before = status.failure();
+            let error = result.err();
             if error.is_none() {
                 status.url_error = None;
             }

@@ -149,6 +149,7 @@ async fn notify_address(client: &Client) -> Result<String, DeliveryFailure> {
             k3s::describe_api_error(&e)
         ))
     })?;
+
     let value = secret
         .and_then(|s| s.data?.remove(URL_KEY))
         .ok_or_else(|| {
@@ -185,6 +186,7 @@ async fn send_request(
         .send()
         .await;
     let mut response = sent.map_err(unreachable_failure)?;
+
     match response.status() {
         status if status.is_success() => {}
         status if status.is_server_error() || status.as_u16() == 429 => {
@@ -198,6 +200,7 @@ async fn send_request(
             )));
         }
     }
+
     let mut body = Vec::new();
     while body.len() < MAX_RESPONSE_BYTES {
         let Ok(Some(part)) = response.chunk().await else {

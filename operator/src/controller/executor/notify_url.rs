@@ -131,6 +131,7 @@ impl<'u> ServiceUrl<'u> {
         if let [b, c] = self.path[..] {
             return Self::slack_webhook(&[&self.host, b, c], Some(&self.user));
         }
+
         let token = match &self.password {
             Some(rest) => format!("{}-{rest}", self.user),
             None => self.user.clone(),
@@ -138,6 +139,7 @@ impl<'u> ServiceUrl<'u> {
         if let Some(parts) = token.strip_prefix("hook-") {
             return Self::slack_webhook(&parts.split('-').collect::<Vec<_>>(), None);
         }
+
         let url = "https://slack.com/api/chat.postMessage";
         let fields = json!({ "channel": self.host, "username": self.parameter("botname") });
         let mut request = Self::text_request(url, fields).filter(|_| token.starts_with("xox"))?;
@@ -160,9 +162,14 @@ impl<'u> ServiceUrl<'u> {
         let scheme = if is_http { "http" } else { "https" };
         let mut url = Url::parse(&format!("{scheme}://{}", self.host)).map_err(|_| malformed())?;
         url.set_path(self.url.path());
-        let (mut headers, mut fields, mut query) = (Vec::new(), Map::new(), Vec::new());
-        let (mut template, mut field) = (None, "message".to_owned());
+
+        let mut headers = Vec::new();
+        let mut fields = Map::new();
+        let mut query = Vec::new();
+        let mut template = None;
+        let mut field = "message".to_owned();
         let mut content_type = "application/json".to_owned();
+
         for (key, value) in self.url.query_pairs() {
             let value = value.into_owned();
             if let Some(name) = key.strip_prefix('@') {
@@ -170,10 +177,12 @@ impl<'u> ServiceUrl<'u> {
                 headers.push((name, secret_header(&value).ok_or_else(malformed)?));
                 continue;
             }
+
             if let Some(name) = key.strip_prefix('$') {
                 fields.insert(name.to_owned(), value.into());
                 continue;
             }
+
             match key.to_lowercase().as_str() {
                 "template" => template = Some(value.to_lowercase()),
                 "messagekey" => field = value,
@@ -188,9 +197,11 @@ impl<'u> ServiceUrl<'u> {
                 _ => query.push((key.into_owned(), value)),
             }
         }
+
         if !query.is_empty() {
             url.query_pairs_mut().extend_pairs(query);
         }
+
         let body = match template.as_deref() {
             None => ServiceBody::Raw(content_type),
             Some("json") => ServiceBody::Json(field, fields),

@@ -31,9 +31,11 @@ pub(super) async fn run_plan_job(
     } else {
         PlanStage::Upgrade
     };
+
     let name = job_name(transaction, run, stage, node);
     let jobs = Api::<Job>::namespaced(client.clone(), &run.namespace);
     let build = async || Ok(plan.and_then(|plan| plan_job(plan, run, stage, node, &name)));
+
     let outcome = match ensure_job(&jobs, &name, build).await {
         Ok(Some(job)) => job_state(&name, &job),
         Ok(None) => JobState::Failed(format!(

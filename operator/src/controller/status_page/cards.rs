@@ -60,6 +60,7 @@ fn nodes_card(cluster: &ObservedCluster) -> CardState {
         .map(|(name, _)| name)
         .collect();
     let headline = format!("{} of {} ready", nodes.len() - down.len(), nodes.len());
+
     if down.is_empty() {
         let servers = nodes.values().filter(|node| node.server).count();
         let detail = format!(
@@ -68,6 +69,7 @@ fn nodes_card(cluster: &ObservedCluster) -> CardState {
         );
         return (Severity::Ok, headline, detail);
     }
+
     let is_planned = down
         .iter()
         .all(|node| cluster.phase_of(node) == Some(Phase::Rebooting));
@@ -90,8 +92,10 @@ fn updates_card(cluster: &ObservedCluster) -> CardState {
             reason.clone(),
         );
     }
+
     let summary = &manager.status.summary;
     let headline = format!("{} of {} up to date", summary.up_to_date, summary.nodes);
+
     let nodes = cluster.updates.keys();
     let broken: Vec<_> = nodes
         .filter(|node| cluster.phase_of(node) == Some(Phase::Broken))
@@ -99,6 +103,7 @@ fn updates_card(cluster: &ObservedCluster) -> CardState {
     let stops = manager.status.standings.canary.active_stops();
     let stops = stops.map(StoppedUpdate::describe);
     let mut problems: Vec<_> = stops.map(|stop| format!("The operator {stop}.")).collect();
+
     if !broken.is_empty() {
         let names = shorten_list(&broken, MAX_NAMES, ", ");
         problems.insert(0, format!("Unhealthy after an update: {names}."));
@@ -110,6 +115,7 @@ fn updates_card(cluster: &ObservedCluster) -> CardState {
             shorten_list(&problems, MAX_NAMES, " "),
         );
     }
+
     let unmet = manager
         .status
         .conditions
@@ -126,6 +132,7 @@ fn updates_card(cluster: &ObservedCluster) -> CardState {
     } else {
         Severity::Ok
     };
+
     let detail = format!(
         "{} pending, {} blocked, {failed} awaiting retry, {} suspended, {} unknown.",
         summary.pending, summary.blocked, summary.suspended, summary.unknown
@@ -185,6 +192,7 @@ fn etcd_card(etcd: &EtcdState) -> CardState {
             );
         }
     };
+
     let down: Vec<_> = voters
         .iter()
         .filter(|v| !v.healthy)
@@ -199,6 +207,7 @@ fn etcd_card(etcd: &EtcdState) -> CardState {
         quorum.healthy,
         cluster::pluralize(quorum.voters, "member")
     );
+
     let (severity, tolerance) = match quorum.healthy.checked_sub(quorum.needed()) {
         None => (Severity::Critical, "etcd has lost quorum.".into()),
         Some(0) => (
@@ -213,6 +222,7 @@ fn etcd_card(etcd: &EtcdState) -> CardState {
             ),
         ),
     };
+
     if down.is_empty() {
         return (severity, headline, tolerance);
     }
@@ -241,6 +251,7 @@ fn vip_card(cluster: &ObservedCluster) -> CardState {
         .server_reports()
         .filter(|(_, report)| report.has_vip);
     let holders: Vec<_> = holders.map(|(node, _)| node).collect();
+
     let (severity, detail) = match holders.len() {
         0 => {
             return unknown(
@@ -275,6 +286,7 @@ fn certificates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
             operator yet.",
         );
     };
+
     let days = expiry.duration_since(now).as_hours() / 24;
     let headline = if expiry > now {
         format!("Valid for {}", cluster::pluralize(days, "day"))
@@ -285,6 +297,7 @@ fn certificates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
         "Earliest expiry: {} on {node}.",
         expiry.strftime("%Y-%m-%d")
     );
+
     let severity = match days {
         ..CERTIFICATE_CRITICAL_DAYS => Severity::Critical,
         CERTIFICATE_CRITICAL_DAYS..CERTIFICATE_WARNING_DAYS => Severity::Warning,
@@ -302,6 +315,7 @@ fn snapshots_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
     if cluster.server_reports().next().is_none() {
         return unknown("No server has reported yet.");
     }
+
     let Some(snapshots) = cluster.stored_snapshots(now) else {
         let detail =
             "To keep snapshots outside the cluster, set snapshots.targets in cluster.yaml.";
@@ -318,6 +332,7 @@ fn snapshots_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
             ADVICE.into(),
         );
     };
+
     let headline = match now.duration_since(newest.0) {
         age if age.as_mins() < 0 => format!("Last backup dated {}", in_utc(newest.0)),
         age => format!("Last backup {}", time_ago(age)),
@@ -329,6 +344,7 @@ fn snapshots_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
             format!("The next backup is overdue. {ADVICE}"),
         );
     }
+
     let interval = SignedDuration::from_secs(snapshots.interval_seconds.into());
     (
         Severity::Ok,

@@ -97,6 +97,7 @@ fn updating_row(node: &str, update: &NodeUpdate, now: Timestamp) -> Option<Vec<S
         .and_then(|status| status.progress.as_ref());
     let progress =
         progress.filter(|p| p.transaction == transaction.id && p.phase == transaction.phase);
+
     let failure = transaction
         .failure
         .as_ref()
@@ -127,6 +128,7 @@ fn describe_work(run: &UpdateRun) -> String {
     if let Some(operation) = &run.operation {
         return operation.clone();
     }
+
     let mut parts = Vec::new();
     for (count, singular, plural) in [
         (run.packages, "package", "packages"),
@@ -139,6 +141,7 @@ fn describe_work(run: &UpdateRun) -> String {
             ));
         }
     }
+
     if run.rebooted || parts.is_empty() {
         parts.push("reboot".into());
     }
@@ -163,6 +166,7 @@ fn waiting_table(cluster: &ObservedCluster) -> PageTable {
                 .push(&status.id);
         }
     }
+
     TableLayout {
         id: "waiting",
         title: "Pending updates",
@@ -243,6 +247,7 @@ fn security_table(cluster: &ObservedCluster) -> PageTable {
             nodes.push(node);
         }
     }
+
     let mut missing: Vec<_> = by_package.into_iter().collect();
     missing.sort_by_key(|(_, (since, ..))| *since);
 
@@ -293,6 +298,7 @@ fn fleet_table(cluster: &ObservedCluster) -> PageTable {
             .or_default()
             .push(name);
     }
+
     TableLayout {
         id: "nodes",
         title: "Node versions",
@@ -319,6 +325,7 @@ fn history_table(cluster: &ObservedCluster) -> PageTable {
         .flat_map(|(node, report)| report.history.iter().map(move |run| (node, run)));
     let mut runs: Vec<_> = runs.collect();
     runs.sort_by_key(|(_, run)| Reverse(run.finished_at.0));
+
     TableLayout {
         id: "history",
         title: "Update history",

@@ -51,11 +51,13 @@ pub(super) fn window_timeline(spec: Option<&UpdateManagerSpec>, now: Timestamp) 
     let sets = spec.map(window_sets).unwrap_or_default();
     let first = sets.iter().find_map(|(_, windows)| windows.first());
     let zone = first.map_or(TimeZone::UTC, |window| window.zone().get().clone());
+
     let axis = WeekAxis {
         start: zone.to_datetime(now).start_of_day(),
         zone,
     };
     let days = axis.start.series(1.day()).take(DAYS.into());
+
     let blackouts = spec.map_or(&[][..], |spec| &spec.blackouts);
     let lanes = sets
         .into_iter()
