@@ -93,7 +93,8 @@ pub async fn describe_takeover(rules: &HostRules) -> Option<String> {
 }
 
 fn describe_policy(policy: &UpdaterPolicy, selection: &PackageSelection) -> String {
-    let (tool, rules) = (&policy.tool, policy.rules.join("; "));
+    let tool = &policy.tool;
+    let rules = policy.rules.join("; ");
     let overrides = match (selection.security_only, &selection.repositories[..]) {
         _ if rules.is_empty() => return format!("{tool}, which has no restrictions"),
         _ if selection.ignore_host_policy => {
@@ -160,6 +161,7 @@ fn hold_services(machine: &Machine) -> Result<Vec<&'static str>> {
     }
 
     let _lock = HostLock::acquire(machine, Path::new(HostLock::PATH))?;
+
     let journal = Journal::open(machine, Path::new(Host::STATE).join("journal.jsonl"))?;
     for service in &enabled {
         let data = serde_json::to_value(HeldRecord {
@@ -170,6 +172,7 @@ fn hold_services(machine: &Machine) -> Result<Vec<&'static str>> {
             component: JOURNAL_COMPONENT.into(),
             data,
         })?;
+
         let directory = drop_in_directory(service);
         machine
             .fs
@@ -179,6 +182,7 @@ fn hold_services(machine: &Machine) -> Result<Vec<&'static str>> {
             .fs
             .write_atomically(directory.join(DROP_IN), DROP_IN_TEXT.as_bytes(), 0o644)?;
     }
+
     Ok(enabled)
 }
 

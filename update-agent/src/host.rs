@@ -40,10 +40,9 @@ pub(super) struct OwnedUnitSnapshot {
 
 impl OwnedUnitSnapshot {
     pub(super) fn as_snapshot(&self) -> TaskUnitSnapshot<'_> {
-        let (task, journal) = (self.task.as_ref(), self.journal.as_ref());
         TaskUnitSnapshot {
-            task,
-            journal,
+            task: self.task.as_ref(),
+            journal: self.journal.as_ref(),
             unit: self.unit,
             last_progress: self.last_progress,
             damaged: self.damaged,
@@ -161,6 +160,7 @@ impl HostHandle {
             // A task that was stopped counts as failed, which would leave systemd degraded.
             self.systemd.reset_failed(unit.unit_name()).await?;
         }
+
         self.state_dir.clear()
     }
 
@@ -210,18 +210,21 @@ impl HostHandle {
             .chain(critical.iter().map(ServiceName::as_str))
             .collect();
         let mut active = self.systemd.active_states(&names).await?.into_iter();
+
         // Query the units before reading the state files. A task that has exited by then has
         // already written its log.
         let units = [active.next(), active.next()];
         let [update, check] = units.map(task_unit_state);
         let mut update = self.read_unit_snapshot(TaskUnit::Update, update)?;
         let check = self.read_unit_snapshot(TaskUnit::Check, check)?;
+
         let died = matches!(update.as_snapshot().state(), Some((_, TaskState::Died)));
         if died && self.systemd.is_stopping().await? {
             // The task was killed because the host is shutting down. The outcome is determined
             // after the next boot.
             update.unit = TaskUnitState::Running;
         }
+
         Ok((
             [update, check],
             critical
@@ -259,10 +262,8 @@ impl HostHandle {
         unit: TaskUnit,
         unit_state: TaskUnitState,
     ) -> Result<OwnedUnitSnapshot> {
-        let (task, journal) = (
-            none_if_corrupt(self.state_dir.read_task(unit))?,
-            none_if_corrupt(self.state_dir.read_log(unit))?,
-        );
+        let task = none_if_corrupt(self.state_dir.read_task(unit))?;
+        let journal = none_if_corrupt(self.state_dir.read_log(unit))?;
         let (task, journal, damaged) = match (task, journal) {
             (Some(task), Some(journal)) => (task, journal, false),
             _ => (None, None, true),

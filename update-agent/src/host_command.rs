@@ -59,6 +59,7 @@ fn find_in(top: &Path, directory: &Path, command: &HostCommand, root_uid: u32) -
             )));
         }
     }
+
     if !path.is_file() {
         return Err(Error::invalid(format!(
             "{} is not a regular file",

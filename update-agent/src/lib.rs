@@ -106,7 +106,9 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
     let api = Api::<NodeUpdate>::namespaced(client.clone(), names::NAMESPACE);
     stop.run_until_cancelled(wait_for_api(&api, &pod.node))
         .await;
+
     let mut changes = std::pin::pin!(watcher::watch_object(watched, &pod.node).default_backoff());
+
     let mut agent = NodeAgent {
         api: api.clone(),
         pod: pod.clone(),
@@ -121,13 +123,17 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
     let mut object: Option<NodeUpdate> = None;
     // True if the watch has reported that the NodeUpdate does not exist.
     let mut deleted = false;
-    let (mut pause, mut failures) = (Pause::fixed(HEARTBEAT_INTERVAL), 0);
+    let mut pause = Pause::fixed(HEARTBEAT_INTERVAL);
+    let mut failures = 0;
+
     let root = HostHandle::root_path();
     record_version(&StateDir::in_root(&root), &pod.version);
     let mut hold = AutoUpdateHold::on_host(&root);
+
     loop {
         // The heartbeat continues while the API is unavailable.
         heartbeat.beat();
+
         // Without a NodeUpdate, the installer is unknown, so the automatic updates stay as they
         // are.
         match object
@@ -138,10 +144,14 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
             Some(Installer::Smartup) => hold_auto_updates(&mut hold).await,
             Some(Installer::Host) => release_auto_updates(&root).await,
         }
+
         tokio::select! {
             () = stop.cancelled() => break,
             change = changes.next() => match change {
-                Some(Ok(latest)) => (deleted, object) = (latest.is_none(), latest),
+                Some(Ok(latest)) => {
+                    deleted = latest.is_none();
+                    object = latest;
+                }
                 Some(Err(e)) => {
                     tracing::warn!("cannot watch the NodeUpdate of this node: {e}");
                     continue;
@@ -153,9 +163,11 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
             },
             () = agent.wait(pause) => {}
         }
+
         pause = Pause::fixed(HEARTBEAT_INTERVAL);
         let Some(node_update) = &object else { continue };
         agent.signal_contact(node_update).await;
+
         let span = tracing::debug_span!("reconcile", node = %pod.node);
         let status = match agent.reconcile(node_update).instrument(span.clone()).await {
             Ok(result) => {
@@ -171,6 +183,7 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
                 agent.report_reconcile_error(node_update, &e)
             }
         };
+
         let Some(status) = status else { continue };
         let report = agent.send_report(node_update, &status, &metrics);
         if let Some(latest) = report.instrument(span).await? {
@@ -183,6 +196,7 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
             failures += 1;
         }
     }
+
     if updates_disabled(&client, &mut changes, deleted).await {
         release_host(&root).await
     } else {
@@ -232,7 +246,8 @@ struct ReportMetrics {
 
 impl ReportMetrics {
     fn register(registry: &mut Registry) -> Self {
-        let (reports, failures) = (Counter::<u64>::default(), Counter::<u64>::default());
+        let reports = Counter::<u64>::default();
+        let failures = Counter::<u64>::default();
         registry.register(
             "agent_reports",
             "Number of successful NodeUpdate status writes",
@@ -243,6 +258,7 @@ impl ReportMetrics {
             "Number of failed NodeUpdate status writes",
             failures.clone(),
         );
+
         let last = time_metric(
             registry,
             "agent_last_report_timestamp",
@@ -317,6 +333,7 @@ async fn updates_disabled<E>(
                 k3s::describe_api_error(&e)
             ),
         }
+
         // An established watch keeps delivering events after the permissions are revoked.
         let track_deletion = async {
             while let Some(change) = changes.next().await {
@@ -364,8 +381,10 @@ struct HostReading {
 
 impl HostReading {
     async fn observe(host: &HostHandle, object: &NodeUpdate) -> Result<Self> {
-        let (boot, now) = (HostHandle::boot_id()?, Timestamp::now());
+        let boot = HostHandle::boot_id()?;
+        let now = Timestamp::now();
         let transaction = object.spec.transaction.as_ref();
+
         let storage_services = storage_services(&HostHandle::root_path())?;
         let (units, services) = host
             .observe_tasks(&critical_services(
@@ -374,6 +393,7 @@ impl HostReading {
                 &storage_services,
             ))
             .await?;
+
         let before = host
             .state_dir
             .services_before()?
@@ -385,6 +405,7 @@ impl HostReading {
             }
             None => Vec::new(),
         };
+
         let (vip, api_endpoint) = match HostHandle::server_address()? {
             Some(ServerAddress::Vip(vip)) => (Some(vip), None),
             Some(ServerAddress::Endpoint(url)) => (None, Some(url)),
@@ -549,9 +570,11 @@ impl NodeAgent {
             None => HostHandle::connect().await?,
         };
         let reading = HostReading::observe(&host, object).await?;
+
         let [update, check] = reading.tasks();
         self.record_check_result(&host, object, &check, &reading.boot, reading.now)?;
         self.record_reboot_need(&update, &reading.boot);
+
         if let Some(t) = &object.spec.transaction
             && t.phase == Phase::Finalizing
             && t.host_modified
@@ -572,11 +595,13 @@ impl NodeAgent {
             Ok(_) => self.stuck = None,
             Err(e) => tracing::error!("{}", e.chain()),
         }
+
         let mut status = self.due_report(object, &reading, report.as_ref())?;
         if let Some(status) = &mut status {
             history::record_result(&HostHandle::root_path(), object, &mut status.history);
             history::apply_rollbacks(&mut status.history, &status.rollbacks);
         }
+
         self.host = done.is_ok().then_some(host);
         let pause = Pause::after(ReconcileSummary {
             effect: self.record_action(action, matches!(done, Ok(true))),
@@ -621,6 +646,7 @@ impl NodeAgent {
                 report,
             );
         };
+
         // If stopping a task fails, keep the step's report. The lack of progress then reveals the
         // problem.
         let is_stop = matches!(action, HostAction::Stop(_));
@@ -665,6 +691,7 @@ impl NodeAgent {
             reboot_inhibitor: reading.reboot_inhibitor.as_deref().map(shorten_text),
             boot: reading.boot.clone(),
         };
+
         let downloaded = transaction.and_then(|t| last_download(t, &update));
         let refused = transaction.and_then(|t| refused_part(t, &update));
         let request = object.spec.download.as_ref();
@@ -680,6 +707,7 @@ impl NodeAgent {
                 None => progress,
             }
         });
+
         let input = ReportInput {
             version: &self.pod.version,
             observation: &observation,
@@ -801,6 +829,7 @@ impl NodeAgent {
         else {
             return Ok(());
         };
+
         let mut result = match state {
             TaskState::Running => return Ok(()),
             TaskState::Ended(TaskResult::Done(TaskOutput::Checked(result))) => {
@@ -819,6 +848,7 @@ impl NodeAgent {
         if let (TaskKind::Check { fix: Some(fix), .. }, None) = (&task.action, &result.fix) {
             result.fix = Some(fix.failed("the check for updates failed"));
         }
+
         started.result_read = true;
         if !started.listing {
             return Ok(());
@@ -839,6 +869,7 @@ impl NodeAgent {
         self.checks.failed = matches!(result.packages, Some(Err(_)))
             || matches!(result.patches, Some(Err(_)))
             || !result.unreachable.is_empty();
+
         let before = object.status.as_ref();
         let mut seen = host.state_dir.first_seen()?;
         let seen_before = seen.clone();
@@ -847,6 +878,7 @@ impl NodeAgent {
             result.certificates,
             object.spec.k3s.as_ref(),
         );
+
         let packages = packages.map(|found| match found {
             Ok(found) => UpdateListing {
                 unreachable: result.unreachable,
@@ -855,10 +887,12 @@ impl NodeAgent {
             },
             Err(reason) => failed_listing(before.and_then(|b| b.packages.as_ref()), reason),
         });
+
         let patches = result.patches.map(|found| match found {
             Ok(found) => seen.list_patches(found, now),
             Err(reason) => failed_listing(before.and_then(|b| b.patches.as_ref()), reason),
         });
+
         if !self.checks.failed {
             seen.forget_old(now);
         }
@@ -869,6 +903,7 @@ impl NodeAgent {
             packages,
             patches,
         });
+
         if seen == seen_before {
             Ok(())
         } else {
@@ -891,6 +926,7 @@ impl NodeAgent {
         else {
             return;
         };
+
         let newer = self
             .reboot
             .as_ref()
@@ -909,7 +945,9 @@ impl NodeAgent {
         check: &TaskUnitSnapshot<'_>,
         update: &TaskUnitSnapshot<'_>,
     ) -> Result<bool> {
-        let (spec, now) = (&object.spec, Timestamp::now());
+        let spec = &object.spec;
+        let now = Timestamp::now();
+
         if let Some((task, TaskState::Running)) = check.state() {
             if host_uptime().saturating_sub(task.uptime) > update_check::CHECK_TIMEOUT {
                 tracing::warn!("the update check timed out, stopping it");
@@ -917,6 +955,7 @@ impl NodeAgent {
             }
             return Ok(false);
         }
+
         // A check would replace the repository metadata that the download uses.
         // The result of a check also depends on the default kernel.
         let settles = update.is_running()
@@ -953,6 +992,7 @@ impl NodeAgent {
         let Some(listing) = due else {
             return Ok(false);
         };
+
         host.discover_k3s().await;
         let started = StartedCheck {
             at: now,
@@ -966,6 +1006,7 @@ impl NodeAgent {
             listing,
             fix: fix.filter(|_| listing),
         };
+
         tracing::info!(listing, "checking for updates");
         let task = HostTask {
             at: now,
@@ -987,6 +1028,7 @@ impl NodeAgent {
             }
             return Err(e);
         }
+
         if listing {
             self.checks.listed = Some((now, installed));
         }
@@ -1007,6 +1049,7 @@ impl NodeAgent {
         if action.disturbs_host() && !self.is_still_requested(transaction).await {
             return Ok(false);
         }
+
         tracing::info!(
             action = action.describe(),
             transaction = transaction.map(|t| t.id.as_str()),

@@ -218,6 +218,7 @@ pub(super) struct AgentStep {
 /// Returns the next action and progress report for the observed state of the host.
 pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
     let phase = observed.transaction.map(|t| t.phase);
+
     let disturbed = matches!(
         phase,
         Some(
@@ -241,6 +242,7 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
     if has_abandoned_download(observed) {
         return action_only(Some(HostAction::Stop(TaskUnit::Update)));
     }
+
     let Some(transaction) = observed.transaction else {
         return action_only(match observed.download {
             Some(request) => download_ahead(observed, request),
@@ -248,6 +250,7 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
                 .or_else(|| recovery::settle_abandoned_trial(observed)),
         });
     };
+
     let is_early_phase = !matches!(
         transaction.phase,
         Phase::Verifying
@@ -267,6 +270,7 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
     {
         return action_only(Some(HostAction::RecordServices));
     }
+
     if let Some(step) = view.settle_boot() {
         return step;
     }
@@ -383,12 +387,14 @@ fn other_work(observed: &Observed<'_>) -> Option<OtherWork> {
         message,
         action: Some(HostAction::Stop(TaskUnit::Update)),
     };
+
     if observed.check.is_running() {
         return Some(wait("waiting for the update check to finish"));
     }
     if observed.update.damaged && observed.update.is_running() {
         return Some(wait("waiting for a previous update task to finish"));
     }
+
     let (task, _) = observed
         .update
         .state()
@@ -531,7 +537,8 @@ impl<'a> TransactionView<'a> {
     }
 
     fn remaining_parts(&self) -> impl Iterator<Item = InstallItems> {
-        let (mut packages, mut k3s) = (BTreeSet::new(), None);
+        let mut packages = BTreeSet::new();
+        let mut k3s = None;
         for package in &self.transaction.packages {
             match K3sUpdate::of_package(package) {
                 // An upgrade to another release also restarts k3s, so an upgrade supersedes a
@@ -541,6 +548,7 @@ impl<'a> TransactionView<'a> {
                 None => drop(packages.insert(package.clone())),
             }
         }
+
         let patches: BTreeSet<_> = self.transaction.patches.iter().copied().collect();
         let patches = (!patches.is_empty()).then_some(InstallItems::Patches(patches));
         patches
@@ -618,6 +626,7 @@ impl<'a> TransactionView<'a> {
         if self.observed.update.damaged {
             return self.on_damaged_state();
         }
+
         let Some((task, state)) = self.own_task() else {
             // The download phase would have left a task on disk. If the boot ID differs too, the
             // host was replaced by another host with the same name.
@@ -633,6 +642,7 @@ impl<'a> TransactionView<'a> {
                 self.report(Outcome::Failed, Some(reason.into()))
             };
         };
+
         match &task.action {
             TaskKind::Install { items, .. } => self.on_install_task(task, state, items),
             TaskKind::Recover { k3s, .. } => progress_report(
@@ -748,6 +758,7 @@ impl<'a> TransactionView<'a> {
     fn on_rebooting(&self) -> AgentStep {
         let requesting = "requesting a reboot";
         let own_task = self.own_task();
+
         // Use the same reference as the controller, which is the boot ID at the time of the reboot
         // request.
         let before = self
@@ -758,6 +769,7 @@ impl<'a> TransactionView<'a> {
         if before.is_some_and(|before| before != self.observed.boot) {
             return self.report(Outcome::Done, None);
         }
+
         let Some((
             HostTask {
                 action: TaskKind::Reboot { command, .. },
@@ -769,6 +781,7 @@ impl<'a> TransactionView<'a> {
         else {
             return self.start_reboot_task(requesting);
         };
+
         let (should_retry, message) = match state {
             TaskState::Running => (false, requesting.to_owned()),
             TaskState::Ended(TaskResult::Done(TaskOutput::RebootInhibited { reason })) => {
@@ -789,6 +802,7 @@ impl<'a> TransactionView<'a> {
             }
             _ => (true, requesting.to_owned()),
         };
+
         if should_retry && self.observed.uptime.saturating_sub(*uptime) >= REBOOT_RETRY_DELAY {
             self.start_reboot_task(requesting)
         } else {
@@ -838,6 +852,7 @@ impl<'a> TransactionView<'a> {
                 Ok(false) => {}
                 Err(reason) => warning = Some(reason),
             }
+
             match (&task.action, state) {
                 (TaskKind::Download { .. }, TaskState::Running) => {
                     return self
@@ -913,6 +928,7 @@ impl<'a> TransactionView<'a> {
                 self.observed.stopped_services.join(", ")
             ));
         }
+
         let gate = self.observed.rules.health_check_command.as_ref();
         self.run_until_success(gate, "waiting for healthCheckCommand to succeed", warning)
     }
@@ -929,6 +945,7 @@ impl<'a> TransactionView<'a> {
         let Some(command) = command else {
             return self.report(Outcome::Done, warning);
         };
+
         let gate_task = self.observed.check.state().filter(|(task, _)| {
             matches!(task.action, TaskKind::Gate { .. }) && self.is_current(task)
         });

@@ -171,6 +171,7 @@ async fn restart_services(systemd: &Systemd, services: &BTreeSet<ServiceName>) -
             refused.push(e.chain());
         }
     }
+
     let names: Vec<&str> = services.iter().map(ServiceName::as_str).collect();
     let started = Instant::now();
     loop {
@@ -189,6 +190,7 @@ async fn restart_services(systemd: &Systemd, services: &BTreeSet<ServiceName>) -
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     if refused.is_empty() {
         Ok(())
     } else {
@@ -227,7 +229,8 @@ fn root_inode(proc: &Path, process: &str) -> Option<(u64, u64)> {
 /// package file.
 fn replaced_code(line: &str) -> Option<String> {
     let mut fields = line.split_ascii_whitespace();
-    let (permissions, path) = (fields.nth(1)?, fields.nth(3)?);
+    let permissions = fields.nth(1)?;
+    let path = fields.nth(3)?;
     let is_replaced = permissions.contains('x')
         && line.ends_with(" (deleted)")
         && PACKAGE_PATH_PREFIXES

@@ -95,18 +95,21 @@ pub(super) fn status_due(
         .unwrap_or_else(|| NodeUpdateStatus::new(Time(now)));
     status.agent_version = input.version.into();
     status.reported_at = Time(now);
+
     if let Some(found) = input.listings {
         status.check.clone_from(&found.check);
         status.packages.clone_from(&found.packages);
         status.patches.clone_from(&found.patches);
         status.fix.clone_from(&found.fix);
     }
+
     let same_boot = status.boot_id.as_ref() == Some(&input.observation.boot);
     status.reboot = match &input.observation.reboot {
         Some(need) => need.clone(),
         None if same_boot => status.reboot,
         None => RebootNeed::default(),
     };
+
     status
         .reboot_inhibitor
         .clone_from(&input.observation.reboot_inhibitor);
@@ -126,6 +129,7 @@ pub(super) fn status_due(
     status
         .failed_services
         .clone_from(&input.observation.failed_services);
+
     status.download = input.download.cloned();
     let transaction = object.spec.transaction.as_ref();
     status.progress = transaction.and_then(|t| {
@@ -187,7 +191,8 @@ pub(super) fn status_with_report(
     report: &ProgressReport,
     now: Timestamp,
 ) -> Option<NodeUpdateStatus> {
-    let (before, transaction) = (object.status.as_ref()?, object.spec.transaction.as_ref()?);
+    let before = object.status.as_ref()?;
+    let transaction = object.spec.transaction.as_ref()?;
     let progress = transaction_progress(
         transaction,
         before.progress.as_ref(),
@@ -213,6 +218,7 @@ fn transaction_progress(
     let Some(report) = report else {
         return before.cloned();
     };
+
     let (skipped, drain_first) = match downloaded {
         Some(TaskOutput::Downloaded {
             left_out: skipped,
@@ -223,6 +229,7 @@ fn transaction_progress(
             .map(|b| (b.skipped_packages.clone(), b.drain_first))
             .unwrap_or_default(),
     };
+
     let (skipped, drain_first) = match refused {
         None | Some(Part::Patches) => (skipped, drain_first),
         // k3s and the packages are separate parts, so a refusal skips only one of the two.
@@ -234,6 +241,7 @@ fn transaction_progress(
             (all.collect(), drain_first || transaction.drain_first)
         }
     };
+
     let current = AgentProgress {
         transaction: transaction.id.clone(),
         phase: transaction.phase,
@@ -247,6 +255,7 @@ fn transaction_progress(
             || before.is_some_and(|b| b.patches_skipped),
         drain_first,
     };
+
     let reusable = before.filter(|b| {
         let is_unchanged = AgentProgress {
             at: b.at.clone(),

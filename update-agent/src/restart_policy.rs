@@ -93,15 +93,18 @@ pub(super) fn restart_policy(
     if is_oneshot || has_prefix(UNMANAGED) || context.k3s_units.iter().any(|unit| unit == name) {
         return RestartPolicy::Ignore;
     }
+
     let short_name = name.strip_suffix(".service").unwrap_or(name);
     let mut exclusions = context.rules.excluded_services.iter();
     if exclusions.any(|pattern| pattern.matches(name) || pattern.matches(short_name)) {
         return RestartPolicy::Keep;
     }
+
     let is_idle_keepalived = context.is_vip_backup && name == keepalived::paths::UNIT;
     if has_prefix(DISRUPTIVE) && !is_idle_keepalived {
         return RestartPolicy::Reboot;
     }
+
     match context.rules.service_restarts {
         ServiceRestarts::Automatic => RestartPolicy::Restart,
         ServiceRestarts::Never => RestartPolicy::Keep,

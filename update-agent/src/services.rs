@@ -40,6 +40,7 @@ pub(super) fn critical_services(
         .copied()
         .chain(k3s_units.iter().chain(storage).map(String::as_str))
         .filter_map(|name| name.parse().ok());
+
     let mut all: Vec<ServiceName> = built_in
         .chain(rules.critical_services.iter().cloned())
         .collect();

@@ -84,6 +84,7 @@ pub async fn run_task(
             "refusing to run an update task that was already started",
         ));
     }
+
     let runner = TaskRunner {
         k3s: k3s.clone(),
         host: HostAccess::this_host().skipping_boot_checks(&task.rules.skip_boot_checks),
@@ -97,6 +98,7 @@ pub async fn run_task(
         outcome = Box::pin(runner.execute(&task)) => outcome,
         never = runner.signal_progress() => match never {},
     };
+
     let started_log = state_dir.read_log(unit)?.filter(|j| j.task == task.at);
     let installs = matches!(task.action, TaskKind::Install { .. });
     let result = match outcome {
@@ -111,11 +113,13 @@ pub async fn run_task(
             }
         }
     };
+
     if installs && !matches!(result, TaskResult::Refused(_)) && is_shutting_down().await {
         // An installed package most likely requested the shutdown. Record no result, because the
         // installation did not finish during this boot.
         return Err(Error::failed("the host is shutting down"));
     }
+
     let has_started = started_log.is_some();
     let log = TaskLog {
         task: task.at,
@@ -149,9 +153,11 @@ pub async fn run_task(
 /// Moves daemons that package scripts started outside systemd to a separate scope, so that the
 /// daemons outlive the task runner's unit.
 async fn keep_daemons() -> Result<()> {
-    let (own_pid, started) = (std::process::id(), Instant::now());
+    let own_pid = std::process::id();
+    let started = Instant::now();
     let scope = format!("smartup-daemons-{own_pid}.scope");
     let mut moved = Ok(());
+
     loop {
         let pids = other_processes(own_pid)?;
         if pids.is_empty() {
@@ -160,6 +166,7 @@ async fn keep_daemons() -> Result<()> {
         if started.elapsed() > SCOPE_MOVE_TIMEOUT {
             return moved;
         }
+
         // The loop retries in case a process exited in the meantime. systemd rejects the request
         // once the scope exists.
         tracing::info!(
@@ -422,7 +429,9 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
     }
 
     async fn check_updates(&self, listing: bool, rules: &HostRules) -> CheckResult {
-        let (mut unreachable, mut forecast) = (Vec::new(), None);
+        let mut unreachable = Vec::new();
+        let mut forecast = None;
+
         let (packages, patches) = if listing {
             let packages = match PackageManager::detect(&self.host) {
                 Ok(manager) => match query_upgrades(&self.host, manager, &rules.packages).await {
@@ -454,6 +463,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         } else {
             (None, None)
         };
+
         let replaced_updater = if listing {
             crate::auto_updates::describe_takeover(rules).await
         } else {
@@ -495,6 +505,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             (None, Some(file)) => (Some(RebootSentinel::File(file.as_str().into())), None),
             (None, None) => (None, None),
         };
+
         let manager = PackageManager::detect(&self.host).ok();
         let check = needs_reboot(&self.host, manager, sentinel.as_ref());
         let reboot = match tokio::time::timeout(REBOOT_CHECK_TIMEOUT, check).await {
@@ -511,8 +522,10 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             }
             (reboot, _) => reboot,
         };
+
         let outdated = find_outdated_services(rules).await;
         let reboot = with_outdated_services(reboot, &outdated);
+
         let blocker = self.find_reboot_blocker().await;
         let (kernel, blocker) = match packages::intended_kernel(&self.host, manager) {
             Ok(kernel) => (kernel, blocker),
@@ -531,7 +544,9 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             .iter()
             .cloned()
             .partition(PackageName::is_k3s_update);
-        let (mut skipped, mut reasons, mut drain_first) = (Vec::new(), Vec::new(), false);
+        let mut skipped = Vec::new();
+        let mut reasons = Vec::new();
+        let mut drain_first = false;
 
         // The packages and k3s do not block each other. The task fails only if nothing remains.
         let mut failure = None;
@@ -578,6 +593,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                 Err(e) => return Err(e),
             }
         }
+
         if let Some(failure) = failure.filter(|_| skipped.len() == requested.len()) {
             return Err(failure);
         }
@@ -585,6 +601,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         for reason in &reasons {
             tracing::warn!("skipping {reason}");
         }
+
         let reboot = match task.phase {
             Some(_) => Some(self.reboot_need(&task.rules).await),
             None => None,

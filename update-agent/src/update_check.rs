@@ -159,15 +159,18 @@ pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Op
         installed,
         now,
     } = request;
+
     if !matches!(
         phase,
         None | Some(Phase::Verifying | Phase::Recovering | Phase::Broken | Phase::Finalizing)
     ) {
         return None;
     }
+
     let (Some(last), Some((listed, before))) = (&history.last, history.listed) else {
         return Some(true);
     };
+
     let since = |at: Timestamp| now.duration_since(at).abs();
     let changed = is_new(installed, before)
         || (last.fingerprint.packages != fingerprint.packages && since(last.at) >= DEBOUNCE_DELAY);
@@ -180,6 +183,7 @@ pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Op
     {
         return Some(true);
     }
+
     let is_sentinel_due = rules.sentinel_command.is_some() && since(last.at) >= RECHECK_INTERVAL;
     (is_sentinel_due || last.rules != *rules || last.fingerprint.sentinels != fingerprint.sentinels)
         .then_some(false)
@@ -188,7 +192,8 @@ pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Op
 /// Returns true if a check would only delay the uncordon of a host that has just booted. A rollback
 /// needs the reboot blockers, so a check waits for at most half of the phase's timeout.
 pub(super) fn delays_uncordon(transaction: &UpdateTransaction, uptime: SignedDuration) -> bool {
-    let (since, deadline) = (transaction.since.0, transaction.deadline.as_ref());
+    let since = transaction.since.0;
+    let deadline = transaction.deadline.as_ref();
 
     transaction.phase == Phase::Verifying
         && transaction.rebooted

@@ -45,6 +45,7 @@ impl ServerAddress {
         };
         let found: SavedMembership = serde_json::from_slice(&file.content)
             .context(format!("cannot parse {}", path.display()))?;
+
         if found.role != Role::Server {
             return Ok(None);
         }

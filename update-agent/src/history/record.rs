@@ -150,7 +150,8 @@ pub(super) fn settle(change: &mut VersionChange, is_installed: bool, now: Timest
         ChangeOutcome::NotInstalled
     };
     if change.outcome != outcome {
-        (change.outcome, change.at) = (outcome, Time(now));
+        change.outcome = outcome;
+        change.at = Time(now);
     }
 }
 

@@ -83,7 +83,8 @@ pub(super) fn edit_record(
     edit: impl FnOnce(&mut UpdateRecord, Timestamp),
 ) -> Result<()> {
     let directory = resolve_in(root, Path::new(DIRECTORY));
-    let (path, now) = (directory.join(format!("{id}.json")), Timestamp::now());
+    let path = directory.join(format!("{id}.json"));
+    let now = Timestamp::now();
     let mut record = read_record(&path)?.unwrap_or_else(|| UpdateRecord::Unfinished {
         transaction: id.clone(),
         started_at: Time(now),

@@ -133,7 +133,8 @@ pub async fn run_guard() -> Result<()> {
 
 /// Returns when the commands of `host` have made no progress for `timeout`.
 async fn detect_hang(host: &HostAccess, timeout: Duration) -> Error {
-    let (mut before, mut advanced) = (host.progress_mark(), Instant::now());
+    let mut before = host.progress_mark();
+    let mut advanced = Instant::now();
     while advanced.elapsed() < timeout {
         tokio::time::sleep(CONTACT_INTERVAL).await;
         let mark = host.progress_mark();
@@ -176,6 +177,7 @@ impl Guard {
         }
 
         let host = HostAccess::this_host().skipping_boot_checks(&orders.rules.skip_boot_checks);
+
         let now = self.observe(orders, node)?;
         let result = match (next_action(orders, &now), &orders.update) {
             (Some(GuardAction::StopTrialTimer), _) => {

@@ -47,7 +47,8 @@ impl GuardOrders {
 
     /// Returns the orders for the current phase, or `None` if the host needs no guard.
     pub(crate) fn of_node(object: &NodeUpdate, trial: Option<TrialState>) -> Option<Self> {
-        let (t, rules) = (object.spec.transaction.as_ref()?, &object.spec.host);
+        let t = object.spec.transaction.as_ref()?;
+        let rules = &object.spec.host;
 
         let has_installed = (t.host_modified || t.phase == Phase::Installing)
             && t.packages.iter().any(|package| !package.is_k3s_update());
@@ -188,7 +189,8 @@ pub(crate) async fn sync_guard(
 
 /// Writes and enables the unit. Unlike `systemctl enable`, this function syncs the link to disk.
 fn write_unit(machine: &Machine, binary: &str) -> Result<()> {
-    let (files, link) = (&machine.fs, Path::new(WANTS_DIRECTORY).join(UNIT));
+    let files = &machine.fs;
+    let link = Path::new(WANTS_DIRECTORY).join(UNIT);
     let context = format!("cannot install {UNIT}");
 
     let unit = GuardService { binary }.render().context(&context)?;

@@ -62,7 +62,8 @@ impl LocalRollback {
     /// Returns `Refused` while an update task or another rollback runs, and `Failed` if the package
     /// manager fails.
     pub async fn execute(&self) -> Result<Option<String>> {
-        let (machine, host) = (Machine::local(), HostAccess::this_host());
+        let machine = Machine::local();
+        let host = HostAccess::this_host();
         let lock = tokio::time::timeout(LOCK_TIMEOUT, rollback::wait_for_lock(&machine));
         let _lock = lock.await.map_err(|_| {
             Error::refused("an update task or a rollback is in progress on this host")

@@ -55,7 +55,8 @@ pub(crate) async fn roll_back(
     trigger: RollbackTrigger,
     is_manual: bool,
 ) -> Result<()> {
-    let (machine, manager) = (Machine::local(), PackageManager::detect(host)?);
+    let machine = Machine::local();
+    let manager = PackageManager::detect(host)?;
     // The timer of a trial boot must not interrupt the package manager.
     boot::disarm(&machine).await?;
 
