@@ -29,9 +29,11 @@ impl ClusterClients {
         let mut config = Config::incluster().context(message)?;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
         config.default_retry = false;
+
         let mut request_config = config.clone();
         request_config.read_timeout = Some(Duration::from_secs(5));
         let server_config = request_config.clone();
+
         Ok(Self {
             request_client: k3s::client_builder(request_config)
                 .context(message)?

@@ -104,6 +104,7 @@ pub async fn observe_pods(
 ) -> kube::Result<DrainObservation> {
     let at = Timestamp::now();
     let mut blockers = Vec::new();
+
     for selector in &spec.blocking_pods {
         let on_node = ListParams::default()
             .fields(&format!("spec.nodeName={node}"))

@@ -82,6 +82,7 @@ pub fn render_chart(image: &ImageReference) -> Result<Vec<(&'static str, String)
                 .because(e)
         })?
         .to_vec();
+
     let manifest = render_documents(&VariableParts {
         version: image.version(),
         image: IMAGE_BY_VALUE,
@@ -93,6 +94,7 @@ pub fn render_chart(image: &ImageReference) -> Result<Vec<(&'static str, String)
         plans: None,
     })?;
     files.push(("templates/operator.yaml", manifest));
+
     // Helm installs this directory before it validates the UpdateManager, and never uninstalls it.
     files.push(("crds/crds.yaml", render_crds()?.join("\n---\n") + "\n"));
     Ok(files)
@@ -142,6 +144,7 @@ fn render_documents(parts: &VariableParts<'_>) -> Result<String> {
     } else {
         render_crds()?
     };
+
     let manifest = templates::operator::ManifestTemplate {
         version: parts.version,
         namespace: names::NAMESPACE,

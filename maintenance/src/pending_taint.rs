@@ -38,6 +38,7 @@ fn taints_patch(node: &Node, pending: bool) -> Option<Value> {
     if (taints.len() < before) == pending {
         return None;
     }
+
     if pending {
         taints.push(Taint {
             effect: "PreferNoSchedule".into(),

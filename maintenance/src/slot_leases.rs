@@ -65,6 +65,7 @@ pub async fn take_slot(client: &Client, slot: &UpdateSlot, now: Timestamp) -> ku
         acquire_time: Some(MicroTime(now)),
         ..LeaseSpec::default()
     };
+
     slot_leases(client)
         .create(
             &PostParams::default(),
@@ -87,16 +88,19 @@ pub async fn free_slot(
     number: u32,
     is_free: impl AsyncFn(&UpdateSlot) -> kube::Result<bool>,
 ) -> kube::Result<bool> {
-    let (api, name) = (slot_leases(client), lease_name(number));
+    let api = slot_leases(client);
+    let name = lease_name(number);
     let Some(lease) = api.get_opt(&name).await? else {
         return Ok(false);
     };
     let Some(slot) = UpdateSlot::of(&lease) else {
         return Ok(false);
     };
+
     if !is_free(&slot).await? {
         return Ok(false);
     }
+
     let preconditions = Preconditions {
         uid: lease.uid(),
         resource_version: lease.resource_version(),

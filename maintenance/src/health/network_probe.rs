@@ -131,7 +131,8 @@ async fn resolve_api_service() -> io::Result<()> {
 /// Repeats `attempt` until [`REQUIRED_SUCCESSES`] consecutive attempts succeed. Returns the first
 /// error after [`RETRY_TIMEOUT`].
 async fn repeat<F: Future<Output = io::Result<()>>>(attempt: impl Fn() -> F) -> io::Result<()> {
-    let (started_at, mut successes) = (Instant::now(), 0);
+    let started_at = Instant::now();
+    let mut successes = 0;
     while successes < REQUIRED_SUCCESSES {
         let result = tokio::time::timeout(ATTEMPT_TIMEOUT, attempt()).await;
         match result.unwrap_or_else(|timeout| Err(timeout.into())) {

@@ -59,7 +59,9 @@ impl Prober {
 
     /// Forgets all results. The next round deletes the remaining pods.
     pub(super) fn reset(&mut self) {
-        (self.running, self.failed_rounds, self.latest) = (None, 0, None);
+        self.running = None;
+        self.failed_rounds = 0;
+        self.latest = None;
     }
 
     /// Returns the results for a baseline, or `None` while more rounds are needed. A failure is
@@ -124,6 +126,7 @@ impl Prober {
         } else {
             "kube-system"
         };
+
         let mut round = Round {
             api: Api::namespaced(self.client.clone(), namespace),
             started_at: Instant::now(),
@@ -162,6 +165,7 @@ impl Prober {
 
         // Each round uses another peer, because a peer can have its own problems.
         let peer = peers.iter().cycle().zip(0..=self.failed_rounds).last();
+
         match (peer, local.address) {
             // The update of a server can be the reason why all other nodes are unreachable.
             (Some((peer, _)), _) if peer.address.is_none() => {
@@ -179,6 +183,7 @@ impl Prober {
             }
             (None, _) => {}
         }
+
         Ok(round)
     }
 }
@@ -249,6 +254,7 @@ fn results_of(pod: Option<&Pod>, probe: Probe, is_late: bool) -> Option<ProbeRes
     let state = status.and_then(|s| s.container_statuses.as_ref()?.first()?.state.as_ref());
     let exit = state.and_then(|state| state.terminated.as_ref());
     let report = exit.and_then(|exit| exit.message.as_deref());
+
     if let Some(Ok(mut results)) = report.map(serde_json::from_str::<ProbeResults>) {
         // A peer must not overwrite the results of the observed node.
         results.retain(|reported, _| (*reported == Probe::Inbound) == (probe == Probe::Inbound));
@@ -297,7 +303,9 @@ async fn delete_pod(api: &Api<Pod>, name: &str) {
 /// Returns a pod that runs `request` on the node of `host`. The pod bypasses the scheduler and
 /// requests no resources, so that it also starts on a cordoned or full node.
 fn probe_pod(observed: &Node, host: &AgentPod, request: &ProbeRequest) -> kube::Result<Pod> {
-    let (name, uid) = (observed.name_any(), observed.uid());
+    let name = observed.name_any();
+    let uid = observed.uid();
+
     let pod = json!({
         "metadata": {
             "generateName": "smartup-probe-",

@@ -114,6 +114,7 @@ async fn workload(
                     is_complete && pods.is_empty() && !has_local_pod(&api, &name, node).await?;
                 (usize::from(!is_deselected), pods)
             };
+
             let revision = digest(&json!([owner.uid(), owner.spec.template]));
             (Some(WorkloadSpec { replicas, revision }), pods)
         }
@@ -122,6 +123,7 @@ async fn workload(
             own(&list_pods(&api, ListParams::default(), node).await?),
         ),
     };
+
     Ok(Some(Workload { name, spec, pods }))
 }
 
@@ -149,9 +151,11 @@ async fn list_pods(
     params: ListParams,
     node: &str,
 ) -> kube::Result<Vec<(WorkloadName, PodState)>> {
-    let (mut params, mut pods) = (params.limit(PAGE_SIZE), Vec::new());
+    let mut params = params.limit(PAGE_SIZE);
+    let mut pods = Vec::new();
     loop {
-        let (page, now) = (api.list(&params).await?, Timestamp::now());
+        let page = api.list(&params).await?;
+        let now = Timestamp::now();
         let reduce = |pod| workload_of(pod).zip(pod_state(pod, node, now));
         pods.extend(page.iter().filter_map(reduce));
 

@@ -41,7 +41,8 @@ pub(super) async fn unhealthy_resources(
 }
 
 async fn run_check(client: &Client, check: &ResourceCheck) -> Result<Vec<ResourceFinding>, String> {
-    let (version, resource) = (check.api_version.as_str(), check.resource.as_str());
+    let version = check.api_version.as_str();
+    let resource = check.resource.as_str();
     let (root, full_name) = match version.split_once('/') {
         Some((group, _)) => ("apis", format!("{resource}.{group}")),
         None => ("api", resource.to_owned()),
@@ -152,7 +153,8 @@ fn describe_list_error(resource: &str, error: &kube::Error) -> String {
 /// Returns `None` if the object is healthy. An evaluation error is unknown instead of unhealthy,
 /// because a misspelled field would otherwise count as a fault that existed before the update.
 fn evaluate(check: &ResourceCheck, object: &DynamicObject) -> Option<ResourceFinding> {
-    let (name, expression) = (check.name.as_str(), &check.expression);
+    let name = check.name.as_str();
+    let expression = &check.expression;
     let json = serde_json::to_value(object).map_err(|error| error.to_string());
     match json.and_then(|json| expression.evaluate(&json)) {
         Ok(true) => None,
@@ -186,7 +188,8 @@ fn healthy_replicas(engine: &DynamicObject) -> Option<(String, usize)> {
 /// unreachable (longhorn-manager, `controller/volume_controller.go`).
 fn evaluate_volume(volume: &DynamicObject, healthy_replicas: usize) -> Vec<ResourceFinding> {
     let field = |name: &str| volume.data["status"][name].as_str().unwrap_or("unknown");
-    let (state, robustness) = (field("state"), field("robustness"));
+    let state = field("state");
+    let robustness = field("robustness");
     let checks: &[&str] = match (state, robustness) {
         (_, "faulted") => &["longhorn-faulted", "longhorn-degraded"],
         (_, "healthy") | ("detached", _) => &[],

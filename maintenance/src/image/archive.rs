@@ -112,7 +112,9 @@ impl OperatorImage {
         config: &[u8],
         manifest: &[u8],
     ) -> io::Result<bool> {
-        let (config_blob, manifest_blob) = (ImageBlob::of(config), ImageBlob::of(manifest));
+        let config_blob = ImageBlob::of(config);
+        let manifest_blob = ImageBlob::of(manifest);
+
         // containerd reads the full reference from its own annotation. The OCI annotation contains
         // only the tag.
         let name = self.reference.to_string();
@@ -124,6 +126,7 @@ impl OperatorImage {
                 "org.opencontainers.image.ref.name": self.reference.tag(),
             }),
         };
+
         let index = json!({
             "schemaVersion": 2,
             "mediaType": "application/vnd.oci.image.index.v1+json",
@@ -154,9 +157,11 @@ impl OperatorImage {
         ] {
             append_file(&mut tar, path, ImageBlob::of(content).size, &mut &*content)?;
         }
+
         let mut hashing = HashingReader::new(self::open_layer(&self.binary)?);
         append_file(&mut tar, &layer.path(), layer.size, &mut hashing)?;
         let is_unchanged = hashing.blob() == *layer;
+
         tar.into_inner()?.flush()?;
         Ok(is_unchanged)
     }

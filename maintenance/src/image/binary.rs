@@ -62,6 +62,7 @@ impl StaticBinary {
         let error_context = format!("cannot read {}", path.display());
         let mut file = File::open(path).context(&error_context)?;
         let size = file.metadata().context(&error_context)?.len();
+
         let arch = match read_link_kind(&mut file).context(error_context)? {
             LinkKind::Static(arch) => arch,
             LinkKind::Dynamic => {
@@ -80,6 +81,7 @@ impl StaticBinary {
                 )));
             }
         };
+
         Ok(Self {
             path: path.to_owned(),
             size,
@@ -119,15 +121,18 @@ fn read_link_kind(file: &mut File) -> std::io::Result<LinkKind> {
         Err(e) if e.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(LinkKind::Unknown),
         other => other?,
     }
+
     // The prefix consists of the ELF magic number, ELFCLASS64 and ELFDATA2LSB.
     let arch = match (header.starts_with(b"\x7fELF\x02\x01"), u16_at(&header, 18)) {
         (true, 62) => "amd64",
         (true, 183) => "arm64",
         _ => return Ok(LinkKind::Unknown),
     };
+
     let mut offset = [0; 8];
     offset.copy_from_slice(&header[32..40]);
     file.seek(SeekFrom::Start(u64::from_le_bytes(offset)))?;
+
     let mut segment = vec![0; usize::from(u16_at(&header, 54))];
     for _ in 0..u16_at(&header, 56) {
         file.read_exact(&mut segment)?;
@@ -135,6 +140,7 @@ fn read_link_kind(file: &mut File) -> std::io::Result<LinkKind> {
             return Ok(LinkKind::Dynamic);
         }
     }
+
     Ok(LinkKind::Static(arch))
 }
 

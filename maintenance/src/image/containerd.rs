@@ -109,11 +109,13 @@ where
         .timeout(REQUEST_TIMEOUT);
     let mut grpc = tonic::client::Grpc::new(endpoint.connect().await.map_err(unavailable)?);
     grpc.ready().await.map_err(unavailable)?;
+
     let mut request = Request::new(message);
     request.metadata_mut().insert(
         "containerd-namespace",
         MetadataValue::from_static(NAMESPACE),
     );
+
     let codec = ProstCodec::<Req, Resp>::default();
     grpc.unary(request, PathAndQuery::from_static(path), codec)
         .await

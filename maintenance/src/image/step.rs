@@ -77,10 +77,12 @@ impl Step for ImageStep {
             let found = find_docker_image(host, reference).await;
             return self.compare(found.as_deref(), |digest| self.image.has_digest(digest));
         }
+
         let archive = archive_path(&self.k3s, reference.tag());
         if !host.fs.exists(&archive)? {
             return self.compare(None, |_| Ok(false));
         }
+
         let found = match containerd::find_image(host, &reference.to_string()).await? {
             // k3s imports the archive at the next start.
             ContainerdImage::NotRunning => return Ok(StepState::InSync),
@@ -104,6 +106,7 @@ impl Step for ImageStep {
             component: JOURNAL_COMPONENT.into(),
             data,
         })?;
+
         if self.runtime == ContainerRuntime::Docker {
             let file = Path::new(Host::STATE).join("operator.tar");
             self.write_archive(&file)?;
@@ -111,6 +114,7 @@ impl Step for ImageStep {
             host.fs.remove_file(&file)?;
             return loaded;
         }
+
         let file = archive_path(&self.k3s, reference.tag());
         let directory = paths::images(&self.k3s);
         host.fs
@@ -118,6 +122,7 @@ impl Step for ImageStep {
             .context(format!("cannot create directory {}", directory.display()))?;
         self.write_archive(&file)?;
         remove_older_archives(&self.k3s, &file)?;
+
         let name = reference.to_string();
         let running_k3s = async || {
             Ok(match containerd::find_image(host, &name).await? {
@@ -269,6 +274,7 @@ pub async fn undo_image(k3s: &K3sHost, data: &serde_json::Value) -> Result<Undon
     let record: ImportRecord = serde_json::from_value(data.clone())
         .context("cannot parse the entry for the operator image in smartup's change record")?;
     let description = format!("image {}", record.image);
+
     let existed = match record.runtime {
         ContainerRuntime::Docker => {
             let args = ["image", "rm", &record.image];
@@ -276,6 +282,7 @@ pub async fn undo_image(k3s: &K3sHost, data: &serde_json::Value) -> Result<Undon
                 Some(_) => Some(k3s.run("docker", &args, COMMAND_TIMEOUT).await?),
                 None => None,
             };
+
             if let Some(reason) = output.as_ref().and_then(docker_removal_error) {
                 let description = format!("{description} (cannot be removed: {reason})");
                 return Ok(UndoneChange::left_in_place(description));
@@ -287,12 +294,14 @@ pub async fn undo_image(k3s: &K3sHost, data: &serde_json::Value) -> Result<Undon
             let file = archive_path(k3s, reference.tag());
             let existed = k3s.fs.exists(&file)?;
             k3s.fs.remove_file(&file)?;
+
             // The directory may contain other images, or may have been deleted with the k3s
             // directory.
             k3s.fs.remove_empty_directory(paths::images(k3s))?;
             containerd::remove_image(k3s, &record.image).await? || existed
         }
     };
+
     Ok(if existed {
         UndoneChange::reverted(format!("{description} removed"))
     } else {
