@@ -108,6 +108,7 @@ pub fn apply_edits(manager: &Value, edits: &[ManagerEdit]) -> Result<EditResult,
         .iter()
         .map(|edit| spec.apply_edit(edit))
         .collect::<Result<Vec<_>, _>>()?;
+
     let SpecEditor {
         before,
         mut changed,
@@ -119,6 +120,7 @@ pub fn apply_edits(manager: &Value, edits: &[ManagerEdit]) -> Result<EditResult,
             .unwrap_or(&default_value(key))
             != value
     });
+
     let version = &manager["metadata"]["resourceVersion"];
     let patch = (!changed.is_empty())
         .then(|| json!({ "metadata": { "resourceVersion": version }, "spec": changed }));
@@ -249,10 +251,12 @@ impl SpecEditor<'_> {
         {
             return format!("maintenance window {} already exists", show_window(window));
         }
+
         let mut entry = json!({ "schedule": window.schedule, "duration": window.duration });
         if let (Some(zone), Some(entry)) = (&window.time_zone, entry.as_object_mut()) {
             entry.insert("timeZone".into(), json!(zone));
         }
+
         windows.push(entry);
         self.set(WINDOWS, windows);
         format!("maintenance window {} added", show_window(window))
@@ -336,6 +340,7 @@ impl SpecEditor<'_> {
             self.set(list_key(item), list);
             return Ok(format!("{item} unbanned"));
         }
+
         let banned: Vec<UpdateItem> = list
             .iter()
             .filter_map(|entry| entry.as_str()?.parse().ok())
@@ -423,6 +428,7 @@ pub fn edit_labels(
             "stage unchanged",
         ),
     };
+
     let unchanged = match edit {
         NodeEdit::Suspend => labels.get(key).is_some_and(|v| label_end(v).is_none()),
         _ => labels.get(key) == value.as_ref(),

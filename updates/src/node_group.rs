@@ -160,12 +160,14 @@ impl TryFrom<Vec<NodeGroup>> for NodeGroups {
                     })?
                 }
             };
+
             if !names.insert(&group.name) {
                 let reason = "group names must be unique";
                 return Err(InvalidInput::new("group", group.name.as_str(), reason));
             }
             waves.push(wave);
         }
+
         Ok(Self { groups, waves })
     }
 }

@@ -44,6 +44,7 @@ pub fn assign_stages<'a>(
     auto.clone()
         .filter_map(|(_, request)| request.previous_stage)
         .for_each(|stage| shares.add_node(stage));
+
     let mut stages: BTreeMap<_, _> = nodes
         .iter()
         .filter_map(|(name, request)| Some((*name, request.known_stage()?)))

@@ -40,7 +40,8 @@ pub fn in_utc(at: Timestamp) -> String {
 /// Formats an elapsed time, e.g. `5 min ago`. Uses minutes below one hour, hours below 48 hours,
 /// and days otherwise. Returns `now` below one minute.
 pub fn time_ago(elapsed: SignedDuration) -> String {
-    let (minutes, hours) = (elapsed.as_mins(), elapsed.as_hours());
+    let minutes = elapsed.as_mins();
+    let hours = elapsed.as_hours();
     match (minutes, hours) {
         (..1, _) => "now".into(),
         (_, ..1) => format!("{minutes} min ago"),

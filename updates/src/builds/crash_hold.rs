@@ -115,6 +115,7 @@ pub fn after_crash(
         .iter()
         .find(|hold| hold.node == crash.node && hold.transaction == *crash.transaction);
     let at = recorded.map_or(crash.now, |hold| hold.at.0);
+
     let others: Vec<&CrashHold> = holds
         .iter()
         .filter(|hold| hold.node != crash.node)
@@ -128,6 +129,7 @@ pub fn after_crash(
             .collect();
         u32::try_from(crashed_nodes.len() + 1).is_ok_and(|count| count >= threshold)
     };
+
     let (packages, held): (Vec<_>, Vec<_>) = crash
         .packages
         .iter()
@@ -138,6 +140,7 @@ pub fn after_crash(
         .iter()
         .copied()
         .partition(|p| reaches_threshold(&|hold| hold.patches.contains(p)));
+
     let mut holds = holds.to_vec();
     holds.retain_mut(|hold| hold.retain(|p| !packages.contains(p), |p| !patches.contains(&p)));
     if recorded.is_none() && !(held.is_empty() && held_patches.is_empty()) {
@@ -159,6 +162,7 @@ pub fn after_crash(
             patches: held_patches,
         });
     }
+
     HoldVerdict {
         packages,
         patches,

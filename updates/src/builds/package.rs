@@ -160,6 +160,7 @@ impl PackageName {
         else {
             return Err("must end with an architecture, e.g. bash-4.2.46-34.vl7.x86_64".into());
         };
+
         let (epoch, version) = split_epoch(evr).ok_or("the epoch must be a number")?;
         // The allowed characters are from ALLOWED_CHARS_NAME and ALLOWED_CHARS_VERREL in rpm's
         // build/parsePreamble.c and rpmbuild_internal.h.
@@ -175,6 +176,7 @@ impl PackageName {
         {
             return Err(form.into());
         }
+
         let text = str::to_owned;
         Ok(NameForm::Rpm {
             name: text(name),
@@ -190,6 +192,7 @@ impl PackageName {
             Some((name, arch)) => (name, Some(arch)),
             None => (name, None),
         };
+
         // The rules are from the Debian Policy Manual, sections 5.6.7 (names) and 5.6.12
         // (versions).
         if name.len() < 2
@@ -206,6 +209,7 @@ impl PackageName {
         }) {
             return Err("must have an architecture after ':', e.g. bash:amd64=5.2.15-2".into());
         }
+
         let (_, version) = split_epoch(evr).ok_or("the epoch must be a number")?;
         if !version.starts_with(|c: char| c.is_ascii_digit())
             || version.ends_with('-')
@@ -213,6 +217,7 @@ impl PackageName {
         {
             return Err("must have a valid Debian version, e.g. bash=5.2.15-2+b8".into());
         }
+
         Ok(NameForm::Debian {
             name: name.to_owned(),
             arch: arch.map(str::to_owned),

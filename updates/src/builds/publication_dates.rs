@@ -95,6 +95,7 @@ impl PublicationDates {
                 }
                 Entry::Vacant(new) => new.insert(KnownSince::new(now)),
             };
+
             if is_trusted(item.since.0) {
                 known.report(node, item.since.0);
             }
@@ -109,6 +110,7 @@ impl PublicationDates {
                 }
             }
         }
+
         for item in status
             .patches
             .iter_mut()

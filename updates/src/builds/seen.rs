@@ -124,6 +124,7 @@ impl SeenUpdates {
                 }),
             }
         }
+
         if listing.available.len() > MAX_BUILDS {
             listing.available = newest_builds(&listing.available);
         }

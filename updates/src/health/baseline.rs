@@ -87,7 +87,9 @@ impl Baseline {
         let results = snapshot.probes.as_ref();
         let results = results.ok_or_else(|| Finding::probes_running().to_string())?;
 
-        let (mut probes, mut skipped, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
+        let mut probes = Vec::new();
+        let mut skipped = Vec::new();
+        let mut unknown = Vec::new();
         for (probe, result) in results {
             match result {
                 ProbeResult::Passed => probes.push(*probe),

@@ -120,7 +120,8 @@ fn ready_condition(pod: &Pod) -> Option<&PodCondition> {
 
 /// Returns the state of a pod relative to `node`, or `None` if the pod is finished or terminating.
 pub fn pod_state(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
-    let (spec, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
+    let spec = pod.spec.as_ref()?;
+    let status = pod.status.as_ref()?;
     let is_finished = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
     if is_finished || pod.metadata.deletion_timestamp.is_some() {
         return None;

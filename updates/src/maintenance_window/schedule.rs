@@ -141,6 +141,7 @@ impl CronField {
             }
             None => self.parse_value(range).map(|_| true)?,
         };
+
         match step {
             Some(_) if single => Err(format!(
                 "the step in {} '{item}' requires a range, e.g. */5 or 0-30/5",
@@ -193,7 +194,8 @@ impl CronSchedule {
     /// mistaken attempt to select one weekday of the month.
     pub fn warning(&self) -> Option<String> {
         let mut fields = self.text.split(' ');
-        let (days, weekdays) = (fields.nth(2)?, fields.nth(1)?);
+        let days = fields.nth(2)?;
+        let weekdays = fields.nth(1)?;
         (days != "*" && weekdays != "*" && !weekdays.starts_with('+')).then(|| {
             format!(
                 "the schedule '{self}' opens on the days of the month {days}, and also on every \
@@ -248,6 +250,7 @@ impl FromStr for CronSchedule {
                 "must have at most {MAX_LENGTH} characters"
             )));
         }
+
         let fields: Vec<&str> = s.split_ascii_whitespace().collect();
         if fields.len() != FIELDS.len() {
             let count = fields.len();
@@ -261,6 +264,7 @@ impl FromStr for CronSchedule {
             .zip(&fields)
             .try_for_each(|(field, text)| field.check_field(text))
             .map_err(invalid)?;
+
         let text = fields.join(" ");
         let parser = CronParser::builder()
             .seconds(Seconds::Disallowed)
@@ -272,6 +276,7 @@ impl FromStr for CronSchedule {
                 .map_err(|e| invalid(format!("cannot parse the cron expression: {e}")))?,
             text,
         };
+
         // Only a search for an occurrence detects a date that does not exist.
         let found = schedule.next(Timestamp::UNIX_EPOCH, &TimeZoneName::default());
         found

@@ -181,6 +181,7 @@ fn scheduled_gate(windows: &[MaintenanceWindow], now: Timestamp) -> WindowGate {
                 .min(),
         );
     };
+
     let horizon = now
         .saturating_add(SignedDuration::from_hours(24))
         .unwrap_or(Timestamp::MAX);

@@ -55,9 +55,11 @@ impl FromStr for WindowDuration {
             (None, Some(_)) if rest.is_empty() => 0,
             _ => return Err(invalid(MALFORMED)),
         };
+
         if hours.is_some() && minutes > 59 {
             return Err(invalid("minutes must be at most 59 if hours are specified"));
         }
+
         let total = hours
             .unwrap_or(0)
             .checked_mul(60)

@@ -54,6 +54,7 @@ pub(super) fn release_digest(
     let mut digest = Sha224::new();
     digest.update(version);
     digest.update(field_text(&plan["spec"]["serviceAccountName"]));
+
     let annotations = metadata_of::<ObjectMeta>(plan)
         .annotations
         .unwrap_or_default();
@@ -66,6 +67,7 @@ pub(super) fn release_digest(
         let value = field.split('.').fold(plan, |value, part| &value[part]);
         digest.update(field_text(value).trim());
     }
+
     secrets.for_each(|secret| digest.update(secret));
     hexadecimal(&digest.finalize())
 }

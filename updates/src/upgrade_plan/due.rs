@@ -115,10 +115,12 @@ impl ObservedPlan {
             .as_ref()
             .map_err(|e| PlanProblem::Invalid(e.clone()))?;
         validate(spec).map_err(PlanProblem::Invalid)?;
+
         let tracked = spec.secrets.iter().filter(|secret| !secret.ignore_updates);
         let digests: Vec<String> = tracked
             .map(|s| find_digest(secrets, &s.name))
             .collect::<Result<_, _>>()?;
+
         let version = match (spec.version.as_str(), spec.channel.as_str()) {
             ("", "") => {
                 let message = "either version or channel is required";
@@ -129,6 +131,7 @@ impl ObservedPlan {
                 .map_err(PlanProblem::Unresolved)?,
             (version, _) => version.to_owned(),
         };
+
         // An image tag cannot contain `+`.
         let version = version.replace('+', "-");
         let hash = release_digest(&self.object, &version, digests.into_iter());
@@ -231,6 +234,7 @@ fn validate(spec: &UpgradePlanSpec) -> Result<(), String> {
     if spec.upgrade.image.is_empty() {
         return Err("upgrade.image is required".into());
     }
+
     if let Some(selector) = &spec.node_selector {
         Selector::try_from(selector.clone()).map_err(|e| format!("nodeSelector: {e}"))?;
     }
@@ -243,6 +247,7 @@ fn validate(spec: &UpgradePlanSpec) -> Result<(), String> {
             .contains(Timestamp::UNIX_EPOCH)
             .map_err(|e| format!("window: {e}"))?;
     }
+
     parse_duration(&spec.post_complete_delay).map_err(|e| format!("postCompleteDelay: {e}"))?;
     for (name, value) in &spec.post_complete_labels {
         let release = PlanRelease {
@@ -256,6 +261,7 @@ fn validate(spec: &UpgradePlanSpec) -> Result<(), String> {
             .parse::<LabelValue>()
             .map_err(to_message)?;
     }
+
     Ok(())
 }
 

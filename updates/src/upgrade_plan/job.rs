@@ -61,6 +61,7 @@ pub fn plan_job(
         PlanStage::Prepare => spec.prepare.as_ref()?,
         PlanStage::Upgrade => &spec.upgrade,
     };
+
     let plan_metadata: ObjectMeta = metadata_of(&plan.object);
     let mut labels = inherited_metadata(plan_metadata.labels);
     labels.extend(
@@ -79,6 +80,7 @@ pub fn plan_job(
         annotations: Some(inherited_metadata(plan_metadata.annotations)),
         ..ObjectMeta::default()
     };
+
     let unschedulable = Toleration {
         key: Some("node.kubernetes.io/unschedulable".into()),
         operator: Some("Exists".into()),
@@ -100,6 +102,7 @@ pub fn plan_job(
         containers: vec![job_container(container, run, stage, &spec.secrets)],
         ..PodSpec::default()
     };
+
     Some(Job {
         metadata: ObjectMeta {
             name: Some(name.into()),
@@ -178,6 +181,7 @@ fn job_container(
     }
     let volumes = container.volumes.iter();
     mounts.extend(volumes.map(|volume| volume_mount(&volume.name, &volume.destination, false)));
+
     let privileged_context = SecurityContext {
         privileged: Some(true),
         capabilities: Some(Capabilities {
@@ -187,6 +191,7 @@ fn job_container(
         ..SecurityContext::default()
     };
     let security_context = container.security_context.clone();
+
     Container {
         name: stage.name().into(),
         image: Some(with_tag(&container.image, &run.version)),

@@ -42,10 +42,12 @@ impl PlanProgress {
                 progress.applying.push(name.to_owned());
                 continue;
             }
+
             if !is_outstanding(plan, release, labels) {
                 continue;
             }
             progress.waiting += 1;
+
             let backoffs = update
                 .map(|u| u.plan_backoffs.as_slice())
                 .unwrap_or_default();
@@ -57,6 +59,7 @@ impl PlanProgress {
                 progress.failed = Some((name.to_owned(), message));
             }
         }
+
         progress
     }
 }
@@ -76,6 +79,7 @@ pub fn plan_status(
         Some(message) => ("False", "Error", message.clone()),
         None => ("True", "PlanIsValid", String::new()),
     };
+
     let by_version = plan.spec.as_ref().is_ok_and(|s| !s.version.is_empty());
     let resolved = match release {
         Ok(_) if by_version => ("True", "Version", String::new()),
@@ -84,6 +88,7 @@ pub fn plan_status(
         Err(PlanProblem::Unresolved(message)) => ("False", "Error", message.clone()),
         Err(PlanProblem::Awaited) => ("Unknown", "Resolving", String::new()),
     };
+
     let complete = match release {
         Err(_) => (
             "False",
@@ -92,6 +97,7 @@ pub fn plan_status(
         ),
         Ok((_, progress)) => describe_progress(plan, progress),
     };
+
     let (version, hash, applying) = match release {
         Ok((release, progress)) => (
             release.version.clone(),
@@ -104,6 +110,7 @@ pub fn plan_status(
             Vec::new(),
         ),
     };
+
     let conditions = [
         ("Validated", validated),
         ("LatestResolved", resolved),

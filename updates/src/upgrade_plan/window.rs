@@ -24,8 +24,10 @@ impl PlanWindow {
         let days: Vec<Weekday> = days.collect::<Result<_, _>>()?;
         let opens = parse_time(&self.start_time, Time::MIN)?;
         let closes = parse_time(&self.end_time, Time::MAX)?;
+
         let local = now.to_zoned(zone.get().clone());
-        let (time, today) = (local.time(), local.weekday());
+        let time = local.time();
+        let today = local.weekday();
         Ok(if opens <= closes {
             days.contains(&today) && (opens..=closes).contains(&time)
         } else {

@@ -123,6 +123,7 @@ impl std::str::FromStr for NotifyTemplate {
         {
             return Err(invalid(found, "statements and comments are not supported"));
         }
+
         let mut parts = Vec::new();
         let mut rest = s;
         while let Some((text, after)) = rest.split_once("{{") {
@@ -140,6 +141,7 @@ impl std::str::FromStr for NotifyTemplate {
             parts.extend([TemplatePart::Text(text.to_owned()), value]);
             rest = next;
         }
+
         parts.push(TemplatePart::Text(rest.to_owned()));
         Ok(Self {
             text: s.to_owned(),
