@@ -113,6 +113,7 @@ impl HostAccess {
         if let Some(response) = self.responses.next() {
             return Ok(response);
         }
+
         let words = self
             .prefix
             .iter()
@@ -121,9 +122,11 @@ impl HostAccess {
             .chain(ENVIRONMENT)
             .chain(PACKAGE_ENVIRONMENT);
         let mut words = words.chain(argv.iter().map(AsRef::as_ref));
+
         let name = argv.first().map_or("", AsRef::as_ref);
         let arguments: Vec<&str> = argv.iter().skip(1).map(AsRef::as_ref).collect();
         engine::log_command(name, &arguments);
+
         let mut child = Command::new(words.next().unwrap_or_default())
             .args(words)
             .stdin(Stdio::null())
@@ -140,8 +143,11 @@ impl HostAccess {
                 .and_then(Pid::from_raw),
         );
         self.progress.command_started(group.0);
-        let (out, err) = (child.stdout.take(), child.stderr.take());
-        let (mut stdout, mut stderr) = (OutputTail::new(MAX_OUTPUT), OutputTail::new(MAX_OUTPUT));
+
+        let out = child.stdout.take();
+        let err = child.stderr.take();
+        let mut stdout = OutputTail::new(MAX_OUTPUT);
+        let mut stderr = OutputTail::new(MAX_OUTPUT);
         let (read, status) = {
             let mut reading = pin!(async {
                 tokio::try_join!(
@@ -154,13 +160,16 @@ impl HostAccess {
                 status = child.wait() => (tokio::time::timeout(OUTPUT_DRAIN_TIMEOUT, reading).await.ok(), status),
             }
         };
+
         let reading = || format!("cannot read the output of {name}");
         read.transpose().context(reading())?;
         let code = status.context(reading())?.code();
+
         // Child processes, such as daemons that the command started, must keep running.
         group.disarm();
         self.progress.command_ended();
         tracing::debug!(command = name, code, "command finished");
+
         Ok(CommandOutput {
             code,
             stdout: stdout.complete_text(name)?,

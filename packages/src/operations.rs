@@ -190,6 +190,7 @@ impl PackageManager {
         if transaction.is_empty() {
             return Ok(());
         }
+
         match self
             .dry_run(host, &transaction.wanted)
             .await
@@ -208,12 +209,14 @@ impl PackageManager {
                 )));
             }
         }
+
         let old = self
             .old_kernels(host, &RunningKernel::detect()?.release)
             .await;
         if let Err(e) = remove_kernels(host, &old).await {
             tracing::warn!("{}", e.chain());
         }
+
         match self {
             Self::Apt => apt::install_transaction(host, transaction).await,
             Self::Dnf4 | Self::Dnf5 | Self::Yum => {
@@ -222,6 +225,7 @@ impl PackageManager {
             Self::Zypper => zypper::install_transaction(host, transaction).await,
             Self::Pacman => pacman::install_transaction(host, transaction).await,
         }?;
+
         let installed = self.installed(host).await?;
         let missing: Vec<_> = transaction
             .packages()
@@ -234,6 +238,7 @@ impl PackageManager {
                 missing.join(", ")
             )));
         }
+
         let older = transaction.changes.iter().filter_map(|c| c.from.as_ref());
         let remaining: Vec<_> = older
             .filter(|p| installed.contains(p))
@@ -312,7 +317,8 @@ impl PackageManager {
 }
 
 fn transaction_difference(planned: &PackageTransaction, current: &PackageTransaction) -> String {
-    let (before, after) = (describe_changes(planned), describe_changes(current));
+    let before = describe_changes(planned);
+    let after = describe_changes(current);
     let parts: Vec<String> = [
         describe_difference("would also", &after, &before),
         describe_difference("would no longer", &before, &after),

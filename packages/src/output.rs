@@ -61,6 +61,7 @@ pub(crate) fn check_scriptlets(out: &CommandOutput) -> Result<()> {
             })
         })
         .collect();
+
     if failures.is_empty() {
         return Ok(());
     }

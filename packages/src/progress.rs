@@ -113,6 +113,7 @@ fn tree_cpu_time(leader: i32, processes: &[ProcessTimes]) -> u64 {
     for process in processes {
         children.entry(process.parent).or_default().push(process);
     }
+
     let mut time = processes
         .iter()
         .find(|p| p.id == leader)

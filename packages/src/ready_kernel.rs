@@ -65,10 +65,12 @@ impl ReadyKernel {
                  which is now {newest}"
             )));
         }
+
         check_output(
             "install a live patch",
             &host.run_command(&["readykernel", "update"]).await?,
         )?;
+
         if loaded_patches(host).await?.contains(&patch) {
             return Ok(());
         }

@@ -55,13 +55,16 @@ where
             reason: "the package is banned".to_owned(),
         })
         .collect();
+
     let mut transaction = PackageTransaction::default();
+
     // `untried` is a stack, so the bisection of one half completes before the next half is tried.
     let mut untried = vec![requested];
     while let Some(mut subset) = untried.pop() {
         if subset.is_empty() {
             continue;
         }
+
         let candidate = transaction.wanted.iter().chain(&subset).cloned().collect();
         let result = dry_run(&candidate).await?;
         match result.and_then(|t| t.rejection_reason(bans).map_or(Ok(t), Err)) {
@@ -83,10 +86,12 @@ where
     // apt completes a request only with the newest versions, so older builds that require each
     // other fail if the bisection separates them. The rejection names the missing packages.
     for entry in excluded.iter().filter(|e| !bans.includes(&e.package)) {
-        let (mut group, mut reason) = (transaction.wanted.clone(), entry.reason.clone());
+        let mut group = transaction.wanted.clone();
+        let mut reason = entry.reason.clone();
         if !group.insert(entry.package.clone()) {
             continue;
         }
+
         while let Some(other) = excluded.iter().map(|e| &e.package).find(|other| {
             !group.contains(other) && !bans.includes(other) && names_package(&reason, other)
         }) {

@@ -168,11 +168,13 @@ pub(crate) async fn save_recovery_files(
     transaction: &PackageTransaction,
 ) -> Result<()> {
     let files = cached_files(host, transaction.packages()).await?;
+
     let directory = ["mkdir", "-p", RECOVERY_DIRECTORY];
     check_output(
         "create the package recovery directory",
         &host.run_command(&directory).await?,
     )?;
+
     if files.is_empty() {
         return Ok(());
     }
@@ -206,6 +208,7 @@ pub(crate) async fn recover_transaction(
         .flat_map(|t| unfinished_successors(&installed, t));
     let unfinished: Vec<_> = duplicates.chain(successors).collect();
     let mut files = cached_files(host, unfinished.into_iter()).await?;
+
     let reinstall = ["rpm", "-U", "--replacepkgs"].map(str::to_owned);
     let test = [&reinstall[..], &["--test".to_owned()], &files].concat();
     // A package that was not upgraded yet depends on an old build that is already removed or is
@@ -218,6 +221,7 @@ pub(crate) async fn recover_transaction(
         let pending = pending_builds(&installed, interrupted);
         files.extend(cached_files(host, pending.into_iter()).await?);
     }
+
     if !files.is_empty() {
         // This reinstalls the new builds, runs their scripts and removes the old builds.
         let out = host.run_command(&[&reinstall[..], &files].concat()).await?;
@@ -228,6 +232,7 @@ pub(crate) async fn recover_transaction(
             );
         }
     }
+
     let installed = installed_packages(host).await?;
     let remaining = duplicate_builds(&installed, interrupted);
     for older in remaining.iter().filter_map(|change| change.from.as_ref()) {
@@ -239,6 +244,7 @@ pub(crate) async fn recover_transaction(
             check_output("remove a duplicate package", &out)?;
         }
     }
+
     if interrupted.is_some()
         && let Some(unmet) =
             unmet_dependencies(host, &installed_packages(host).await?, interrupted).await?
@@ -247,6 +253,7 @@ pub(crate) async fn recover_transaction(
         return Err(Error::failed(message)
             .hint("run `rpm -Va --nofiles` on the host to list the unmet dependencies"));
     }
+
     remove_recovery_files(host).await
 }
 
@@ -265,6 +272,7 @@ async fn unmet_dependencies(
     let builds = older
         .chain(started.packages())
         .filter(|p| installed.contains(p));
+
     let verify = ["rpm", "-V", "--nofiles", "--noscripts"].map(str::to_owned);
     let argv: Vec<_> = verify.into_iter().chain(builds.map(with_epoch)).collect();
     let out = host.run_command(&argv).await?;

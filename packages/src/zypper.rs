@@ -169,10 +169,12 @@ pub(crate) async fn list_security_fixes(host: &HostAccess) -> Result<SecurityFix
     if !is_success(&out) {
         return Err(zypper_error("list security patches", &out));
     }
+
     let patches = parse_security_patches(&out.stdout)?;
     if patches.is_empty() {
         return Ok(SecurityFixes::default());
     }
+
     // zypper lists the packages of a patch only in plain text output, not in XML.
     let info = [
         "zypper",
@@ -188,6 +190,7 @@ pub(crate) async fn list_security_fixes(host: &HostAccess) -> Result<SecurityFix
         .chain(patches.keys().cloned())
         .collect();
     let out = host.run_command(&argv).await?;
+
     if is_success(&out) {
         Ok(patched_packages(&out.stdout, &patches))
     } else {
@@ -238,6 +241,7 @@ fn patched_packages(info: &str, patches: &BTreeMap<String, Vec<String>>) -> Secu
         if field.trim() == "Name" {
             current = patches.get_key_value(value.trim());
         }
+
         let Some((patch, issues)) = current else {
             continue;
         };
@@ -342,6 +346,7 @@ fn parse_summary(xml: &str, requested: &BTreeSet<PackageName>) -> Result<Package
         wanted: requested.clone(),
         ..PackageTransaction::default()
     };
+
     for node in document
         .descendants()
         .filter(|n| n.has_tag_name("solvable") && n.attribute("type") == Some("package"))
@@ -400,11 +405,13 @@ fn read_problem(out: &CommandOutput) -> Result<String> {
         .filter_map(|n| n.text())
         .map(problem_reasons)
         .collect();
+
     if all.is_empty() {
         // All other error messages concern repositories.
         let unknown = error_texts(&document).filter(|text| text.starts_with("No provider of "));
         all.extend(unknown.map(|text| text.trim().to_owned()));
     }
+
     // zypper uses the same exit code for other libzypp exceptions.
     if all.is_empty() {
         Err(zypper_error("resolve the package transaction", out))

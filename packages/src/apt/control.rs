@@ -97,6 +97,7 @@ impl Build {
             ..Self::default()
         };
         let unfolded = record.replace("\n ", " ").replace("\n\t", " ");
+
         for (field, value) in unfolded.lines().filter_map(|line| line.split_once(':')) {
             let value = value.trim();
             let items = value.split(',').filter(|item| !item.trim().is_empty());

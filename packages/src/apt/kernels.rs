@@ -99,10 +99,12 @@ pub(crate) async fn remove_kernels(
     if old.is_empty() {
         return Ok(());
     }
+
     let simulated = host
         .run_command(&removal_command(&["-s", "remove"], names()))
         .await?;
     check_output("simulate the removal of old kernels", &simulated)?;
+
     let additional: Vec<_> = removed_names(&simulated.stdout)
         .filter(|name| !names().any(|n| n == *name))
         .collect();
@@ -113,6 +115,7 @@ pub(crate) async fn remove_kernels(
         );
         return Ok(());
     }
+
     tracing::info!(
         "removing old kernels: {}",
         names().collect::<Vec<_>>().join(", ")

@@ -104,6 +104,7 @@ impl Cache<'_> {
     ) -> Result<Vec<Offer>> {
         let mut requested = names.clone();
         let mut packages = BTreeMap::new();
+
         while !names.is_empty() {
             let output = self.query("policy", &names).await?;
             let tables = VersionTable::parse_all(&output, &self.sources)?;
@@ -126,9 +127,11 @@ impl Cache<'_> {
                     }
                 }
             }
+
             names.retain(|name| requested.insert(name.clone()));
             packages.extend(offers);
         }
+
         Ok(packages.into_values().flatten().collect())
     }
 
@@ -156,6 +159,7 @@ impl Cache<'_> {
                     .map(|version| format!("{id}={}", version.number)),
             );
         }
+
         let builds = Build::parse_all(&self.query("show", &versions).await?, self.native);
         let names: Vec<_> = builds.iter().map(|build| build.name.as_str()).collect();
         let restrictions = Restrictions {
@@ -221,11 +225,13 @@ fn remove_invalid_names(offers: &mut Vec<Offer>) -> Vec<UnreachableRepository> {
     let mut errors = Vec::new();
     offers.retain(|offer| {
         let id = &offer.build.id;
+
         let mut versions = offer.installed.iter().chain([&offer.build.version]);
         let Some(error) = versions.find_map(|v| format!("{id}={v}").parse::<PackageName>().err())
         else {
             return true;
         };
+
         if offer.installed.is_some() && (offer.tracked || offer.security) {
             errors.push(UnreachableRepository {
                 name: format!("the repository of {id}"),
@@ -234,6 +240,7 @@ fn remove_invalid_names(offers: &mut Vec<Offer>) -> Vec<UnreachableRepository> {
         }
         false
     });
+
     errors.dedup_by(|a, b| a.name == b.name);
     errors
 }
@@ -265,6 +272,7 @@ impl Entry<'_> {
             .iter()
             .flatten()
             .filter_map(|index| offers.get(*index));
+
         Ok(PackageUpgrade {
             package: name(build.to_string())?,
             installed: installed
@@ -335,10 +343,12 @@ fn select(
             .rev()
             .take_while(|e| !listed.contains_key(&e.index));
         let lacking: Vec<_> = newer.collect();
+
         let fix = lacking.iter().find(|entry| entry.offer.security);
         let ordinary = lacking
             .iter()
             .find(|entry| entry.offer.tracked && !security_only);
+
         if let Some(entry) = fix.or(ordinary)
             && let Some(block) = entry.block()
         {

@@ -121,9 +121,12 @@ fn parse_simulated_change(line: &str) -> Option<PackageChange> {
 /// Parses `name=version` and the size in bytes from a line of `apt-get --print-uris`.
 fn parse_download_size(line: &str) -> Option<(String, u64)> {
     let mut words = line.rsplitn(4, ' ');
-    let (_, size, file) = (words.next()?, words.next()?, words.next()?);
+    let size = words.nth(1)?;
+    let file = words.next()?;
+
     let mut parts = file.splitn(3, '_');
-    let (name, version) = (parts.next()?, parts.next()?.replace("%3a", ":"));
+    let name = parts.next()?;
+    let version = parts.next()?.replace("%3a", ":");
     Some((format!("{name}={version}"), size.parse().ok()?))
 }
 
@@ -138,6 +141,7 @@ pub(crate) async fn dry_run(
             arguments.iter().map(String::as_str),
         ))
         .await?;
+
     if out.success() {
         let changes = simulated_changes(&out.stdout)?.into_iter().collect();
         return Ok(Ok(PackageTransaction {
@@ -146,6 +150,7 @@ pub(crate) async fn dry_run(
             removed: BTreeSet::new(),
         }));
     }
+
     // These errors describe the state of the host and are unrelated to the requested packages.
     if [
         "dpkg was interrupted",
@@ -189,12 +194,14 @@ pub(crate) fn rejection_reason(stdout: &str, stderr: &str) -> String {
         .take_while(|line| line.starts_with(' '));
     let removed: Vec<_> = removed.flat_map(str::split_whitespace).collect();
     let removed = (!removed.is_empty()).then(|| format!("would remove {}", removed.join(", ")));
+
     let unmet = stdout
         .lines()
         .skip_while(|line| !line.ends_with("unmet dependencies:"))
         .skip(1)
         .map(str::trim);
     let errors = stderr.lines().filter_map(|line| line.strip_prefix("E: "));
+
     let all: Vec<_> = unmet
         .filter(|line| !line.is_empty())
         .take(2)
@@ -356,6 +363,7 @@ pub(crate) async fn recover_dpkg(
     if audit.success() && audit.stdout.trim().is_empty() && check.success() {
         return Ok(());
     }
+
     let configured = host
         .run_command(&[
             "dpkg",
@@ -365,6 +373,7 @@ pub(crate) async fn recover_dpkg(
             "-a",
         ])
         .await?;
+
     // `--fix-broken` downloads partially installed packages and their dependencies again, but must
     // not remove any package.
     let simulated = host
@@ -381,12 +390,14 @@ pub(crate) async fn recover_dpkg(
     {
         return Ok(());
     }
+
     if !unapproved.is_empty() {
         return Err(unrecoverable_error(&format!(
             "`apt-get -f install` would install additional packages: {}",
             unapproved.join(", ")
         )));
     }
+
     let fixed = if simulated.success() {
         host.run_command(&apt_command(&["--fix-broken", "install"], []))
             .await?
@@ -396,6 +407,7 @@ pub(crate) async fn recover_dpkg(
     if fixed.success() {
         return Ok(());
     }
+
     let out = if configured.success() {
         &fixed
     } else {
@@ -418,6 +430,7 @@ async fn finish_from_cache(host: &HostAccess, transaction: &PackageTransaction) 
     if files.is_empty() {
         return Ok(false);
     }
+
     // If the arguments are only files, apt first attempts the repair without the files, and apt 3
     // aborts at that point. The package names prevent this.
     let arguments = files.iter().chain(&remaining).map(String::as_str);
@@ -428,6 +441,7 @@ async fn finish_from_cache(host: &HostAccess, transaction: &PackageTransaction) 
     {
         return Ok(false);
     }
+
     let argv = apt_command(&["--fix-broken", "install"], arguments);
     let out = run_keeping_marks(host, &argv, &remaining).await?;
     if out.success() {
@@ -448,10 +462,12 @@ async fn cached_files(host: &HostAccess, builds: &[String]) -> Result<Vec<String
         "APT::Architecture",
     ];
     let out = host.run_command(&query).await?;
+
     let values: Vec<&str> = out.stdout.split('\'').collect();
     let [_, directory, _, native, _] = values.as_slice() else {
         return Err(command_error("locate the apt cache", &out));
     };
+
     Ok(list_directory(&host.host_path(directory))?
         .into_iter()
         .filter_map(|entry| entry.file_name().into_string().ok())

@@ -65,6 +65,7 @@ impl Restrictions<'_> {
         for version in table.newer() {
             let build = builds.remove(&format!("{}={}", table.id, version.number))?;
             above_candidate &= table.candidate.as_ref() != Some(&version.number);
+
             let pinned = above_candidate || version.priority < priority;
             let regular = version
                 .sources
@@ -80,6 +81,7 @@ impl Restrictions<'_> {
                 build,
             });
         }
+
         offers.reverse();
         Some(offers)
     }

@@ -80,6 +80,7 @@ impl Policy {
             .filter(|(_, value)| !value.is_empty())
             .map(|(key, value)| (key.to_ascii_lowercase(), value))
             .collect();
+
         let value = |name: &str| entries.iter().find(|e| e.0 == name).map(|e| e.1);
         let list = |name: &str| -> Vec<String> {
             let prefix = format!("unattended-upgrade::{name}::");
@@ -95,6 +96,7 @@ impl Policy {
 
         let allowed = list("allowed-origins");
         let origins = allowed.iter().map(|entry| pattern_of_allowed_origin(entry));
+
         let origins = origins.chain(list("origins-pattern")).map(|text| {
             OriginPattern::parse(&text).ok_or_else(|| {
                 Error::failed(format!(
@@ -103,6 +105,7 @@ impl Policy {
                 .hint(INVALID_POLICY_HINT)
             })
         });
+
         let strict = value("unattended-upgrade::package-whitelist-strict").unwrap_or_default();
         Ok(Some(Self {
             origins: origins.collect::<Result<_>>()?,

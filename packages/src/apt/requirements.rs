@@ -115,6 +115,7 @@ impl<'a> Catalog<'a> {
                 old.is_some_and(|old| old.satisfies(alternatives, owner))
                     && !self.installed.satisfies(alternatives, owner, new)
             };
+
             // An upgrade of the other package helps, unless the upgrade needs the old build too.
             let upgrade_or = |substitutes: Vec<usize>| {
                 let upgrades = self.compatible(&other.name, new).filter(|(_, offer)| {
@@ -140,6 +141,7 @@ impl<'a> Catalog<'a> {
                 needs.extend(broken.map(|d| upgrade_or(self.options(d, other, new))));
             }
         }
+
         needs
     }
 
@@ -184,6 +186,7 @@ pub(super) fn requirements(installed: &Installed<'_>, offers: &[Offer]) -> Vec<R
             providers.entry(name).or_default().push((index, offer));
         }
     }
+
     let catalog = Catalog {
         installed,
         providers,
@@ -197,6 +200,7 @@ pub(super) fn requirements(installed: &Installed<'_>, offers: &[Offer]) -> Vec<R
             .copied()
             .find(|o| !causes.contains_key(o))
     };
+
     let results = offers
         .iter()
         .zip(&needs)
@@ -218,6 +222,7 @@ fn root_causes(offers: &[Offer], needs: &[Vec<Need>]) -> BTreeMap<usize, String>
     let mut causes: BTreeMap<_, _> = blocks
         .filter_map(|(index, block)| Some((index, block?.message.clone())))
         .collect();
+
     loop {
         let known = causes.len();
         for (index, (offer, needs)) in offers.iter().zip(needs).enumerate() {
@@ -234,6 +239,7 @@ fn root_causes(offers: &[Offer], needs: &[Vec<Need>]) -> BTreeMap<usize, String>
                 });
             }
         }
+
         if causes.len() == known {
             return causes;
         }

@@ -60,6 +60,7 @@ pub(super) fn parse_sources(output: &str) -> Sources {
             _ => {}
         }
     }
+
     sources.retain(|(_, source)| source.field("a") != "now");
     sources.into_iter().collect()
 }

@@ -35,6 +35,7 @@ impl AutomaticPolicy {
             PackageManager::Dnf5 => &DNF5_CONFIGS,
             _ => return Ok(None),
         };
+
         let is_enabled = list_directory(&host.host_path("/etc/systemd/system"))?
             .into_iter()
             .any(|wants| {
@@ -62,6 +63,7 @@ impl AutomaticPolicy {
                 );
             }
         };
+
         let filters = ["exclude", "excludepkgs", "includepkgs", "reposdir"]
             .into_iter()
             .filter_map(|key| {

@@ -23,14 +23,16 @@ pub(crate) fn read_config(path: &Path, sections: &mut Sections) -> Result<()> {
     };
 
     let text = String::from_utf8_lossy(&bytes);
-    let (mut section, mut key) = ("", "");
+    let mut section = "";
+    let mut key = "";
     for raw in text.lines() {
         let line = raw.trim();
         if line.is_empty() || line.starts_with(['#', ';']) {
             continue;
         }
         if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            (section, key) = (name, "");
+            section = name;
+            key = "";
             continue;
         }
 

@@ -59,6 +59,7 @@ fn upgrade_command(
     if needs_idle_kernel(host) {
         argv.push("--setopt=installonly_limit=0");
     }
+
     if manager == PackageManager::Yum {
         argv.push("update");
     } else {
@@ -70,6 +71,7 @@ fn upgrade_command(
             "upgrade"
         });
     }
+
     argv.extend(options);
     argv.into_iter()
         .map(str::to_owned)
@@ -157,6 +159,7 @@ pub(crate) async fn refresh_repositories(
         check_output("refresh the package repositories", &out)?;
         return Ok(Vec::new());
     }
+
     let mut unreachable: Vec<UnreachableRepository> = Vec::new();
     loop {
         let disable_options = unreachable
@@ -170,6 +173,7 @@ pub(crate) async fn refresh_repositories(
             .chain(disable_options.clone())
             .chain(words(&["makecache", "--refresh"]))
             .collect::<Vec<_>>();
+
         let out = run_query(manager, host, &argv).await?;
         if out.success() {
             if !unreachable.is_empty() {
@@ -186,6 +190,7 @@ pub(crate) async fn refresh_repositories(
             }
             return Ok(unreachable);
         }
+
         match parse_unreachable(&out.stderr) {
             Some(repository) if unreachable.iter().all(|u| u.name != repository.name) => {
                 unreachable.push(repository);
@@ -280,12 +285,14 @@ pub(crate) async fn dry_run(
     let installed = installed_packages(host).await?;
     let out = dry_run_output(manager, host, &[], &installed, requested).await?;
     let text = format!("{}\n{}", out.stdout, out.stderr);
+
     if let Some(table) = TransactionTable::parse(&out.stdout, &installed, requested)? {
         if installs_by_name(manager, &installed, requested)
             && let Some(reason) = install_rejection_reason(&table, &installed, requested)
         {
             return Ok(Err(reason));
         }
+
         // An upgrade skips packages that cannot be installed, and reports the problem outside the
         // transaction table.
         let transaction = table.transaction;
@@ -298,6 +305,7 @@ pub(crate) async fn dry_run(
             Err(solver_problems(&text))
         });
     }
+
     let impossible = [
         "Failed to resolve the transaction",
         "Nothing to do",

@@ -36,6 +36,7 @@ impl TransactionTable {
         let Some(rows) = table_rows(output) else {
             return Ok(None);
         };
+
         let mut reader = TableReader {
             installed,
             section: None,
@@ -47,6 +48,7 @@ impl TransactionTable {
         for line in rows.lines() {
             reader.read_line(line)?;
         }
+
         if reader.row.is_empty() {
             Ok(Some(reader.table))
         } else {
@@ -131,6 +133,7 @@ impl<'a> TableReader<'a> {
         if words.is_empty() || line.starts_with(['=', '-', '(']) {
             return Ok(());
         }
+
         let heading = !line.starts_with(' ') && line.trim_end().ends_with(':');
         if heading && self.row.is_empty() {
             let section = TableSection::from_heading(line)
@@ -139,6 +142,7 @@ impl<'a> TableReader<'a> {
             self.table.downgrades |= line.to_lowercase().starts_with("downgrad");
             return Ok(());
         }
+
         match self.section {
             None | Some(TableSection::Ignored) => Ok(()),
             Some(_) if words.first() == Some(&"replacing") => {
@@ -188,6 +192,7 @@ impl<'a> TableReader<'a> {
             [_, name, arch, evr, ..] => package_name(name, evr, arch)?,
             _ => return None,
         };
+
         let transaction = &mut self.table.transaction;
         let is_same_name = transaction
             .changes

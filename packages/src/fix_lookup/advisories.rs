@@ -40,6 +40,7 @@ pub(super) async fn look_up(
             None => {}
         }
     }
+
     result.installed.dedup();
     Ok(result)
 }
@@ -104,7 +105,8 @@ async fn zypper_builds(
     for (start, version) in info.lines().filter_map(|line| line.split_once(" < ")) {
         let package = start.rsplit(' ').next().unwrap_or(start);
         for build in installed.iter().filter(|b| package.starts_with(b.name())) {
-            let (name, arch) = (build.name(), arch_of(build));
+            let name = build.name();
+            let arch = arch_of(build);
             if package == name || package == format!("{name}.{arch}") {
                 fixed.extend(package_name(name, version.trim(), &arch));
             }

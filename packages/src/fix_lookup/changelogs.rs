@@ -76,17 +76,21 @@ pub(super) async fn look_up(
         let out = host.run_command(&argv).await?;
         check_output("search the installed changelogs", &out)?;
 
-        let names: BTreeSet<_> = out.stdout.lines().collect();
-        let (missing, fixed) = (&mut result.missing, &mut result.installed);
+        let missing = &mut result.missing;
         missing.sort_by(PackageName::cmp_build);
         missing.dedup_by(|a, b| a.is_same_package(b));
+
+        let names: BTreeSet<_> = out.stdout.lines().collect();
+        let fixed = &mut result.installed;
         let matching = installed.keys().filter(|b| names.contains(b.name()));
         fixed.extend(matching.cloned());
         fixed.retain(|build| missing.iter().all(|other| other.name() != build.name()));
         fixed.sort();
         fixed.dedup();
+
         require_kernel(result, installed);
     }
+
     Ok(results)
 }
 
@@ -153,7 +157,8 @@ async fn builds_by_source<'a>(
 /// Parses a record of `apt-cache show` into `name=version`, and the source and size.
 fn parse_record(record: &str) -> Option<(String, (String, u64))> {
     let field = |name| record.lines().find_map(|line| line.strip_prefix(name));
-    let (name, version) = (field("Package: ")?, field("Version: ")?);
+    let name = field("Package: ")?;
+    let version = field("Version: ")?;
 
     // The field omits a name or version that equals that of the binary package.
     let source = match field("Source: ").unwrap_or(name) {
@@ -251,7 +256,8 @@ fn upgrades_for(
     update: &FoundUpdate<PackageName>,
     listed: &[&FoundUpdate<PackageName>],
 ) -> Vec<PackageName> {
-    let (mut upgrades, mut visited) = (Vec::new(), BTreeSet::new());
+    let mut upgrades = Vec::new();
+    let mut visited = BTreeSet::new();
     let mut queue = vec![update];
     while let Some(next) = queue.pop() {
         if next.installed.is_some() {

@@ -82,6 +82,7 @@ fn named_builds(
         let old = update.installed.as_ref();
         old.is_some_and(|old| is_named(old) || is_named(&update.name))
     });
+
     // An installable build takes precedence over a newer blocked build, but does not hide the
     // security fix in that build.
     updates.sort_by(|a, b| {

@@ -19,8 +19,10 @@ pub(crate) async fn available(
     selection: &PackageSelection,
 ) -> Result<AvailableUpgrades> {
     refresh_repositories(host).await?;
-    let (all, local) = (read_repositories(host).await?, read_installed(host).await?);
-    let (all, local) = (parse_infos(&all), parse_infos(&local));
+    let all = read_repositories(host).await?;
+    let local = read_installed(host).await?;
+    let all = parse_infos(&all);
+    let local = parse_infos(&local);
 
     let mut found = AvailableUpgrades::default();
     for line in read_upgrades(host).await?.lines() {
@@ -31,6 +33,7 @@ pub(crate) async fn available(
             tracing::warn!("skipping a package with unrecognized metadata: {line}");
             continue;
         };
+
         upgrade.installed = installed_build(&local, &upgrade.package);
         if ignored.is_some() {
             let message =
@@ -45,12 +48,14 @@ pub(crate) async fn available(
             found.upgrades.push(upgrade);
         }
     }
+
     for (new, old) in find_successors(host, &all, &local).await? {
         let installed = build_from_info(old);
         found
             .upgrades
             .extend(upgrade_of(new).map(|new| PackageUpgrade { installed, ..new }));
     }
+
     found.upgrades.dedup_by(|a, b| a.package == b.package);
     if found.upgrades.is_empty() {
         return Ok(found);
@@ -64,6 +69,7 @@ pub(crate) async fn available(
             return Ok(block_all(found, BlockCause::KeptBack, &obstacle));
         }
     };
+
     if let Some((cause, obstacle)) = deselected(&planned, selection) {
         return Ok(block_all(found, cause, &obstacle));
     }
@@ -74,6 +80,7 @@ pub(crate) async fn available(
         first.requires = added.iter().map(|new| new.package.clone()).collect();
     }
     found.upgrades.extend(added);
+
     found.upgrades.sort_by(|a, b| a.package.cmp(&b.package));
     Ok(found)
 }

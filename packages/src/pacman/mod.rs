@@ -62,6 +62,7 @@ pub(crate) async fn refresh_repositories(host: &HostAccess) -> Result<()> {
         std::os::unix::fs::symlink("/var/lib/pacman/local", &local)
             .context(format!("cannot create symbolic link {SYNC_DB_PATH}/local"))?;
     }
+
     remove_stale_lock(host, &format!("{SYNC_DB_PATH}/db.lck"))?;
     check_output(
         "refresh the package repositories",
@@ -120,8 +121,10 @@ async fn read_installed(host: &HostAccess) -> Result<String> {
 pub(crate) async fn list_successors(
     host: &HostAccess,
 ) -> Result<BTreeMap<PackageName, PackageName>> {
-    let (all, local) = (read_repositories(host).await?, read_installed(host).await?);
-    let (all, local) = (parse_infos(&all), parse_infos(&local));
+    let all = read_repositories(host).await?;
+    let local = read_installed(host).await?;
+    let all = parse_infos(&all);
+    let local = parse_infos(&local);
     let found = find_successors(host, &all, &local).await?;
     let pairs = found
         .into_iter()
@@ -144,6 +147,7 @@ async fn find_successors<'a, 'b>(
             !names.contains(name) && info.get("Replaces").is_some_and(|list| *list != "None")
         })
         .map(|(_, info)| info);
+
     let mut found = Vec::new();
     for new in new {
         for ((name, _), old) in local {
@@ -274,6 +278,7 @@ async fn planned_packages(
             package_names(requested),
         ))
         .await?;
+
     if out.success() {
         let lines = out.stdout.lines().filter(|line| !line.starts_with("::"));
         return lines
@@ -284,6 +289,7 @@ async fn planned_packages(
             .collect::<Result<_>>()
             .map(Ok);
     }
+
     let impossible = [
         "target not found",
         "unable to satisfy",
@@ -296,6 +302,7 @@ async fn planned_packages(
     {
         return Err(command_error("resolve the package transaction", &out));
     }
+
     let lines = out
         .stderr
         .lines()
@@ -311,7 +318,9 @@ async fn planned_packages(
 /// Parses the build from a line such as `bash 5.2-1 https://…/bash-5.2-1-x86_64.pkg.tar.zst`.
 fn parse_file(line: &str) -> Option<PackageName> {
     let mut words = line.splitn(3, ' ');
-    let (name, version, url) = (words.next()?, words.next()?, words.next()?);
+    let name = words.next()?;
+    let version = words.next()?;
+    let url = words.next()?;
     let file = url.rsplit('/').next()?;
     let arch = file.split(".pkg.tar").next()?.rsplit('-').next()?;
     package_name(name, version, arch)
@@ -325,12 +334,14 @@ pub(crate) async fn dry_run(
         Ok(planned) => planned,
         Err(reason) => return Ok(Err(reason)),
     };
+
     let local = read_installed(host).await?;
     let local = parse_infos(&local);
     let removed = match find_replaced(host, &planned, &local).await? {
         Ok(removed) => removed,
         Err(reason) => return Ok(Err(reason)),
     };
+
     // pacman also lists a requested build that is already installed.
     let changes = planned
         .into_iter()
@@ -366,20 +377,24 @@ async fn find_replaced(
     if names.is_empty() {
         return Ok(Ok(removed));
     }
+
     let arguments = names.iter().map(|&name| name.to_owned());
     let out = host
         .run_command(&repository_command(&["-Si"], arguments))
         .await?;
     check_output("read package metadata", &out)?;
+
     let unchanged = local.iter().filter(|((name, _), _)| !names.contains(name));
     for old in unchanged.map(|(_, info)| info) {
         for new in parse_infos(&out.stdout).values() {
-            let (new, older) = (relations(new), relations(old));
+            let new = relations(new);
+            let older = relations(old);
             if !new.conflicts_with(host, &older).await? {
                 continue;
             }
             if !new.supersedes(host, &older).await? {
-                let (new, old) = (new.name, older.name);
+                let new = new.name;
+                let old = older.name;
                 return Ok(Err(format!(
                     "{new} conflicts with the installed package {old}"
                 )));
@@ -387,6 +402,7 @@ async fn find_replaced(
             removed.extend(build_from_info(old));
         }
     }
+
     Ok(Ok(removed))
 }
 
@@ -431,6 +447,7 @@ fn cached_file(host: &HostAccess, directory: &str, package: &PackageName) -> Opt
     let text = package.to_string();
     let (build, arch) = text.rsplit_once('.')?;
     let prefix = format!("{build}-{arch}.pkg.tar");
+
     let files = fs::read_dir(host.host_path(directory)).ok()?.flatten();
     let mut names = files.filter_map(|entry| entry.file_name().into_string().ok());
     let ignored_suffixes = [".sig", ".part"];
@@ -466,6 +483,7 @@ async fn install_with_options(
         &["--ask", "4"]
     };
     install_files(host, &[options, remove].concat(), files).await?;
+
     let new = transaction
         .changes
         .iter()
@@ -474,6 +492,7 @@ async fn install_with_options(
     if new.is_empty() {
         return Ok(());
     }
+
     let argv: Vec<String> = pacman_command(&["-D", "--asdeps"])
         .into_iter()
         .chain(new)
@@ -496,6 +515,7 @@ async fn install_files(host: &HostAccess, options: &[&str], files: Vec<String>) 
         .collect();
     let out = host.run_command(&argv).await?;
     check_output("install packages", &out)?;
+
     let failures = script_failures(&out.stdout);
     if failures.is_empty() {
         return Ok(());
@@ -572,8 +592,10 @@ pub(crate) async fn recover_database(
         // other.
         return install_with_options(host, &["--overwrite", "*"], transaction).await;
     }
+
     let installed = installed_packages(host).await?;
     let names = by_name(&installed);
+
     // pacman may have been killed after removing the old build and before completing the new build,
     // or before the install script finished.
     let is_incomplete = |c: &&PackageChange| {
@@ -585,6 +607,7 @@ pub(crate) async fn recover_database(
         .flat_map(|t| &t.changes)
         .filter(is_incomplete)
         .map(|change| &change.to);
+
     // The repair uses the cached files, because the repositories may offer a different build by
     // now.
     let files = cached_files(host, changes).await?;

@@ -14,7 +14,8 @@ const SCRIPT_LINES: usize = 20;
 /// Returns the lines around the first error, preceded by the error of the script that caused it.
 /// Returns the last lines if the output has no recognizable error.
 pub(crate) fn first_cause(out: &CommandOutput) -> String {
-    let (stdout, stderr) = (text_lines(&out.stdout), text_lines(&out.stderr));
+    let stdout = text_lines(&out.stdout);
+    let stderr = text_lines(&out.stderr);
     let mut shown = excerpt(if stderr.is_empty() { &stdout } else { &stderr });
 
     // A full disk explains any other error. dpkg passes on the stdout of its scripts.

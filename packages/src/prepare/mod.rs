@@ -138,12 +138,14 @@ impl PackageManager {
                 Ok(transaction) => transaction,
                 rejected => return Ok(rejected),
             };
+
             match self.download(host, &transaction).await {
                 Ok(()) => Ok(Ok(transaction)),
                 Err(e) if is_host_problem(&e.message) => Err(e),
                 Err(e) => Ok(Err(with_remedy(e).chain_with_hint())),
             }
         };
+
         let mut requested = &failed.wanted - &missing;
         if self == Self::Apt {
             requested = &requested - &new_packages;

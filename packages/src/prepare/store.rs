@@ -51,7 +51,8 @@ pub(super) fn inodes(host: &HostAccess) -> Result<BTreeMap<(u64, u64), u64>> {
 
 /// Stores the file `source` durably as `build`. Copies a file from another file system.
 pub(crate) fn add(host: &HostAccess, build: &PackageName, source: &Path) -> Result<()> {
-    let (files, target) = (FileSystem::local(), host.host_path(path(build)));
+    let files = FileSystem::local();
+    let target = host.host_path(path(build));
     let store = || {
         files.create_dir_all(host.host_path(DIRECTORY))?;
         let mut original = File::open(source)?;

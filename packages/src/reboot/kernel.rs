@@ -206,6 +206,7 @@ fn image_build(path: &Path) -> Option<String> {
     const MAGIC: u64 = 0x202;
     const VERSION: u64 = 0x20e;
     const SETUP: u64 = 0x200;
+
     let image = fs::File::open(path).ok()?;
     let mut magic = [0; 4];
     image.read_exact_at(&mut magic, MAGIC).ok()?;
@@ -215,6 +216,7 @@ fn image_build(path: &Path) -> Option<String> {
     if magic != *b"HdrS" || offset == 0 {
         return None;
     }
+
     let mut text = [0; 512];
     let read = image.read_at(&mut text, SETUP + offset).ok()?;
     let text = text.get(..read)?.split(|byte| *byte == 0).next()?;

@@ -101,10 +101,12 @@ pub async fn needs_reboot(
                 .into(),
         ));
     }
+
     let distribution = match sentinel_file_reason(host) {
         Some(reason) => RebootStatus::Yes(reason),
         None => by_distribution(host, manager, &RunningKernel::detect()?).await?,
     };
+
     let sentinel = match sentinel {
         None => return Ok(distribution),
         Some(RebootSentinel::File(path)) => by_path(
@@ -214,10 +216,12 @@ fn sentinel_file_reason(host: &HostAccess) -> Option<String> {
     let path = REBOOT_SENTINELS
         .into_iter()
         .find(|path| host.host_path(path).exists())?;
+
     let packages = fs::read_to_string(host.host_path(format!("{path}.pkgs"))).unwrap_or_default();
     let mut packages: Vec<&str> = packages.lines().collect();
     packages.sort_unstable();
     packages.dedup();
+
     let requested_by = if packages.is_empty() {
         String::new()
     } else {

@@ -118,6 +118,7 @@ impl InstalledPackages<'_> {
         } else {
             "The host requires a reboot"
         };
+
         let old = if release == running.release {
             "an older build"
         } else {

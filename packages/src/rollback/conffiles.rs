@@ -52,6 +52,7 @@ async fn list(host: &HostAccess) -> Result<Vec<Conffile>> {
             package = line;
             continue;
         };
+
         let fields = entry.trim_end_matches(" obsolete").rsplit_once(' ');
         files.extend(fields.map(|(path, digest)| Conffile {
             package: package.to_owned(),
@@ -127,7 +128,8 @@ pub(super) async fn purgeable(
     packages: &BTreeSet<PackageName>,
     before: &Owners,
 ) -> Result<BTreeSet<String>> {
-    let (mut disposable, mut precious) = (BTreeSet::new(), BTreeSet::new());
+    let mut disposable = BTreeSet::new();
+    let mut precious = BTreeSet::new();
     for file in list(host).await? {
         if !packages.iter().any(|p| p.name() == file.package) {
             continue;

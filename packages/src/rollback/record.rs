@@ -107,15 +107,18 @@ impl Record {
         superseded: &BTreeSet<PackageName>,
     ) -> Result<RollbackRecord> {
         let mut packages: BTreeSet<_> = self.transaction.packages().cloned().collect();
-        let (mut state, mut message) = (self.state, self.message.clone());
+        let mut state = self.state;
+        let mut message = self.message.clone();
 
         if state == RecordState::Available {
             packages = &packages - superseded;
             let changes = reverse(&self.transaction, &packages);
             if let Some(reason) = missing_files(host, &changes.wanted)? {
-                (state, message) = (RecordState::Unavailable, Some(reason));
+                state = RecordState::Unavailable;
+                message = Some(reason);
             } else if let Some(reason) = manual_only(&changes) {
-                (state, message) = (RecordState::ManualOnly, Some(reason));
+                state = RecordState::ManualOnly;
+                message = Some(reason);
             }
         }
 
@@ -161,7 +164,8 @@ impl Records {
         }
         self.0.drain(..self.0.len().saturating_sub(MAX_RECORDS));
 
-        let (files, directory) = (FileSystem::local(), host.host_path(DIRECTORY));
+        let files = FileSystem::local();
+        let directory = host.host_path(DIRECTORY);
         files
             .create_private_dir_all(&directory)
             .and_then(|()| files.sync_parent(&directory))

@@ -104,6 +104,7 @@ pub(super) fn reverse(
             });
         }
     }
+
     undo.wanted = undo.packages().cloned().collect();
     undo
 }

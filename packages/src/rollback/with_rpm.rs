@@ -76,6 +76,7 @@ fn check_problems(
         let capability = problem.split(" is needed by ").next().unwrap_or_default();
         !outgoing.contains(build) && !provided.lines().any(|name| name == capability)
     });
+
     if problems.is_empty() {
         return Ok(());
     }

@@ -30,10 +30,8 @@ pub(super) fn satisfies(provided: &str, required: &str) -> bool {
         (None, Some((bound, _))) => (version, bound),
         _ => (version, bound),
     };
-    let (version, bound) = (
-        version.trim_start_matches("0:"),
-        bound.trim_start_matches("0:"),
-    );
+    let version = version.trim_start_matches("0:");
+    let bound = bound.trim_start_matches("0:");
     operator.contains(match rpm_evr_compare(version, bound) {
         Ordering::Less => '<',
         Ordering::Equal => '=',

@@ -65,6 +65,7 @@ async fn add_blocks(
     } else {
         String::new()
     };
+
     let configuration = if policy.filters.is_empty() {
         "dnf"
     } else {
@@ -72,12 +73,14 @@ async fn add_blocks(
     };
 
     for build in catalog.offered.keys() {
-        let (name, is_hidden) = (build.name(), !visible.contains_key(build));
+        let name = build.name();
+        let is_hidden = !visible.contains_key(build);
         let mut locked = dnf5_locks
             .lines()
             .filter_map(|line| line.strip_prefix("Package name: "));
         let is_locked = (is_hidden && locked.any(|lock| updates::matches_wildcard(lock, name)))
             || (manager == PackageManager::Dnf4 && dnf4_locks.refuse(build));
+
         let block = if is_locked {
             (
                 BlockCause::Held,

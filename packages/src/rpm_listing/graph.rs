@@ -66,6 +66,7 @@ impl<'a> Graph<'a> {
                 .flat_map(|dependency| dependency.names().collect::<Vec<_>>())
                 .collect()
         };
+
         let mut graph = Self {
             catalog,
             updates: BTreeMap::new(),
@@ -82,6 +83,7 @@ impl<'a> Graph<'a> {
                 graph.updates.entry(old).or_default().push(new);
             }
         }
+
         for (old, updates) in &mut graph.updates {
             let is_renamed = |new: &PackageName| new.name() != old.name();
             updates.sort_by(|a, b| is_renamed(a).cmp(&is_renamed(b)).then(a.cmp_version(b)));
@@ -219,6 +221,7 @@ impl<'a> Graph<'a> {
             .flat_map(|provided| self.installed_dependents.get(name_of(provided)))
             .chain(self.installed_names.get(new.0.name()))
             .collect();
+
         for (_, conflict) in self.active(&new.1.conflicts) {
             affected.extend(self.installed_providers.meeting(&conflict));
         }
@@ -234,6 +237,7 @@ impl<'a> Graph<'a> {
                 .filter(|update| !self.breaks(new, old, *update))
                 .map(|(name, _)| name)
                 .collect();
+
             // A capability can move to another package.
             for (_, dependency) in self.active(&other.1.requires) {
                 if !self.is_met(&dependency, new) {
@@ -241,11 +245,13 @@ impl<'a> Graph<'a> {
                     options.extend(providers.filter(|name| name.name() != new.0.name()));
                 }
             }
+
             needs.push(Need {
                 subject: format!("an update or the removal of {}", other.0.name()),
                 options,
             });
         }
+
         needs
     }
 
@@ -286,6 +292,7 @@ impl<'a> Graph<'a> {
 
 /// Returns true if a build of one architecture can replace a build of the other architecture.
 fn is_compatible(a: &PackageName, b: &PackageName) -> bool {
-    let (a, b) = (arch_of(a), arch_of(b));
+    let a = arch_of(a);
+    let b = arch_of(b);
     a == b || a == "noarch" || b == "noarch"
 }

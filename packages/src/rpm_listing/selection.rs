@@ -256,6 +256,7 @@ impl<'a> Selection<'a> {
             })
             .filter(|other| !other.is_same_package(new))
             .collect();
+
         required.sort_by(|a, b| b.cmp_build(a));
         required.dedup_by(|a, b| a.is_same_package(b));
         required.reverse();
