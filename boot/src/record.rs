@@ -101,6 +101,7 @@ impl Record {
         let Some(trial) = &self.trial else {
             return Ok(None);
         };
+
         let fs = &machine.fs;
         let parameters = fs
             .read_to_string("/proc/cmdline")

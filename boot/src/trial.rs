@@ -241,6 +241,7 @@ impl<'a> Override<'a> {
             },
         };
         let stage = record.stage(machine)?;
+
         Ok(Some(Self {
             machine,
             menu,

@@ -37,7 +37,8 @@ pub(crate) fn install(machine: &Machine, trial: &Trial, timeout: Duration) -> Re
     }
 
     for name in [TIMER, STARTED_SERVICE] {
-        let (fs, link) = (&machine.fs, Path::new(WANTS).join(name));
+        let fs = &machine.fs;
+        let link = Path::new(WANTS).join(name);
         fs.create_dir_all(WANTS)
             .and_then(|()| fs.symlink(Path::new(UNITS).join(name), &link))
             .and_then(|()| fs.sync_parent(&link))

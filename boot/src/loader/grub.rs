@@ -134,7 +134,8 @@ impl Grub {
 
     /// See "The GRUB environment block" in GRUB's manual.
     async fn unwritable_storage(&self, machine: &Machine) -> Result<Option<String>> {
-        let (probe, directory) = (self.tool("probe"), self.directory.to_string_lossy());
+        let probe = self.tool("probe");
+        let directory = self.directory.to_string_lossy();
 
         let layers = run(machine, &probe, &["--target=abstraction", &directory]).await?;
         if let Some(layer) = layers.split_whitespace().next() {

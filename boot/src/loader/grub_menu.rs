@@ -37,6 +37,7 @@ fn items(script: &str) -> Vec<Item> {
         let (command @ ("menuentry" | "submenu"), arguments) = split_key(line) else {
             continue;
         };
+
         let words = shlex::split(arguments).unwrap_or_default();
         let mut option = words.iter().skip_while(|word| {
             !matches!(
@@ -57,6 +58,7 @@ fn items(script: &str) -> Vec<Item> {
             is_submenu: command == "submenu",
         });
     }
+
     items
 }
 
