@@ -98,6 +98,7 @@ impl Quorum {
                  snapshot",
             ));
         }
+
         let rest = self.without(healthy);
         if rest.voters == 0 {
             return Err(Error::refused(format!(
