@@ -16,10 +16,8 @@ pub fn stop_on_signal() -> Result<CancellationToken> {
     let listen = |kind| {
         signal(kind).map_err(|e| Error::failed("cannot install the signal handlers").because(e))
     };
-    let (mut int, mut term) = (
-        listen(SignalKind::interrupt())?,
-        listen(SignalKind::terminate())?,
-    );
+    let mut int = listen(SignalKind::interrupt())?;
+    let mut term = listen(SignalKind::terminate())?;
     let token = stop.clone();
     tokio::spawn(async move {
         tokio::select! { _ = int.recv() => {}, _ = term.recv() => {} }

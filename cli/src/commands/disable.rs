@@ -51,7 +51,8 @@ pub struct DisableCommand {
 
 impl DisableCommand {
     pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
-        let (output, dry_run) = (&self.common.output, self.dry_run.enabled);
+        let output = &self.common.output;
+        let dry_run = self.dry_run.enabled;
         let hosts = self
             .common
             .hosts(machine, Scope::Operator, dry_run, verbose)

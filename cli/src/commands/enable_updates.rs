@@ -114,7 +114,8 @@ pub struct EnableUpdatesCommand {
 
 impl EnableUpdatesCommand {
     pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
-        let (output, dry_run) = (&self.common.output, self.dry_run.enabled);
+        let output = &self.common.output;
+        let dry_run = self.dry_run.enabled;
         let hosts: Box<dyn HostSet> = match &self.server {
             Some(server) => {
                 let connect = self.common.target.connect();

@@ -59,7 +59,8 @@ pub fn command_with_grouped_help() -> Command {
 
 fn render_groups(root: &Command) -> String {
     let styles = root.get_styles();
-    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let header = styles.get_header();
+    let literal = styles.get_literal();
     let names = GROUPS.iter().flat_map(|(_, names)| names.iter());
     let width = names.map(|name| name.len()).max().unwrap_or_default();
     let groups = GROUPS.map(|(title, names)| {

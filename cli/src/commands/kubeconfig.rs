@@ -84,7 +84,8 @@ impl KubeconfigCommand {
                 MergeChange::Added => Some("add"),
                 MergeChange::Updated => Some("update"),
             };
-            let (name, file) = (&admin.name, path.display());
+            let name = &admin.name;
+            let file = path.display();
             let current = if self.use_context {
                 ", as the current context"
             } else {

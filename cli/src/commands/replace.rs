@@ -54,7 +54,8 @@ impl ReplaceCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
         let dry_run = self.removal.dry_run.enabled;
         let remote = self.connect.load_hosts(&self.config.path(), !dry_run)?;
-        let (options, progress) = (self.removal.options(), self.output.progress(verbose));
+        let options = self.removal.options();
+        let progress = self.output.progress(verbose);
         let plan = Box::pin(ReplacementPlan::new(remote, &self.old, &self.new, options)).await?;
         if !dry_run && !self.removal.confirm.yes {
             let target = prompt_target::config(&self.config.path());
@@ -78,7 +79,9 @@ impl ReplaceCommand {
 
     fn question(&self, plan: &ReplacementPlan) -> String {
         let path = self.config.path();
-        let (old, new, file) = (&self.old, &self.new, path.display());
+        let old = &self.old;
+        let new = &self.new;
+        let file = path.display();
         let role = plan.role();
         let written = if plan.is_written() {
             String::new()

@@ -49,7 +49,8 @@ pub fn parse_command_line(words: &[OsString]) -> Result<Cli, clap::Error> {
 fn move_target_flags<'a>(root: &'a Command, words: &[OsString]) -> (Vec<OsString>, &'a Command) {
     let mut rest = words.iter().cloned();
     let mut reordered: Vec<_> = rest.next().into_iter().collect();
-    let (mut command, mut flags) = (root, Vec::new());
+    let mut command = root;
+    let mut flags = Vec::new();
     while command.has_subcommands() {
         let Some(word) = rest.next() else {
             // Without a subcommand, clap prints help or an error, and the flags do not matter.

@@ -76,12 +76,10 @@ fn finding_line(finding: &DoctorFinding, hosts: Option<&str>) -> String {
 fn count_verdicts(verdicts: impl Iterator<Item = DoctorVerdict>) -> String {
     let all: Vec<DoctorVerdict> = verdicts.collect();
     let count = |verdict| all.iter().filter(|v| **v == verdict).count();
-    let (ok, warn, fail, unknown) = (
-        count(DoctorVerdict::Ok),
-        count(DoctorVerdict::Warn),
-        count(DoctorVerdict::Fail),
-        count(DoctorVerdict::Unknown),
-    );
+    let ok = count(DoctorVerdict::Ok);
+    let warn = count(DoctorVerdict::Warn);
+    let fail = count(DoctorVerdict::Fail);
+    let unknown = count(DoctorVerdict::Unknown);
     format!("{ok} ok, {warn} warn, {fail} failed, {unknown} unknown")
 }
 

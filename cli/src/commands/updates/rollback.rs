@@ -42,7 +42,8 @@ pub struct RollbackCommand {
 
 impl RollbackCommand {
     pub(super) async fn run(self, machine: &Machine, api: EditArgs) -> Result<ExitCode> {
-        let (dry_run, target) = (api.dry_run.enabled, api.into_target());
+        let dry_run = api.dry_run.enabled;
+        let target = api.into_target();
         if self.offline {
             return self.run_offline(dry_run).await;
         }
