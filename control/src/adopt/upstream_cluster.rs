@@ -43,7 +43,8 @@ pub async fn describe_cluster(
 
 /// Returns a cluster config that lists only `server`.
 fn discovery_config(server: &SshDestination) -> String {
-    let (host, ssh) = (&server.host, ssh_lines(server).join("\n"));
+    let host = &server.host;
+    let ssh = ssh_lines(server).join("\n");
     format!("vip: {NO_VIP}\nhosts: [{{host: {host}, role: server}}]\n{ssh}\n")
 }
 

@@ -344,7 +344,8 @@ async fn install_image(
 ) -> Result<()> {
     host.reached()?;
     let host = host.spec;
-    let (step, started) = (format!("operator image on {}", host.host), Instant::now());
+    let step = format!("operator image on {}", host.host);
+    let started = Instant::now();
     let Some(changed) = remote
         .change(host, &InstallImage::new(host.settings.runtime))
         .await?

@@ -53,7 +53,8 @@ pub fn first_failure(results: &RunResults<'_>) -> Option<ApplyFailure> {
 /// Returns true if the rollout stopped because an agent node was lost during its change. The change
 /// may have cut the connection, and the next run would skip that node and change another node.
 fn has_lost_canary(results: &RunResults<'_>) -> bool {
-    let (mut is_lost, mut is_stopped) = (false, false);
+    let mut is_lost = false;
+    let mut is_stopped = false;
     for (_, listed, outcome) in &results.hosts {
         match (listed.role, outcome) {
             (Role::Agent, Some(HostOutcome::Failed { unknown: true, .. })) => is_lost = true,
@@ -135,7 +136,8 @@ fn describe_unknown_keys(failures: &[(&str, &Error)]) -> Vec<String> {
             .map(|&(host, error)| ((error.chain(), error.hint.as_deref()), host)),
     );
 
-    let (mut text, mut entries) = (Vec::new(), Vec::new());
+    let mut text = Vec::new();
+    let mut entries = Vec::new();
     for ((cause, hint), names) in by_key {
         text.push(format!("{}: {cause}", shorten_names(&names)));
         entries.extend(hint.and_then(|hint| hint.rsplit_once('\n')));

@@ -45,7 +45,8 @@ impl PayloadFiles {
                 }
             }
         }
-        let (mut files, mut errors) = (Self::default(), Vec::new());
+        let mut files = Self::default();
+        let mut errors = Vec::new();
         for (source, variable) in sources {
             let path = resolve_path(directory, source);
             let text = match variable {

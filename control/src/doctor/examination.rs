@@ -125,10 +125,8 @@ pub async fn examine_cluster(remote: &RemoteHosts, checks: &[String]) -> Result<
     for (host_findings, clock) in hosts.iter_mut().zip(clocks) {
         host_findings.clock = clock;
     }
-    let (api, port) = (
-        &remote.cluster.api,
-        remote.cluster.port.unwrap_or(TcpPort::API),
-    );
+    let api = &remote.cluster.api;
+    let port = remote.cluster.port.unwrap_or(TcpPort::API);
     let compared = cross_host::compare_hosts(&hosts, api, port);
     found.extend(
         compared

@@ -596,7 +596,8 @@ impl<'a> DrillSession<'a> {
                     self.open_link(host);
                 }
             }
-            let (at, now) = (self.elapsed_us(), Instant::now());
+            let at = self.elapsed_us();
+            let now = Instant::now();
             let problems = match self.observe_cluster().await? {
                 Ok(_) if !self.is_api_stable(probers) => vec![API_UNSTABLE_MESSAGE.to_owned()],
                 Ok(_) => {
@@ -714,7 +715,8 @@ impl<'a> DrillSession<'a> {
                 .collect();
             worst_outage(&outages, changes)
         };
-        let (api_outage, write_outage) = (outage_of(version), outage_of(writes));
+        let api_outage = outage_of(version);
+        let write_outage = outage_of(writes);
         let mut errors: Vec<i64> = self
             .links
             .iter()

@@ -177,7 +177,8 @@ pub fn split_brain_time(first: usize, changes: &[HolderChange], until: i64) -> i
     let mut changes = changes.to_vec();
     changes.sort_by_key(|c| c.at);
     let mut holders = BTreeSet::from([first]);
-    let (mut total, mut since) = (0, None);
+    let mut total = 0;
+    let mut since = None;
     for change in changes.iter().filter(|c| c.at < until) {
         total += since.take().map_or(0, |since| change.at - since);
         if change.holds {

@@ -54,7 +54,8 @@ pub struct ServiceOutage {
 /// Measures the effect of a fault on a Service. `hosts` contains the name and the requests of each
 /// host, and `fault` is the period in which the fault was active.
 pub fn measure_service(hosts: &[(String, &[ServiceProbe])], fault: &Range<i64>) -> ServiceReport {
-    let (mut outages, mut not_measured) = (Vec::new(), Vec::new());
+    let mut outages = Vec::new();
+    let mut not_measured = Vec::new();
     for (host, probes) in hosts {
         match measure_host(host, probes, fault) {
             Ok(outage) => outages.push(outage),

@@ -35,7 +35,8 @@ pub async fn list_nodes(hosts: &dyn HostSet) -> Result<Vec<NodeInfo>> {
 pub async fn find_working_server(hosts: &dyn HostSet) -> Result<(&HostSpec, Vec<NodeInfo>)> {
     let started = Instant::now();
     loop {
-        let (mut failures, mut any_reached) = (Vec::new(), false);
+        let mut failures = Vec::new();
+        let mut any_reached = false;
         for server in hosts.api_servers() {
             let nodes = hosts.call(server, &ListNodes).await;
             any_reached |= !nodes

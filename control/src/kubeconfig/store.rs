@@ -70,7 +70,8 @@ pub fn store_kubeconfig(path: &Path, ours: &AdminAccess, use_context: bool) -> R
         Some(file) => Some((file.uid, file.gid)),
         None => owner_for_new(directory_of(path))?,
     };
-    let (mut real, mut backup) = (path.to_owned(), None);
+    let mut real = path.to_owned();
+    let mut backup = None;
     if let Some(file) = &old {
         real = fs::canonicalize(path).context(format!("cannot resolve {}", path.display()))?;
         backup = Some(write_backup(path, &file.content, owner)?);

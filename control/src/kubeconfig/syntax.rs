@@ -57,12 +57,14 @@ pub fn parse_yaml(text: &str) -> Result<Option<Value>, InvalidYaml> {
 /// whose meaning would be lost in deserialization. Returns false if the document is empty.
 fn check_syntax(text: &str) -> Result<bool, InvalidYaml> {
     let options = granit_parser::options! { emit_comments: false };
-    let (mut has_document, mut has_content) = (false, false);
+    let mut has_document = false;
+    let mut has_content = false;
     for next in Parser::new_from_str_with_options(text, options) {
         let (event, span) =
             next.map_err(|e| InvalidYaml::at(e.marker().line(), e.marker().col() + 1, &e.info()))?;
         if let Some(reason) = unsupported_reason(&event) {
-            let (line, column) = (span.start.line(), span.start.col() + 1);
+            let line = span.start.line();
+            let column = span.start.col() + 1;
             return Err(InvalidYaml::at(line, column, reason));
         }
         match event {

@@ -42,7 +42,8 @@ impl StaleNode {
         if self.has_same_address {
             return Ok(());
         }
-        let (name, address) = (&self.name, &self.address);
+        let name = &self.name;
+        let address = &self.address;
         let message = format!("node {name} already exists with a different address ({address})");
         Err(Error::refused(message).hint(format!(
             "if this host replaces the existing node, run `smartup remove --local {name}` on a \
@@ -150,10 +151,8 @@ pub async fn add_to_plan(
             orchestrator.set_outcome(node.host, HostOutcome::from_error(&error));
             continue;
         }
-        let (outcome, changes) = (
-            StepOutcome::WouldChange,
-            vec![StateChange::new(node.describe())],
-        );
+        let outcome = StepOutcome::WouldChange;
+        let changes = vec![StateChange::new(node.describe())];
         hosts.add_step(
             orchestrator,
             node.host,

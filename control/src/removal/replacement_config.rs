@@ -114,7 +114,8 @@ impl HostReplacement {
 
 /// Copies the entry of another host, without the address, host key and node name of that host.
 fn copy_entry(host: &SshHost, spec: &HostSpec) -> HostSpec {
-    let (mut k3s_config, mut env) = (spec.k3s_config.clone(), spec.env.clone());
+    let mut k3s_config = spec.k3s_config.clone();
+    let mut env = spec.env.clone();
     k3s_config.remove("node-name");
     k3s_config.remove("node-ip");
     env.remove("K3S_NODE_NAME");

@@ -159,7 +159,8 @@ fn collect_rows<T>(
 
 /// Lists the snapshots of `cluster` in the backup locations, or all snapshots if `cluster` is `None`.
 async fn list_stored(remote: &RemoteHosts, cluster: Option<&str>) -> Result<SnapshotList> {
-    let (mut rows, mut complete) = (Vec::new(), true);
+    let mut rows = Vec::new();
+    let mut complete = true;
     for (url, listed) in list_stores(remote).await? {
         match listed {
             Ok(listed) => rows.extend(

@@ -86,7 +86,8 @@ pub async fn preview_request(
     let blockers = find_blockers(objects, &spec, disrupted.collect()).await?;
     let lines: Vec<_> = blockers.iter().map(ToString::to_string).collect();
     if blockers.iter().any(|blocker| blocker.prevents_start) {
-        let (operation, lines) = (request.describe(), lines.join("\n  "));
+        let operation = request.describe();
+        let lines = lines.join("\n  ");
         return Err(Error::refused(format!(
             "the operator would refuse the {operation}:\n  {lines}"
         ))

@@ -171,7 +171,8 @@ pub(super) async fn blockers_of_run(
     nodes: &[String],
     simulate: SimulateUpdates,
 ) -> Result<Vec<Blocker>> {
-    let (mut sources, now) = (PlanSources::read(objects).await?, Timestamp::now());
+    let mut sources = PlanSources::read(objects).await?;
+    let now = Timestamp::now();
     for node in sources.nodes.iter_mut().filter(|n| nodes.contains(&n.name)) {
         node.run_requested = Some(now);
     }
@@ -298,10 +299,8 @@ impl ShownPlan {
             until: wait.until,
         });
         let windows = sources.nodes.iter().map(|node| {
-            let (group, common) = (
-                spec.groups.group_of(&node.labels),
-                &spec.maintenance_windows[..],
-            );
+            let group = spec.groups.group_of(&node.labels);
+            let common = &spec.maintenance_windows[..];
             let windows = group.map_or(common, |group| group.windows(common));
             (node.name.clone(), windows.to_vec())
         });
@@ -320,7 +319,8 @@ impl ShownPlan {
             blockers: Vec::new(),
             truncated: more,
         };
-        let (items, boots) = (shown.plan_items(), shown.plan_boots());
+        let items = shown.plan_items();
+        let boots = shown.plan_boots();
         shown.needs_approval = shown.updates.iter().any(|update| {
             let node = sources.nodes.iter().find(|node| node.name == update.node);
             node.is_some_and(|node| lacks_approval(&sources.spec, &node.labels, update))
@@ -369,7 +369,9 @@ fn lacks_approval(
 ) -> bool {
     let group = spec.groups.group_of(labels);
     let approval = group.and_then(|g| g.approval).unwrap_or(spec.approval);
-    let (packages, patches, boot) = (&update.packages, &update.patches, &update.boot_id);
+    let packages = &update.packages;
+    let patches = &update.patches;
+    let boot = &update.boot_id;
     let is_approved = packages.iter().all(|p| spec.approved_packages.contains(p))
         && patches.iter().all(|p| spec.approved_patches.contains(p))
         && boot.iter().all(|b| spec.approved_reboots.contains(b));

@@ -311,7 +311,8 @@ fn node_row(
     queue: &[&str],
     window_times: &WindowTimes<'_>,
 ) -> Vec<String> {
-    let (patches, packages) = (node.patches.as_ref(), node.packages.as_ref());
+    let patches = node.patches.as_ref();
+    let packages = node.packages.as_ref();
     let id = node.name();
     let report = reports.get(id);
     let reported = report.map_or("-".into(), |r| {
@@ -407,7 +408,8 @@ fn describe_reasons(
     patches: Option<&ItemsStatus>,
     describe: impl Fn(&Reason) -> String,
 ) -> String {
-    let (package_reason, patch_reason) = (pending_reason(packages), pending_reason(patches));
+    let package_reason = pending_reason(packages);
+    let patch_reason = pending_reason(patches);
     let patch_reason = patch_reason.filter(|r| Some(r) != package_reason.as_ref());
     let descriptions: Vec<_> = package_reason
         .iter()

@@ -128,7 +128,8 @@ impl ClusterUpgrade {
         }
         for (index, leg) in path.iter().enumerate() {
             if announces {
-                let (version, count) = (&leg.version, path.len());
+                let version = &leg.version;
+                let count = path.len();
                 remote
                     .console
                     .notice(&format!("Upgrade {} of {count}: k3s {version}", index + 1));

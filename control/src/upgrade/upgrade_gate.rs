@@ -89,10 +89,8 @@ impl UpgradeGate {
         });
         let settings = manager.await?.map(|manager| manager.spec);
 
-        let (api, params) = (
-            config_maps(&client),
-            ListParams::default().labels(BASELINE_LABEL),
-        );
+        let api = config_maps(&client);
+        let params = ListParams::default().labels(BASELINE_LABEL);
         let stored = retry("cannot list the health baselines", async || {
             api.list(&params).await
         })
@@ -298,7 +296,8 @@ impl UpgradeGate {
     }
 
     async fn delete_baseline(&self, node: &str) -> Result<()> {
-        let (api, name) = (config_maps(&self.client), config_map_name(node));
+        let api = config_maps(&self.client);
+        let name = config_map_name(node);
         let delete = async || match api.delete(&name, &DeleteParams::default()).await {
             Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
             result => result.map(drop),

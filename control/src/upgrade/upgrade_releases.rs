@@ -134,7 +134,8 @@ impl OfferedReleases {
     /// # Errors
     /// Fails unless the config specifies the same version for every host.
     pub async fn of_config(remote: &RemoteHosts) -> Result<Self> {
-        let (mut versions, mut binaries) = (BTreeSet::new(), BTreeSet::new());
+        let mut versions = BTreeSet::new();
+        let mut binaries = BTreeSet::new();
         let mut first_mirror = None;
         let mut is_pinned = false;
         for host in &remote.cluster.hosts {

@@ -154,7 +154,8 @@ fn env_line(name: &str, variable: &EnvVariable) -> String {
 /// Returns the entry of a node in `hosts`. The SSH destination is the address of the node, because
 /// the node name may not resolve.
 fn host_lines(node: &DescribedNode, details: Vec<String>) -> Vec<String> {
-    let (name, role) = (&node.name, node.role.config_name(node.witness));
+    let name = &node.name;
+    let role = node.role.config_name(node.witness);
     let host = node
         .address
         .parse::<IpAddr>()

@@ -74,7 +74,8 @@ pub(super) fn entries(desired: &K3sConfig, inherited: &K3sConfig) -> Vec<Entry> 
     let all = desired.iter().chain(inherited.iter());
     let keys: BTreeSet<&str> = all.map(|(key, _)| key).collect();
     let entry = |key: &str| {
-        let (own, base) = (items_of(desired, key), items_of(inherited, key));
+        let own = items_of(desired, key);
+        let base = items_of(inherited, key);
         let appends =
             is_appended(key) && base.iter().all(|item| own.contains(item)) && !order_matters(own);
         let mut items = own.to_vec();

@@ -35,7 +35,9 @@ fn status_cell(report: &NodeReport) -> String {
 /// Formats a table of the nodes, followed by the errors, the missing fixes and the installed fixes.
 pub fn format_report(nodes: &[NodeReport]) -> String {
     let time = |at: Option<Timestamp>| at.map_or_else(|| "unknown".to_owned(), in_utc);
-    let (mut summary, mut missing, mut installed) = (Vec::new(), Vec::new(), Vec::new());
+    let mut summary = Vec::new();
+    let mut missing = Vec::new();
+    let mut installed = Vec::new();
     let mut errors = Vec::new();
     for report in nodes {
         let node = &report.node;
@@ -105,7 +107,8 @@ pub fn format_csv(nodes: &[NodeReport]) -> String {
     };
     let status_cells = |status: &ShownStatus| {
         let reason = status.reason.iter().map(ToString::to_string).collect();
-        let (state, until) = (status.state.to_string(), time(status.until));
+        let state = status.state.to_string();
+        let until = time(status.until);
         [state, reason, until, status.message.clone()]
     };
     let message_cells = |message: &str| ["", "", "", message].map(str::to_owned);
@@ -130,7 +133,8 @@ pub fn format_csv(nodes: &[NodeReport]) -> String {
             add("missing", Some(&entry.fix), status, None);
         }
         for entry in &node.installed {
-            let (status, at) = (message_cells(&entry.message), Some(entry.installed_at));
+            let status = message_cells(&entry.message);
+            let at = Some(entry.installed_at);
             add("installed", Some(&entry.fix), status, at);
         }
     }

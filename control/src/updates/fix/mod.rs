@@ -89,7 +89,8 @@ async fn write_rollout(
     rollout: &FixRollout,
     withdraw: bool,
 ) -> Result<()> {
-    let (at, text) = (&rollout.request.at, json!(rollout).to_string());
+    let at = &rollout.request.at;
+    let text = json!(rollout).to_string();
     loop {
         let (stored, version) = read_rollout(objects).await?;
         if stored.is_some_and(|s| s.request.at != *at && at.0 < s.request.expires_at()) {
@@ -113,7 +114,9 @@ async fn follow(
     console: &dyn Console,
 ) -> Result<Vec<FixOutcome>> {
     let mut outcomes: Vec<FixOutcome> = Vec::new();
-    let (mut active_at, mut found_at, mut failed_at) = (Instant::now(), None, None);
+    let mut active_at = Instant::now();
+    let mut found_at = None;
+    let mut failed_at = None;
     let mut failed_polls = 0;
     loop {
         let poll = async {
@@ -180,7 +183,8 @@ struct Observation {
 }
 
 async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observation> {
-    let (manager, request) = (objects.read_manager().await?, &rollout.request);
+    let manager = objects.read_manager().await?;
+    let request = &rollout.request;
     let now = objects.api_time().await?;
     let nodes = objects.nodes.list(&ListParams::default()).await;
     let nodes = nodes.map_err(|e| api_error("cannot list the nodes", e))?;

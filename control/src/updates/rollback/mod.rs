@@ -85,7 +85,8 @@ impl<'a> RollbackPlan<'a> {
         // No blocker prevents the repair of a node whose update has not ended.
         let mut lines = self.describe();
         for rollback in self.selection.possible.iter().filter(|r| r.is_idle) {
-            let (node, request) = ([rollback.node.clone()], self.request(rollback).await?);
+            let node = [rollback.node.clone()];
+            let request = self.request(rollback).await?;
             lines.extend(preview_request(self.objects, &node, &request).await?);
         }
         Ok(lines)
@@ -114,7 +115,8 @@ impl<'a> RollbackPlan<'a> {
                 continue;
             }
 
-            let (node, request) = (vec![rollback.node.clone()], self.request(rollback).await?);
+            let node = vec![rollback.node.clone()];
+            let request = self.request(rollback).await?;
             results.extend(run_request(self.objects, node, request, stop, console).await?);
         }
 
