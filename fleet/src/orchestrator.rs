@@ -1303,10 +1303,8 @@ impl Orchestrator {
                 .map(|(n, _)| n),
             [one] => Some(*one),
             [a, b, ..] => {
-                let (a, b) = (
-                    &self.progress[*a].listed.name,
-                    &self.progress[*b].listed.name,
-                );
+                let a = &self.progress[*a].listed.name;
+                let b = &self.progress[*b].listed.name;
                 return Err(Error::refused(format!(
                     "both {a} and {b} are configured as the first server of a cluster"
                 ))
@@ -1534,7 +1532,8 @@ impl Orchestrator {
     /// Nodes can have different settings, so one success does not clear all other nodes. After the
     /// first node, no more nodes change concurrently than have succeeded.
     fn rollout_capacity(&self) -> Result<usize, String> {
-        let (mut succeeded, mut active) = (0_usize, 0);
+        let mut succeeded = 0_usize;
+        let mut active = 0;
         let started = self
             .progress
             .iter()

@@ -157,7 +157,9 @@ impl Rollout {
 /// Lists every host that failed or was skipped, with the hint of the first failure. The error has
 /// the kind of the first failure if no host succeeded, and is a plain failure otherwise.
 pub fn require_all<H: RollingHost, T>(outcomes: Vec<(&H, Outcome<T>)>) -> Result<Vec<T>> {
-    let (mut values, mut lines, mut first) = (Vec::new(), Vec::new(), None);
+    let mut values = Vec::new();
+    let mut lines = Vec::new();
+    let mut first = None;
     for (host, outcome) in outcomes {
         match outcome {
             Outcome::Done(value) => values.push(value),

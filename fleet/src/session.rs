@@ -272,7 +272,8 @@ async fn try_start_binary(
     binary: &LocalFile,
     job: &JobRequest,
 ) -> Result<StartResult> {
-    let (path, sent_by) = (binary.remote_path(), local_user());
+    let path = binary.remote_path();
+    let sent_by = local_user();
     // On a noexec mount, `test -x` fails although the file has the execute permission.
     let script = format!(
         "test -x {path} && exec {path} node --sent-by={sent_by}; \

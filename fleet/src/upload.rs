@@ -155,7 +155,8 @@ impl BinarySet {
     }
 
     fn find_next_to(exe: &Path, local: Platform, overrides: &[(String, PathBuf)]) -> Result<Self> {
-        let (mut by_arch, mut distrusted) = (BTreeMap::new(), BTreeMap::new());
+        let mut by_arch = BTreeMap::new();
+        let mut distrusted = BTreeMap::new();
         for (arch, path) in local.linux_binaries(exe) {
             let unsafe_path = if path == exe {
                 None
@@ -341,7 +342,9 @@ async fn copy_file(
         return Ok(());
     };
     let mut source = tokio::fs::File::open(&file.path).await?;
-    let (mut buffer, mut sent, mut reported) = (vec![0; 1 << 16], 0_u64, None);
+    let mut buffer = vec![0; 1 << 16];
+    let mut sent = 0_u64;
+    let mut reported = None;
     loop {
         let n = source.read(&mut buffer).await?;
         if n == 0 {

@@ -72,7 +72,8 @@ pub async fn is_direct(target: &SshTarget, options: &SshOptions) -> Result<bool>
 }
 
 async fn resolve_route(target: &SshTarget, options: &SshOptions) -> Result<Vec<RouteHop>> {
-    let (target, options) = (target.clone(), options.clone());
+    let target = target.clone();
+    let options = options.clone();
     // Resolving the route can block, because the SSH configuration can run commands.
     tokio::task::spawn_blocking(move || route_hops(&target, &options))
         .await

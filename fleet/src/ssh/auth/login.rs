@@ -299,7 +299,8 @@ async fn key_files(
     let mut candidates = Vec::new();
     for path in &identities.files {
         let (path, text) = read_key(path).await;
-        let (path, label) = (path.as_path(), format!("key {}", path.display()));
+        let path = path.as_path();
+        let label = format!("key {}", path.display());
         match text {
             Ok(text) => match key_file(path, text, passphrases, login_timeout).await {
                 Ok((public, file)) => {

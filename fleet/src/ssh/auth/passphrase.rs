@@ -58,7 +58,9 @@ impl PassphraseStore {
                 Error::failed("the key is encrypted, and an earlier passphrase prompt failed")
             });
         }
-        let (prompt, path, text) = (self.prompt.clone(), file.to_owned(), text.to_owned());
+        let prompt = self.prompt.clone();
+        let path = file.to_owned();
+        let text = text.to_owned();
         // The prompt blocks, and the key derivation from the passphrase is deliberately slow.
         let result = tokio::task::spawn_blocking(move || {
             let mut last_error = None;

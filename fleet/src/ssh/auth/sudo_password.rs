@@ -109,7 +109,8 @@ impl SudoPasswords {
             return Err(SudoFailure::WrongPassword.into_error(user));
         }
         state.prompts += 1;
-        let (prompt_fn, name) = (self.prompt_fn.clone(), user.to_owned());
+        let prompt_fn = self.prompt_fn.clone();
+        let name = user.to_owned();
         let entered = tokio::task::spawn_blocking(move || (*prompt_fn)(&name))
             .await
             .context("the sudo password prompt failed")?;

@@ -121,15 +121,13 @@ impl HostKeyVerifier {
     }
 
     fn enforce_verdict(&self, presented: &PresentedKey<'_>, verdict: KeyVerdict) -> Result<()> {
-        let (
-            RouteHop {
-                name,
-                known_as,
-                new_keys,
-                ..
-            },
-            key,
-        ) = (&self.hop, presented.describe_key());
+        let RouteHop {
+            name,
+            known_as,
+            new_keys,
+            ..
+        } = &self.hop;
+        let key = presented.describe_key();
         match verdict {
             KeyVerdict::Trusted => Ok(()),
             KeyVerdict::Revoked(location) => Err(presented.revoked_error(&location.to_string())),

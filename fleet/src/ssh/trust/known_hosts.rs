@@ -133,10 +133,8 @@ impl NamePatterns {
             return Some(Self::List(field.to_ascii_lowercase()));
         };
         let (salt, hash) = hashed.strip_prefix("1|")?.split_once('|')?;
-        let (salt, hash) = (
-            BASE64_STANDARD.decode(salt).ok()?,
-            BASE64_STANDARD.decode(hash).ok()?,
-        );
+        let salt = BASE64_STANDARD.decode(salt).ok()?;
+        let hash = BASE64_STANDARD.decode(hash).ok()?;
         (hash.len() == 20).then_some(Self::Hashed { salt, hash })
     }
 
@@ -180,10 +178,8 @@ fn parse_line(line: &str) -> Result<Option<(LineMarker, NamePatterns, KeyData)>,
         first = fields.next().ok_or("missing hostname")?;
     }
     let names = NamePatterns::parse(first).ok_or("invalid hashed hostname")?;
-    let (kind, key) = (
-        fields.next().ok_or("missing key")?,
-        fields.next().ok_or("missing key")?,
-    );
+    let kind = fields.next().ok_or("missing key")?;
+    let key = fields.next().ok_or("missing key")?;
     let key = PublicKey::from_openssh(&format!("{kind} {key}")).map_err(|_| "invalid key")?;
     Ok(Some((marker, names, key.into())))
 }
@@ -225,7 +221,8 @@ impl KnownKeys {
     /// reported in [`Self::warnings`].
     pub(in crate::ssh) fn add_file(&mut self, file: &Path, text: &str) {
         let file = Arc::new(file.to_owned());
-        let (full, bare) = (self.name.to_string(), self.name.without_port());
+        let full = self.name.to_string();
+        let bare = self.name.without_port();
         for (n, line) in text.lines().enumerate() {
             let location = LineLocation {
                 file: file.clone(),
@@ -364,7 +361,8 @@ impl KnownKeys {
         if now >= certificate.valid_before() {
             return invalid("the certificate has expired (check the system clock)".to_owned());
         }
-        let (principal, principals) = (self.name.principal(), certificate.valid_principals());
+        let principal = self.name.principal();
+        let principals = certificate.valid_principals();
         if !principals.is_empty() && !principals.iter().any(|p| p == principal) {
             return invalid(format!(
                 "the certificate is valid for {}, not for {principal}",
