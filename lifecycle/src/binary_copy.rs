@@ -56,10 +56,8 @@ impl Step for BinaryCopyStep {
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let (copy, error_context) = (
-            Path::new(self.copy),
-            format!("cannot install {}", self.copy),
-        );
+        let copy = Path::new(self.copy);
+        let error_context = format!("cannot install {}", self.copy);
         let source = host.fs.metadata(&self.own).context(&error_context)?;
         install_file(host, &self.own, copy, 0o755, self.unit).await?;
         stamp_copy(host, &source, copy).context(error_context)

@@ -105,10 +105,8 @@ pub async fn withdraw_from_api(k3s: &K3sHost, host: &Host, membership: &Membersh
         Some(_) => "another server to take over the VIP",
         None => "another server to respond through the endpoint",
     };
-    let (kubeconfig, url) = (
-        k3s::paths::kubeconfig(k3s, Role::Server),
-        membership.api_url(),
-    );
+    let kubeconfig = k3s::paths::kubeconfig(k3s, Role::Server);
+    let url = membership.api_url();
     host.wait_for(membership.api.kind(), awaited, async || {
         Ok(match k3s::check_api(k3s, &kubeconfig, &url).await {
             Ok(()) => engine::ProbeResult::Done(()),

@@ -38,7 +38,8 @@ const HOST_PORT_INTERVAL: Duration = Duration::from_secs(10);
 /// # Errors
 /// Fails if the path of the running binary is unknown.
 pub fn node_filter_plan(k3s: &K3sHost, membership: &Membership) -> Result<(StepPlan, StepPlan)> {
-    let (mut package, mut filter) = (StepPlan::default(), StepPlan::default());
+    let mut package = StepPlan::default();
+    let mut filter = StepPlan::default();
     package.push(NodeFilter::package_step());
     filter.push(NodeFilter::record_step());
     filter.push(BinaryCopyStep::new(k3s, BINARY_PATH, NodeFilter::UNIT)?);
@@ -117,7 +118,8 @@ pub async fn follow_nodes(k3s: &K3sHost) -> Result<()> {
     let (node_sender, nodes) = watch::channel(None);
     if membership.vrrp.is_some() {
         // The other loops can block on the disk, which must not delay a failover.
-        let (node_ip, port) = (membership.node_ip, membership.port);
+        let node_ip = membership.node_ip;
+        let port = membership.port;
         tokio::spawn(health::report_to_keepalived(
             k3s.clone(),
             node_ip,
@@ -218,7 +220,8 @@ async fn enforce_filter(
     mut addresses: watch::Receiver<ClusterAddresses>,
 ) {
     let mut loader = NodeFilterLoader::default();
-    let (mut membership_errors, mut load_errors) = (ErrorLog::default(), ErrorLog::default());
+    let mut membership_errors = ErrorLog::default();
+    let mut load_errors = ErrorLog::default();
     loop {
         // `apply` changes the ports and the networks without restarting this unit.
         let membership = Membership::require(k3s);
@@ -255,7 +258,8 @@ fn is_rejoining(stage: &RestoreStage) -> bool {
 /// Periodically restores the hostPort rules that a flush of the ruleset has removed, and never
 /// returns. The CNI plugin only creates the rules of a new pod.
 async fn restore_host_ports(k3s: &K3sHost) {
-    let (mut ruleset, mut errors) = (RulesetWatch::default(), ErrorLog::default());
+    let mut ruleset = RulesetWatch::default();
+    let mut errors = ErrorLog::default();
     loop {
         tokio::time::sleep(HOST_PORT_INTERVAL).await;
         if ruleset.needs_check() {

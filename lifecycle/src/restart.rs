@@ -30,7 +30,8 @@ impl RestartK3s {
     /// hold the host's lock.
     pub(crate) async fn restart(self, k3s: &K3sHost, host: &Host) -> Result<()> {
         let membership = Membership::require(k3s)?;
-        let (role, api) = (membership.role, membership.cluster_api());
+        let role = membership.role;
+        let api = membership.cluster_api();
         let unit = k3s::paths::unit(k3s, role);
         membership.node_name(k3s)?;
 

@@ -99,7 +99,8 @@ impl SettingsRequest {
 
     /// Stores the settings. Fails with a conflict if another server writes at the same time.
     async fn write(self, client: &Client) -> kube::Result<()> {
-        let (api, params) = (config_maps(client), PostParams::default());
+        let api = config_maps(client);
+        let params = PostParams::default();
         let mut map = api.get_opt(CONFIG_MAP).await?.unwrap_or_default();
         let data = map.data.get_or_insert_default();
         let changes = self.changes(data);

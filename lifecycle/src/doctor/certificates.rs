@@ -33,7 +33,8 @@ pub fn check_certificates(
     let mut findings = Vec::new();
     for c in found {
         let file = c.file.display();
-        let (not_before, not_after) = (c.not_before.as_second(), c.not_after.as_second());
+        let not_before = c.not_before.as_second();
+        let not_after = c.not_after.as_second();
         let hint = if c.is_ca {
             "follow \"Rotate the CA certificates\" in the documentation. After `k3s certificate \
              rotate-ca` alone, agent nodes cannot restart"

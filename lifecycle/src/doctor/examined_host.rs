@@ -202,7 +202,8 @@ impl ExaminedHost {
             .place
             .clone()
             .ok_or_else(|| Error::failed("this host has no usable node IP address"))?;
-        let (role, options) = (self.role().unwrap_or(Role::Server), self.options());
+        let role = self.role().unwrap_or(Role::Server);
+        let options = self.options();
         Ok(firewall::FirewallRules {
             role,
             port: self.port(),

@@ -12,7 +12,8 @@ const IDENTITY: &str = "identity";
 
 /// Returns the findings `identity` and, on a server, `cluster-settings`.
 pub(super) fn check_identity(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
-    let (member, facts) = (examined.member()?, &examined.host.facts);
+    let member = examined.member()?;
+    let facts = &examined.host.facts;
     let configured = examined.options().and_then(|options| options.node_ip);
     let address = configured.or(Some(member.node_ip).filter(|own| facts.has_address(*own)));
     let identity = member

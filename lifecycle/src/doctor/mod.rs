@@ -507,10 +507,8 @@ async fn backup_findings(k3s: &K3sHost) -> Result<Vec<DoctorFinding>> {
 /// Checks the certificate that the API server on this host presents.
 fn api_certificate_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let m = examined.member()?;
-    let (at, now) = (
-        (m.node_ip, m.port.get()).into(),
-        examined.k3s.now().as_second(),
-    );
+    let at = (m.node_ip, m.port.get()).into();
+    let now = examined.k3s.now().as_second();
     let ca = k3s::paths::server_ca(&examined.k3s);
     let ca = examined
         .k3s

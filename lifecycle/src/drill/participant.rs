@@ -330,7 +330,8 @@ impl DrillParticipant {
             REQUEST_TIMEOUT,
         )
         .await?;
-        let (node, report) = (self.k3s.node_name()?.to_string(), self.report.clone());
+        let node = self.k3s.node_name()?.to_string();
+        let report = self.report.clone();
         let mut probes = JoinSet::new();
         probes.spawn(send_requests(
             ApiRequestKind::Version,
@@ -346,7 +347,8 @@ impl DrillParticipant {
             Pace::new(WRITE_INTERVAL),
             report,
             move || {
-                let (probe, node) = (writer.clone(), node.clone());
+                let probe = writer.clone();
+                let node = node.clone();
                 async move { probe.accepts_write(&node).await }
             },
         ));
@@ -357,7 +359,8 @@ impl DrillParticipant {
     fn start_service_probes(&self) -> JoinSet<()> {
         let mut probes = JoinSet::new();
         for service in [ProbedService::Dns, ProbedService::Api] {
-            let (k3s, report) = (self.k3s.clone(), self.report.clone());
+            let k3s = self.k3s.clone();
+            let report = self.report.clone();
             probes.spawn(probe_service(k3s, self.member.role, service, report));
         }
         probes
@@ -395,9 +398,12 @@ async fn send_requests<F>(
 {
     let mut in_flight = JoinSet::new();
     loop {
-        let (response, pace_of_request, report) = (request(), pace.clone(), report.clone());
+        let response = request();
+        let pace_of_request = pace.clone();
+        let report = report.clone();
         in_flight.spawn(async move {
-            let (sent, sent_us) = (Instant::now(), monotonic_us());
+            let sent = Instant::now();
+            let sent_us = monotonic_us();
             let succeeded = response.await;
             if succeeded {
                 pace_of_request.record(sent.elapsed());
@@ -432,7 +438,8 @@ async fn probe_service(k3s: K3sHost, role: Role, service: ProbedService, report:
 
     let mut in_flight = JoinSet::new();
     loop {
-        let (client, report) = (client.clone(), report.clone());
+        let client = client.clone();
+        let report = report.clone();
         in_flight.spawn(async move {
             let sent_us = monotonic_us();
             let result = client.request().await;

@@ -53,7 +53,9 @@ pub async fn serve(k3s: &K3sHost) -> Result<()> {
     let health = monitor.next_check().await;
     let is_healthy = Arc::new(AtomicBool::new(health.accepts_traffic()));
     let listener = probe_server::listen(HEALTH_PORT).await?;
-    let (files, shared, marker) = (k3s.fs.clone(), Arc::clone(&is_healthy), stop_marker());
+    let files = k3s.fs.clone();
+    let shared = Arc::clone(&is_healthy);
+    let marker = stop_marker();
     tokio::spawn(probe_server::serve(listener, move |path: &str| {
         let is_stopping = files.exists(&marker).unwrap_or(true);
         respond(path, shared.load(Ordering::Relaxed), is_stopping)

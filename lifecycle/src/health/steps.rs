@@ -32,13 +32,12 @@ pub fn plan(machine: &Machine, k3s_unit: &str) -> Result<(StepPlan, StepPlan)> {
         stop_marker: &stop_marker(),
         delay_seconds: WITHDRAWAL_DELAY.as_secs(),
     };
-    let (service, drop_in) = (
-        service.render().context(internal)?,
-        drop_in.render().context(internal)?,
-    );
+    let service = service.render().context(internal)?;
+    let drop_in = drop_in.render().context(internal)?;
     let drop_in_path = k3s_drop_in(k3s_unit);
 
-    let (mut files, mut start) = (StepPlan::default(), StepPlan::default());
+    let mut files = StepPlan::default();
+    let mut start = StepPlan::default();
     files.push(BinaryCopyStep::new(machine, BINARY_PATH, UNIT)?);
     files.push(FileStep::new(format!("/etc/systemd/system/{UNIT}"), service).read_by(UNIT));
     files.push(FileStep::new(&drop_in_path, drop_in));

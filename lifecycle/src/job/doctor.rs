@@ -21,7 +21,8 @@ impl Job for DoctorJob {
 
     async fn run(self, context: &mut JobContext) -> Result<()> {
         context.k3s = context.k3s.with_syntax(OptionSyntax::ClusterFile);
-        let (only, password) = (self.only.clone(), self.password.clone());
+        let only = self.only.clone();
+        let password = self.password.clone();
         let examined = Arc::new(
             ExaminedHost::this_host(&context.k3s, Some(self), context.stop.clone()).await?,
         );

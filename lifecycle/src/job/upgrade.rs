@@ -74,7 +74,8 @@ impl Job for UpgradeK3s {
             within_update: false,
         };
         let upgrade = HostUpgrade::of_this_host(&context.k3s, &host, request).await?;
-        let (role, drains) = (upgrade.membership.role, upgrade.drains);
+        let role = upgrade.membership.role;
+        let drains = upgrade.drains;
         if let Some(listed) = self.role.filter(|listed| *listed != role) {
             let description =
                 format!("the host has the role {role}, but cluster.yaml specifies {listed}");

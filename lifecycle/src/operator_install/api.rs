@@ -481,7 +481,8 @@ fn desired_content(object: &DynamicObject) -> Value {
 /// Discovers every version of the listed API groups. Returns the served versions, and the names of
 /// the unavailable versions. A version whose CRD has just been deleted is in neither list.
 async fn discover_groups(client: &Client, listed: &APIGroupList) -> (Vec<ApiGroup>, Vec<String>) {
-    let (mut served, mut unavailable) = (Vec::new(), Vec::new());
+    let mut served = Vec::new();
+    let mut unavailable = Vec::new();
     for version in listed.groups.iter().flat_map(|group| &group.versions) {
         let Ok(parsed) = version.group_version.parse() else {
             continue;

@@ -58,7 +58,8 @@ pub async fn enable_updates(
         return Ok(EnableResult::default());
     }
 
-    let (manifest, options) = (&installation.manifest, &installation.options);
+    let manifest = &installation.manifest;
+    let options = &installation.options;
     let job = manifest.job()?.clone();
     let lease =
         disruption::acquire_cluster_lease(k3s, host, &client, "enabling smart updates").await?;

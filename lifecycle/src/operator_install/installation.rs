@@ -217,7 +217,8 @@ pub(super) async fn compare_with_cluster(
     installation: &Installation,
     request: &EnableRequest,
 ) -> Result<EnablePreview> {
-    let (mut changes, mut crds_change) = (Vec::new(), false);
+    let mut changes = Vec::new();
+    let mut crds_change = false;
     for object in installation.manifest.in_order() {
         let verb = match objects.dry_run(object).await? {
             DryRun::Unchanged => continue,
@@ -227,7 +228,8 @@ pub(super) async fn compare_with_cluster(
         crds_change |= object.is_crd();
         changes.push(StateChange::new(format!("{verb} {object}")));
     }
-    let (before, after) = (&installation.previous_plans, &installation.options.plans);
+    let before = &installation.previous_plans;
+    let after = &installation.options.plans;
     if before != after {
         for (verb, namespace) in [("disable", before), ("enable", after)] {
             changes.extend(namespace.as_ref().map(|namespace| {
@@ -307,7 +309,8 @@ fn manager_change(before: Option<&Value>, after: &Value) -> StateChange {
     let keys: BTreeSet<&str> = specs.flatten().map(|(key, _)| key.as_str()).collect();
     let mut lines = Vec::new();
     for key in keys {
-        let (old, new) = (before.get(key), after.get(key));
+        let old = before.get(key);
+        let new = after.get(key);
         if old != new {
             lines.extend(old.map(|value| format!("-{key}: {value}\n")));
             lines.extend(new.map(|value| format!("+{key}: {value}\n")));

@@ -98,10 +98,8 @@ pub(super) async fn revoke_plans(
         plans: Some(namespace),
         ..options.clone()
     };
-    let (previous, current) = (
-        choose_manifest(objects.host, None, &previous, image)?,
-        choose_manifest(objects.host, None, options, image)?,
-    );
+    let previous = choose_manifest(objects.host, None, &previous, image)?;
+    let current = choose_manifest(objects.host, None, options, image)?;
     for object in previous.in_deletion_order() {
         let is_still_needed = current.in_deletion_order().any(|other| {
             (&other.gvk, &other.name, &other.namespace)

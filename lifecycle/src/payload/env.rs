@@ -226,7 +226,8 @@ fn missing_variables(desired: Variables, own: &EffectiveSettings) -> Result<Vari
 /// Returns the text of [`ENV_FILE`]. Secret variables follow the line `# secrets`. Secret variables
 /// are also indented, because [`mask`] receives one line at a time.
 fn render(variables: &Variables) -> String {
-    let (mut plain, mut secrets) = (EnvFile::default(), EnvFile::default());
+    let mut plain = EnvFile::default();
+    let mut secrets = EnvFile::default();
     for (name, variable) in variables {
         let section = if variable.secret {
             &mut secrets

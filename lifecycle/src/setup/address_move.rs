@@ -41,7 +41,8 @@ impl AddressMove {
         k3s: &K3sHost,
         planned: &Membership,
     ) -> Result<Vec<PreflightFinding>> {
-        let (old_url, url) = (self.previous.api_url(), planned.api_url());
+        let old_url = self.previous.api_url();
+        let url = planned.api_url();
         let mut findings = Vec::new();
 
         if planned.serves_health()
@@ -100,7 +101,8 @@ impl Step for MoveStep {
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let (old, new) = (Membership::require(host)?.api, &self.planned.api);
+        let old = Membership::require(host)?.api;
+        let new = &self.planned.api;
         Ok(if old == *new {
             StepState::InSync
         } else {

@@ -420,7 +420,8 @@ impl HostSetup {
     /// Returns the same errors as [`HostSetup::preflight`].
     pub async fn cluster_preflight(&mut self, host: &Host) -> Result<PreflightReport> {
         let found = self.examine_cluster(host).await?;
-        let (network, cni) = (self.membership.network(), self.membership.cni);
+        let network = self.membership.network();
+        let cni = self.membership.cni;
         let mut findings = self.apply_cluster_settings(found);
         let has_new_network = self.membership.network() != network;
         if has_new_network {
@@ -555,7 +556,8 @@ impl HostSetup {
         if !self.membership.first && !self.k3s.registered {
             prepare.append(std::mem::take(&mut image));
         }
-        let (mut start, mut api) = (StepPlan::default(), k3s.own_api);
+        let mut start = StepPlan::default();
+        let mut api = k3s.own_api;
         if self.network_changed {
             // The preparation has already run, so repeat the steps that depend on the network.
             if !adopted {

@@ -42,7 +42,8 @@ impl PlannedMembership<'_> {
     pub(crate) fn decide(self) -> Result<Membership> {
         let api = self.api()?;
         let settings = self.settings()?;
-        let (options, saved) = (self.options, self.saved);
+        let options = self.options;
+        let saved = self.saved;
         let earlier = saved.filter(|_| !self.declarative);
         let dns_name = if self.adopting {
             // `adopt` changes no k3s setting, so the certificate would lack a new name.

@@ -178,7 +178,9 @@ impl SetupInputs<'_> {
     /// Resolves the API port, the node address, the VIP and the VRRP settings. Refuses to change
     /// the immutable settings of an existing member.
     async fn host_network(&self) -> Result<HostNetwork> {
-        let (request, options, facts) = (self.request, &self.request.options, &self.host.facts);
+        let request = self.request;
+        let options = &self.request.options;
+        let facts = &self.host.facts;
         let earlier = self.saved.filter(|_| !request.declarative);
         let port = api_port(self.planned, options, earlier)?;
         let existing_vrrp = existing_vrrp_settings(self.host, self.saved, &options.api)?;
@@ -365,10 +367,8 @@ fn set_new_cluster_defaults(
     {
         k3s.agent_token = Some(generate_token()?);
     }
-    let (own, key) = (
-        k3s::effective_settings(planned, options.role)?,
-        "secrets-encryption",
-    );
+    let own = k3s::effective_settings(planned, options.role)?;
+    let key = "secrets-encryption";
     k3s.secrets_encryption = options
         .secrets_encryption
         .or(k3s.requested_encryption())
@@ -401,7 +401,8 @@ fn check_api_change(
         return Ok(());
     }
 
-    let (old_kind, kind) = (saved.api.kind(), api.kind());
+    let old_kind = saved.api.kind();
+    let kind = api.kind();
     let hint = if old_kind != kind && saved.api.host() == api.host() {
         "move the cluster to another address first, because the old and the new address are both \
          in use during a move"
@@ -445,7 +446,8 @@ fn check_vrrp_agrees(old: &VrrpSettings, new: &VrrpSettings) -> Result<()> {
     if old.agrees_with(new) {
         return Ok(());
     }
-    let (old_version, new_version) = (old.version.number(), new.version.number());
+    let old_version = old.version.number();
+    let new_version = new.version.number();
     if (old_version, old.router_id, old.advert_interval)
         == (new_version, new.router_id, new.advert_interval)
     {

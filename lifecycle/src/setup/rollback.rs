@@ -137,7 +137,8 @@ impl<'a> Reconfiguration<'a> {
             return host.checkpoint.discard().map(|()| Reverted::Files);
         }
 
-        let (role, node_ip) = (self.membership.role, self.membership.node_ip);
+        let role = self.membership.role;
+        let node_ip = self.membership.node_ip;
         let (restart, ready) = k3s::config_rollback_plans(self.k3s, role, node_ip, has_restarted);
         if let Err(error) = run_plans(host, &[&restart]).await {
             // A server in a crash loop can be active briefly, and exit during the quorum check.
@@ -185,7 +186,8 @@ impl<'a> Reconfiguration<'a> {
     }
 
     fn rolled_back_error(&self, cause: Error, has_timed_out: bool) -> Error {
-        let (kind, reason) = (cause.kind, cause.reason);
+        let kind = cause.kind;
+        let reason = cause.reason;
         let mut error = cause.within("the change failed, and the previous files were restored");
         (error.kind, error.reason) = (kind, reason);
         if !has_timed_out {

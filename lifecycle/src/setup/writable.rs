@@ -18,7 +18,8 @@ pub(super) fn check_writable(machine: &Machine, file: &Path) -> Result<Option<Pr
         existing = parent;
     }
 
-    let (name, location) = (file.display(), existing.display());
+    let name = file.display();
+    let location = existing.display();
     let is_read_only = machine
         .is_read_only(existing)
         .context(format!("cannot read the mount options of {location}"))?;

@@ -189,7 +189,8 @@ fn without_trailing_comments(text: &str) -> String {
 /// Returns the part of a line before the first unquoted `#` or `!`. Quoted values stay intact,
 /// because the redactor would not recognize a truncated secret.
 fn before_comment(line: &str) -> &str {
-    let (mut quoted, mut escaped) = (false, false);
+    let mut quoted = false;
+    let mut escaped = false;
     for (at, character) in line.char_indices() {
         match character {
             _ if escaped => escaped = false,

@@ -158,7 +158,8 @@ fn redacted_files(
     redactor: &Redactor,
     mut budget: usize,
 ) -> SupportFiles {
-    let (mut files, mut missing) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut missing = Vec::new();
     for (name, text) in collected {
         match text {
             Ok(text) => files.push((name, redactor.redact(&text))),

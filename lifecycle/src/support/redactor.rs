@@ -144,7 +144,8 @@ impl Redactor {
             .flat_map(|secret| text.match_indices(secret));
         found.extend(known.map(|(at, secret)| at..at + secret.len()));
         found.sort_by_key(|range| range.start);
-        let (mut redacted, mut position) = (String::new(), 0);
+        let mut redacted = String::new();
+        let mut position = 0;
         for range in found {
             if range.start >= position {
                 redacted.extend([&text[position..range.start], REDACTED]);

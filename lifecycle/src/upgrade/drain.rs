@@ -156,7 +156,8 @@ impl Step for DrainStep {
             reason: CORDON_REASON.into(),
             stop: host.stop.clone(),
         };
-        let (client, name) = (self.drain.client().await?, self.name());
+        let client = self.drain.client().await?;
+        let name = self.name();
         k3s::drain_node(&client, &self.drain.node, &options, |message| {
             host.report_waiting(&name, message);
         })

@@ -31,7 +31,8 @@ impl NamespaceServices {
             name.is_some_and(|name| name != node && !doubtful.contains(name))
         };
 
-        let (mut replaceable, mut required) = (BTreeSet::new(), BTreeSet::new());
+        let mut replaceable = BTreeSet::new();
+        let mut required = BTreeSet::new();
         for slice in self.slices_that_follow_readiness() {
             let is_on_node = |e: &&Endpoint| e.is_ready() && e.node_name.as_deref() == Some(node);
             for endpoint in slice.endpoints().iter().filter(is_on_node) {

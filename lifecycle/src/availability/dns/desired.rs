@@ -175,7 +175,8 @@ impl ClusterDns<'_> {
 
     /// Returns the strategic merge patch for the Deployment, or `None` if nothing changes.
     pub(super) fn deployment_patch(&self) -> Option<Value> {
-        let (metadata, desired) = (&self.deployment.metadata, self.desired_replicas());
+        let metadata = &self.deployment.metadata;
+        let desired = self.desired_replicas();
         let unchanged = json!({ "metadata": { "resourceVersion": metadata.resource_version } });
         let mut patch = unchanged.clone();
 
@@ -203,7 +204,8 @@ impl ClusterDns<'_> {
     /// Adds or removes the hook and `maxSurge: 0`, but keeps values that a user has set. A surge pod
     /// can share a node with another new pod, which leaves a node without a replica after a rollout.
     fn replace_hook(&self, patch: &mut Value, adds: bool) {
-        let (old, new) = ((!adds).then(pre_stop_hook), adds.then(pre_stop_hook));
+        let old = (!adds).then(pre_stop_hook);
+        let new = adds.then(pre_stop_hook);
         let container = pod_spec(&self.deployment).and_then(|pod| pod.containers.first());
         if let Some(container) = container.filter(|container| container.lifecycle == old) {
             patch["spec"]["template"]["spec"]["containers"] =

@@ -97,11 +97,9 @@ async fn observe<'a>(
 /// Writes the changes, and returns true if there were any. The PDB is first, because a drain can be
 /// waiting for the change.
 async fn write(client: &Client, dns: &ClusterDns<'_>) -> kube::Result<bool> {
-    let (budget, deployment, service) = (
-        dns.budget_change(),
-        dns.deployment_patch(),
-        dns.service_patch(),
-    );
+    let budget = dns.budget_change();
+    let deployment = dns.deployment_patch();
+    let service = dns.service_patch();
     let params = PatchParams::default();
 
     if let Some(change) = &budget {

@@ -181,7 +181,8 @@ async fn rotate_datastore(
 
         let new = JoinToken::parse(&pending.server_token)?;
         let agent_token = JoinToken::parse(&pending.agent_token)?;
-        let (address, port) = (membership.node_ip, membership.port);
+        let address = membership.node_ip;
+        let port = membership.port;
         k3s::rotate_token(k3s, address, port, &old, &new, &agent_token).await?;
     }
 

@@ -60,10 +60,8 @@ impl SshStore {
             "{0}{1}-*-{2}.tar.age{PART_SUFFIX} {0}{1}-*-{2}_*.tar.age{PART_SUFFIX}",
             name.cluster, name.lineage, name.node
         );
-        let (part, complete) = (
-            quote(&format!("{name}{PART_SUFFIX}"))?,
-            quote(&name.to_string())?,
-        );
+        let part = quote(&format!("{name}{PART_SUFFIX}"))?;
+        let complete = quote(&name.to_string())?;
         // A broken connection also looks like the end of the input, so the command checks the size.
         let command = format!(
             "umask 077 && mkdir -p {directory} && cd {directory} && rm -f {leftovers} \
@@ -113,7 +111,8 @@ async fn run_on(
     output: &mut (impl AsyncWrite + Unpin),
 ) -> Result<()> {
     let mut process = connection.exec(command).await?;
-    let (stdin, stdout) = (process.stdin.take(), process.stdout.take());
+    let stdin = process.stdin.take();
+    let stdout = process.stdout.take();
     let send = async {
         if let (Some(mut input), Some(mut stdin)) = (input, stdin) {
             tokio::io::copy(&mut input, &mut stdin).await?;

@@ -33,7 +33,9 @@ pub struct StoredName {
 impl fmt::Display for StoredName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let taken = self.taken.strftime(TIME_FORMAT);
-        let (cluster, lineage, node) = (&self.cluster, &self.lineage, &self.node);
+        let cluster = &self.cluster;
+        let lineage = &self.lineage;
+        let node = &self.node;
         let mark = if self.verified { "" } else { UNVERIFIED };
         write!(f, "{cluster}{lineage}-{taken}-{node}{mark}{SUFFIX}")
     }
@@ -53,7 +55,9 @@ impl FromStr for StoredName {
         let unverified = text.strip_suffix(UNVERIFIED);
         let mut parts = unverified.unwrap_or(text).splitn(3, '-');
         let mut next = || parts.next().ok_or(InvalidStoredName);
-        let (digits, taken, node) = (next()?, next()?, next()?);
+        let digits = next()?;
+        let taken = next()?;
+        let node = next()?;
         let is_digits = digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_hexdigit());
         // An upload in progress has an additional suffix after `.tar.age`.
         let is_complete = !node.is_empty() && !node.contains(SUFFIX);
