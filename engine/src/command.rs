@@ -137,7 +137,8 @@ async fn run(
         .context(format!("cannot run {binary}"))?;
     let mut tails = [OutputTail::new(limit), OutputTail::new(limit)];
     let [stdout, stderr] = &mut tails;
-    let (from_stdout, from_stderr) = (child.stdout.take(), child.stderr.take());
+    let from_stdout = child.stdout.take();
+    let from_stderr = child.stderr.take();
     let completion = async {
         tokio::try_join!(
             child.wait(),
@@ -153,7 +154,8 @@ async fn run(
         Ok(completion) => {
             let (status, (), ()) =
                 completion.context(format!("cannot read the output of {binary}"))?;
-            let (code, duration) = (status.code(), started.elapsed());
+            let code = status.code();
+            let duration = started.elapsed();
             tracing::debug!(command = binary, code, ?duration, "command finished");
             Ok((code, tails))
         }

@@ -62,7 +62,8 @@ impl RetryPolicy {
     where
         Fut: Future<Output = Result<T, E>>,
     {
-        let (started, timeout) = (Instant::now(), self.timeout);
+        let started = Instant::now();
+        let timeout = self.timeout;
         Retryable::retry(attempt, self.into_backoff())
             .when(move |error: &E| is_retryable(error) && started.elapsed() < timeout)
             .await
@@ -83,7 +84,8 @@ impl RetryPolicy {
     where
         Fut: Future<Output = (S, Result<T, E>)>,
     {
-        let (started, timeout) = (Instant::now(), self.timeout);
+        let started = Instant::now();
+        let timeout = self.timeout;
         let (_, result) = RetryableWithContext::retry(attempt, self.into_backoff())
             .context(state)
             .when(move |error: &E| is_retryable(error) && started.elapsed() < timeout)

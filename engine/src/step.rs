@@ -176,7 +176,8 @@ impl<'a> StepRun<'a> {
     }
 
     async fn run_step(&mut self, step: &dyn Step) -> Result<()> {
-        let (host, total) = (self.host, self.total);
+        let host = self.host;
+        let total = self.total;
         if host.stop.is_cancelled() {
             return Err(Error::failed(format!(
                 "interrupted after {} of {total} steps",
@@ -208,7 +209,8 @@ impl<'a> StepRun<'a> {
             Ok((StepOutcome::Unchanged, _)) => self.summary.unchanged += 1,
             Ok(_) => self.summary.changed += 1,
             Err(e) => {
-                let (kind, reason) = (e.kind, e.reason);
+                let kind = e.kind;
+                let reason = e.reason;
                 let mut e = e.within(format!("step '{name}' failed"));
                 (e.kind, e.reason) = (kind, reason);
                 return Err(e);

@@ -137,7 +137,8 @@ impl FileStep {
 
     fn render_diff(&self, before: &[u8], after: &[u8]) -> Option<String> {
         let mask = self.mask?;
-        let (before, after) = (masked_text(before, mask)?, masked_text(after, mask)?);
+        let before = masked_text(before, mask)?;
+        let after = masked_text(after, mask)?;
         let path = self.path.display().to_string();
         let diff = TextDiff::from_lines(before.as_str(), after.as_str());
         let unified = diff

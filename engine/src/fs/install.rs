@@ -188,7 +188,8 @@ impl FileSystem {
 }
 
 fn same_bytes(mut a: File, mut b: File) -> std::io::Result<bool> {
-    let (mut left, mut right) = (vec![0; 1 << 18], vec![0; 1 << 18]);
+    let mut left = vec![0; 1 << 18];
+    let mut right = vec![0; 1 << 18];
     loop {
         let n = fill_buffer(&mut a, &mut left)?;
         if n != fill_buffer(&mut b, &mut right)? || left[..n] != right[..n] {
