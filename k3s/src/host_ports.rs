@@ -296,7 +296,8 @@ impl LostHostPorts {
         let addresses: Vec<String> = result.ips.into_iter().filter_map(|ip| ip.address).collect();
         let ipv6_only = !addresses.is_empty() && addresses.iter().all(|ip| ip.contains(':'));
         let args: BTreeMap<String, String> = entry.cni_args.into_iter().collect();
-        let (namespace, name) = (args.get("K8S_POD_NAMESPACE")?, args.get("K8S_POD_NAME")?);
+        let namespace = args.get("K8S_POD_NAMESPACE")?;
+        let name = args.get("K8S_POD_NAME")?;
         Some(Self {
             pod: format!("{namespace}/{name}"),
             ports,

@@ -263,7 +263,8 @@ impl EffectiveSettings {
     /// Returns the sorted names of the k3s settings whose values differ between `self` and `other`,
     /// as returned by [`Self::to_config`]. `config` and `data-dir` are ignored.
     pub fn differing_keys(&self, other: &Self) -> Vec<String> {
-        let (ours, theirs) = (self.to_config(), other.to_config());
+        let ours = self.to_config();
+        let theirs = other.to_config();
         let keys: BTreeSet<&str> = ours
             .iter()
             .chain(theirs.iter())

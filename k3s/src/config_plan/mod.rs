@@ -117,7 +117,8 @@ impl HostConfig {
     pub(crate) fn plan(&self, settings: &K3sSettings) -> Result<ConfigPlan> {
         let mut desired = self.desired(&settings.config, settings.declarative);
         let mut sources = self.sources_with(&settings.env, settings.declarative);
-        let (mut own_flags, mut flags) = (K3sFlags::default(), K3sFlags::default());
+        let mut own_flags = K3sFlags::default();
+        let mut flags = K3sFlags::default();
         let mut node_timing = None;
         if self.installation.origin == Origin::Managed {
             let own = OwnFlags {
@@ -322,7 +323,8 @@ fn check_takes_effect(key: &str, drop_in: &K3sConfig, effective: &EffectiveSetti
         return Ok(());
     }
     let takes_effect = if is_appended(key) {
-        let (written, merged) = (items_of(drop_in, key), effective.values(key));
+        let written = items_of(drop_in, key);
+        let merged = effective.values(key);
         // Of several items of the form NAME=VALUE, the last item takes effect.
         written.iter().all(|item| {
             let name = item.split_inclusive('=').next().unwrap_or_default();

@@ -24,7 +24,8 @@ impl K3sSettings {
     /// # Errors
     /// Fails if [`Self::predict`] fails.
     pub fn report_warnings(&self, k3s: &K3sHost, host: &Host) -> Result<()> {
-        let (present, predicted) = (effective_settings(k3s, self.role)?, self.predict(k3s)?);
+        let present = effective_settings(k3s, self.role)?;
+        let predicted = self.predict(k3s)?;
         let warn = |message: &str, hint: &str| {
             host.reporter
                 .warn(message.to_owned(), Some(hint.to_owned()));

@@ -64,10 +64,8 @@ pub async fn download_source(k3s: &K3sHost, host: &Host, source: &K3sSource) -> 
 /// Fails if the file is unreadable.
 pub fn fetched_source(machine: &Machine, path: PathBuf) -> Result<K3sSource> {
     let context = format!("cannot read {}", path.display());
-    let (sha256, size) = (
-        machine.fs.hash(&path).context(&context)?,
-        machine.fs.metadata(&path).context(&context)?.len(),
-    );
+    let sha256 = machine.fs.hash(&path).context(&context)?;
+    let size = machine.fs.metadata(&path).context(&context)?.len();
     Ok(K3sSource::Sent { path, sha256, size })
 }
 
@@ -338,7 +336,8 @@ async fn download_release(
             File::options().write(true).create(true).truncate(true),
         )
         .context(&description)?;
-    let (mut sum, mut received) = (Sha256::new(), 0_u64);
+    let mut sum = Sha256::new();
+    let mut received = 0_u64;
     while let Some(chunk) = body
         .chunk()
         .await

@@ -64,7 +64,8 @@ impl Step for GracefulShutdownStep {
 
     async fn apply(&self, host: &Host) -> Result<()> {
         // The directories get the modes that k3s uses. A reset removes them with the data of k3s.
-        let (fs, directory) = (&host.fs, self.directory());
+        let fs = &host.fs;
+        let directory = self.directory();
         fs.create_dir_all(paths::data(&self.k3s))
             .and_then(|()| fs.create_private_dir_all(&directory))
             .context(format!("cannot create {}", directory.display()))?;

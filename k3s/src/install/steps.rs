@@ -279,7 +279,8 @@ fn env_step(
     if let Some(vendor) = vendor {
         flags.remove_all(&vendor.flags);
     }
-    let (role, settings) = (settings.role, settings.clone());
+    let role = settings.role;
+    let settings = settings.clone();
     EnvFile::edit_step(role, move |current| {
         render_environment(
             EnvFile::parse(current.unwrap_or_default()),

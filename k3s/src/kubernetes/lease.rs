@@ -394,7 +394,8 @@ impl ClusterLease {
         let lost = CancellationToken::new();
         let lost_signal = lost.clone();
         let renewing = tokio::spawn(async move {
-            let (mut delay, mut renewed_at) = (RENEW_INTERVAL, Instant::now());
+            let mut delay = RENEW_INTERVAL;
+            let mut renewed_at = Instant::now();
             loop {
                 sleep(delay).await;
                 let mut renewal = std::pin::pin!(renewed.renew());

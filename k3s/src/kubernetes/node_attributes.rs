@@ -83,7 +83,9 @@ fn labels_patch(
     previous: &NodeAttributes,
     desired: &NodeAttributes,
 ) -> (Map<String, Value>, Vec<String>) {
-    let (present, mut patch, mut changes) = (node.labels(), Map::new(), Vec::new());
+    let present = node.labels();
+    let mut patch = Map::new();
+    let mut changes = Vec::new();
     for (key, value) in &desired.labels {
         if present.get(key.as_str()).map(String::as_str) != Some(value.as_str()) {
             changes.push(format!("set label {key}={value}"));

@@ -158,7 +158,8 @@ impl Handover {
     }
 
     async fn restart(&self, host: &Host) -> Result<()> {
-        let (systemd, unit) = (&host.systemd, self.installation.unit.as_str());
+        let systemd = &host.systemd;
+        let unit = self.installation.unit.as_str();
         let step = format!("unit {unit}");
         systemd.reset_failed(unit).await?;
         systemd.restart_unit(unit).await?;

@@ -40,7 +40,8 @@ const UNSUPPORTED: [&str; 3] = [
 /// Fails if the rules cannot be removed.
 pub(crate) async fn remove_rules(k3s: &K3sHost) -> Result<()> {
     for command in iptables_commands(k3s)? {
-        let (save, restore) = (format!("{command}-save"), format!("{command}-restore"));
+        let save = format!("{command}-save");
+        let restore = format!("{command}-restore");
         let mut failures = 0;
         while let Some(out) = try_to_remove(k3s, &save, &restore).await? {
             failures += 1;

@@ -244,7 +244,8 @@ pub fn prepared_key(k3s: &K3sHost) -> Result<Option<String>> {
 /// # Errors
 /// Fails if a file cannot be written or deleted.
 pub fn prepare_secrets_encryption(k3s: &K3sHost, key: Option<&str>) -> Result<()> {
-    let (config, state) = (server_path(k3s, CONFIG), server_path(k3s, STATE));
+    let config = server_path(k3s, CONFIG);
+    let state = server_path(k3s, STATE);
     let Some(key) = key else {
         k3s.fs.remove_file(&config)?;
         return k3s.fs.remove_file(&state);

@@ -67,7 +67,8 @@ impl SharedFiles {
     pub(crate) fn decrypt(sealed: &[u8], token: &JoinToken) -> Option<Self> {
         let (salt, sealed) = std::str::from_utf8(sealed).ok()?.split_once(':')?;
         let mut key = [0; 32];
-        let (salt, secret) = (salt.as_bytes(), token.password().as_bytes());
+        let salt = salt.as_bytes();
+        let secret = token.password().as_bytes();
         pbkdf2::derive(
             pbkdf2::PBKDF2_HMAC_SHA1,
             PBKDF2_ITERATIONS,

@@ -53,7 +53,8 @@ pub(crate) struct LostWritesStep {
 impl LostWritesStep {
     /// Returns the files and directories to remove, in the order of their removal.
     pub(crate) async fn damaged_paths(&self) -> Result<Vec<PathBuf>> {
-        let (fs, data) = (&self.k3s.fs, paths::data(&self.k3s));
+        let fs = &self.k3s.fs;
+        let data = paths::data(&self.k3s);
         let mut damaged = Vec::new();
 
         // Without the pause binary, no pod can run, although the node becomes Ready. k3s imports
@@ -61,7 +62,8 @@ impl LostWritesStep {
         let containerd = data.join("agent/containerd");
         let layers =
             fs.entries(containerd.join("io.containerd.snapshotter.v1.overlayfs/snapshots"))?;
-        let (mut has_damaged, mut has_intact) = (false, false);
+        let mut has_damaged = false;
+        let mut has_intact = false;
         for layer in layers {
             let pause = layer.join("fs/pause");
             has_damaged |= self.is_damaged_pause_layer(&layer.join("fs"))?;
@@ -96,7 +98,8 @@ impl LostWritesStep {
 
     /// A workload's layer can also consist of an empty `/pause`, for example after `touch`.
     fn is_damaged_pause_layer(&self, layer: &Path) -> Result<bool> {
-        let (fs, pause) = (&self.k3s.fs, layer.join("pause"));
+        let fs = &self.k3s.fs;
+        let pause = layer.join("pause");
         if !self.is_empty(&pause)? || fs.entries(layer)?.len() != 1 {
             return Ok(false);
         }

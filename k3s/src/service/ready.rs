@@ -203,7 +203,8 @@ impl NodeStep {
             Err(missing) => return Ok(Some(missing)),
         };
         let name = self.k3s.node_name()?;
-        let (kubeconfig, node_name) = (path.as_path(), name.as_str());
+        let kubeconfig = path.as_path();
+        let node_name = name.as_str();
         let found = RetryPolicy::after_delays(RETRY_DELAYS)
             .run_with_state(
                 cache,

@@ -39,7 +39,8 @@ pub fn config_rollback_plans(
     let mut start = StartStep::new(k3s, role, node_ip, false);
     start.is_repair = has_restarted;
 
-    let (mut restart, mut ready) = (StepPlan::default(), StepPlan::default());
+    let mut restart = StepPlan::default();
+    let mut ready = StepPlan::default();
     restart.push(start);
     ready.push(NodeStep {
         k3s: k3s.clone(),

@@ -167,7 +167,8 @@ impl<'a> StartupWatch<'a> {
         let lines = last_lines(self.host, &self.unit, 10, None)
             .await
             .join("\n  ");
-        let (kind, hint) = (error.kind, error.hint.clone());
+        let kind = error.kind;
+        let hint = error.hint.clone();
         let mut e = Error::failed(format!(
             "{}\n  last log lines of {}:\n  {lines}",
             error.message, self.unit

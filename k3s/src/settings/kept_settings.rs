@@ -53,7 +53,8 @@ impl KeptSetting {
         if installation.origin == Origin::Managed {
             return Ok(());
         }
-        let (path, mut config) = (installation.drop_in(DropIn::Kept), K3sConfig::default());
+        let path = installation.drop_in(DropIn::Kept);
+        let mut config = K3sConfig::default();
         self.set(&mut config, "true", &installation.sources(k3s)?, &path)
     }
 

@@ -74,7 +74,8 @@ pub async fn unknown_flags(
     role: Role,
     flags: &K3sFlags,
 ) -> Result<K3sFlags> {
-    let (mut unknown, mut known) = (Vec::new(), flags.iter().collect::<Vec<_>>());
+    let mut unknown = Vec::new();
+    let mut known = flags.iter().collect::<Vec<_>>();
     while !known.is_empty() {
         let words: Vec<&str> = [role.as_str()]
             .into_iter()

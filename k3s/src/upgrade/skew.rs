@@ -72,7 +72,8 @@ pub fn may_change_server(name: &str, to: &K3sVersion, nodes: &[RunningNode]) -> 
         if node.name == name {
             check_forward(name, &node.version, to)?;
         }
-        let (node_name, version) = (&node.name, &node.version);
+        let node_name = &node.name;
+        let version = &node.version;
         match node.role {
             Role::Server if to.minor_number() > version.minor_number() + 1 => {
                 let next = format!("v{}.{}", version.major_number(), version.minor_number() + 1);
@@ -121,7 +122,8 @@ pub fn may_join(
     own: &K3sVersion,
     cluster: &K3sVersion,
 ) -> Result<()> {
-    let (newer, older) = (own.minor() > cluster.minor(), own.minor() < cluster.minor());
+    let newer = own.minor() > cluster.minor();
+    let older = own.minor() < cluster.minor();
     let reason = match role {
         Role::Server if newer || older => {
             "a joining server must have the same minor version as the existing servers"

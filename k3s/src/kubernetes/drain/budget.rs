@@ -30,18 +30,17 @@ impl DisruptionBudget {
     /// selector selects all pods in the namespace. In `policy/v1beta1`, an empty selector selects
     /// no pods.
     fn from_pdb(pdb: PodDisruptionBudget, empty_selects_all: bool) -> Self {
-        let (namespace, name) = (pdb.namespace().unwrap_or_default(), pdb.name_any());
+        let namespace = pdb.namespace().unwrap_or_default();
+        let name = pdb.name_any();
         let selector = pdb
             .spec
             .and_then(|s| s.selector)
             .and_then(|s| Selector::try_from(s).ok());
         let selector = selector.filter(|s| empty_selects_all || !s.selects_all());
         let status = pdb.status.unwrap_or_default();
-        let (healthy, needed, allowed) = (
-            status.current_healthy,
-            status.desired_healthy,
-            status.disruptions_allowed,
-        );
+        let healthy = status.current_healthy;
+        let needed = status.desired_healthy;
+        let allowed = status.disruptions_allowed;
         Self {
             namespace,
             name,

@@ -283,7 +283,8 @@ fn refuse_blocked(node: &str, plan: &DrainPlan<'_>) -> Result<()> {
 /// Returns a message that names each `PodDisruptionBudget` that blocks the eviction of `pod`, or
 /// `None` if no budget blocks the eviction.
 fn describe_blocking_budgets(pod: &Pod, budgets: &[DisruptionBudget]) -> Option<String> {
-    let (name, blocking) = (PodName::of_pod(pod), budget::blocking_budgets(pod, budgets));
+    let name = PodName::of_pod(pod);
+    let blocking = budget::blocking_budgets(pod, budgets);
     match &blocking.iter().map(ToString::to_string).collect::<Vec<_>>()[..] {
         [] => None,
         [one] => Some(format!("eviction of {name} is blocked by {one}")),

@@ -327,7 +327,8 @@ fn owner_patch(hash: Option<&str>, released_from: Option<&str>) -> Value {
 async fn patch_status(client: &Client, pod: &Pod, patch: &Value) -> kube::Result<()> {
     let PodName { namespace, name } = PodName::of_pod(pod);
     let pods = Api::<Pod>::namespaced(client.clone(), &namespace);
-    let (params, patch) = (PatchParams::default(), Patch::Strategic(patch));
+    let params = PatchParams::default();
+    let patch = Patch::Strategic(patch);
     pods.patch_status(&name, &params, &patch).await.map(drop)
 }
 
@@ -344,7 +345,8 @@ pub(super) async fn restore_pods(client: &Client, node: &str) -> Result<()> {
                 Err(kube::Error::Api(status)) if status.code == 404 => {}
                 // A single pod must not keep the node cordoned.
                 Err(kube::Error::Api(status)) if status.code != 429 && status.code < 500 => {
-                    let (name, cause) = (PodName::of_pod(pod), &status.message);
+                    let name = PodName::of_pod(pod);
+                    let cause = &status.message;
                     tracing::warn!("cannot return pod {name} to its ReplicaSet: {cause}");
                 }
                 restored => restored?,
