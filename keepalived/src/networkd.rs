@@ -167,7 +167,8 @@ fn decide(files: &[(PathBuf, String)], own_drop_in: &Path) -> Decision {
 
 /// Returns the last value of `KeepConfiguration=` in the `[Network]` sections of a file.
 fn keep_configuration(text: &str) -> Option<&str> {
-    let (mut section, mut last) = ("", None);
+    let mut section = "";
+    let mut last = None;
     for line in text.lines().map(str::trim) {
         if line.starts_with('[') {
             section = line;

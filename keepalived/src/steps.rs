@@ -33,7 +33,8 @@ const ADDRESS_PROTOCOL: &str = "18\tkeepalived\t# added by keepalived\n";
 /// # Errors
 /// Fails if a template cannot be rendered.
 pub fn plan(settings: &KeepalivedSettings) -> Result<(StepPlan, StepPlan)> {
-    let (mut plan, mut start) = (StepPlan::default(), StepPlan::default());
+    let mut plan = StepPlan::default();
+    let mut start = StepPlan::default();
     plan.push(FileStep::new(paths::CHECK, settings.check_script()?).with_mode(0o755));
     plan.push(FileStep::new(settings.k3s_drop_in_path(), k3s_drop_in()?));
     plan.push(FileStep::new(paths::DROP_IN, drop_in()?));

@@ -38,7 +38,8 @@ pub(super) fn read_claim(packet: &[u8], address: Ipv4Addr) -> Option<AddressClai
     }
     let operation = u16::from_be_bytes([packet[6], packet[7]]);
     let mac = MacAddress(*packet[8..].first_chunk()?);
-    let (sender, target) = (ipv4_at(packet, 14)?, ipv4_at(packet, 24)?);
+    let sender = ipv4_at(packet, 14)?;
+    let target = ipv4_at(packet, 24)?;
     let kind = if sender == address {
         ClaimKind::Holds
     } else if operation == REQUEST && sender.is_unspecified() && target == address {

@@ -10,7 +10,8 @@ use super::{MacAddress, arp, ndp, vrrp};
 /// checksum.
 pub fn read_packet(packet: &[u8]) {
     read_any(packet);
-    let (source, group) = (Ipv6Addr::LOCALHOST, Ipv6Addr::UNSPECIFIED);
+    let source = Ipv6Addr::LOCALHOST;
+    let group = Ipv6Addr::UNSPECIFIED;
     for (protocol, offset) in [(vrrp::PROTOCOL, 6), (ndp::PROTOCOL, 2)] {
         let mut payload = packet.to_vec();
         let Some(sum) = payload.get_mut(offset..offset + 2) else {

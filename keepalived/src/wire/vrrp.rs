@@ -66,7 +66,9 @@ impl fmt::Debug for ObservedPassword {
 pub(super) fn parse_advertisement(packet: &[u8]) -> Option<VrrpAdvertisement> {
     let ip = on_link(packet, PROTOCOL)?;
     let header: &[u8; 8] = ip.payload.first_chunk()?;
-    let (version, kind, count) = (header[0] >> 4, header[0] & 15, usize::from(header[3]));
+    let version = header[0] >> 4;
+    let kind = header[0] & 15;
+    let count = usize::from(header[3]);
     if kind != ADVERTISEMENT || header[1] == 0 {
         return None;
     }
