@@ -16,10 +16,12 @@ pub(crate) async fn closing_ports(
     machine: &Machine,
     rules: &FirewallRules,
 ) -> Result<Vec<StateChange>> {
-    let (required, ssh_ports) = (rules.required_rules(), ssh::ssh_ports(machine).await?);
+    let required = rules.required_rules();
+    let ssh_ports = ssh::ssh_ports(machine).await?;
     let mut closing = BTreeMap::new();
     for listener in engine::listeners(machine)? {
-        let (port, protocol) = (listener.port, listener.protocol);
+        let port = listener.port;
+        let protocol = listener.protocol;
         if will_close(listener.address, port, protocol, &required, &ssh_ports) {
             closing.entry((port, protocol.as_str())).or_insert(listener);
         }

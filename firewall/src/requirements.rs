@@ -149,7 +149,8 @@ impl FirewallRules {
 
     /// Returns the rules that k3s, keepalived and the health endpoint require.
     fn cluster_rules(&self) -> Vec<FirewallRule> {
-        let (api, is_server) = (self.port.get(), self.role == Role::Server);
+        let api = self.port.get();
+        let is_server = self.role == Role::Server;
         let ports = [
             (is_server && !self.omits_api_port).then_some(tcp(api, api)),
             self.health.then_some(tcp(HEALTH_PORT, HEALTH_PORT)),

@@ -52,7 +52,8 @@ pub(crate) async fn required_states(
     host: &Host,
     rules: &FirewallRules,
 ) -> Result<(Vec<RuleState>, OmittedRules)> {
-    let (required, subnets) = (rules.required_rules(), node_subnets(host, rules));
+    let required = rules.required_rules();
+    let subnets = node_subnets(host, rules);
     let interface = rules.interface.as_str();
     let mut states = firewalld
         .rule_states(&required, interface, &subnets)

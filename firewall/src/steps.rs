@@ -43,7 +43,8 @@ const QUEUE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// # Errors
 /// Fails if systemd does not respond.
 pub async fn plan(host: &Host, rules: &FirewallRules) -> Result<StepPlan> {
-    let (mut plan, rules) = (StepPlan::default(), rules.clone());
+    let mut plan = StepPlan::default();
+    let rules = rules.clone();
     match Backend::detect(host, rules.settings.mode()).await? {
         None => {}
         Some(Backend::Ufw) => plan.push(UfwRulesStep { rules }),

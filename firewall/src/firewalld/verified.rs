@@ -72,10 +72,8 @@ impl Fingerprint {
         files: &[FileStamp],
         now: Duration,
     ) -> Self {
-        let (required, interface) = (
-            [rules.required_rules(), rules.implicit_public_rules()],
-            rules.interface.as_str(),
-        );
+        let required = [rules.required_rules(), rules.implicit_public_rules()];
+        let interface = rules.interface.as_str();
         // If the debug format changes, the only effect is one more round of queries.
         let inputs = format!("{required:?} {interface} {subnets:?} {files:?}\n{kernel_rules}");
         Self {

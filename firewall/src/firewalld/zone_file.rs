@@ -45,7 +45,8 @@ pub(crate) fn record_zone_files(host: &Host, zone: &str) -> Result<()> {
 /// make. firewalld detects the restored files without a reload.
 pub(crate) fn restore_zone_files(machine: &Machine, files: &ZoneFiles) -> Result<UndoneChange> {
     let zone = &files.zone;
-    let (path, backup) = (custom_path(zone), backup_path(zone));
+    let path = custom_path(zone);
+    let backup = backup_path(zone);
     let current = machine.fs.read_optional(&path)?;
     if current == files.current && machine.fs.read_optional(&backup)? == files.backup {
         return Ok(UndoneChange::already_gone(format!(

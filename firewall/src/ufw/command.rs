@@ -68,7 +68,8 @@ impl UfwCommand {
                 .map(|peer| command(format!("allow from {peer}"), "input", format!("-s {peer}")))
                 .collect(),
             FirewallRule::Source { net } => {
-                let (from, to) = (format!("-s {net}"), format!("-d {net}"));
+                let from = format!("-s {net}");
+                let to = format!("-d {net}");
                 vec![
                     command(format!("allow from {net}"), "input", from.clone()),
                     command(format!("route allow from {net}"), "forward", from),

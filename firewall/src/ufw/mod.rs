@@ -164,10 +164,8 @@ struct UfwState {
 
 impl UfwState {
     async fn read(machine: &Machine, rules: &FirewallRules) -> Result<Self> {
-        let (added, loaded) = (
-            added_rules(machine).await?,
-            is_loaded(machine, rules.ipv6).await?,
-        );
+        let added = added_rules(machine).await?;
+        let loaded = is_loaded(machine, rules.ipv6).await?;
         let mut commands = Vec::new();
         for rule in rules.required_rules() {
             for command in UfwCommand::for_rule(&rule, rules) {
