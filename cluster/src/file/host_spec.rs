@@ -319,7 +319,8 @@ fn read_host(
     let keys: HostKeys = read_mapping(reader, node, "the host entry", HOST_EXAMPLE)?;
     let mut own = keys.inherited;
     let level = own.take_level(reader, Scope::Host);
-    let (host, role) = (keys.host?, keys.role?);
+    let host = keys.host?;
+    let role = keys.role?;
     let common = &shared.all;
     let k3s_role = role.k3s_role();
     let mut merged = shared.roles.merge(&shared.level, k3s_role, &level);

@@ -86,8 +86,10 @@ pub(super) fn read_updates(
     table: YamlTable,
     rules: &UpdatesRules,
 ) -> Value {
-    let (at, schema) = (table.at, rules.key_schema());
-    let (problems_before, mut spec) = (reader.problems.len(), Map::new());
+    let at = table.at;
+    let schema = rules.key_schema();
+    let problems_before = reader.problems.len();
+    let mut spec = Map::new();
     for (key, node) in table.into_entries() {
         let problems = reader.problems.len();
         let Some(value) = read_field(reader, &key, &node, &schema, "updates") else {

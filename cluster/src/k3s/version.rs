@@ -101,7 +101,9 @@ impl VersionParts {
         let mut numbers = core
             .split('.')
             .map(|n| n.parse::<u32>().ok().map(u64::from));
-        let (major, minor, patch) = (numbers.next()??, numbers.next()??, numbers.next()??);
+        let major = numbers.next()??;
+        let minor = numbers.next()??;
+        let patch = numbers.next()??;
         let parts = Self {
             major,
             minor,
