@@ -44,8 +44,10 @@ pub fn init_logging(cli: &Cli) -> Result<()> {
         Some(filter) => parse_log_filter(&filter)?,
         None => verbosity_filter(cli.verbose),
     };
+
     let stderr = stderr_layer(cli.log_format, is_plain);
     let registry = tracing_subscriber::registry();
+
     if let Some(log) = cli.forwarded_log() {
         // The records of libraries are not forwarded, because kube can log the body of a response.
         let forwarding = tracing_subscriber::fmt::layer()

@@ -22,8 +22,10 @@ fn main() -> ExitCode {
     lifecycle::version::set_build(BUILD);
     // The process memory can contain cluster secrets.
     let _ = engine::platform::protect_memory();
+
     let args: Vec<_> = std::env::args_os().collect();
     let cli = parse_command_line(&args).unwrap_or_else(|e| e.exit());
+
     if let Err(e) = logging::init_logging(&cli) {
         return exit::report_error(&e);
     }
@@ -49,6 +51,7 @@ fn main() -> ExitCode {
         engine::log_run(&machine, &command_line, None, result.as_ref().err()).await;
         result
     });
+
     match result {
         Ok(code) => code,
         Err(e) => exit::report_error(&e),

@@ -19,6 +19,7 @@ pub fn stop_on_signal() -> Result<CancellationToken> {
     let mut int = listen(SignalKind::interrupt())?;
     let mut term = listen(SignalKind::terminate())?;
     let token = stop.clone();
+
     tokio::spawn(async move {
         tokio::select! { _ = int.recv() => {}, _ = term.recv() => {} }
         token.cancel();
@@ -33,8 +34,10 @@ pub fn stop_twice() -> Result<CancellationToken> {
     if let Some(stop) = STOP.get() {
         return Ok(stop.clone());
     }
+
     let stop = stop_on_signal()?;
     let token = stop.clone();
+
     tokio::spawn(async move {
         token.cancelled().await;
         anstream::eprintln!(
@@ -44,5 +47,6 @@ pub fn stop_twice() -> Result<CancellationToken> {
             std::process::exit(130);
         }
     });
+
     Ok(STOP.get_or_init(|| stop).clone())
 }

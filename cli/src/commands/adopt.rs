@@ -71,10 +71,12 @@ impl AdoptCommand {
         if !self.confirm.yes && !self.dry_run {
             output::require_terminal()?;
         }
+
         let api = api_address(self.vip, self.endpoint.as_ref());
         let mut path = self.config.path();
         // The directory must exist until the run has read the config and its secrets.
         let temporary;
+
         if let (Some(server), Some(api)) = (&self.server, &api) {
             let config = self.generate(server, api).await?;
             if self.dry_run && !self.write_config {
@@ -89,6 +91,7 @@ impl AdoptCommand {
             } else {
                 save_config(&path, server, &config)?;
             }
+
             for warning in &config.warnings {
                 anstream::eprintln!("warning: {warning}");
             }
@@ -96,9 +99,12 @@ impl AdoptCommand {
 
         let remote = self.connect.load_hosts(&path, !self.dry_run)?;
         let remote = Deployment::new(remote, Goal::Adoption)?;
+
         let agreed = (!self.dry_run).then_some(self.confirm.yes);
         let progress = self.output.progress(verbose);
+
         let (orchestrator, hosts) = run_apply(&[], progress, &remote, None, agreed).await?;
+
         let results = orchestrator.results();
         print_report(
             &self.output,

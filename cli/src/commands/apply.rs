@@ -136,6 +136,7 @@ impl ApplyCommand {
         if !self.confirm.yes {
             output::require_terminal()?;
         }
+
         if self.watch {
             let load = || self.common.load(true);
             let apply = async |remote: &Deployment| {
@@ -146,6 +147,7 @@ impl ApplyCommand {
             Box::pin(apply_changes(&file, &Terminal, &load, apply)).await?;
             return Ok(ExitCode::SUCCESS);
         }
+
         let (code, _) = self.apply_once(&self.common.load(true)?, verbose).await?;
         Ok(code)
     }
@@ -194,6 +196,7 @@ impl PlanCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
         let remote = self.common.load(false)?;
         let output = self.common.output.without_markdown();
+
         let (orchestrator, hosts) = run_apply(
             &self.common.only,
             output.progress(verbose),
@@ -203,6 +206,7 @@ impl PlanCommand {
         )
         .await?;
         let results = orchestrator.results();
+
         let code = if self.common.output.format.output == PlanFormat::Markdown {
             let text = plan_as_markdown(&results, &*hosts, &self.common.config.path());
             anstream::println!("{text}");

@@ -107,6 +107,7 @@ impl ConfigCommand {
                 output::print_data(&data, output, |_| cluster_summary(&name, &cluster))?;
             }
         }
+
         Ok(ExitCode::SUCCESS)
     }
 }

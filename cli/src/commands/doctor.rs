@@ -70,6 +70,7 @@ impl DoctorCommand {
                     .any(|f| f.finding.verdict == DoctorVerdict::Fail)
             }
         };
+
         Ok(report_code(!failed))
     }
 }

@@ -102,6 +102,7 @@ impl DrainCommand {
     pub async fn run(self) -> Result<ExitCode> {
         let client = self.api.open_client(REQUEST_TIMEOUT).await?;
         refuse_while_updating(&client, &self.node).await?;
+
         let options = DrainOptions {
             timeout: self.timeout,
             rules: DrainRules {
@@ -111,15 +112,18 @@ impl DrainCommand {
             reason: CORDON_REASON.into(),
             stop: stop_on_signal()?,
         };
+
         if self.dry_run.enabled {
             let changes = k3s::preview_drain(&client, &self.node, &options.rules).await?;
             return print_dry_run(changes, OutputFormat::Table);
         }
+
         let done = k3s::drain_node(&client, &self.node, &options, |message: &str| {
             anstream::eprintln!("{message}");
         })
         .await?;
         k3s::release_cordon(&client, &self.node).await?;
+
         anstream::println!(
             "node {} drained ({} evicted)\nTo make the node schedulable again, run \
              `smartup uncordon {}` with the same cluster options (such as -f).",

@@ -85,10 +85,12 @@ impl DrillCommand {
         if !self.confirm.yes && !dry_run {
             output::require_terminal()?;
         }
+
         let remote = self.connect.load_hosts(&self.config.path(), !dry_run)?;
         let has_vip = remote.cluster.api.vip().is_some();
         let faults = select_faults(&self.faults, has_vip)?;
         remote.survey(&remote.cluster.hosts).await?;
+
         let progress = ProgressDisplay::start(None, verbose > 0, false);
         let confirm = |server: &str| {
             if !self.confirm.yes && !dry_run {
@@ -107,12 +109,14 @@ impl DrillCommand {
         )
         .await;
         progress.finish().await;
+
         if !reports.is_empty() {
             output::print_data(&reports, self.format.output, |all| {
                 report::format_reports(all)
             })?;
         }
         result?;
+
         if dry_run {
             let target = if has_vip {
                 "the server that holds the VIP"
@@ -122,6 +126,7 @@ impl DrillCommand {
             let inject = |fault| format!("inject the fault {fault} on {target}");
             return output::print_dry_run(faults.iter().map(inject).collect(), self.format.output);
         }
+
         Ok(report_code(
             reports.iter().all(report::FaultReport::has_recovered),
         ))

@@ -116,6 +116,7 @@ impl EnableUpdatesCommand {
     pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
         let output = &self.common.output;
         let dry_run = self.dry_run.enabled;
+
         let hosts: Box<dyn HostSet> = match &self.server {
             Some(server) => {
                 let connect = self.common.target.connect();
@@ -129,12 +130,14 @@ impl EnableUpdatesCommand {
                     .await?
             }
         };
+
         let request = self.request(hosts.config().and_then(|r| r.cluster.updates.as_ref()))?;
         if !dry_run && !self.confirm.yes {
             output::require_terminal()?;
         }
 
         let done = self.enable(&*hosts, request, verbose).await;
+
         if dry_run {
             return output.print_dry_run(done.map(|_| hosts.planned()));
         }
@@ -153,6 +156,7 @@ impl EnableUpdatesCommand {
             )
             .hint("remove the flag, and edit the `updates` key instead"));
         }
+
         let update_manager = self.update_manager.as_deref().map(read_file).transpose()?;
         Ok(EnableRequest {
             plans: match &self.plans {
@@ -188,6 +192,7 @@ impl EnableUpdatesCommand {
     ) -> Result<EnableResult> {
         // The preview rejects a request without a schedule before any host gets the image.
         let (surveyed, preview) = prepare(hosts, &request).await?;
+
         if !hosts.is_dry_run() && !self.confirm.yes {
             let target = match &self.server {
                 Some(server) => format!("the cluster of {server}"),
@@ -195,12 +200,14 @@ impl EnableUpdatesCommand {
             };
             output::require_confirmation(&target, &install_question(&preview))?;
         }
+
         let job = EnableUpdates {
             request,
             timeout: self.timeout,
             resumed: false,
             awaits_cni: false,
         };
+
         let progress = ProgressDisplay::start(self.common.output.events, verbose > 0, false);
         let done = install_operator(hosts, &surveyed, &job, &progress.reporter()).await;
         progress.finish().await;

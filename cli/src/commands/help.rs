@@ -61,8 +61,10 @@ fn render_groups(root: &Command) -> String {
     let styles = root.get_styles();
     let header = styles.get_header();
     let literal = styles.get_literal();
+
     let names = GROUPS.iter().flat_map(|(_, names)| names.iter());
     let width = names.map(|name| name.len()).max().unwrap_or_default();
+
     let groups = GROUPS.map(|(title, names)| {
         let mut lines = vec![format!("{header}{title}:{header:#}")];
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {

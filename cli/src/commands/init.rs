@@ -98,6 +98,7 @@ impl InitCommand {
             let interface = self.host.settings.interface.as_ref();
             default_api_address(&k3s, interface, self.host.node_ip).await?
         };
+
         let token = match &self.token_file {
             Some(file) => Some(JoinToken::parse(&read_secret(file, "token")?)?),
             None => None,
@@ -110,6 +111,7 @@ impl InitCommand {
             auth,
             unicast: self.unicast_peer,
         };
+
         let mut request =
             self.host
                 .setup_request(Role::Server, true, api, self.port, token, vrrp)?;
@@ -117,6 +119,7 @@ impl InitCommand {
         request.options.router_id = self.router_id;
         request.options.secrets_encryption = self.no_secrets_encryption.then_some(false);
         request.options.availability = self.availability;
+
         Box::pin(local_run::run_setup(machine, request, &self.host, verbose)).await
     }
 }

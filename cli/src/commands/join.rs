@@ -92,6 +92,7 @@ impl JoinCommand {
             .rediscover()
             .await?;
         let join_token = self.join_token(k3s)?;
+
         let role = Role::from(self.role);
         let witness = matches!(self.role, RoleArg::Witness);
         if join_token.role != role {
@@ -103,6 +104,7 @@ impl JoinCommand {
                 "run `smartup token create --role {role}` on a server"
             )));
         }
+
         let vrrp = match join_token.vrrp {
             Some(vrrp) => VrrpChoice::Cluster(vrrp),
             None => VrrpChoice::Own {
@@ -110,6 +112,7 @@ impl JoinCommand {
                 unicast: self.unicast_peer.clone(),
             },
         };
+
         let mut request = self.host.setup_request(
             role,
             false,
@@ -127,6 +130,7 @@ impl JoinCommand {
             agent_token: join_token.agent_token,
             ..request
         };
+
         Box::pin(local_run::run_setup(machine, request, &self.host, verbose)).await
     }
 
@@ -168,6 +172,7 @@ impl JoinCommand {
         if let Some(file) = &self.join_token_file {
             return Ok(JoinCredentials::parse(&read_secret(file, "join token")?)?);
         }
+
         let api = api_address(self.vip, self.endpoint.as_ref());
         let (Some(api), Some(token_file)) = (api, &self.token_file) else {
             return Err(Error::invalid(
@@ -175,8 +180,10 @@ impl JoinCommand {
                  --endpoint",
             ));
         };
+
         let token = JoinToken::parse(&read_secret(token_file, "token")?)?;
         self.check_pinned(k3s, &token, &api)?;
+
         Ok(JoinCredentials {
             role: self.role.into(),
             api,

@@ -62,10 +62,12 @@ impl KubeconfigCommand {
             Some(remote) => cluster_admin_access(&remote, self.name).await?,
             None => local_admin_access(&engine::Machine::local(), self.name)?,
         };
+
         if !self.merge {
             print!("{}", admin.expose()?);
             return Ok(ExitCode::SUCCESS);
         }
+
         let path = target_path(
             self.path,
             std::env::var_os("KUBECONFIG"),
@@ -78,12 +80,14 @@ impl KubeconfigCommand {
             ))
             .hint("select a different file, for example with `--kubeconfig ~/.kube/config`"));
         }
+
         if self.dry_run {
             let verb = match preview_store(&path, &admin, self.use_context)? {
                 MergeChange::None => None,
                 MergeChange::Added => Some("add"),
                 MergeChange::Updated => Some("update"),
             };
+
             let name = &admin.name;
             let file = path.display();
             let current = if self.use_context {
@@ -94,6 +98,7 @@ impl KubeconfigCommand {
             let change = verb.map(|verb| format!("{verb} context {name} in {file}{current}"));
             return print_dry_run(change.into_iter().collect(), OutputFormat::Table);
         }
+
         let stored = store_kubeconfig(&path, &admin, self.use_context)?;
         anstream::println!("{}", describe_merge(&stored, &path, &admin.name));
         Ok(ExitCode::SUCCESS)

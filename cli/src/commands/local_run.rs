@@ -70,6 +70,7 @@ pub async fn run_setup(
 
     let setup = done?;
     let summary = setup.steps;
+
     let report = SetupReport {
         role: setup.role,
         node: setup.node.to_string(),
@@ -86,6 +87,7 @@ pub async fn run_setup(
     } else {
         JOIN_STEPS
     };
+
     args.output
         .print_report(&report, |report| describe_setup(report, next_steps))?;
     Ok(exit::success_code(args.exit_code, summary.changed > 0))
@@ -125,6 +127,7 @@ fn describe_setup(report: &SetupReport<'_>, next_steps: &str) -> String {
             ),
         };
     }
+
     let counts = if *changed == 0 {
         format!("no changes, {unchanged} steps checked")
     } else {

@@ -196,6 +196,7 @@ pub async fn run_command(machine: &Machine, cli: Cli) -> Result<ExitCode> {
     if let Some(name) = cli.command.host_command() {
         require_linux(name)?;
     }
+
     // The trait object keeps the compiler from merging all commands into one huge function.
     let command: LocalBoxFuture<'_, Result<ExitCode>> = match cli.command {
         Command::Apply(c) => c.run(cli.verbose).boxed_local(),
@@ -241,6 +242,7 @@ pub async fn run_command(machine: &Machine, cli: Cli) -> Result<ExitCode> {
         Command::Handover(c) => c.run().boxed_local(),
         Command::Man(c) => return c.run(),
     };
+
     command.await
 }
 

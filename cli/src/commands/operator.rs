@@ -211,6 +211,7 @@ impl OperatorCommand {
                 unit: TaskUnitArg::Check,
             } => Box::pin(run_task(machine, update_agent::TaskUnit::Check)).await?,
         }
+
         Ok(ExitCode::SUCCESS)
     }
 }

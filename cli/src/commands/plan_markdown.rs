@@ -41,13 +41,16 @@ pub fn plan_as_markdown(results: &RunResults<'_>, hosts: &dyn HostProgress, file
         summarize_outcomes(results),
         truncate_lines(&host_table(results), MAX_PART),
     ];
+
     let causes = describe_causes(results).join("\n");
     if !causes.is_empty() {
         parts.push(fenced("", &truncate_lines(&causes, MAX_PART)));
     }
+
     let unlisted = describe_unlisted_nodes(results, file).join("\n");
     let unlisted =
         (!unlisted.is_empty()).then(|| fenced("", &truncate_lines(&unlisted, MAX_UNLISTED)));
+
     let used: usize = parts.iter().chain(&unlisted).map(|p| p.len() + 2).sum();
     parts.extend(fit_changes(
         &changed_hosts(results, hosts),
@@ -96,6 +99,7 @@ fn fit_changes(hosts: &[ChangedHost<'_>], max_bytes: usize) -> Vec<String> {
     let max_bytes = max_bytes.saturating_sub(2 * TRUNCATION_NOTE.len());
     let mut longest_diff = max_bytes;
     let mut parts: Vec<String>;
+
     loop {
         parts = hosts.iter().map(|h| h.details(longest_diff)).collect();
         if longest_diff == 0 || parts.iter().map(|p| p.len() + 2).sum::<usize>() <= max_bytes {
@@ -103,12 +107,14 @@ fn fit_changes(hosts: &[ChangedHost<'_>], max_bytes: usize) -> Vec<String> {
         }
         longest_diff /= 2;
     }
+
     let mut length = 0;
     let fitting = parts.iter().take_while(|part| {
         length += part.len() + 2;
         length <= max_bytes
     });
     let shown = fitting.count();
+
     if longest_diff < max_bytes {
         parts.insert(0, TRUNCATION_NOTE.into());
         parts.truncate(shown + 1);
@@ -120,6 +126,7 @@ fn fit_changes(hosts: &[ChangedHost<'_>], max_bytes: usize) -> Vec<String> {
             cluster::pluralize(omitted, "more host")
         ));
     }
+
     parts
 }
 

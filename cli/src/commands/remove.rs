@@ -52,10 +52,12 @@ impl RemoveCommand {
             .reach
             .hosts(machine, Scope::ConfigOrLocal, dry_run, verbose)
             .await?;
+
         let remove = async |reporter: EventReporter| {
             let host = find_departing_host(&*hosts, &self.host).await?;
             remove_host(&*hosts, &host, self.removal.options(), &reporter).await
         };
+
         if dry_run {
             return self
                 .reach
@@ -72,9 +74,11 @@ impl RemoveCommand {
                 ),
             )?;
         }
+
         let progress = ProgressDisplay::start(self.reach.output.events, verbose > 0, false);
         let done = remove(progress.reporter()).await;
         progress.finish().await;
+
         let removal = done.map(|changes| RemoveResult {
             host: &self.host,
             changes,

@@ -78,6 +78,7 @@ impl ResetCommand {
     async fn reset_all(&self, remote: &RemoteHosts, verbose: u8) -> Result<ExitCode> {
         let hosts = survey_for_reset(remote).await?;
         let names: Vec<&str> = hosts.iter().map(|host| host.spec.host.as_str()).collect();
+
         if !self.confirm.yes && !self.dry_run.enabled {
             output::require_confirmation(
                 &prompt_target::config(&remote.file),
@@ -89,8 +90,10 @@ impl ResetCommand {
                 ),
             )?;
         }
+
         let progress = self.reach.output.progress(verbose);
         let results = reset_hosts(remote, &hosts, self.packages, progress).await;
+
         if self.dry_run.enabled {
             return self
                 .reach
@@ -99,6 +102,7 @@ impl ResetCommand {
         }
 
         let results = results?;
+
         let succeeded = HostResult::all_succeeded(&results);
         self.reach.output.print(Ok(results), |all| {
             HostResult::describe_all(all, describe_host_reset)

@@ -72,11 +72,13 @@ impl RunCommand {
             let api = self.api.with_dry_run(self.dry_run.enabled);
             return run_node_request(&api, &self.only, self.format.output, request).await;
         }
+
         let remote = self.api.load_hosts()?;
         if self.dry_run.enabled {
             let changes = preview(&remote, &self.only, &self.command.join(" ")).await?;
             return output::print_dry_run(changes, self.format.output);
         }
+
         // Print each result immediately, so that a slow host does not delay the output of other
         // hosts.
         let is_table = matches!(self.format.output, OutputFormat::Table);
@@ -85,8 +87,10 @@ impl RunCommand {
                 anstream::println!("{}", describe_host(host));
             }
         };
+
         let hosts = run_on_all(&remote, &self.only, &self.command.join(" "), print_result).await?;
         output::print_data(&hosts, self.format.output, |all| summary(all))?;
+
         let succeeded = hosts.iter().all(|host| host.exit_code == Some(0));
         Ok(exit::report_code(succeeded))
     }

@@ -238,6 +238,7 @@ fn table_cells(row: &SnapshotRow) -> Vec<String> {
         .created
         .strftime("%Y-%m-%d %H:%M:%S UTC")
         .to_string();
+
     let mut cells = vec![
         snapshot.name.clone(),
         format!("{} KiB", snapshot.size.div_ceil(1024)),
@@ -293,7 +294,9 @@ impl SaveCommand {
             .reach
             .hosts(machine, Scope::local_if(if_due), self.dry_run.enabled, 0)
             .await?;
+
         let done = run_backup(&*hosts, BackUp { if_due }).await;
+
         if hosts.is_dry_run() {
             return self
                 .reach
@@ -303,6 +306,7 @@ impl SaveCommand {
 
         let report = done.as_ref().ok().and_then(Option::as_ref);
         let complete = report.is_none_or(|report| report.failures.is_empty());
+
         self.reach.output.print(done, |report| match report {
             None => "No snapshot was uploaded, because no scheduled backup is due on this \
             server."
@@ -349,6 +353,7 @@ impl RestoreCommand {
             .map(|f| read_secret(f, "token"))
             .transpose()?;
         let token = token.map(|t| JoinToken::parse(&t)).transpose()?;
+
         let scope = Scope::config_if(!self.without.is_empty());
         let output = &self.reach.output;
         let restore = SnapshotRestore {
@@ -370,6 +375,7 @@ impl RestoreCommand {
             dry_run: self.dry_run,
             changes,
         });
+
         self.reach
             .output
             .print(done, |RestoreReport { dry_run, changes }| {

@@ -50,6 +50,7 @@ pub struct SupportCommand {
 impl SupportCommand {
     pub async fn run(self) -> Result<ExitCode> {
         let now = Timestamp::now();
+
         let default = now
             .strftime("smartup-support-%Y%m%dT%H%M%SZ.tar.gz")
             .to_string();
@@ -61,11 +62,14 @@ impl SupportCommand {
                     .hint("specify a different file name"),
             );
         }
+
         let scope = Scope::config_if(!self.only.is_empty());
         let remote = self.target.load_remote_in(scope, false)?;
+
         let stop = stop_on_signal()?;
         let bundle = write_bundle(path, remote.as_ref(), &self.only, now, &Terminal, &stop);
         let summary = Box::pin(bundle).await?;
+
         anstream::eprint!("{summary}");
         anstream::println!("{}", path.display());
         anstream::eprintln!(

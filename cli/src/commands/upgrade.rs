@@ -159,6 +159,7 @@ impl UpgradeCommand {
         if self.output.events.is_some() {
             print_host_done_event(done.as_ref().map(|result| result.summary), self.dry_run);
         }
+
         let UpgradeResult { node, summary, .. } = done?;
         let RunSummary { changed, unchanged } = summary;
         let report = json!({
@@ -168,6 +169,7 @@ impl UpgradeCommand {
             "changed": changed,
             "unchanged": unchanged,
         });
+
         self.output.print_report(&report, |_| {
             if changed == 0 {
                 format!("{node} already runs k3s {version}. Nothing was changed.")
@@ -189,6 +191,7 @@ impl UpgradeCommand {
         verbose: u8,
     ) -> Result<ExitCode> {
         let results = report.results();
+
         let code = print_report(
             &self.output,
             &results,
@@ -202,6 +205,7 @@ impl UpgradeCommand {
         if self.dry_run && is_text {
             anstream::println!("{}", report.order);
         }
+
         if report.config_differs && !self.dry_run && code == ExitCode::SUCCESS {
             anstream::eprintln!(
                 "warning: the cluster now runs k3s {target}, which differs from the `k3s` key in \

@@ -19,10 +19,12 @@ const TARGET_FLAGS: [&str; 4] = ["-f", "--file", "--kubeconfig", "--context"];
 pub fn parse_command_line(words: &[OsString]) -> Result<Cli, clap::Error> {
     let root = command_with_grouped_help();
     let (words, command) = move_target_flags(&root, words);
+
     let is_top_level = command.get_name() == root.get_name();
     let has_file_flag = command
         .get_arguments()
         .any(|arg| arg.get_long() == Some("file"));
+
     let matches = root.try_get_matches_from(words).map_err(|mut error| {
         let tip = match stray_yaml_file(&error) {
             Some(file) if has_file_flag => {
@@ -40,6 +42,7 @@ pub fn parse_command_line(words: &[OsString]) -> Result<Cli, clap::Error> {
         }
         error
     })?;
+
     Cli::from_arg_matches(&matches)
 }
 
@@ -49,8 +52,10 @@ pub fn parse_command_line(words: &[OsString]) -> Result<Cli, clap::Error> {
 fn move_target_flags<'a>(root: &'a Command, words: &[OsString]) -> (Vec<OsString>, &'a Command) {
     let mut rest = words.iter().cloned();
     let mut reordered: Vec<_> = rest.next().into_iter().collect();
+
     let mut command = root;
     let mut flags = Vec::new();
+
     while command.has_subcommands() {
         let Some(word) = rest.next() else {
             // Without a subcommand, clap prints help or an error, and the flags do not matter.
@@ -68,6 +73,7 @@ fn move_target_flags<'a>(root: &'a Command, words: &[OsString]) -> (Vec<OsString
             reordered.push(word);
         }
     }
+
     reordered.extend(flags.into_iter().chain(rest));
     (reordered, command)
 }

@@ -28,6 +28,7 @@ pub fn format_multiple_hosts(findings: &[HostFinding], include_ok: bool) -> Stri
         }
     }
     groups.sort_by_key(|(f, _)| f.rank());
+
     let mut text: Vec<String> = groups
         .iter()
         .map(|(f, hosts)| finding_line(f, Some(&shorten_names(hosts))))
@@ -35,9 +36,11 @@ pub fn format_multiple_hosts(findings: &[HostFinding], include_ok: bool) -> Stri
     if !text.is_empty() {
         text.push(String::new());
     }
+
     let mut hosts: Vec<&str> = findings.iter().map(|f| f.host.as_str()).collect();
     hosts.sort_unstable();
     hosts.dedup();
+
     text.push(format!(
         "{}: {}.",
         cluster::pluralize(hosts.len(), "host"),
@@ -59,6 +62,7 @@ fn finding_line(finding: &DoctorFinding, hosts: Option<&str>) -> String {
     } = finding;
     let message = hosts.map_or_else(|| message.clone(), |h| format!("{h}: {message}"));
     let mut lines = message.lines();
+
     let mut text = format!(
         "{:<8} {check:<18} {}",
         verdict.as_str(),

@@ -163,6 +163,7 @@ impl MultiHostProgress {
             }
             HostActivity::Ended(outcome) => json!(HostDoneEvent::new(name, outcome)),
         };
+
         let mut out = std::io::stdout().lock();
         // Ignore write errors, because a closed pipe must not interrupt the run.
         let _ = writeln!(out, "{value}").and_then(|()| out.flush());
@@ -249,6 +250,7 @@ impl HostProgress for MultiHostProgress {
             }
             _ => {}
         }
+
         if self.events {
             self.print_json(host, activity);
         } else if let Some(live) = &mut self.live {
@@ -299,6 +301,7 @@ impl HostProgress for MultiHostProgress {
 fn activity_line(activity: &HostActivity<'_>, verbose: bool) -> Option<String> {
     let dim = anstyle::Style::new().dimmed();
     let bold = anstyle::Style::new().bold();
+
     match activity {
         HostActivity::Event(RunEvent::StepDone {
             step,
@@ -334,6 +337,7 @@ impl LiveLines {
         let all = super::live_lines();
         let style = ProgressStyle::with_template("{prefix}  {elapsed:>4}  {wide_msg}")
             .unwrap_or_else(|_| ProgressStyle::default_spinner());
+
         let bars = names.iter().map(|name| {
             let bar = all.add(
                 ProgressBar::new_spinner()
@@ -345,12 +349,14 @@ impl LiveLines {
             bar
         });
         let bars: Vec<_> = bars.collect();
+
         let summary = all.add(ProgressBar::new_spinner());
         summary.set_style(
             ProgressStyle::with_template("{msg}, {elapsed}")
                 .unwrap_or_else(|_| ProgressStyle::default_spinner()),
         );
         summary.enable_steady_tick(Duration::from_millis(500));
+
         let mut live = Self {
             all,
             bars,
@@ -363,6 +369,7 @@ impl LiveLines {
 
     fn handle_activity(&mut self, host: HostId, activity: &HostActivity<'_>) {
         let bar = &self.bars[host];
+
         match activity {
             HostActivity::Event(RunEvent::StepStarted { step, index, total }) => {
                 bar.reset_elapsed();
@@ -380,6 +387,7 @@ impl LiveLines {
                 self.finished += 1;
             }
         }
+
         self.update_count();
     }
 

@@ -102,6 +102,7 @@ impl ProgressScreen {
             }
             return;
         }
+
         match event {
             RunEvent::StepStarted { step, index, total } => {
                 self.show_activity(format!("[{index}/{total}] {step}"), false);
@@ -171,6 +172,7 @@ fn event_lines(event: &RunEvent, view: ViewOptions) -> Vec<String> {
             let mut lines = vec![format!(
                 "{style}{word:<12}{style:#} {step} {dim}({duration_ms} ms){dim:#}"
             )];
+
             if view.dry_run || view.verbose {
                 for StateChange { description, diff } in changes {
                     lines.push(format!("  {description}"));

@@ -25,6 +25,7 @@ pub fn describe_reset(all: &[UndoneChange]) -> String {
     let mut text: Vec<String> = filter_changes(all, UndoOutcome::Reverted)
         .map(|u| u.description.clone())
         .collect();
+
     let kept: Vec<_> = filter_changes(all, UndoOutcome::Kept)
         .map(|u| format!("  {}", u.description))
         .collect();
@@ -32,6 +33,7 @@ pub fn describe_reset(all: &[UndoneChange]) -> String {
         text.push("kept:".into());
         text.extend(kept);
     }
+
     let reverted = filter_changes(all, UndoOutcome::Reverted).count();
     let reverted = cluster::pluralize(reverted, "change");
     text.push(match filter_changes(all, UndoOutcome::Kept).count() {

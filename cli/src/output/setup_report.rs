@@ -149,6 +149,7 @@ fn format_report(
         text.extend_from_slice(removal_steps(outcome));
     }
     text.extend(describe_unlisted_nodes(results, file));
+
     let mut counts = summarize_outcomes(results);
     if !plan && results.is_partial() {
         counts.push_str("\nRun the same command again to resume.");

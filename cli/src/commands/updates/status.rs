@@ -27,6 +27,7 @@ pub struct UpdatesStatusCommand {
 impl UpdatesStatusCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let with_reports = self.format.output == OutputFormat::Table;
+
         if self.watch {
             let objects = target.open_objects(WATCH_TIMEOUT).await?;
             let stop = stop_on_signal()?;
@@ -36,6 +37,7 @@ impl UpdatesStatusCommand {
             };
             return watch_status(&objects, with_reports, &stop, &Terminal, show).await;
         }
+
         let objects = target.open_objects(REQUEST_TIMEOUT).await?;
         let (manager, reports) = read_status(&objects, with_reports).await?;
         self.print_status(&manager, &reports)

@@ -124,6 +124,7 @@ impl WindowCommand {
                 });
             }
         };
+
         let objects = api.into_target().open_objects(REQUEST_TIMEOUT).await?;
         patch_manager(&objects, &[edit], print_line).await
     }
