@@ -124,6 +124,7 @@ impl Environment {
         let exists = |path: &PathBuf| path.symlink_metadata().is_ok();
         let kubeconfigs = std::env::var_os("KUBECONFIG").unwrap_or_default();
         let kubeconfigs: Vec<_> = std::env::split_paths(&kubeconfigs).filter(is_set).collect();
+
         Self {
             config_variable: std::env::var_os("SMARTUP_CONFIG")
                 .map(PathBuf::from)
@@ -182,6 +183,7 @@ fn choose(flag: Option<Target>, scope: Scope, environment: Environment) -> Optio
         .default_kubeconfig
         .map(|path| Target::Kubeconfig(vec![path]));
     let this_node = environment.is_node.then_some(Target::Local);
+
     flag.or(match scope {
         Scope::Local => Some(Target::Local),
         Scope::Config => config_variable.or(default_config),

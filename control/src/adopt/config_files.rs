@@ -34,6 +34,7 @@ fn write_secrets(directory: &Path, secrets: &BTreeMap<String, SecretText>) -> Re
             missing.push((path, secret));
             continue;
         };
+
         let is_private = metadata.permissions().mode() & 0o777 == 0o600;
         if !is_private || !std::fs::read(&path).is_ok_and(|text| text == secret.0.as_bytes()) {
             return Err(Error::invalid(format!(
@@ -43,6 +44,7 @@ fn write_secrets(directory: &Path, secrets: &BTreeMap<String, SecretText>) -> Re
             .hint("move the file, or pass `-f FILE` with a path in another directory"));
         }
     }
+
     for (path, secret) in missing {
         DirBuilder::new()
             .recursive(true)

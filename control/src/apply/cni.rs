@@ -30,6 +30,7 @@ pub async fn report(
     if !is_external || !orchestrator.results().all_succeeded() {
         return false;
     }
+
     let has_manifests = !remote.cluster.manifests.is_empty();
     let nodes = match wait_for_cni(remote, has_manifests).await {
         Ok(nodes) => nodes,
@@ -38,9 +39,11 @@ pub async fn report(
             return false;
         }
     };
+
     let Some(state) = MissingCni::of(&nodes, has_manifests) else {
         return false;
     };
+
     let warning = state.warning(remote.payload_files.cni(&remote.cluster).is_some());
     for (host, ..) in orchestrator.host_outcomes() {
         let name = orchestrator.node_name(host);
@@ -49,6 +52,7 @@ pub async fn report(
             hosts.handle_activity(host, &HostActivity::Event(&warning));
         }
     }
+
     hosts.print_warnings();
     true
 }

@@ -38,6 +38,7 @@ pub async fn sync_from_file(
     let started = Instant::now();
     let plan = agreed.is_none();
     let prune = orchestrator.prunes();
+
     if remote.cluster.manifests.is_empty() && !prune {
         return Ok(());
     }
@@ -72,10 +73,12 @@ pub async fn sync_from_file(
         hosts.print_warnings();
         delete.clear();
     }
+
     changes.extend(delete.iter().map(describe_deletion));
     if changes.is_empty() {
         return Ok(());
     }
+
     if agreed == Some(false) && !confirm(remote, &changes)? {
         let reason = "the changes of the manifests were not confirmed";
         orchestrator.set_outcome(id, HostOutcome::NotStarted(reason.into()));
@@ -96,6 +99,7 @@ pub async fn sync_from_file(
         );
         applied.await.map(|()| StepOutcome::Changed)
     };
+
     match outcome {
         Ok(outcome) => hosts.add_step(orchestrator, id, STEP, outcome, changes, started.elapsed()),
         Err(error) => orchestrator.set_outcome(id, HostOutcome::from_error(&error)),

@@ -47,6 +47,7 @@ pub async fn set_from_file(
     if targets.is_empty() {
         return Ok(());
     }
+
     let was_confirmed = orchestrator
         .host_outcomes()
         .any(|(_, _, result)| matches!(result, Some(HostOutcome::Changed)));
@@ -72,6 +73,7 @@ pub async fn set_from_file(
             _ => (found, StepOutcome::WouldChange),
         }
     };
+
     let duration = started.elapsed();
     for target in &targets {
         match &changes {

@@ -140,17 +140,20 @@ pub async fn enable_from_config(
     else {
         return Ok(());
     };
+
     let request = EnableRequest {
         plans: PlansRequest::Unchanged,
         manifest: None,
         update_manager: Some(manager_manifest(spec)),
         windows: None,
     };
+
     let mut preview = if agreed.is_none() && !orchestrator.is_member(id) {
         Ok(EnablePreview::for_new_cluster(spec.clone()))
     } else {
         remote.call(server, &PreviewUpdates(request.clone())).await
     };
+
     for warning in schedule_warnings(spec) {
         remote.console.warn(&warning);
     }
@@ -184,6 +187,7 @@ pub async fn enable_from_config(
                 orchestrator.set_outcome(id, HostOutcome::NotStarted(reason.into()));
                 return Ok(());
             }
+
             let job = EnableUpdates {
                 request,
                 timeout: timeout.unwrap_or_else(|| server.timeout.get()),
@@ -194,6 +198,7 @@ pub async fn enable_from_config(
             let mut remote = remote.clone();
             remote.stop = remote.console.stop_token()?;
             remote.console.notice("installing the operator");
+
             let install = async |reporter: &EventReporter| {
                 let surveyed = remote.survey(&remote.cluster.hosts).await?;
                 install_operator(&remote, &surveyed, &job, reporter).await
@@ -204,6 +209,7 @@ pub async fn enable_from_config(
         }
         (Err(error), _) => Err(error),
     };
+
     match result {
         Ok((outcome, changes)) => {
             hosts.add_step(
@@ -318,6 +324,7 @@ async fn install_images(
             .map(|host| install_image(remote, host, reporter)),
     )
     .await;
+
     let failed: Vec<_> = hosts
         .iter()
         .zip(results)
@@ -329,6 +336,7 @@ async fn install_images(
     if failed.is_empty() {
         return Ok(());
     }
+
     Err(Error::failed(format!(
         "cannot install the operator image on all hosts:\n  {}",
         failed.join("\n  ")

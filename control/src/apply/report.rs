@@ -191,6 +191,7 @@ pub fn describe_changes(
             text.extend(lines.map(|line| format!("    {line}")));
         }
     }
+
     if hides_details {
         text.push("Pass -v to show the diffs and other details.".to_owned());
     }
@@ -257,6 +258,7 @@ pub fn describe_unlisted_nodes(results: &RunResults<'_>, file: &Path) -> Vec<Str
                 .into(),
         );
     }
+
     for node in unlisted.unwrap_or_default() {
         text.push(format!(
             "node {} ({}, {}) is not listed in the cluster config and was not changed\n  hint: to \

@@ -63,6 +63,7 @@ fn require_success(remote: &Deployment, orchestrator: &Orchestrator) -> Result<(
         }
         return Err(error.clone().on_host(host));
     }
+
     let mut outcomes = orchestrator.host_outcomes();
     match outcomes.find(|(_, _, outcome)| !outcome.is_some_and(HostOutcome::is_success)) {
         None => Ok(()),
@@ -85,6 +86,7 @@ pub async fn run_apply(
 ) -> Result<(Orchestrator, Box<dyn HostProgress>)> {
     let plan = agreed.is_none();
     let reconciles = remote.reconciles_cluster() && only.is_empty();
+
     let set_up = async |upgrade_to: Option<&K3sVersion>, agreed: Option<bool>| {
         let work = remote.setup_work(only, timeout, plan, upgrade_to)?;
         let listed = work.iter().map(|work| work.listed.clone()).collect();
@@ -94,6 +96,7 @@ pub async fn run_apply(
             .pruning(remote.prunes());
         run_setup(remote, work, orchestrator, progress, agreed).await
     };
+
     // If the config has no single k3s version, each host refuses a version change.
     let releases = if reconciles {
         let releases = OfferedReleases::of_config(remote).await;
@@ -105,6 +108,7 @@ pub async fn run_apply(
     };
     let upgrade_to = releases.as_ref().map(|releases| &releases.target);
     let (mut orchestrator, mut hosts, upgrade_is_due) = set_up(upgrade_to, agreed).await?;
+
     if let Some(releases) = releases.filter(|_| upgrade_is_due) {
         // Hosts that still have the previous API address accept only jobs that carry the CA.
         remote.pin_ca(orchestrator.cluster_ca());
@@ -120,6 +124,7 @@ pub async fn run_apply(
         if !Box::pin(succeeded).await {
             return Ok((orchestrator, hosts));
         }
+
         if !plan {
             let upgraded = orchestrator.hosts_to_upgrade();
             // The prompt before the upgrade has covered the remaining changes.
@@ -127,26 +132,32 @@ pub async fn run_apply(
             mark_changed(&mut orchestrator, &upgraded);
         }
     }
+
     if prune::report_refusal(&mut orchestrator, &mut *hosts) {
         return Ok((orchestrator, hosts));
     }
+
     remote.pin_ca(orchestrator.cluster_ca());
     if plan {
         reinstalled_hosts::add_to_plan(remote, &mut orchestrator, &mut *hosts).await;
     }
+
     // An adoption changes nothing in the cluster. A later `apply` runs the remaining steps.
     if orchestrator.has_to_stop() || remote.adopts() {
         return Ok((orchestrator, hosts));
     }
+
     if reconciles {
         let sync =
             manifests::sync_from_file(remote, &mut orchestrator, &mut *hosts, timeout, agreed);
         Box::pin(sync).await?;
     }
+
     secrets_encryption::encrypt_from_file(remote, &mut orchestrator, &mut *hosts, agreed).await?;
     node_attributes::set_from_file(remote, &mut orchestrator, &mut *hosts, agreed).await?;
     let awaits_cni = !plan && cni::report(remote, &orchestrator, &mut *hosts).await;
     prune::remove_unlisted(remote, &mut orchestrator, &mut *hosts, agreed).await?;
+
     if reconciles {
         let updates = enable_from_config(
             remote,
@@ -158,6 +169,7 @@ pub async fn run_apply(
         );
         Box::pin(updates).await?;
     }
+
     if !plan && (!reconciles || remote.cluster.updates.is_none()) {
         Box::pin(warn_about_other_build(remote, &orchestrator)).await;
     }
@@ -192,29 +204,34 @@ async fn run_setup(
     let hosts = std::cell::RefCell::new(remote.console.host_progress(names, progress));
     let stop = remote.console.stop_token()?;
     let deferred = std::cell::Cell::new(false);
+
     let agree = async |orchestrator: &mut Orchestrator| {
         hosts.borrow_mut().print_warnings();
         // No confirmation is needed if no change will start.
         if orchestrator.has_to_stop() {
             return true;
         }
+
         remote.pin_ca(orchestrator.cluster_ca());
         let stale = find_stale_nodes(remote, orchestrator).await;
         let changes = pending_changes(orchestrator, &**hosts.borrow(), &stale, &remote.cluster.api);
         if agreed != Some(true) && !confirm_changes(remote, &changes, "smartup plan") {
             return false;
         }
+
         if !orchestrator.hosts_to_upgrade().is_empty() {
             // The sessions must end first, because they hold the locks that the upgrade needs.
             deferred.set(true);
             return false;
         }
+
         let removal = async {
             remove_stale_nodes(remote, &stale, orchestrator, &hosts).await;
             remove_dead_members(remote, orchestrator, &hosts).await;
         };
         stop.run_until_cancelled(removal).await.is_some()
     };
+
     let orchestrator = fleet::apply::apply_hosts(
         &*remote.transport,
         work,
@@ -228,8 +245,10 @@ async fn run_setup(
         },
     )
     .await;
+
     let mut hosts = hosts.into_inner();
     hosts.finish();
+
     let planned = agreed.is_none()
         && !orchestrator.has_to_stop()
         && !orchestrator.hosts_to_upgrade().is_empty();
@@ -262,11 +281,13 @@ fn pending_changes(
             "  rolling k3s upgrade of {count}, before all other changes"
         ));
     }
+
     if let Some(old) = orchestrator.moves_from() {
         lines.push(format!(
             "  move of the API address from {old} to {api}, which requires new kubeconfigs"
         ));
     }
+
     for (host, listed, outcome) in orchestrator.host_outcomes() {
         let steps = hosts.changes().get(&host).map_or(0, Vec::len);
         let summary = match outcome {
@@ -283,6 +304,7 @@ fn pending_changes(
             listed.role.config_name(listed.witness)
         ));
     }
+
     lines.extend(prune::describe_departing(orchestrator));
     lines.extend(stale.iter().map(|node| format!("  {}", node.describe())));
     lines

@@ -35,6 +35,7 @@ pub async fn apply_changes(
     let stop = console.stop_token()?;
     let source = ChangeSource::of_file(file).await?;
     console.notice(&format!("watching {source}"));
+
     let mut watch = ApplyWatch {
         console,
         load,
@@ -47,6 +48,7 @@ pub async fn apply_changes(
         remote: None,
         status: None,
     };
+
     while !stop.is_cancelled() {
         let next = watch
             .source
@@ -56,6 +58,7 @@ pub async fn apply_changes(
             watch.apply().await;
             continue;
         }
+
         tokio::select! {
             () = watch.wait() => {}
             () = stop.cancelled() => {}
@@ -118,10 +121,12 @@ impl<A: AsyncFn(&Deployment) -> Result<Option<ApplyFailure>>> ApplyWatch<'_, A> 
         let Some(revision) = self.revision.clone() else {
             return;
         };
+
         self.console
             .notice(&format!("applying {} ({})", revision.id, revision.subject));
         let failure = self.run_apply(&revision).await.err();
         self.retry_at = None;
+
         let state = if let Some(failure) = &failure {
             self.failures += 1;
             if failure.is_final {
@@ -134,6 +139,7 @@ impl<A: AsyncFn(&Deployment) -> Result<Option<ApplyFailure>>> ApplyWatch<'_, A> 
         } else {
             ApplyState::Applied
         };
+
         let error = failure.map(|failure| failure.message);
         self.status = Some(apply_status(&revision, state, error));
         self.write_status().await;

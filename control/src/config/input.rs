@@ -55,9 +55,11 @@ pub fn load_cluster(path: &Path, console: &dyn Console) -> Result<ClusterSpec> {
         }
         .because(e)
     })?;
+
     let env = |name: &str| std::env::var(name).ok();
     let cluster = ClusterSpec::parse_with_updates(&text, env, updates_rules())
         .map_err(|problems| invalid_file(&name, &problems))?;
+
     for warning in cluster.warnings() {
         console.warn(&format!("{name}: {warning}"));
     }

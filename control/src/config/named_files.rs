@@ -19,6 +19,7 @@ use crate::config::payload::PayloadFiles;
 pub fn check_named_files(cluster: &ClusterSpec, directory: &Path) -> Result<()> {
     let resolve = |path: &Path| resolve_path(directory, path);
     let secret_file = |path: Option<&Path>| path.map(resolve).filter(|p| p != Path::new("-"));
+
     let mut results = Vec::new();
     if let Some(path) = secret_file(cluster.token_file.as_deref()) {
         let text = read_secret(&path, "server token");
@@ -28,6 +29,7 @@ pub fn check_named_files(cluster: &ClusterSpec, directory: &Path) -> Result<()> 
         let text = read_secret(&path, "VRRP password");
         results.push(text.and_then(|text| AuthPass::parse(&text).map(drop).map_err(Error::from)));
     }
+
     let mut registries: BTreeSet<PathBuf> = BTreeSet::new();
     let mut others: BTreeSet<PathBuf> = BTreeSet::new();
     for host in &cluster.hosts {
@@ -42,6 +44,7 @@ pub fn check_named_files(cluster: &ClusterSpec, directory: &Path) -> Result<()> 
     for store in cluster.snapshot_schedule.iter().flat_map(|s| &s.targets) {
         others.extend(secret_file(Some(store.key_file.as_path())));
     }
+
     results.extend(registries.iter().map(|p| read_registries(p).map(drop)));
     results.extend(others.iter().map(|p| check_readable(p)));
 

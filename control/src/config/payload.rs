@@ -45,6 +45,7 @@ impl PayloadFiles {
                 }
             }
         }
+
         let mut files = Self::default();
         let mut errors = Vec::new();
         for (source, variable) in sources {
@@ -62,6 +63,7 @@ impl PayloadFiles {
                 Err(error) => errors.push(error),
             }
         }
+
         let is_complete = errors.is_empty();
         for manifest in &cluster.manifests {
             let Some(text) = files.contents.get(&manifest.source) else {
@@ -75,6 +77,7 @@ impl PayloadFiles {
                 }
             }
         }
+
         errors.extend(check_size(&files.objects, "`manifests`").err());
 
         if is_complete {
@@ -85,6 +88,7 @@ impl PayloadFiles {
                 .filter_map(|host| files.payload(host).err());
             errors.extend(failures.filter(|error| reported.insert(error.chain())));
         }
+
         if errors.is_empty() {
             Ok(files)
         } else {
@@ -153,6 +157,7 @@ impl PayloadFiles {
             }
             payload.env.insert(name.clone(), variable);
         }
+
         for file in &host.files {
             payload.files.push(HostFile {
                 path: file.path.clone(),

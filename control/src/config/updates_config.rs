@@ -89,12 +89,14 @@ pub fn describe_schedule(spec: &Value) -> String {
         }
         None => "Updates and reboots can start at any time, including immediately.".to_owned(),
     }];
+
     for group in &schedule.groups {
         let name = &group.name;
         lines.extend(describe_windows(&group.maintenance_windows).map(|windows| {
             format!("The node group {name} uses its own maintenance windows: {windows}.")
         }));
     }
+
     let blackouts = schedule.blackouts.iter();
     lines.extend(blackouts.map(|blackout| format!("No update starts {blackout}.")));
     lines.join("\n")

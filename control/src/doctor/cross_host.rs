@@ -54,6 +54,7 @@ fn host_finding(host_findings: &HostFindings, finding: DoctorFinding) -> HostFin
 pub fn compare_hosts(hosts: &[HostFindings], api: &ApiAddress, port: TcpPort) -> Vec<HostFinding> {
     let mut found = check_same_cluster(hosts, api, port);
     found.extend(check_clocks(hosts));
+
     let holders: Vec<&HostFindings> = hosts.iter().filter(|s| s.examination.holds_vip).collect();
     if holders.len() > 1 {
         let hint = "allow VRRP (IP protocol 112) between all servers. VRRP uses multicast unless \
@@ -86,8 +87,10 @@ fn check_same_cluster(hosts: &[HostFindings], api: &ApiAddress, port: TcpPort) -
         .rev()
         .max_by_key(|v| vrrp_settings.iter().filter(|o| o.agrees_with(v)).count())
         .copied();
+
     let hint = "run `smartup plan` to compare the host with cluster.yaml. If the host joined the \
         wrong cluster, run `smartup reset --local` on the host";
+
     hosts
         .iter()
         .filter_map(|host_findings| {
@@ -107,6 +110,7 @@ fn check_same_cluster(hosts: &[HostFindings], api: &ApiAddress, port: TcpPort) -
                     )
                 });
             };
+
             let problem = membership_problem(host_findings, member, api, port);
             let finding = if let Some(problem) = problem {
                 DoctorFinding::fail(SAME_CLUSTER_CHECK, problem, hint)
@@ -212,9 +216,11 @@ fn check_clocks(hosts: &[HostFindings]) -> Vec<HostFinding> {
     let Some(median) = all.get(all.len() / 2).copied().filter(|_| all.len() > 1) else {
         return Vec::new();
     };
+
     let findings = hosts.iter().filter_map(|host_findings| {
         let clock = host_findings.clock?;
         let skew = clock.ahead - median;
+
         let finding = if clock.error > MAX_CLOCK_SKEW_MS {
             DoctorFinding::unknown(
                 CLOCK_SKEW_CHECK,
@@ -318,6 +324,7 @@ fn port_checks_from(
                 })
         })
         .collect();
+
     // A load balancer accepts connections without a healthy server, so only the check `api` can
     // test an endpoint.
     if let Some(vip) = api.vip()
@@ -330,6 +337,7 @@ fn port_checks_from(
             method: ProbeMethod::Direct(probe),
         });
     }
+
     all
 }
 
@@ -347,6 +355,7 @@ fn probe_method(from: &HostFindings, to: &HostFindings, host_port: HostPort) -> 
             "not tested: the destination host has no usable node IP address",
         );
     };
+
     if to.examination.listening_ports.contains(&host_port) {
         return ProbeMethod::Direct(probe_at(address, host_port.port, host_port.transport, true));
     }
@@ -356,6 +365,7 @@ fn probe_method(from: &HostFindings, to: &HostFindings, host_port: HostPort) -> 
              source host has not joined yet",
         );
     }
+
     match (host_port.transport, to.examination.runs) {
         (_, false) => ProbeMethod::Skipped(
             "not tested: k3s is not running on the destination host, and smartup could not open a \
@@ -432,6 +442,7 @@ pub fn check_connectivity(
             )];
         }
     };
+
     let mut results = results.iter();
     // Group the ports into one finding per destination host and reason.
     let mut problems: BTreeMap<(Option<usize>, bool, String), Vec<String>> = BTreeMap::new();
@@ -446,6 +457,7 @@ pub fn check_connectivity(
                 .push(port_check.subject()),
         }
     }
+
     if problems.is_empty() {
         return vec![host_finding(
             host_findings,
@@ -458,6 +470,7 @@ pub fn check_connectivity(
             ),
         )];
     }
+
     let findings = problems.into_iter().map(|((to, fails, reason), ports)| {
         let other = to.and_then(|n| hosts.get(n));
         let name = other.map_or("the VIP", |o| &o.name);
@@ -467,6 +480,7 @@ pub fn check_connectivity(
             .filter(|a| a != name);
         let address = address.map(|a| format!(" ({a})")).unwrap_or_default();
         let message = format!("to {name}{address}, {}: {reason}", ports.join(", "));
+
         host_finding(
             host_findings,
             if fails {
@@ -496,6 +510,7 @@ fn probe_outcome(
     if let ProbeMethod::Skipped(reason) = port_check.method {
         return Err((false, reason.to_owned()));
     }
+
     let reason = match result {
         Some(PortProbeResult::Open) => return Ok(()),
         None => return Err((false, "not tested".to_owned())),
@@ -537,9 +552,11 @@ fn probe_outcome(
             "a different host or process responded at this address"
         }
     };
+
     let ProbeMethod::ViaPodNetwork(probe) = &port_check.method else {
         return Err((true, reason.to_owned()));
     };
+
     // The probe does not show whether the tunnel or the traffic inside the tunnel is blocked.
     let mut networks = from.examination.networks.iter();
     let network = networks

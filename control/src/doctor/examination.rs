@@ -61,11 +61,13 @@ fn suggest_file(mut error: Error) -> Error {
 /// An unreachable host is reported as a failed `ssh` check.
 pub async fn examine_cluster(remote: &RemoteHosts, checks: &[String]) -> Result<Vec<HostFinding>> {
     let wants_check = |check: &str| checks.is_empty() || checks.iter().any(|name| name == check);
+
     // The password only distinguishes smartup's temporary listeners from other services on the
     // same ports. The password protects no data.
     let password =
         getrandom::u64().map_err(|e| Error::failed("cannot generate random bytes").because(e))?;
     let password = wants_check(CONNECTIVITY_CHECK).then(|| format!("smartup-{password:016x}"));
+
     let mut sessions = JoinSet::new();
     let mut links: Vec<(&HostSpec, DoctorLink)> = Vec::new();
     for host in &remote.cluster.hosts {
@@ -79,6 +81,7 @@ pub async fn examine_cluster(remote: &RemoteHosts, checks: &[String]) -> Result<
         sessions.spawn(remote.session(host, job, receiver, move |input| drop(sender.send(input))));
         links.push((host, DoctorLink { requests, input }));
     }
+
     let mut found = Vec::new();
     let responses = join_all(links.iter_mut().map(|(_, link)| link.receive_examination())).await;
     let mut hosts = Vec::new();
@@ -93,6 +96,7 @@ pub async fn examine_cluster(remote: &RemoteHosts, checks: &[String]) -> Result<
             let findings: Vec<DoctorFinding> = examined.findings.decode()?;
             Ok((examined, findings))
         });
+
         match decoded {
             Err(e) => {
                 found.push(on_host(DoctorFinding {
@@ -121,10 +125,12 @@ pub async fn examine_cluster(remote: &RemoteHosts, checks: &[String]) -> Result<
             }
         }
     }
+
     let clocks = join_all(connected.iter_mut().map(DoctorLink::read_clock)).await;
     for (host_findings, clock) in hosts.iter_mut().zip(clocks) {
         host_findings.clock = clock;
     }
+
     let api = &remote.cluster.api;
     let port = remote.cluster.port.unwrap_or(TcpPort::API);
     let compared = cross_host::compare_hosts(&hosts, api, port);
@@ -133,6 +139,7 @@ pub async fn examine_cluster(remote: &RemoteHosts, checks: &[String]) -> Result<
             .into_iter()
             .filter(|f| wants_check(&f.finding.check)),
     );
+
     if wants_check(CONNECTIVITY_CHECK) && hosts.len() > 1 {
         let port_checks = cross_host::port_checks(&hosts, api, port);
         let probe_results = join_all(
@@ -155,6 +162,7 @@ pub async fn examine_cluster(remote: &RemoteHosts, checks: &[String]) -> Result<
             ));
         }
     }
+
     // Closing the request channels makes the hosts close their temporary listeners. The
     // sessions then remove the uploaded files.
     drop(connected);
@@ -162,6 +170,7 @@ pub async fn examine_cluster(remote: &RemoteHosts, checks: &[String]) -> Result<
         while sessions.join_next().await.is_some() {}
     })
     .await;
+
     found.sort_by_key(|f| f.finding.rank());
     Ok(found)
 }
@@ -223,6 +232,7 @@ impl DoctorLink {
                 _ => None,
             });
             let read = timeout(RESPONSE_TIMEOUT, read).await.ok()?.ok()?;
+
             let clock =
                 ClockOffset::from_reading(sent, read, jiff::Timestamp::now().as_millisecond());
             if best.is_none_or(|b| clock.error < b.error) {

@@ -60,6 +60,7 @@ async fn collect_files(
 ) -> Result<BundleFiles> {
     let version = concat!("smartup ", env!("CARGO_PKG_VERSION"), "\n");
     let mut bundle = BundleFiles::from([(SUMMARY.into(), version.into())]);
+
     let Some(remote) = remote else {
         console.notice("Collecting from this host only. To include all hosts, pass `-f FILE`.");
         let k3s = k3s::K3sHost::local_or_recorded().await;
@@ -70,6 +71,7 @@ async fn collect_files(
         );
         return Ok(bundle);
     };
+
     let redactor = Redactor::new()?;
     if remote.file != Path::new("-") {
         let spec = read_file(&remote.file).and_then(|text| yaml_as_json(&text));
@@ -78,6 +80,7 @@ async fn collect_files(
             redactor.redact(&spec.unwrap_or_else(|e| e.chain())),
         );
     }
+
     let hosts = remote.selected_hosts(only)?;
     for (host, files) in remote.call_all(hosts, &CollectSupport).await {
         let host = host.host.as_str();
@@ -90,6 +93,7 @@ async fn collect_files(
         });
         add_host(&mut bundle, host, files);
     }
+
     Ok(bundle)
 }
 
@@ -133,12 +137,14 @@ fn write_archive(out: impl Write, files: &BundleFiles, now: Timestamp) -> io::Re
         header.set_uid(0);
         header.set_gid(0);
         header.set_mtime(now.as_second().unsigned_abs());
+
         archive.append_data(
             &mut header,
             format!("smartup-support/{path}"),
             text.as_bytes(),
         )?;
     }
+
     archive.into_inner()?.finish().map(drop)
 }
 

@@ -48,6 +48,7 @@ pub fn find_fault_target(
             ),
         }
     }
+
     let holders: Vec<usize> = (0..servers.len())
         .filter(|n| target.map_or_else(|| servers[*n].holds_vip(), |target| target == *n))
         .collect();
@@ -63,6 +64,7 @@ pub fn find_fault_target(
             ));
         }
     }
+
     match survey {
         Err(reason) => problems.push(reason.clone()),
         Ok(survey) => {
@@ -83,6 +85,7 @@ pub fn find_fault_target(
                     unlisted.join(", ")
                 ));
             }
+
             let name = holders.first().map_or("one server", |n| servers[*n].name);
             let quorum = Quorum {
                 voters: survey.voters,
@@ -97,6 +100,7 @@ pub fn find_fault_target(
             );
         }
     }
+
     match holders.first() {
         Some(holder) if problems.is_empty() => Ok(*holder),
         _ => Err(problems),

@@ -189,6 +189,7 @@ impl<'a> DrillSession<'a> {
         let agent = remote.cluster.hosts.iter().find(|h| h.role == Role::Agent);
         let (input, inputs) = unbounded_channel();
         let first_api_server = remote.cluster.servers().position(HostSpec::runs_api);
+
         Self {
             remote,
             links: remote
@@ -220,6 +221,7 @@ impl<'a> DrillSession<'a> {
         for host in &all_hosts {
             self.open_link(*host);
         }
+
         self.report_waiting(
             "SSH connections",
             "connecting to all servers and one agent node",
@@ -229,6 +231,7 @@ impl<'a> DrillSession<'a> {
                 matches!(reply, DrillReply::Ready(_)).then_some(())
             })
             .await?;
+
         let problems: Vec<String> = ready
             .into_iter()
             .filter_map(|(host, ready)| {
@@ -243,6 +246,7 @@ impl<'a> DrillSession<'a> {
             return Err(refuse_drill(&problems));
         }
         self.refuse_faults_on_local_host(faults)?;
+
         self.report_waiting("cluster health", "checking the hosts, the API and etcd");
         let target = self
             .observe_cluster()
@@ -251,10 +255,12 @@ impl<'a> DrillSession<'a> {
         if !confirm(&self.links[target].name())? {
             return Ok(());
         }
+
         for fault in faults {
             let report = self.run_fault(*fault, recovery_timeout).await?;
             let recovered = report.recovery_ms.is_some();
             reports.push(report);
+
             if !recovered {
                 let message = format!(
                     "the cluster did not recover within {}s after the fault {fault}, so the \
@@ -266,6 +272,7 @@ impl<'a> DrillSession<'a> {
                 );
             }
         }
+
         Ok(())
     }
 
@@ -305,11 +312,14 @@ impl<'a> DrillSession<'a> {
         let (target, lease_holder) = self.acquire_lease(fault).await?;
         let name = self.links[target].name();
         let probers = self.choose_probers(target);
+
         let unready_before = self.list_unready(target).await?.ok();
         self.read_clocks().await?;
+
         self.record = DrillRecord::default();
         self.set_probers(probers.clone());
         self.probe_services(target, true);
+
         self.report_waiting(
             fault.name(),
             &format!("probing the API before the fault on {name}"),
@@ -325,6 +335,7 @@ impl<'a> DrillSession<'a> {
         {
             return Err(refuse_drill(&[API_UNSTABLE_MESSAGE.to_owned()]));
         }
+
         self.execute_order(
             lease_holder,
             DrillOrder::RenewLease,
@@ -336,9 +347,11 @@ impl<'a> DrillSession<'a> {
         self.record.changes.clear();
         self.report_waiting(fault.name(), &format!("injecting the fault on {name}"));
         let started_at = self.inject_fault(fault, target).await?;
+
         self.wait_for_stable_api(&probers, started_at, MIN_FAULT_DURATION, MAX_REVERT_DELAY)
             .await?;
         let reverted_at = self.elapsed_us();
+
         if fault != DrillFault::Reboot {
             self.report_waiting(fault.name(), &format!("reverting the fault on {name}"));
             // An unreachable host reverts the fault automatically.
@@ -360,6 +373,7 @@ impl<'a> DrillSession<'a> {
                 );
             }
         }
+
         let (recovered_at, problems) = self
             .wait_for_recovery(fault, &probers, recovery_timeout)
             .await?;
@@ -374,6 +388,7 @@ impl<'a> DrillSession<'a> {
         };
         let period = started_at..ended_at;
         let report = self.summarize_fault(fault, target, &period, until, recovered_at, problems);
+
         if recovered_at.is_some() {
             self.wait_for_endpoints(fault, target, unready_before.as_ref())
                 .await?;
@@ -491,6 +506,7 @@ impl<'a> DrillSession<'a> {
                 &DrillReply::LeaseHeld,
             )
             .await??;
+
             let target = self
                 .observe_cluster()
                 .await?
@@ -498,6 +514,7 @@ impl<'a> DrillSession<'a> {
             if target != lease_holder {
                 return Ok((target, lease_holder));
             }
+
             self.execute_order(
                 lease_holder,
                 DrillOrder::ReleaseLease,
@@ -506,6 +523,7 @@ impl<'a> DrillSession<'a> {
             )
             .await??;
         }
+
         Err(
             Error::failed("cannot inject a fault because the VIP keeps moving between servers")
                 .hint("run `smartup doctor -f FILE` to find the cause"),
@@ -548,6 +566,7 @@ impl<'a> DrillSession<'a> {
                 },
             )
             .await?;
+
         match result {
             Ok(us) => Ok(self.links[target].clock.to_local(us)),
             // A rebooting host can disconnect before it confirms the fault.
@@ -590,12 +609,14 @@ impl<'a> DrillSession<'a> {
         let deadline = Instant::now() + recovery_timeout;
         let mut since: Option<(i64, Instant)> = None;
         let mut last_reported = String::new();
+
         loop {
             for host in 0..self.links.len() {
                 if self.links[host].orders.is_none() {
                     self.open_link(host);
                 }
             }
+
             let at = self.elapsed_us();
             let now = Instant::now();
             let problems = match self.observe_cluster().await? {
@@ -609,6 +630,7 @@ impl<'a> DrillSession<'a> {
                 }
                 Err(problems) => problems,
             };
+
             if !problems.is_empty() {
                 since = None;
             }
@@ -622,6 +644,7 @@ impl<'a> DrillSession<'a> {
             if !problems.is_empty() && Instant::now() >= deadline {
                 return Ok((None, problems));
             }
+
             self.record_for(RECOVERY_POLL_INTERVAL).await?;
         }
     }
@@ -646,6 +669,7 @@ impl<'a> DrillSession<'a> {
                 self.links[*host].holds = health.holds;
             }
         }
+
         // Neither the target of a fault nor an unhealthy server can check the cluster reliably.
         let checker = health
             .iter()
@@ -673,6 +697,7 @@ impl<'a> DrillSession<'a> {
                 .await?
                 .map_err(|e| format!("{}: {}", self.links[server].name(), e.chain())),
         };
+
         let names: Vec<String> = self.links.iter().map(PeerLink::name).collect();
         let servers: Vec<ServerHealth<'_>> = all_hosts
             .iter()
@@ -686,6 +711,7 @@ impl<'a> DrillSession<'a> {
                 },
             })
             .collect();
+
         Ok(find_fault_target(&servers, &survey, self.fixed_target))
     }
 
@@ -708,6 +734,7 @@ impl<'a> DrillSession<'a> {
             ..
         } = &self.record;
         let started_at = period.start;
+
         let outage_of = |all: &BTreeMap<usize, Vec<ApiProbe>>| {
             let outages: Vec<_> = all
                 .iter()
@@ -717,6 +744,7 @@ impl<'a> DrillSession<'a> {
         };
         let api_outage = outage_of(version);
         let write_outage = outage_of(writes);
+
         let mut errors: Vec<i64> = self
             .links
             .iter()
@@ -724,10 +752,12 @@ impl<'a> DrillSession<'a> {
             .map(|l| l.clock.error)
             .collect();
         errors.sort_unstable();
+
         let tick = to_us(VIP_POLL_INTERVAL);
         let mut changes = changes.clone();
         changes.sort_by_key(|c| c.at);
         let has_vip = self.fixed_target.is_none();
+
         FaultReport {
             fault,
             has_vip,
@@ -765,6 +795,7 @@ impl<'a> DrillSession<'a> {
     async fn read_clocks(&mut self) -> Result<()> {
         let all_hosts: Vec<usize> = (0..self.links.len()).collect();
         let mut best: BTreeMap<usize, ClockOffset> = BTreeMap::new();
+
         for _ in 0..CLOCK_READINGS {
             let sent_at = self.elapsed_us();
             let readings = self
@@ -778,6 +809,7 @@ impl<'a> DrillSession<'a> {
                     },
                 )
                 .await?;
+
             for (host, read) in readings {
                 let (us, responded_at) = read?;
                 let clock = ClockOffset::from_reading(sent_at, us, responded_at);
@@ -786,6 +818,7 @@ impl<'a> DrillSession<'a> {
                     .or_insert(clock);
             }
         }
+
         for (host, clock) in best {
             self.links[host].clock = clock;
         }
@@ -802,6 +835,7 @@ impl<'a> DrillSession<'a> {
         if link.disconnect_reason.is_empty() {
             "the SSH connection is not established yet".clone_into(&mut link.disconnect_reason);
         }
+
         let input = self.input.clone();
         let generation = link.generation;
         // Sending fails only if the drill is over.
@@ -853,6 +887,7 @@ impl<'a> DrillSession<'a> {
                 self.send_order(*host, order);
             }
         }
+
         let deadline = Instant::now() + timeout;
         while hosts.iter().any(|h| !replies.contains_key(h)) {
             match self.next_event(deadline).await? {
@@ -881,6 +916,7 @@ impl<'a> DrillSession<'a> {
                 }
             }
         }
+
         Ok(replies)
     }
 
@@ -935,11 +971,13 @@ impl<'a> DrillSession<'a> {
                 }
                 () = sleep_until(deadline) => return Ok(PeerEvent::Deadline),
             };
+
             let now = self.elapsed_us();
             let link = &mut self.links[host];
             if generation != link.generation {
                 continue;
             }
+
             let error = match input {
                 SessionInput::Sending { .. } => continue,
                 SessionInput::Message(FromNode::Event { event }) => {
@@ -1002,6 +1040,7 @@ impl<'a> DrillSession<'a> {
                 }
                 SessionInput::Lost(error) => error,
             };
+
             self.record.vip_holder_lost |= link.holds && link.is_server();
             link.holds = false;
             link.orders = None;

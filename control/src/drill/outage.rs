@@ -69,18 +69,22 @@ pub fn measure_outage(probes: &[ApiProbe], from: i64, until: i64) -> OutageTime 
         .filter(|q| q.sent_at < until)
         .collect();
     all.sort_by_key(|q| q.sent_at);
+
     let latency = median_latency(&all);
+
     // For each probe, find the earliest response to that probe or to any later probe.
     let mut next = vec![None; all.len() + 1];
     for (n, q) in all.iter().enumerate().rev() {
         next[n] = [q.responded_at, next[n + 1]].into_iter().flatten().min();
     }
+
     let mut gaps: Vec<ResponseGap> = Vec::new();
     for (n, q) in all.iter().enumerate() {
         let in_known_gap = gaps.last().is_some_and(|g| q.sent_at < g.end);
         if q.responded_at.is_some() || q.sent_at < from - IN_FLIGHT_MARGIN_US || in_known_gap {
             continue;
         }
+
         let last_success = all[..n]
             .iter()
             .rev()
@@ -108,10 +112,12 @@ pub fn measure_outage(probes: &[ApiProbe], from: i64, until: i64) -> OutageTime 
                 recovered: false,
             },
         };
+
         if gap.end > gap.start {
             gaps.push(gap);
         }
     }
+
     let Some(longest) = gaps.iter().max_by_key(|g| g.end - g.start) else {
         return OutageTime {
             error_ms: to_ms(longest_undetectable_gap(&all, from)),
@@ -176,6 +182,7 @@ fn last_sent_at(probes: &[ApiProbe], succeeded: bool) -> Option<i64> {
 pub fn split_brain_time(first: usize, changes: &[HolderChange], until: i64) -> i64 {
     let mut changes = changes.to_vec();
     changes.sort_by_key(|c| c.at);
+
     let mut holders = BTreeSet::from([first]);
     let mut total = 0;
     let mut since = None;
@@ -190,6 +197,7 @@ pub fn split_brain_time(first: usize, changes: &[HolderChange], until: i64) -> i
             since = Some(change.at);
         }
     }
+
     total + since.map_or(0, |since| until - since)
 }
 

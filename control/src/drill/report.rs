@@ -105,12 +105,14 @@ impl FaultReport {
         } else {
             cells.push(("server", self.server.clone()));
         }
+
         cells.push(("API downtime", describe_outage(self.api_downtime)));
         cells.push(("write downtime", describe_outage(self.write_downtime)));
         cells.extend(
             self.services()
                 .map(|(title, report)| (title, describe_service(report))),
         );
+
         if self.has_vip {
             let split_brain = match self.split_brain_ms {
                 None => "unknown".to_owned(),
@@ -119,6 +121,7 @@ impl FaultReport {
             };
             cells.push(("split brain", split_brain));
         }
+
         let recovery = match self.recovery_ms {
             Some(ms) => format!("{} s", (ms + 500) / 1000),
             None => "NOT RECOVERED".to_owned(),
@@ -168,6 +171,7 @@ impl FaultReport {
         } else {
             moves.join(", ")
         };
+
         if self.split_brain_ms.is_none() {
             let server = &self.server;
             format!("{moves}. {server} was unreachable for part of the test")
@@ -186,6 +190,7 @@ pub fn format_reports(all: &[FaultReport]) -> String {
         .iter()
         .map(|r| r.cells().into_iter().map(|(_, cell)| cell).collect());
     let mut text = vec![format_table(&head, rows.collect()), String::new()];
+
     for r in all {
         let summary = if r.has_vip {
             r.describe_failover()
@@ -201,6 +206,7 @@ pub fn format_reports(all: &[FaultReport]) -> String {
         text.extend(r.service_notes());
         text.extend(r.problems.iter().map(|t| format!("  unhealthy: {t}")));
     }
+
     if all.iter().any(|r| r.fault != DrillFault::LinkDown) {
         text.push(format!("\n{DEAD_NODE_NOTE}"));
     }

@@ -67,6 +67,7 @@ impl ApiProxy {
         let url = self.0.uri().clone();
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
+
         if url.scheme_str() == Some("socks5") {
             let mut socks = SocksV5::new(url, tcp);
             if let Some((user, password)) = self.0.raw_auth() {
@@ -74,6 +75,7 @@ impl ApiProxy {
             }
             return client_with_connector(config, socks);
         }
+
         let mut tunnel = Tunnel::new(url, config.rustls_https_connector_with_connector(tcp)?);
         if let Some(header) = self.0.basic_auth() {
             tunnel = tunnel.with_auth(header.clone());

@@ -49,6 +49,7 @@ pub async fn find_working_server(hosts: &dyn HostSet) -> Result<(&HostSpec, Vec<
                 Err(e) => failures.push(format!("{}: {}", server.host, e.chain_with_hint())),
             }
         }
+
         if !any_reached || started.elapsed() > ELECTION_TIMEOUT {
             let failures = failures.join("\n  ");
             return Err(
@@ -56,6 +57,7 @@ pub async fn find_working_server(hosts: &dyn HostSet) -> Result<(&HostSpec, Vec<
                     .hint("run `smartup doctor -f FILE` to find the cause"),
             );
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
@@ -99,11 +101,13 @@ pub async fn wait_until_ready(hosts: &dyn HostSet, names: &[NodeName]) -> Result
         else {
             return Ok(());
         };
+
         if started.elapsed() > READY_TIMEOUT {
             nodes?;
             return Err(Error::failed(format!("node {unready} is not Ready"))
                 .hint("run `smartup doctor -f FILE` to find the cause"));
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -87,6 +87,7 @@ impl Deployment {
                     entry.insert(file);
                 }
             }
+
             if let Some(path) = &host.registries
                 && let Entry::Vacant(entry) = all_registries.entry(remote.local_path(path))
             {
@@ -97,6 +98,7 @@ impl Deployment {
 
         let payload_files = PayloadFiles::read(&remote.cluster, &remote.directory)
             .map_err(|errors| combine_errors(&errors))?;
+
         let mut snapshot_schedule = None;
         if let Some(schedule) = remote.cluster.snapshot_schedule.clone() {
             let keys = schedule.targets.iter().map(|store| {
@@ -180,6 +182,7 @@ impl Deployment {
     ) -> Result<Vec<HostWork>> {
         let named = self.selected_hosts(only)?;
         let selected = |h: &HostSpec| named.iter().any(|n| n.host == h.host);
+
         let work = self
             .cluster
             .hosts
@@ -192,11 +195,13 @@ impl Deployment {
                 if let Some(timeout) = timeout {
                     setup.timeout_s = timeout.as_secs().max(1);
                 }
+
                 let mut job = self.request(&setup)?;
                 // Only `apply` can move the API address. The orchestrator compares the CAs.
                 if let Some(identity) = job.cluster.as_mut().filter(|_| self.reconciles_cluster()) {
                     identity.api = None;
                 }
+
                 Ok(HostWork {
                     listed: listed_host(host, selected),
                     target: self.ssh_target(host),

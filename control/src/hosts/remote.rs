@@ -94,6 +94,7 @@ impl RemoteHosts {
             .as_ref()
             .map(|f| read_secret(&resolve_path(&directory, f), "VRRP password"))
             .transpose()?;
+
         // Validate the secrets here, so that an error is reported once and not for each host.
         let token = token
             .map(|t| JoinToken::parse(&t).map(|t| WireSecret(t.expose().to_owned())))
@@ -106,6 +107,7 @@ impl RemoteHosts {
         let mut runner = JobRunner::new(connect.transport, console, origin, connect.mode);
         runner.parallel = connect.parallel;
         runner.directory = directory;
+
         Ok(Self {
             cluster,
             file: file.to_owned(),

@@ -139,6 +139,7 @@ pub fn common_ca<'a, 'b: 'a>(
     let Some(&(first, expected)) = known.first() else {
         return Ok(None);
     };
+
     match known.iter().find(|(_, ca)| *ca != expected) {
         Some((host, _)) => {
             let name = format!("{} (compared with {})", host.name(), first.name());

@@ -154,6 +154,7 @@ impl dyn HostSet + '_ {
                 failures.push(format!("{}: {}", server.host, e.chain_with_hint()));
                 continue;
             }
+
             match attempt(server, resumed).await {
                 Err(e) if e.is(ErrorReason::HostUnreachable) => {
                     reporter.warn(
@@ -171,6 +172,7 @@ impl dyn HostSet + '_ {
                 result => return result,
             }
         }
+
         Err(Error::failed(format!(
             "cannot reach any server in cluster.yaml:\n  {}",
             failures.join("\n  ")

@@ -58,6 +58,7 @@ pub async fn run_on_all(
         let _permit = permits.acquire().await;
         let target = remote.ssh_target(host);
         let done = run_command_line(ssh, &target, line).await;
+
         let (exit_code, output, error) = match done {
             Ok((CommandExit::Code(code), output)) => (Some(code), output, None),
             Ok((CommandExit::Signal(signal), output)) => {
@@ -69,6 +70,7 @@ pub async fn run_on_all(
             }
             Err(e) => (None, String::new(), Some(e.chain_with_hint())),
         };
+
         let result = HostOutput {
             host: host.host.to_string(),
             exit_code,
@@ -78,6 +80,7 @@ pub async fn run_on_all(
         on_result(&result);
         result
     });
+
     Ok(futures::future::join_all(run).await)
 }
 

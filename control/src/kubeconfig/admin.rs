@@ -104,12 +104,14 @@ impl AdminAccess {
         let config = Kubeconfig::parse(text)
             .map_err(unusable_kubeconfig)?
             .ok_or_else(|| unusable_kubeconfig("the file is empty"))?;
+
         let current = required(config.current_context.as_deref(), "current-context")?;
         let context = entry_body(&config.contexts, current)?;
         let cluster_name = required(context.cluster.as_deref(), "cluster")?;
         let cluster = entry_body(&config.clusters, cluster_name)?;
         let user = entry_body(&config.users, required(context.user.as_deref(), "user")?)?;
         required(cluster.server.as_deref(), "server")?;
+
         Ok(Self {
             name,
             url,

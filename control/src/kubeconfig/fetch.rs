@@ -18,6 +18,7 @@ pub fn local_admin_access(machine: &Machine, name: Option<EntryName>) -> Result<
     if !machine.is_root() {
         return Err(Error::refused("reading the admin kubeconfig requires root").hint(hint));
     }
+
     let membership = Membership::load(machine)?.ok_or_else(|| {
         Error::refused("this host is not part of a cluster that smartup manages").hint(hint)
     })?;
@@ -27,6 +28,7 @@ pub fn local_admin_access(machine: &Machine, name: Option<EntryName>) -> Result<
         )
         .hint(hint));
     }
+
     let file = machine
         .fs
         .read_optional(k3s::paths::KUBECONFIG)?

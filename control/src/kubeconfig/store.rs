@@ -48,8 +48,10 @@ pub fn store_kubeconfig(path: &Path, ours: &AdminAccess, use_context: bool) -> R
             backup: None,
         });
     }
+
     create_directories(directory_of(path))?;
     let _lock = KubeconfigLock::acquire(path)?;
+
     // Merge again, because the file may have changed before the lock was acquired.
     let (
         old,
@@ -66,6 +68,7 @@ pub fn store_kubeconfig(path: &Path, ours: &AdminAccess, use_context: bool) -> R
             backup: None,
         });
     }
+
     let owner = match &old {
         Some(file) => Some((file.uid, file.gid)),
         None => owner_for_new(directory_of(path))?,
@@ -76,6 +79,7 @@ pub fn store_kubeconfig(path: &Path, ours: &AdminAccess, use_context: bool) -> R
         real = fs::canonicalize(path).context(format!("cannot resolve {}", path.display()))?;
         backup = Some(write_backup(path, &file.content, owner)?);
     }
+
     replace_file(&real, text.as_bytes(), owner)?;
     Ok(StoreResult {
         change,
@@ -100,6 +104,7 @@ fn plan_merge(
     use_context: bool,
 ) -> Result<(Option<FileState>, MergeResult)> {
     let shown = path.display();
+
     match (fs::metadata(path), fs::symlink_metadata(path)) {
         (Ok(meta), _) if !meta.is_file() => {
             return Err(Error::invalid(format!("{shown} is not a regular file")));
@@ -114,6 +119,7 @@ fn plan_merge(
         }
         _ => {}
     }
+
     let file = FileSystem::local().read_optional(path)?;
     let text = match &file {
         Some(f) => Some(
@@ -122,6 +128,7 @@ fn plan_merge(
         ),
         None => None,
     };
+
     let merged = merge_kubeconfig(text, ours, use_context).map_err(|mut e| {
         e.message = format!("{shown}: {}", e.message);
         e

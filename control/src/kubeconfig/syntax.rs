@@ -31,6 +31,7 @@ pub fn parse_yaml(text: &str) -> Result<Option<Value>, InvalidYaml> {
     if !has_content {
         return Ok(None);
     }
+
     let options = serde_saphyr::options! {
         // Many entries can share one anchor. The limits on the expanded size still apply.
         budget: serde_saphyr::budget! { enforce_alias_anchor_ratio: false },
@@ -59,6 +60,7 @@ fn check_syntax(text: &str) -> Result<bool, InvalidYaml> {
     let options = granit_parser::options! { emit_comments: false };
     let mut has_document = false;
     let mut has_content = false;
+
     for next in Parser::new_from_str_with_options(text, options) {
         let (event, span) =
             next.map_err(|e| InvalidYaml::at(e.marker().line(), e.marker().col() + 1, &e.info()))?;
@@ -67,6 +69,7 @@ fn check_syntax(text: &str) -> Result<bool, InvalidYaml> {
             let column = span.start.col() + 1;
             return Err(InvalidYaml::at(line, column, reason));
         }
+
         match event {
             Event::DocumentStart(..) if has_document => {
                 let reason = "the file contains more than one YAML document";
@@ -79,6 +82,7 @@ fn check_syntax(text: &str) -> Result<bool, InvalidYaml> {
             _ => {}
         }
     }
+
     Ok(has_content)
 }
 

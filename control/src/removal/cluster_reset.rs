@@ -55,6 +55,7 @@ pub async fn reset_hosts(
     let shown = hosts.iter().filter(|_| !remote.is_dry_run());
     let names = shown.map(|host| host.name().to_owned()).collect();
     let progress = RefCell::new(remote.console.host_progress(names, progress));
+
     let job = ResetHost {
         packages,
         mode: ResetMode::Force,
@@ -80,6 +81,7 @@ pub async fn reset_hosts(
         show(&HostActivity::Ended(&outcome));
         undone.map(|reverted| ResetReport { reverted })
     };
+
     let outcomes = remote.rollout(Strategy::Teardown).run(hosts, reset).await;
     progress.borrow_mut().finish();
     remote.results(outcomes)

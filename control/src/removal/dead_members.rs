@@ -31,6 +31,7 @@ pub async fn remove_dead_members(
     let Some(joining_server) = orchestrator.joining_server_without_restarts() else {
         return;
     };
+
     let pruned = orchestrator.servers_safe_to_prune().into_iter();
     let pruned = pruned.map(|node| (node.name.clone(), prune::REMOVAL_OPTIONS));
     for (node, options) in pruned.chain(remote.replaces()) {
@@ -44,6 +45,7 @@ pub async fn remove_dead_members(
                 );
             }
         };
+
         relay_events(removal, |activity| {
             hosts.borrow_mut().handle_activity(joining_server, activity);
         })
@@ -60,6 +62,7 @@ async fn remove_dead_member(
 ) -> Result<()> {
     let started = Instant::now();
     let (server, _) = find_working_server(remote).await?;
+
     let job = RemoveNode {
         identifiers: vec![node.to_owned()],
         options,

@@ -57,6 +57,7 @@ pub async fn find_departing_host(hosts: &dyn HostSet, name: &str) -> Result<Depa
             "the host is not listed in the cluster config",
         )),
     };
+
     Ok(DepartingHost {
         name: reached
             .as_ref()

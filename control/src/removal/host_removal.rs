@@ -47,6 +47,7 @@ pub async fn remove_host(
             options,
             part,
         };
+
         let server = find_other_server(hosts, name).await?;
         if hosts.is_dry_run() {
             let changes = hosts.dry_run(server, &job).await?;
@@ -91,6 +92,7 @@ pub async fn remove_host(
                 .await
                 .map(|done| done.changes)
         };
+
         match departure {
             Err(e) if e.is(ErrorReason::EtcdUnavailable) => {
                 let message = format!(
@@ -137,6 +139,7 @@ pub async fn remove_host(
         }
         changes.push(format!("reverted smartup's changes on {name}"));
     }
+
     Ok(changes)
 }
 
@@ -170,6 +173,7 @@ fn node_identifiers(identifiers: &[String], host: &HostInfo) -> Result<Vec<Strin
         let addresses = host.addresses.iter().map(ToString::to_string);
         return Ok(identifiers.iter().cloned().chain(addresses).collect());
     };
+
     if let Some(current) = &host.node {
         safety::identity::check_node_name(member.node.as_ref(), current)?;
     }
@@ -206,6 +210,7 @@ async fn find_other_server<'a>(hosts: &'a dyn HostSet, name: &str) -> Result<&'a
             Err(_) => reached = reached.or(Some(server)),
         }
     }
+
     if let Some(server) = reached {
         return Ok(server);
     }

@@ -74,17 +74,20 @@ fn confirm_reset(local: &LocalHost, host: &Host, removed: bool) -> Result<()> {
         "This {effect} and reverts {}:\n",
         cluster::pluralize(entries.len(), "change")
     );
+
     for entry in entries.iter().rev() {
         text.push_str("  ");
         text.push_str(&describe_change(&entry.undo));
         text.push('\n');
     }
+
     if !stays_member && Membership::load(host)?.is_some_and(|m| m.role == Role::Server) {
         text.push_str(
             "This host is a server, and a reset does not remove its etcd member.\n\
              To remove the server from a running cluster, run `smartup leave` instead.\n",
         );
     }
+
     local
         .console
         .require_confirmation(&prompt_target::hosts(local), &text)

@@ -37,6 +37,7 @@ pub fn report_refusal(orchestrator: &mut Orchestrator, hosts: &mut dyn HostProgr
     let Some(error) = orchestrator.prune_refusal() else {
         return false;
     };
+
     let refused = HostOutcome::Failed {
         error,
         unknown: false,
@@ -50,6 +51,7 @@ pub fn report_refusal(orchestrator: &mut Orchestrator, hosts: &mut dyn HostProgr
         }
         return true;
     };
+
     add_node(orchestrator, hosts, first, refused);
     for node in others {
         let outcome = HostOutcome::NotStarted("--prune would remove too many nodes".into());
@@ -88,6 +90,7 @@ pub async fn remove_unlisted(
     if nodes.is_empty() {
         return Ok(());
     }
+
     let blocker = if !orchestrator.results().all_succeeded() {
         Some("nodes are removed only after the changes have succeeded on all hosts in cluster.yaml")
     } else if agreed == Some(false) && !orchestrator.has_started() {
@@ -102,6 +105,7 @@ pub async fn remove_unlisted(
     } else {
         None
     };
+
     if let Some(reason) = blocker {
         for node in &nodes {
             add_node(
@@ -113,10 +117,12 @@ pub async fn remove_unlisted(
         }
         return Ok(());
     }
+
     if agreed.is_none() {
         forecast_removals(remote, orchestrator, hosts, &nodes).await;
         return Ok(());
     }
+
     let remaining: Vec<NodeName> = orchestrator
         .host_outcomes()
         .filter_map(|(host, _, _)| orchestrator.node_name(host).cloned())
@@ -124,9 +130,11 @@ pub async fn remove_unlisted(
     let stop = remote.console.stop_token()?;
     let unready = wait_until_ready(remote, &remaining).await.err();
     let mut blocker = unready.map(|e| e.chain());
+
     for node in &nodes {
         let host = orchestrator.add_host(list_node(node));
         hosts.add_host(&node.name);
+
         let outcome = match &blocker {
             Some(reason) => HostOutcome::NotStarted(reason.clone()),
             None if stop.is_cancelled() => {
@@ -134,12 +142,14 @@ pub async fn remove_unlisted(
             }
             None => remove_node(remote, node, host, hosts).await,
         };
+
         if matches!(outcome, HostOutcome::Failed { .. }) {
             blocker = Some(format!("the removal of {} failed", node.name));
         }
         hosts.handle_activity(host, &HostActivity::Ended(&outcome));
         orchestrator.set_outcome(host, outcome);
     }
+
     Ok(())
 }
 
@@ -190,9 +200,11 @@ async fn forecast_removals(
         joining: count_new_servers(orchestrator),
         force: REMOVAL_OPTIONS.force,
     };
+
     let quiet = EventReporter::default();
     let forecasts = remote.run_on_a_server(|_| job.clone(), &quiet).await;
     let mut forecasts = forecasts.map(Vec::into_iter);
+
     for node in nodes {
         let forecast = match &mut forecasts {
             Ok(forecasts) => forecasts
@@ -206,6 +218,7 @@ async fn forecast_removals(
                 e.chain()
             ))),
         };
+
         match forecast {
             Ok(description) => {
                 let host = orchestrator.add_host(list_node(node));
@@ -252,6 +265,7 @@ async fn remove_node(
         if let Err(e) = &reached {
             refuse_live_node(&list_nodes(remote).await?, &node.name, e)?;
         }
+
         let departing = DepartingHost {
             name: node.name.clone(),
             // The address is omitted, because a host in cluster.yaml may have taken over the
@@ -261,6 +275,7 @@ async fn remove_node(
         };
         remove_host(remote, &departing, REMOVAL_OPTIONS, reporter).await
     };
+
     match relay_events(removal, |activity| hosts.handle_activity(host, activity)).await {
         Ok(changes) => HostOutcome::Removed(changes),
         Err(error) => failed_removal(node, error),
@@ -312,6 +327,7 @@ async fn find_host(remote: &RemoteHosts, node: &ClusterNode) -> Result<HostSpec>
             Err(e) => failures.push(e.chain()),
         }
     }
+
     failures.dedup();
     Err(Error::failed(failures.join("; ")))
 }

@@ -91,6 +91,7 @@ pub async fn find_stale_nodes(
         .filter(|(_, name)| !has_list || orchestrator.cluster_node(name).is_some())
         .map(|(host, name)| (host, name.to_string()))
         .collect();
+
     if candidates.is_empty() {
         return Vec::new();
     }
@@ -125,6 +126,7 @@ pub async fn find_stale_nodes(
                 name,
             }))
         };
+
         match inspection.await {
             Ok(node) => stale.extend(node),
             Err(error) => orchestrator.set_outcome(
@@ -136,6 +138,7 @@ pub async fn find_stale_nodes(
             ),
         }
     }
+
     stale
 }
 
@@ -151,6 +154,7 @@ pub async fn add_to_plan(
             orchestrator.set_outcome(node.host, HostOutcome::from_error(&error));
             continue;
         }
+
         let outcome = StepOutcome::WouldChange;
         let changes = vec![StateChange::new(node.describe())];
         hosts.add_step(
@@ -173,6 +177,7 @@ pub async fn remove_stale_nodes(
     hosts: &RefCell<Box<dyn HostProgress>>,
 ) {
     let restarts_servers = orchestrator.changes_existing_server();
+
     for node in nodes {
         let removal = async |reporter: &EventReporter| {
             node.check_owner()?;
@@ -181,6 +186,7 @@ pub async fn remove_stale_nodes(
             }
             remove(remote, node, reporter).await
         };
+
         let result = relay_events(removal, |activity| {
             hosts.borrow_mut().handle_activity(node.host, activity);
         });
@@ -204,6 +210,7 @@ fn restart_error(node: &StaleNode) -> Error {
 async fn remove(remote: &RemoteHosts, node: &StaleNode, reporter: &EventReporter) -> Result<()> {
     let started = Instant::now();
     let (server, _) = find_working_server(remote).await?;
+
     let job = RemoveNode {
         identifiers: vec![node.name.clone(), node.address.clone()],
         options: prune::REMOVAL_OPTIONS,

@@ -46,16 +46,19 @@ impl ReplacementPlan {
             // Detect an edit that would fail before changing anything.
             replacement.edited_file(&remote.file)?;
         }
+
         let involved = remote
             .cluster
             .servers()
             .chain([&replacement.old, &replacement.new]);
         let involved: BTreeMap<&str, _> = involved.map(|host| (host.host.as_str(), host)).collect();
         remote.survey(involved.into_values()).await?;
+
         let node = find_node(&remote, &replacement.old).await?;
         if let Some(node) = &node {
             replacement.old.role = node.role;
         }
+
         let reconfigure_old = old_host_needs_new_peer(&remote, &replacement).await?;
         Ok(Self {
             remote,
@@ -186,12 +189,14 @@ async fn old_host_needs_new_peer(
     if remote.cluster.unicast.is_empty() || !old.runs_api() || !new.runs_api() {
         return Ok(false);
     }
+
     // In a resumed run, the new host has already joined, and the old host may be partially removed.
     if let Ok(name) = query_node_name(remote, new).await
         && list_nodes(remote).await?.iter().any(|n| name == n.name)
     {
         return Ok(false);
     }
+
     match identify_host(remote, old).await {
         Ok(identity) => Ok(identity.member.is_some()),
         Err(e) => Err(Error::refused(format!(
@@ -227,11 +232,13 @@ async fn find_node(remote: &RemoteHosts, old: &HostSpec) -> Result<Option<NodeIn
         Err(e) if remote.check_reachable(old).await.is_err() => Some(e),
         Err(e) => return Err(e),
     };
+
     let address = old.addr().map(|a| a.to_string());
     let by_name = nodes
         .iter()
         .find(|n| n.name.eq_ignore_ascii_case(old.host.as_str()));
     let node = by_name.or_else(|| nodes.iter().find(|n| Some(&n.address) == address.as_ref()));
+
     match (node, connect_error) {
         (None, Some(e)) => Err(Error::failed(format!(
             "cannot identify the node of {}: no node has this name or address, and the host is \

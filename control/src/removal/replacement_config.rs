@@ -77,6 +77,7 @@ impl HostReplacement {
         } else {
             &self.new
         };
+
         if !cluster.unicast.is_empty() && self.new.runs_api() {
             let servers = cluster.api_servers().filter(|h| h.host != self.old.host);
             changing.extend(servers.map(|h| h.host.to_string()));
@@ -87,6 +88,7 @@ impl HostReplacement {
             cluster.unicast.sort_unstable();
             cluster.unicast.dedup();
         }
+
         cluster.hosts.push(missing.clone());
         changing
     }
@@ -119,6 +121,7 @@ fn copy_entry(host: &SshHost, spec: &HostSpec) -> HostSpec {
     k3s_config.remove("node-name");
     k3s_config.remove("node-ip");
     env.remove("K3S_NODE_NAME");
+
     HostSpec {
         k3s_config,
         env,
@@ -135,6 +138,7 @@ pub(super) fn write_file(path: &Path, text: &str) -> Result<()> {
     let message = format!("cannot write {}", path.display());
     let path = std::fs::canonicalize(path).context(&message)?;
     let meta = std::fs::metadata(&path).context(&message)?;
+
     FileSystem::local()
         .replace_file(&path, meta.mode() & 0o7777, |file| {
             use std::io::Write as _;

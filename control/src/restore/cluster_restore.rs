@@ -42,6 +42,7 @@ impl<'a> ClusterRestore<'a> {
             .iter()
             .map(|host| examine_host(remote, host, snapshot, None));
         let candidates = futures::future::join_all(candidates).await;
+
         // During the restore of another cluster's snapshot, the hosts have different CAs.
         if !candidates
             .iter()
@@ -54,6 +55,7 @@ impl<'a> ClusterRestore<'a> {
                     .filter(|host| !replaces_ca || host.role() == Role::Server),
             )?;
         }
+
         Ok(Self {
             remote,
             snapshot,
@@ -109,6 +111,7 @@ impl<'a> ClusterRestore<'a> {
         let first = (self.select(&[plan.first]).next())
             .ok_or_else(|| Error::failed("no server has the snapshot"))?;
         let rollout = self.remote.rollout(Strategy::Restart);
+
         let stop = async |host| self.call(host, &StopForRestore, "stopping k3s").await;
         let mut changes =
             rolling::require_all(rollout.run(self.select(&plan.stop), stop).await)?.concat();
@@ -126,6 +129,7 @@ impl<'a> ClusterRestore<'a> {
             .call(first, &job, "restoring etcd from the snapshot")
             .await;
         let restored = restored.map_err(|e| self.remote.on_host(first.spec, e))?;
+
         if let Some(restored) = &restored {
             changes.extend_from_slice(&restored.changes);
             let old = restored.old_data_dirs.iter().map(|path| path.display());
@@ -156,6 +160,7 @@ impl<'a> ClusterRestore<'a> {
         };
         let hosts = self.select(&plan.rejoin).chain(self.select(&plan.agents));
         let mut rejoined = rollout.run(hosts, rejoin).await;
+
         for &n in &plan.missed {
             if let Err(error) = &self.candidates[n].state {
                 if self.remote.is_dry_run() {
@@ -187,6 +192,7 @@ impl<'a> ClusterRestore<'a> {
         }
 
         changes.extend(self.remote.planned());
+
         if !plan.not_set_up.is_empty() {
             changes
                 .push("run `smartup apply -f FILE` to join the hosts that are not set up".into());

@@ -80,6 +80,7 @@ impl RestorePlan {
                 Some(_) => {}
             }
         }
+
         let unreachable = all
             .iter()
             .find(|o| o.role == Role::Server && o.state.is_err() && !without.contains(&o.host));
@@ -103,10 +104,12 @@ impl RestorePlan {
         }
 
         refuse_unmanaged_nodes(all)?;
+
         let first = first_server(all, snapshot)?;
         let others: Vec<usize> = hosts_with_role(all, Some(Role::Server))
             .filter(|n| *n != first)
             .collect();
+
         let resumes = reported_state(all, first).is_some_and(|s| match (&s.marker, &s.found) {
             (Some(marker), Some(found)) => {
                 marker.stage
@@ -116,6 +119,7 @@ impl RestorePlan {
             }
             _ => false,
         });
+
         Ok(Self {
             first,
             // A server that an earlier run has marked is stopped or already has the restored data.
@@ -235,6 +239,7 @@ fn first_server(all: &[RestoreCandidate], snapshot: &str) -> Result<usize> {
         .clone()
         .find(|(_, _, s, f)| has_started_restore(s, f))
         .or_else(|| with_snapshot.next());
+
     let Some((n, candidate, _, found)) = chosen else {
         return Err(
             Error::invalid(format!("snapshot {snapshot} not found on any server"))

@@ -85,10 +85,12 @@ impl SnapshotRestore {
                 directory of the snapshot",
             ));
         };
+
         let identities = age::AgeIdentity::parse_all(&read_secret(path, "identities")?)?;
         let encrypted = BASE64_STANDARD
             .decode(encrypted)
             .context("cannot decode the encrypted token")?;
+
         Ok(Some(JoinToken::parse(&String::from_utf8_lossy(
             &age::decrypt(&encrypted, &identities)?,
         ))?))
@@ -132,11 +134,13 @@ impl SnapshotRestore {
                 )
         })?;
         let identities = age::AgeIdentity::parse_all(&read_secret(identity, "identities")?)?;
+
         let hosts = ClusterRestore::examine(&remote, &self.snapshot, self.allow_other_cluster)
             .await?
             .candidates;
         let target = RestoreTarget::choose(&hosts)?;
         let server = remote.cluster.hosts[target.server].clone();
+
         let saved_at = name.taken.strftime("%Y-%m-%d %H:%M:%S UTC");
         let plan = if target.is_new {
             format!(
@@ -153,12 +157,14 @@ impl SnapshotRestore {
         if remote.is_dry_run() {
             return Ok(vec![plan]);
         }
+
         if target.is_new && !self.confirmed {
             remote.console.require_confirmation(
                 &prompt_target::config(&remote.file),
                 &format!("Planned changes:\n  {plan}\n"),
             )?;
         }
+
         // Handle signals so that an interrupted restore leaves no decrypted snapshot on disk.
         let stop = remote.console.stop_token()?;
         let restore = async {
@@ -172,6 +178,7 @@ impl SnapshotRestore {
                     when the snapshot was saved",
                 ));
             }
+
             if target.is_new {
                 self.restore_on_new(remote, &server, &fetched, name).await
             } else {
@@ -179,6 +186,7 @@ impl SnapshotRestore {
                     .await
             }
         };
+
         tokio::select! {
             done = restore => done,
             () = stop.cancelled() => Err(Error::failed("the restore was interrupted")
@@ -238,6 +246,7 @@ impl SnapshotRestore {
     ) -> Result<Vec<String>> {
         let replaces_ca = self.allow_other_cluster || source.on_new_hosts;
         let mut restore = ClusterRestore::examine(remote, source.path, replaces_ca).await?;
+
         let mut states = restore.candidates.iter().flat_map(|host| &host.state);
         let token = match source.token {
             Some(token) => Some(token),
@@ -262,6 +271,7 @@ impl SnapshotRestore {
         } else {
             let created = source.created.unwrap_or(found.snapshot.created);
             let mut loss = describe_loss(created, Timestamp::now()).to_string();
+
             let stale = plan.stale_nodes(&restore.candidates);
             if !stale.is_empty() {
                 let names: Vec<&str> = stale.iter().map(NodeName::as_str).collect();
@@ -340,6 +350,7 @@ fn confirm_restore(
     if yes || (plan.resumes && plan.not_set_up.is_empty()) {
         return Ok(());
     }
+
     let healthy = plan.healthy;
     if console.require_interactive().is_err() {
         return Err(match healthy {
@@ -353,6 +364,7 @@ fn confirm_restore(
             .hint("pass `--yes` to skip the confirmation prompt"),
         });
     }
+
     if console.confirm(
         target,
         &format!(

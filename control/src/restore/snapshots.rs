@@ -49,6 +49,7 @@ pub fn read_recipients(path: &Path) -> Result<Vec<AgeRecipient>> {
             recipients.push(line.parse()?);
         }
     }
+
     if recipients.is_empty() {
         return Err(
             Error::invalid(format!("{} contains no age recipients", path.display())).hint(
@@ -161,6 +162,7 @@ fn collect_rows<T>(
 async fn list_stored(remote: &RemoteHosts, cluster: Option<&str>) -> Result<SnapshotList> {
     let mut rows = Vec::new();
     let mut complete = true;
+
     for (url, listed) in list_stores(remote).await? {
         match listed {
             Ok(listed) => rows.extend(
@@ -186,5 +188,6 @@ async fn list_stored(remote: &RemoteHosts, cluster: Option<&str>) -> Result<Snap
             }
         }
     }
+
     Ok(SnapshotList { rows, complete })
 }

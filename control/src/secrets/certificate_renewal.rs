@@ -140,6 +140,7 @@ impl<'a> RenewalPlan<'a> {
     /// Describes the restarts for the confirmation prompt.
     fn describe(&self, hosts: &dyn HostSet) -> String {
         let mut lines = self.lines.clone();
+
         if hosts.is_local() {
             lines.push("This restarts k3s on this host.".into());
             if !self.expired.is_empty() {
@@ -167,6 +168,7 @@ impl<'a> RenewalPlan<'a> {
             }
             lines.push("Pods keep running.".into());
         }
+
         lines.join("\n") + "\n"
     }
 }
@@ -203,6 +205,7 @@ pub async fn renew_certificates(
             .map(|host| renew(host, RestartK3s::Outage)),
     )
     .await;
+
     let has_failed = restarted.iter().any(Result::is_err);
     let mut outcomes = plan.outcomes;
     for (host, result) in plan.expired.iter().zip(restarted) {
@@ -230,6 +233,7 @@ pub async fn renew_certificates(
                 .await,
         );
     }
+
     Ok(RenewalReport {
         hosts: hosts.results(outcomes)?,
     })

@@ -40,6 +40,7 @@ pub async fn encrypt_from_file(
     let Some(servers) = servers_to_change(orchestrator) else {
         return Ok(());
     };
+
     if let Some(agreed) = agreed {
         let question =
             "This encrypts all Secrets in etcd and restarts k3s on all servers, one at a time.\n";
@@ -54,12 +55,14 @@ pub async fn encrypt_from_file(
             }
             return Ok(());
         }
+
         if let Err(error) = encrypt_secrets(remote).await {
             let unknown = false;
             orchestrator.set_outcome(servers[0], HostOutcome::Failed { error, unknown });
             return Ok(());
         }
     }
+
     let outcome = if agreed.is_some() {
         StepOutcome::Changed
     } else {
@@ -83,12 +86,14 @@ fn servers_to_change(orchestrator: &Orchestrator) -> Option<Vec<HostId>> {
     let ready = servers.iter().all(|(_, listed, outcome)| {
         listed.selected && outcome.is_some_and(HostOutcome::is_success)
     });
+
     let has_unencrypted = servers.iter().any(|(host, ..)| {
         let state = orchestrator.host_state(*host);
         state
             .and_then(|state| state.member.as_ref())
             .is_some_and(|member| !member.encrypts_secrets)
     });
+
     (ready && has_unencrypted).then(|| servers.into_iter().map(|(host, ..)| host).collect())
 }
 
@@ -97,6 +102,7 @@ fn servers_to_change(orchestrator: &Orchestrator) -> Option<Vec<HostId>> {
 async fn encrypt_secrets(remote: &RemoteHosts) -> Result<()> {
     let hosts = remote.survey(remote.cluster.servers()).await?;
     require_all_servers(remote, &hosts, MISSING_KEY_CONSEQUENCE).await?;
+
     let servers = || remote.cluster.servers();
     let surveys = remote.require_all(servers(), &SurveyEncryption).await?;
     let key = match choose_key(&surveys) {
@@ -105,11 +111,13 @@ async fn encrypt_secrets(remote: &RemoteHosts) -> Result<()> {
         KeySource::New => Some(WireSecret(k3s::generate_secrets_key()?)),
     };
     let resumable = |e: Error| e.hint(RESUME_HINT);
+
     let prepare = ChangeEncryption::Prepare(key.clone());
     remote
         .require_all(servers(), &prepare)
         .await
         .map_err(resumable)?;
+
     let rollout = remote.rollout(Strategy::Restart);
     let restart = async |server: &SurveyedHost<'_>| {
         remote
@@ -118,6 +126,7 @@ async fn encrypt_secrets(remote: &RemoteHosts) -> Result<()> {
         remote.call(server.spec, &RestartK3s::IfChanged).await
     };
     rolling::require_all(rollout.run(&hosts, restart).await).map_err(resumable)?;
+
     // A server that has joined in the meantime might not have the key.
     require_all_servers(remote, &hosts, MISSING_KEY_CONSEQUENCE).await?;
     let surveys = remote.require_all(servers(), &SurveyEncryption).await?;
@@ -139,6 +148,7 @@ async fn encrypt_secrets(remote: &RemoteHosts) -> Result<()> {
              run `smartup apply`",
         ));
     }
+
     remote
         .console
         .notice("encrypting all Secrets (this can take a minute)");
@@ -148,6 +158,7 @@ async fn encrypt_secrets(remote: &RemoteHosts) -> Result<()> {
         let change = async |server: &SurveyedHost<'_>| remote.call(server.spec, &job).await;
         rolling::require_all(rollout.run(api_servers, change).await).map_err(resumable)?;
     }
+
     let finished = remote
         .require_all(servers(), &ChangeEncryption::Finish)
         .await;

@@ -128,6 +128,7 @@ async fn start_rotation<'a>(
 ) -> Result<&'a HostSpec> {
     let leader = interrupted.or(hosts.api_servers().first().copied());
     let leader = leader.ok_or_else(|| Error::invalid("cluster.yaml lists no server"))?;
+
     let config = hosts.config();
     let begin = BeginRotation {
         token: config.and_then(|config| config.token.clone()),
@@ -161,6 +162,7 @@ async fn start_rotation<'a>(
             .await;
         adopted.map_err(|e| e.hint(RESUME_HINT))?;
     }
+
     hosts.change_all([leader], &RevokeJoinTokens).await?;
     Ok(leader)
 }
@@ -172,6 +174,7 @@ async fn restart_hosts<'a, 'b>(
     leader: Option<&HostSpec>,
 ) -> Vec<(&'a SurveyedHost<'b>, Outcome<Rotated>)> {
     let agent_token = OnceCell::new();
+
     let restart = async |host: &SurveyedHost<'_>| {
         host.reached()?;
         if let Some(leader) = leader.filter(|_| host.role() == Role::Agent) {
@@ -191,6 +194,7 @@ async fn restart_hosts<'a, 'b>(
         hosts.change(host.spec, &RestartK3s::IfChanged).await?;
         Ok(Rotated { role: host.role() })
     };
+
     hosts
         .rollout(Strategy::Restart)
         .run(surveyed, restart)

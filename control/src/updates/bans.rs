@@ -150,6 +150,7 @@ fn parse_ban(text: &str, available: &[UpdateItem], banned: &[UpdateItem]) -> Res
     {
         return Ok(item);
     }
+
     let hint = match suggest_item(text, available) {
         Some(near) => format!("did you mean {near}?"),
         None => "to add the ban anyway, run `kubectl -n vz-maintenance-operator edit \

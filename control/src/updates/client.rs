@@ -78,6 +78,7 @@ fn read_kubeconfigs(paths: &[PathBuf], context: Option<&str>) -> Result<Kubeconf
         current_context: context.map(str::to_owned),
         ..Kubeconfig::default()
     };
+
     let all_missing = !paths.iter().any(|path| path.exists());
     for path in paths.iter().filter(|path| all_missing || path.exists()) {
         let invalid = |error: KubeconfigError| {
@@ -87,6 +88,7 @@ fn read_kubeconfigs(paths: &[PathBuf], context: Option<&str>) -> Result<Kubeconf
         next.current_context = next.current_context.filter(|name| !name.is_empty());
         merged = merged.merge(next).map_err(invalid)?;
     }
+
     if merged.current_context.is_none() {
         let message = format!("kubeconfig {} has no current context", join_paths(paths));
         return Err(Error::invalid(message).hint("pass `--context NAME`"));
@@ -118,12 +120,14 @@ async fn config_of_a_server(
     let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
         .await
         .context(context)?;
+
     let Some(ssh) = remote.transport.ssh_options() else {
         return Ok((config, None));
     };
     if !always_tunnel && ssh::is_direct(&remote.ssh_target(server), ssh).await? {
         return Ok((config, None));
     }
+
     let mut targets: Vec<_> = remote.cluster.servers().collect();
     let first = targets.iter().position(|h| h.host == server.host);
     targets.rotate_left(first.unwrap_or_default());
@@ -296,6 +300,7 @@ impl UpdateObjects {
             route.config.cluster_url.to_string().trim_end_matches('/')
         );
         let client = retrying_client(route).context("cannot use the kubeconfig")?;
+
         let group = match discovery::group(&client, GROUP).await {
             Ok(group) => group,
             Err(kube::Error::Discovery(
@@ -305,6 +310,7 @@ impl UpdateObjects {
             }
             Err(e) => return Err(api_error(context, e)),
         };
+
         let api_for = |kind| {
             Some(Api::namespaced_with(
                 client.clone(),

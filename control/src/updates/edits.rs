@@ -25,10 +25,12 @@ pub async fn patch_manager(
     for _ in 0..MAX_ATTEMPTS {
         let before = objects.read_manager_json().await?;
         let edited = apply_edits(&before, edits).map_err(refusal_error)?;
+
         let Some(patch) = &edited.patch else {
             report_changes(objects, &edited.messages, &report);
             return Ok(());
         };
+
         if let Some(after) = objects
             .patch(&objects.managers, updates::names::INSTANCE, patch)
             .await?
@@ -42,6 +44,7 @@ pub async fn patch_manager(
             };
         }
     }
+
     Err(Error::failed(format!(
         "cannot update the UpdateManager: {MAX_ATTEMPTS} attempts conflicted with concurrent changes"
     ))
@@ -66,6 +69,7 @@ pub async fn patch_node_labels(
             &nodes.keys().map(String::as_str).collect::<Vec<_>>(),
         ));
     }
+
     for (name, labels) in nodes.iter().filter(|(name, _)| names.contains(name)) {
         let edited = edit_labels(name, labels, edit);
         if let Some(patch) = &edited.patch {
@@ -81,6 +85,7 @@ pub async fn patch_node_labels(
         }
         report_changes(objects, &edited.messages, &report);
     }
+
     Ok(())
 }
 

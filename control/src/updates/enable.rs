@@ -33,6 +33,7 @@ pub async fn prepare<'a>(
     for warning in schedule_warnings(&preview.spec) {
         hosts.console.warn(&warning);
     }
+
     if request.manifest.is_none() {
         if preview.has_custom_operator {
             hosts
@@ -49,6 +50,7 @@ pub async fn prepare<'a>(
             }
         }
     }
+
     Ok((surveyed, preview))
 }
 
@@ -59,6 +61,7 @@ pub fn summary(done: &EnableResult, verbose: bool) -> String {
         1 => "1 node reports an update status".to_owned(),
         n => format!("All {n} nodes report an update status"),
     };
+
     let mut lines: Vec<String> = done
         .changed
         .iter()

@@ -97,6 +97,7 @@ fn describe(status: &GroupStatus, now: &Zoned) -> String {
     if status.nodes == 0 {
         return "no nodes (suspended nodes are excluded)".into();
     }
+
     let health = match (&status.unhealthy_reason, &status.healthy_since) {
         (Some(reason), _) => format!("unhealthy: {reason}"),
         (None, Some(since)) => {
@@ -105,6 +106,7 @@ fn describe(status: &GroupStatus, now: &Zoned) -> String {
         }
         (None, None) => "health unknown".into(),
     };
+
     let missing = status.updates.iter().filter(|u| u.since.is_none());
     let count: usize = missing.map(|u| u.packages.len() + u.patches.len()).sum();
     let update_state = match count {
@@ -112,6 +114,7 @@ fn describe(status: &GroupStatus, now: &Zoned) -> String {
         1 => "1 update missing".to_owned(),
         n => format!("{n} updates missing"),
     };
+
     let reboot = if status.reboots.needed {
         ", reboot required"
     } else {

@@ -44,6 +44,7 @@ impl PastUpdate {
         };
 
         let duration = run.finished_at.0.duration_since(run.started_at.0);
+
         let outcome = match &run.failure {
             Some(failure) => format!("{}: {}", failure.reason, failure.message),
             None => "succeeded".into(),
@@ -64,6 +65,7 @@ impl PastUpdate {
             Some(names) => format!("{outcome} (packages: {names})"),
             None => outcome,
         };
+
         let rebooted = if run.rebooted { "yes" } else { "no" };
         // A requested rollback does not record how many packages it has restored.
         let is_rollback = run.rollback.as_ref().is_some_and(|r| r.request.is_some());

@@ -70,6 +70,7 @@ pub async fn request_update(
              instead of smartup's",
         ));
     }
+
     let known = objects.node_labels().await?;
     if let Some(unknown) = nodes.iter().find(|n| !known.contains_key(n.as_str())) {
         return Err(no_such_node(
@@ -77,6 +78,7 @@ pub async fn request_update(
             &known.keys().map(String::as_str).collect::<Vec<_>>(),
         ));
     }
+
     let started_at = Instant::now();
     while started_at.elapsed() < STATUS_TIMEOUT
         && nodes
@@ -105,6 +107,7 @@ pub async fn request_update(
             ))
             .hint("run the same command again")
         })?;
+
         let requested = format!("{node}: update requested, valid for 1h");
         let change = match describe_obstacle(&manager, &known, node) {
             None => requested,
@@ -118,6 +121,7 @@ pub async fn request_update(
             report(&blocker.to_string());
         }
     }
+
     Ok(())
 }
 

@@ -221,15 +221,18 @@ async fn follow(
     let mut withdrawn = false;
     let mut failed_polls = 0;
     let mut interrupted_at = None;
+
     while !progress.open.is_empty() {
         let interrupted = stop.is_cancelled();
         if interrupted {
             interrupted_at.get_or_insert_with(Instant::now);
         }
+
         tokio::select! {
             () = tokio::time::sleep(POLL_INTERVAL) => {}
             () = stop.cancelled(), if !interrupted => {}
         }
+
         let poll = async {
             let updates: Vec<NodeUpdate> = objects.read_node_updates().await?;
             for change in progress.observe(&updates) {
@@ -244,6 +247,7 @@ async fn follow(
             progress.end_expired(objects.api_time().await?);
             Ok(())
         };
+
         match poll.await {
             Ok(()) => failed_polls = 0,
             Err(e) if interrupted_at.is_some_and(|at| at.elapsed() > WITHDRAWAL_TIMEOUT) => {
@@ -256,6 +260,7 @@ async fn follow(
             }
         }
     }
+
     progress.results.sort_by(|a, b| a.node.cmp(&b.node));
     Ok(progress.results)
 }
@@ -369,11 +374,13 @@ impl RequestProgress {
         for (node, open) in &mut self.open {
             open.missing += u32::from(!existing.contains(node));
         }
+
         for update in updates {
             let node = update.name_any();
             let Some(open) = self.open.get_mut(&node) else {
                 continue;
             };
+
             let transaction = update.spec.transaction.as_ref();
             if let Some(current) = transaction.filter(|t| {
                 [t.request.as_ref(), t.rollback_request()].contains(&Some(&self.request))
@@ -393,12 +400,14 @@ impl RequestProgress {
                 }
                 continue;
             }
+
             open.missing += u32::from(open.phase.is_some());
             let mut history = update.status.iter().flat_map(|status| &status.history);
             if let Some(run) = history.find(|run| run.is_result_of(&self.request)) {
                 self.end(&node, describe_failure(&self.request, run));
             }
         }
+
         let lost = self
             .open
             .iter()
@@ -414,6 +423,7 @@ impl RequestProgress {
                 ),
             );
         }
+
         changes
     }
 

@@ -81,6 +81,7 @@ pub async fn approve_plan(
         ))
         .hint("run `smartup updates plan` to review the current plan, and approve the new ID"));
     }
+
     let edits: Vec<_> = shown
         .plan_items()
         .into_iter()
@@ -116,6 +117,7 @@ impl PlanSources {
                  instead of smartup's",
             ));
         }
+
         let part = |name: &str| manager.get(name).filter(|part| !part.is_null());
         let spec = parse_spec(&manager)?;
         let status = part("status")
@@ -123,6 +125,7 @@ impl PlanSources {
             .transpose()
             .context("cannot parse the status of the UpdateManager")?
             .unwrap_or_default();
+
         let mut updates: Vec<NodeUpdate> = objects.read_node_updates().await?;
         let mut dates = PublicationDates::default();
         // The second pass gives every node the publication dates that later nodes reported in the
@@ -139,6 +142,7 @@ impl PlanSources {
                 }
             }
         }
+
         let nodes = objects
             .nodes
             .list(&ListParams::default())
@@ -149,6 +153,7 @@ impl PlanSources {
             .list(&ListParams::default())
             .await
             .map_err(|e| api_error("cannot list the Leases", e))?;
+
         let mut updates: BTreeMap<String, NodeUpdate> =
             updates.into_iter().map(|u| (u.name_any(), u)).collect();
         let nodes = nodes
@@ -206,6 +211,7 @@ fn simulated_node(node: &Node, update: Option<NodeUpdate>) -> SimulatedNode {
         .as_ref()
         .and_then(|s| s.unschedulable)
         .unwrap_or(false);
+
     SimulatedNode {
         ready: conditions.any(|c| c.type_ == "Ready" && c.status == "True"),
         server: Role::of_node(node.labels()) == Role::Server,
@@ -293,21 +299,25 @@ impl ShownPlan {
             sources.locks.clone(),
             now,
         );
+
         let waiting = waiting.into_iter().map(|(node, wait)| WaitingNode {
             node,
             reason: wait.reason.to_string(),
             until: wait.until,
         });
+
         let windows = sources.nodes.iter().map(|node| {
             let group = spec.groups.group_of(&node.labels);
             let common = &spec.maintenance_windows[..];
             let windows = group.map_or(common, |group| group.windows(common));
             (node.name.clone(), windows.to_vec())
         });
+
         let updaters = sources.nodes.iter().filter_map(|node| {
             let listing = node.update.as_ref()?.status.as_ref()?.packages.as_ref()?;
             Some((node.name.as_str(), Ok(listing.replaced_updater.clone())))
         });
+
         let mut shown = Self {
             takeovers: describe_takeovers(updaters),
             windows: windows.collect(),
@@ -319,6 +329,7 @@ impl ShownPlan {
             blockers: Vec::new(),
             truncated: more,
         };
+
         let items = shown.plan_items();
         let boots = shown.plan_boots();
         shown.needs_approval = shown.updates.iter().any(|update| {
@@ -398,6 +409,7 @@ fn plan_id(items: &BTreeSet<UpdateItem>, boots: &BTreeSet<BootId>) -> String {
 /// Formats an update plan as tables, with the times in the time zone of each node's window.
 pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
     let mut text = Vec::new();
+
     if shown.updates.is_empty() {
         text.push("No updates are planned for the next 7 days.".to_owned());
     } else {
@@ -419,6 +431,7 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
             ],
             rows,
         ));
+
         let last = shown.updates.iter().max_by_key(|u| u.end_time);
         let condition = if shown.blockers.is_empty() {
             ""
@@ -438,6 +451,7 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
                 .then(|| "Only the first 100 updates are shown.".to_owned()),
         );
     }
+
     if !shown.waiting.is_empty() {
         text.push(format!(
             "\n{}",
@@ -455,6 +469,7 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
         text.push("\nCurrent blockers of an update, a drain or a reboot:".into());
         text.extend(shown.blockers.iter().map(|blocker| format!("  {blocker}")));
     }
+
     text.extend(format_recovery(&shown.recovery));
     if !shown.takeovers.is_empty() {
         text.push(format!(
@@ -462,6 +477,7 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
             shown.takeovers.join("\n  ")
         ));
     }
+
     let items: Vec<_> = shown
         .plan_items()
         .iter()
@@ -470,6 +486,7 @@ pub fn format_plan(shown: &ShownPlan, now: &Zoned) -> String {
     if !items.is_empty() {
         text.push(format!("\nUpdates to install:\n{}", items.join("\n")));
     }
+
     if shown.needs_approval {
         text.push(format!(
             "\nThis plan requires approval. To approve the plan, run: smartup updates approve {}",

@@ -36,6 +36,7 @@ pub async fn share_rollout_status(
 ) -> Result<Option<String>> {
     let manager = objects.read_manager().await?;
     let client = objects.nodes.clone().into_client();
+
     // With this owner, the objects are garbage-collected when smart updates are disabled.
     let owner = OwnerReference {
         api_version: "maintenance.virtuozzo.io/v1".into(),
@@ -49,11 +50,13 @@ pub async fn share_rollout_status(
         owner_references: Some(vec![owner.clone()]),
         ..ObjectMeta::default()
     };
+
     let config_map = ConfigMap {
         metadata: named(ROLLOUT_CONFIG_MAP),
         ..ConfigMap::default()
     };
     apply_object(objects, ROLLOUT_CONFIG_MAP, &config_map, &report).await?;
+
     let account = ServiceAccount {
         metadata: named(READER),
         ..ServiceAccount::default()
@@ -62,12 +65,15 @@ pub async fn share_rollout_status(
     apply_object(objects, READER, &reader_role(named(READER)), &report).await?;
     apply_object(objects, READER, &reader_binding(named(READER)), &report).await?;
     apply_object(objects, READER, &token_secret(named(READER)), &report).await?;
+
     let patch = json!({ "spec": { "shareRolloutStatus": true } });
     objects.patch(&objects.managers, INSTANCE, &patch).await?;
+
     if objects.dry_run {
         report(&objects.describe_change("sharing of the rollout status enabled"));
         return Ok(None);
     }
+
     read_credential(&client).await?.kubeconfig(url).map(Some)
 }
 
@@ -160,6 +166,7 @@ async fn read_credential(client: &Client) -> Result<Credential> {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };
+
     tokio::time::timeout(TOKEN_TIMEOUT, poll)
         .await
         .unwrap_or_else(|_| {

@@ -48,6 +48,7 @@ pub async fn watch_status(
     show: impl Fn(&Value, &Reports) -> Result<()>,
 ) -> Result<()> {
     objects.read_manager().await?;
+
     let watch =
         |api: &Api<DynamicObject>, config| watcher(api.clone(), config).default_backoff().boxed();
     let mut managers = watch(
@@ -67,9 +68,11 @@ pub async fn watch_status(
             },
         ),
     };
+
     // Reprint the table every minute, because relative times such as "5 min ago" become stale.
     let mut minute = tokio::time::interval(Duration::from_secs(60));
     let mut disconnected = false;
+
     loop {
         let should_print = tokio::select! {
             () = stop.cancelled() => return Ok(()),
@@ -81,6 +84,7 @@ pub async fn watch_status(
                 event.map(|e| caches.reports.handle_event(e, NodeReport::of))
             }
         };
+
         if let Err(e) = &should_print
             && !disconnected
         {
@@ -90,6 +94,7 @@ pub async fn watch_status(
             ));
         }
         disconnected = should_print.is_err();
+
         let (Ok(true), Some(managers), Some(reports)) = (
             should_print,
             caches.manager.current_objects(),

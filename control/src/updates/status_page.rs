@@ -122,6 +122,7 @@ impl PageProxy {
         let request = request
             .body(String::new())
             .context("invalid HTTP request")?;
+
         let pod = self.leader_pod().await?;
         let message = format!("cannot get the status page from pod {pod}");
         let forward = self.pods.portforward(&pod, &[STATUS_PAGE_PORT]).await;
@@ -129,6 +130,7 @@ impl PageProxy {
         let stream = forward
             .take_stream(STATUS_PAGE_PORT)
             .ok_or_else(|| Error::failed(&message))?;
+
         let response = tokio::time::timeout(REQUEST_TIMEOUT, send_request(stream, request)).await;
         forward.abort();
         let response = response.unwrap_or_else(|_| Err("the request timed out".into()));

@@ -29,6 +29,7 @@ pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String 
 
     let cluster_windows = WindowTimes::of(&spec.maintenance_windows, &spec.blackouts, now);
     let groups = group_view::read_groups(&spec, &status.groups, now);
+
     let mut text = vec![if nodes.is_empty() {
         "The operator has not reported any node status yet.".into()
     } else {
@@ -68,6 +69,7 @@ pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String 
         &nodes,
         now,
     ));
+
     text.push(String::new());
     if spec.is_suspended(now.timestamp()) {
         let end = spec.suspend_until.filter(|_| !spec.suspend);
@@ -78,6 +80,7 @@ pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String 
              updates."
         ));
     }
+
     text.extend(cluster_windows.describe_windows());
     text.extend(status.conditions.iter().filter_map(unmet_condition));
     text.extend(describe_progress(&status.canary, reports));
@@ -263,19 +266,23 @@ fn describe_host_needs(reports: &Reports) -> Vec<String> {
             );
             needs.entry(need).or_default().push(node);
         }
+
         if let Some(reason) = &report.reboot_unknown {
             let need = format!("cannot determine whether a reboot is required: {reason}");
             needs.entry(need).or_default().push(node);
         }
+
         if report.reboot_only {
             let need = "reboot only: an image-based host installs updates with its own tool";
             needs.entry(need.into()).or_default().push(node);
         }
+
         if let Some(blocker) = &report.reboot_blocker {
             let need = format!("reboots are blocked: {blocker}");
             needs.entry(need).or_default().push(node);
         }
     }
+
     let lines = needs.into_iter();
     lines
         .map(|(need, nodes)| format!("On {}: {need}", nodes.join(", ")))
@@ -313,17 +320,20 @@ fn node_row(
 ) -> Vec<String> {
     let patches = node.patches.as_ref();
     let packages = node.packages.as_ref();
+
     let id = node.name();
     let report = reports.get(id);
     let reported = report.map_or("-".into(), |r| {
         time_format::time_ago(window_times.now.timestamp().duration_since(r.at))
     });
+
     let suspended = node.items().any(|items| items.status == State::Suspended);
     let next = if suspended {
         "-".into()
     } else {
         window_times.next_window()
     };
+
     let reason_cell = describe_reasons(packages, patches, |reason| match (reason, report) {
         (Reason::Queued, _) => {
             let position_suffix = queue
@@ -338,6 +348,7 @@ fn node_row(
         (_, Some(report)) => describe_reason_in_detail(reason, report),
         (_, None) => describe_reason(reason),
     });
+
     let until = node.items().find_map(|items| items.until.as_ref());
     let reason_cell = match until {
         Some(until) => {
@@ -380,10 +391,12 @@ pub(super) fn current_obstacle(manager: &Value, node: &str) -> Option<String> {
     if spec_of::<SpecFields>(manager).is_suspended(jiff::Timestamp::now()) {
         return Some(describe_reason(&Reason::ClusterSuspended));
     }
+
     let entry = find_node(manager, node)?;
     if entry.items().all(|items| items.status == State::UpToDate) {
         return Some("the node has no updates that are ready to install".into());
     }
+
     let non_blocking = [
         Reason::WindowClosed,
         Reason::WindowTooShort,
@@ -461,6 +474,7 @@ fn unmet_condition(condition: &ConditionEntry) -> Option<String> {
     if condition.reason.as_deref() == Some(Reason::ClusterSuspended.as_str()) {
         return None;
     }
+
     let summary = match (condition.kind.as_deref()?, condition.status.as_deref()?) {
         (_, "True") => return None,
         (SPEC_VALID, _) => "Invalid UpdateManager",

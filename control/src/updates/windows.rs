@@ -100,6 +100,7 @@ pub fn format_windows(manager: &Value, now: &Zoned) -> String {
         .iter()
         .flat_map(|w| window_rows(w, &spec.blackouts, now))
         .collect();
+
     let mut text = Vec::new();
     if !rows.is_empty() {
         text.push(format_table(
@@ -115,6 +116,7 @@ pub fn format_windows(manager: &Value, now: &Zoned) -> String {
     } else if invalid.is_empty() {
         text.push("No maintenance windows are configured. Updates can start at any time.".into());
     }
+
     text.extend(
         invalid
             .iter()
@@ -136,6 +138,7 @@ fn window_rows(
         window.duration.to_string(),
         zone.to_string(),
     ];
+
     let cells = |prefix: &str, at: Timestamp| {
         [zone.get(), now.time_zone()].map(|zone| {
             let time = at.to_zoned(zone.clone());
@@ -150,6 +153,7 @@ fn window_rows(
     if times.is_empty() {
         times.push(["never".into(), "never".into()]);
     }
+
     let first = |row: usize| {
         if row == 0 {
             name.clone()
@@ -185,12 +189,14 @@ impl<'a> WindowTimes<'a> {
             .flat_map(|w| w.openings_outside(blackouts, at).take(1))
             .map(|o| o.from)
             .min();
+
         // A spec with only invalid windows must not be shown as allowing updates at any time.
         let gate = if windows.is_empty() && !invalid.is_empty() {
             WindowGate::Closed(None)
         } else {
             window_gate(&windows, blackouts, at)
         };
+
         Self {
             windows,
             blackouts,
@@ -228,6 +234,7 @@ impl<'a> WindowTimes<'a> {
     pub(super) fn describe_windows(&self) -> Vec<String> {
         let now = self.now.timestamp();
         let mut lines = Vec::new();
+
         match self.gate {
             WindowGate::Always => {
                 lines.push(
@@ -242,6 +249,7 @@ impl<'a> WindowTimes<'a> {
             }
             WindowGate::Closed(_) => lines.push("No maintenance window is open.".into()),
         }
+
         match self.next {
             Some(next) => lines.push(format!(
                 "The next maintenance window opens on {}.",
@@ -250,6 +258,7 @@ impl<'a> WindowTimes<'a> {
             None if self.gate == WindowGate::Always => {}
             None => lines.push("The start of the next maintenance window is unknown.".into()),
         }
+
         lines.extend(
             self.invalid
                 .iter()

@@ -126,6 +126,7 @@ impl ClusterUpgrade {
                 .console
                 .notice(&format!("Upgrade path: {}", describe_path(&path)));
         }
+
         for (index, leg) in path.iter().enumerate() {
             if announces {
                 let version = &leg.version;
@@ -134,6 +135,7 @@ impl ClusterUpgrade {
                     .console
                     .notice(&format!("Upgrade {} of {count}: k3s {version}", index + 1));
             }
+
             let source = match releases.source(&leg.version)? {
                 Some(K3sSource::File(binary)) => {
                     let file = LocalFile::read(&binary, FileKind::K3s)?;
@@ -148,6 +150,7 @@ impl ClusterUpgrade {
             let report = self
                 .run_leg(remote, &runner, leg, source.as_ref(), nodes, confirm)
                 .await?;
+
             if self.dry_run || index + 1 == path.len() || !report.results().all_succeeded() {
                 return Ok(report);
             }
@@ -169,6 +172,7 @@ impl ClusterUpgrade {
         let mut hosts = runner.survey(remote.all()).await?;
         let unlisted_nodes = nodes.map(|nodes| unlisted_nodes(nodes, &hosts));
         hosts.retain(|host| leg.agents || host.role() == Role::Server);
+
         let names = hosts.iter().map(|host| host.name().to_owned()).collect();
         let progress =
             (!remote.is_local()).then(|| remote.console.host_progress(names, self.progress));
@@ -195,6 +199,7 @@ impl ClusterUpgrade {
             parallel_drains: self.parallel_drains,
             gated: remote.config().filter(|_| self.health_checks),
         };
+
         let plan = upgrade.check(first_phase(self.dry_run)).await;
         let order = plan.describe_order();
         let outcomes = if self.dry_run {
@@ -211,6 +216,7 @@ impl ClusterUpgrade {
             && !remote.is_local()
             && !self.progress.events;
         let snapshot = upgrade.describe_snapshot().filter(|_| announces);
+
         let mut progress = upgrade.progress.into_inner();
         if let Some(progress) = &mut progress {
             progress.finish();
@@ -251,15 +257,18 @@ impl ClusterUpgrade {
             );
             return false;
         }
+
         let members: Vec<(HostId, String)> = orchestrator
             .host_outcomes()
             .filter(|(host, ..)| orchestrator.is_member(*host))
             .map(|(host, listed, _)| (host, listed.name.clone()))
             .collect();
         let id_of = |name: &str| Some(members.iter().find(|(_, known)| known == name)?.0);
+
         let mut remote = remote.clone();
         let hosts = &mut remote.cluster.hosts;
         hosts.retain(|host| id_of(host.host.as_str()).is_some());
+
         let results: Vec<(HostId, HostOutcome)> = match self.run(&remote, releases, |_| true).await
         {
             Ok(report) if report.results().all_succeeded() => return true,
@@ -271,6 +280,7 @@ impl ClusterUpgrade {
                 .map(|host| (host, HostOutcome::from_error(&error)))
                 .collect(),
         };
+
         skip_pending(orchestrator, "the k3s upgrade must succeed first");
         for (host, outcome) in results {
             orchestrator.set_outcome(host, outcome);
@@ -326,6 +336,7 @@ fn unlisted_nodes(nodes: &[NodeInfo], hosts: &[SurveyedHost<'_>]) -> Vec<Cluster
         })
     };
     let unlisted = nodes.iter().filter(|node| !is_listed(node)).cloned();
+
     let convert = |node: NodeInfo| ClusterNode {
         name: node.name,
         role: node.role,

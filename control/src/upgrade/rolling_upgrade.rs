@@ -98,6 +98,7 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
                 Ok(result)
             });
         let results = futures::future::join_all(checks).await;
+
         if let Some(progress) = &mut *self.progress.borrow_mut() {
             progress.print_warnings();
         }
@@ -107,6 +108,7 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
         if checked().any(|(host, r)| host.role() == Role::Agent && r.iter().any(|r| r.drains)) {
             rollout.parallel = self.parallel_drains;
         }
+
         let predict = |result: &Result<UpgradeResult>| match result {
             Ok(result) if result.summary.changed == 0 => HostOutcome::Unchanged,
             Ok(_) => HostOutcome::WouldChange,
@@ -118,6 +120,7 @@ impl<'a, F: Fn(&SurveyedHost<'_>, UpgradePhase) -> UpgradeK3s> RollingUpgrade<'a
             pending: rollout.batches(pending.map(|(host, _)| host)).concat(),
             rollout,
         };
+
         if let Some((host, _)) = checked().find(|(_, result)| result.is_err()) {
             let name = host.name();
             plan.skip_pending(&format!(

@@ -181,6 +181,7 @@ impl UpgradeGate {
             }
         };
         let baseline = self.poll(node, "health baseline", round).await?;
+
         if let Some(skipped) = &baseline.skipped_probes {
             let message = format!("skipping the probes that fail before the upgrade: {skipped}");
             (node.report)(RunEvent::Warning {
@@ -230,6 +231,7 @@ impl UpgradeGate {
     ) -> Result<T> {
         let mut gate = HealthGate::new(self.client.clone(), node.name, self.image.clone());
         let mut shown = String::new();
+
         let rounds = Box::pin(async {
             loop {
                 match round(&mut gate).await {

@@ -72,6 +72,7 @@ impl OfferedReleases {
                  v1.36, or use `--k3s-binary PATH` for a local binary",
             )
         };
+
         let (version, others, intermediates) = if is_channel(text) {
             let channels = ReleaseChannels::of_mirror(mirror.as_deref()).await?;
             let newest = channels.newest(text);
@@ -83,6 +84,7 @@ impl OfferedReleases {
             let intermediates = Intermediates::of_release(version.sha256().is_some());
             (version, Vec::new(), intermediates)
         };
+
         let target = version.version().clone();
         let source = K3sSource::Release {
             version,
@@ -107,6 +109,7 @@ impl OfferedReleases {
             let source = Some(K3sSource::File(path));
             return Ok(Self::single(target, source, None, Intermediates::None));
         }
+
         let mut sources = BTreeMap::new();
         let unreadable = format!("cannot read {name}");
         for entry in std::fs::read_dir(&path).context(&unreadable)? {
@@ -115,6 +118,7 @@ impl OfferedReleases {
                 sources.insert(version, Some(K3sSource::File(file)));
             }
         }
+
         let target: Option<K3sVersion> = sources.keys().next_back().cloned();
         let target = target.ok_or_else(|| {
             Error::invalid(format!("no k3s binary found in {name}"))
@@ -138,6 +142,7 @@ impl OfferedReleases {
         let mut binaries = BTreeSet::new();
         let mut first_mirror = None;
         let mut is_pinned = false;
+
         for host in &remote.cluster.hosts {
             match &host.k3s {
                 K3sSource::Release { version, mirror } => {
@@ -157,6 +162,7 @@ impl OfferedReleases {
                 }
             }
         }
+
         for binary in &binaries {
             versions.insert(binary_version(&remote.workstation, binary).await?);
         }
@@ -165,6 +171,7 @@ impl OfferedReleases {
         } else {
             Intermediates::None
         };
+
         let target = common_version(versions)?;
         Ok(Self::single(target, None, first_mirror, intermediates))
     }
@@ -191,6 +198,7 @@ impl OfferedReleases {
                 agents: true,
             }]);
         };
+
         let refused = match self.plan_with_known(nodes) {
             Err(e) if self.intermediates == Intermediates::FromChannels => e,
             Err(e) if self.intermediates == Intermediates::Forbidden => {
@@ -203,6 +211,7 @@ impl OfferedReleases {
             }
             path => return path,
         };
+
         match ReleaseChannels::of_mirror(self.mirror.as_deref()).await {
             Ok(channels) => self.add(channels.releases()),
             Err(e) => return Err(refused.because(e)),

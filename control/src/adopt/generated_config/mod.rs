@@ -46,6 +46,7 @@ pub fn generate_config(
     for node in &mut nodes {
         node.config = listed_settings(&node.config);
     }
+
     // A witness often lacks the settings of the API, which a new server needs.
     let [servers, agents] = [Role::Server, Role::Agent].map(|role| {
         let members = nodes.iter().filter(|n| n.role == role && !n.witness);
@@ -73,12 +74,14 @@ pub fn generate_config(
     if all_use_docker {
         lines.push("runtime: docker".to_owned());
     }
+
     let mut server_role = role_lines(&servers);
     let env = cluster.env.iter().map(|(name, v)| env_line(name, v));
     server_role.extend(section("env", env.collect()));
     let mut roles = section("server", server_role);
     roles.extend(section("agent", role_lines(&agents)));
     lines.extend(section("roles", roles));
+
     let hosts = nodes.iter().flat_map(|node| {
         let inherited = match node.role {
             Role::Server => &servers,
@@ -163,6 +166,7 @@ fn host_lines(node: &DescribedNode, details: Vec<String>) -> Vec<String> {
     if details.is_empty() {
         return vec![format!("- {{host: {host}, role: {role}}} # {name}")];
     }
+
     let mut lines = vec![
         format!("- host: {host} # {name}"),
         format!("  role: {role}"),
@@ -190,6 +194,7 @@ fn warnings(server: &SshHost, cluster: &ClusterDescription, roles: [&K3sConfig; 
             }
         }
     }
+
     let mut files = BTreeSet::new();
     for (key, value) in roles.into_iter().flat_map(K3sConfig::iter) {
         let paths = value.items().iter().filter_map(|i| input_file(key, i));
@@ -215,6 +220,7 @@ fn warnings(server: &SshHost, cluster: &ClusterDescription, roles: [&K3sConfig; 
              `files` in the config"
         )
     }));
+
     if cluster.has_registries {
         warnings.push(format!(
             "{server} has {}; before you add a host, copy the file and set `registries` in the \
@@ -229,5 +235,6 @@ fn warnings(server: &SshHost, cluster: &ClusterDescription, roles: [&K3sConfig; 
              proxy, also set the variables in `roles.agent.env`"
         ));
     }
+
     warnings
 }

@@ -30,17 +30,20 @@ pub(super) fn listed_settings(reported: &K3sConfig) -> K3sConfig {
             config.set(key, K3sValue::List(items));
         }
     }
+
     // cluster.yaml has the key `runtime` instead.
     config.remove("docker");
     if config.value("data-dir") == Some(k3s::paths::DEFAULT_DATA) {
         config.remove("data-dir");
     }
+
     // Without flannel, smartup disables the network policy controller of a new server by default.
     // k3s rejects a joining server whose setting differs from the setting of the cluster.
     let policy = "disable-network-policy";
     if config.value("flannel-backend") == Some("none") && config.get(policy).is_none() {
         config.set(policy, K3sValue::One("false".to_owned()));
     }
+
     config
 }
 
@@ -50,6 +53,7 @@ pub(super) fn shared_settings(nodes: &[&DescribedNode]) -> K3sConfig {
     let Some(first) = nodes.first() else {
         return shared;
     };
+
     for (key, value) in first.config.iter().filter(|(key, _)| !is_per_host(key)) {
         let mut items = value.items().to_vec();
         if is_appended(key) {
@@ -65,6 +69,7 @@ pub(super) fn shared_settings(nodes: &[&DescribedNode]) -> K3sConfig {
             shared.set(key, K3sValue::List(items));
         }
     }
+
     shared
 }
 
@@ -73,6 +78,7 @@ pub(super) fn shared_settings(nodes: &[&DescribedNode]) -> K3sConfig {
 pub(super) fn entries(desired: &K3sConfig, inherited: &K3sConfig) -> Vec<Entry> {
     let all = desired.iter().chain(inherited.iter());
     let keys: BTreeSet<&str> = all.map(|(key, _)| key).collect();
+
     let entry = |key: &str| {
         let own = items_of(desired, key);
         let base = items_of(inherited, key);
@@ -87,6 +93,7 @@ pub(super) fn entries(desired: &K3sConfig, inherited: &K3sConfig) -> Vec<Entry> 
             items,
         })
     };
+
     keys.into_iter().filter_map(entry).collect()
 }
 
@@ -117,6 +124,7 @@ pub(super) fn input_file<'a>(key: &'a str, item: &'a str) -> Option<&'a str> {
         "log-file",
         "write-kubeconfig",
     ];
+
     let (name, path) = item.split_once('=').unwrap_or((key, item));
     let is_input = path.starts_with('/') && !OTHER_PATHS.iter().any(|end| name.ends_with(end));
     is_input.then_some(path)

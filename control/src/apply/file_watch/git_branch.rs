@@ -42,6 +42,7 @@ impl GitBranch {
         if !directory.ancestors().any(|f| f.join(".git").exists()) {
             return Ok(None);
         }
+
         let mut branch = Self {
             directory,
             upstream: String::new(),
@@ -51,11 +52,13 @@ impl GitBranch {
         if branch.git(&tracked).await?.is_empty() {
             return Ok(None);
         }
+
         // Git marks the current branch with an asterisk.
         let format = "--format=%(HEAD)%(upstream:short)";
         let branches = branch.git(&["for-each-ref", format, "refs/heads"]).await?;
         let mut names = branches.lines().filter_map(|line| line.strip_prefix('*'));
         branch.upstream.push_str(names.next().unwrap_or_default());
+
         Ok((!branch.upstream.is_empty()).then_some(branch))
     }
 
@@ -99,6 +102,7 @@ impl GitBranch {
         if changed.is_empty() {
             return Ok(());
         }
+
         let files: Vec<&str> = changed.lines().filter_map(|l| l.get(3..)).collect();
         Err(Error::refused(format!(
             "{} has uncommitted changes: {}",
@@ -118,6 +122,7 @@ impl GitBranch {
         if output.code != Some(1) {
             return self.checked(&args, &output).map(drop);
         }
+
         Err(Error::refused(format!(
             "{} has commits that are not in {}, or the upstream branch was rewritten",
             self.directory.display(),

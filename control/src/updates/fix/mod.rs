@@ -118,6 +118,7 @@ async fn follow(
     let mut found_at = None;
     let mut failed_at = None;
     let mut failed_polls = 0;
+
     loop {
         let poll = async {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -128,6 +129,7 @@ async fn follow(
                 "an update that has modified its host continues; run `smartup updates status`",
             ));
         };
+
         let observed = match polled {
             Ok(observed) => observed,
             Err(e) => {
@@ -140,6 +142,7 @@ async fn follow(
             }
         };
         failed_polls = 0;
+
         if !observed.is_requested {
             return Err(Error::failed("the request has expired or was withdrawn")
                 .hint("run the command again"));

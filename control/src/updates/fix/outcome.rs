@@ -222,6 +222,7 @@ impl NodeProgress<'_> {
             let details = "no changelog or advisory of the host's packages names this ID";
             return (FixState::Unknown, details.into());
         }
+
         if builds.installed.is_empty() {
             return (FixState::Unchanged, "no such package is installed".into());
         }
@@ -231,6 +232,7 @@ impl NodeProgress<'_> {
             blocked.cause == BlockCause::NotRunning
                 && installed.any(|build| may_share_code(build, &blocked.update.name))
         });
+
         if let Some(blocked) = not_running {
             (FixState::NotRunning, blocked.message.clone())
         } else if status.reboot.needed == Tristate::Yes {
