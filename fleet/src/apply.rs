@@ -83,7 +83,9 @@ pub async fn apply_hosts(
         };
         sessions.spawn(transport.run(work.target, session));
     }
+
     drop(sender);
+
     let mut confirm = Some(confirm);
     let mut ended = vec![false; order_senders.len()];
     let mut stopped = false;
@@ -99,6 +101,7 @@ pub async fn apply_hosts(
             }
         };
         dispatch_orders(orders, &order_senders);
+
         if !stopped
             && orchestrator.is_surveyed()
             && !orchestrator.is_finished()
@@ -111,6 +114,7 @@ pub async fn apply_hosts(
             };
             dispatch_orders(orders, &order_senders);
         }
+
         for (host, _, end) in orchestrator.host_outcomes() {
             if let (Some(end), false) = (end, ended[host]) {
                 ended[host] = true;
@@ -118,11 +122,13 @@ pub async fn apply_hosts(
             }
         }
     }
+
     // Closing the order channels ends the remaining sessions.
     order_senders.clear();
     let all = async { while sessions.join_next().await.is_some() {} };
     // A session that hangs is dropped together with its connection.
     let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, all).await;
+
     orchestrator
 }
 

@@ -419,6 +419,7 @@ impl Orchestrator {
         let Some(host_progress) = self.progress.get_mut(host) else {
             return Vec::new();
         };
+
         match message {
             FromNode::State(state) => {
                 host_progress.state = Some(state.clone());
@@ -475,6 +476,7 @@ impl Orchestrator {
                 return Vec::new();
             }
         }
+
         self.next()
     }
 
@@ -527,6 +529,7 @@ impl Orchestrator {
         if !self.prunes || self.progress.iter().any(|s| s.state.is_none()) {
             return None;
         }
+
         let Some(unlisted) = self.unlisted_nodes() else {
             let error = Error::failed("cannot prune nodes: no server returned the node list");
             return Some(error.hint(
@@ -534,6 +537,7 @@ impl Orchestrator {
                     apply` without --prune first",
             ));
         };
+
         let nodes = self.node_lists().find(|nodes| !nodes.is_empty());
         let all: Vec<_> = nodes.into_iter().flatten().map(|node| node.role).collect();
         let unlisted: Vec<_> = unlisted.iter().map(|node| node.role).collect();
@@ -712,6 +716,7 @@ impl Orchestrator {
             return Vec::new();
         }
         self.started = true;
+
         if let Some(orders) = self.abort_for_invalid_host() {
             return orders;
         }
@@ -721,6 +726,7 @@ impl Orchestrator {
         if let Some(error) = self.prune_refusal() {
             return self.skip_hosts((0..self.progress.len()).collect(), &error.chain());
         }
+
         let numbers = 0..self.progress.len();
         let mut members: Vec<HostId> = numbers
             .clone()
@@ -740,12 +746,14 @@ impl Orchestrator {
                 order,
             )
         });
+
         let new = numbers.clone().filter(|n| {
             self.progress[*n].is_pending_server()
                 && self.progress[*n].cluster_ca().is_none()
                 && Some(*n) != self.first_server
         });
         self.server_queue = members.into_iter().chain(new).collect();
+
         if self.first_server.is_none() {
             // A server that moves issues join tokens after its change, for the new address.
             self.token_sources = numbers
@@ -755,6 +763,7 @@ impl Orchestrator {
                 })
                 .collect();
         }
+
         let mut orders = self.request_join_tokens();
         // Start the work that depends on no other host: the first server, and the preparation of
         // joining hosts.
@@ -766,6 +775,7 @@ impl Orchestrator {
                 orders.push(self.start_host(n));
             }
         }
+
         orders.extend(self.next());
         orders
     }
@@ -784,6 +794,7 @@ impl Orchestrator {
                     "the command was interrupted".into(),
                 ));
             }
+
             orders.push(HostOrder {
                 host,
                 message: ToNode::Stop,
@@ -852,6 +863,7 @@ impl Orchestrator {
         } else {
             "no server returned the node list".to_owned()
         };
+
         let kind = old.kind();
         let error = Error::refused(format!(
             "cannot move the API address away from the {kind} {old}: {problem}"
@@ -927,17 +939,20 @@ impl Orchestrator {
             .filter(|n| *n != host)
             .find(|n| self.progress[*n].has_host_name(name) && !self.progress[*n].has_failed());
         let Some(other) = other else { return };
+
         // Compare the name in cluster.yaml first, then the role, and then the position in the file.
         let claim = |n: HostId| {
             let HostProgress { listed, .. } = &self.progress[n];
             let is_named = listed.name.split('.').next() == name.split('.').next();
             (is_named, listed.role == Role::Server, Reverse(n))
         };
+
         let (winner, loser) = if self.progress[other].is_started() || claim(other) > claim(host) {
             (other, host)
         } else {
             (host, other)
         };
+
         let [winner, refused] = [winner, loser].map(|n| &self.progress[n].listed.name);
         let error = Error::refused(format!(
             "{winner} and {refused} have the same hostname {name}"
@@ -974,17 +989,20 @@ impl Orchestrator {
 
     fn next(&mut self) -> Vec<HostOrder> {
         let mut orders = self.place_hosts();
+
         if self.placing == PlacementStage::Done && !self.started {
             self.refuse_agents_of_other_clusters();
             self.refuse_unsafe_move();
         }
         orders.extend(self.reject_unknown_vrrp_peers());
+
         if self.started {
             orders.extend(self.request_join_tokens());
             orders.extend(self.next_server());
             orders.extend(self.start_servers_without_restart());
             orders.extend(self.start_agents());
         }
+
         orders
     }
 
@@ -1012,6 +1030,7 @@ impl Orchestrator {
              is permanently lost, run `smartup remove -f FILE {other}`, and delete its entry from \
              cluster.yaml"
         );
+
         host_progress.outcome = Some(HostOutcome::Failed {
             error: error.hint(hint),
             unknown: false,
@@ -1036,6 +1055,7 @@ impl Orchestrator {
             .as_ref()
             .filter(|_| waits && self.placing == PlacementStage::Done)?
             .address?;
+
         if !self.vrrp.as_ref()?.is_unicast() {
             return None;
         }
@@ -1059,10 +1079,12 @@ impl Orchestrator {
             if silent.any(|s| s.is_server() || (awaits_all && s.listed.selected)) {
                 return self.send_placements();
             }
+
             self.placing = PlacementStage::Done;
             if let Some(orders) = self.abort_for_invalid_host() {
                 return orders;
             }
+
             if let Err(error) = self.decide_placement() {
                 let is_explained = self.is_explained_by_servers();
                 let mut error =
@@ -1080,6 +1102,7 @@ impl Orchestrator {
                 }
                 return Vec::new();
             }
+
             // One restart is enough, because k3s shares the certificate names between the servers.
             // After an interruption, the server that has restarted may not have shared the name yet.
             let is_added = self.listed_servers().any(|(_, s)| {
@@ -1090,6 +1113,7 @@ impl Orchestrator {
                 .filter(|(_, s)| !is_added && s.is_pending() && s.lacks_vip_san())
                 .min_by_key(|(_, s)| s.holds_vip())
                 .map(|(host, _)| host);
+
             self.placing = PlacementStage::Measuring;
             let mut orders = self.request_timing();
             if !orders.is_empty() {
@@ -1097,6 +1121,7 @@ impl Orchestrator {
                 return orders;
             }
         }
+
         if self.placing == PlacementStage::Measuring {
             if self
                 .progress
@@ -1115,6 +1140,7 @@ impl Orchestrator {
             });
             self.etcd = self.etcd.into_iter().chain(timing_report).max();
         }
+
         self.send_placements()
     }
 
@@ -1139,6 +1165,7 @@ impl Orchestrator {
             // A new timing would restart every server.
             return Vec::new();
         }
+
         let servers: Vec<&HostProgress> = self.progress.iter().filter(|s| s.is_server()).collect();
         self.etcd = servers
             .iter()
@@ -1147,11 +1174,13 @@ impl Orchestrator {
         if self.etcd.is_some() || servers.iter().any(|s| s.keeps_etcd_timing()) {
             return Vec::new();
         }
+
         let addresses: Vec<Option<IpAddr>> = self
             .progress
             .iter()
             .map(|s| s.state.as_ref().filter(|_| s.is_server())?.address)
             .collect();
+
         let mut orders = Vec::new();
         for (host, host_progress) in self
             .progress
@@ -1172,6 +1201,7 @@ impl Orchestrator {
                 },
             });
         }
+
         orders
     }
 
@@ -1181,6 +1211,7 @@ impl Orchestrator {
     fn send_placements(&mut self) -> Vec<HostOrder> {
         let servers = self.server_addresses();
         let mut orders = Vec::new();
+
         for (host, host_progress) in self.progress.iter_mut().enumerate() {
             let waits = host_progress.listed.selected
                 && host_progress.stage == HostStage::Job
@@ -1189,6 +1220,7 @@ impl Orchestrator {
             let Some(state) = host_progress.state.as_ref().filter(|_| waits) else {
                 continue;
             };
+
             let initialized_cluster = state
                 .member
                 .as_ref()
@@ -1200,6 +1232,7 @@ impl Orchestrator {
                     && (host_progress.cluster_ca().is_none() || host_progress.moves())
             });
             let etcd = self.etcd.filter(|_| host_progress.is_server());
+
             host_progress.stage = HostStage::Place;
             orders.push(HostOrder {
                 host,
@@ -1218,6 +1251,7 @@ impl Orchestrator {
                 }),
             });
         }
+
         orders
     }
 
@@ -1238,6 +1272,7 @@ impl Orchestrator {
                  instead, run `smartup reset --local` on each host, which deletes its k3s data",
             ));
         }
+
         let mut vrrp_settings: Vec<(&str, &VrrpWire)> = Vec::new();
         for (_, host_progress) in &members {
             if let Some(vrrp) = host_progress
@@ -1263,11 +1298,13 @@ impl Orchestrator {
                  /etc/keepalived/keepalived.conf on both servers",
             ));
         }
+
         let vrrp = vrrp_settings.first().map(|(_, v)| (*v).clone());
         if !members.is_empty() {
             self.vrrp = vrrp;
             return Ok(());
         }
+
         // No server belongs to a cluster, so one server must initialize a new cluster. All servers
         // must be reachable to rule out an existing cluster.
         let unreachable_servers: Vec<&str> = self
@@ -1286,6 +1323,7 @@ impl Orchestrator {
                  from cluster.yaml",
             ));
         }
+
         let initializing: Vec<HostId> = self
             .listed_servers()
             .filter(|(_, s)| {
@@ -1323,6 +1361,7 @@ impl Orchestrator {
             ))
             .hint("run the command without --only, or add the first server to --only"));
         }
+
         self.first_server = Some(first_server);
         Ok(())
     }
@@ -1365,6 +1404,7 @@ impl Orchestrator {
         {
             return Vec::new();
         }
+
         while let Some(host) = self.token_sources.pop_front() {
             let host_progress = &self.progress[host];
             if host_progress.state.is_some()
@@ -1408,6 +1448,7 @@ impl Orchestrator {
             let reason = "failed, and changing another server could cause etcd to lose quorum";
             return self.skip_hosts(rest, &format!("{name} {reason}"));
         }
+
         // An existing member blocks the queue until it finishes. A new server blocks the queue only
         // while it is an etcd learner.
         let next = self.server_queue.iter().copied().find(|n| {
@@ -1415,12 +1456,14 @@ impl Orchestrator {
             let votes = host.cluster_ca().is_none() && (host.voted || host.joined);
             host.outcome.is_none() && !votes
         });
+
         let Some(next) = next.filter(|n| !self.progress[*n].is_released()) else {
             return Vec::new();
         };
         if !self.progress[next].needs_join_token() {
             return vec![self.start_host(next)];
         }
+
         match self.join_tokens.clone() {
             Some(join_tokens) => vec![self.send_join_token(next, &join_tokens)],
             None if self.join_tokens_unavailable() => {
@@ -1478,6 +1521,7 @@ impl Orchestrator {
                     && !self.progress[*n].is_released()
             })
             .collect();
+
         let failed = self
             .selected_hosts()
             .find(|s| s.is_server() && s.has_failed())
@@ -1492,6 +1536,7 @@ impl Orchestrator {
         {
             return Vec::new();
         }
+
         let (with, without): (Vec<HostId>, Vec<HostId>) = waiting
             .into_iter()
             .partition(|n| self.join_tokens.is_some() || !self.progress[*n].needs_join_token());
@@ -1500,6 +1545,7 @@ impl Orchestrator {
             let reason = self.no_join_token_reason();
             orders.extend(self.skip_hosts(without, &reason));
         }
+
         let (mut with, mut existing): (Vec<HostId>, Vec<HostId>) = with
             .into_iter()
             .partition(|n| self.progress[*n].impact().is_none());
@@ -1523,6 +1569,7 @@ impl Orchestrator {
                 _ => orders.push(self.start_host(host)),
             }
         }
+
         orders
     }
 
@@ -1538,6 +1585,7 @@ impl Orchestrator {
             .progress
             .iter()
             .filter(|s| s.is_selected_agent() && s.is_released() && s.impact().is_some());
+
         for agent in started {
             match &agent.outcome {
                 None => active += 1,

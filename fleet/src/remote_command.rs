@@ -35,6 +35,7 @@ async fn connect_and_run(
     line: &str,
 ) -> Result<(CommandExit, String)> {
     let connection = ssh::connect(target, options).await?;
+
     // Redirecting stderr to stdout preserves the order of the output. The user's command can contain
     // secrets, and must stay off the first line, which is logged.
     let script = format!("exec 2>&1\n{line}");
@@ -42,6 +43,7 @@ async fn connect_and_run(
         shlex::try_quote(&script).context("cannot quote the command for the remote shell")?;
     let mut process = connection.exec_as_root(&quoted).await?;
     process.stdin = None;
+
     let mut output = match process.stdout.take() {
         Some(stdout) => read_limited(stdout).await?,
         None => Vec::new(),
@@ -52,6 +54,7 @@ async fn connect_and_run(
         output.splice(..0, process.stderr().into_bytes());
     }
     connection.close().await;
+
     let text = String::from_utf8_lossy(&output);
     let lines: Vec<String> = text.lines().map(printable).collect();
     Ok((exit, lines.join("\n")))

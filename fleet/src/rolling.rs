@@ -99,9 +99,11 @@ impl Rollout {
     ) -> Vec<Vec<&'a H>> {
         let mut hosts: Vec<&H> = hosts.into_iter().collect();
         hosts.sort_by_key(|host| position(host.role(), host.holds_vip()));
+
         let (servers, agents) = hosts.split_at(hosts.partition_point(|h| h.role() == Role::Server));
         let canaries = usize::from(self.strategy == Strategy::Canary).min(agents.len());
         let (canaries, agents) = agents.split_at(canaries);
+
         let servers = servers.chunks(1);
         let agents = canaries
             .chunks(1)
@@ -121,6 +123,7 @@ impl Rollout {
     ) -> Vec<(&'a H, Outcome<T>)> {
         let mut outcomes = Vec::new();
         let mut stopped: Option<String> = None;
+
         for batch in self.batches(hosts) {
             if self.stop.is_cancelled() {
                 stopped.get_or_insert_with(|| "the command was interrupted".into());
@@ -130,6 +133,7 @@ impl Rollout {
                 outcomes.extend(batch.into_iter().map(skipped));
                 continue;
             }
+
             let results = futures::future::join_all(batch.iter().map(|&host| visit(host))).await;
             for (host, result) in batch.into_iter().zip(results) {
                 if result.is_err() && self.stops_after_failure_of(host.role()) {
@@ -139,6 +143,7 @@ impl Rollout {
                 outcomes.push((host, result.map_or_else(Outcome::Failed, Outcome::Done)));
             }
         }
+
         outcomes
     }
 
@@ -160,6 +165,7 @@ pub fn require_all<H: RollingHost, T>(outcomes: Vec<(&H, Outcome<T>)>) -> Result
     let mut values = Vec::new();
     let mut lines = Vec::new();
     let mut first = None;
+
     for (host, outcome) in outcomes {
         match outcome {
             Outcome::Done(value) => values.push(value),
@@ -172,9 +178,11 @@ pub fn require_all<H: RollingHost, T>(outcomes: Vec<(&H, Outcome<T>)>) -> Result
             }
         }
     }
+
     if lines.is_empty() {
         return Ok(values);
     }
+
     let mut error = Error::failed(lines.join("\n"));
     if let Some(first) = first {
         error.hint = first.hint;

@@ -54,6 +54,7 @@ impl JobTransport for SshTransport {
                 orders,
                 on_input,
             } = session;
+
             let session = run_session(
                 &transport, &target, request, &files, mode, orders, &on_input,
             );
@@ -124,6 +125,7 @@ async fn run_session(
         uploaded,
     } = start_node(shared, &connection, &job, on_input).await?;
     drop(permit);
+
     let forwarder = tokio::spawn(forward_orders(stdin, orders));
     let mut next = Some(first);
     let mut has_result = false;
@@ -134,6 +136,7 @@ async fn run_session(
             // A host of another cluster must stay unchanged.
             keep &= failure.reason != Some(ErrorReason::OtherCluster);
         }
+
         if let FromNode::NeedsFile { sha256 } = &message
             && let Some(file) = files.get(sha256)
         {
@@ -144,12 +147,14 @@ async fn run_session(
                 .context("cannot acquire an SSH connection slot")?;
             send_file(&connection, file, on_input).await?;
         }
+
         match message {
             FromNode::Log { text } => log_remote_record(&text),
             message => on_input(SessionInput::Message(message)),
         }
         next = output.read_message().await?;
     }
+
     forwarder.abort();
     let exit = process.wait().await;
     let result = if has_result {
@@ -157,6 +162,7 @@ async fn run_session(
     } else {
         Err(unexpected_exit_error(&connection, &exit, &process.stderr()))
     };
+
     if let (Some(binary), false) = (&uploaded, keep) {
         upload::remove_upload(&connection, binary).await?;
     }
@@ -213,6 +219,7 @@ async fn start_node(
 ) -> Result<StartedNode> {
     let mut binary = shared.binaries.first_guess().cloned();
     let mut uploaded = None;
+
     // At most three attempts are needed. The first attempt can reveal another CPU architecture, and
     // the second attempt can reveal that the binary is missing.
     for _ in 0..3 {
@@ -239,6 +246,7 @@ async fn start_node(
             }
         }
     }
+
     Err(
         Error::failed("the smartup binary is missing on the host after the upload").hint(
             "check whether another process deletes files from /var/lib/smartup/bin on the host",
@@ -280,13 +288,16 @@ async fn try_start_binary(
          test -n \"$(find {path} -type f -perm -100 2> /dev/null)\" && echo noexec && exit; \
          echo absent; uname -m"
     );
+
     let mut process = connection.exec_as_root(&format!("'{script}'")).await?;
     let (Some(mut stdin), Some(stdout)) = (process.stdin.take(), process.stdout.take()) else {
         return Err(Error::failed("the remote command has no stdin or stdout"));
     };
     let mut output = NodeOutput::new(stdout);
+
     // If the binary is missing, the job is lost. The next attempt sends the job again.
     let _ = write_message(&mut stdin, &ToNode::Job(job.clone())).await;
+
     let line = output.read_line().await?.unwrap_or_default();
     if line.trim() == "noexec" {
         return Ok(StartResult::Noexec);
@@ -297,6 +308,7 @@ async fn try_start_binary(
             arch: printable(arch.trim()),
         });
     }
+
     if let Ok(first) = parse_message(&line) {
         return Ok(StartResult::Started(Box::new(StartedNode {
             process,
@@ -306,6 +318,7 @@ async fn try_start_binary(
             uploaded: None,
         })));
     }
+
     drop((stdin, output));
     let exit = process.wait().await;
     Err(start_error(&exit, &line, &process.stderr()))
@@ -383,6 +396,7 @@ impl NodeOutput {
             .read_line(&mut line)
             .await
             .context("cannot read the output of smartup on the host")?;
+
         self.remaining = self
             .remaining
             .saturating_sub(u64::try_from(n).unwrap_or(u64::MAX));
@@ -454,6 +468,7 @@ fn start_error(exit: &CommandExit, line: &str, stderr: &str) -> Error {
         return Error::failed("the SSH connection was lost before smartup started on the host")
             .hint("run the command again");
     }
+
     let output = if stderr.is_empty() {
         printable(line.trim())
     } else {

@@ -157,6 +157,7 @@ impl BinarySet {
     fn find_next_to(exe: &Path, local: Platform, overrides: &[(String, PathBuf)]) -> Result<Self> {
         let mut by_arch = BTreeMap::new();
         let mut distrusted = BTreeMap::new();
+
         for (arch, path) in local.linux_binaries(exe) {
             let unsafe_path = if path == exe {
                 None
@@ -171,9 +172,11 @@ impl BinarySet {
                 None => drop(by_arch.insert(arch.to_owned(), read_binary(&path)?)),
             }
         }
+
         for (arch, path) in overrides {
             by_arch.insert(arch.clone(), read_binary(path)?);
         }
+
         let binaries = Self {
             local,
             by_arch,
@@ -187,6 +190,7 @@ impl BinarySet {
                 require_elf(&binary.path)?;
             }
         }
+
         Ok(binaries)
     }
 
@@ -263,6 +267,7 @@ fn read_binary(path: &Path) -> Result<LocalFile> {
 fn untrusted_path(binary: &Path, exe: &Path) -> std::io::Result<Option<PathBuf>> {
     let owner = fs::metadata(exe)?.uid();
     let real = fs::canonicalize(binary)?;
+
     for candidate in [binary, &real]
         .into_iter()
         .flat_map(|p| p.ancestors().take(2))
@@ -310,9 +315,11 @@ pub async fn upload_file(
          chmod 755 $t; sync $t; mv $t {target}{remove_older}",
         file.sha256
     );
+
     let mut process = connection.exec_as_root(&format!("'{script}'")).await?;
     let copied = copy_file(file, &mut process, progress).await;
     let exit = process.wait().await;
+
     match exit {
         CommandExit::Code(0) => copied.context(&context),
         CommandExit::Code(EXIT_CHECKSUM_MISMATCH) => Err(Error::failed(format!(
@@ -341,17 +348,21 @@ async fn copy_file(
     let Some(stdin) = process.stdin.as_mut() else {
         return Ok(());
     };
+
     let mut source = tokio::fs::File::open(&file.path).await?;
     let mut buffer = vec![0; 1 << 16];
     let mut sent = 0_u64;
     let mut reported = None;
+
     loop {
         let n = source.read(&mut buffer).await?;
         if n == 0 {
             return stdin.shutdown().await;
         }
+
         stdin.write_all(&buffer[..n]).await?;
         sent = sent.saturating_add(u64::try_from(n).unwrap_or(0));
+
         let percent = sent.saturating_mul(100) / file.size.max(1);
         if reported.replace(percent) != Some(percent) {
             progress(percent);

@@ -61,6 +61,7 @@ impl SshSettings {
     /// Fails with `Invalid` if the port is not a number from 1 to 65535.
     fn parse(output: &str) -> Result<Self> {
         let mut settings = Self::default();
+
         for (keyword, value) in entries(output) {
             let text = Some(value.to_owned());
             let unless_none = text.clone().filter(|_| !is_none(value));
@@ -87,6 +88,7 @@ impl SshSettings {
                 _ => {}
             }
         }
+
         Ok(settings)
     }
 }

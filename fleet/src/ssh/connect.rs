@@ -156,6 +156,7 @@ impl fmt::Debug for SshConnection {
 fn route_hops(target: &SshTarget, options: &SshOptions) -> Result<Vec<RouteHop>> {
     let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let (name, home) = find_account(&passwd, rustix::process::getuid().as_raw()).unzip();
+
     // ssh takes the home directory from the account, not from $HOME. An account from a directory
     // service is missing in /etc/passwd.
     let home_variable = env_variable("HOME").filter(|home| !home.is_empty());
@@ -167,8 +168,10 @@ fn route_hops(target: &SshTarget, options: &SshOptions) -> Result<Vec<RouteHop>>
         Error::failed("cannot determine the local user name")
             .hint("set the USER environment variable")
     })?;
+
     let default_config = home.join(".ssh/config");
     let config_file = options.config.as_ref().unwrap_or(&default_config);
+
     let query = |request: &ConfigRequest<'_>, option: Option<&str>| -> Result<String> {
         let output = Handle::current().block_on(openssh::query_config(options, request, option))?;
         if output.is_none() && config_file.exists() {
@@ -179,6 +182,7 @@ fn route_hops(target: &SshTarget, options: &SshOptions) -> Result<Vec<RouteHop>>
         }
         Ok(output.unwrap_or_default())
     };
+
     find_route(
         target,
         &RouteContext {

@@ -29,6 +29,7 @@ pub(super) async fn dial_host(
     #[cfg_attr(not(target_os = "linux"), expect(unused_variables))] ack_timeout: Duration,
 ) -> Result<TcpStream> {
     let addresses = resolve_host(host).await?;
+
     let attempts = addresses.iter().zip(0..).map(|(address, n)| {
         let address = SocketAddr::new(*address, port);
         // The caller's message already contains `name`.
@@ -37,6 +38,7 @@ pub(super) async fn dial_host(
         } else {
             address.to_string()
         };
+
         Box::pin(async move {
             tokio::time::sleep(CONNECTION_ATTEMPT_DELAY * n).await;
             TcpStream::connect(address)
@@ -44,11 +46,13 @@ pub(super) async fn dial_host(
                 .context(format!("TCP connection to {peer} failed"))
         })
     });
+
     let (stream, _) = select_ok(attempts).await.map_err(|e| {
         e.hint(format!(
             "check that sshd is running on the host and listens on port {port}"
         ))
     })?;
+
     stream
         .set_nodelay(true)
         .context("cannot set TCP_NODELAY on the SSH connection")?;
@@ -65,6 +69,7 @@ async fn resolve_host(host: &str) -> Result<Vec<IpAddr>> {
     if let Ok(address) = host.parse() {
         return Ok(vec![address]);
     }
+
     // Without configured name servers, /etc/hosts can still resolve the name.
     let builder = TokioResolver::builder_tokio().unwrap_or_else(|_| {
         TokioResolver::builder_with_config(
@@ -75,6 +80,7 @@ async fn resolve_host(host: &str) -> Result<Vec<IpAddr>> {
     let resolver = builder
         .build()
         .context("cannot initialize the DNS resolver")?;
+
     let found = resolver.lookup_ip(host).await.map_err(|e| {
         Error::failed(format!("cannot resolve {host}"))
             .hint(

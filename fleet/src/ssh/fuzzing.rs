@@ -21,6 +21,7 @@ pub fn read_config(text: &str) {
         name: "h1".into(),
         ..SshTarget::default()
     };
+
     let route = find_route(
         &target,
         &RouteContext {
@@ -31,6 +32,7 @@ pub fn read_config(text: &str) {
             query: &query,
         },
     );
+
     if let Ok(route) = route {
         assert_eq!(route.last().map(|hop| hop.name.as_str()), Some("h1"));
         assert!(
@@ -47,6 +49,7 @@ pub fn read_known_hosts(text: &str) {
     let key = [&b"\0\0\0\x0bssh-ed25519\0\0\0\x20"[..], &[7; 32]].concat();
     let key = PublicKey::from_openssh(&format!("ssh-ed25519 {}", BASE64_STANDARD.encode(key)));
     let key = key.expect("a key").key_data().clone();
+
     for (port, salt) in [(22, None), (2222, Some([1; 20]))] {
         let name = KnownName::of_host("h1.example", port);
         let before = key_verdict(text, &name, &key);

@@ -80,6 +80,7 @@ impl JumpCache {
                 known_as: hop.known_as.clone(),
             })
             .collect();
+
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let cell = entries.entry(key).or_default();
         if cell.get().is_some_and(|opened| {

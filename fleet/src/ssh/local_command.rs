@@ -90,6 +90,7 @@ impl ProxyCommand {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
+
         let mut child = shell.spawn().context("cannot run the ProxyCommand")?;
         let (Some(stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
             return Err(Error::failed("the ProxyCommand has no stdin or stdout"));

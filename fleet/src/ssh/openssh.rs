@@ -96,6 +96,7 @@ fn arguments(
 async fn run(binary: &Path, arguments: &[OsString], alias: &str) -> Result<Option<String>> {
     let message = format!("cannot read the SSH configuration for {alias}");
     let cannot_run = format!("cannot run {}", binary.display());
+
     engine::log_command(&binary.to_string_lossy(), arguments);
     let spawned = Command::new(binary)
         .args(arguments)
@@ -109,6 +110,7 @@ async fn run(binary: &Path, arguments: &[OsString], alias: &str) -> Result<Optio
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         other => other.context(&cannot_run)?,
     };
+
     // A daemon that `Match exec` starts can keep stderr open after ssh has exited.
     let stderr = StderrReader::start(child.stderr.take());
     let Ok(output) = timeout(QUERY_TIMEOUT, child.wait_with_output()).await else {
@@ -119,9 +121,11 @@ async fn run(binary: &Path, arguments: &[OsString], alias: &str) -> Result<Optio
         .hint("check the `Match exec` commands in ~/.ssh/config"));
     };
     let output = output.context(&cannot_run)?;
+
     if output.status.success() {
         return Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned()));
     }
+
     let stderr = stderr.finish().await;
     let details = if stderr.is_empty() {
         format!("`ssh -G` failed ({})", output.status)

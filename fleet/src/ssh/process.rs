@@ -97,6 +97,7 @@ async fn drain_channel(
 ) -> CommandExit {
     let _closed_guard = closed.drop_guard();
     let mut exit = CommandExit::Lost;
+
     while let Some(message) = channel.wait().await {
         match message {
             // A write error only means that the reader of stdout was dropped.

@@ -105,6 +105,7 @@ fn extend_route(
         ))
         .hint("check the ProxyJump settings in ~/.ssh/config for a loop"));
     }
+
     let config = HostConfig {
         request: ConfigRequest {
             alias: &target.name,
@@ -115,6 +116,7 @@ fn extend_route(
         home: ctx.home,
     };
     let mut settings = config.settings()?;
+
     let jumps = match (&target.jump[..], &settings.proxy) {
         _ if !is_entry => Vec::new(),
         ([], Some(ProxySetting::Jump(list))) => {
@@ -126,7 +128,9 @@ fn extend_route(
     if !is_entry || !target.jump.is_empty() {
         settings.proxy = None;
     }
+
     hops.push(build_hop(target, settings, &config, ctx)?);
+
     let count = jumps.len();
     for (n, jump) in jumps.into_iter().rev().enumerate() {
         let jump = SshTarget {
@@ -140,6 +144,7 @@ fn extend_route(
         // reached through the previous jump host.
         extend_route(hops, &jump, n + 1 == count, ctx)?;
     }
+
     Ok(())
 }
 
@@ -150,6 +155,7 @@ fn build_hop(
     ctx: &RouteContext<'_>,
 ) -> Result<RouteHop> {
     let identities = login_identities(target, &settings, config, ctx)?;
+
     let (user_files, global_files) = if ctx.known_hosts.is_empty() {
         // ssh has expanded the tokens in UserKnownHostsFile.
         let user_files: Vec<PathBuf> = match &settings.user_known_hosts {
@@ -164,6 +170,7 @@ fn build_hop(
     } else {
         (ctx.known_hosts.to_vec(), Vec::new())
     };
+
     let proxy_command = match &settings.proxy {
         Some(ProxySetting::Command(_)) if settings.proxy_uses_fdpass => {
             return Err(Error::invalid(format!(
@@ -175,10 +182,12 @@ fn build_hop(
         Some(ProxySetting::Command(command)) => Some(config.expand_command(command)?),
         _ => None,
     };
+
     let revoked_keys = settings
         .revoked_host_keys
         .map(|file| config.expand_path(&file))
         .transpose()?;
+
     let host = settings.host_name.unwrap_or_else(|| target.name.clone());
     let port = target.port.or(settings.port).unwrap_or(22);
     let user = target.user.clone().or(settings.user);
@@ -215,6 +224,7 @@ fn login_identities(
         let files = DEFAULT_KEYS.map(|file| config.expand_home(file));
         (files.to_vec(), false)
     };
+
     let from_variable = |name: &str| {
         let value = (ctx.env)(name).filter(|value| !value.is_empty());
         value.map(PathBuf::from)
@@ -228,6 +238,7 @@ fn login_identities(
             None => Some(config.expand_home(value)),
         },
     };
+
     Ok(LoginIdentities {
         files,
         named,
@@ -260,6 +271,7 @@ impl FromStr for JumpSpec {
                 "invalid jump host {text:?}: expected [user@]host[:port]"
             ))
         };
+
         let rest = text.strip_prefix("ssh://").unwrap_or(text);
         let (user, rest) = rest
             .rsplit_once('@')
@@ -282,12 +294,14 @@ impl FromStr for JumpSpec {
                 _ => (rest, None),
             },
         };
+
         let port = port
             .map(|p| p.parse().ok().filter(|p: &u16| *p != 0).ok_or_else(invalid))
             .transpose()?;
         if host.is_empty() || host.contains(char::is_whitespace) || user.as_deref() == Some("") {
             return Err(invalid());
         }
+
         Ok(Self {
             user,
             host: host.to_owned(),

@@ -66,11 +66,13 @@ pub(super) async fn open_session(
 ) -> Result<SshSession> {
     let attempts = retry::MAX_ATTEMPTS;
     let policy = RetryPolicy::after_delays((1..attempts).map(retry::random_delay));
+
     let attempt = || Box::pin(attempt_session(hop, through, options));
     let is_dropped = |failure: &AttemptFailure| {
         tracing::debug!("an SSH connection failed: {}", failure.error.chain());
         failure.dropped
     };
+
     policy.run(attempt, is_dropped).await.map_err(|failure| {
         if !failure.dropped {
             return failure.error;
@@ -92,6 +94,7 @@ async fn attempt_session(
     let Some(command) = &hop.proxy_command else {
         return Box::pin(log_in(hop, through, None, options)).await;
     };
+
     let (proxy, stream) = ProxyCommand::start(command).map_err(|e| at_hop(hop, e))?;
     match Box::pin(log_in(hop, through, Some(stream), options)).await {
         Ok(session) => Ok(SshSession {
@@ -127,6 +130,7 @@ async fn log_in(
         keepalive_max: KEEPALIVE_SETTINGS.1,
         ..client::Config::default()
     });
+
     let work = async {
         let mut handle = match (proxy, through) {
             (Some(stream), _) => handshake(hop, config, stream, verifier).await?,
@@ -152,6 +156,7 @@ async fn log_in(
                 .await?
             }
         };
+
         login::log_in(&mut handle, hop, &options.passphrases, &login_timeout).await?;
         Ok::<_, AttemptFailure>(SshSession {
             handle,
@@ -159,6 +164,7 @@ async fn log_in(
             proxy: None,
         })
     };
+
     login_timeout.run_within(work).await.unwrap_or_else(|| {
         Err(Error::failed(format!(
             "SSH connection to {} ({}:{}) timed out after {}s",

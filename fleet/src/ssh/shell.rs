@@ -33,7 +33,9 @@ impl RemoteShell {
             .channel_open_session()
             .await
             .context(&message)?;
+
         channel.exec(true, command).await.context(&message)?;
+
         loop {
             match channel.wait().await {
                 Some(ChannelMsg::Success) => return Ok(RemoteProcess::new(channel)),

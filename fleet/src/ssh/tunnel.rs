@@ -54,23 +54,27 @@ impl SshTunnel {
             state,
         } = &*self.0;
         let mut state = state.lock().await;
+
         if let Some(connection) = state.connection.take()
             && let Ok(stream) = open_with_timeout(&connection, host, port).await
         {
             state.connection = Some(connection);
             return Ok(stream);
         }
+
         let mut failures = Vec::new();
         for _ in targets {
             let target = &targets[state.attempts % targets.len()];
             // The counter is incremented first, so that the call after a canceled call starts with
             // the next host.
             state.attempts += 1;
+
             let opened = async {
                 let connection = connect(target, options).await?;
                 let stream = open_with_timeout(&connection, host, port).await?;
                 Ok::<_, Error>((connection, stream))
             };
+
             match opened.await {
                 Ok((connection, stream)) => {
                     state.connection = Some(connection);
@@ -79,6 +83,7 @@ impl SshTunnel {
                 Err(e) => failures.push(format!("{}: {}", target.name, e.chain_with_hint())),
             }
         }
+
         Err(Error::failed(format!(
             "cannot open an SSH tunnel to {host}:{port} through any host:\n  {}",
             failures.join("\n  ")

@@ -101,6 +101,7 @@ pub(in crate::ssh) async fn log_in<H: client::Handler>(
         } else {
             None
         };
+
         let mut signer = KeySigner {
             agent: agent.as_mut(),
             file: candidate.file.as_ref(),
@@ -119,6 +120,7 @@ pub(in crate::ssh) async fn log_in<H: client::Handler>(
                     .await
             }
         };
+
         match result {
             Ok(AuthResult::Success) => return Ok(()),
             Ok(AuthResult::Failure {
@@ -158,6 +160,7 @@ pub(in crate::ssh) async fn log_in<H: client::Handler>(
             }
         }
     }
+
     Err(tried.into_error(hop, session.is_closed(), methods.map(|m| method_names(&m))))
 }
 
@@ -172,6 +175,7 @@ fn method_names(methods: &[MethodKind]) -> String {
 impl TriedLogins {
     fn into_error(self, hop: &RouteHop, closed: bool, methods: Option<String>) -> Error {
         let RouteHop { name, user, .. } = hop;
+
         let mut reasons = Vec::new();
         if !self.refused.is_empty() {
             let closed_suffix = if closed {
@@ -192,6 +196,7 @@ impl TriedLogins {
                 .map(|m| format!("the host allows these methods: {m}")),
         );
         reasons.extend(self.failed);
+
         let hint = self.hint.unwrap_or_else(|| {
             if closed && self.refused.len() > 1 {
                 "select the correct key with IdentityFile and `IdentitiesOnly yes` in \
@@ -247,6 +252,7 @@ async fn agent_keys(
     let Some(socket) = &identities.agent else {
         return (None, Vec::new());
     };
+
     let keys = async {
         let mut agent = AgentClient::connect_uds(socket).await?;
         let loaded = agent.request_identities().await?;
@@ -255,6 +261,7 @@ async fn agent_keys(
     let keys = timeout(AGENT_LIST_TIMEOUT, keys)
         .await
         .unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()));
+
     match keys {
         Ok((agent, loaded)) => (
             Some(agent),
@@ -297,10 +304,12 @@ async fn key_files(
     tried: &mut TriedLogins,
 ) -> Vec<LoginKey> {
     let mut candidates = Vec::new();
+
     for path in &identities.files {
         let (path, text) = read_key(path).await;
         let path = path.as_path();
         let label = format!("key {}", path.display());
+
         match text {
             Ok(text) => match key_file(path, text, passphrases, login_timeout).await {
                 Ok((public, file)) => {
@@ -321,6 +330,7 @@ async fn key_files(
             Err(e) => tried.failed.push(format!("{label}: {e}")),
         }
     }
+
     candidates
 }
 
@@ -372,9 +382,11 @@ async fn key_file(
             secret,
         })
     };
+
     if let Ok(public) = PublicKey::from_openssh(text.trim()) {
         return Ok((public, None));
     }
+
     // The OpenSSH format stores the public key unencrypted, even if the private key is encrypted.
     if let Ok(key) = PrivateKey::from_openssh(&text) {
         let public = key.public_key().clone();
@@ -385,6 +397,7 @@ async fn key_file(
         };
         return Ok((public, file(secret)));
     }
+
     if !text.contains("ENCRYPTED") {
         let key = decode_secret_key(&text, None)
             .map_err(|e| Error::failed("the file is not a valid private key").because(e))?;
@@ -393,12 +406,14 @@ async fn key_file(
             file(StoredKey::Decrypted(Arc::new(key))),
         ));
     }
+
     let public_text = tokio::fs::read_to_string(format!("{}.pub", path.display()))
         .await
         .ok();
     if let Some(public) = public_text.and_then(|text| PublicKey::from_openssh(text.trim()).ok()) {
         return Ok((public, file(StoredKey::Encrypted(text))));
     }
+
     let pause = login_timeout.pause();
     let key = passphrases.decrypt_key(path, &text).await?;
     drop(pause);
@@ -450,6 +465,7 @@ impl Signer for KeySigner<'_> {
                 .map_err(|_| SignError(Error::failed("ssh-agent did not respond")))?
                 .map_err(SignError::caused_by);
         };
+
         let key = match &file.secret {
             StoredKey::Decrypted(key) => key.clone(),
             StoredKey::Encrypted(text) => {
@@ -460,6 +476,7 @@ impl Signer for KeySigner<'_> {
                     .map_err(SignError)?
             }
         };
+
         let signature = match key.key_data() {
             KeypairData::Rsa(rsa) => (rsa, hash).try_sign(&data),
             other => other.try_sign(&data),

@@ -58,6 +58,7 @@ impl PassphraseStore {
                 Error::failed("the key is encrypted, and an earlier passphrase prompt failed")
             });
         }
+
         let prompt = self.prompt.clone();
         let path = file.to_owned();
         let text = text.to_owned();
@@ -81,6 +82,7 @@ impl PassphraseStore {
                     Err(e) => last_error = Some(e),
                 }
             }
+
             let failed = Error::failed(format!(
                 "incorrect passphrase after {MAX_ATTEMPTS} attempts"
             ));
@@ -91,6 +93,7 @@ impl PassphraseStore {
         })
         .await
         .unwrap_or_else(|e| Err(Error::failed("the passphrase prompt failed").because(e)));
+
         decrypted.insert(file.to_owned(), result.as_ref().ok().cloned());
         result
     }

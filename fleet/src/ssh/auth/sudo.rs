@@ -45,17 +45,20 @@ impl RootAccess {
         if user == "root" {
             return Ok(Self::Direct);
         }
+
         match probe(shell, None).await? {
             None => return Ok(Self::Sudo),
             Some(SudoFailure::PasswordRequired) => {}
             Some(failure) => return Err(failure.into_error(user)),
         }
+
         let variable = std::env::var_os(SUDO_PASSWORD_VARIABLE);
         let Some((password, source)) = configured_password(password_file, variable).await? else {
             let verify = |password: SecretString| probe(shell, Some(password));
             let password = passwords.prompt(user, verify).await?;
             return Ok(Self::SudoWithPassword(password));
         };
+
         match probe(shell, Some(password.clone())).await? {
             None => Ok(Self::SudoWithPassword(password)),
             Some(failure @ SudoFailure::WrongPassword) => Err(failure

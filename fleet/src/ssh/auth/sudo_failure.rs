@@ -94,6 +94,7 @@ impl SudoFailure {
                 format!("log in to the host as {user}, and check that `sudo sh -c true` succeeds"),
             ),
         };
+
         Error::failed(description).hint(hint)
     }
 }

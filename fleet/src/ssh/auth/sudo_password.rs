@@ -71,11 +71,13 @@ impl SudoPasswords {
     {
         let mut users = self.users.lock().await;
         let state = users.entry(user.to_owned()).or_default();
+
         let password = loop {
             let password = self.candidate(user, state).await?;
             if state.accepted {
                 break password;
             }
+
             match verify(password.clone()).await? {
                 None => {
                     state.accepted = true;
@@ -90,6 +92,7 @@ impl SudoPasswords {
                 Some(failure) => return Err(failure.into_error(user)),
             }
         };
+
         drop(users);
         match verify(password.clone()).await? {
             None => Ok(password),
@@ -108,12 +111,14 @@ impl SudoPasswords {
         if state.prompts == MAX_PROMPTS {
             return Err(SudoFailure::WrongPassword.into_error(user));
         }
+
         state.prompts += 1;
         let prompt_fn = self.prompt_fn.clone();
         let name = user.to_owned();
         let entered = tokio::task::spawn_blocking(move || (*prompt_fn)(&name))
             .await
             .context("the sudo password prompt failed")?;
+
         let password = entered
             .map_err(|e| {
                 let cause = Error::failed("cannot prompt on a terminal").because(e);
@@ -122,6 +127,7 @@ impl SudoPasswords {
                     .because(cause)
             })
             .and_then(|text| single_line(&text, "the prompt"));
+
         match &password {
             Ok(password) => state.password = Some(password.clone()),
             Err(error) => state.prompt_error = Some(error.clone()),
@@ -177,6 +183,7 @@ pub(in crate::ssh) async fn configured_password(
     } else {
         return Ok(None);
     };
+
     let password = single_line(&SecretString::from(text), &source)?;
     if password.expose_secret().is_empty() {
         return Err(Error::invalid(format!(

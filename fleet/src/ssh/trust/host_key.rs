@@ -112,6 +112,7 @@ impl HostKeyVerifier {
                 )),
             };
         }
+
         match presented.verify_key(&self.known, certificate)? {
             KeyVerdict::Unknown {
                 first_use: true, ..
@@ -128,6 +129,7 @@ impl HostKeyVerifier {
             ..
         } = &self.hop;
         let key = presented.describe_key();
+
         match verdict {
             KeyVerdict::Trusted => Ok(()),
             KeyVerdict::Revoked(location) => Err(presented.revoked_error(&location.to_string())),
@@ -200,6 +202,7 @@ impl HostKeyVerifier {
         if !matches!(verdict, KeyVerdict::Unknown { .. }) {
             return self.enforce_verdict(presented, verdict);
         }
+
         let file = new_keys.as_ref().ok_or_else(|| {
             Error::failed(format!(
                 "cannot save the host key of {name}: no known_hosts file is configured"
@@ -217,6 +220,7 @@ impl HostKeyVerifier {
         let line = known_as
             .to_line(presented.key, salt)
             .context(format!("cannot encode the host key of {name}"))?;
+
         append_line(file, &line).context(format!(
             "cannot add the host key of {name} to {}",
             file.display()
@@ -294,6 +298,7 @@ fn read_known_hosts(hop: &RouteHop) -> Result<KnownKeys> {
             }
         }
     }
+
     if let Some(file) = &hop.revoked_keys {
         let list = fs::read(file).context(format!(
             "cannot read {} (RevokedHostKeys) to verify the host key of {}",
@@ -302,6 +307,7 @@ fn read_known_hosts(hop: &RouteHop) -> Result<KnownKeys> {
         ))?;
         known.add_file(file, &revoked_lines(file, &list)?);
     }
+
     Ok(known)
 }
 
@@ -336,17 +342,20 @@ fn append_line(file: &Path, line: &str) -> io::Result<()> {
             .mode(0o700)
             .create(directory)?;
     }
+
     let mut file = File::options()
         .read(true)
         .append(true)
         .create(true)
         .mode(0o600)
         .open(file)?;
+
     let mut last = [b'\n'];
     if file.seek(SeekFrom::End(0))? > 0 {
         file.seek(SeekFrom::End(-1))?;
         file.read_exact(&mut last)?;
     }
+
     let separator = if last == [b'\n'] { "" } else { "\n" };
     file.write_all(format!("{separator}{line}\n").as_bytes())
 }

@@ -168,6 +168,7 @@ fn parse_line(line: &str) -> Result<Option<(LineMarker, NamePatterns, KeyData)>,
     if first.starts_with('#') {
         return Ok(None);
     }
+
     let marker = match first {
         "@cert-authority" => LineMarker::Authority,
         "@revoked" => LineMarker::Revoked,
@@ -177,6 +178,7 @@ fn parse_line(line: &str) -> Result<Option<(LineMarker, NamePatterns, KeyData)>,
     if marker != LineMarker::None {
         first = fields.next().ok_or("missing hostname")?;
     }
+
     let names = NamePatterns::parse(first).ok_or("invalid hashed hostname")?;
     let kind = fields.next().ok_or("missing key")?;
     let key = fields.next().ok_or("missing key")?;
@@ -223,6 +225,7 @@ impl KnownKeys {
         let file = Arc::new(file.to_owned());
         let full = self.name.to_string();
         let bare = self.name.without_port();
+
         for (n, line) in text.lines().enumerate() {
             let location = LineLocation {
                 file: file.clone(),
@@ -290,6 +293,7 @@ impl KnownKeys {
         {
             return KeyVerdict::Revoked(location);
         }
+
         let problem = match certificate {
             Some(certificate) => match self.check_certificate(certificate, now) {
                 Ok(()) => return KeyVerdict::Trusted,
@@ -306,6 +310,7 @@ impl KnownKeys {
                     )
                 }),
         };
+
         let known = compare_plain_keys(&self.lines, key);
         let fallback = compare_plain_keys(&self.without_port, key);
         if known.iter().any(|(same, _)| *same)
@@ -336,11 +341,13 @@ impl KnownKeys {
                  this host"
             ));
         }
+
         let invalid = |reason: String| {
             Err(format!(
                 "the host certificate signed by {fingerprint} is invalid: {reason}"
             ))
         };
+
         if certificate.cert_type() != CertType::Host {
             return invalid("it is a user certificate, not a host certificate".to_owned());
         }
@@ -361,6 +368,7 @@ impl KnownKeys {
         if now >= certificate.valid_before() {
             return invalid("the certificate has expired (check the system clock)".to_owned());
         }
+
         let principal = self.name.principal();
         let principals = certificate.valid_principals();
         if !principals.is_empty() && !principals.iter().any(|p| p == principal) {
@@ -369,9 +377,11 @@ impl KnownKeys {
                 principals.join(", ")
             ));
         }
+
         if let Some(option) = certificate.critical_options().keys().next() {
             return invalid(format!("unsupported critical option {option:?}"));
         }
+
         certificate
             .validate_at(now, [&fingerprint])
             .or_else(|_| invalid("signature verification failed".to_owned()))
