@@ -101,6 +101,7 @@ pub async fn withdraw_from_api(k3s: &K3sHost, host: &Host, membership: &Membersh
     if membership.serves_health() {
         tokio::time::sleep(health::WITHDRAWAL_DELAY).await;
     }
+
     let awaited = match membership.vip() {
         Some(_) => "another server to take over the VIP",
         None => "another server to respond through the endpoint",
@@ -159,10 +160,12 @@ async fn refuse_during_updates(client: &Client, except: Option<&str>) -> Result<
     if updating.iter().all(|node| Some(node.as_str()) == except) {
         return Ok(());
     }
+
     let nodes = k3s::list_nodes(client).await?;
     let server = nodes.iter().find(|n| {
         n.role == Role::Server && Some(n.name.as_str()) != except && updating.contains(&n.name)
     });
+
     match server {
         Some(server) => Err(Error::refused(format!(
             "server {} is being updated, and stopping a second server could cause etcd to lose \
@@ -242,6 +245,7 @@ impl<'a> Disruption<'a> {
         } else {
             None
         };
+
         Ok(Self {
             lease,
             ..Self::without_lease(membership)

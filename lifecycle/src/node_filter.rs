@@ -41,6 +41,7 @@ pub fn node_filter_plan(k3s: &K3sHost, membership: &Membership) -> Result<(StepP
     let mut package = StepPlan::default();
     let mut filter = StepPlan::default();
     package.push(NodeFilter::package_step());
+
     filter.push(NodeFilter::record_step());
     filter.push(BinaryCopyStep::new(k3s, BINARY_PATH, NodeFilter::UNIT)?);
     let k3s_unit = k3s::paths::unit(k3s, membership.role);
@@ -51,9 +52,11 @@ pub fn node_filter_plan(k3s: &K3sHost, membership: &Membership) -> Result<(StepP
         wait: true,
     });
     filter.push(NodeFilter::rules_step());
+
     if membership.runs_api() {
         filter.append(availability::handover::plan(BINARY_PATH, &k3s_unit)?);
     }
+
     Ok((package, filter))
 }
 
@@ -116,6 +119,7 @@ impl ClusterAddresses {
 pub async fn follow_nodes(k3s: &K3sHost) -> Result<()> {
     let membership = Membership::require(k3s)?;
     let (node_sender, nodes) = watch::channel(None);
+
     if membership.vrrp.is_some() {
         // The other loops can block on the disk, which must not delay a failover.
         let node_ip = membership.node_ip;
@@ -127,6 +131,7 @@ pub async fn follow_nodes(k3s: &K3sHost) -> Result<()> {
             nodes.clone(),
         ));
     }
+
     let (sender, receiver) = watch::channel(ClusterAddresses::default());
     let others = async {
         tokio::join!(
@@ -136,6 +141,7 @@ pub async fn follow_nodes(k3s: &K3sHost) -> Result<()> {
             Box::pin(restore_host_ports(k3s)),
         )
     };
+
     tokio::select! {
         _ = others => {}
         () = Box::pin(enforce_filter(k3s, &membership.api, receiver)) => {}
@@ -189,6 +195,7 @@ async fn watch_admissions(k3s: &K3sHost, role: Role, addresses: &watch::Sender<C
         addresses.send_modify(|addresses| addresses.admitted = Some(BTreeMap::new()));
         return;
     }
+
     let mut errors = ErrorLog::default();
     loop {
         let api_has_responded = addresses.borrow().nodes.is_some();
@@ -229,21 +236,26 @@ async fn enforce_filter(
             tracing::info!("restarting, because the API address has changed");
             return;
         }
+
         let filter = {
             let addresses = addresses.borrow_and_update();
             let membership = membership.as_ref().ok();
             membership.and_then(|membership| addresses.filter(k3s, membership, k3s.now()))
         };
         membership_errors.record(membership.err());
+
         let nodes = filter.as_ref().map(|filter| filter.nodes.len());
         let marker = RestoreMarker::load(k3s).ok().flatten();
         let open_etcd = marker.is_some_and(|marker| is_rejoining(&marker.stage));
+
         let outcome = loader.enforce(k3s, filter, open_etcd).await;
         if matches!(outcome, Ok(true)) {
             tracing::info!(nodes, "loaded the node filter");
         }
+
         let error = outcome.err();
         load_errors.record(error.map(|error| error.within("cannot load the node filter")));
+
         _ = tokio::time::timeout(FILTER_INTERVAL, addresses.changed()).await;
     }
 }

@@ -137,6 +137,7 @@ pub async fn gather_status(k3s: &K3sHost, stop: CancellationToken) -> Result<Sta
         )
     })?;
     let host = Host::open(k3s, EventReporter::default(), stop, Duration::from_secs(30)).await?;
+
     let settings = membership
         .vrrp
         .as_ref()
@@ -175,6 +176,7 @@ pub async fn gather_status(k3s: &K3sHost, stop: CancellationToken) -> Result<Sta
             }
         },
     );
+
     let is_local = membership.holds_vip(&host.facts);
     let holder = if is_local {
         Ok(Some(membership.node_ip))
@@ -188,6 +190,7 @@ pub async fn gather_status(k3s: &K3sHost, stop: CancellationToken) -> Result<Sta
             .map(|n| n.name.clone()),
         _ => None,
     };
+
     let mut units = Vec::new();
     for unit in [
         Some(k3s::paths::unit(k3s, membership.role)),
@@ -206,6 +209,7 @@ pub async fn gather_status(k3s: &K3sHost, stop: CancellationToken) -> Result<Sta
             restarts: state.restarts,
         });
     }
+
     Ok(StatusReport {
         host: ThisHost {
             name: k3s.node_name()?.to_string(),
@@ -270,6 +274,7 @@ pub fn format_cluster(report: &StatusReport) -> String {
         apply,
         ..
     } = report;
+
     let mut text = vec![match &api.error {
         None => format!("API     {} is reachable", api.url),
         Some(reason) => format!("API     {} is UNREACHABLE: {reason}", api.url),
@@ -287,9 +292,11 @@ pub fn format_cluster(report: &StatusReport) -> String {
             )
         }
     }));
+
     if let Some(MaybeKnown::Yes(status)) = apply {
         text.push(format!("CONFIG  {status}"));
     }
+
     text.push(String::new());
     text.push(match nodes {
         MaybeKnown::No { unknown } => format!("NODES   unknown: {unknown}"),
@@ -298,6 +305,7 @@ pub fn format_cluster(report: &StatusReport) -> String {
             nodes.iter().map(node_row).collect(),
         ),
     });
+
     match etcd {
         None => text.extend([
             String::new(),
@@ -324,6 +332,7 @@ pub fn format_cluster(report: &StatusReport) -> String {
             ]);
         }
     }
+
     text.join("\n")
 }
 
@@ -336,6 +345,7 @@ pub fn format_host(report: &StatusReport, title: &str) -> String {
         host.role.config_name(host.witness),
         host.address
     )];
+
     for unit in &host.units {
         let boot = if unit.enabled {
             "enabled"
@@ -350,6 +360,7 @@ pub fn format_host(report: &StatusReport, title: &str) -> String {
             cluster::pluralize(unit.restarts, "restart")
         ));
     }
+
     text.extend(format_files(&host.files));
     text.extend(format_firewall(&host.firewall));
     text.join("\n")
@@ -411,6 +422,7 @@ fn format_firewall(firewall: &MaybeKnown<Vec<RuleReport>>) -> Vec<String> {
         }
         MaybeKnown::Yes(rules) => rules,
     };
+
     let present = rules
         .iter()
         .filter(|r| r.runtime == Some(true) && r.permanent == Some(true))
@@ -419,6 +431,7 @@ fn format_firewall(firewall: &MaybeKnown<Vec<RuleReport>>) -> Vec<String> {
         "  firewall             {present} of {} rules present",
         rules.len()
     )];
+
     for rule in rules {
         let label = match (rule.runtime, rule.permanent) {
             (Some(true), Some(true)) => continue,

@@ -41,12 +41,14 @@ pub async fn request_readiness(
     let request = http::Request::get("/readyz")
         .body(Body::empty())
         .context("cannot build the API request")?;
+
     let sent_at = now();
     let response = client
         .send(request)
         .await
         .map_err(|e| engine::Error::failed(k3s::describe_api_error(&e)))?;
     let received_at = now();
+
     let date = response
         .headers()
         .get("date")
@@ -55,6 +57,7 @@ pub async fn request_readiness(
     // The header is truncated to whole seconds, so it is 500 ms too early on average.
     let offset_ms =
         date.map(|d| d.timestamp().as_millisecond() + 500 - i64::midpoint(sent_at, received_at));
+
     Ok(ReadinessResponse {
         status: response.status().as_u16(),
         offset_ms,
@@ -148,6 +151,7 @@ impl NodeAddresses {
             .filter(|address| address.type_ == "InternalIP")
             .map(|address| ("InternalIP", address.address.clone()));
         let mut addresses: Vec<_> = internal.collect();
+
         let annotations = object.metadata.annotations.as_ref();
         for key in [
             "flannel.alpha.coreos.com/public-ip",
@@ -159,6 +163,7 @@ impl NodeAddresses {
                     .map(|a| (key, a.clone())),
             );
         }
+
         Self {
             info: NodeInfo::from_node(object),
             addresses,
@@ -180,10 +185,12 @@ pub fn check_nodes(
         .iter()
         .filter(|n| !n.info.is_ready())
         .partition(|n| external_cni && n.info.awaits_cni());
+
     let mut found: Vec<DoctorFinding> = failed.into_iter().map(not_ready).collect();
     if !waiting.is_empty() {
         found.push(missing_cni(&waiting));
     }
+
     found.extend(
         nodes
             .iter()
@@ -215,6 +222,7 @@ pub fn check_nodes(
             },
         ));
     }
+
     let Some(vip) = vip.map(|vip| vip.to_string()) else {
         return found;
     };
@@ -239,6 +247,7 @@ pub fn check_nodes(
             DoctorFinding::fail(NODE_IP, message, hint)
         })
         .collect();
+
     if failures.is_empty() {
         found.push(DoctorFinding::ok(
             NODE_IP,

@@ -31,6 +31,7 @@ pub fn check_certificates(
     now: i64,
 ) -> Vec<DoctorFinding> {
     let mut findings = Vec::new();
+
     for c in found {
         let file = c.file.display();
         let not_before = c.not_before.as_second();
@@ -42,6 +43,7 @@ pub fn check_certificates(
             "run `smartup certificates renew -f FILE`, or use --local on this host"
         };
         let days = (not_after - now).div_euclid(DAY);
+
         if now > not_after {
             findings.push(DoctorFinding::fail(
                 CERTIFICATES,
@@ -66,12 +68,14 @@ pub fn check_certificates(
             ));
         }
     }
+
     findings.dedup();
     findings.extend(
         unread
             .iter()
             .map(|reason| DoctorFinding::unknown(CERTIFICATES, reason, None)),
     );
+
     match found.first() {
         Some(first) if findings.is_empty() => {
             let days = (first.not_after.as_second() - now).div_euclid(DAY);
@@ -104,6 +108,7 @@ pub fn check_api_certificate(
 ) -> DoctorFinding {
     let host = api.host();
     let address = format!("the {} {host}", api.kind());
+
     match verify_certificate(ca, server, &host, timeout) {
         Ok(expiry) => {
             let days = (expiry - now).div_euclid(DAY);
@@ -174,11 +179,13 @@ fn verify_certificate(
     for certificate in CertificateDer::pem_file_iter(ca)? {
         roots.add(certificate?)?;
     }
+
     let config = ClientConfig::builder()
         .with_root_certificates(roots)
         .with_no_client_auth();
     let name = ServerName::try_from(host.to_string())?;
     let mut tls = ClientConnection::new(Arc::new(config), name)?;
+
     let mut socket = TcpStream::connect_timeout(&server, timeout)?;
     socket.set_read_timeout(Some(timeout))?;
     socket.set_write_timeout(Some(timeout))?;
@@ -191,6 +198,7 @@ fn verify_certificate(
             });
         }
     }
+
     let presented = tls
         .peer_certificates()
         .and_then(<[_]>::first)

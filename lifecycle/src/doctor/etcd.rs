@@ -77,6 +77,7 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
         ..Quorum::of(members)
     };
     let summary = quorum.to_string();
+
     let unhealthy: Vec<String> = members
         .iter()
         .filter(|m| !has_leader(m))
@@ -87,6 +88,7 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
         .filter(|m| m.learner)
         .map(member_name)
         .collect();
+
     if !quorum.is_met() {
         let message = format!(
             "etcd has lost quorum and cannot accept writes ({summary}): {}",
@@ -112,6 +114,7 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
              HOST` (or `smartup remove --local HOST` on a healthy server), (2) add a new server",
         );
     }
+
     // The check `etcd-space` reports the NOSPACE alarm.
     let alarm = reachable_members(members)
         .flat_map(|(_, health)| &health.errors)
@@ -135,6 +138,7 @@ fn check_members(members: &[MemberState]) -> DoctorFinding {
              learner is not promoted, check `journalctl -u 'k3s*'` on its server",
         );
     }
+
     DoctorFinding::ok(MEMBERS, summary)
 }
 
@@ -161,6 +165,7 @@ fn check_space(k3s: &K3sHost, members: &[MemberState], quota: u64) -> Vec<Doctor
             error.hint.unwrap_or_default(),
         )];
     }
+
     let full = reachable_members(members)
         .filter(|(_, h)| quota_percent(h, quota) >= u128::from(WARNING_PERCENT));
     let found: Vec<DoctorFinding> = full
@@ -181,6 +186,7 @@ fn check_space(k3s: &K3sHost, members: &[MemberState], quota: u64) -> Vec<Doctor
             DoctorFinding::warn(SPACE, message, hint)
         })
         .collect();
+
     or_ok(found, members, SPACE, |h| {
         format!(
             "the largest database uses {} MiB of the {} MiB quota",
@@ -218,6 +224,7 @@ fn check_fragmentation(members: &[MemberState]) -> Vec<DoctorFinding> {
             )
         })
         .collect();
+
     or_ok(found, members, DEFRAG, |h| {
         format!(
             "no etcd member needs defragmentation (largest database: {} MiB)",

@@ -52,6 +52,7 @@ impl ExaminedHost {
     ) -> Result<Self> {
         let membership = Membership::load(k3s)?;
         let host = Host::open(k3s, EventReporter::default(), stop, Duration::from_secs(60)).await?;
+
         let place = match (&membership, &job) {
             (Some(m), _) => Some((m.interface.clone(), m.node_ip)),
             (None, Some(planned)) => host
@@ -198,6 +199,7 @@ impl ExaminedHost {
         if let Some(membership) = &self.membership {
             return Ok(membership.firewall_rules(&self.k3s));
         }
+
         let (interface, address) = self
             .place
             .clone()
@@ -298,6 +300,7 @@ fn keepalived_settings(
             k3s_tls_dir: k3s::paths::server_certificates(k3s),
         }));
     }
+
     let Some(options) = options.filter(|options| options.runs_keepalived()) else {
         return Ok(None);
     };
@@ -305,12 +308,14 @@ fn keepalived_settings(
     let (Some(vip), Ok((interface, own))) = (options.api.vip(), place) else {
         return Ok(None);
     };
+
     let mut vrrp = match existing_vrrp_settings(host, None, &options.api)? {
         Some(vrrp) => vrrp,
         None => VrrpSettings::for_vip(vip.addr(), None, Vec::new())?,
     };
     vrrp.router_id = options.router_id.unwrap_or(vrrp.router_id);
     let port = options.port.unwrap_or(TcpPort::API);
+
     Ok(Some(keepalived::KeepalivedSettings {
         vip: vip.place_in_subnet(&own)?,
         interface,

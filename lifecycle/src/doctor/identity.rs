@@ -14,6 +14,7 @@ const IDENTITY: &str = "identity";
 pub(super) fn check_identity(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let member = examined.member()?;
     let facts = &examined.host.facts;
+
     let configured = examined.options().and_then(|options| options.node_ip);
     let address = configured.or(Some(member.node_ip).filter(|own| facts.has_address(*own)));
     let identity = member
@@ -24,6 +25,7 @@ pub(super) fn check_identity(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
         Ok(name) => DoctorFinding::ok(IDENTITY, format!("the host still matches node {name}")),
         Err(e) => DoctorFinding::fail(IDENTITY, e.chain(), e.hint.unwrap_or_default()),
     }];
+
     if member.role == Role::Server {
         // With cluster.yaml, the result is the same as in `plan`. Otherwise, the files on disk count.
         let options = examined.options();
@@ -44,5 +46,6 @@ pub(super) fn check_identity(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
             ),
         );
     }
+
     Ok(findings)
 }

@@ -34,11 +34,13 @@ pub fn check_separate_agent_token(agent_token: Option<&str>) -> DoctorFinding {
 /// current unit files.
 pub fn check_units(syntax: OptionSyntax, units: &[(String, UnitState)]) -> Vec<DoctorFinding> {
     let mut found = Vec::new();
+
     for (unit, state) in units {
         let hint = format!(
             "check `journalctl -u {unit}`, and start the unit with `systemctl start {unit}`"
         );
         let status = format!("{} ({})", state.active, state.sub);
+
         match state.active {
             ActiveState::Active => {}
             ActiveState::Activating | ActiveState::Reloading => found.push(DoctorFinding::warn(
@@ -59,6 +61,7 @@ pub fn check_units(syntax: OptionSyntax, units: &[(String, UnitState)]) -> Vec<D
                 hint,
             )),
         }
+
         if state.exists() && !state.is_enabled() {
             found.push(DoctorFinding::warn(
                 UNITS,
@@ -77,6 +80,7 @@ pub fn check_units(syntax: OptionSyntax, units: &[(String, UnitState)]) -> Vec<D
             ));
         }
     }
+
     if found.is_empty() {
         let names: Vec<&str> = units.iter().map(|(unit, _)| unit.as_str()).collect();
         found.push(DoctorFinding::ok(
@@ -135,10 +139,12 @@ pub fn check_rules(syntax: OptionSyntax, state: &FirewallState) -> Vec<DoctorFin
             Some(hint),
         )];
     }
+
     let Some(backend) = state.backend else {
         let message = "smartup manages no firewall on this host";
         return vec![DoctorFinding::ok(RULES, message)];
     };
+
     let found: Vec<DoctorFinding> = rules
         .iter()
         .filter_map(|r| {
@@ -172,6 +178,7 @@ pub fn check_rules(syntax: OptionSyntax, state: &FirewallState) -> Vec<DoctorFin
             }
         })
         .collect();
+
     if found.is_empty() {
         vec![DoctorFinding::ok(
             RULES,
@@ -273,6 +280,7 @@ pub fn check_leftovers(leftovers: &Leftovers) -> DoctorFinding {
         format!("{changes} by smartup")
     }))
     .collect();
+
     if parts.is_empty() {
         return DoctorFinding::ok(LEFTOVERS, "no previous k3s installation found");
     }

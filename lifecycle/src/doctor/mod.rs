@@ -161,6 +161,7 @@ impl DoctorProbe {
         let facts = &examined.host.facts;
         let member = examined.membership.as_ref();
         let has_vip = examined.vip().is_some();
+
         match self {
             Self::Host | Self::NetworkOverlap | Self::K3s | Self::Firewall => Ok(()),
             Self::Leftovers if examined.membership.is_none() => Ok(()),
@@ -324,6 +325,7 @@ fn to_findings(found: impl IntoIterator<Item = engine::PreflightFinding>) -> Vec
 /// findings in the order of [`CHECKS`].
 pub async fn examine_host(examined: &Arc<ExaminedHost>, only: &[String]) -> Vec<DoctorFinding> {
     let is_selected = |check: &str| only.iter().any(|o| o == check);
+
     let mut found = Vec::new();
     let mut running = Vec::new();
     for probe in DoctorProbe::VARIANTS.iter().copied().filter(|candidate| {
@@ -340,6 +342,7 @@ pub async fn examine_host(examined: &Arc<ExaminedHost>, only: &[String]) -> Vec<
             ),
         }
     }
+
     found.extend(
         futures::future::join_all(running)
             .await
@@ -347,6 +350,7 @@ pub async fn examine_host(examined: &Arc<ExaminedHost>, only: &[String]) -> Vec<
             .flatten(),
     );
     found.retain(|f| only.is_empty() || is_selected(&f.check));
+
     // An explicitly requested check always produces a finding.
     for check in DoctorProbe::VARIANTS
         .iter()
@@ -361,6 +365,7 @@ pub async fn examine_host(examined: &Arc<ExaminedHost>, only: &[String]) -> Vec<
             ));
         }
     }
+
     found.sort_by_key(DoctorFinding::rank);
     found
 }
@@ -415,6 +420,7 @@ async fn find_leftovers(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
             units.push(unit);
         }
     }
+
     Ok(vec![local::check_leftovers(&local::Leftovers {
         units,
         directories: local::filled_directories(&examined.k3s)?,
@@ -438,6 +444,7 @@ async fn find_unit_states(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>>
         let state = examined.host.systemd.unit_state(&unit).await?;
         states.push((unit, state));
     }
+
     // `adopt` installs no node filter, and only servers with scheduled backups have the timer.
     for unit in [NodeFilter::UNIT, snapshot::schedule::TIMER] {
         let state = examined.host.systemd.unit_state(unit).await?;
@@ -457,6 +464,7 @@ async fn find_unit_states(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>>
             *hint = "finish the snapshot restore first (see the check `restore`)".into();
         }
     }
+
     Ok(found)
 }
 
@@ -572,11 +580,13 @@ async fn keepalived_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
     let Some(settings) = &examined.keepalived else {
         return Ok(Vec::new());
     };
+
     let host = &examined.host;
     let mut found = to_findings(keepalived::preflight(host, settings).await);
     if examined.membership.is_none() {
         return Ok(found);
     }
+
     let networkd = keepalived::networkd_plan(host, &settings.interface).await?;
     for step in &networkd.0 {
         if step.check(host).await? != StepState::InSync {
@@ -586,6 +596,7 @@ async fn keepalived_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
             break;
         }
     }
+
     Ok(found)
 }
 
@@ -613,6 +624,7 @@ async fn vrrp_findings_once(examined: &ExaminedHost) -> Result<Vec<DoctorFinding
                 settings.as_ref().map(|s| s.vrrp.advert_interval),
             )
             .await?;
+
             // Read the addresses again, because the VIP can have moved in the meantime.
             let holds_vip = engine::HostFacts::gather(&examined.k3s)
                 .await?

@@ -50,6 +50,7 @@ pub(super) fn check_restore(marker: Option<&RestoreMarker>) -> DoctorFinding {
     let Some(marker) = marker else {
         return DoctorFinding::ok(RESTORE, "no restore is in progress");
     };
+
     let hint = match marker.stage {
         RestoreStage::Stopped | RestoreStage::Archived | RestoreStage::Restoring { .. } => {
             RESUME.to_owned()

@@ -61,11 +61,13 @@ pub(super) fn check_pods(pods: &[Pod], nodes: &[NodeInfo], now: Timestamp) -> Ve
             ))
         })
         .collect();
+
     if !skipped.is_empty() {
         let count = cluster::pluralize(skipped.len(), "pod");
         let reason = format!("skipped {count} in {NAMESPACE} because the pod network is not ready");
         found.push(DoctorFinding::unknown(CHECK, reason, None));
     }
+
     if found.is_empty() {
         found.push(DoctorFinding::ok(
             CHECK,
@@ -81,6 +83,7 @@ pub(super) fn check_pod_addresses(pods: &[Pod], networks: &[IpNet]) -> Option<Do
     pods.iter().find_map(|pod| {
         let status = pod.status.as_ref()?;
         let address: IpAddr = status.pod_ip.as_deref()?.parse().ok()?;
+
         if pod.spec.as_ref()?.host_network == Some(true)
             || status.phase.as_deref() != Some("Running")
             || networks.iter().any(|network| network.contains(&address))
@@ -133,6 +136,7 @@ fn start_problem(pod: &Pod, now: Timestamp) -> Option<String> {
     if pod.metadata.deletion_timestamp.is_some() || matches!(phase, Some("Succeeded" | "Failed")) {
         return None;
     }
+
     let init_containers = status.init_container_statuses.iter().flatten();
     let reasons: Vec<&str> = init_containers
         .chain(status.container_statuses.iter().flatten())
@@ -153,11 +157,13 @@ fn start_problem(pod: &Pod, now: Timestamp) -> Option<String> {
     {
         return Some(reason.to_owned());
     }
+
     let state = if reasons.contains(&"ContainerCreating") {
         "ContainerCreating"
     } else {
         phase.filter(|phase| *phase == "Pending")?
     };
+
     // After a reboot, the containers of an old pod are created again, so its age does not count.
     let ready = status
         .conditions

@@ -127,6 +127,7 @@ impl NetworkState {
             .filter(|m| !advertisers.contains_key(m))
             .copied()
             .collect();
+
         // Other hosts do not receive unicast advertisements.
         let holder_is_unknown = !holds_vip && advertisers.is_empty();
         if unexpected.is_empty() || (holder_is_unknown && unexpected.len() == 1) {
@@ -135,6 +136,7 @@ impl NetworkState {
                 format!("no IP address conflict for the VIP {vip}"),
             );
         }
+
         if holder_is_unknown {
             let reason = format!(
                 "several MAC addresses respond for the VIP {vip}, and can belong to one server \
@@ -144,6 +146,7 @@ impl NetworkState {
             let hint = "run `smartup doctor --local` on the server that holds the VIP";
             return DoctorFinding::unknown(DUPLICATE, reason, Some(hint.to_owned()));
         }
+
         let message = format!(
             "IP address conflict: the VIP {vip} is also used by {}",
             join_macs(&unexpected)

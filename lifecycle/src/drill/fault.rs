@@ -35,6 +35,7 @@ pub async fn inject_fault(
 ) -> Result<i64> {
     let unit = k3s::paths::unit(k3s, Role::Server);
     let undo = undo_commands(k3s, fault, interface, vip).await?;
+
     if !undo.is_empty() {
         let duration = if fault == DrillFault::LinkDown {
             LINK_DOWN_DURATION
@@ -49,6 +50,7 @@ pub async fn inject_fault(
             )
             .await?;
     }
+
     let started_at = now();
     match fault {
         DrillFault::StopKeepalived => k3s.systemd.stop_unit(keepalived::paths::UNIT).await?,
@@ -77,6 +79,7 @@ pub async fn inject_fault(
             }
         }
     }
+
     Ok(started_at)
 }
 
@@ -115,6 +118,7 @@ async fn undo_commands(
                 ))
                 .hint("remove `link-down` from --faults"));
             }
+
             let v6 = run_ip(
                 k3s,
                 &["-j", "-6", "addr", "show", "dev", name, "scope", "global"],
@@ -195,7 +199,9 @@ fn relink_commands(
         #[serde(default)]
         nodad: bool,
     }
+
     let mut commands = vec![to_words(&["ip", "link", "set", "dev", interface, "up"])];
+
     // Without any address, some versions of `ip` print nothing, and other versions print an empty
     // object.
     let v6 = if v6.trim().is_empty() { "[]" } else { v6 };
@@ -227,6 +233,7 @@ fn relink_commands(
             );
         }
     }
+
     for (family, table) in routes {
         commands.extend(
             table
@@ -234,6 +241,7 @@ fn relink_commands(
                 .filter_map(|line| reroute_command(family, line, interface)),
         );
     }
+
     Ok(commands)
 }
 
@@ -252,6 +260,7 @@ fn reroute_command(family: &str, line: &str, interface: &str) -> Option<Vec<Stri
     {
         return None;
     }
+
     let mut command = to_words(&["ip", family, "route", "replace"]);
     command.extend(line.iter().map(|w| (*w).to_owned()));
     if !line.contains(&"dev") {

@@ -62,6 +62,7 @@ pub async fn participate_in_drill(
         Error::failed("smartup has not set up this host").hint("run `smartup apply` first")
     })?;
     let host = Host::open(k3s, reporter, stop.clone(), Duration::from_secs(60)).await?;
+
     let report: ReplyFn = Arc::new(report);
     let boot = k3s
         .fs
@@ -74,6 +75,7 @@ pub async fn participate_in_drill(
         boot: boot.trim().to_owned(),
         us: monotonic_us(),
     }));
+
     let _watch = member
         .vip()
         .filter(|_| member.role == Role::Server)
@@ -88,6 +90,7 @@ pub async fn participate_in_drill(
         service_probes: None,
         has_fault: false,
     };
+
     let result = tokio::select! {
         result = participant.follow_orders(incoming) => result,
         () = stop.cancelled() => Ok(()),
@@ -207,6 +210,7 @@ impl DrillParticipant {
                 "the fault that a previous drill injected has not been reverted yet ({UNDO_UNIT})"
             ));
         }
+
         for unit in [
             Some(k3s::paths::unit(&self.k3s, self.member.role)),
             self.member.api_unit().map(str::to_owned),
@@ -219,6 +223,7 @@ impl DrillParticipant {
                 problems.push(format!("{unit} is {} ({})", state.active, state.sub));
             }
         }
+
         // A server that fails its health check cannot take over the traffic of another server.
         let state = self
             .host
@@ -238,6 +243,7 @@ impl DrillParticipant {
         {
             problems.push("the health endpoint for load balancers is failing".to_owned());
         }
+
         if self.member.runs_api() {
             let own = format!(
                 "https://{}",
@@ -253,6 +259,7 @@ impl DrillParticipant {
                 problems.push(format!("the API server is not ready: {}", e.chain()));
             }
         }
+
         Ok(HostHealth { holds, problems })
     }
 
@@ -267,6 +274,7 @@ impl DrillParticipant {
             .as_ref()
             .map(VrrpWire::to_settings)
             .transpose()?;
+
         let (nodes, members, api, holders) = tokio::join!(
             async { k3s::list_nodes(&k3s::api_client(&self.k3s, kubeconfig, None).await?).await },
             k3s::etcd_members(&self.k3s),
@@ -278,9 +286,11 @@ impl DrillParticipant {
                 )
             },
         );
+
         // Check the local addresses last, because the VIP can have just moved.
         let is_local = self.holds_vip()?;
         let mut survey = super::survey::survey_cluster(nodes, members, holders, is_local);
+
         if let Err(e) = api {
             let kind = member.api.kind();
             let problem = format!("the API is unreachable through the {kind}: {}", e.chain());
@@ -330,8 +340,10 @@ impl DrillParticipant {
             REQUEST_TIMEOUT,
         )
         .await?;
+
         let node = self.k3s.node_name()?.to_string();
         let report = self.report.clone();
+
         let mut probes = JoinSet::new();
         probes.spawn(send_requests(
             ApiRequestKind::Version,
@@ -352,6 +364,7 @@ impl DrillParticipant {
                 async move { probe.accepts_write(&node).await }
             },
         ));
+
         Ok(probes)
     }
 
@@ -401,6 +414,7 @@ async fn send_requests<F>(
         let response = request();
         let pace_of_request = pace.clone();
         let report = report.clone();
+
         in_flight.spawn(async move {
             let sent = Instant::now();
             let sent_us = monotonic_us();
@@ -414,6 +428,7 @@ async fn send_requests<F>(
                 responded_us: succeeded.then(monotonic_us),
             });
         });
+
         tokio::time::sleep(pace.interval()).await;
         while in_flight.try_join_next().is_some() {}
     }
@@ -462,6 +477,7 @@ impl VipWatch {
     fn start(machine: Machine, vip: IpAddr, report: ReplyFn) -> Self {
         let stopped = Arc::new(AtomicBool::new(false));
         let stop_flag = stopped.clone();
+
         std::thread::spawn(move || {
             let mut held = engine::has_address(&machine, vip).unwrap_or(false);
             while !stop_flag.load(Ordering::Relaxed) {
@@ -478,6 +494,7 @@ impl VipWatch {
                 }
             }
         });
+
         Self { stopped }
     }
 }

@@ -15,6 +15,7 @@ pub fn survey_cluster(
     holds_vip: bool,
 ) -> ClusterSurvey {
     let mut survey = ClusterSurvey::default();
+
     match nodes {
         Err(e) => survey.problems.push(e.chain()),
         Ok(nodes) => survey
@@ -29,6 +30,7 @@ pub fn survey_cluster(
                     }),
             ),
     }
+
     match members {
         Err(e) => survey.problems.push(e.chain()),
         Ok(members) => {
@@ -47,6 +49,7 @@ pub fn survey_cluster(
             survey.servers = members.into_iter().map(|m| m.address).collect();
         }
     }
+
     match holders {
         None => {}
         Some(Err(e)) => survey.problems.push(e.chain()),
@@ -66,6 +69,7 @@ pub fn survey_cluster(
             }
         }
     }
+
     survey
 }
 

@@ -49,9 +49,11 @@ pub async fn serve(k3s: &K3sHost) -> Result<()> {
         ENDPOINT_UNREADY_TIMEOUT,
         Health::Unhealthy,
     );
+
     // Check before listening, so that a restart of this daemon does not report a false failure.
     let health = monitor.next_check().await;
     let is_healthy = Arc::new(AtomicBool::new(health.accepts_traffic()));
+
     let listener = probe_server::listen(HEALTH_PORT).await?;
     let files = k3s.fs.clone();
     let shared = Arc::clone(&is_healthy);
@@ -60,6 +62,7 @@ pub async fn serve(k3s: &K3sHost) -> Result<()> {
         let is_stopping = files.exists(&marker).unwrap_or(true);
         respond(path, shared.load(Ordering::Relaxed), is_stopping)
     }));
+
     loop {
         let health = monitor.next_check().await;
         is_healthy.store(health.accepts_traffic(), Ordering::Relaxed);

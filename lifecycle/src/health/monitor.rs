@@ -70,9 +70,11 @@ impl ApiMonitor {
     pub(super) async fn next_check(&mut self) -> Health {
         self.ticks.tick().await;
         let observation = self.observe().await;
+
         let before = self.health.accepts_traffic();
         let now = Instant::now();
         self.health = self.health.after(observation, now, self.unready_timeout);
+
         match (before, self.health.accepts_traffic(), observation) {
             (false, true, _) => tracing::info!("the API server at {} is ready", self.url),
             (true, false, Observation::Down) => {
@@ -93,6 +95,7 @@ impl ApiMonitor {
         let Some((client, created)) = self.take_client().await else {
             return Observation::Down;
         };
+
         let observation = classify(
             client.responds_ok("/readyz"),
             client.responds_ok(LIVENESS_PATH),
@@ -102,6 +105,7 @@ impl ApiMonitor {
             // Drop the client, because a restart of k3s can renew the certificates.
             return observation;
         }
+
         self.client = Some((client, created));
         observation
     }
@@ -146,6 +150,7 @@ async fn classify(
         tokio::time::sleep(LIVENESS_DELAY).await;
         liveness.await
     }));
+
     let mut readiness = pin!(readiness);
     let is_ready = tokio::select! {
         is_ready = &mut readiness => is_ready,
@@ -154,6 +159,7 @@ async fn classify(
     if is_ready {
         return Observation::Ready;
     }
+
     liveness.as_mut().await;
     if liveness.take_output() == Some(true) {
         Observation::Unready

@@ -46,6 +46,7 @@ impl Health {
         if observation == Observation::Ready {
             return Self::Healthy;
         }
+
         let (since, was_down) = match self {
             Self::Unhealthy => return Self::Unhealthy,
             Self::Healthy => (now, false),

@@ -32,6 +32,7 @@ pub fn plan(machine: &Machine, k3s_unit: &str) -> Result<(StepPlan, StepPlan)> {
         stop_marker: &stop_marker(),
         delay_seconds: WITHDRAWAL_DELAY.as_secs(),
     };
+
     let service = service.render().context(internal)?;
     let drop_in = drop_in.render().context(internal)?;
     let drop_in_path = k3s_drop_in(k3s_unit);
@@ -45,11 +46,13 @@ pub fn plan(machine: &Machine, k3s_unit: &str) -> Result<(StepPlan, StepPlan)> {
         unit: k3s_unit.to_owned(),
         path: drop_in_path.into(),
     });
+
     start.push(UnitStep {
         unit: UNIT.into(),
         on_change: OnChange::Restart,
         wait: true,
     });
+
     Ok((files, start))
 }
 

@@ -44,12 +44,14 @@ pub(crate) async fn report_to_keepalived(
         is_only_server: None,
         has_decided: false,
     };
+
     let mut monitor = ApiMonitor::new(
         k3s.clone(),
         ApiHost::Ip(loopback).url(port),
         VIP_UNREADY_TIMEOUT,
         files.initial_health(),
     );
+
     let mut errors = ErrorLog::default();
     loop {
         let health = monitor.next_check().await;
@@ -109,6 +111,7 @@ impl VerdictFiles {
             let marker = self.machine.fs.read(&self.only_server);
             marker.is_ok_and(|content| !content.is_empty())
         });
+
         let verdict = match health {
             Health::Healthy => Verdict::Healthy,
             _ if is_only_server => Verdict::Unready,
@@ -117,6 +120,7 @@ impl VerdictFiles {
             }
             Health::Suspect { .. } | Health::Unhealthy => Verdict::Unhealthy,
         };
+
         for (path, content) in self.verdict.contents(verdict) {
             write_if_different(&self.machine, path, content)?;
         }

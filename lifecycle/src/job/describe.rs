@@ -52,6 +52,7 @@ impl Job for DescribeCluster {
         let k3s = &context.k3s.rediscover().await?;
         let server = unmanaged_server(k3s)?;
         let settings = server.settings(k3s)?;
+
         let mut description = ClusterDescription {
             port: api_port(&settings)?,
             nodes: describe_nodes(k3s, &server.unit, self.api.is_some()).await?,
@@ -62,16 +63,19 @@ impl Job for DescribeCluster {
         let Some(api) = self.api else {
             return Ok(description);
         };
+
         for role in [Role::Server, Role::Agent] {
             let keys = key_flags(&description.nodes, role);
             let unknown = k3s::unknown_flags(k3s, &server.binary, role, &keys).await?;
             remove_unknown_keys(&mut description.nodes, role, &unknown);
         }
+
         let host = context.open_host(DEFAULT_TIMEOUT).await?;
         let vrrp = existing_vrrp_settings(&host, None, &api)?;
         description.unicast = vrrp.is_some_and(|vrrp| !vrrp.unicast.is_empty());
         description.env = shared_variables(&settings);
         description.has_registries = k3s.fs.exists(k3s::paths::REGISTRIES)?;
+
         Ok(description)
     }
 }
@@ -88,6 +92,7 @@ fn unmanaged_server(k3s: &K3sHost) -> Result<Arc<Installation>> {
         Error::refused("no k3s server found on this host")
             .hint("specify a host on which a systemd unit runs `k3s server`")
     })?;
+
     if Membership::load(k3s)?.is_some() {
         return Err(Error::refused("smartup already manages this server")
             .hint("pass the config of the cluster with `-f FILE` instead of naming a server"));
@@ -99,6 +104,7 @@ fn unmanaged_server(k3s: &K3sHost) -> Result<Arc<Installation>> {
         ))
         .hint("list the hosts in cluster.yaml, and run `smartup apply`"));
     }
+
     Ok(server)
 }
 
@@ -110,6 +116,7 @@ async fn describe_nodes(
 ) -> Result<Vec<DescribedNode>> {
     let with_hint = |e: Error| e.hint(format!("check the log with `journalctl -u {unit}`"));
     let client = admin_client(k3s, None).await.map_err(with_hint)?;
+
     let mut nodes = Vec::new();
     for node in k3s::list_nodes(&client).await.map_err(with_hint)? {
         let reported = k3s::reported_settings(&client, &node.name).await?;
@@ -119,6 +126,7 @@ async fn describe_nodes(
             Some(settings) => settings.to_config(),
             None => return Err(no_settings_error(&node.name)),
         };
+
         nodes.push(DescribedNode {
             name: node.name,
             role: node.role,
@@ -129,6 +137,7 @@ async fn describe_nodes(
             ignored: Vec::new(),
         });
     }
+
     if nodes.is_empty() {
         return Err(with_hint(Error::failed("the cluster has no nodes")));
     }
@@ -191,6 +200,7 @@ fn shared_variables(settings: &EffectiveSettings) -> BTreeMap<String, EnvVariabl
         let value = settings.variable(name).filter(|value| !value.is_empty())?;
         Some((name, value, value.contains('@')))
     });
+
     secrets
         .chain(proxies)
         .map(|(name, value, secret)| {

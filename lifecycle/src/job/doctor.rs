@@ -26,8 +26,10 @@ impl Job for DoctorJob {
         let examined = Arc::new(
             ExaminedHost::this_host(&context.k3s, Some(self), context.stop.clone()).await?,
         );
+
         // The port check must run before smartup listens on the ports.
         let findings = doctor::examine_host(&examined, &only).await;
+
         let password = password.unwrap_or_default();
         let listeners = match &examined.place {
             Some((_, address)) if !password.is_empty() && !k3s_runs(&examined.k3s).await? => {
@@ -40,6 +42,7 @@ impl Job for DoctorJob {
             }
             _ => None,
         };
+
         let open = listeners
             .as_ref()
             .map(|ports| ports.open.clone())
@@ -47,6 +50,7 @@ impl Job for DoctorJob {
         context.send(FromNode::Examined(Box::new(
             describe_examined(&examined, Payload::encode(&findings)?, open).await?,
         )));
+
         while let Some(message) = context.incoming.recv().await {
             match message {
                 ToNode::Clock => context.send(FromNode::Clock {
@@ -78,6 +82,7 @@ async fn describe_examined(
         .iter()
         .filter(|_| !external_cni)
         .find(|l| l.name.as_str() == if ipv6 { "flannel-v6.1" } else { "flannel.1" });
+
     Ok(HostExamination {
         findings,
         member: match examined.api() {

@@ -65,6 +65,7 @@ impl Job for GetHostInfo {
             }),
             None => None,
         };
+
         let addresses = host.facts.links.iter().flat_map(|link| &link.addrs);
         Ok(HostInfo {
             node: k3s.node_name().ok(),

@@ -113,6 +113,7 @@ impl RunningJob {
             drop(to_job);
             std::future::pending::<()>().await;
         };
+
         tokio::task::spawn_local(async move {
             let result = tokio::select! {
                 biased;
@@ -124,6 +125,7 @@ impl RunningJob {
                 context.finish(result);
             }
         });
+
         Self { machine, messages }
     }
 

@@ -26,6 +26,7 @@ pub async fn serve_job(k3s: K3sHost, log: &ForwardingLogWriter, sender: Option<&
             if request.forward_logs {
                 log.start(&context.outgoing);
             }
+
             let result = Box::pin(dispatch(&request, &mut context)).await;
             let command = format!("smartup node: {}", request.job);
             engine::log_run(&context.k3s, &command, sender, result.as_ref().err()).await;
@@ -80,9 +81,11 @@ fn spawn_reader() -> (UnboundedReceiver<ToNode>, CancellationToken) {
             }
         }
     });
+
     let (sender, receiver) = unbounded_channel();
     let stop = CancellationToken::new();
     let token = stop.clone();
+
     tokio::spawn(async move {
         while let Ok(Some(line)) = tokio::time::timeout(IDLE_TIMEOUT, read.recv()).await {
             match serde_json::from_str(&line) {
@@ -97,5 +100,6 @@ fn spawn_reader() -> (UnboundedReceiver<ToNode>, CancellationToken) {
         }
         token.cancel();
     });
+
     (receiver, stop)
 }

@@ -48,9 +48,11 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     let timeout = Duration::from_secs(job.timeout_s);
     let mut host = context.open_host(timeout).await?;
     let _lock = lock_host(&host, job.plan)?;
+
     let k3s = &setup::plan_installation(&context.k3s, &job.options, &job.payload)?;
     // A server that reported no data could be chosen to create a new cluster.
     setup::check_datastore(k3s, &host)?;
+
     let is_first_adoption = k3s.is_adopted() && Membership::load(k3s)?.is_none();
     let upgrade = pending_upgrade(k3s, &job).await?;
     if upgrade.is_some() {
@@ -65,6 +67,7 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
             sha256: sha256.clone(),
         });
     }
+
     context.send(FromNode::State(host_state(k3s, &host, &job.options).await?));
 
     let begin = match next_message(context).await {
@@ -83,16 +86,19 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     let Some(begin) = begin else {
         return Err(session_closed_error());
     };
+
     let ignore = job.ignore.clone();
     let plan_only = job.plan;
     let mut setup = HostSetup::resolve(&context.k3s, &host, setup_request(job, &begin)?).await?;
     let k3s = &setup.planned.clone();
     let role = setup.membership.role;
+
     let (parts, nodes) = tokio::join!(
         check_host(&host, &mut setup, &ignore, plan_only),
         cluster_nodes(k3s, role)
     );
     let mut parts = parts?;
+
     let needs_upgrade = upgrade.is_some();
     if let Some(change) = upgrade {
         host.reporter.report(RunEvent::StepDone {
@@ -102,6 +108,7 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
             duration_ms: 0,
         });
     }
+
     // No server holds the VIP before an adoption, so a request to the VIP would only time out.
     let unsurveyed = (is_first_adoption && setup.membership.vip().is_some())
         .then(|| std::mem::take(&mut parts.cluster_api));
@@ -109,6 +116,7 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     if let Some(steps) = unsurveyed {
         parts.cluster_api = steps;
     }
+
     let needs_join_token = setup.awaits_join_token;
     let adopts_without_restart = setup.k3s.adopts && !is_disruptive(k3s, &host, &parts).await?;
     let impact = if found.changed > 0 && is_existing_node(&setup) {
@@ -116,6 +124,7 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     } else {
         None
     };
+
     context.send(FromNode::Surveyed(SetupSurvey {
         changed: found.changed + usize::from(needs_upgrade),
         unchanged: found.unchanged,
@@ -132,8 +141,10 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
     let Some(ToNode::Go { issue_join_tokens }) = next_message(context).await else {
         return Err(session_closed_error());
     };
+
     receive_images(k3s, &mut host, &setup.k3s.images.archives, context).await?;
     host.deadline = Instant::now() + timeout;
+
     let servers = issue_join_tokens.then_some(begin.servers.as_slice());
     change_host(
         &mut host, &mut setup, parts, &ignore, servers, timeout, context,
@@ -228,6 +239,7 @@ pub(super) async fn change_host(
         None => membership.clone(),
     };
     let mut disruption = begin_setup(k3s, host, &reachable, &parts).await?;
+
     let result = match Box::pin(apply(host, setup, parts, ignore, servers, timeout, context)).await
     {
         // An interrupted adoption keeps its changes, so that the next run can resume.
@@ -242,6 +254,7 @@ pub(super) async fn change_host(
             None => result,
         },
     };
+
     disruption.end(host, result).await
 }
 
@@ -291,6 +304,7 @@ async fn apply(
     let mut run = StepRun::new(host, RunMode::Apply, parts.total());
     run.run_part(&parts.prepare).await?;
     let prepared = run.summary();
+
     if setup.awaits_join_token {
         host.report_waiting("join token", "waiting for a join token from a server");
         let Some(ToNode::Join { token: join_token }) = next_message(context).await else {
@@ -302,6 +316,7 @@ async fn apply(
         parts = setup.plan_parts(host).await?;
         host.deadline = Instant::now() + timeout;
     }
+
     let mut run = StepRun::resume_after(prepared, host, RunMode::Apply, parts.total());
     run.run_part(&parts.start).await?;
     // The remaining steps do not affect whether k3s works.
@@ -313,6 +328,7 @@ async fn apply(
     }
     run.run_part(&parts.api).await?;
     run.run_part(&parts.cluster_api).await?;
+
     if setup.membership.runs_api() {
         context.send(match servers {
             Some(servers) => FromNode::Joined(
@@ -321,6 +337,7 @@ async fn apply(
             None => FromNode::ApiReady,
         });
     }
+
     run.run_part(&parts.node).await?;
     Ok(run.summary())
 }
@@ -369,9 +386,11 @@ pub(super) async fn receive_file(
     if host.fs.exists(path)? {
         return Ok(());
     }
+
     context.send(FromNode::NeedsFile {
         sha256: sha256.to_owned(),
     });
+
     host.deadline = Instant::now() + TRANSFER_TIMEOUT;
     host.wait_for("files", description, async || {
         Ok(if host.fs.exists(path)? {
@@ -409,6 +428,7 @@ pub(super) async fn receive_images(
 async fn host_state(k3s: &K3sHost, host: &Host, options: &HostOptions) -> Result<HostState> {
     let saved = Membership::load(k3s)?;
     let mut member = member_of(k3s, host, saved.as_ref(), &options.api)?;
+
     if let Some(member) = &mut member
         && member.role == Role::Server
         && !options.witness
@@ -419,6 +439,7 @@ async fn host_state(k3s: &K3sHost, host: &Host, options: &HostOptions) -> Result
         // If k3s is down, a server that is already adopted loads the address from its drop-in.
         member.lacks_vip_san = serves.map_or(saved.is_none(), |serves| !serves);
     }
+
     // `HostSetup::resolve` reports the errors of both calls later.
     let node_ip = node_address(
         k3s,
@@ -431,10 +452,12 @@ async fn host_state(k3s: &K3sHost, host: &Host, options: &HostOptions) -> Result
         .facts
         .place_node(k3s.syntax, options, node_ip.unwrap_or(options.node_ip));
     let vip = options.api.vip();
+
     let previous = saved.filter(|saved| saved.moves_to(&options.api));
     let holds_old_vip = previous
         .as_ref()
         .is_some_and(|old| old.holds_vip(&host.facts));
+
     Ok(HostState {
         name: k3s.node_name().ok(),
         member,
@@ -455,6 +478,7 @@ pub(super) fn member_of(
     let Some(role) = saved.map_or_else(|| joined_role(k3s), |m| Ok(Some(m.role)))? else {
         return Ok(None);
     };
+
     let settings = k3s::effective_settings(k3s, role)?;
     // A manually installed server without a URL to join created the cluster.
     let created_cluster = role == Role::Server && settings.value("server").is_none();
@@ -513,6 +537,7 @@ fn setup_request(job: protocol::SetupJob, begin: &HostPlacement) -> Result<Setup
         .as_ref()
         .map(|p| AuthPass::parse(&p.0))
         .transpose()?;
+
     let vrrp = match &begin.vrrp {
         Some(cluster) => {
             let mut vrrp = cluster.to_settings()?;
@@ -527,6 +552,7 @@ fn setup_request(job: protocol::SetupJob, begin: &HostPlacement) -> Result<Setup
             unicast: job.unicast,
         },
     };
+
     Ok(SetupRequest {
         first: begin.first,
         token: match &begin.token {

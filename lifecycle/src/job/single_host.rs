@@ -146,6 +146,7 @@ impl Job for SetUpHost {
 
         let mut setup = HostSetup::resolve(&context.k3s, &host, request).await?;
         let parts = check_host(&host, &mut setup, &self.ignore, self.dry_run).await?;
+
         let steps = if self.dry_run {
             survey(&host, &parts).await?
         } else {

@@ -66,6 +66,7 @@ impl Job for UpgradeK3s {
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let mut host = context.open_host(self.timeout).await?;
         let _lock = lock_host(&host, self.phase == UpgradePhase::DryRun)?;
+
         let request = UpgradeRequest {
             source: self.source.clone(),
             version: self.version.clone(),
@@ -74,6 +75,7 @@ impl Job for UpgradeK3s {
             within_update: false,
         };
         let upgrade = HostUpgrade::of_this_host(&context.k3s, &host, request).await?;
+
         let role = upgrade.membership.role;
         let drains = upgrade.drains;
         if let Some(listed) = self.role.filter(|listed| *listed != role) {
@@ -81,6 +83,7 @@ impl Job for UpgradeK3s {
                 format!("the host has the role {role}, but cluster.yaml specifies {listed}");
             return Err(Error::refused(description).hint("correct the role in cluster.yaml"));
         }
+
         let summary = if self.phase == UpgradePhase::Apply {
             if upgrade.replaces_binary(&host).await? {
                 if let K3sSource::Sent { path, sha256, .. } = &self.source {
@@ -89,6 +92,7 @@ impl Job for UpgradeK3s {
                 // The new version can need the new images as soon as it starts.
                 let archives = image_archives(self.images);
                 receive_images(&context.k3s, &mut host, &archives, context).await?;
+
                 let mut images = StepPlan::default();
                 images.push(ImagesStep {
                     k3s: context.k3s.clone(),
@@ -103,10 +107,12 @@ impl Job for UpgradeK3s {
         } else {
             upgrade.survey_changes(&host).await?
         };
+
         let snapshot = match role {
             Role::Server => newest_before(&context.k3s, &self.version)?,
             Role::Agent => None,
         };
+
         Ok(UpgradeResult {
             node: context.k3s.node_name()?,
             summary,

@@ -163,6 +163,7 @@ impl ApiObjects<'_> {
                 let found = self
                     .retry_request(&description, async || api.get(&crd.name).await)
                     .await?;
+
                 let status: CustomResourceDefinitionStatus = status_of(&found.data);
                 let mut conditions = status.conditions.iter().flatten();
                 let is_established =
@@ -189,6 +190,7 @@ impl ApiObjects<'_> {
                 api.get_opt(&object.name).await
             })
             .await?;
+
         let params = PatchParams::apply(names::FIELD_MANAGER).force();
         let patch = async || match api
             .patch(&object.name, &params, &Patch::Apply(&object.value))
@@ -203,6 +205,7 @@ impl ApiObjects<'_> {
             }
             Err(e) => Err(e),
         };
+
         let description = format!("applying {object}");
         let after = if let Some(after) = self.retry_request(&description, patch).await? {
             after
@@ -215,6 +218,7 @@ impl ApiObjects<'_> {
             })
             .await?
         };
+
         Ok(
             if before.is_some_and(|before| is_same_content(&before, &after)) {
                 Applied::Unchanged
@@ -232,6 +236,7 @@ impl ApiObjects<'_> {
         let Some(api) = self.object_api(object).await? else {
             return Ok(DryRun::Create);
         };
+
         let params = PatchParams::apply(names::FIELD_MANAGER).force().dry_run();
         let predict = async || {
             let Some(before) = api.get_opt(&object.name).await? else {
@@ -252,6 +257,7 @@ impl ApiObjects<'_> {
                 Err(e) => Err(e),
             }
         };
+
         self.retry_request(&format!("checking {object}"), predict)
             .await
     }
@@ -266,6 +272,7 @@ impl ApiObjects<'_> {
             field_manager: Some(names::FIELD_MANAGER.into()),
             ..PatchParams::default()
         };
+
         let before = self
             .retry_request(&format!("reading {object}"), async || {
                 api.get(&object.name).await
@@ -276,6 +283,7 @@ impl ApiObjects<'_> {
                 api.patch(&object.name, &params, &Patch::Merge(patch)).await
             })
             .await?;
+
         Ok(if is_same_content(&before, &after) {
             Applied::Unchanged
         } else {
@@ -310,6 +318,7 @@ impl ApiObjects<'_> {
         let Some(api) = self.object_api(object).await? else {
             return Ok(());
         };
+
         let description = format!("{object} to be deleted");
         self.host
             .wait_for("deletion", &description, async || {
@@ -350,6 +359,7 @@ impl ApiObjects<'_> {
                     .map(|l| l.items)
             })
             .await?;
+
         let others = all
             .iter()
             .map(kube::ResourceExt::name_any)
@@ -366,6 +376,7 @@ impl ApiObjects<'_> {
     /// Fails if the API groups or the objects cannot be listed.
     pub async fn namespace_contents(&self, namespace: &str) -> Result<NamespaceContents> {
         let description = format!("listing the objects in namespace {namespace}");
+
         let mut groups = vec![
             self.retry_request(&description, async || {
                 discovery::group(&self.client, ApiGroup::CORE_GROUP).await
@@ -377,6 +388,7 @@ impl ApiObjects<'_> {
             .await?;
         let (served, unavailable_apis) = discover_groups(&self.client, &listed).await;
         groups.extend(served);
+
         let mut found = Vec::new();
         for (resource, capabilities) in groups.iter().flat_map(ApiGroup::recommended_resources) {
             // Resources that cannot be deleted, such as metrics and reviews, hold no user data.
@@ -386,6 +398,7 @@ impl ApiObjects<'_> {
             if capabilities.scope == Scope::Cluster || !is_stored {
                 continue;
             }
+
             let api =
                 Api::<DynamicObject>::namespaced_with(self.client.clone(), namespace, &resource);
             let list = async || match api.list_metadata(&ListParams::default()).await {
@@ -394,11 +407,13 @@ impl ApiObjects<'_> {
                 Err(e) => Err(e),
             };
             let all = self.retry_request(&description, list).await?;
+
             let foreign = all
                 .iter()
                 .filter(|o| is_foreign(&resource.kind, &o.metadata));
             found.extend(foreign.map(|o| format!("{} {}", resource.kind, o.name_any())));
         }
+
         found.sort();
         found.dedup();
         Ok(NamespaceContents {
@@ -417,10 +432,12 @@ impl ApiObjects<'_> {
         let Some((resource, scope)) = self.served_kind(gvk).await? else {
             return Ok(0);
         };
+
         let all = Api::<DynamicObject>::all_with(self.client.clone(), &resource);
         let description = format!("listing {} objects", gvk.kind);
         let list = async || all.list(&ListParams::default()).await.map(|l| l.items);
         let found = self.retry_request(&description, list).await?;
+
         for object in &found {
             let api = match (&scope, object.namespace()) {
                 (Scope::Namespaced, Some(namespace)) => {
@@ -438,6 +455,7 @@ impl ApiObjects<'_> {
             })
             .await?;
         }
+
         let awaited = format!("all {} objects to be deleted", gvk.kind);
         self.host
             .wait_for("deletion", &awaited, async || {
@@ -455,6 +473,7 @@ impl ApiObjects<'_> {
                 })
             })
             .await?;
+
         Ok(found.len())
     }
 }

@@ -53,6 +53,7 @@ pub fn deployment_status(
     if true_condition(job, "Complete").is_some() {
         return DeploymentStatus::Complete;
     }
+
     let own = own_pods(job, pods);
     if let Some(message) = true_condition(job, "Failed") {
         let last = own
@@ -64,6 +65,7 @@ pub fn deployment_status(
             no_image: false,
         };
     }
+
     let operator_pods = pods
         .iter()
         .filter(|p| is_alive(p) && uses_any_image(p, images));
@@ -80,6 +82,7 @@ pub fn deployment_status(
             no_image: reason == "ErrImageNeverPull",
         };
     }
+
     if let Some((pod, message)) = own.iter().find_map(|p| Some((p, unschedulable_reason(p)?))) {
         return DeploymentStatus::Failed {
             message: format!("pod {} is unschedulable: {message}", pod.name_any()),
@@ -87,6 +90,7 @@ pub fn deployment_status(
             no_image: false,
         };
     }
+
     let all: Vec<&Pod> = operator_pods.collect();
     let waiting: Vec<String> = all
         .iter()
@@ -100,6 +104,7 @@ pub fn deployment_status(
     if waiting.len() > MAX_LISTED_PODS {
         text.push_str("; …");
     }
+
     DeploymentStatus::InProgress(text)
 }
 
@@ -320,6 +325,7 @@ pub fn unreported_nodes(manager: &Value, nodes: &[String]) -> Option<String> {
     let status: ManagerStatus = status_of(manager);
     let entries = status.nodes.iter();
     let reported: BTreeSet<&str> = entries.filter_map(|n| n.id.as_deref()).collect();
+
     let missing: Vec<&str> = nodes
         .iter()
         .map(String::as_str)
@@ -329,6 +335,7 @@ pub fn unreported_nodes(manager: &Value, nodes: &[String]) -> Option<String> {
     if missing.is_empty() || reported.len() >= nodes.len() {
         return None;
     }
+
     Some(format!(
         "{} of {} reported, missing: {}",
         reported.len(),

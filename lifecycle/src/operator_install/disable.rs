@@ -56,6 +56,7 @@ pub async fn disable_updates(
 ) -> Result<DisableResult> {
     let client = disruption::admin_client(k3s, None).await?;
     let dry_run = host.dry_run.is_active();
+
     if !no_wait && !dry_run {
         host.deadline = Instant::now() + UPDATE_FINISH_TIMEOUT;
         suspend_and_await_updates(&ApiObjects {
@@ -64,6 +65,7 @@ pub async fn disable_updates(
         })
         .await?;
     }
+
     host.deadline = Instant::now() + DISABLE_TIMEOUT;
     let host = &*host;
     let objects = ApiObjects {
@@ -71,10 +73,12 @@ pub async fn disable_updates(
         client: client.clone(),
     };
     let manifest = installed_manifest(&objects, custom_manifest).await?;
+
     let lease =
         disruption::acquire_cluster_lease(k3s, host, &client, "disabling smart updates").await?;
     let result = async {
         let mut result = DisableResult::default();
+
         // Custom resources are deleted first, because the controller must still be running to
         // remove its finalizers.
         for crd in manifest.crds().filter(|_| !dry_run) {
@@ -92,6 +96,7 @@ pub async fn disable_updates(
                 n => result.deleted.push(cluster::pluralize(n, &gvk.kind)),
             }
         }
+
         // Workloads are deleted before the RBAC objects. A terminating update agent needs its
         // permissions to check whether the DaemonSet is being deleted.
         let (workloads, others) = manifest
@@ -99,9 +104,11 @@ pub async fn disable_updates(
             .partition(|o| matches!(o.gvk.group.as_str(), "apps" | "batch"));
         delete_objects(&objects, workloads, &mut result).await?;
         delete_objects(&objects, others, &mut result).await?;
+
         let old = objects.other_jobs(names::NAMESPACE, None).await?;
         delete_objects(&objects, old.iter().collect(), &mut result).await?;
         delete_objects(&objects, manifest.crds().collect(), &mut result).await?;
+
         for namespace in manifest.namespaces() {
             let contents = objects.namespace_contents(&namespace.name).await?;
             // In a dry run, the namespace still contains the operator's objects.
@@ -118,8 +125,10 @@ pub async fn disable_updates(
                 .iter()
                 .map(|item| format!("remove the {item}")),
         );
+
         Ok(result)
     };
+
     let result = result.await;
     lease.release().await;
     result
@@ -215,6 +224,7 @@ async fn suspend_and_await_updates(objects: &ApiObjects<'_>) -> Result<()> {
     ) else {
         return Ok(());
     };
+
     let params = PatchParams::default();
     let suspend = Patch::Merge(json!({ "spec": { "suspend": true, "abortOnSuspend": true } }));
     let suspended = objects.retry_request("suspending updates", async || {
@@ -224,6 +234,7 @@ async fn suspend_and_await_updates(objects: &ApiObjects<'_>) -> Result<()> {
         }
     });
     suspended.await?;
+
     // Each node that is being updated holds a Lease. Listing the Leases is cheap, because the
     // Leases are few and small.
     let leases = Api::<Lease>::namespaced(objects.client.clone(), names::NAMESPACE);
@@ -265,6 +276,7 @@ async fn updates_in_progress(
     updates: &Api<DynamicObject>,
 ) -> kube::Result<Vec<String>> {
     let all = leases.list(&ListParams::default()).await?.items;
+
     let mut busy = Vec::new();
     for lease in all
         .iter()
@@ -281,6 +293,7 @@ async fn updates_in_progress(
             ))
         }));
     }
+
     Ok(busy)
 }
 
@@ -305,6 +318,7 @@ async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) ->
             api.list(&ListParams::default()).await
         })
         .await?;
+
     for node in &nodes.items {
         let name = node.name_any();
         let UpdateLabels { ours, others } = classify_labels(&node.metadata);
@@ -322,6 +336,7 @@ async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) ->
                 })
                 .await?;
         }
+
         if node
             .annotations()
             .get(k3s::CORDON)
@@ -338,6 +353,7 @@ async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) ->
             }
             result.deleted.push(format!("cordon on node {name}"));
         }
+
         let taints = node.spec.as_ref().and_then(|s| s.taints.as_ref());
         if let Some(uid) = &node.metadata.uid
             && taints.is_some_and(|all| all.iter().any(|t| t.key == names::PENDING_TAINT))
@@ -347,6 +363,7 @@ async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) ->
             }
             result.deleted.push(format!("taint on node {name}"));
         }
+
         result
             .deleted
             .extend(ours.iter().map(|l| format!("label {l} on node {name}")));
@@ -356,6 +373,7 @@ async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) ->
                 .map(|(l, manager)| format!("label {l} on node {name} (set by {manager})")),
         );
     }
+
     Ok(())
 }
 

@@ -44,11 +44,13 @@ pub async fn enable_updates(
 ) -> Result<EnableResult> {
     let client = disruption::admin_client(k3s, None).await?;
     check_cluster_health(k3s, host, &client, resumed, awaits_cni).await?;
+
     let objects = ApiObjects {
         host,
         client: client.clone(),
     };
     let installation = Installation::prepare(&objects, request).await?;
+
     if host.dry_run.is_active() {
         let changes = compare_with_cluster(&objects, &installation, request)
             .await?
@@ -61,6 +63,7 @@ pub async fn enable_updates(
     let manifest = &installation.manifest;
     let options = &installation.options;
     let job = manifest.job()?.clone();
+
     let lease =
         disruption::acquire_cluster_lease(k3s, host, &client, "enabling smart updates").await?;
     let result = async {
@@ -73,6 +76,7 @@ pub async fn enable_updates(
             namespace: job.namespace.clone().unwrap_or_else(|| "default".into()),
             images: manifest.images(),
         };
+
         if let Some(namespace) = &options.plans {
             apply_plan_objects(&objects, namespace, &mut enabled).await?;
         }
@@ -81,6 +85,7 @@ pub async fn enable_updates(
         if let Some(before) = previous_plans.filter(|old| options.plans.as_ref() != Some(old)) {
             revoke_plans(&objects, before, options, &mut enabled).await?;
         }
+
         if !awaits_cni {
             await_job(&objects, &job, &pods).await?;
         }
@@ -88,8 +93,10 @@ pub async fn enable_updates(
             objects.delete(&old).await?;
             enabled.deleted.push(old.to_string());
         }
+
         let file = installation.manager.as_ref();
         let manager = update_manager(&objects, file, request, &mut enabled).await?;
+
         let reduced = installation.manifest_with_fewer_permissions(&objects, request);
         if let Some(reduced) = reduced.await? {
             for object in reduced.in_order() {
@@ -98,11 +105,14 @@ pub async fn enable_updates(
                 }
             }
         }
+
         if !awaits_cni {
             enabled.nodes = await_reports(&objects, &manager).await?;
         }
+
         Ok(enabled)
     };
+
     let result = result.await;
     lease.release().await;
     result
@@ -128,6 +138,7 @@ async fn check_cluster_health(
             })
             .await;
     }
+
     let found = find_cluster_problems(k3s, client, awaits_cni).await?;
     if found.is_empty() {
         return Ok(());
@@ -213,6 +224,7 @@ async fn apply_manifest(
     enabled: &mut EnableResult,
 ) -> Result<()> {
     let before = pods.list_pods(objects).await?;
+
     let job = manifest.job()?;
     let old = objects
         .retry_request(&format!("reading {job}"), async || {
@@ -223,12 +235,14 @@ async fn apply_manifest(
         objects.delete(job).await?;
         objects.await_deleted(job).await?;
     }
+
     for object in manifest.in_order() {
         enabled.record_applied(object, objects.apply(object).await?);
         if object.is_crd() {
             objects.await_established(object).await?;
         }
     }
+
     for pod in deployment_status::pods_without_image(&before, &pods.images) {
         let name = pod.name_any();
         objects
@@ -244,6 +258,7 @@ async fn apply_manifest(
             })
             .await?;
     }
+
     Ok(())
 }
 
@@ -263,10 +278,12 @@ async fn await_job(
                     pods.jobs_api().get_opt(&job.name).await
                 })
                 .await?;
+
             let found = found.ok_or_else(|| {
                 Error::failed(format!("Job {} was deleted before it completed", job.name))
                     .hint("run the same command again")
             })?;
+
             match deployment_status::deployment_status(
                 &found,
                 &pods.list_pods(objects).await?,
@@ -350,6 +367,7 @@ async fn update_manager(
         empty = empty_update_manager(objects).await?;
         &empty
     };
+
     for object in file.in_order() {
         let api = objects.await_served(object).await?;
         let existing = objects
@@ -357,9 +375,11 @@ async fn update_manager(
                 api.get_opt(&object.name).await
             })
             .await?;
+
         let windows = request.windows.as_deref();
         let windows = windows.filter(|_| object.is_kind(names::GROUP, "UpdateManager"));
         let replaces_spec = request.update_manager.is_some() || existing.is_none();
+
         let applied = match (replaces_spec, windows) {
             (true, Some(windows)) => objects.apply(&with_windows(object, windows)).await?,
             (true, None) => objects.apply(object).await?,
@@ -369,6 +389,7 @@ async fn update_manager(
         };
         enabled.record_applied(object, applied);
     }
+
     file.update_manager().cloned()
 }
 
@@ -385,6 +406,7 @@ async fn empty_update_manager(objects: &ApiObjects<'_>) -> Result<OperatorManife
             names::GROUP
         ))
     })?;
+
     let value = DynamicObject::new(names::INSTANCE, &resource)
         .within(names::NAMESPACE)
         .data(json!({ "spec": {} }));
@@ -410,6 +432,7 @@ async fn await_reports(objects: &ApiObjects<'_>, manager: &ManifestObject) -> Re
                     Ok(nodes) => nodes.into_iter().map(|n| n.name).collect(),
                     Err(e) => return Ok(ProbeResult::Missing(e.chain())),
                 };
+
                 Ok(
                     match deployment_status::unreported_nodes(&found.data, &nodes) {
                         None => ProbeResult::Done(nodes),

@@ -100,18 +100,22 @@ impl Installation {
             read_custom_manifest(objects.host, custom_manager, names::UPDATE_MANAGER_MANIFEST)?
                 .map(|text| OperatorManifest::parse(&text))
                 .transpose()?;
+
         let desired = manager.as_ref().map(OperatorManifest::update_manager);
         let desired = desired.transpose()?.map(|manager| &manager.value.data);
+
         let current = current_manager(objects).await?;
         require_schedule(request, desired.or(current.as_ref()))?;
         // The server's manifest never overrides an existing object.
         let desired = desired.filter(|_| custom_manager.is_some() || current.is_none());
+
         let previous_plans = current_namespace(objects).await?;
         let plans = match &request.plans {
             PlansRequest::Unchanged => previous_plans.clone(),
             PlansRequest::None => None,
             PlansRequest::In(namespace) => Some(namespace.clone()),
         };
+
         let custom_manifest = request.manifest.as_deref();
         if plans.is_some()
             && read_custom_manifest(objects.host, custom_manifest, names::OPERATOR_MANIFEST)?
@@ -123,6 +127,7 @@ impl Installation {
             )
             .hint("run `smartup enable-updates` without --manifest, or with --no-upgrade-plans"));
         }
+
         let options = ManifestOptions {
             admission_policy: has_admission_policies(objects).await?,
             plans,
@@ -130,6 +135,7 @@ impl Installation {
         };
         let manifest = operator_manifest(objects.host, request, &options)?;
         manifest.job()?;
+
         Ok(Self {
             manifest,
             options,
@@ -186,6 +192,7 @@ impl Installation {
             (_, Some(current)) => spec_of(current),
             (_, None) => Value::Null,
         };
+
         if let Some(windows) = &request.windows {
             set_field(&mut spec, WINDOWS, json!(windows));
         }
@@ -228,6 +235,7 @@ pub(super) async fn compare_with_cluster(
         crds_change |= object.is_crd();
         changes.push(StateChange::new(format!("{verb} {object}")));
     }
+
     let before = &installation.previous_plans;
     let after = &installation.options.plans;
     if before != after {
@@ -237,11 +245,13 @@ pub(super) async fn compare_with_cluster(
             }));
         }
     }
+
     let job = installation.manifest.job()?;
     let namespace = job.namespace.as_deref().unwrap_or("default");
     for old in objects.other_jobs(namespace, Some(&job.name)).await? {
         changes.push(StateChange::new(format!("delete {old}")));
     }
+
     let spec = installation
         .predict_spec(objects, request, crds_change)
         .await?;
@@ -259,6 +269,7 @@ pub(super) async fn compare_with_cluster(
         });
         changes.push(manager_change(comparable.as_ref(), &spec));
     }
+
     Ok(EnablePreview {
         changes,
         spec,
@@ -307,6 +318,7 @@ fn manager_change(before: Option<&Value>, after: &Value) -> StateChange {
     let before = before.unwrap_or(&Value::Null);
     let specs = [before, after].into_iter().filter_map(Value::as_object);
     let keys: BTreeSet<&str> = specs.flatten().map(|(key, _)| key.as_str()).collect();
+
     let mut lines = Vec::new();
     for key in keys {
         let old = before.get(key);
@@ -316,6 +328,7 @@ fn manager_change(before: Option<&Value>, after: &Value) -> StateChange {
             lines.extend(new.map(|value| format!("+{key}: {value}\n")));
         }
     }
+
     StateChange {
         description: format!("{verb} UpdateManager {}", names::INSTANCE),
         diff: (!lines.is_empty()).then(|| lines.concat()),
@@ -386,6 +399,7 @@ async fn current_manager(objects: &ApiObjects<'_>) -> Result<Option<Value>> {
     let Some((resource, _)) = served.await? else {
         return Ok(None);
     };
+
     let api =
         Api::<DynamicObject>::namespaced_with(objects.client.clone(), names::NAMESPACE, &resource);
     let found = objects

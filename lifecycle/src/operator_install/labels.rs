@@ -17,6 +17,7 @@ pub struct UpdateLabels {
 pub fn classify_labels(meta: &ObjectMeta) -> UpdateLabels {
     let mut found = UpdateLabels::default();
     let prefix = format!("{}/", names::GROUP);
+
     for label in meta
         .labels
         .iter()
@@ -30,6 +31,7 @@ pub fn classify_labels(meta: &ObjectMeta) -> UpdateLabels {
             owned.is_some_and(|labels| labels.get(&field).is_some())
         });
         let owners: Vec<&str> = entries.filter_map(|m| m.manager.as_deref()).collect();
+
         if owners.contains(&names::FIELD_MANAGER) {
             found.ours.push(label.clone());
         } else {
@@ -43,6 +45,7 @@ pub fn classify_labels(meta: &ObjectMeta) -> UpdateLabels {
             ));
         }
     }
+
     found
 }
 

@@ -75,6 +75,7 @@ impl ManifestObject {
         if !value.is_object() {
             return Err(Error::invalid(not_an_object));
         }
+
         let value: DynamicObject = serde_json::from_value(value).context(not_an_object)?;
         let types = value
             .types
@@ -85,9 +86,11 @@ impl ManifestObject {
             .transpose()
             .context("invalid apiVersion")?;
         let gvk = gvk.ok_or_else(|| Error::invalid("missing apiVersion or kind"))?;
+
         let name = value.metadata.name.clone().filter(|n| !n.is_empty());
         let name =
             name.ok_or_else(|| Error::invalid(format!("missing metadata.name in {}", gvk.kind)))?;
+
         Ok(Self {
             gvk,
             name,
@@ -137,6 +140,7 @@ impl OperatorManifest {
     pub fn parse(text: &str) -> Result<Self> {
         let documents: Vec<Value> = serde_saphyr::from_multiple(text)
             .map_err(|e| Error::invalid("the manifest is not valid YAML").because(e))?;
+
         let mut objects = Vec::new();
         for (n, document) in documents
             .into_iter()
@@ -152,6 +156,7 @@ impl OperatorManifest {
             })?;
             objects.push(object);
         }
+
         if objects.is_empty() {
             return Err(Error::invalid("the manifest contains no objects"));
         }

@@ -94,12 +94,14 @@ pub(super) async fn revoke_plans(
     enabled: &mut EnableResult,
 ) -> Result<()> {
     let image = || operator_image(objects.host).map(|own| own.reference().clone());
+
     let previous = ManifestOptions {
         plans: Some(namespace),
         ..options.clone()
     };
     let previous = choose_manifest(objects.host, None, &previous, image)?;
     let current = choose_manifest(objects.host, None, options, image)?;
+
     for object in previous.in_deletion_order() {
         let is_still_needed = current.in_deletion_order().any(|other| {
             (&other.gvk, &other.name, &other.namespace)

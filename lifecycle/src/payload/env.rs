@@ -47,6 +47,7 @@ pub(super) fn plan(
     let unit = &installation.unit;
     let drop_in = drop_in_path(unit);
     let mut plan = StepPlan::default();
+
     if variables.is_empty() {
         for path in [drop_in.clone(), PathBuf::from(ENV_FILE)] {
             if host.fs.exists(&path)? {
@@ -65,6 +66,7 @@ pub(super) fn plan(
         let text = format!("{HEADER}[Service]\nEnvironmentFile=-{ENV_FILE}\n");
         plan.push(FileStep::new(&drop_in, text).read_by(unit));
     }
+
     if !plan.0.is_empty() {
         let unit = unit.clone();
         plan.push(LoadDropInStep { unit, drop_in });
@@ -184,8 +186,10 @@ fn complete_no_proxy(variables: &mut Variables, own: &EffectiveSettings, direct:
         .map(str::trim)
         .chain(direct.iter().map(String::as_str))
         .collect();
+
     let mut seen = BTreeSet::new();
     entries.retain(|entry| !entry.is_empty() && seen.insert(*entry));
+
     let completed = EnvVariable {
         value: SecretText(entries.join(",")),
         secret: NAMES
@@ -236,6 +240,7 @@ fn render(variables: &Variables) -> String {
         };
         section.set(name, &variable.value.0);
     }
+
     let mut text = format!("{HEADER}{}", plain.text());
     let secrets = secrets.text();
     if !secrets.is_empty() {

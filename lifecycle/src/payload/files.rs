@@ -28,6 +28,7 @@ pub(super) async fn plan(
         None if files.is_empty() => return Ok(StepPlan::default()),
         None => Vec::new(),
     };
+
     let mut listed: Vec<&PathBuf> = files.iter().map(|file| &file.path).collect();
     listed.sort();
 
@@ -38,9 +39,11 @@ pub(super) async fn plan(
             plan.push(RestoreFileStep { path, read_by });
         }
     }
+
     let text = serde_json::to_string(&listed).context("cannot serialize the list of files")?;
     let index_step = FileStep::new(index, text + "\n");
     plan.push(index_step.with_mode(0o600).with_hidden_diff());
+
     for file in files {
         if let Some(key) = responsible_key(installation, &file.path) {
             return Err(Error::invalid(format!(
@@ -55,11 +58,13 @@ pub(super) async fn plan(
         let (user, group) = owner.split_once(':').unwrap_or((owner, "root"));
         let uid = resolve_id(machine, "passwd", "user", user, &file.path).await?;
         let gid = resolve_id(machine, "group", "group", group, &file.path).await?;
+
         let content = file.content.0.as_str();
         let mut step = FileStep::new(&file.path, content)
             .with_mode(file.mode)
             .with_owner(uid, gid)
             .read_by(&installation.unit);
+
         let present = machine
             .fs
             .read_optional(&file.path)?
@@ -69,6 +74,7 @@ pub(super) async fn plan(
         }
         plan.push(step);
     }
+
     Ok(plan)
 }
 

@@ -321,6 +321,7 @@ impl<'a> Removal<'a> {
                 }
             }),
         }
+
         Ok(())
     }
 
@@ -400,9 +401,11 @@ pub async fn forecast_removals(
     let mut quorum = Quorum::of(&inventory.members);
     quorum.voters += joining;
     quorum.healthy += joining;
+
     let mut forecasts = Vec::new();
     for name in nodes {
         let Target { node, member, .. } = inventory.select(std::slice::from_ref(name))?;
+
         let mut description = "the node will be drained and deleted".to_owned();
         let mut allowed = refuse_local_volumes(&client, name, force).await;
         if allowed.is_ok() && node.is_some_and(|n| n.is_ready()) {
@@ -412,6 +415,7 @@ pub async fn forecast_removals(
                 }
             });
         }
+
         if let Some(member) = member.filter(|m| !m.learner) {
             allowed = quorum.may_remove(name, member.is_healthy()).and(allowed);
             if allowed.is_ok() {
@@ -419,12 +423,14 @@ pub async fn forecast_removals(
                 description = format!("{description}, and etcd keeps quorum ({quorum})");
             }
         }
+
         let refusal = allowed.as_ref().err().map(Into::into);
         forecasts.push(RemovalForecast {
             description,
             refusal,
         });
     }
+
     Ok(forecasts)
 }
 
@@ -441,8 +447,10 @@ pub async fn leave_cluster(
 ) -> Result<Departure> {
     let dry_run = host.dry_run.is_active();
     let lock = lock_host(host, dry_run)?;
+
     let (membership, name) = leaving_server(k3s)?;
     let (client, target) = find_own_member(k3s, &membership, &name).await?;
+
     let reverts = plan_reverts(k3s, host, ResetMode::Removed, options.packages)?;
     let routes = k3s::PodRoutes::of(k3s, Some(membership.network()))?;
 
@@ -461,6 +469,7 @@ pub async fn leave_cluster(
         withdraw_from_api(k3s, host, &membership).await?;
         removal.remove_member().await
     };
+
     if let Err(e) = departure.await {
         // This server stays in the cluster, so it must serve API clients again.
         let resumed = match membership.api_unit().filter(|_| !dry_run) {
@@ -496,6 +505,7 @@ pub async fn leave_cluster(
             "run `smartup remove --local {name}` on a remaining server"
         ))
     })?;
+
     Ok(Departure { changes, reverted })
 }
 
@@ -600,6 +610,7 @@ async fn forecast_drain(client: &Client, name: &str, force: bool) -> Result<Vec<
         force,
         ..DrainRules::default()
     };
+
     let found = k3s::find_obstacles(client, name, &rules).await;
     let found = found.map_err(|e| {
         Error::failed(format!(
@@ -607,6 +618,7 @@ async fn forecast_drain(client: &Client, name: &str, force: bool) -> Result<Vec<
             k3s::describe_api_error(&e)
         ))
     })?;
+
     if found.blocked.is_empty() {
         return Ok(found
             .irreplaceable
@@ -648,6 +660,7 @@ async fn drain_node(
         index: 1,
         total: 1,
     });
+
     let rules = DrainRules {
         force: options.force,
         ..DrainRules::default()
@@ -662,6 +675,7 @@ async fn drain_node(
         host.report_waiting(&step, message);
     })
     .await?;
+
     Ok(format!(
         "drained {name}: evicted {} in {}s",
         cluster::pluralize(drained.evicted.len(), "pod"),

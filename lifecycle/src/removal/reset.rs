@@ -74,6 +74,7 @@ pub async fn reset_host(
     if mode == ResetMode::Removed && !host.dry_run.is_active() {
         record_removal(k3s, host)?;
     }
+
     let membership = match mode {
         ResetMode::KeepQuorum => Membership::load(k3s)?,
         ResetMode::Force | ResetMode::Removed => None,
@@ -84,6 +85,7 @@ pub async fn reset_host(
         }
         return undo().await;
     };
+
     let operation = format!("resetting server {}", membership.node_ip);
     let disruption = Disruption::begin_if_running(k3s, host, &membership, &operation).await?;
     let undone = async {
@@ -278,6 +280,7 @@ pub(crate) async fn undo_changes(
     // running even if its own binary is deleted.
     host.fs.remove_tree(Host::BIN_DIR)?;
     host.fs.remove_file(pending_tokens_path())?;
+
     let Some(marker) = host.fs.read_optional(removal_marker())? else {
         let deletes_k3s = journal_covers_data(host);
         let mut undone = undo_and_restore_k3s(k3s, host, packages).await?;
@@ -286,12 +289,15 @@ pub(crate) async fn undo_changes(
         }
         return Ok(undone);
     };
+
     let tokens: BTreeSet<String> = serde_json::from_slice(&marker.content)
         .context(format!("cannot parse {}", removal_marker().display()))?;
+
     k3s::stop_all_units(k3s, host).await?;
     let mut undone = undo_journal(k3s, host, undo_options(packages, None)).await?;
     undone.push(k3s::erase_credentials(k3s, host, &tokens).await?);
     undone.extend(routes.remove(k3s).await);
+
     host.fs.remove_file(removal_marker())?;
     // This call deletes the state directory, which is now empty.
     host.journal.clear()?;
@@ -307,6 +313,7 @@ async fn undo_and_restore_k3s(
     let Some(existing) = existing_k3s(k3s, host)? else {
         return undo_journal(k3s, host, undo_options(packages, None)).await;
     };
+
     let had_vip = host
         .journal
         .has_written(Path::new(keepalived::paths::CONFIG));
@@ -315,6 +322,7 @@ async fn undo_and_restore_k3s(
     let kept = existing.keep_settings();
     let mut undone = undone?;
     undone.extend(kept?);
+
     if had_vip {
         reload_restored_keepalived(host).await?;
     }
@@ -333,10 +341,12 @@ pub(crate) async fn roll_back_adoption(k3s: &K3sHost, host: &mut Host) -> Result
     let had_vip = host
         .journal
         .has_written(Path::new(keepalived::paths::CONFIG));
+
     let mut kept = host.journal.entries();
     kept.retain(|entry| {
         matches!(&entry.undo, UndoRecord::Other { component, .. } if is_operator_component(component))
     });
+
     let options = undo_options(false, existing.as_ref());
     engine::undo_all(host, options, async |host, component, data| {
         if is_operator_component(component) {
@@ -346,13 +356,16 @@ pub(crate) async fn roll_back_adoption(k3s: &K3sHost, host: &mut Host) -> Result
         }
     })
     .await?;
+
     for entry in kept {
         host.journal.record(entry.undo)?;
     }
+
     if had_vip {
         reload_restored_keepalived(host).await?;
     }
     remove_runtime_files(host)?;
+
     match existing {
         Some(existing) => existing.restart_unless_healthy(host).await,
         None => Ok(()),

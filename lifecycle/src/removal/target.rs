@@ -62,6 +62,7 @@ impl Inventory {
             address: member.address.trim_matches(['[', ']']),
             responds: member.status.is_some(),
         });
+
         let found = removal::select(
             identifiers,
             &nodes.collect::<Vec<_>>(),

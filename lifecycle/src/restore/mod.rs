@@ -89,6 +89,7 @@ fn examine_snapshot(
     let stored = StoredToken::of(k3s, &snapshot.path)?;
     let read = SnapshotFile::read(k3s, &snapshot.path);
     let own = own_token(k3s)?;
+
     let plain = if let StoredToken::Plain(token) = &stored {
         Some(token)
     } else {
@@ -102,12 +103,14 @@ fn examine_snapshot(
         Err(e) if e.kind == engine::ErrorKind::Invalid => (Some(e.chain()), MatchingToken::None),
         Err(e) => return Err(e.clone()),
     };
+
     let matching = match token {
         MatchingToken::Provided => provided,
         MatchingToken::Stored => plain,
         MatchingToken::Current => own.as_ref(),
         MatchingToken::None => None,
     };
+
     let same_cluster = match (&read, matching) {
         (Ok(file), Some(token)) => file.belongs_to_this_cluster(k3s, &snapshot.path, token)?,
         _ => false,
@@ -116,11 +119,13 @@ fn examine_snapshot(
         (Ok(file), Some(token)) => find_changes(k3s, file, &snapshot.path, token, own.as_ref())?,
         _ => Vec::new(),
     };
+
     let encrypted_token = if let StoredToken::Sealed(text) = stored {
         Some(text)
     } else {
         None
     };
+
     Ok(FoundSnapshot {
         encrypted_secrets: read.is_ok_and(|file| file.encrypted_secrets),
         snapshot,
@@ -149,6 +154,7 @@ fn find_changes(
     let differs = |new: &JoinToken, old: Option<&JoinToken>| {
         old.is_none_or(|old| old.password() != new.password())
     };
+
     let mut changes = Vec::new();
     if differs(token, own) {
         changes.push(KeptSetting::Token);
@@ -162,6 +168,7 @@ fn find_changes(
     if file.encrypted_secrets != settings.is_true("secrets-encryption") {
         changes.push(KeptSetting::SecretsEncryption);
     }
+
     Ok(changes)
 }
 
@@ -289,10 +296,12 @@ pub async fn restore_snapshot(
     let membership = server_membership(k3s)?;
     refuse_witness(&membership)?;
     let _lock = lock_for_changes(k3s, HostLock::PATH)?;
+
     let state = examine_restore(k3s, host, snapshot, token.as_ref()).await?;
     if let Some(found) = &state.found {
         found.check_settings(&state)?;
     }
+
     let found = EtcdSnapshot::find(k3s, snapshot)?;
     let Some(FoundSnapshot {
         error: None,
@@ -307,6 +316,7 @@ pub async fn restore_snapshot(
             found.path.display()
         )));
     };
+
     let token = snapshot_token(k3s, &found.path, token_source, token)?;
 
     // After the cluster reset, a running server belongs to the restored cluster.
@@ -320,6 +330,7 @@ pub async fn restore_snapshot(
     } else {
         format!("stop k3s, archive the old etcd data, restore {path}, and start k3s")
     };
+
     // A dry run has not stopped the other servers, so the next check does not apply.
     if k3s.dry_run.skips(change) {
         return Ok(None);
@@ -331,6 +342,7 @@ pub async fn restore_snapshot(
 
     let marker = resume_or_begin_restore(host, &found.path, state.marker).await?;
     let started_at = marker.started_at;
+
     // The first server uses the token without a CA hash, because the CA comes from the snapshot.
     let bare_token = JoinToken::parse(token.password())?;
     let before = if is_restored {
@@ -339,6 +351,7 @@ pub async fn restore_snapshot(
         cluster_reset_plan(k3s, &found.path, marker, &bare_token, encrypted_secrets)?
     };
     run_plans(host, &[&before]).await?;
+
     let setup = HostSetup::resolve(
         k3s,
         host,
@@ -353,6 +366,7 @@ pub async fn restore_snapshot(
         ..
     } = setup.plan_parts(host).await?;
     run_plans(host, &[&prepare, &start, &api, &node]).await?;
+
     start_new_lineage(k3s).await?;
 
     let name = k3s.node_name()?;
@@ -416,6 +430,7 @@ async fn resume_or_begin_restore(
     let restoring = RestoreStage::Restoring {
         snapshot: snapshot.to_owned(),
     };
+
     match existing {
         Some(marker) if marker.stage == restored || marker.stage == restoring => Ok(marker),
         _ => {
@@ -436,6 +451,7 @@ fn cluster_reset_plan(
 ) -> Result<StepPlan> {
     let agent_token =
         SnapshotFile::read(k3s, snapshot)?.stored_agent_token(k3s, snapshot, token)?;
+
     let mut plan = StepPlan::default();
     plan.push(WriteMarkerStep(marker));
     plan.push(StopUnitStep {
@@ -475,6 +491,7 @@ pub async fn rejoin_cluster(
     let _lock = lock_for_changes(k3s, HostLock::PATH)?;
     let name = k3s.node_name()?;
     let setup = rejoin_setup(k3s, host, &membership, credentials).await?;
+
     if membership.role == Role::Agent {
         if k3s.dry_run.skips(RESTART) {
             return Ok(Vec::new());
@@ -484,6 +501,7 @@ pub async fn rejoin_cluster(
             let plan = k3s::token_step(k3s, Role::Agent, setup.k3s.token.clone(), None);
             run_plans(host, &[&plan]).await?;
         }
+
         engine::mark_changed(k3s, &k3s::paths::unit(k3s, Role::Agent))?;
         return match run_setup(host, &setup).await {
             Ok(()) => Ok(vec![format!("{name}: restarted k3s")]),
@@ -500,6 +518,7 @@ pub async fn rejoin_cluster(
     let directory = ArchiveDataStep::archive_directory(k3s, marker.started_at);
     let is_stopped = marker.stage == RestoreStage::Stopped;
     let keeps_data = is_stopped && is_still_member(k3s, host, &setup).await?;
+
     if is_stopped && !keeps_data {
         let joined = setup
             .k3s
@@ -509,6 +528,7 @@ pub async fn rejoin_cluster(
         k3s::check_etcd_access(k3s, &setup.k3s).await?;
         let local_ca = k3s.fs.read_optional(k3s::paths::server_ca(k3s))?;
         let identity = local_ca.is_none_or(|ca| ca.content.trim_ascii() != joined.ca.trim_ascii());
+
         let mut before = StepPlan::default();
         before.push(StopUnitStep {
             unit: k3s::paths::unit(k3s, Role::Server),
@@ -524,6 +544,7 @@ pub async fn rejoin_cluster(
             k3s: k3s.clone(),
             identity,
         });
+
         if !k3s
             .dry_run
             .skips(format!("move the etcd data to {}", directory.display()))
@@ -540,6 +561,7 @@ pub async fn rejoin_cluster(
     k3s::remove_data_guard(k3s).await?;
     run_setup(host, &setup).await?;
     remove_rejoin_drop_in(k3s).await?;
+
     if finish {
         RestoreMarker::clear(k3s)?;
     } else {
@@ -608,6 +630,7 @@ async fn rejoin_setup(
     if let Some(credentials) = credentials {
         setup.accept_join_token(credentials)?;
     }
+
     if setup.awaits_join_token {
         return Err(
             Error::invalid("this host has no token for the restored cluster").hint(format!(

@@ -57,6 +57,7 @@ pub async fn issue_join_token(
             None => read_token(k3s, &k3s::paths::agent_token(k3s))?,
         },
     };
+
     let settings = k3s::effective_settings(k3s, Role::Server)?;
     let agent_token = match settings.agent_token(k3s)? {
         Some(secret) if role == Role::Server => {
@@ -64,6 +65,7 @@ pub async fn issue_join_token(
         }
         _ => None,
     };
+
     let vrrp = match (role, &membership.vrrp) {
         (Role::Agent, _) => None,
         (Role::Server, Some(saved)) => {
@@ -87,11 +89,13 @@ pub async fn issue_join_token(
             .hint(HINT));
         }
     };
+
     let etcd = if role == Role::Server {
         settings.flags().etcd_timing()
     } else {
         None
     };
+
     Ok(cluster::JoinCredentials {
         role,
         api: membership.api.clone(),

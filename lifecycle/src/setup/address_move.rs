@@ -140,6 +140,7 @@ pub(crate) fn retirement_plan(k3s: &K3sHost, host: &Host, membership: &Membershi
         let paths = vec![keepalived::paths::CONFIG, keepalived::paths::DROP_IN];
         (keepalived::paths::UNIT, paths)
     };
+
     let files: Vec<RestoreFileStep> = paths
         .into_iter()
         .map(PathBuf::from)

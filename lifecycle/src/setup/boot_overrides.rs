@@ -41,6 +41,7 @@ pub(crate) async fn find(
         .into_iter()
         .flat_map(|result| result.unwrap_or_else(|error| vec![unknown(&error)]))
         .collect();
+
     if found.is_empty() {
         found.push(PreflightFinding::ok(
             PreflightCheck::BootSettings,

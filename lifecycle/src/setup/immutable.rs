@@ -37,6 +37,7 @@ pub(crate) fn check_cluster_settings(
     if differences.is_empty() {
         return None;
     }
+
     let changes: Vec<String> = differences.iter().map(ToString::to_string).collect();
     let flags: Vec<String> = differences
         .iter()
@@ -52,6 +53,7 @@ pub(crate) fn check_cluster_settings(
         flags.join(" "),
         HostOption::K3sArg.name(syntax)
     ));
+
     Some(PreflightFinding::fail(
         PreflightCheck::ClusterSettings,
         &error,

@@ -29,6 +29,7 @@ impl KernelSettings {
         let mut networks = membership.networks.iter();
         let uses_ipv6 =
             membership.node_ip.is_ipv6() || networks.any(|network| network.addr().is_ipv6());
+
         let mut settings = enabled(["net.ipv4.ip_forward", "net.bridge.bridge-nf-call-iptables"]);
         if uses_ipv6 {
             let present = host.fs.read_text(SYSCTL_FILE)?.unwrap_or_default();
@@ -38,6 +39,7 @@ impl KernelSettings {
             });
             settings.extend(ipv6?);
         }
+
         Ok(Self {
             modules: ModulesStep {
                 modules: MODULES.map(str::to_owned).into(),
@@ -60,6 +62,7 @@ impl KernelSettings {
                 .map(|(key, value)| SysctlSetting { key, value })
                 .collect(),
         };
+
         let mut plan = StepPlan::default();
         plan.push(FileStep::new(MODULES_FILE, modules.render()?));
         plan.push(self.modules.clone());
@@ -119,6 +122,7 @@ fn ipv6_settings<'a>(
     for interface in interfaces {
         let name = swap_sysctl_separators(interface.as_str());
         let key = format!("net.ipv6.conf.{name}.accept_ra");
+
         let has_route = routes.iter().any(|route| {
             route.from_ra && route.is_default() && route.interface.as_ref() == Some(interface)
         });
@@ -128,6 +132,7 @@ fn ipv6_settings<'a>(
             settings.push((key, "2".to_owned()));
         }
     }
+
     // The order of the interfaces can change between boots.
     settings.sort();
     settings.extend(enabled([

@@ -240,6 +240,7 @@ impl HostSetup {
                 .without(&own_name)
                 .files
                 .is_empty();
+
         if checks_files || !self.k3s.config.is_empty() {
             // A setup never changes the version of a member, so the installed binary can decide.
             let uses_installed = adopted
@@ -250,6 +251,7 @@ impl HostSetup {
             if !plan && !uses_installed {
                 self.source = k3s::download_source(&self.planned, host, &self.source).await?;
             }
+
             let source = if uses_installed {
                 &K3sSource::Host
             } else {
@@ -263,6 +265,7 @@ impl HostSetup {
                 validated?;
             }
         }
+
         self.k3s.report_warnings(&self.planned, host)
     }
 
@@ -292,6 +295,7 @@ impl HostSetup {
         for file in self.executables() {
             checks.0.extend(check_writable(host, &file)?);
         }
+
         checks
             .0
             .push(check_token_unchanged(&self.planned, &self.k3s)?);
@@ -300,9 +304,11 @@ impl HostSetup {
             .0
             .extend(check_cluster_settings(host.syntax, &self.changed_settings));
         checks.0.extend(self.check_vrrp_mode(host).await?);
+
         let rules = self.membership.firewall_rules(&self.planned);
         let unit = k3s::paths::unit(&self.planned, self.membership.role);
         let kubelet_runs = self.planned.is_adopted() && host.systemd.is_running(&unit).await?;
+
         // Run the checks concurrently, because one check waits for VRRP advertisements.
         let (
             k3s_findings,
@@ -331,14 +337,17 @@ impl HostSetup {
             }
         );
         let cluster_findings = self.apply_cluster_settings(cluster_findings?);
+
         // An agent node has only now learned the network of the cluster.
         checks.0.push(self.check_overlap(host));
         let source = check_source_address(&self.planned, &host.facts, &self.membership, &self.k3s);
         checks.0.push(Box::pin(source).await?);
+
         if !self.planned.is_adopted() {
             let kernel = KernelSettings::of(host, &self.membership)?;
             checks.0.extend(kernel.boot_findings(&self.planned).await);
         }
+
         checks.0.extend(
             k3s_findings?
                 .into_iter()
@@ -398,6 +407,7 @@ impl HostSetup {
         {
             return Ok(None);
         }
+
         let message = format!(
             "cannot switch VRRP from {} to {} while keepalived is running: two servers would hold \
              the VIP",
@@ -465,9 +475,11 @@ impl HostSetup {
                     .await
             }
         );
+
         let mut found = k3s_result?;
         found.findings.extend(network_findings);
         found.findings.extend(version_findings);
+
         if let Some(moving) = &self.address_move {
             let findings = Box::pin(moving.preflight(&self.planned, &self.membership));
             found.findings.extend(findings.await?);
@@ -485,10 +497,12 @@ impl HostSetup {
         let is_same_cluster = join_token.role == membership.role
             && join_token.port == membership.port
             && join_token.api.is_same(&membership.api, membership.port);
+
         let vrrp_matches = self.keepalived.as_ref().is_none_or(|keepalived| {
             let cluster = join_token.vrrp.as_ref();
             cluster.is_some_and(|cluster| keepalived.vrrp.agrees_with(cluster))
         });
+
         if !is_same_cluster || !vrrp_matches {
             return Err(Error::refused(
                 "the role, API address, port or VRRP settings in the join token do not match the \
@@ -499,15 +513,18 @@ impl HostSetup {
                  settings changed during this run, run the same command again",
             ));
         }
+
         self.k3s.token = join_token.token;
         self.k3s.agent_token = join_token.agent_token;
         self.k3s.etcd = self.k3s.etcd.or(join_token.etcd);
         self.cluster_k3s = join_token.k3s;
         self.awaits_join_token = false;
+
         let previous_cni = self.membership.cni;
         self.cni = self.cni.or(join_token.cni);
         self.set_network(self.membership.network());
         self.network_changed |= self.membership.cni != previous_cni;
+
         Ok(())
     }
 
@@ -518,7 +535,9 @@ impl HostSetup {
     /// respond.
     pub async fn plan_parts(&self, host: &Host) -> Result<SetupParts> {
         let k3s = k3s::plan(&self.planned, host, &self.k3s, &self.source).await?;
+
         let mut prepare = self.vip_packages_plan();
+
         // `adopt` leaves the packet filtering of a running cluster to the next `apply`.
         let mut node_filter = StepPlan::default();
         if !self.k3s.adopts {
@@ -529,35 +548,43 @@ impl HostSetup {
                 k3s: self.planned.clone(),
             });
         }
+
         let installation = self.planned.of_role(self.membership.role);
         let adopted = self.planned.is_adopted();
         let kernel = KernelSettings::of(host, &self.membership)?;
         let rules = self.firewall_rules()?;
+
         if !adopted {
             prepare.append(kernel.plan()?);
         }
         prepare.push(VersionRecord::write_step()?);
         prepare.append(self.membership_plan()?);
+
         prepare.append(k3s.files);
         prepare.append(firewall::plan(host, &rules).await?);
         let (vip_files, vip_start) = self.vip_plans(host).await?;
         prepare.append(vip_files);
+
         let (health_files, health_start) = if self.membership.serves_health() {
             health::plan(&self.planned, &installation.unit)?
         } else {
             (StepPlan::default(), StepPlan::default())
         };
         prepare.append(health_files);
+
         let mut image = self.image_plan(adopted)?;
         prepare.append(k3s.data);
         prepare.append(self.payload_plan(host).await?);
+
         // On a joining node, k3s imports the image while the node waits to join. The first server
         // imports the image later, while the other nodes join.
         if !self.membership.first && !self.k3s.registered {
             prepare.append(std::mem::take(&mut image));
         }
+
         let mut start = StepPlan::default();
         let mut api = k3s.own_api;
+
         if self.network_changed {
             // The preparation has already run, so repeat the steps that depend on the network.
             if !adopted {
@@ -567,6 +594,7 @@ impl HostSetup {
             start.append(firewall::plan(host, &rules).await?);
             start.append(self.payload_plan(host).await?);
         }
+
         // The load balancer can use this server as soon as its API is ready.
         start.append(health_start);
         if self.keepalived.is_some() && host.systemd.is_running(keepalived::paths::UNIT).await? {
@@ -582,6 +610,7 @@ impl HostSetup {
             start.append(k3s.start);
             start.append(vip_start);
         }
+
         // The data guard marks the creation of the cluster as complete, so this step must be earlier.
         if let Some(request) = self.availability {
             api.push(SettingsStep {
@@ -591,6 +620,7 @@ impl HostSetup {
         }
         api.append(k3s.data_guard);
         api.append(health::verification_plan(&self.planned, &self.membership));
+
         let mut node = k3s.node;
         node.append(self.snapshots_plan()?);
         // These steps run last, so that they do not delay the setup of the next host.
@@ -598,6 +628,7 @@ impl HostSetup {
         node.append(image);
         node.append(retirement_plan(&self.planned, host, &self.membership));
         node.append(firewall::vrrp_cleanup_plan(host, &rules)?);
+
         Ok(SetupParts {
             prepare,
             start,
@@ -636,6 +667,7 @@ impl HostSetup {
                 unit: None,
             });
         }
+
         plan
     }
 
@@ -695,6 +727,7 @@ impl HostSetup {
                 )?);
             }
         }
+
         Ok(plan)
     }
 
@@ -809,6 +842,7 @@ pub fn enforce_preflight(
             ),
         }
     }
+
     let changes_settings = checks.0.iter().any(|finding| {
         finding.check == PreflightCheck::ClusterSettings && !ignore.contains(&finding.check)
     });

@@ -38,6 +38,7 @@ pub(crate) fn planned_host(
 ) -> Result<K3sHost> {
     let role = options.role;
     let saved = Membership::load(k3s)?;
+
     if let Some(current) = k3s.installation() {
         if current.origin == Origin::Adopted && saved.is_none() && !options.adopts {
             return Err(k3s::adoption_required(&current));
@@ -46,6 +47,7 @@ pub(crate) fn planned_host(
             return Err(k3s::other_role_error(current.role, &current.unit));
         }
     }
+
     let present = k3s.of_role(role);
     let mut planned = if is_adopting(k3s, options)? {
         Installation::clone(&present)
@@ -53,6 +55,7 @@ pub(crate) fn planned_host(
         let env = payload.env_values();
         k3s::planned_installation(k3s, role, &options.k3s_config, &env, declarative)?
     };
+
     // The record also reveals a `data-dir` that was changed in the administrator's files.
     let recorded = Installation::recorded(k3s)?.filter(|recorded| recorded.role == role);
     for earlier in recorded.iter().chain([&*present]) {
@@ -77,6 +80,7 @@ pub(crate) fn planned_host(
 
     // The setup pins the name. The check `hostname` reports an invalid hostname.
     planned.node_name = planned.node_name.or_else(hostname);
+
     Ok(k3s.with_installation(planned))
 }
 
@@ -110,11 +114,13 @@ pub(crate) fn api_port(
         let earlier = earlier.map(|earlier| earlier.port);
         return Ok(options.port.or(earlier).unwrap_or(TcpPort::API));
     }
+
     let settings = k3s::effective_settings(k3s, Role::Server)?;
     let port: TcpPort = settings
         .value("https-listen-port")
         .unwrap_or(K3S_PORT)
         .parse()?;
+
     match options.port.filter(|desired| *desired != port) {
         None => Ok(port),
         Some(desired) => Err(Error::refused(format!(
@@ -138,10 +144,12 @@ pub(crate) fn node_address(
     declarative: bool,
 ) -> Result<Option<IpAddr>> {
     let vip = options.api.vip().map(|vip| vip.addr());
+
     let configured = k3s::configured_node_ips(k3s, options.role, &options.k3s_config, declarative)?;
     if !configured.is_empty() {
         return choose_address(k3s.syntax, &configured, vip, options.node_ip).map(Some);
     }
+
     if let Some(vip) = vip.filter(IpAddr::is_ipv6)
         && k3s.is_adopted()
     {
@@ -153,6 +161,7 @@ pub(crate) fn node_address(
              `node-ip` in the k3s config to the current addresses of the node, and restart k3s",
         ));
     }
+
     let earlier = saved.map(|saved| saved.node_ip);
     Ok(options
         .node_ip
@@ -169,6 +178,7 @@ fn choose_address(
 ) -> Result<IpAddr> {
     let mut addresses = configured.iter().copied();
     let fits = |address: &IpAddr| vip.is_none_or(|vip| address.is_ipv6() == vip.is_ipv6());
+
     let Some(address) = addresses.find(fits) else {
         let vip = vip.map(|vip| vip.to_string()).unwrap_or_default();
         return Err(Error::invalid(format!(
@@ -176,6 +186,7 @@ fn choose_address(
         ))
         .hint("add an address of that family to `node-ip`, or use a VIP of the other family"));
     };
+
     match desired.filter(|desired| *desired != address) {
         None => Ok(address),
         Some(desired) => Err(Error::invalid(format!(

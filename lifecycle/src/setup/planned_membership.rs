@@ -44,6 +44,7 @@ impl PlannedMembership<'_> {
         let settings = self.settings()?;
         let options = self.options;
         let saved = self.saved;
+
         let earlier = saved.filter(|_| !self.declarative);
         let dns_name = if self.adopting {
             // `adopt` changes no k3s setting, so the certificate would lack a new name.
@@ -106,6 +107,7 @@ impl PlannedMembership<'_> {
                 .with_reason(ErrorReason::ImmutableSetting)
                 .hint(hint));
         }
+
         Ok(settings)
     }
 

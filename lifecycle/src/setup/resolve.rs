@@ -50,6 +50,7 @@ impl HostSetup {
         if adopting {
             request.options.k3s_config = K3sConfig::default();
         }
+
         let saved = Membership::load(host)?;
         let inputs = SetupInputs {
             planned: &planned,
@@ -63,8 +64,10 @@ impl HostSetup {
         let known_token = inputs.known_token().await?;
         let awaits_join_token = known_token.is_none() && !request.first && !adopted;
         let token = known_token.map_or_else(generate_token, Ok)?;
+
         let mut membership = inputs.membership(&host_network)?;
         let k3s = inputs.k3s_settings(&membership, token, config)?;
+
         let (cluster_settings, mut changed_settings) =
             settings_differences(&planned, saved.as_ref(), &k3s)?;
         // One of these settings can be the reason why the first start failed.
@@ -72,9 +75,11 @@ impl HostSetup {
             changed_settings.clear();
         }
         membership.cluster_settings = cluster_settings;
+
         let cluster_network = k3s.cluster_network(&k3s.predict(&planned)?);
         let availability = inputs.availability(&membership)?;
         let address_move = inputs.address_move(k3s.registered);
+
         let mut setup = Self {
             address_move,
             membership,
@@ -99,6 +104,7 @@ impl HostSetup {
             let proxy = planned_proxy(&setup.planned, host, &setup.membership, &setup.payload)?;
             setup.planned = setup.planned.with_planned_proxy(proxy);
         }
+
         Ok(setup)
     }
 }
@@ -181,13 +187,16 @@ impl SetupInputs<'_> {
         let request = self.request;
         let options = &self.request.options;
         let facts = &self.host.facts;
+
         let earlier = self.saved.filter(|_| !request.declarative);
         let port = api_port(self.planned, options, earlier)?;
+
         let existing_vrrp = existing_vrrp_settings(self.host, self.saved, &options.api)?;
         let learns_vrrp = matches!(request.vrrp, VrrpChoice::Own { .. })
             && existing_vrrp.is_none()
             && !request.first
             && !request.declarative;
+
         let vip = options.api.vip().filter(|_| options.runs_keepalived());
         let keeps_peers = self.saved.is_none() || !request.declarative;
         let choice = request.vrrp.clone();
@@ -197,6 +206,7 @@ impl SetupInputs<'_> {
         if let Some((vrrp, router_id)) = vrrp.as_mut().zip(options.router_id) {
             vrrp.router_id = router_id;
         }
+
         if let Some(saved) = self.saved {
             // A failed `init` can record an address without creating a cluster.
             let may_move = (request.declarative && !options.adopts)
@@ -207,6 +217,7 @@ impl SetupInputs<'_> {
         if let (Some(old), Some(new)) = (&existing_vrrp, &vrrp) {
             check_vrrp_agrees(old, new)?;
         }
+
         let node_ip = node_address(
             self.planned,
             facts,
@@ -221,6 +232,7 @@ impl SetupInputs<'_> {
             saved.node_name(self.planned)?;
             saved.check_address(Some(address.addr()))?;
         }
+
         let placed = vip.map(|vip| vip.place_in_subnet(&address)).transpose()?;
         if let Some((vrrp, vip)) = vrrp.as_mut().zip(vip)
             && learns_vrrp
@@ -229,6 +241,7 @@ impl SetupInputs<'_> {
         {
             (vrrp.router_id, vrrp.advert_interval) = learned;
         }
+
         Ok(HostNetwork {
             port,
             interface,
@@ -248,6 +261,7 @@ impl SetupInputs<'_> {
         } else {
             None
         };
+
         let requested = self.request.token.clone();
         // Each join token for an agent node has a different bootstrap token. A running agent node
         // does not need the new token.
@@ -259,6 +273,7 @@ impl SetupInputs<'_> {
         } else {
             requested.or(current)
         };
+
         if role == Role::Server && token.as_ref().is_some_and(|t| t.bootstrap_id().is_some()) {
             return Err(Error::invalid(
                 "cannot join a server with a token that is valid only for agent nodes",
@@ -335,18 +350,21 @@ impl SetupInputs<'_> {
         let request = self.request;
         let mut k3s = membership.k3s_settings(token, config, self.replaces_k3s_settings());
         k3s.take_network_keys();
+
         if self.adopting {
             k3s.config = K3sConfig::default();
         } else {
             k3s.env = request.payload.env_values();
             k3s.images = request.images.clone();
         }
+
         k3s.addresses = node_addresses(&self.host.facts, &k3s);
         k3s.adopts = self.adopting;
         k3s.adds_vip_san = request.adds_vip_san;
         k3s.etcd = request.etcd;
         k3s.registered = has_joined(self.planned, request.options.role)?;
         k3s.agent_token = request.agent_token.clone().filter(|_| !k3s.registered);
+
         if request.first && !k3s.registered {
             set_new_cluster_defaults(self.planned, &mut k3s, &request.options)?;
         }
@@ -367,6 +385,7 @@ fn set_new_cluster_defaults(
     {
         k3s.agent_token = Some(generate_token()?);
     }
+
     let own = k3s::effective_settings(planned, options.role)?;
     let key = "secrets-encryption";
     k3s.secrets_encryption = options
@@ -412,6 +431,7 @@ fn check_api_change(
         "to move the cluster to the new address, list all nodes in cluster.yaml, and run `smartup \
          apply` (see docs/guides/api-address.md)"
     };
+
     let message = format!(
         "cannot replace the {old_kind} {} with the {kind} {api}",
         saved.api
@@ -446,6 +466,7 @@ fn check_vrrp_agrees(old: &VrrpSettings, new: &VrrpSettings) -> Result<()> {
     if old.agrees_with(new) {
         return Ok(());
     }
+
     let old_version = old.version.number();
     let new_version = new.version.number();
     if (old_version, old.router_id, old.advert_interval)

@@ -159,12 +159,14 @@ impl<'a> Reconfiguration<'a> {
         let Some(unit) = self.membership.api_unit() else {
             return Ok(());
         };
+
         let state = host.systemd.unit_state(unit).await?;
         // A move between a VIP and an endpoint has replaced one service with the other.
         let is_unused = Membership::load(host)?.is_some_and(|old| old.api_unit() != Some(unit));
         if is_unused && state.exists() && state.is_enabled() {
             host.systemd.disable_unit(unit).await?;
         }
+
         if !state.is_running() {
             return Ok(());
         }
@@ -176,6 +178,7 @@ impl<'a> Reconfiguration<'a> {
         {
             return host.systemd.stop_unit(unit).await;
         }
+
         let reload = ReloadUnitStep {
             unit: unit.to_owned(),
         };

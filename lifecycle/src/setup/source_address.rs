@@ -31,8 +31,10 @@ pub(crate) async fn check_source_address(
     let vip = membership.vip().map(|vip| vip.addr());
     let own_addresses = facts.links.iter().flat_map(|link| &link.addrs);
     let own_addresses = own_addresses.map(IpNet::addr);
+
     let mut nodes = Vec::new();
     let mut adds_filter = false;
+
     // If every host lists all nodes, the cost of a run grows with the square of the cluster size.
     if settings.registered && has_other_source(own_addresses, node_ip, vip, &membership.networks) {
         let kubeconfig = k3s::paths::agent_kubeconfig(k3s);
@@ -57,6 +59,7 @@ pub(crate) async fn check_source_address(
 
     nodes.push(vec![node_ip]);
     nodes.extend(vip.map(|vip| vec![vip]));
+
     let source_for = |peer| k3s.source_address(peer).ok();
     let blocked = find_blocked_route(node_ip, &nodes, &membership.networks, source_for);
     Ok(match blocked {

@@ -73,6 +73,7 @@ pub async fn back_up(k3s: &K3sHost, only_if_due: bool) -> Result<Option<BackupRe
     let Some((membership, schedule)) = check_backup(k3s, only_if_due).await? else {
         return Ok(None);
     };
+
     let _lock = lock_for_changes(k3s, LOCK)?;
     let cluster = cluster_id(k3s)?;
     let api = config_maps(k3s).await?;
@@ -88,6 +89,7 @@ pub async fn back_up(k3s: &K3sHost, only_if_due: bool) -> Result<Option<BackupRe
         mut newest,
         mut failures,
     } = survey_stores(k3s, &schedule, &cluster, &lineage, only_if_due).await;
+
     k3s.dry_run.record(due.iter().map(|DueStore { url, .. }| {
         format!(
             "upload a new snapshot to {url}, and delete old snapshots beyond the retention limit"
@@ -120,6 +122,7 @@ pub async fn back_up(k3s: &K3sHost, only_if_due: bool) -> Result<Option<BackupRe
     if stores.is_empty() {
         join_failures(&failures)?;
     }
+
     Ok(Some(BackupReport {
         name: name.to_string(),
         targets: stores,
@@ -134,6 +137,7 @@ async fn check_backup(
     only_if_due: bool,
 ) -> Result<Option<(Membership, SnapshotSchedule)>> {
     let membership = server_membership(k3s)?;
+
     // Until a restore is complete, the restored data can contain the original cluster's lineage.
     if RestoreMarker::load(k3s)?.is_some() {
         let description = "cannot back up while a restore is in progress on this server";
@@ -143,10 +147,12 @@ async fn check_backup(
         }
         return Err(Error::refused(description).hint("complete the restore first"));
     }
+
     let schedule = load_schedule(k3s)?.ok_or_else(|| {
         Error::refused("no backup target is configured on this server")
             .hint("add `snapshots.targets` to cluster.yaml, and run `smartup apply`")
     })?;
+
     let facts = HostFacts::gather(k3s).await?;
     if only_if_due && !runs_scheduled_backups(k3s, &membership, &facts).await? {
         return Ok(None);
@@ -375,6 +381,7 @@ async fn survey_stores<'a>(
                         continue;
                     }
                 };
+
                 let newest = listed.last().map(|snapshot| snapshot.name.taken);
                 if !only_if_due || is_due(newest, schedule.every.get(), now) {
                     let url = &store.url;
@@ -386,6 +393,7 @@ async fn survey_stores<'a>(
             Err(e) => survey.failures.push(e),
         }
     }
+
     survey
 }
 
@@ -405,6 +413,7 @@ fn without_future(listed: Vec<StoredSnapshot>, now: Timestamp) -> Result<Vec<Sto
         .into_iter()
         .filter(|snapshot| snapshot.name.taken <= now + MAX_CLOCK_SKEW)
         .collect();
+
     if past.len() * 2 < all {
         return Err(Error::refused(format!(
             "most snapshots in the backup target are dated in the future according to the clock \
@@ -450,6 +459,7 @@ async fn send_snapshot(
 
     let sealed = Path::new(Host::STATE).join("snapshot.tar.age");
     let seal_result = seal(k3s, snapshot, token, schedule, &sealed).await;
+
     let mut stores = Vec::new();
     if seal_result.is_ok() {
         for store in due {
@@ -462,6 +472,7 @@ async fn send_snapshot(
             }
         }
     }
+
     k3s.fs.remove_file(&sealed)?;
     seal_result.map(|()| stores)
 }
@@ -502,12 +513,14 @@ async fn put_and_prune(
             .skip(usize::from(keep.saturating_sub(1)))
             .collect()
     };
+
     for old in outdated {
         if let Err(e) = store.open.remove(&old.name).await {
             let description = format!("cannot delete the old snapshot {}", old.name);
             return Ok(Some(e.within(description)));
         }
     }
+
     Ok(None)
 }
 

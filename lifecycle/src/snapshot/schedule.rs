@@ -62,6 +62,7 @@ pub fn schedule_plan(k3s: &K3sHost, desired: Option<&ScheduleWire>) -> Result<St
             let key = FileStep::new(key_file(index), key.0.as_str());
             plan.push(key.with_mode(0o600).with_hidden_diff());
         }
+
         let text = serde_json::to_string_pretty(&schedule)
             .context("cannot serialize the snapshot schedule")?;
         plan.push(FileStep::new(SCHEDULE, text + "\n").with_mode(0o600));
@@ -69,6 +70,7 @@ pub fn schedule_plan(k3s: &K3sHost, desired: Option<&ScheduleWire>) -> Result<St
     } else if k3s.fs.exists(SCHEDULE)? {
         obsolete.push(SCHEDULE.into());
     }
+
     for path in obsolete {
         let read_by = SERVICE.to_owned();
         plan.push(RestoreFileStep { path, read_by });
@@ -83,6 +85,7 @@ fn timer_plan(k3s: &K3sHost) -> Result<StepPlan> {
         schedule: SCHEDULE,
         k3s_unit: &k3s_unit,
     };
+
     let mut plan = StepPlan::default();
     plan.push(BinaryCopyStep::new(k3s, BINARY, SERVICE)?);
     for (unit, text) in [

@@ -49,12 +49,15 @@ pub fn seal_snapshot(
     let name = snapshot.file_name().unwrap_or_default().to_string_lossy();
     let file = File::open(snapshot).context(&context)?;
     let size = file.metadata().context(&context)?.len();
+
     let text = format!("{}\n", token.expose()).into_bytes();
     let token_size = u64::try_from(text.len()).context(&context)?;
     let token_name = format!("{name}{TOKEN_SUFFIX}");
+
     let archive = archive_entry(&name, size, BufReader::new(file))?
         .chain(archive_entry(&token_name, token_size, Cursor::new(text))?)
         .chain(io::repeat(0).take(2 * BLOCK_SIZE));
+
     let context = format!("cannot write {}", target.display());
     let mut options = fs::OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
@@ -88,11 +91,13 @@ pub fn open_snapshot(sealed: &Path, identities: &[AgeIdentity]) -> Result<Opened
     const UNPACK_FAILED: &str = "cannot unpack the snapshot archive";
     let input = File::open(sealed).context(format!("cannot open {}", sealed.display()))?;
     let mut archive = Archive::new(age::decrypt_stream(BufReader::new(input), identities)?);
+
     let directory = tempfile::Builder::new()
         .permissions(fs::Permissions::from_mode(0o700))
         .tempdir()
         .context("cannot create a temporary directory for the snapshot")?;
     let path = directory.path().join("snapshot");
+
     let mut token = None;
     for entry in archive.entries().context(UNPACK_FAILED)? {
         let mut entry = entry.context(UNPACK_FAILED)?;
@@ -106,8 +111,10 @@ pub fn open_snapshot(sealed: &Path, identities: &[AgeIdentity]) -> Result<Opened
             io::copy(&mut entry, &mut file).context(UNPACK_FAILED)?;
         }
     }
+
     // The tar reader stops at the end marker, which can precede the last chunk of the age stream.
     io::copy(&mut archive.into_inner(), &mut io::sink()).context(UNPACK_FAILED)?;
+
     let token = token.filter(|_| path.exists()).ok_or_else(|| {
         Error::invalid("the backup archive does not contain both a snapshot and its server token")
     })?;

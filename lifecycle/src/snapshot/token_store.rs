@@ -54,6 +54,7 @@ pub fn store_token(
         .fs
         .create_private_dir_all(directory)
         .context(format!("cannot create {}", directory.display()))?;
+
     let text = format!("{}\n", token.expose());
     if recipients.is_empty() {
         machine.fs.write_atomically(
@@ -63,6 +64,7 @@ pub fn store_token(
         )?;
         return Ok(TokenStorage::Plain);
     }
+
     let sealed = age::encrypt(text.as_bytes(), recipients)?;
     machine
         .fs
@@ -92,6 +94,7 @@ fn stale_tokens(
         // The file system of the snapshot directory may not be mounted.
         return Ok(Vec::new());
     }
+
     let directory = snapshots.with_file_name(DIRECTORY);
     let classify = |name: String| {
         let plain = name.strip_suffix(PLAIN_SUFFIX);
@@ -105,6 +108,7 @@ fn stale_tokens(
             None
         }
     };
+
     Ok(file_names(machine, &directory)?
         .into_iter()
         .filter_map(classify)
@@ -137,6 +141,7 @@ pub fn reconcile_tokens(
                     .fs
                     .read(&path)
                     .context(format!("cannot read {}", path.display()))?;
+
                 let sealed = age::encrypt(&text, recipients)?;
                 machine
                     .fs
@@ -174,6 +179,7 @@ impl Step for SnapshotTokensStep {
             .iter()
             .filter(|stale| matches!(stale, StaleToken::Orphan(_)))
             .count();
+
         let encrypt = |count: usize| format!("encrypt {}", pluralize(count, "token"));
         let delete = |count: usize| format!("delete {}", pluralize(count, "orphaned token"));
         Ok(match (orphans, stale.len() - orphans) {

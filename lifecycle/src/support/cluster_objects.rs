@@ -19,10 +19,12 @@ pub(super) async fn read_objects(k3s: &K3sHost) -> Vec<CollectedFile> {
     if matches!(k3s.fs.exists(KUBECONFIG), Ok(false)) {
         return Vec::new();
     }
+
     let client = match k3s::api_client(k3s, Path::new(KUBECONFIG), None).await {
         Ok(client) => client,
         Err(e) => return vec![("api-*.json".into(), Err(e))],
     };
+
     let namespace_path = format!("namespaces/{NAMESPACE}");
     let lists = [
         ("api-nodes.json", "/api/v1/nodes".into()),
@@ -55,6 +57,7 @@ pub(super) async fn read_objects(k3s: &K3sHost) -> Vec<CollectedFile> {
             format!("/apis/{GROUP}/{VERSION}/{namespace_path}/nodeupdates?limit=500"),
         ),
     ];
+
     join_all(
         lists
             .iter()

@@ -26,6 +26,7 @@ pub(super) fn read_configuration(
         let lines = text.lines().filter(|line| !line.starts_with("-----"));
         lines.for_each(|line| redactor.learn_secret(line));
     }
+
     for (_, text) in read_existing(k3s, credential_files(k3s))? {
         redactor.learn_from(&text);
     }
@@ -38,6 +39,7 @@ pub(super) fn read_configuration(
             .filter_map(Value::as_str)
             .for_each(|secret| redactor.learn_secret(secret));
     }
+
     let mut collected = Vec::new();
     if let Some(installation) = k3s.installation() {
         for token in k3s::known_tokens(k3s, installation.role)? {
@@ -49,6 +51,7 @@ pub(super) fn read_configuration(
             collected.push(("k3s-command.txt".to_owned(), Ok(command)));
         }
     }
+
     for (path, text) in read_existing(k3s, configuration_files(k3s)?)? {
         let mut content = if is_yaml(&path) || path == paths::config_file(k3s) {
             yaml_as_json(&text)
@@ -58,17 +61,20 @@ pub(super) fn read_configuration(
             Ok(without_comments(&text))
         };
         redactor.learn_from(content.as_ref().unwrap_or(&text));
+
         // Trailing comments are removed only after the redactor has learned from the text, because
         // a password in such a comment can also appear in the logs.
         if path == Path::new(keepalived::paths::CONFIG) {
             content = content.map(|text| without_trailing_comments(&text));
         }
+
         let name = path
             .to_string_lossy()
             .trim_start_matches('/')
             .replace('/', "_");
         collected.push((name, content));
     }
+
     Ok(collected)
 }
 

@@ -88,6 +88,7 @@ pub async fn collect_support(k3s: &K3sHost, stop: CancellationToken) -> Result<S
                  cluster.yaml`",
         ));
     }
+
     let mut redactor = Redactor::new()?;
     let mut collected = match host_files::read_configuration(k3s, &mut redactor) {
         Ok(configuration) => configuration,
@@ -99,6 +100,7 @@ pub async fn collect_support(k3s: &K3sHost, stop: CancellationToken) -> Result<S
             return Ok(redacted_files(harmless, &redactor, MAX_TOTAL_BYTES));
         }
     };
+
     let (status, doctor, outputs, objects) = tokio::join!(
         collect_file("status.json", async {
             pretty_json(&gather_status(k3s, stop.clone()).await?)
@@ -135,8 +137,10 @@ async fn command_outputs(k3s: &K3sHost, is_selected: fn(&str) -> bool) -> Vec<Co
             format!("journalctl --utc -o short-iso -n 5000 {filter}"),
         )
     });
+
     let all: Vec<_> = commands.into_iter().chain(journals).collect();
     let selected = all.iter().filter(|(name, _)| is_selected(name));
+
     join_all(selected.map(async |(name, line)| {
         let output = k3s.run("sh", &["-c", line], COLLECT_TIMEOUT).await;
         (
@@ -169,12 +173,14 @@ fn redacted_files(
     if !missing.is_empty() {
         files.push(("missing.txt".into(), redactor.redact(&missing.concat())));
     }
+
     files.sort_by_key(|(_, text)| text.len());
     let count = files.len();
     for (index, (_, text)) in files.iter_mut().enumerate() {
         keep_tail(text, budget / (count - index));
         budget = budget.saturating_sub(text.len());
     }
+
     files.into_iter().collect()
 }
 

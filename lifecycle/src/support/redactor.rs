@@ -136,6 +136,7 @@ impl Redactor {
     /// tab removed.
     pub fn redact(&self, text: &str) -> String {
         let text = text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', "");
+
         // Matches can overlap, so all matches are collected before any match is replaced.
         let mut found = self.find_matches(&text);
         let known = self
@@ -144,6 +145,7 @@ impl Redactor {
             .flat_map(|secret| text.match_indices(secret));
         found.extend(known.map(|(at, secret)| at..at + secret.len()));
         found.sort_by_key(|range| range.start);
+
         let mut redacted = String::new();
         let mut position = 0;
         for range in found {

@@ -112,11 +112,13 @@ impl Step for DrainStep {
         if self.done.get() {
             return Ok(StepState::InSync);
         }
+
         let node = &self.drain.node;
         let client = self.drain.client().await?;
         if !self.drain.has_other_nodes(&client).await? {
             return Ok(StepState::InSync);
         }
+
         let found = k3s::find_obstacles(&client, node, &DrainRules::default()).await;
         let found = found.map_err(|e| {
             Error::failed(format!(
@@ -156,12 +158,14 @@ impl Step for DrainStep {
             reason: CORDON_REASON.into(),
             stop: host.stop.clone(),
         };
+
         let client = self.drain.client().await?;
         let name = self.name();
         k3s::drain_node(&client, &self.drain.node, &options, |message| {
             host.report_waiting(&name, message);
         })
         .await?;
+
         self.done.set(true);
         Ok(())
     }

@@ -70,9 +70,11 @@ async fn run_once(k3s: &K3sHost, task: &K3sTask) -> Result<()> {
             tracing::warn!("{message}");
         }
     });
+
     let mut host = Host::open(k3s, reporter, CancellationToken::new(), READY_TIMEOUT).await?;
     let _lock = lock_host(&host, false)?;
     let fetched = Path::new(Host::STATE).join(Host::UPDATES).join("k3s");
+
     match task {
         K3sTask::Download(release) => {
             let result = async {
@@ -108,6 +110,7 @@ async fn check_upgrade(
         mirror.as_deref(),
         k3s.fs.read_to_string(CHECKSUMS),
     )?;
+
     // The pinned checksum can have changed since the download.
     if let K3sSource::Release { version, .. } = &source
         && let Ok(actual) = k3s.fs.hash(fetched)
@@ -116,6 +119,7 @@ async fn check_upgrade(
     {
         source = k3s::fetched_source(k3s, fetched.to_owned())?;
     }
+
     let request = UpgradeRequest {
         source,
         version: release.clone(),
@@ -162,6 +166,7 @@ fn source_of(
                 ));
         }
     };
+
     match mirror.map(str::trim).filter(|mirror| !mirror.is_empty()) {
         Some(directory) if directory.starts_with('/') => {
             let path = Path::new(directory).join(release.as_str()).join("k3s");
@@ -178,6 +183,7 @@ fn source_of(
                     .hint("replace the binary, or correct the checksum"));
                 }
             }
+
             Ok(K3sSource::File(path))
         }
         url => Ok(K3sSource::Release {

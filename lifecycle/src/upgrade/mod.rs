@@ -73,8 +73,10 @@ impl HostUpgrade {
         if !host.facts.root {
             return Err(Error::failed("smartup must run as root").hint("run the command with sudo"));
         }
+
         let membership = Membership::require(k3s)?;
         membership.node_name(k3s)?;
+
         let change = k3s::K3sUpgrade {
             k3s: k3s.clone(),
             role: membership.role,
@@ -85,6 +87,7 @@ impl HostUpgrade {
         };
         change.check_allowed(host, request.ordered).await?;
         change.warn_of_removed_apis(host).await?;
+
         Ok(Self {
             drain: UpgradeDrain::new(k3s, &membership)?,
             drains: request.drain && change.changes_minor().await,
@@ -144,6 +147,7 @@ impl HostUpgrade {
     pub async fn run(mut self, host: &mut Host, timeout: Duration) -> Result<RunSummary> {
         let timeout = timeout + k3s::MIN_UPTIME;
         host.deadline = Instant::now() + timeout;
+
         let membership = self.membership.clone();
         let operation = format!("upgrading k3s to {}", self.change.version);
         let pid = self.k3s_pid().await.map_err(|e| self.unchanged(e))?;
@@ -170,6 +174,7 @@ impl HostUpgrade {
             }
             Err(e) => return Err(self.unchanged(e)),
         };
+
         let result = match self.change_version(host, timeout, &disruption).await {
             Err(UpgradeFailure::After(e)) if !host.stop.is_cancelled() => {
                 Err(self.roll_back(host, timeout, pid, e).await)
@@ -183,6 +188,7 @@ impl HostUpgrade {
             Err(e) if self.drains => Err(self.drain.uncordon_after(e).await),
             result => result,
         };
+
         disruption.end(host, result).await
     }
 
@@ -207,15 +213,18 @@ impl HostUpgrade {
             .map_err(UpgradeFailure::Before)?;
         let plans = self.plans(host).await.map_err(UpgradeFailure::Before)?;
         let [before, replace, wait, finish @ ..] = &plans;
+
         let total = count_steps(&plans);
         let mut run = StepRun::new(host, RunMode::Apply, total);
         run.run_part(before).await.map_err(UpgradeFailure::Before)?;
         let prepared = run.summary();
+
         // Reset the deadline, because the drain can take a long time.
         host.deadline = Instant::now() + timeout;
         self.prepare_restart(host, disruption)
             .await
             .map_err(UpgradeFailure::Before)?;
+
         let mut run = StepRun::resume_after(prepared, host, RunMode::Apply, total);
         let work = async {
             run.run_part(replace).await?;
@@ -229,6 +238,7 @@ impl HostUpgrade {
         crate::disruption::finish_handover(host)
             .await
             .map_err(UpgradeFailure::Finishing)?;
+
         for plan in finish {
             run.run_part(plan)
                 .await
@@ -267,6 +277,7 @@ impl HostUpgrade {
                 version: self.change.version.clone(),
             });
         }
+
         let mut after = StepPlan::default();
         if self.drains {
             before.push(self.drain.drain_step());
@@ -275,6 +286,7 @@ impl HostUpgrade {
         if self.drains || self.resumes {
             after.push(self.drain.uncordon_step());
         }
+
         after.append(self.change.cleanup_plan());
         Ok([
             before,
@@ -297,6 +309,7 @@ impl HostUpgrade {
         if matches!(self.change.is_in_progress(), Ok(false)) {
             return cause;
         }
+
         host.deadline = Instant::now() + timeout;
         // Complete the rollback even if the client cancels or disconnects.
         host.stop = CancellationToken::new();
@@ -309,6 +322,7 @@ impl HostUpgrade {
         let rollback = self
             .abort_on_crash_loop(host, run_plans(host, &[&plan]))
             .await;
+
         let message = match rollback {
             Ok(()) => format!(
                 "the upgrade failed, and k3s was rolled back to the previous version: {}",

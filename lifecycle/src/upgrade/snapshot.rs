@@ -72,6 +72,7 @@ impl Step for UpgradeSnapshotStep {
         if self.k3s.uses_sqlite()? {
             return Ok(StepState::InSync);
         }
+
         let name = snapshot_name(&self.version);
         let taken = has_recent(&k3s::list_snapshots(&self.k3s)?, &name, self.k3s.now());
         // A stopped server cannot save a snapshot, and the upgrade is then a repair.
@@ -79,6 +80,7 @@ impl Step for UpgradeSnapshotStep {
             .systemd
             .is_active(&k3s::paths::unit(&self.k3s, Role::Server))
             .await?;
+
         Ok(if taken || !is_running {
             StepState::InSync
         } else {

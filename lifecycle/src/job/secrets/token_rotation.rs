@@ -54,6 +54,7 @@ impl PendingTokens {
         if let Some(pending) = Self::load(k3s)? {
             return Ok(pending);
         }
+
         let new = Self {
             old_server_token: current.password().to_owned(),
             accepted: false,
@@ -275,6 +276,7 @@ fn check_join_token(k3s: &K3sHost, join_token: &JoinCredentials) -> Result<Membe
             membership.role
         )));
     }
+
     let ca = k3s
         .fs
         .read(k3s::paths::ca(k3s, membership.role))
@@ -293,6 +295,7 @@ fn check_join_token(k3s: &K3sHost, join_token: &JoinCredentials) -> Result<Membe
              must be in the same cluster as this host",
         ));
     }
+
     Ok(membership)
 }
 

@@ -69,6 +69,7 @@ impl OpenStore {
             Self::Ssh(store) => store.list_files().await?,
             Self::S3(store) => store.list_objects().await?,
         };
+
         let mut found: Vec<StoredSnapshot> = files
             .into_iter()
             .filter_map(|(name, size)| {
@@ -170,6 +171,7 @@ pub async fn fetch_snapshot(
             Err(e) => reasons.push(e.chain()),
         }
     }
+
     if reasons.is_empty() {
         reasons.push("cluster.yaml has no backup target (snapshots.targets)".into());
     }

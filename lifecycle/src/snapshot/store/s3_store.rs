@@ -49,6 +49,7 @@ impl S3Store {
         else {
             return Err(Error::invalid(format!("{} is not an S3 URL", store.url)));
         };
+
         let key = machine.fs.read_to_string(key_file).map_err(|e| {
             Error::invalid(format!(
                 "cannot read the S3 credentials file {}",
@@ -62,6 +63,7 @@ impl S3Store {
                 key_file.display()
             ))
         })?;
+
         let scheme = if *tls { "https" } else { "http" };
         let context = format!("invalid S3 backup target {}", store.url);
         let endpoint: Url = format!("{scheme}://{endpoint}").parse().context(&context)?;
@@ -71,6 +73,7 @@ impl S3Store {
             .unwrap_or_else(|| DEFAULT_REGION.into());
         let bucket = Bucket::new(endpoint, UrlStyle::Path, bucket.clone(), region);
         let slash = if prefix.is_empty() { "" } else { "/" };
+
         Ok(Self {
             url: store.url.clone(),
             bucket: bucket.context(&context)?,
@@ -86,12 +89,14 @@ impl S3Store {
     pub(super) async fn list_objects(&self) -> Result<Vec<(String, u64)>> {
         let mut found = Vec::new();
         let mut continuation_token: Option<String> = None;
+
         loop {
             let mut list = self.bucket.list_objects_v2(Some(&self.credentials));
             list.with_prefix(self.prefix.as_str());
             if let Some(token) = &continuation_token {
                 list.with_continuation_token(token.as_str());
             }
+
             let request = self.http.get(list.sign(SIGNATURE_TTL));
             let text = self.send_request(request).await?.text().await;
             let text = text.context("cannot read the object list");
@@ -99,11 +104,13 @@ impl S3Store {
                 ListObjectsV2::parse_response(&text.map_err(|e| e.within(self.url.to_string()))?);
             let page = page.context("cannot parse the object list");
             let page = page.map_err(|e| e.within(self.url.to_string()))?;
+
             for object in page.contents {
                 if let Some(name) = object.key.strip_prefix(&self.prefix) {
                     found.push((name.to_owned(), object.size.unwrap_or_default()));
                 }
             }
+
             continuation_token = page.next_continuation_token;
             if continuation_token.is_none() {
                 return Ok(found);
@@ -123,6 +130,7 @@ impl S3Store {
                  an SSH backup target",
             ));
         }
+
         let key = self.key(name);
         let put = self.bucket.put_object(Some(&self.credentials), &key);
         let request = self
@@ -170,13 +178,16 @@ impl S3Store {
             let error = Error::failed("request failed").because(e.without_url());
             error.within(self.url.to_string())
         })?;
+
         let status = response.status();
         if status.is_success() {
             return Ok(response);
         }
+
         let text = response.text().await.unwrap_or_default();
         let details = ["Code", "Message"].map(|tag| element(&text, tag));
         let details: Vec<&str> = details.into_iter().flatten().collect();
+
         let error = Error::failed(format!("{status} {}", details.join(": ")).trim_end())
             .hint("check the bucket name, the region, the credentials and the clock of this host");
         Err(error.within(self.url.to_string()))

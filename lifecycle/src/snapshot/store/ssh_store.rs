@@ -62,6 +62,7 @@ impl SshStore {
         );
         let part = quote(&format!("{name}{PART_SUFFIX}"))?;
         let complete = quote(&name.to_string())?;
+
         // A broken connection also looks like the end of the input, so the command checks the size.
         let command = format!(
             "umask 077 && mkdir -p {directory} && cd {directory} && rm -f {leftovers} \
@@ -113,6 +114,7 @@ async fn run_on(
     let mut process = connection.exec(command).await?;
     let stdin = process.stdin.take();
     let stdout = process.stdout.take();
+
     let send = async {
         if let (Some(mut input), Some(mut stdin)) = (input, stdin) {
             tokio::io::copy(&mut input, &mut stdin).await?;
@@ -120,13 +122,16 @@ async fn run_on(
         }
         Ok::<_, std::io::Error>(())
     };
+
     let receive = async {
         if let Some(mut stdout) = stdout {
             tokio::io::copy(&mut stdout, output).await?;
         }
         Ok::<_, std::io::Error>(())
     };
+
     let (send_result, receive_result) = tokio::join!(send, receive);
+
     match process.wait().await {
         CommandExit::Code(0) => {
             send_result.context("the upload was interrupted")?;

@@ -55,15 +55,18 @@ impl FromStr for StoredName {
         let unverified = text.strip_suffix(UNVERIFIED);
         let mut parts = unverified.unwrap_or(text).splitn(3, '-');
         let mut next = || parts.next().ok_or(InvalidStoredName);
+
         let digits = next()?;
         let taken = next()?;
         let node = next()?;
+
         let is_digits = digits.len() == 16 && digits.bytes().all(|b| b.is_ascii_hexdigit());
         // An upload in progress has an additional suffix after `.tar.age`.
         let is_complete = !node.is_empty() && !node.contains(SUFFIX);
         if !is_digits || !is_complete || !node.chars().all(is_node_name_char) {
             return Err(InvalidStoredName);
         }
+
         let taken = DateTime::strptime(TIME_FORMAT, taken).map_err(|_| InvalidStoredName)?;
         let taken = taken
             .to_zoned(TimeZone::UTC)
