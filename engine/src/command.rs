@@ -135,6 +135,7 @@ async fn run(
         .kill_on_drop(true)
         .spawn()
         .context(format!("cannot run {binary}"))?;
+
     let mut tails = [OutputTail::new(limit), OutputTail::new(limit)];
     let [stdout, stderr] = &mut tails;
     let from_stdout = child.stdout.take();
@@ -146,6 +147,7 @@ async fn run(
             read_pipe(from_stderr, stderr),
         )
     };
+
     match tokio::time::timeout(timeout, completion).await {
         Err(_) => Err(Error::failed(format!(
             "{binary} timed out after {}s",

@@ -55,6 +55,7 @@ fn redact_arguments(arguments: &[&str]) -> String {
             || (is_k3s && word == "-t")
     };
     let is_sensitive = |word: &str| precedes_secret(word) || redact_word(word) != word;
+
     let mut redacted = Vec::new();
     let mut previous = "";
     for &argument in arguments {
@@ -68,6 +69,7 @@ fn redact_arguments(arguments: &[&str]) -> String {
         });
         previous = argument;
     }
+
     redacted.join(" ")
 }
 

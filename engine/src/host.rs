@@ -126,6 +126,7 @@ impl Host {
         let started = Instant::now();
         let mut last_status = String::new();
         let mut delay = INITIAL_PROBE_DELAY;
+
         loop {
             let missing = match probe().await? {
                 ProbeResult::Done(value) => return Ok(value),
@@ -135,6 +136,7 @@ impl Host {
                 self.report_waiting(step, missing.clone());
                 last_status = missing;
             }
+
             if self.stop.is_cancelled() {
                 return Err(Error::failed(format!(
                     "interrupted while waiting for {awaited}: {last_status}"
@@ -151,6 +153,7 @@ impl Host {
                     HostOption::Timeout.name(self.syntax)
                 )));
             }
+
             tokio::time::sleep(delay).await;
             delay = MAX_PROBE_DELAY.min(delay * 2);
         }

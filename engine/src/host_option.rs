@@ -101,6 +101,7 @@ impl HostOption {
             Self::TokenFile => ("--token-file", "tokenFile"),
             Self::Unicast => ("--unicast-peer", "vrrp: {unicast: true}"),
         };
+
         let Some(value) = value else {
             return match syntax {
                 OptionSyntax::Flag => flag.to_owned(),

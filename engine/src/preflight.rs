@@ -95,6 +95,7 @@ impl PreflightReport {
         if failed.is_empty() {
             return Ok(());
         }
+
         let kind = [ErrorKind::Refused, ErrorKind::Invalid, ErrorKind::Failed]
             .into_iter()
             .find(|k| failed.iter().any(|f| f.kind == *k));
@@ -105,6 +106,7 @@ impl PreflightReport {
                 None => format!("  {}: {}", f.check, f.message),
             })
             .collect();
+
         let n = failed.len();
         let s = if n == 1 { "" } else { "s" };
         let mut e = Error::failed(format!(
@@ -112,6 +114,7 @@ impl PreflightReport {
             lines.join("\n")
         ));
         e.kind = kind.unwrap_or(ErrorKind::Failed);
+
         if !failed.iter().all(|f| can_be_harmless(f.check)) {
             return Err(e.hint("fix the problems and run the command again"));
         }

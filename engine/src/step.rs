@@ -185,6 +185,7 @@ impl<'a> StepRun<'a> {
             ))
             .hint("run the same command again to resume"));
         }
+
         self.started_steps += 1;
         let name = step.name();
         host.reporter.report(RunEvent::StepStarted {
@@ -192,9 +193,11 @@ impl<'a> StepRun<'a> {
             index: self.started_steps,
             total,
         });
+
         let start_time = Instant::now();
         let result = run_step(step, host, self.mode, &mut self.marked).await;
         let duration_ms = u64::try_from(start_time.elapsed().as_millis()).unwrap_or(u64::MAX);
+
         let (outcome, changes) = match &result {
             Ok((outcome, changes)) => (*outcome, changes.clone()),
             Err(_) => (StepOutcome::Failed, Vec::new()),
@@ -205,6 +208,7 @@ impl<'a> StepRun<'a> {
             changes,
             duration_ms,
         });
+
         match result {
             Ok((StepOutcome::Unchanged, _)) => self.summary.unchanged += 1,
             Ok(_) => self.summary.changed += 1,
@@ -240,7 +244,9 @@ async fn run_step(
     if is_dry_run {
         return Ok((StepOutcome::WouldChange, changes));
     }
+
     audit_changes(host);
+
     let mut remaining = Vec::new();
     for _ in 0..step.max_attempts() {
         step.apply(host).await?;
@@ -249,6 +255,7 @@ async fn run_step(
             StepState::Drifted(drift) => remaining = drift,
         }
     }
+
     let remaining: Vec<_> = remaining.into_iter().map(|c| c.description).collect();
     Err(Error::failed(format!(
         "the changes were applied but did not take effect: {}",

@@ -46,6 +46,7 @@ pub fn written_files(machine: &Machine, journal: &Journal) -> Result<Vec<Written
             _ => None,
         };
     }
+
     last.into_iter()
         .map(|(path, after)| {
             let current = if_found(machine.fs.hash(&path))

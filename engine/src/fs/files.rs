@@ -152,6 +152,7 @@ impl FileSystem {
                 None => Ok(()),
             }
         });
+
         written.map_err(|e| {
             let hint = match e.kind() {
                 ErrorKind::StorageFull => {
@@ -180,12 +181,14 @@ impl FileSystem {
         content: impl FnOnce(&mut File) -> std::io::Result<()>,
     ) -> std::io::Result<()> {
         let path = path.as_ref();
+
         let real = self.entry_for(Access::Change, path)?;
         let tmp = temporary_path(&real);
         match fs::remove_file(&tmp) {
             Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
             _ => {}
         }
+
         let written = (|| {
             let mut file = File::options()
                 .write(true)
@@ -197,6 +200,7 @@ impl FileSystem {
             self.sync(&file)?;
             fs::rename(&tmp, &real)
         })();
+
         if written.is_err() {
             let _ = fs::remove_file(&tmp);
         }

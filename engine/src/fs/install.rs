@@ -34,18 +34,21 @@ pub async fn install_file(
             target.display()
         )
     };
+
     let after = host.fs.hash(source).context(context())?;
     let before = match host.fs.hash(target) {
         Ok(sum) => Some(sum),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => None,
         Err(e) => return Err(e).context(context()),
     };
+
     let (backup, is_managed) = original_backup(&host.journal.entries(), target, before);
     host.journal.record(UndoRecord::Installed {
         path: target.to_owned(),
         original: backup.clone(),
         after,
     })?;
+
     if let Some(backup) = backup
         && !is_managed
     {
@@ -55,6 +58,7 @@ pub async fn install_file(
     host.fs
         .copy_atomically(source, target, mode)
         .context(context())?;
+
     selinux::restore_context(host, target).await
 }
 

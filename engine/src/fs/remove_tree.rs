@@ -28,6 +28,7 @@ impl FileSystem {
     pub fn remove_tree(&self, path: impl AsRef<Path>) -> Result<bool> {
         let path = path.as_ref();
         let context = || format!("cannot remove {}", path.display());
+
         let real = self.entry_for(Access::Change, path).context(context())?;
         let (Some(parent), Some(name)) = (real.parent(), path.file_name()) else {
             return Err(Error::invalid(context()));
@@ -38,6 +39,7 @@ impl FileSystem {
             Err(e) => return Err(e).context(context()),
         };
         let name = std::ffi::CString::new(name.as_encoded_bytes()).context(context())?;
+
         let removal = TreeRemoval {
             mount: mount_id(parent.as_fd()).context(context())?,
             moved: Cell::new(0),
@@ -96,6 +98,7 @@ impl TreeRemoval {
             }
             Err(e) => return Err(e.into()),
         };
+
         // The check and the removal use the same descriptor, so a later mount over the directory
         // cannot redirect the removal.
         if mount_id(child.as_fd()).map_err(|_| Errno::IO)? != self.mount {
@@ -104,6 +107,7 @@ impl TreeRemoval {
         if let Some(outermost) = ancestors.first().filter(|_| ancestors.len() == MAX_DEPTH) {
             return Ok(self.move_up(directory, name, *outermost)?);
         }
+
         self.empty_directory(&child, ancestors)?;
         Ok(unlinkat(directory, name, AtFlags::REMOVEDIR)?)
     }

@@ -89,6 +89,7 @@ pub async fn restore_checkpoint(host: &Host) -> Result<Option<u32>> {
             );
         }
     }
+
     Ok(Some(saved.pid))
 }
 

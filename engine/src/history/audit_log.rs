@@ -28,6 +28,7 @@ pub async fn log_run(
     if !machine.has_unlogged_changes.swap(false, Ordering::Relaxed) {
         return;
     }
+
     // sudo removes `SSH_CONNECTION` from the environment, so logind is the fallback.
     let address = match machine.env_var("SSH_CONNECTION") {
         Some(connection) => connection.split(' ').next().map(str::to_owned),
@@ -38,6 +39,7 @@ pub async fn log_run(
     let user = machine
         .env_var("SUDO_USER")
         .unwrap_or_else(|| "root".into());
+
     let entry = journal_entry(&describe_run(
         operation,
         &user,

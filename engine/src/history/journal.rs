@@ -215,6 +215,7 @@ impl Journal {
         {
             return Ok(());
         }
+
         let entry = JournalEntry {
             time: self.machine.now(),
             undo,

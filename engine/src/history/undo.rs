@@ -58,9 +58,11 @@ where
 {
     host.journal.check_revertible()?;
     audit_changes(host);
+
     let mut edited = BTreeSet::new();
     let mut changes = Vec::new();
     let entries = host.journal.entries();
+
     for (n, entry) in entries.iter().enumerate().rev() {
         let change = match &entry.undo {
             UndoRecord::File { path, .. } | UndoRecord::Installed { path, .. }
@@ -127,8 +129,10 @@ where
             UndoRecord::Other { component, data } => undo_other(host, component, data).await?,
             UndoRecord::Unknown => continue,
         };
+
         changes.push(change);
     }
+
     host.systemd.daemon_reload().await?;
     host.fs
         .remove_file(Path::new(Host::STATE).join(Host::DOWNLOAD))?;
@@ -141,6 +145,7 @@ where
     }
     host.checkpoint.discard()?;
     host.journal.clear()?;
+
     Ok(changes)
 }
 
@@ -169,6 +174,7 @@ async fn undo_file(
 ) -> Result<UndoneChange> {
     let display_path = path.display();
     host.fs.remove_file(temporary_path(path))?;
+
     let current = host.fs.read_with_link(path)?;
     if current.as_ref() == before {
         return Ok(UndoneChange::already_gone(format!("file {display_path}")));
@@ -181,6 +187,7 @@ async fn undo_file(
             "file {display_path} (modified after smartup wrote it)"
         )));
     }
+
     restore_file_state(host, path, before).await?;
     Ok(UndoneChange::reverted(format!(
         "file {display_path} {}",
@@ -227,6 +234,7 @@ async fn undo_installed(
         Some(backup) if host.fs.exists(backup)? => Some(backup),
         _ => None,
     };
+
     match host.fs.hash(path) {
         Ok(current) if is_ours(&current) => {}
         Ok(_) => return keep_replaced_file(host, path, original),
@@ -237,12 +245,14 @@ async fn undo_installed(
         }
         Err(e) => return Err(e).context(format!("cannot read {display_path}")),
     }
+
     let Some(backup) = backup else {
         host.fs.remove_file(path)?;
         return Ok(UndoneChange::reverted(format!(
             "file {display_path} removed"
         )));
     };
+
     let mode = host
         .fs
         .metadata(backup)
@@ -298,16 +308,19 @@ async fn undo_unit(host: &Host, unit: &str, enabled: bool, active: bool) -> Resu
     if !state.exists() {
         return Ok(UndoneChange::already_gone(format!("unit {unit}")));
     }
+
     let mut actions = Vec::new();
     if state.is_enabled() && !enabled && state.file != UnitFileState::Static {
         host.systemd.disable_unit(unit).await?;
         actions.push("disabled");
     }
+
     if state.active != ActiveState::Inactive && !active {
         host.report_waiting("undo", format!("{unit} to stop"));
         host.systemd.stop_unit(unit).await?;
         actions.push("stopped");
     }
+
     Ok(if actions.is_empty() {
         UndoneChange::already_gone(format!("unit {unit}"))
     } else {

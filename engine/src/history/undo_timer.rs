@@ -55,6 +55,7 @@ impl<'a> UndoTimer<'a> {
         undo_commands: &[Vec<String>],
     ) -> Result<()> {
         let context_message = || format!("cannot create {}", self.unit);
+
         let wait = vec!["sleep".to_owned(), delay.as_secs().max(1).to_string()];
         let start = vec![exec_command(self.machine, &wait, false)?];
         let stop = undo_commands
@@ -68,11 +69,13 @@ impl<'a> UndoTimer<'a> {
             // By default, systemd keeps a failed unit loaded. `CollectMode` requires systemd 236.
             ("CollectMode", "inactive-or-failed".into()),
         ];
+
         let manager = self.machine.systemd.manager().await?;
         manager
             .start_transient_unit(self.unit, "fail", &properties, &[])
             .await
             .context(context_message())?;
+
         let started_at = Instant::now();
         while started_at.elapsed() < START_TIMEOUT {
             let state = self.machine.systemd.unit_state(self.unit).await?;
@@ -83,6 +86,7 @@ impl<'a> UndoTimer<'a> {
                 _ => tokio::time::sleep(Duration::from_millis(10)).await,
             }
         }
+
         Err(Error::failed(format!(
             "{}: the unit did not start",
             context_message()

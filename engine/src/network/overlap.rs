@@ -51,18 +51,21 @@ pub fn check_network_overlap(
             ))
         })
         .collect();
+
     if conflicts.is_empty() {
         return PreflightFinding::ok(
             check,
             "the pod and service networks do not overlap the networks of this host",
         );
     }
+
     let message = conflicts.join("; ");
     if has_joined {
         let hint = "move the host's network to another range, because `cluster-cidr` and \
             `service-cidr` cannot change in a running cluster";
         return PreflightFinding::warn(check, message, hint);
     }
+
     let hint = format!(
         "for a new cluster, set the k3s settings `cluster-cidr` (pods) and `service-cidr` \
          (Services) to unused ranges for all hosts, for example with {}. To join an existing \

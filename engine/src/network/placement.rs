@@ -80,8 +80,10 @@ impl HostFacts {
         if let Some(address) = node_ip {
             self.check_node_ip(syntax, address, vip)?;
         }
+
         let named = options.settings.interface.as_ref();
         let named = named.map(|name| self.require_link(name)).transpose()?;
+
         if let Some(vip) = vip.filter(|_| options.runs_keepalived()) {
             return self.place_vip(syntax, vip, named, node_ip);
         }
@@ -229,6 +231,7 @@ impl HostFacts {
             .into_iter()
             .filter_map(|link| Some((link, link.address_in_vip_subnet(vip, node_ip)?)))
             .collect();
+
         match found.as_slice() {
             [(link, own)] => {
                 vip.place_in_subnet(own)?;
@@ -243,6 +246,7 @@ impl HostFacts {
                 {
                     vip.place_in_subnet(&own)?;
                 }
+
                 let place = match (named, node_ip) {
                     (Some(link), _) => format!("the subnets of interface {}", link.name),
                     (None, Some(address)) => format!("the subnet of the node's address {address}"),
@@ -475,7 +479,7 @@ mod tests {
         let mut agent = with_vip(Role::Agent, "10.0.0.50");
         let found = placed(&facts(), &agent, Some("10.8.0.2"));
         assert_eq!(found.unwrap(), "ovpn 10.8.0.2/24");
-        agent.interface = Some("eth0".parse().unwrap());
+        agent.settings.interface = Some("eth0".parse().unwrap());
         let error = placed(&facts(), &agent, Some("10.8.0.2")).unwrap_err();
         assert_eq!(error.kind, ErrorKind::Invalid);
     }

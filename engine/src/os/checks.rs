@@ -17,6 +17,7 @@ pub fn host_checks(
     node_name: Result<cluster::NodeName>,
 ) -> Vec<PreflightFinding> {
     let facts = &host.facts;
+
     let mut found = vec![
         if facts.root {
             PreflightFinding::ok(PreflightCheck::Root, "running as root")
@@ -56,6 +57,7 @@ pub fn host_checks(
             Err(e) => PreflightFinding::fail(PreflightCheck::MemoryCgroup, &e),
         },
     ];
+
     found.push(check_disk(host, Path::new("/var/lib")));
     found.push(check_clock(&host.fs));
     found.extend(selinux::check_policy(host));

@@ -73,6 +73,7 @@ impl HostFacts {
             &run_ip(machine, &["-j", "-6", "route", "show"]).await?,
             Family::V6,
         )?;
+
         let selinux = match machine
             .fs
             .read_text("/sys/fs/selinux/enforce")?
@@ -83,6 +84,7 @@ impl HostFacts {
             Some(_) => SeLinux::Permissive,
             None => SeLinux::Disabled,
         };
+
         Ok(Self {
             hostname: machine.hostname(),
             links,
@@ -183,6 +185,7 @@ pub(crate) fn parse_links(json: &str) -> Result<Vec<NetworkLink>> {
     let raw = raw
         .into_iter()
         .filter_map(|v| serde_json::from_value::<RawLink>(v).ok());
+
     Ok(raw
         .filter_map(|l| {
             let addrs = l

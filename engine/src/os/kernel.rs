@@ -40,6 +40,7 @@ impl Step for ModulesStep {
             host.journal.record(UndoRecord::Module {
                 module: module.clone(),
             })?;
+
             let out = host
                 .run("modprobe", &[module], Duration::from_secs(30))
                 .await?;
@@ -54,6 +55,7 @@ impl Step for ModulesStep {
                 ));
             }
         }
+
         Ok(())
     }
 }

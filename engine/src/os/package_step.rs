@@ -50,12 +50,14 @@ impl Step for PackageStep {
             .facts
             .manager
             .ok_or_else(|| PackageInstaller::not_found_error().hint(hint.clone()))?;
+
         // A refusal must precede the journal entries. Otherwise, `reset` would undo a later manual
         // installation.
         if !manager.check_for_removals(host, self.package).await? {
             update_apt_lists(host, &hint).await?;
             manager.check_for_removals(host, self.package).await?;
         }
+
         host.journal.record(UndoRecord::Package {
             package: self.package.into(),
         })?;
@@ -66,18 +68,22 @@ impl Step for PackageStep {
                 active: false,
             })?;
         }
+
         let mut out = manager.install_package(host, self.package).await?;
+
         if out.stderr.contains("dpkg was interrupted") {
             // A run that was killed during an installation leaves packages half-configured.
             host.run("dpkg", &["--configure", "-a"], COMMAND_TIMEOUT)
                 .await?;
             out = manager.install_package(host, self.package).await?;
         }
+
         if !out.success() && manager == PackageInstaller::Apt {
             // The package lists may be outdated.
             update_apt_lists(host, &hint).await?;
             out = manager.install_package(host, self.package).await?;
         }
+
         if !out.success() {
             return Err(Error::failed(format!(
                 "{} failed to install {}: {}",

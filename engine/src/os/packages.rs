@@ -165,6 +165,7 @@ impl PackageInstaller {
         if self != Self::Apt {
             return Ok(true);
         }
+
         let args = ["--simulate", "--no-install-recommends", "install", package];
         let simulation = machine.run(self.binary(), &args, COMMAND_TIMEOUT).await?;
         let removed = simulation
@@ -172,6 +173,7 @@ impl PackageInstaller {
             .lines()
             .filter_map(|line| line.strip_prefix("Remv ")?.split(' ').next());
         let removed = removed.collect::<Vec<_>>().join(", ");
+
         if removed.is_empty() {
             return Ok(simulation.success());
         }

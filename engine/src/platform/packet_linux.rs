@@ -37,6 +37,7 @@ pub(crate) fn open_packet_socket(
     // Start with protocol 0, so that no packet arrives before the filter is attached.
     let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(Protocol::from(0)))?;
     let index = name_to_index(&socket, interface)?;
+
     if !filter.instructions.is_empty() {
         let instructions: Vec<SockFilter> = filter
             .instructions
@@ -46,6 +47,7 @@ pub(crate) fn open_packet_socket(
         socket.attach_filter(&instructions)?;
     }
     socket.bind(&link_layer(index, protocol, None)?)?;
+
     let (mac, _) = hardware_address(socket.local_addr()?).ok_or_else(|| {
         io::Error::new(
             io::ErrorKind::AddrNotAvailable,
@@ -98,6 +100,7 @@ impl PacketSocket for LinuxSocket {
             if remaining.is_zero() {
                 return Ok(None);
             }
+
             self.socket.set_read_timeout(Some(remaining))?;
             let mut buffer = [MaybeUninit::<u8>::uninit(); MTU];
             let (length, from) = match self.socket.recv_from(&mut buffer) {
@@ -114,12 +117,14 @@ impl PacketSocket for LinuxSocket {
                 }
                 Err(e) => return Err(e),
             };
+
             let Some((from, kind)) = hardware_address(from) else {
                 continue;
             };
             if from == self.mac || matches!(kind, libc::PACKET_OUTGOING | libc::PACKET_LOOPBACK) {
                 continue;
             }
+
             // SAFETY: recv_from has initialised the first `length` bytes, as socket2 documents.
             let packet = buffer
                 .iter()
@@ -137,6 +142,7 @@ fn link_layer(index: u32, protocol: u16, to: Option<[u8; 6]>) -> io::Result<Sock
     // SAFETY: sockaddr_ll is a socket address type, so sockaddr_storage has sufficient size and
     // alignment. All zeroes are a valid sockaddr_ll.
     let address = unsafe { storage.view_as::<libc::sockaddr_ll>() };
+
     address.sll_family = libc::AF_PACKET.try_into().map_err(too_large)?;
     address.sll_protocol = protocol.to_be();
     address.sll_ifindex = index.try_into().map_err(too_large)?;
@@ -144,6 +150,7 @@ fn link_layer(index: u32, protocol: u16, to: Option<[u8; 6]>) -> io::Result<Sock
         address.sll_halen = 6;
         address.sll_addr[..6].copy_from_slice(&bytes);
     }
+
     let length = size_of::<libc::sockaddr_ll>()
         .try_into()
         .map_err(too_large)?;

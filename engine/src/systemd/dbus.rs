@@ -186,12 +186,14 @@ impl SystemBus {
             .await
             .context(context())?;
         let state: String = take_property(&mut unit, state_property).context(context())?;
+
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
         let now = Duration::try_from(now).context("cannot read the monotonic clock")?;
         let mut age = |property: &str| {
             let micros: u64 = take_property(&mut unit, property).context(context())?;
             Ok::<_, Error>(now.saturating_sub(Duration::from_micros(micros)))
         };
+
         let uptime = UnitUptime {
             since_start: age("InactiveExitTimestampMonotonic")?,
             since_active: age("ActiveEnterTimestampMonotonic")?,
@@ -259,6 +261,7 @@ impl ServiceManager for SystemBus {
         let manager = self.manager().await?;
         let context = || format!("cannot read the state of {name}");
         let path = manager.load_unit(name).await.context(context())?;
+
         // A single call returns consistent values. Also, systemd would load a unit without a unit
         // file again for each separate call.
         let mut unit = properties(self.bus().await?, &path, "Unit")
@@ -266,6 +269,7 @@ impl ServiceManager for SystemBus {
             .context(context())?;
         let load: String = take_property(&mut unit, "LoadState").context(context())?;
         let load = load.parse().unwrap_or(LoadState::Other);
+
         let (restarts, pid) = if Path::new(name).extension().is_some_and(|e| e == "service")
             && load == LoadState::Loaded
         {
@@ -283,6 +287,7 @@ impl ServiceManager for SystemBus {
         } else {
             (0, 0)
         };
+
         let active: String = take_property(&mut unit, "ActiveState").context(context())?;
         let fragment: String = take_property(&mut unit, "FragmentPath").context(context())?;
         let drop_ins: Vec<String> = take_property(&mut unit, "DropInPaths").context(context())?;
@@ -374,6 +379,7 @@ impl ServiceManager for SystemBus {
             .build()
             .await
             .context(message())?;
+
         let mut commands = service.exec_start().await.context(message())?;
         if commands.len() > 1 {
             return Err(Error::failed(format!(
@@ -384,6 +390,7 @@ impl ServiceManager for SystemBus {
         let Some((binary, words, ..)) = commands.pop() else {
             return Ok(None);
         };
+
         let files = service.environment_files().await.context(message())?;
         Ok(Some(UnitCommand {
             binary: binary.into(),
@@ -402,6 +409,7 @@ impl ServiceManager for SystemBus {
     ) -> Result<()> {
         tracing::debug!(unit, source_unit, "starting a transient copy of a unit");
         let context = || format!("cannot run {unit}");
+
         let manager = self.manager().await?;
         let path = manager.load_unit(source_unit).await.context(context())?;
         let service = ServiceProxy::builder(self.bus().await?)
@@ -409,6 +417,7 @@ impl ServiceManager for SystemBus {
             .build()
             .await
             .context(context())?;
+
         let commands = service.exec_start().await.context(context())?;
         let [(binary, argv, ..)] = commands.as_slice() else {
             return Err(Error::failed(format!(
@@ -416,6 +425,7 @@ impl ServiceManager for SystemBus {
                 commands.len()
             )));
         };
+
         let argv: Vec<&str> = argv.iter().chain(extra_args).map(String::as_str).collect();
         let properties = [
             (
@@ -438,6 +448,7 @@ impl ServiceManager for SystemBus {
                 Variant::from(vec![(binary.as_str(), argv, false)]),
             ),
         ];
+
         // A failed unit from an earlier run would block the unit name.
         let _ = manager.reset_failed_unit(unit).await;
         manager

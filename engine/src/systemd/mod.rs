@@ -167,6 +167,7 @@ impl Systemd {
             .await
             .context(context())?;
         let triggers: Vec<String> = triggers.try_into().context(context())?;
+
         let sockets: Vec<&str> = triggers
             .iter()
             .map(String::as_str)

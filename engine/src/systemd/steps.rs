@@ -48,12 +48,14 @@ impl UnitStep {
         if !is_marked && host.systemd.is_active_and_enabled(&self.unit).await? {
             return Ok(StepState::InSync);
         }
+
         let state = host.systemd.unit_state(&self.unit).await?;
         let mut changes = Vec::new();
         if state.load == LoadState::Masked {
             return Err(Error::refused(format!("{} is masked", self.unit))
                 .hint(format!("run `systemctl unmask {}`", self.unit)));
         }
+
         if !state.is_enabled() {
             changes.push(StateChange::new(format!("enable {}", self.unit)));
         }
@@ -72,6 +74,7 @@ impl UnitStep {
                 self.unit
             )));
         }
+
         Ok(StepState::from_changes(changes))
     }
 }
@@ -100,10 +103,12 @@ impl Step for UnitStep {
         if systemd.unit_state(unit).await?.stale {
             systemd.daemon_reload().await?;
         }
+
         let state = systemd.unit_state(unit).await?;
         if !state.exists() {
             return Err(Error::failed(format!("{unit} does not exist on this host")));
         }
+
         let before = UndoRecord::Unit {
             unit: unit.to_owned(),
             enabled: state.is_enabled(),
@@ -117,6 +122,7 @@ impl Step for UnitStep {
         {
             host.journal.record(before)?;
         }
+
         if !state.is_enabled() {
             systemd.enable_unit(unit).await?;
         }
@@ -131,6 +137,7 @@ impl Step for UnitStep {
             (true, false, _) => {}
         }
         host.fs.remove_file(restart_marker(unit))?;
+
         host.wait_for(&self.name(), unit, async || {
             // While a restart is queued, the old process is active and would pass all checks.
             if systemd.active_states(&[unit]).await? == [ActiveState::Deactivating] {

@@ -27,6 +27,7 @@ pub async fn last_lines(
     if let Some(since) = since {
         args.push(format!("--since=@{}", since.as_second()));
     }
+
     match machine
         .run("journalctl", &args, Duration::from_secs(10))
         .await
