@@ -21,13 +21,16 @@ pub fn read_flags(text: &str) {
     if text.contains('\0') {
         return;
     }
+
     let flags = K3sFlags::parse(text);
     assert_eq!(K3sFlags::parse(&flags.to_string()), flags, "{flags}");
+
     let mut merged: K3sFlags = ["--disable=a", "--debug"].into_iter().collect();
     merged.merge(&flags);
     let once = merged.clone();
     merged.merge(&flags);
     assert_eq!(merged, once, "merged twice");
+
     merged.find_conflicts(&flags);
     merged.etcd_timing();
     merged.remove_all(&flags);
@@ -41,15 +44,19 @@ pub fn read_env_file(text: &str) {
     if text.contains('\0') {
         return;
     }
+
     let mut file = EnvFile::parse(text);
     file.set("K3S_TOKEN", value);
     assert_eq!(file.get("K3S_TOKEN").as_deref(), Some(value));
+
     let mut again = EnvFile::parse(&file.text());
     again.set("K3S_TOKEN", value);
     assert_eq!(again.text(), file.text(), "set twice");
+
     let flags = file.flags();
     again.set_flags(&flags);
     assert_eq!(again.flags(), flags);
+
     text.lines().for_each(|line| drop(EnvFile::mask(line)));
     again.unset("K3S_TOKEN");
     assert_eq!(again.get("K3S_TOKEN"), None);
@@ -63,7 +70,9 @@ pub fn compare_versions(text: &str) {
     let [own, other, ..] = versions.as_slice() else {
         return;
     };
+
     assert_eq!(own.cmp(other), other.cmp(own).reverse());
+
     for role in [Role::Server, Role::Agent] {
         let nodes = versions.iter().enumerate().map(|(n, version)| RunningNode {
             name: format!("h{n}"),
@@ -73,6 +82,7 @@ pub fn compare_versions(text: &str) {
         let _ = may_change_server("h0", other, &nodes.collect::<Vec<_>>());
         let _ = may_join(OptionSyntax::Flag, role, own, other);
     }
+
     let _ = may_change_agent("h0", own, other, Some(other));
     let _ = may_change_etcd(own, &[]);
 }

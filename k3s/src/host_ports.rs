@@ -151,6 +151,7 @@ async fn list_rules(k3s: &K3sHost, iptables: &str) -> Result<String> {
     if chain.success() {
         return Ok(chain.stdout);
     }
+
     // The error for a missing chain differs between versions of iptables. The whole table can be
     // large, but its listing succeeds without the chain.
     let table = k3s
@@ -273,6 +274,7 @@ impl LostHostPorts {
         if ports.is_empty() {
             return None;
         }
+
         let config = STANDARD.decode(&entry.config).ok()?;
         let list: NetworkConfigList = serde_json::from_slice(&config).ok()?;
         let plugin = list.plugins.iter().find(|plugin| {
@@ -281,6 +283,7 @@ impl LostHostPorts {
                 && plugin.capabilities.port_mappings
                 && plugin.backend != "nftables"
         })?;
+
         let result: CniResult = read_or_default(&entry.result);
         let version = result.cni_version.unwrap_or(list.cni_version);
         let mut request = plugin.as_object()?.clone();
@@ -292,12 +295,15 @@ impl LostHostPorts {
         ] {
             request.insert(key.to_owned(), value);
         }
+
         let sandbox = result.interfaces.into_iter().find_map(|link| link.sandbox);
         let addresses: Vec<String> = result.ips.into_iter().filter_map(|ip| ip.address).collect();
         let ipv6_only = !addresses.is_empty() && addresses.iter().all(|ip| ip.contains(':'));
+
         let args: BTreeMap<String, String> = entry.cni_args.into_iter().collect();
         let namespace = args.get("K8S_POD_NAMESPACE")?;
         let name = args.get("K8S_POD_NAME")?;
+
         Some(Self {
             pod: format!("{namespace}/{name}"),
             ports,
@@ -402,6 +408,7 @@ impl PortmapCall {
             .run("sh", &args, COMMAND_TIMEOUT)
             .await
             .context("cannot run portmap")?;
+
         if output.success() {
             return Ok(());
         }

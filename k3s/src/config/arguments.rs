@@ -11,6 +11,7 @@ use cluster::Role;
 pub(super) fn expand(argv: &[String], variables: &BTreeMap<String, String>) -> Vec<String> {
     let lookup = |name: &str| variables.get(name).map_or("", String::as_str);
     let mut words = Vec::new();
+
     for word in argv {
         if let Some(name) = word.strip_prefix('$')
             && !name.starts_with(['{', '$'])
@@ -22,6 +23,7 @@ pub(super) fn expand(argv: &[String], variables: &BTreeMap<String, String>) -> V
             );
             continue;
         }
+
         let mut expanded = String::new();
         let mut rest = word.as_str();
         while let Some((before, after)) = rest.split_once('$') {
@@ -37,6 +39,7 @@ pub(super) fn expand(argv: &[String], variables: &BTreeMap<String, String>) -> V
         expanded.push_str(rest);
         words.push(expanded);
     }
+
     words
 }
 
@@ -71,10 +74,12 @@ pub(super) fn flags(words: &[String]) -> Vec<(String, String)> {
         if !word.starts_with('-') || flag.is_empty() {
             continue;
         }
+
         if let Some((name, value)) = flag.split_once('=') {
             flags.push((name.to_owned(), value.to_owned()));
             continue;
         }
+
         let mut value = words
             .next_if(|next| flag.ends_with("-arg") || !next.starts_with('-'))
             .map_or("true", String::as_str)

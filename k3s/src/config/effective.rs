@@ -109,11 +109,13 @@ impl EffectiveSettings {
                 ))
                 .hint(format!("write `{key}` in both places")));
             }
+
             if !k3s_keys::is_list(key) {
                 values.clear();
             }
             values.push(flag);
         }
+
         for (name, value) in &variables {
             // Only the variable for the config file overrides its flag.
             if let Some(key) = k3s_keys::key_of_variable(name)
@@ -128,6 +130,7 @@ impl EffectiveSettings {
                 settings.insert(key.to_owned(), vec![flag]);
             }
         }
+
         Ok(Self {
             command_line,
             variables,

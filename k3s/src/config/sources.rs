@@ -165,6 +165,7 @@ fn file_flags(files: &[(PathBuf, String)]) -> Result<Vec<Flag>> {
                 key: entry.key,
                 is_null,
             };
+
             match merged.iter_mut().find(|earlier| earlier.key == later.key) {
                 None => merged.push(later),
                 Some(earlier) if entry.appends => {
@@ -179,5 +180,6 @@ fn file_flags(files: &[(PathBuf, String)]) -> Result<Vec<Flag>> {
             }
         }
     }
+
     Ok(merged.into_iter().flat_map(|key| key.flags).collect())
 }

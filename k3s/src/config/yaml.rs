@@ -43,6 +43,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<Entry>> {
         anchors: BTreeMap::new(),
         alias_bytes: 0,
     };
+
     let pairs = reader.document().map_err(|e| {
         Error::invalid(format!(
             "cannot parse the k3s config file {}",
@@ -194,6 +195,7 @@ impl<'a> Reader<'a> {
             Event::MappingStart(_, anchor, _) => (anchor, Node::map(&self.pairs()?)),
             _ => return Err(Error::invalid("the document is incomplete")),
         };
+
         // The parser numbers anchors from 1.
         if anchor != 0 {
             self.anchors.insert(anchor, node.clone());

@@ -117,9 +117,11 @@ impl HostConfig {
     pub(crate) fn plan(&self, settings: &K3sSettings) -> Result<ConfigPlan> {
         let mut desired = self.desired(&settings.config, settings.declarative);
         let mut sources = self.sources_with(&settings.env, settings.declarative);
+
         let mut own_flags = K3sFlags::default();
         let mut flags = K3sFlags::default();
         let mut node_timing = None;
+
         if self.installation.origin == Origin::Managed {
             let own = OwnFlags {
                 settings,
@@ -129,6 +131,7 @@ impl HostConfig {
             };
             own_flags = own.flags()?;
             flags = own.merge_into(&self.env_file.flags(), &own_flags);
+
             let env_file = render_environment(self.env_file.clone(), settings, &flags);
             let path = Some(paths::env(settings.role));
             for (_, variables) in sources.env.iter_mut().filter(|(file, _)| *file == path) {
@@ -144,19 +147,23 @@ impl HostConfig {
             }
             sources = sources.with_file(&self.installation.drop_in(DropIn::Node), &node.to_yaml());
         }
+
         let base = sources.evaluate()?;
         if self.disables_network_policy(settings, &desired, &base) {
             desired.set(NETWORK_POLICY, K3sValue::One("true".into()));
         }
         let drop_in = difference(&desired, &base);
+
         let path = self.installation.drop_in(DropIn::Config);
         let effective = sources.with_file(&path, &drop_in.to_yaml()).evaluate()?;
+
         for (key, _) in settings.config.iter().filter(|(key, _)| *key != ENCRYPTION) {
             check_takes_effect(key, &drop_in, &effective)?;
         }
         if settings.role == Role::Server {
             check_primary_family(&effective, settings)?;
         }
+
         Ok(ConfigPlan {
             drop_in,
             own_flags,
@@ -295,6 +302,7 @@ fn check_primary_family(effective: &EffectiveSettings, settings: &K3sSettings) -
             } else {
                 ("IPv4", "IPv6")
             };
+
             // A server that runs keepalived has an address in the subnet of the VIP.
             let (subject, remedy) = if settings.api.vip().is_some() && !settings.witness {
                 ("VIP", format!("use an {other} VIP"))
@@ -305,6 +313,7 @@ fn check_primary_family(effective: &EffectiveSettings, settings: &K3sSettings) -
                     format!("select an {other} address with {option}"),
                 )
             };
+
             return Err(Error::invalid(format!(
                 "the {subject} is an {own} address, but the k3s setting `{key}` starts with {first}"
             ))
@@ -322,6 +331,7 @@ fn check_takes_effect(key: &str, drop_in: &K3sConfig, effective: &EffectiveSetti
     if drop_in.get(key).is_none() {
         return Ok(());
     }
+
     let takes_effect = if is_appended(key) {
         let written = items_of(drop_in, key);
         let merged = effective.values(key);
@@ -337,9 +347,11 @@ fn check_takes_effect(key: &str, drop_in: &K3sConfig, effective: &EffectiveSetti
     } else {
         has_value(effective, drop_in, key)
     };
+
     if takes_effect {
         return Ok(());
     }
+
     let source = effective.source(key);
     let place = source.map_or_else(|| "another config file".to_owned(), ToString::to_string);
     let hint = match source {

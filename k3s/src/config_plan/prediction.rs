@@ -26,6 +26,7 @@ impl K3sSettings {
     pub fn report_warnings(&self, k3s: &K3sHost, host: &Host) -> Result<()> {
         let present = effective_settings(k3s, self.role)?;
         let predicted = self.predict(k3s)?;
+
         let warn = |message: &str, hint: &str| {
             host.reporter
                 .warn(message.to_owned(), Some(hint.to_owned()));
@@ -37,6 +38,7 @@ impl K3sSettings {
                 "set `taints` in cluster.yaml, or use `kubectl taint node`",
             );
         }
+
         if self.role == Role::Agent {
             return Ok(());
         }
@@ -59,6 +61,7 @@ impl K3sSettings {
                 "set the k3s setting `disable-network-policy` to true before you create the cluster",
             );
         }
+
         Ok(())
     }
 }

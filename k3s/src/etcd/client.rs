@@ -245,6 +245,7 @@ impl EtcdClient {
             .iter()
             .filter(|m| m.id != id && !m.learner)
             .filter_map(|m| m.client_urls.first());
+
         let mut result = Err(EtcdError::Unreachable {
             url: self.local.clone(),
             reason: "no member was contacted".into(),
@@ -258,6 +259,7 @@ impl EtcdClient {
                 break;
             }
         }
+
         result
     }
 
@@ -424,6 +426,7 @@ impl InitialCluster {
             cluster: String,
             name: Option<String>,
         }
+
         let EtcdConfig { cluster, name } =
             serde_saphyr::from_str(config).map_err(|e| e.to_string())?;
         let members = cluster

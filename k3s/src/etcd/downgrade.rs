@@ -93,15 +93,18 @@ pub(crate) async fn lower_cluster_version(k3s: &K3sHost, host: &Host) -> Result<
     let Some(before) = text.as_deref().and_then(parse_minor) else {
         return Ok(());
     };
+
     let etcd = EtcdClient::connect_local(k3s)?;
     if !has_risen(before, &etcd.members_health().await?) {
         return Ok(());
     }
+
     let target = format!("{}.{}", before.0, before.1);
     host.report_waiting(
         "etcd",
         format!("downgrading the storage version to {target}"),
     );
+
     let mut last_error = None;
     let lowered = async {
         loop {
@@ -124,6 +127,7 @@ pub(crate) async fn lower_cluster_version(k3s: &K3sHost, host: &Host) -> Result<
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     };
+
     tokio::time::timeout(DOWNGRADE_TIMEOUT, lowered)
         .await
         .map_err(|_| timeout_error(&target, last_error.as_ref()))

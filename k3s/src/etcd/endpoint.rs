@@ -159,6 +159,7 @@ impl From<EtcdError> for engine::Error {
             ),
             _ => None,
         };
+
         let error = Self::failed(e.to_string());
         match hint {
             Some(hint) => error.hint(hint),

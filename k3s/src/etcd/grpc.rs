@@ -121,6 +121,7 @@ impl GrpcEndpoint {
             grpc.ready()
                 .await
                 .map_err(|e| unreachable(root_cause(&e)))?;
+
             let codec = ProstCodec::<Q, A>::default();
             let result = grpc
                 .unary(
@@ -158,6 +159,7 @@ impl GrpcEndpoint {
                 "sent a write request to etcd"
             );
         }
+
         result
     }
 }

@@ -84,6 +84,7 @@ impl EtcdSnapshot {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(e).context(&context),
         };
+
         let name = path
             .file_name()
             .unwrap_or_default()
@@ -93,6 +94,7 @@ impl EtcdSnapshot {
             Some(time) => time,
             None => Timestamp::try_from(meta.modified().context(&context)?).context(&context)?,
         };
+
         Ok(Some(Self {
             name,
             path: path.to_owned(),
@@ -176,6 +178,7 @@ pub async fn save_snapshot(
 ) -> Result<EtcdSnapshot> {
     let binary = host_binary(k3s)?;
     let binary = binary.to_string_lossy();
+
     let help = k3s
         .run(
             &binary,
@@ -188,8 +191,10 @@ pub async fn save_snapshot(
         &paths::data(k3s),
         &paths::config_file(k3s),
     ));
+
     let directory = snapshot_directory(k3s)?;
     let before = list_snapshots(k3s)?;
+
     let out = k3s.run(&binary, &args, SAVE_TIMEOUT).await?;
     if !out.success() {
         return Err(Error::failed(format!(
@@ -198,6 +203,7 @@ pub async fn save_snapshot(
         ))
         .hint("check that k3s is running with `smartup status --local` on this server"));
     }
+
     let new = list_snapshots(k3s)?
         .into_iter()
         .rev()

@@ -57,8 +57,10 @@ impl SnapshotFile {
         let context = format!("cannot read {shown}");
         let mut file = machine.fs.open(path).context(&context)?;
         let size = file.metadata().context(&context)?.len();
+
         let mut head = [0; MAGIC_OFFSET + MAGIC.len()];
         let n = file.read(&mut head).context(&context)?;
+
         if head.starts_with(b"PK\x03\x04") {
             return Err(Error::invalid(format!("{shown} is compressed")).hint(
                 "extract the snapshot with `unzip`, then pass the path of the extracted file",
@@ -77,6 +79,7 @@ impl SnapshotFile {
                  database instead of a snapshot",
             ));
         }
+
         let mut found = KeyScan {
             offset: as_offset(head.len()),
             ..KeyScan::default()
@@ -92,10 +95,12 @@ impl SnapshotFile {
                     "{shown} was truncated while smartup was reading it"
                 )));
             }
+
             hash.update(&chunk[..n]);
             found.scan_chunk(&chunk[..n]);
             left -= u64::try_from(n).unwrap_or(left);
         }
+
         let mut checksum = Vec::new();
         file.read_to_end(&mut checksum).context(&context)?;
         if checksum != hash.finalize().as_slice() {
@@ -104,6 +109,7 @@ impl SnapshotFile {
                     .hint("copy the snapshot again, or use another snapshot"),
             );
         }
+
         Ok(Self {
             tokens: found.tokens,
             encrypted_secrets: found.encrypted_secrets,
@@ -173,6 +179,7 @@ impl SnapshotFile {
     ) -> Result<Option<SharedFiles>> {
         let context = format!("cannot read {}", path.display());
         let mut file = machine.fs.open(path).context(&context)?;
+
         let mut newest = None;
         for at in &self.key_offsets {
             let mut entry = Vec::new();
@@ -185,12 +192,14 @@ impl SnapshotFile {
             let Some(StoredValue { revision, value }) = entry else {
                 continue;
             };
+
             // Older revisions remain in the file until etcd is defragmented.
             let is_newer = newest.as_ref().is_none_or(|(known, _)| revision > *known);
             if let Some(files) = SharedFiles::decrypt(value, token).filter(|_| is_newer) {
                 newest = Some((revision, files));
             }
         }
+
         Ok(newest.map(|(_, files)| files))
     }
 
@@ -268,6 +277,7 @@ impl KeyScan {
     fn scan_chunk(&mut self, chunk: &[u8]) {
         let mut text = std::mem::take(&mut self.rest);
         text.extend_from_slice(chunk);
+
         let key_len = BOOTSTRAP_PREFIX.len() + HASH_DIGITS;
         for (at, _) in text
             .iter()
@@ -285,9 +295,11 @@ impl KeyScan {
                     .insert(String::from_utf8_lossy(digits).into_owned());
                 self.key_offsets.insert(self.offset + as_offset(at));
             }
+
             let head = &text[at..text.len().min(at + SECRET_HEAD_SIZE)];
             self.encrypted_secrets |= head.starts_with(SECRETS_PREFIX) && is_encrypted(head);
         }
+
         let scanned = text.len().saturating_sub(SECRET_HEAD_SIZE.max(key_len) - 1);
         self.rest = text.split_off(scanned);
         self.offset += as_offset(scanned);

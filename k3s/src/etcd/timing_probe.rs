@@ -39,6 +39,7 @@ pub async fn measure_etcd_timing(machine: &Machine, servers: &[IpAddr]) -> Resul
         cpu_cores,
         busy: system_load(machine).is_some_and(|load| load > 2 * cpu_cores),
     };
+
     let timing = EtcdTiming::for_latency(latency);
     tracing::info!("selected the etcd timing {timing} for {latency:?}");
     Ok(timing)
@@ -81,6 +82,7 @@ pub(crate) fn fsync_times(machine: &Machine, dir: &Path) -> Result<Vec<Duration>
         .path_for_write(dir)
         .and_then(tempfile::tempfile_in)
         .context(format!("cannot write to {}", dir.display()))?;
+
     let started = Instant::now();
     let mut times = Vec::new();
     while times.len() < 100 && (times.is_empty() || started.elapsed() < Duration::from_secs(1)) {
@@ -90,6 +92,7 @@ pub(crate) fn fsync_times(machine: &Machine, dir: &Path) -> Result<Vec<Duration>
             .context("cannot write and sync a test file")?;
         times.push(write_start.elapsed());
     }
+
     times.sort_unstable();
     Ok(times)
 }

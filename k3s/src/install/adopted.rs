@@ -44,15 +44,18 @@ pub(crate) async fn check_installation(
             &adoption_required(&installation),
         ));
     }
+
     let ok = PreflightFinding::ok(check, format!("smartup keeps {unit} and its configuration"));
     if !settings.adopts {
         return Ok(ok);
     }
+
     if !k3s.fs.exists(paths::ca(k3s, settings.role))? {
         let error = Error::refused(format!("cannot adopt {unit}: k3s has not joined a cluster"))
             .hint(format!("find the cause with `journalctl -u {unit}`"));
         return Ok(PreflightFinding::fail(check, &error));
     }
+
     let hint = format!(
         "review the changes, and run `systemctl daemon-reload && systemctl restart {unit}` before \
          you run `smartup adopt`"
@@ -64,6 +67,7 @@ pub(crate) async fn check_installation(
                 "the configuration changed after k3s started ({})",
                 keys.join(", ")
             );
+
             if settings.adds_vip_san {
                 let error = Error::refused(format!("cannot safely restart {unit}: {description}"));
                 PreflightFinding::fail(check, &error.hint(hint))
@@ -145,6 +149,7 @@ pub(crate) fn node_drop_in_plan(
     timing: Option<EtcdTiming>,
 ) -> Result<StepPlan> {
     let installation = k3s.of_role(Role::Server);
+
     let mut edits = Vec::new();
     if !settings.witness {
         edits.push(NodeEdit::San(settings.api.host().to_string()));
@@ -155,6 +160,7 @@ pub(crate) fn node_drop_in_plan(
             edits.push(NodeEdit::Migration);
         }
     }
+
     let mut plan = StepPlan::default();
     for edit in edits {
         plan.push(NodeDropInStep {
@@ -176,6 +182,7 @@ pub(crate) fn start_plan(k3s: &K3sHost, settings: &K3sSettings) -> StepPlan {
         port: settings.port,
         restart,
     };
+
     let mut plan = StepPlan::default();
     if settings.role == Role::Agent || settings.witness {
         plan.push(start());
@@ -208,12 +215,14 @@ impl NodeEdit {
                 if let Some(timing) = timing {
                     flags.set_etcd_timing(*timing);
                 }
+
                 let items: Vec<String> = flags.values("--etcd-arg").map(str::to_owned).collect();
                 config.remove("etcd-arg");
                 config.append("etcd-arg", &items);
             }
             Self::Migration => config.set("cluster-init", K3sValue::One("true".into())),
         }
+
         config
     }
 }

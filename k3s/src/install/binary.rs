@@ -46,11 +46,13 @@ pub async fn download_source(k3s: &K3sHost, host: &Host, source: &K3sSource) -> 
     if is_installed(k3s, host, version).await {
         return Ok(source.clone());
     }
+
     let path = Path::new(Host::STATE).join(Host::DOWNLOAD);
     if let Err(error) = download_release(k3s, host, version, mirror.as_deref(), &path).await {
         remove_download(k3s)?;
         return Err(error);
     }
+
     let context = format!("cannot read {}", path.display());
     k3s.fs
         .set_permissions(&path, fs::Permissions::from_mode(0o755))
@@ -224,6 +226,7 @@ impl Step for BinaryStep {
                     remove_download(k3s)?;
                     return Err(error);
                 }
+
                 install_file(host, &file, target, 0o755, &self.unit).await?;
                 k3s.fs.remove_file(&file)
             }
@@ -281,6 +284,7 @@ async fn download_release(
              the SHA-256 of the binary in the official k3s release"
         )));
     }
+
     let (name, list_name) = release_files(std::env::consts::ARCH).ok_or_else(|| {
         Error::failed(format!(
             "k3s has no release for the CPU architecture {}",
@@ -304,6 +308,7 @@ async fn download_release(
         https_only: pinned.sha256().is_none(),
         proxy: k3s.http_proxy()?,
     };
+
     let (expected, checksum_origin) = if let Some(sum) = pinned.sha256() {
         (sum.to_owned(), "the pinned checksum is")
     } else {
@@ -321,6 +326,7 @@ async fn download_release(
         })?;
         (sum, "the published checksum is")
     };
+
     let mut body = client.request(name).await?;
     let total = body.content_length();
     let description = format!("cannot write {}", target.display());
@@ -336,6 +342,7 @@ async fn download_release(
             File::options().write(true).create(true).truncate(true),
         )
         .context(&description)?;
+
     let mut sum = Sha256::new();
     let mut received = 0_u64;
     while let Some(chunk) = body
@@ -347,6 +354,7 @@ async fn download_release(
         file.write_all(&chunk).context(&description)?;
         let before = received >> 22;
         received += chunk.len() as u64;
+
         if received >> 22 != before {
             let of_total = total.map_or_else(String::new, |t| format!(" of {} MiB", t >> 20));
             host.report_waiting(
@@ -358,6 +366,7 @@ async fn download_release(
             );
         }
     }
+
     let sum = engine::encode_hex(&sum.finalize());
     if sum != expected {
         return Err(Error::failed(format!(
@@ -366,6 +375,7 @@ async fn download_release(
         ))
         .hint("run the command again. If the mismatch persists, do not trust the mirror"));
     }
+
     let mut magic = [0_u8; 4];
     k3s.fs
         .open(target)

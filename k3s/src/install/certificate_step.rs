@@ -62,6 +62,7 @@ impl Step for ApiCertificateStep {
             mark_changed(host, &paths::unit(&self.k3s, Role::Server))?;
             restart.apply(host).await?;
         }
+
         let address = self.api.host();
         let awaited = format!("the certificate to include the {}", self.api.kind());
         let probe = async || {
@@ -73,6 +74,7 @@ impl Step for ApiCertificateStep {
                 Err(_) => ProbeResult::still_missing("k3s is not serving the API yet"),
             })
         };
+
         StartupWatch::new(&self.k3s, host, Role::Server)
             .wait_for(&self.name(), &awaited, probe)
             .await

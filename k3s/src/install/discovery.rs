@@ -43,16 +43,19 @@ impl Installation {
             })?;
             return Ok(Some(found));
         }
+
         if let Some(unit) = recorded_unit
             && let Some(found) = examine(machine, unit, record.as_ref()).await?
         {
             return Ok(Some(found));
         }
+
         for unit in configured_units(machine).await? {
             if let Some(found) = examine(machine, &unit, record.as_ref()).await? {
                 return Ok(Some(found));
             }
         }
+
         // An interrupted setup or reset can leave a data directory without a unit.
         Ok(record
             .filter(|record| record.origin == Origin::Managed)
@@ -180,6 +183,7 @@ async fn configured_units(machine: &Machine) -> Result<Vec<String>> {
     for unit in machine.systemd.existing_units(&WELL_KNOWN_UNITS).await? {
         let state = machine.systemd.unit_state(&unit).await?;
         let env_file = Path::new("/etc/k3s").join(&unit).with_extension("env");
+
         let signs = [
             state.is_running(),
             matches!(
@@ -192,6 +196,7 @@ async fn configured_units(machine: &Machine) -> Result<Vec<String>> {
             ranked.push((rank, unit));
         }
     }
+
     ranked.sort_by_key(|(rank, _)| *rank);
     Ok(ranked.into_iter().map(|(_, unit)| unit).collect())
 }
@@ -207,6 +212,7 @@ fn describe(
     if !is_k3s(&command.binary) {
         return Ok(None);
     }
+
     let sources = read_sources(machine, &command)?;
     let Some(role) = sources.role() else {
         return Ok(None);
@@ -221,9 +227,11 @@ fn describe(
     unit.clone_into(&mut found.unit);
     found.binary.clone_from(&command.binary);
     found.command = command;
+
     if let Some(config_file) = sources.config_file() {
         found.config_file = config_file;
     }
+
     if let Err(error) = settings.and_then(|settings| found.follow(&settings)) {
         tracing::debug!("cannot read the settings of {unit}: {}", error.chain());
         if let Some(record) = record.filter(|record| record.unit == unit) {
@@ -231,6 +239,7 @@ fn describe(
             found.node_name.clone_from(&record.node_name);
         }
     }
+
     Ok(Some(found))
 }
 

@@ -155,12 +155,14 @@ impl Step for ImagesStep {
             "cannot create the directory {}",
             directory.display()
         ))?;
+
         for archive in self.missing_archives()? {
             host.journal.record(UndoRecord::Other {
                 component: Self::COMPONENT.into(),
                 data: serde_json::Value::Null,
             })?;
             mark_changed(host, &self.unit)?;
+
             let copied = host.fs.open(&archive.upload_path).and_then(|mut source| {
                 host.fs
                     .replace_file(archive.path(&self.k3s), 0o600, |file| {
@@ -174,6 +176,7 @@ impl Step for ImagesStep {
             ))?;
             host.fs.remove_file(&archive.upload_path)?;
         }
+
         self.obsolete_archives()?
             .iter()
             .try_for_each(|path| host.fs.remove_file(path))

@@ -86,12 +86,15 @@ impl Installation {
             .with_env(env)
             .with_file(&self.drop_in(DropIn::Config), &config.to_yaml())
             .evaluate()?;
+
         let mut planned = self.clone();
         planned.follow(&settings)?;
+
         if planned.node_name.is_none() {
             let pinned = read_drop_in(machine, &self.drop_in(DropIn::Name))?;
             planned.node_name = pinned.value("node-name").map(str::parse).transpose()?;
         }
+
         if !env.is_empty() && !planned.command.environment_files.contains(&env_file) {
             planned.command.environment_files.push(env_file);
         }

@@ -52,10 +52,12 @@ pub async fn preflight(
     if is_adopted {
         return Ok(found);
     }
+
     found.push(check_role(k3s, settings)?);
     if let (Some(vendor), Ok(config)) = (find_vendor_unit(k3s, settings.role).await?, &config) {
         found.push(vendor_flags(k3s.syntax, &vendor, config));
     }
+
     if settings.host.uses_docker() {
         found.push(
             if host.systemd.unit_state("docker.service").await?.exists() {
@@ -71,9 +73,11 @@ pub async fn preflight(
             },
         );
     }
+
     if is_running_member(k3s, settings).await? {
         return Ok(found);
     }
+
     found.push(check_ports(k3s, settings)?);
     if settings.role == Role::Server {
         found.push(check_fsync(k3s, Path::new("/var/lib")));
@@ -81,6 +85,7 @@ pub async fn preflight(
     if settings.first {
         found.push(check_leftovers(k3s, host, None)?);
     }
+
     Ok(found)
 }
 
@@ -227,11 +232,13 @@ pub async fn check_etcd_access(k3s: &K3sHost, settings: &K3sSettings) -> Result<
     if settings.role == Role::Agent {
         return Ok(());
     }
+
     let members = settings.join_target().etcd_addresses(k3s).await;
     let members = members.unwrap_or_default();
     if members.is_empty() || any_accepts(k3s, &members).await {
         return Ok(());
     }
+
     let members: Vec<String> = members.iter().map(ToString::to_string).collect();
     Err(Error::refused(format!(
         "cannot connect to any etcd member ({})",
@@ -334,6 +341,7 @@ fn check_owned_keys(files: &EffectiveSettings, settings: &K3sSettings) -> Result
             .hint(format!("remove `{key}` from {file}")));
         }
     }
+
     Ok(())
 }
 
@@ -356,6 +364,7 @@ async fn check_foreign_k3s(k3s: &K3sHost, host: &Host, role: Role) -> Result<Pre
     let is_configured =
         k3s.fs.exists(paths::env(Role::Server))? || k3s.fs.exists(paths::env(Role::Agent))?;
     let hint = |cleanup: String| foreign_k3s_hint(is_configured, &cleanup);
+
     match other_kubernetes(host).await {
         Ok(None) => {}
         Ok(Some(unit)) => {
@@ -369,6 +378,7 @@ async fn check_foreign_k3s(k3s: &K3sHost, host: &Host, role: Role) -> Result<Pre
         }
         Err(e) => return Err(e),
     }
+
     // The k3s install script gives the agent unit the same name as Virtuozzo's manual does.
     let own = Path::new("/etc/systemd/system").join(paths::unit(k3s, role));
     if unit::is_foreign(host, &own)? && !k3s.fs.exists(paths::env(role))? {
@@ -378,6 +388,7 @@ async fn check_foreign_k3s(k3s: &K3sHost, host: &Host, role: Role) -> Result<Pre
                 .hint(hint(format!("disable and delete {}", own.display()))),
         ));
     }
+
     Ok(PreflightFinding::ok(
         PreflightCheck::ExistingK3s,
         "no other Kubernetes installation exists on this host",
@@ -399,9 +410,11 @@ fn check_role(k3s: &K3sHost, settings: &K3sSettings) -> Result<PreflightFinding>
             &other_role_error(other, &evidence),
         ));
     }
+
     let env = EnvFile::of_unit(k3s, settings.role)?;
     let joined = env.get("K3S_URL").is_some_and(|u| !u.is_empty());
     let first = env.flags().has("--cluster-init");
+
     if settings.first && joined {
         return Ok(role_refusal(
             "cannot initialize a cluster: this host has already joined a cluster".into(),
@@ -416,6 +429,7 @@ fn check_role(k3s: &K3sHost, settings: &K3sSettings) -> Result<PreflightFinding>
              --local`, which deletes the k3s data on this host",
         ));
     }
+
     Ok(PreflightFinding::ok(
         PreflightCheck::Role,
         format!("this host can take the {} role", settings.role),
@@ -452,6 +466,7 @@ fn vendor_flags(
     let configured = configured.iter().map(|flag| flag.trim_end_matches("=true"));
     let flags: K3sFlags = config.own_flags.iter().chain(configured).collect();
     let conflicts = flags.find_conflicts(&vendor.flags);
+
     match conflicts.first() {
         None => PreflightFinding::ok(
             PreflightCheck::VendorUnit,
@@ -484,6 +499,7 @@ fn check_leftovers(k3s: &K3sHost, host: &Host, ca: Option<&[u8]>) -> Result<Pref
         let Some(found) = found.filter(|file| !file.content.is_empty()) else {
             continue;
         };
+
         let is_same_cluster = ca.map_or(
             owns_data(host) || k3s.fs.exists(paths::env(Role::Server))?,
             |ca| ca.trim_ascii() == found.content.trim_ascii(),
@@ -511,6 +527,7 @@ fn check_leftovers(k3s: &K3sHost, host: &Host, ca: Option<&[u8]>) -> Result<Pref
             ));
         }
     }
+
     if k3s.fs.exists(paths::data(k3s).join("server/db/state.db"))? {
         let message = format!(
             "{}/server/db/state.db contains the data of a single-server k3s cluster that uses \
@@ -525,6 +542,7 @@ fn check_leftovers(k3s: &K3sHost, host: &Host, ca: Option<&[u8]>) -> Result<Pref
             )),
         ));
     }
+
     Ok(PreflightFinding::ok(
         PreflightCheck::DataDir,
         "this host has no data of another cluster",
@@ -557,6 +575,7 @@ fn check_ports(machine: &Machine, settings: &K3sSettings) -> Result<PreflightFin
             (!process.starts_with(owner)).then(|| format!("port {port} is in use by {process}"))
         })
         .collect();
+
     Ok(if busy.is_empty() {
         PreflightFinding::ok(PreflightCheck::Ports, "the ports that k3s needs are free")
     } else {

@@ -68,6 +68,7 @@ pub async fn plan(
     let installation = present.installation;
     let unit = installation.unit.clone();
     let drop_in = installation.drop_in(DropIn::Config);
+
     let mut steps = match installation.origin {
         Origin::Managed => {
             managed_steps(k3s, host, settings, source, installation, &config).await?
@@ -87,6 +88,7 @@ pub async fn plan(
             files.push(step.with_mode(0o600).read_by(&unit));
         }
     }
+
     match &settings.images.registries {
         Some(registries) => {
             files.push(
@@ -102,6 +104,7 @@ pub async fn plan(
         }),
         None => {}
     }
+
     if settings.declarative {
         steps.data.push(ImagesStep {
             k3s: k3s.clone(),
@@ -110,12 +113,14 @@ pub async fn plan(
             prune: true,
         });
     }
+
     if settings.role == Role::Server {
         let [own, shared] = ApiStep::own_then_cluster(k3s, &settings.cluster_api(), false);
         steps.own_api.push(own);
         steps.data_guard.push(DataGuardStep::new(k3s)?);
         steps.cluster_api.push(shared);
     }
+
     let network = settings.cluster_network(&config.effective);
     // An adoption restarts k3s with settings that have already worked, so a fresh Lease suffices.
     let keeps_settings = settings.adopts && k3s.is_adopted();
@@ -128,6 +133,7 @@ pub async fn plan(
         external_cni: network.services.contains(&NodeService::ExternalCni),
     });
     steps.node.push(name_step(k3s, settings.role)?);
+
     Ok(steps)
 }
 
@@ -187,6 +193,7 @@ async fn managed_steps(
         source: source.clone(),
         unit: unit.clone(),
     });
+
     for tool in BUNDLED_TOOLS {
         let path = Path::new(paths::DEFAULT_BINARY).with_file_name(tool);
         if k3s.which(tool).is_none_or(|found| found == path) {
@@ -196,6 +203,7 @@ async fn managed_steps(
             });
         }
     }
+
     if host.systemd.is_running(NETWORK_MANAGER).await? {
         let text = templates::k3s::NetworkManagerDropIn {}.render()?;
         files.push(
@@ -206,6 +214,7 @@ async fn managed_steps(
             unit: NETWORK_MANAGER.into(),
         });
     }
+
     if vendor.is_none() {
         let env = paths::env(settings.role);
         let text = templates::k3s::K3sUnit {
@@ -218,6 +227,7 @@ async fn managed_steps(
         files
             .push(FileStep::new(Path::new("/etc/systemd/system").join(&unit), text).read_by(&unit));
     }
+
     files.push(installation.record_step()?);
 
     if settings.host.uses_docker() {
@@ -227,7 +237,9 @@ async fn managed_steps(
             wait: true,
         });
     }
+
     steps.data.push(DataStep { k3s: k3s.clone() });
+
     if !settings.adopts {
         steps.data.push(GracefulShutdownStep {
             k3s: k3s.clone(),
@@ -238,6 +250,7 @@ async fn managed_steps(
 
     let env = env_step(k3s, settings, config.flags.clone(), vendor.as_ref());
     steps.start.push(env);
+
     if settings.first && settings.registered && !examine_datastore(k3s, host)?.was_ready {
         steps
             .start
@@ -259,6 +272,7 @@ async fn managed_steps(
         start_unit.joins = Some(settings.join_target());
         steps.vote.push(EtcdVoteStep { k3s: k3s.clone() });
     }
+
     steps.start.push(start_unit);
     Ok(steps)
 }
@@ -279,6 +293,7 @@ fn env_step(
     if let Some(vendor) = vendor {
         flags.remove_all(&vendor.flags);
     }
+
     let role = settings.role;
     let settings = settings.clone();
     EnvFile::edit_step(role, move |current| {

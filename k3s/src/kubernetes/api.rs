@@ -86,6 +86,7 @@ impl JoinTarget {
             ))
             .hint("check that the API port is correct and that the first server is ready"));
         }
+
         let clock_ahead = response
             .headers()
             .get("date")
@@ -112,6 +113,7 @@ impl JoinTarget {
             Some(root) => root,
             None => ca.clone(),
         };
+
         let roots = Certificate::from_pem_bundle(&trusted).map_err(|e| {
             Error::failed(format!(
                 "{base}/cacerts did not return a valid CA certificate"
@@ -119,6 +121,7 @@ impl JoinTarget {
             .because(e)
         })?;
         let server = Destination::Server(ServerTrust::Only(roots));
+
         Ok(TrustedServer {
             server,
             base,
@@ -157,6 +160,7 @@ impl JoinTarget {
         if response.status() != StatusCode::OK {
             return Ok(Vec::new());
         }
+
         let body = response
             .bytes()
             .await
@@ -179,6 +183,7 @@ impl JoinTarget {
             pinned,
             clock_ahead,
         } = self.trusted_server(k3s).await?;
+
         let (user, path) = match role {
             Role::Server => ("server", "/v1-k3s/server-bootstrap"),
             Role::Agent => ("node", "/v1-k3s/config"),
@@ -188,6 +193,7 @@ impl JoinTarget {
             Some(_) => request.bearer_auth(self.token.password()),
             None => request.basic_auth(user, self.token.password()),
         };
+
         let response = request
             .send(k3s.connector(), server.clone())
             .await
@@ -205,6 +211,7 @@ impl JoinTarget {
                     host = self.api.host()
                 ))
             })?;
+
         match response.status() {
             StatusCode::OK => {
                 let mut join_response = JoinResponse {
@@ -219,6 +226,7 @@ impl JoinTarget {
                     .bytes()
                     .await
                     .map_err(|e| self.unreachable_error(e))?;
+
                 if role == Role::Server {
                     let shared = SharedFiles::parse(&body);
                     join_response.agent_token = self.agent_token(&shared);
@@ -239,6 +247,7 @@ impl JoinTarget {
                 } else {
                     join_response.network = ClusterNetwork::from_config(&body);
                 }
+
                 Ok(join_response)
             }
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {

@@ -74,15 +74,19 @@ async fn try_admit(client: &Client, addresses: &[IpAddr], now: Timestamp) -> kub
     if joining.is_empty() {
         return Ok(());
     }
+
     let api = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE);
     let existing = api.get_opt(NAME).await?;
     let exists = existing.is_some();
     let mut config_map = existing.unwrap_or_default();
+
     let mut admissions = parse_admissions(&config_map);
     admissions.retain(|_, expiry| *expiry > now);
     admissions.extend(joining.iter().map(|ip| (*ip, now + ADMISSION_TTL)));
+
     config_map.metadata.name = Some(NAME.to_owned());
     config_map.data = Some(BTreeMap::from([(KEY.to_owned(), to_json(&admissions))]));
+
     let params = PostParams::default();
     if exists {
         api.replace(NAME, &params, &config_map).await?;

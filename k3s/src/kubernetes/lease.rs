@@ -92,6 +92,7 @@ impl LeaseWatch {
             self.0 = None;
             return LeaseStatus::Free;
         };
+
         match &self.0 {
             Some((seen, since)) if seen == spec => {
                 if now.saturating_duration_since(*since) >= lease_duration(spec) {
@@ -143,6 +144,7 @@ fn acquired_lease(existing: Option<Lease>, key: &LeaseKey, holder: &str, now: Ti
         },
         spec: None,
     });
+
     let transitions = object.spec.take().and_then(|s| s.lease_transitions);
     object.spec = Some(LeaseSpec {
         holder_identity: Some(holder.to_owned()),
@@ -257,6 +259,7 @@ impl Contender {
             LeaseStatus::Alive(identity) => return Ok(ContendResult::Alive(identity)),
             LeaseStatus::Unconfirmed(identity) => return Ok(ContendResult::Unconfirmed(identity)),
         }
+
         let exists = found.is_some();
         let object = acquired_lease(found, key, holder, Timestamp::now());
         let written = if exists {
@@ -265,6 +268,7 @@ impl Contender {
         } else {
             api.create(&PostParams::default(), &object).await
         };
+
         match written {
             Ok(object) => Ok(ContendResult::Acquired(ClusterLease::from_held(
                 HeldLease {
@@ -317,6 +321,7 @@ impl ClusterLease {
         let contender = Contender::of(client, LeaseKey::operations(), holder.to_string());
         let mut observer = LeaseWatch::default();
         let started = Instant::now();
+
         loop {
             let attempt = match contender.try_acquire(&mut observer).await {
                 // The VIP may be failing over to another server.
@@ -326,6 +331,7 @@ impl ClusterLease {
                 }
                 attempt => attempt.map_err(|e| acquire_error(&contender.key, &e))?,
             };
+
             match attempt {
                 ContendResult::Acquired(lease) => return Ok(lease),
                 ContendResult::Conflict => {}
@@ -369,6 +375,7 @@ impl ClusterLease {
         );
         let watching = Api::namespaced(watching.clone(), namespace);
         let mut observer = LeaseWatch::default();
+
         loop {
             match contender.try_acquire(&mut observer).await {
                 Ok(ContendResult::Acquired(lease)) => return lease,
@@ -393,11 +400,13 @@ impl ClusterLease {
         let renewed = Arc::clone(&held);
         let lost = CancellationToken::new();
         let lost_signal = lost.clone();
+
         let renewing = tokio::spawn(async move {
             let mut delay = RENEW_INTERVAL;
             let mut renewed_at = Instant::now();
             loop {
                 sleep(delay).await;
+
                 let mut renewal = std::pin::pin!(renewed.renew());
                 // A request can hang until after the expiry, so signal the loss shortly before.
                 let deadline = renewed_at + LEASE_DURATION - RETRY_PERIOD * 2;
@@ -407,6 +416,7 @@ impl ClusterLease {
                     lost_signal.cancel();
                     renewal.await
                 };
+
                 delay = match result {
                     Ok(()) => {
                         renewed_at = Instant::now();
@@ -426,6 +436,7 @@ impl ClusterLease {
                 };
             }
         });
+
         Self {
             held,
             renewing,
@@ -517,6 +528,7 @@ impl HeldLease {
             if let Some(spec) = next.spec.as_mut() {
                 spec.renew_time = Some(MicroTime(Timestamp::now()));
             }
+
             match self
                 .api
                 .replace(&self.key.name, &PostParams::default(), &next)
@@ -529,6 +541,7 @@ impl HeldLease {
                 Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => {}
                 Err(e) => return Err(RenewError::Unknown(e)),
             }
+
             // The cause can be an earlier write whose response was lost, an annotation by another
             // client, or a new holder.
             match self
@@ -554,6 +567,7 @@ impl HeldLease {
     async fn release(&self) {
         let object = self.object.lock().await;
         let mut version = object.metadata.resource_version.clone();
+
         loop {
             let preconditions = Preconditions {
                 resource_version: version,
@@ -570,6 +584,7 @@ impl HeldLease {
                 Err(kube::Error::Api(status)) if status.code == 409 => {}
                 _ => return,
             }
+
             // The conflict comes from a renewal that was canceled in flight, or from a new holder.
             match self.api.get_opt(&self.key.name).await {
                 Ok(Some(found)) if is_same_acquisition(&found, &object) => {

@@ -39,11 +39,13 @@ pub async fn watch_nodes(
     let client = watch_client(k3s, kubeconfig).await?;
     let (nodes, writer) = reflector::store::<Node>();
     let config = watcher::Config::default().timeout(WATCH_TIMEOUT_SECONDS);
+
     let watch = watcher::watcher(Api::<Node>::all(client), config)
         .modify(keep_essentials)
         .reflect(writer)
         .inspect_err(|e| tracing::warn!("cannot watch the nodes: {e}"))
         .take_while(|event| std::future::ready(event.is_ok()));
+
     Ok(watch.filter_map(move |event| {
         let is_complete = matches!(
             event,
@@ -76,6 +78,7 @@ fn keep_essentials(node: &mut Node) {
     let metadata = &mut node.metadata;
     metadata.managed_fields = None;
     metadata.resource_version = None;
+
     if let Some(labels) = &mut metadata.labels {
         labels.retain(|key, _| {
             key == "kubernetes.io/os" || key.starts_with("node-role.kubernetes.io/")

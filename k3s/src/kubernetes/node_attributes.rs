@@ -70,6 +70,7 @@ fn attributes_patch(node: &Node, desired: &NodeAttributes) -> (Option<Value>, Ve
     if changes.is_empty() && annotation.map_or(Value::Null, |text| json!(text)) == new_value {
         return (None, changes);
     }
+
     let mut patch = json!({ "metadata": { "labels": labels, "annotations": { MANAGED_ATTRIBUTES_ANNOTATION: new_value } } });
     if taints_changed {
         patch["spec"] = json!({ "taints": taints });
@@ -86,12 +87,14 @@ fn labels_patch(
     let present = node.labels();
     let mut patch = Map::new();
     let mut changes = Vec::new();
+
     for (key, value) in &desired.labels {
         if present.get(key.as_str()).map(String::as_str) != Some(value.as_str()) {
             changes.push(format!("set label {key}={value}"));
             patch.insert(key.to_string(), json!(value));
         }
     }
+
     for (key, value) in previous
         .labels
         .iter()
@@ -103,6 +106,7 @@ fn labels_patch(
             patch.insert(key.to_string(), Value::Null);
         }
     }
+
     (patch, changes)
 }
 
@@ -118,6 +122,7 @@ fn taints_patch(
         .and_then(|s| s.taints.clone())
         .unwrap_or_default();
     let mut changes = Vec::new();
+
     for taint in previous
         .taints
         .iter()
@@ -129,6 +134,7 @@ fn taints_patch(
             changes.push(format!("remove taint {taint}"));
         }
     }
+
     for taint in desired
         .taints
         .iter()
@@ -146,6 +152,7 @@ fn taints_patch(
             time_added: None,
         });
     }
+
     (taints, changes)
 }
 

@@ -30,6 +30,7 @@ pub async fn patch_node(
 ) -> Result<Option<Node>> {
     let has_uid = |node: &Node| uid.is_none_or(|uid| node.metadata.uid.as_deref() == Some(uid));
     let nodes: Api<Node> = Api::all(client.clone());
+
     let attempt = || async {
         let Some(node) = nodes.get_opt(name).await?.filter(has_uid) else {
             return Ok(None);
@@ -37,12 +38,14 @@ pub async fn patch_node(
         let Some(mut patch) = patch(&node) else {
             return Ok(Some(node));
         };
+
         patch["metadata"]["resourceVersion"] = json!(node.metadata.resource_version);
         nodes
             .patch(name, &PatchParams::default(), &Patch::Merge(patch))
             .await
             .map(Some)
     };
+
     RetryPolicy::attempts(MAX_RETRIES + 1, RETRY_DELAY)
         .run(attempt, |e: &kube::Error| is_transient(e) || is_conflict(e))
         .await

@@ -30,6 +30,7 @@ impl NameResolver {
         )]
         let hosts = std::fs::read_to_string(HOSTS).unwrap_or_default();
         let mut addresses = addresses_in_hosts(&hosts, name);
+
         if addresses.is_empty() {
             let dns = self.0.get_or_try_init(|| async { system_resolver() });
             let found = dns.await?.lookup_ip(name).await;
@@ -37,6 +38,7 @@ impl NameResolver {
             let found = found.map_err(|e| Error::failed(format!("cannot resolve {name}: {e}")))?;
             addresses.extend(found.iter());
         }
+
         let sockets: Vec<SocketAddr> = addresses.iter().map(|ip| SocketAddr::new(*ip, 0)).collect();
         Ok(sockets.into_iter())
     }

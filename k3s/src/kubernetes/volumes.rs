@@ -23,6 +23,7 @@ pub async fn volumes_on(client: &Client, node: &str) -> Result<Vec<String>> {
     let list_error = |kind: &str, e: &kube::Error| {
         Error::failed(format!("cannot list the {kind}: {}", describe_api_error(e)))
     };
+
     let volumes = Api::<PersistentVolume>::all(client.clone())
         .list(&ListParams::default())
         .await
@@ -31,6 +32,7 @@ pub async fn volumes_on(client: &Client, node: &str) -> Result<Vec<String>> {
         .list(&ListParams::default())
         .await
         .map_err(|e| list_error("nodes", &e))?;
+
     Ok(volumes
         .items
         .iter()
@@ -43,6 +45,7 @@ fn is_only_on(volume: &PersistentVolume, name: &str, nodes: &[Node]) -> bool {
     let Some(selector) = required_nodes(volume) else {
         return false;
     };
+
     let terms = &selector.node_selector_terms;
     let selected: Vec<&str> = nodes
         .iter()

@@ -36,9 +36,11 @@ impl Service<Request<Body>> for WriteLog {
         if request.method().is_safe() {
             return self.0.call(request);
         }
+
         let method = request.method().clone();
         let uri = request.uri().clone();
         let started = Instant::now();
+
         Box::pin(self.0.call(request).inspect(move |result| {
             let status = result.as_ref().ok().map(|r| r.status().as_u16());
             tracing::debug!(

@@ -97,6 +97,7 @@ pub async fn erase_credentials(
     if let Some(installation) = k3s.installation() {
         erase_from_installation(host, &installation, tokens).await?;
     }
+
     let mut obsolete = vec![PathBuf::from(paths::KUBECONFIG), "/etc/rancher/node".into()];
     for directory in ["server", "agent"] {
         let entries = host
@@ -108,6 +109,7 @@ pub async fn erase_credentials(
     for path in obsolete {
         host.fs.remove_tree(&path)?;
     }
+
     for (directory, prefix) in CONFIG_LOCATIONS {
         for path in host.fs.entries(Path::new(directory))? {
             let name = path.file_name().unwrap_or_default();
@@ -116,6 +118,7 @@ pub async fn erase_credentials(
             }
         }
     }
+
     Ok(UndoneChange::reverted(
         "stopped and disabled k3s, and deleted its data, keys and tokens",
     ))

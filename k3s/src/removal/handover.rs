@@ -92,11 +92,13 @@ impl Handover {
             if text == restored.text() {
                 return Ok(None);
             }
+
             path = paths::env(self.installation.role);
             self.k3s
                 .fs
                 .write_atomically(&path, text.as_bytes(), 0o600)?;
         }
+
         Ok(self.k3s.fs.exists(&path)?.then(|| {
             UndoneChange::left_in_place(format!(
                 "the current tokens and encryption setting in {} (required by k3s)",
@@ -116,6 +118,7 @@ impl Handover {
         if self.installation.origin == Origin::Managed || !host.systemd.is_running(unit).await? {
             return Ok(None);
         }
+
         let Some(command) = host.systemd.unit_command(unit).await? else {
             return Ok(None);
         };
@@ -126,6 +129,7 @@ impl Handover {
         if !needs_restart(self.sources.as_ref(), &restored.sources(host)?)? {
             return Ok(None);
         }
+
         // The reset of a cluster continues after a server has failed.
         if let Err(refusal) = self.check_quorum(host).await {
             return Ok(Some(UndoneChange::left_in_place(format!(
@@ -133,6 +137,7 @@ impl Handover {
                 refusal.chain()
             ))));
         }
+
         self.restart(host).await?;
         Ok(Some(UndoneChange::reverted(format!(
             "unit {unit} restarted with its original settings"
@@ -161,8 +166,10 @@ impl Handover {
         let systemd = &host.systemd;
         let unit = self.installation.unit.as_str();
         let step = format!("unit {unit}");
+
         systemd.reset_failed(unit).await?;
         systemd.restart_unit(unit).await?;
+
         // Until systemd runs the job, the state of the unit describes the old process.
         host.wait_for(&step, "systemd to restart k3s", async || {
             let with_job = systemd.active_states(&[unit]).await?;
@@ -175,6 +182,7 @@ impl Handover {
             })
         })
         .await?;
+
         StartupWatch::new(&self.k3s, host, self.installation.role)
             .wait_for(&step, "k3s to become ready", async || {
                 self.health(host).await

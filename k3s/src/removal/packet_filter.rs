@@ -123,6 +123,7 @@ pub(crate) fn removal_of_k3s(rules: &str) -> String {
 
 fn removal_from_table(table: &str) -> Option<String> {
     let name = table.lines().find(|line| line.starts_with('*'))?;
+
     let chains: Vec<&str> = table
         .lines()
         .filter_map(|line| line.strip_prefix(':')?.split(' ').next())
@@ -136,6 +137,7 @@ fn removal_from_table(table: &str) -> Option<String> {
     if chains.is_empty() && rules.is_empty() {
         return None;
     }
+
     // Declaring an existing chain flushes the chain.
     let emptied = chains.iter().map(|chain| format!(":{chain} - [0:0]"));
     let unlinked = rules.iter().map(|rule| format!("-D {rule}"));

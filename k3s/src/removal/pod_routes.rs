@@ -89,6 +89,7 @@ impl PodRoutes {
 
     fn new(flannel_config: &[u8], network: Option<ClusterNetwork>) -> Self {
         let config: FlannelConfig = serde_json::from_slice(flannel_config).unwrap_or_default();
+
         // k3s writes a placeholder such as `::/0` for a disabled IP family.
         let families = [
             (config.enable_ipv4, &config.network),
@@ -102,6 +103,7 @@ impl PodRoutes {
         let external = network
             .filter(|network| network.services.contains(&NodeService::ExternalCni))
             .map_or_else(Vec::new, |network| network.cidrs);
+
         Self {
             host_gateway,
             external,
@@ -137,6 +139,7 @@ impl PodRoutes {
                 let host = route.dst.parse::<IpAddr>().map(IpNet::from);
                 let destination = host.ok().or_else(|| route.dst.parse().ok())?;
                 let protocol = route.protocol.unwrap_or_else(|| BOOT.to_owned());
+
                 let networks = match (protocol.as_str(), route.gateway.is_some()) {
                     (BOOT, true) => &self.host_gateway,
                     (KERNEL, true) => &self.external,

@@ -381,6 +381,7 @@ async fn kill_pods(machine: &Machine) -> Result<()> {
                 .iter()
                 .any(|p| p.pid == *pid && !p.command.is_empty())
         });
+
         let Some(pid) = killed.first() else {
             return Ok(());
         };

@@ -69,6 +69,7 @@ impl Step for ArchiveDataStep {
                 "cannot create the directory {}",
                 directory.display()
             ))?;
+
         let server = paths::data(&self.k3s).join("server");
         let identity = IDENTITY
             .iter()
@@ -77,6 +78,7 @@ impl Step for ArchiveDataStep {
         // k3s exits if its Secrets encryption key is newer than the key in the cluster.
         let secrets_key = SECRETS_KEY.iter().map(|name| server.join(name));
         let etcd = std::iter::once(paths::etcd(&self.k3s));
+
         for path in etcd.chain(identity).chain(secrets_key) {
             let Some(name) = path.file_name() else {
                 continue;
@@ -94,6 +96,7 @@ impl Step for ArchiveDataStep {
                 }
             }
         }
+
         marker.advance(&self.k3s, RestoreStage::Archived)
     }
 }

@@ -79,6 +79,7 @@ impl ClusterResetStep {
 
     async fn probe_restore(&self, host: &Host, since: Timestamp) -> Result<ProbeResult<()>> {
         let state = host.systemd.unit_state(UNIT).await?;
+
         match (state.active, state.sub.as_str()) {
             (ActiveState::Active, "exited") => Ok(ProbeResult::Done(())),
             (ActiveState::Failed, _) => {
@@ -124,6 +125,7 @@ impl Step for ClusterResetStep {
     async fn apply(&self, host: &Host) -> Result<()> {
         let since = self.k3s.now();
         let state = host.systemd.unit_state(UNIT).await?;
+
         if !matches!(state.active, ActiveState::Active | ActiveState::Activating) {
             self.k3s
                 .fs
@@ -146,10 +148,12 @@ impl Step for ClusterResetStep {
                 )
                 .await?;
         }
+
         host.wait_for(&self.name(), "k3s to restore etcd", async || {
             self.probe_restore(host, since).await
         })
         .await?;
+
         let marker = RestoreMarker::load(&self.k3s)?.ok_or_else(|| {
             Error::failed("the restore progress file is missing").hint("run the command again")
         })?;

@@ -55,6 +55,7 @@ fn restored_env(
     if let Some(agents) = agent_token {
         env.set(AGENT_TOKEN, agents.expose());
     }
+
     let mut flags = env.flags();
     if let Some(enabled) = secrets_encryption {
         flags.set_secrets_encryption(enabled);
@@ -65,6 +66,7 @@ fn restored_env(
         flags.remove_all(&K3sFlags::parse("--cluster-init"));
     }
     env.set_flags(&flags);
+
     env.text()
 }
 

@@ -70,11 +70,14 @@ pub async fn try_snapshot(k3s: &K3sHost, snapshot: &Path, token: &JoinToken) -> 
     let directory = Path::new(Host::STATE).join("snapshot-verify");
     // An interrupted trial may have left the directory behind.
     k3s.fs.remove_tree(&directory)?;
+
     let context = format!("cannot read {}", snapshot.display());
     let size = k3s.fs.metadata(snapshot).context(context)?.len();
     check_disk_space(k3s, size)?;
+
     let mut flags = server_flags(k3s).await?;
     flags.set_secrets_encryption(file.encrypted_secrets);
+
     k3s.fs.create_private_dir_all(&directory).context(format!(
         "cannot create the directory {}",
         directory.display()
@@ -189,6 +192,7 @@ fn trial_arguments(
     ]
     .map(str::to_owned)
     .into();
+
     let inherited = flags.iter().filter(|flag| works_in_trial(flag));
     arguments.extend(inherited.map(str::to_owned));
     arguments.extend(cluster_reset_flags(snapshot));

@@ -29,6 +29,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Fails if k3s cannot be run, or if the API server does not accept the token.
 pub async fn create_bootstrap_token(k3s: &K3sHost) -> Result<Option<JoinToken>> {
     let binary = host_binary(k3s)?;
+
     let args = [
         "token",
         "create",
@@ -40,6 +41,7 @@ pub async fn create_bootstrap_token(k3s: &K3sHost) -> Result<Option<JoinToken>> 
     let out = k3s
         .run(&binary.to_string_lossy(), &args, COMMAND_TIMEOUT)
         .await?;
+
     if out.success() {
         return Ok(Some(JoinToken::parse(&out.stdout)?));
     }
@@ -66,9 +68,11 @@ pub async fn revoke_bootstrap_tokens(client: &kube::Client) -> Result<usize> {
         ))
         .hint("check the API with `smartup status`, then run the command again")
     };
+
     let secrets = Api::<Secret>::namespaced(client.clone(), "kube-system");
     let params = ListParams::default().fields(&format!("type={SECRET_TYPE}"));
     let tokens = secrets.list(&params).await.map_err(|e| failed(&e))?;
+
     let mut deleted = 0;
     for token in tokens.items.iter().filter(|s| is_created_by_smartup(s)) {
         let name = token.name_any();

@@ -87,6 +87,7 @@ fn parse_certificates(k3s: &K3sHost, path: &Path) -> Result<Vec<StoredCertificat
     let written = k3s.fs.metadata(path).and_then(|m| m.modified());
     let issued = Timestamp::try_from(written.context(&context)?).context(&context)?;
     let time = |seconds| Timestamp::from_second(seconds).context(&context);
+
     let mut found = Vec::new();
     for pem in Pem::iter_from_buffer(&text) {
         let pem = pem.context(&context)?;
@@ -203,12 +204,14 @@ pub fn record_unrenewed_certificates(k3s: &K3sHost) -> Result<()> {
     if lines.peek().is_none() {
         return Ok(());
     }
+
     let before = k3s
         .fs
         .read_text(unrenewed_record_path())?
         .unwrap_or_default();
     let all = before.lines().map(str::to_owned).chain(lines);
     let text = all.fold(String::new(), |text, line| text + &line + "\n");
+
     tracing::warn!("k3s did not renew these certificates when it restarted:\n{text}");
     let file = unrenewed_record_path();
     k3s.fs

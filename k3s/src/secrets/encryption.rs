@@ -159,6 +159,7 @@ pub async fn check_secrets_encryption(k3s: &K3sHost) -> Result<SecretsEncryption
     if !settings.is_true("secrets-encryption") {
         KeptSetting::SecretsEncryption.require_changeable(k3s, Role::Server)?;
     }
+
     match SecretsEncryption::of_this_server(k3s)? {
         SecretsEncryption::StartedManually => Err(Error::refused(
             "encryption of Secrets was started manually with `k3s secrets-encrypt enable` and is \
@@ -250,10 +251,12 @@ pub fn prepare_secrets_encryption(k3s: &K3sHost, key: Option<&str>) -> Result<()
         k3s.fs.remove_file(&config)?;
         return k3s.fs.remove_file(&state);
     };
+
     let settings = effective_settings(k3s, Role::Server)?;
     let provider = settings.value("secrets-encryption-provider");
     let provider = provider.unwrap_or("aescbc");
     let state_content = state_text(STAGE_DISTRIBUTING, provider, key);
+
     k3s.fs
         .write_atomically(&state, state_content.as_bytes(), 0o600)?;
     k3s.fs
@@ -304,6 +307,7 @@ pub async fn enable_secrets_encryption(
         k3s.fs
             .write_atomically(&path, format!("{STAGE_START}{hash}").as_bytes(), 0o600)?;
     }
+
     let result = ServerApi::of_this_server(k3s, node_ip, port)?
         .put(
             k3s,
@@ -313,6 +317,7 @@ pub async fn enable_secrets_encryption(
             "enable encryption of Secrets",
         )
         .await;
+
     match result {
         // k3s can fail after enabling encryption, if a Secret is deleted during the rewrite.
         Err(e) if e.kind == ErrorKind::Failed => match SecretsEncryption::of_this_server(k3s)? {
@@ -355,6 +360,7 @@ impl StoredSecrets {
         let etcd = EtcdClient::connect_local(k3s)?;
         let mut found = Self::default();
         let mut key = PREFIX.as_bytes().to_vec();
+
         loop {
             let range = proto::Range {
                 key,
@@ -365,6 +371,7 @@ impl StoredSecrets {
             for stored in &page.values {
                 found.add(&stored.key, &stored.value);
             }
+
             match page.values.last() {
                 Some(last) if page.more => key = [last.key.as_slice(), &[0]].concat(),
                 _ => return Ok(found),
@@ -406,6 +413,7 @@ async fn wait_until_encrypting(k3s: &K3sHost, host: &Host, client: &Client) -> R
         },
         ..Secret::default()
     };
+
     host.wait_for(
         "Secret encryption",
         "kube-apiserver to load the encryption key",
@@ -416,6 +424,7 @@ async fn wait_until_encrypting(k3s: &K3sHost, host: &Host, client: &Client) -> R
                 Err(kube::Error::Api(status)) if status.code == 404 => {}
                 deleted => drop(deleted.map_err(|e| probe_error(&e))?),
             }
+
             match created {
                 // An interrupted run left the test Secret behind, and the Secret is now deleted.
                 Err(kube::Error::Api(status)) if status.code == 409 => {
@@ -425,6 +434,7 @@ async fn wait_until_encrypting(k3s: &K3sHost, host: &Host, client: &Client) -> R
                 }
                 created => drop(created.map_err(|e| probe_error(&e))?),
             }
+
             if !plain?.plain.contains(&probe) {
                 return Ok(ProbeResult::Done(()));
             }
@@ -453,6 +463,7 @@ fn probe_error(e: &kube::Error) -> Error {
 pub async fn encrypt_stored_secrets(k3s: &K3sHost, host: &Host) -> Result<()> {
     let client = api_client(k3s, Path::new(paths::KUBECONFIG), None).await?;
     wait_until_encrypting(k3s, host, &client).await?;
+
     host.wait_for(
         "Secret encryption",
         "all Secrets to be encrypted",
@@ -461,6 +472,7 @@ pub async fn encrypt_stored_secrets(k3s: &K3sHost, host: &Host) -> Result<()> {
             let Some((first, others)) = plain.split_first() else {
                 return Ok(ProbeResult::Done(()));
             };
+
             rewrite_secret(&client, first).await?;
             if StoredSecrets::read(k3s).await?.plain.contains(first) {
                 tokio::time::sleep(Duration::from_secs(2)).await;
@@ -468,6 +480,7 @@ pub async fn encrypt_stored_secrets(k3s: &K3sHost, host: &Host) -> Result<()> {
                     "kube-apiserver still writes Secrets unencrypted",
                 ));
             }
+
             for secret in others {
                 rewrite_secret(&client, secret).await?;
             }

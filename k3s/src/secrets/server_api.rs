@@ -71,8 +71,10 @@ impl ServerApi {
         .send(k3s.connector(), Destination::LocalServer { roots, timeout })
         .await
         .context(format!("cannot reach k3s at {}", self.address))?;
+
         let code = response.status().as_u16();
         tracing::debug!(path, status = code, "sent a write request to k3s");
+
         match response.status() {
             StatusCode::OK => Ok(()),
             StatusCode::NOT_FOUND => {

@@ -66,6 +66,7 @@ impl SharedFiles {
     /// `None` if the data was encrypted with another token.
     pub(crate) fn decrypt(sealed: &[u8], token: &JoinToken) -> Option<Self> {
         let (salt, sealed) = std::str::from_utf8(sealed).ok()?.split_once(':')?;
+
         let mut key = [0; 32];
         let salt = salt.as_bytes();
         let secret = token.password().as_bytes();
@@ -77,6 +78,7 @@ impl SharedFiles {
             &mut key,
         );
         let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key).ok()?);
+
         let sealed = STANDARD.decode(sealed).ok()?;
         let (nonce, sealed) = sealed.split_first_chunk()?;
         let nonce = Nonce::assume_unique_for_key(*nonce);

@@ -249,11 +249,13 @@ pub fn diagnose_log(syntax: OptionSyntax, lines: &[String]) -> Option<StartFailu
             is_transient: false,
         })
     };
+
     let candidates = || {
         let newest_first = lines.iter().rev().map(String::as_str);
         newest_first.filter(|line| may_name_cause(line))
     };
     let any_cause = |line: &str| fatal_cause(line).or_else(|| transient_cause(line));
+
     candidates()
         .filter(|line| contains_any(line, EXIT))
         .find_map(any_cause)

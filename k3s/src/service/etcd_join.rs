@@ -81,6 +81,7 @@ impl Step for EtcdVoteStep {
         let watch = StartupWatch::new(&self.k3s, host, Role::Server);
         let promote = async || EtcdClient::connect_local(&self.k3s)?.promote_local().await;
         let mut refusal = JoinRefusal::default();
+
         watch
             .wait_for(
                 &self.name(),
@@ -131,11 +132,13 @@ impl JoinRefusal {
             self.since = None;
             return Ok("etcd is not responding yet");
         }
+
         if now.duration_since(*self.since.get_or_insert(now)) < UNHEALTHY_TIMEOUT {
             return Ok(
                 "etcd admits a member only after all other members have been connected for 5s",
             );
         }
+
         Err(Error::refused(format!(
             "cannot add this server to etcd while a member is down: etcd has reported \"unhealthy \
              cluster\" for {}s",

@@ -93,6 +93,7 @@ impl LostWritesStep {
                 damaged.push(file);
             }
         }
+
         Ok(damaged)
     }
 

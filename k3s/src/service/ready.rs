@@ -178,13 +178,16 @@ impl ApiStep {
             Ok(path) => path,
             Err(missing) => return Some(missing),
         };
+
         let url = self.through.as_ref().map(ClusterApi::url);
         let Ok(client) = cached_client(&self.k3s, cache, &path, url.as_deref()).await else {
             return Some(format!("the kubeconfig {} is incomplete", path.display()));
         };
+
         let error = get_ok(client, "/readyz").await.err()?;
         // k3s may have restarted with different certificates.
         *cache = None;
+
         Some(match &self.through {
             None => format!("the API on this host is not ready: {error}"),
             Some(api) => format!(
@@ -202,6 +205,7 @@ impl NodeStep {
             Ok(path) => path,
             Err(missing) => return Ok(Some(missing)),
         };
+
         let name = self.k3s.node_name()?;
         let kubeconfig = path.as_path();
         let node_name = name.as_str();
@@ -216,6 +220,7 @@ impl NodeStep {
                 |_| {},
             )
             .await;
+
         let (object, client) = match found {
             Ok(NodeLookup::Found(node, client)) => (*node, client),
             Ok(NodeLookup::Missing(reason)) => return Ok(Some(reason)),
@@ -224,6 +229,7 @@ impl NodeStep {
                 return Ok(Some(format!("cannot read node {name}: {cause}")));
             }
         };
+
         let node = NodeInfo::from_node(&object);
         if let Some(expected) = self.version.as_ref().filter(|v| v.as_str() != node.version) {
             return Ok(Some(format!(
@@ -235,6 +241,7 @@ impl NodeStep {
             let reason = node.reason.as_deref().unwrap_or("no reason reported");
             return Ok(Some(format!("node {name} is not Ready: {reason}")));
         }
+
         missing_evidence(&self.k3s, self.role, &object, client, self.planned_at).await
     }
 }

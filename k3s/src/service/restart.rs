@@ -63,11 +63,13 @@ pub fn outage_restart_plan(k3s: &K3sHost, role: Role, api: &ClusterApi) -> StepP
         on_change: OnChange::Restart,
         wait: false,
     });
+
     if role == Role::Server {
         for step in ApiStep::own_then_cluster(k3s, api, true) {
             plan.push(step);
         }
     }
+
     plan.push(NodeStep {
         k3s: k3s.clone(),
         role,
@@ -98,6 +100,7 @@ pub(crate) fn ready_plan(
             plan.push(step);
         }
     }
+
     plan.push(NodeStep {
         k3s: k3s.clone(),
         role,

@@ -97,9 +97,11 @@ impl<'a> StartupWatch<'a> {
                 .hint(hint));
             }
         }
+
         if state.is_active() {
             return Ok(String::new());
         }
+
         let exited = state.sub == "auto-restart" || state.active == ActiveState::Failed;
         let overdue = self.started_at.elapsed() > DIAGNOSIS_DELAY;
         let cause = if (exited || overdue) && !self.after_outage {
@@ -110,6 +112,7 @@ impl<'a> StartupWatch<'a> {
         } else {
             None
         };
+
         match cause {
             Some(cause) if !cause.is_transient => Err(cause.into_error(&self.unit)),
             Some(cause) => Ok(format!(" ({}, retrying)", cause.message)),

@@ -116,15 +116,18 @@ impl K3sSettings {
         if self.role == Role::Server {
             return;
         }
+
         let config = &self.config;
         let specified = network_of(config, self.node_ip.is_ipv6());
         let network = self.network.get_or_insert_with(|| specified.clone());
+
         let mut cidrs = CIDR_KEYS
             .into_iter()
             .flat_map(|key| parse_items::<IpNet>(&items_of(config, key)));
         if cidrs.any(|cidr| !network.cidrs.contains(&cidr)) {
             network.cidrs = specified.cidrs;
         }
+
         network.services.retain(|service| {
             let key = if *service == NodeService::EmbeddedRegistry {
                 "embedded-registry"
@@ -134,6 +137,7 @@ impl K3sSettings {
             config.get(key).is_none()
         });
         network.services.extend(specified.services);
+
         for key in k3s_keys::NETWORK {
             self.config.remove(key);
         }

@@ -122,10 +122,12 @@ impl EnvFile {
                 value.replace('\\', r"\\").replace('"', "\\\"")
             )
         };
+
         let current = self.entries.iter().filter_map(|entry| value_of(entry, key));
         if current.eq([value]) {
             return;
         }
+
         let mut last_first = self.entries.iter().rev();
         let following = last_first.position(|entry| value_of(entry, key).is_some());
         // An unterminated value at the end of the file would absorb an appended line.
@@ -134,6 +136,7 @@ impl EnvFile {
             .last()
             .is_some_and(|last| is_unterminated(last));
         let following = following.unwrap_or(usize::from(ends_open));
+
         self.unset(key);
         self.entries.insert(self.entries.len() - following, line);
     }
@@ -168,6 +171,7 @@ impl EnvFile {
 fn mask_addresses(line: &str) -> String {
     let mut parts = line.split("://");
     let mut masked = parts.next().unwrap_or_default().to_owned();
+
     for part in parts {
         masked.push_str("://");
         let end = part
@@ -183,6 +187,7 @@ fn mask_addresses(line: &str) -> String {
         }
         masked.push_str(rest);
     }
+
     masked
 }
 
@@ -199,6 +204,7 @@ fn take_value(text: &str) -> (String, &str) {
     // After the first unquoted character, quotes have no special meaning.
     let mut is_bare = false;
     let mut characters = text.chars();
+
     while let Some(c) = characters.next() {
         match (quote, c) {
             (None, '\n') => break,
@@ -223,6 +229,7 @@ fn take_value(text: &str) -> (String, &str) {
         }
         length = value.len();
     }
+
     value.truncate(length);
     (value, characters.as_str())
 }

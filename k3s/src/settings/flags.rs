@@ -88,6 +88,7 @@ impl K3sFlags {
                 }
                 continue;
             }
+
             let desired: Vec<String> = other
                 .0
                 .iter()

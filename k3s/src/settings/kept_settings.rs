@@ -91,10 +91,12 @@ impl KeptSetting {
     ) -> Result<()> {
         let before = sources.evaluate()?;
         let file_key = self.file_key().filter(|key| before.value(key).is_some());
+
         config.set(self.key(), K3sValue::One(value.to_owned()));
         if let Some(key) = file_key {
             config.set(key, K3sValue::One(String::new()));
         }
+
         // The other sources are valid, so only a second spelling of the key can be an error.
         let after = sources.clone().with_file(path, &config.to_yaml());
         let after = after.evaluate().map_err(|e| {
@@ -162,6 +164,7 @@ impl KeptValues {
                 changes.push((setting, token_text(desired, joins).to_owned()));
             }
         }
+
         if let Some(on) = self.secrets_encryption
             && current.is_true("secrets-encryption") != on
         {

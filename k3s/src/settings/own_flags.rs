@@ -48,6 +48,7 @@ impl OwnFlags<'_> {
     pub(crate) fn flags(&self) -> Result<K3sFlags> {
         let settings = self.settings;
         let mut flags = K3sFlags::default();
+
         if settings.role == Role::Server {
             if settings.first {
                 flags.add("--cluster-init");
@@ -61,6 +62,7 @@ impl OwnFlags<'_> {
                 flags.merge(&K3sFlags::from_iter(WITNESS));
             }
         }
+
         if self.configured("node-ip").is_empty() {
             let addresses: Vec<String> = self.node_ips()?.iter().map(ToString::to_string).collect();
             flags.add(&format!("--node-ip={}", addresses.join(",")));
@@ -69,6 +71,7 @@ impl OwnFlags<'_> {
         if settings.host.uses_docker() {
             flags.add("--docker");
         }
+
         if settings.node_ip.is_ipv6() && settings.role == Role::Server {
             // The default networks of k3s are IPv4 networks.
             for (key, default) in CIDR_KEYS.into_iter().zip(default_cidrs(true)) {
@@ -77,6 +80,7 @@ impl OwnFlags<'_> {
                 }
             }
         }
+
         Ok(self.without_superseded(&flags))
     }
 
@@ -167,6 +171,7 @@ impl OwnFlags<'_> {
         let settings = self.settings;
         let own = settings.node_ip;
         let is_other_family = |address: &IpAddr| address.is_ipv6() != own.is_ipv6();
+
         // An address that is already in use takes precedence, so that the choice is stable.
         let mut present: Vec<IpAddr> = parse_items(&self.present.values("node-ip"));
         present.retain(|address| settings.addresses.contains(address));
@@ -176,10 +181,12 @@ impl OwnFlags<'_> {
         {
             return Ok(present);
         }
+
         let networks: Vec<IpAddr> = self.cidrs().iter().map(IpNet::addr).collect();
         if networks.iter().all(is_other_family) || !networks.iter().any(is_other_family) {
             return Ok(vec![own]);
         }
+
         let mut candidates = present.iter().chain(&settings.addresses).copied();
         let other = candidates.find(is_other_family).ok_or_else(|| {
             let family = if own.is_ipv6() { "IPv4" } else { "IPv6" };
@@ -192,6 +199,7 @@ impl OwnFlags<'_> {
                  the k3s setting `node-ip`"
             ))
         })?;
+
         Ok(if networks.first().is_some_and(is_other_family) {
             vec![other, own]
         } else {

@@ -29,6 +29,7 @@ pub async fn flags_of_the_other_role(
         Role::Server
     };
     let unknown = unknown_flags(machine, binary, role, flags).await?;
+
     match unknown_flags(machine, binary, other, &unknown)
         .await?
         .iter()
@@ -48,6 +49,7 @@ pub async fn flags_of_the_other_role(
                     .await?
                     .stdout;
             }
+
             let e = Error::invalid(format!("unknown k3s flag {name}"));
             Err(
                 match nearest_word(
@@ -76,6 +78,7 @@ pub async fn unknown_flags(
 ) -> Result<K3sFlags> {
     let mut unknown = Vec::new();
     let mut known = flags.iter().collect::<Vec<_>>();
+
     while !known.is_empty() {
         let words: Vec<&str> = [role.as_str()]
             .into_iter()
@@ -88,6 +91,7 @@ pub async fn unknown_flags(
         if output.code == Some(0) {
             break;
         }
+
         let reason = parse_usage_error(&output.stdout).unwrap_or(output.stderr.trim());
         let name = reason.strip_prefix(UNDEFINED_FLAG_PREFIX);
         let (rejected, rest): (Vec<&str>, Vec<&str>) = known
@@ -99,9 +103,11 @@ pub async fn unknown_flags(
                     .hint(format!("check these flags: {}", K3sFlags::from_iter(rest))),
             );
         }
+
         unknown.extend(rejected);
         known = rest;
     }
+
     Ok(unknown.into_iter().collect())
 }
 
@@ -112,6 +118,7 @@ pub async fn unknown_flags(
 /// Returns `Refused` for an unknown key. The error names the file.
 pub async fn check_agent_files(k3s: &K3sHost, binary: &Path) -> Result<()> {
     let files = HostConfig::read(k3s, Role::Agent)?.file_settings()?;
+
     // The values can be secrets, and a command line is public. 0 is valid for every type of flag.
     let placeholder = |key: &str| match key {
         // k3s unpacks itself into this directory, even for `--help`.
@@ -120,6 +127,7 @@ pub async fn check_agent_files(k3s: &K3sHost, binary: &Path) -> Result<()> {
     };
     let flags: K3sFlags = files.keys().map(placeholder).collect();
     let unknown = unknown_flags(k3s, binary, Role::Agent, &flags).await?;
+
     let Some(key) = unknown.iter().next().map(name_of) else {
         return Ok(());
     };

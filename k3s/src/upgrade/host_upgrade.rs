@@ -179,12 +179,15 @@ impl K3sUpgrade {
                 .hint("run `smartup doctor --local` on this host"));
             }
         }
+
         if !self.replaces_binary(host).await? {
             return Ok(());
         }
+
         let flags = effective_settings(&self.k3s, self.role)?.flags();
         check_kubelet_cgroups(&self.k3s, &self.version, &flags)?;
         self.refuse_unknown(&removed_arguments(&self.version, &flags))?;
+
         let name = self.k3s.node_name()?.to_string();
         match self.role {
             Role::Server => {
@@ -200,6 +203,7 @@ impl K3sUpgrade {
                     .map(RunningNode::try_from)
                     .collect::<Result<_>>()?;
                 may_change_server(&name, &self.version, &running)?;
+
                 if self.k3s.uses_sqlite()? {
                     return Ok(());
                 }
@@ -238,6 +242,7 @@ impl K3sUpgrade {
         if !self.replaces_binary(host).await? {
             return Ok(());
         }
+
         self.source = download_source(&self.k3s, host, &self.source).await?;
         let file = match &self.source {
             K3sSource::File(path) | K3sSource::Sent { path, .. } => path.clone(),
@@ -247,6 +252,7 @@ impl K3sUpgrade {
                 ));
             }
         };
+
         let verification = match version_of(&self.k3s, &file).await {
             Some(version) if version == self.version => self.check_flags_supported(&file).await,
             Some(version) => Err(Error::refused(format!(
@@ -307,6 +313,7 @@ impl K3sUpgrade {
         if self.role == Role::Agent || !self.replaces_binary(host).await? {
             return Ok(());
         }
+
         match removed_apis_in_use(&self.k3s, &self.version).await {
             Ok(used) if used.is_empty() => {}
             Ok(used) => {
@@ -333,6 +340,7 @@ impl K3sUpgrade {
                 None,
             ),
         }
+
         Ok(())
     }
 

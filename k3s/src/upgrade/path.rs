@@ -33,6 +33,7 @@ pub fn plan_upgrade_path(
         .ok_or_else(|| Error::failed("the cluster has no server nodes"))?
         .clone();
     let mut path: Vec<UpgradeLeg> = Vec::new();
+
     while server < *target {
         let next = next_release(&server, target, available)?;
         if let Some(old) = agent.take_if(|old| !may_keep_agent(&next, old)) {
@@ -61,12 +62,14 @@ pub fn plan_upgrade_path(
             }
             continue;
         }
+
         path.push(UpgradeLeg {
             version: next.clone(),
             agents: false,
         });
         server = next;
     }
+
     match path.last_mut() {
         Some(last) => last.agents = true,
         None => path.push(UpgradeLeg {
@@ -92,6 +95,7 @@ fn next_release(
     if current.minor() == target.minor() {
         return Ok(target.clone());
     }
+
     let (major, minor) = current.minor();
     let next = (major, minor + 1);
     // The last patch releases of a minor version prepare etcd for the next minor version.
@@ -108,6 +112,7 @@ fn next_release(
                 )
             });
     }
+
     if next == target.minor() {
         return Ok(target.clone());
     }

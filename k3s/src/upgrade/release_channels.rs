@@ -51,6 +51,7 @@ impl ReleaseChannels {
             ))
             .hint("use an HTTPS mirror, or specify an exact k3s version"));
         }
+
         let client =
             http_client::for_release_channels().context("cannot create an HTTPS client")?;
         Self::fetch(&client, &url).await
@@ -65,6 +66,7 @@ impl ReleaseChannels {
             let response = client.get(url).send().await?.error_for_status()?;
             response.text().await
         };
+
         let text = download.await.map_err(|e| {
             Error::failed(format!(
                 "cannot download the k3s release channels from {url}"

@@ -72,6 +72,7 @@ pub fn may_change_server(name: &str, to: &K3sVersion, nodes: &[RunningNode]) -> 
         if node.name == name {
             check_forward(name, &node.version, to)?;
         }
+
         let node_name = &node.name;
         let version = &node.version;
         match node.role {
@@ -107,6 +108,7 @@ pub fn may_change_server(name: &str, to: &K3sVersion, nodes: &[RunningNode]) -> 
             Role::Server | Role::Agent => {}
         }
     }
+
     Ok(())
 }
 
@@ -124,6 +126,7 @@ pub fn may_join(
 ) -> Result<()> {
     let newer = own.minor() > cluster.minor();
     let older = own.minor() < cluster.minor();
+
     let reason = match role {
         Role::Server if newer || older => {
             "a joining server must have the same minor version as the existing servers"
@@ -136,6 +139,7 @@ pub fn may_join(
         }
         Role::Server | Role::Agent => return Ok(()),
     };
+
     Err(Error::refused(format!(
         "cannot join with k3s {own} while the servers run {cluster}: {reason}"
     ))
@@ -198,6 +202,7 @@ pub fn may_change_etcd(to: &K3sVersion, members: &[MemberState]) -> Result<()> {
     else {
         return Ok(());
     };
+
     for member in members {
         let name = &member.name;
         let Some(version) = member.status.as_ref().map(|status| &status.version) else {
@@ -223,6 +228,7 @@ pub fn may_change_etcd(to: &K3sVersion, members: &[MemberState]) -> Result<()> {
             )));
         }
     }
+
     Ok(())
 }
 

@@ -37,10 +37,12 @@ impl DisruptionBudget {
             .and_then(|s| s.selector)
             .and_then(|s| Selector::try_from(s).ok());
         let selector = selector.filter(|s| empty_selects_all || !s.selects_all());
+
         let status = pdb.status.unwrap_or_default();
         let healthy = status.current_healthy;
         let needed = status.desired_healthy;
         let allowed = status.disruptions_allowed;
+
         Self {
             namespace,
             name,

@@ -103,6 +103,7 @@ pub async fn drain_node(
         .clone()
         .within(options.timeout, Duration::ZERO);
     let mut session = DrainSession::new(client, node, &rules);
+
     let pods = session
         .list_pods(PodSource::Fresh)
         .await
@@ -136,6 +137,7 @@ pub async fn drain_node(
             session.run_until(deadline, options.timeout, report).await.map(|skipped| (cordon, skipped))
         } => outcome,
     };
+
     match outcome {
         Ok((cordon, skipped)) => Ok(DrainResult {
             cordon,
@@ -173,6 +175,7 @@ pub async fn preview_drain(client: &Client, node: &str, rules: &DrainRules) -> R
     if !is_cordoned(client, node).await? {
         changes.push(format!("cordon node {node}"));
     }
+
     let session = DrainSession::new(client, node, rules);
     let pods = session.list_pods(PodSource::Fresh).await;
     let pods = pods.map_err(|e| session.list_error(&e))?;
@@ -191,6 +194,7 @@ pub async fn preview_drain(client: &Client, node: &str, rules: &DrainRules) -> R
             }
         });
     }
+
     changes.extend(obstacles.waits().map(|wait| format!("wait: {wait}")));
     Ok(changes)
 }
@@ -256,6 +260,7 @@ fn refuse_blocked(node: &str, plan: &DrainPlan<'_>) -> Result<()> {
     if plan.blocked.is_empty() {
         return Ok(());
     }
+
     if unmanaged {
         let names: Vec<String> = plan
             .blocked
@@ -268,6 +273,7 @@ fn refuse_blocked(node: &str, plan: &DrainPlan<'_>) -> Result<()> {
         ))
         .hint("move or delete the pods, or pass --force to delete the pods permanently"));
     }
+
     let names: Vec<String> = plan
         .blocked
         .iter()
@@ -450,6 +456,7 @@ impl DrainSession {
                     .push(message.unwrap_or_else(|| format!("{name}: {reason}")));
             }
         }
+
         found.irreplaceable = irreplaceable.into_values().collect();
         Ok(found)
     }
@@ -654,14 +661,17 @@ impl DrainSession {
             for message in progress.evicted_jobs.iter().chain(&progress.not_replaced) {
                 report(message);
             }
+
             if progress.is_done() {
                 return Ok(progress.skipped);
             }
+
             let text = progress.describe();
             if text != last_message {
                 report(&text);
                 last_message = text;
             }
+
             let now = Instant::now();
             if now >= deadline {
                 return Err(progress.timeout_error(&self.node, timeout));
@@ -687,9 +697,11 @@ impl DrainSession {
             &self.rules,
             Timestamp::now(),
         );
+
         self.initial_uids
             .get_or_insert_with(|| pods.iter().filter_map(ResourceExt::uid).collect());
         refuse_blocked(&self.node, &plan)?;
+
         let mut progress = DrainProgress {
             skipped: plan.skipped,
             ..DrainProgress::default()
@@ -707,6 +719,7 @@ impl DrainSession {
         let (mut refused, due): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|pod| self.awaits_retry(pod));
         let responses = evict_pods(&self.client, due, &self.rules, EvictionMode::Real).await;
+
         let before = refused.len();
         for (pod, response) in responses {
             let uid = pod.uid().unwrap_or_default();
@@ -746,12 +759,14 @@ impl DrainSession {
                 }
             }
         }
+
         if refused.len() > before {
             // Refresh the budgets so that the status matches the new rejections. If the list fails,
             // the API's error messages are shown instead.
             let budgets = budget::list_budgets(&self.client, &refused).await;
             self.budgets = budgets.unwrap_or_default();
         }
+
         for pod in refused {
             if let Some(budget_blocked) = describe_blocking_budgets(pod, &self.budgets) {
                 progress.budget_blocked.push(budget_blocked);
@@ -765,6 +780,7 @@ impl DrainSession {
                     .push(format!("{}: {reason}", PodName::of_pod(pod)));
             }
         }
+
         progress.awaited.extend(
             plan.terminating
                 .into_iter()
@@ -833,6 +849,7 @@ async fn evict_pod(
         preconditions: Some(preconditions),
         ..DeleteParams::default()
     };
+
     if rules.disable_eviction {
         if mode == EvictionMode::DryRun {
             return Ok(());
@@ -842,12 +859,14 @@ async fn evict_pod(
             .await
             .map(drop);
     }
+
     let options = DeleteParams {
         dry_run: mode == EvictionMode::DryRun,
         ..params
     };
     let eviction =
         json!({ "metadata": { "namespace": namespace, "name": name }, "deleteOptions": options });
+
     let request = http::Request::post(format!(
         "/api/v1/namespaces/{namespace}/pods/{name}/eviction"
     ))
@@ -886,12 +905,14 @@ impl EvictionResponse {
                 Self::Denied(reason)
             };
         };
+
         let (causes, retry_after) = status
             .details
             .as_ref()
             .map_or((&[][..], 0), |d| (&d.causes[..], d.retry_after_seconds));
         let budget = causes.iter().find(|c| c.reason == "DisruptionBudget");
         let reason = budget.map_or_else(|| describe_api_error(&e), |c| c.message.clone());
+
         match status.code {
             404 | 409 => Self::Gone,
             // The deletion of the namespace also deletes the pod.

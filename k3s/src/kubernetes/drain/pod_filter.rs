@@ -224,6 +224,7 @@ fn skip_reason(
             .as_ref()
             .is_none_or(|uid| !initial_uids.contains(uid))
     });
+
     if rules.needed.contains(&PodName::of_pod(pod)) {
         Some(SkipReason::Needed)
     } else if is_probe_pod(pod) {

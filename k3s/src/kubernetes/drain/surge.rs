@@ -241,6 +241,7 @@ impl Surges {
             }
             Err(e) => (Stage::Evictable, SurgeStep::Skip(describe_api_error(&e))),
         };
+
         self.stages.insert(uid, stage);
         step
     }
@@ -352,6 +353,7 @@ pub(super) async fn restore_pods(client: &Client, node: &str) -> Result<()> {
                 restored => restored?,
             }
         }
+
         Ok::<(), kube::Error>(())
     };
 
