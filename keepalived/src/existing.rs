@@ -42,6 +42,7 @@ pub(crate) fn examine_config(text: &str, vip: IpAddr) -> ExistingConfig {
     if words.is_empty() {
         return ExistingConfig::Empty;
     }
+
     let mut found = Vec::new();
     for (n, word) in words.iter().enumerate() {
         if let Some((keyword, count)) = BLOCK_KEYWORDS.iter().find(|(k, _)| k == word) {
@@ -54,6 +55,7 @@ pub(crate) fn examine_config(text: &str, vip: IpAddr) -> ExistingConfig {
             found.push((*keyword, name));
         }
     }
+
     let vips = virtual_addresses(&words);
     let sample_servers = found
         .iter()
@@ -68,12 +70,14 @@ pub(crate) fn examine_config(text: &str, vip: IpAddr) -> ExistingConfig {
     {
         return ExistingConfig::Sample;
     }
+
     if let [("vrrp_instance", name)] = found.as_slice()
         && vips.len() == 1
         && vips.iter().all(|word| parse_address(word) == Some(vip))
     {
         return ExistingConfig::SameVip(name.join(" "));
     }
+
     if found.is_empty() {
         found = vec![("global_defs", Vec::new())];
     }
@@ -107,6 +111,7 @@ pub(crate) fn parse_vrrp_settings(text: &str) -> Option<VrrpSettings> {
         word_after(&words, "advert_int").unwrap_or("1"),
     )?)
     .ok()?;
+
     let version = match word_after(&words, "version")
         .or_else(|| word_after(&words, "vrrp_version"))
         .unwrap_or("2")
@@ -118,6 +123,7 @@ pub(crate) fn parse_vrrp_settings(text: &str) -> Option<VrrpSettings> {
         }
         _ => return None,
     };
+
     let peers = words
         .iter()
         .position(|w| *w == "unicast_peer")
@@ -128,6 +134,7 @@ pub(crate) fn parse_vrrp_settings(text: &str) -> Option<VrrpSettings> {
         .take_while(|w| **w != "}")
         .filter_map(|w| w.parse().ok())
         .collect();
+
     Some(VrrpSettings {
         version,
         router_id,

@@ -89,6 +89,7 @@ pub async fn find_vip_holder(
             source => Ok(Some(source)),
         };
     }
+
     match wire::who_has(machine, interface, vip, ProbePace::Quick)
         .await?
         .into_iter()
@@ -126,6 +127,7 @@ async fn find_neighbour(
             Duration::from_secs(10),
         )
         .await?;
+
     let text = if out.stdout.trim().is_empty() {
         "[]"
     } else {

@@ -42,6 +42,7 @@ pub async fn networkd_plan(host: &Host, interface: &InterfaceName) -> Result<Ste
     if !host.systemd.is_running(UNIT).await? {
         return Ok(plan);
     }
+
     let status = match link_status(host, interface).await {
         Ok(status) => status,
         Err(error) => {
@@ -60,6 +61,7 @@ pub async fn networkd_plan(host: &Host, interface: &InterfaceName) -> Result<Ste
     let Some(network_file) = network_file_in(&status) else {
         return Ok(plan);
     };
+
     let drop_in = drop_in_directory(CONFIG_DIRECTORY, network_file).join(DROP_IN);
     match decide(&read_config(host, network_file)?, &drop_in) {
         Decision::WriteDropIn => {
@@ -79,6 +81,7 @@ pub async fn networkd_plan(host: &Host, interface: &InterfaceName) -> Result<Ste
             )),
         ),
     }
+
     Ok(plan)
 }
 
@@ -125,6 +128,7 @@ fn read_config(machine: &Machine, network_file: &Path) -> Result<Vec<(PathBuf, S
             }
         }
     }
+
     let mut files = Vec::new();
     for path in std::iter::once(network_file.to_owned()).chain(drop_ins.into_values()) {
         if let Some(file) = machine.fs.read_optional(&path)? {

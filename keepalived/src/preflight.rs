@@ -48,6 +48,7 @@ pub async fn preflight(host: &Host, settings: &KeepalivedSettings) -> Vec<Prefli
         }
         Err(e) => PreflightFinding::fail(PreflightCheck::Keepalived, e),
     }];
+
     found.push(
         match check_replaceable(
             host,
@@ -76,6 +77,7 @@ pub async fn wire_preflight(
         Ok(has_ca) => has_ca && !host.journal.has_written(Path::new(paths::CONFIG)),
         Err(e) => return vec![PreflightFinding::fail(PreflightCheck::Vip, &e)],
     };
+
     let check = |observation: &WireObservation| {
         let found = check_wire(settings, joining, observation);
         if is_takeover {
@@ -84,6 +86,7 @@ pub async fn wire_preflight(
             found
         }
     };
+
     match is_running_for_cluster(host, settings).await {
         Err(e) => vec![PreflightFinding::fail(PreflightCheck::Vip, &e)],
         Ok(true) => vec![PreflightFinding::ok(
@@ -152,6 +155,7 @@ async fn observe_wire(
     // A VIP that an interrupted run of smartup left on this host is not a conflict.
     let has_unmanaged_vip =
         host.facts.has_address(vip) && !host.journal.has_written(Path::new(paths::CONFIG));
+
     let timeout = settings.vrrp.advert_interval.listen_duration();
     let count = AtomicUsize::new(0);
     let is_done = move |h: &ObservedRouter| {
@@ -159,6 +163,7 @@ async fn observe_wire(
             && h.advertisement.addresses.contains(&vip)
             && count.fetch_add(1, Ordering::Relaxed) + 1 >= SUFFICIENT_ADVERTISEMENTS
     };
+
     let (claims, routers) = tokio::try_join!(
         wire::who_has(
             host,
@@ -174,6 +179,7 @@ async fn observe_wire(
     )?;
     let claims =
         wire::without_sibling_nics(host, &settings.interface, vip, claims, &routers).await?;
+
     Ok(WireObservation {
         has_unmanaged_vip,
         claims,
@@ -218,6 +224,7 @@ pub(crate) fn check_replaceable(
     if host.journal.has_written(path) && host.fs.exists(paths::DROP_IN)? {
         return Ok(());
     }
+
     let Some(file) = host.fs.read_optional(path)? else {
         return Ok(());
     };
@@ -225,6 +232,7 @@ pub(crate) fn check_replaceable(
     if text == settings.render_config(release)? {
         return Ok(());
     }
+
     match examine_config(&text, settings.vip.addr()) {
         ExistingConfig::Empty | ExistingConfig::Sample => Ok(()),
         // smartup takes over only with identical VRRP settings, so that migrated and unmigrated

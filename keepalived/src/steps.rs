@@ -35,6 +35,7 @@ const ADDRESS_PROTOCOL: &str = "18\tkeepalived\t# added by keepalived\n";
 pub fn plan(settings: &KeepalivedSettings) -> Result<(StepPlan, StepPlan)> {
     let mut plan = StepPlan::default();
     let mut start = StepPlan::default();
+
     plan.push(FileStep::new(paths::CHECK, settings.check_script()?).with_mode(0o755));
     plan.push(FileStep::new(settings.k3s_drop_in_path(), k3s_drop_in()?));
     plan.push(FileStep::new(paths::DROP_IN, drop_in()?));
@@ -49,6 +50,7 @@ pub fn plan(settings: &KeepalivedSettings) -> Result<(StepPlan, StepPlan)> {
     plan.push(StateFileStep {
         k3s_unit: settings.k3s_unit.clone(),
     });
+
     start.push(UnitStep {
         unit: paths::UNIT.into(),
         on_change: OnChange::Reload,
@@ -93,6 +95,7 @@ impl ConfigStep {
         let Some(binary) = version::find_binary(machine)? else {
             return Ok(());
         };
+
         // keepalived rejects a script below a world-writable directory such as /tmp.
         let temporary = machine
             .fs
@@ -112,6 +115,7 @@ impl ConfigStep {
                 Duration::from_secs(20),
             )
             .await?;
+
         if out.success() {
             return Ok(());
         }
@@ -238,6 +242,7 @@ impl Step for StateFileStep {
         let Some(text) = self.desired_content(host).await? else {
             return Ok(());
         };
+
         let directory = Path::new(paths::STATE_DIRECTORY);
         host.fs
             .create_dir_all(directory)
@@ -246,8 +251,10 @@ impl Step for StateFileStep {
                     .set_permissions(directory, fs::Permissions::from_mode(0o755))
             })
             .context(format!("cannot create directory {}", directory.display()))?;
+
         host.fs
             .write_atomically(Path::new(paths::STATE), text.as_bytes(), 0o644)?;
+
         if host.selinux() != SeLinux::Disabled {
             let out = host
                 .run(

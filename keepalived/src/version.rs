@@ -60,6 +60,7 @@ pub(crate) async fn installed_release(machine: &Machine) -> Result<Option<Keepal
     let Some(binary) = find_binary(machine)? else {
         return Ok(None);
     };
+
     let out = machine
         .run(
             &binary.to_string_lossy(),

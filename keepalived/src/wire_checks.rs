@@ -97,6 +97,7 @@ fn check_vip_for_init(
     if observation.has_unmanaged_vip {
         return vip_already_assigned(vip);
     }
+
     if !vip_routers.is_empty() {
         let message = format!(
             "the VIP {vip} is already in use by a VRRP router: {}",
@@ -106,6 +107,7 @@ fn check_vip_for_init(
              VIP for a new cluster";
         return PreflightFinding::fail(PreflightCheck::Vip, &Error::refused(message).hint(hint));
     }
+
     if !observation.claims.is_empty() {
         return vip_taken(vip, &observation.claims);
     }
@@ -126,6 +128,7 @@ fn check_vip_for_join(
     if observation.has_unmanaged_vip {
         return vip_already_assigned(vip);
     }
+
     let advertisers: BTreeSet<MacAddress> = vip_routers.iter().map(|h| h.mac).collect();
     let replies: Vec<AddressClaim> = observation
         .claims
@@ -138,6 +141,7 @@ fn check_vip_for_join(
         .filter(|c| !advertisers.contains(&c.mac))
         .cloned()
         .collect();
+
     if replies.is_empty() && vip_routers.is_empty() {
         return PreflightFinding::ok(
             PreflightCheck::Vip,
@@ -155,6 +159,7 @@ fn check_vip_for_join(
             &Error::refused(message).hint(UNICAST_PEER_HINT),
         );
     }
+
     if vip_routers.is_empty() {
         let message = format!(
             "the VIP {vip} is held by {}, but no VRRP advertisements were received for the VIP",
@@ -171,6 +176,7 @@ fn check_vip_for_join(
     if !conflicts.is_empty() {
         return vip_taken(vip, &conflicts);
     }
+
     let holders: BTreeSet<IpAddr> = vip_routers
         .iter()
         .filter(|h| h.advertisement.priority > 0)
@@ -189,6 +195,7 @@ fn check_vip_for_join(
             "check that the firewalls of these hosts allow VRRP (IP protocol 112)",
         );
     }
+
     PreflightFinding::ok(
         PreflightCheck::Vip,
         format!("the VIP {vip} is held by a server of the cluster"),
@@ -225,6 +232,7 @@ fn router_id(settings: &KeepalivedSettings, other_routers: &[&ObservedRouter]) -
             format!("VRRP router ID {id} is not used by another router on the local network"),
         );
     }
+
     let message = format!(
         "VRRP router ID {id} is already in use: {}",
         join_routers(&conflicting)
@@ -248,6 +256,7 @@ fn vrrp_match(settings: &KeepalivedSettings, vip_routers: &[&ObservedRouter]) ->
         .filter(|h| !settings_match(settings, &h.advertisement))
         .copied()
         .collect();
+
     if !differing.is_empty() {
         let wrong_password = differing.iter().any(|h| {
             h.advertisement.version == vrrp.version.number()
@@ -274,6 +283,7 @@ fn vrrp_match(settings: &KeepalivedSettings, vip_routers: &[&ObservedRouter]) ->
             &Error::refused(message).hint(hint),
         );
     }
+
     if vip_routers.is_empty() {
         let hint = "run `smartup status --local` on the servers to check that a server holds the \
             VIP. Also check that the network allows multicast";
@@ -286,6 +296,7 @@ fn vrrp_match(settings: &KeepalivedSettings, vip_routers: &[&ObservedRouter]) ->
             hint,
         );
     }
+
     PreflightFinding::ok(
         PreflightCheck::VrrpMatch,
         format!(

@@ -36,10 +36,12 @@ pub(super) fn read_claim(packet: &[u8], address: Ipv4Addr) -> Option<AddressClai
     if packet[..6] != HEADER {
         return None;
     }
+
     let operation = u16::from_be_bytes([packet[6], packet[7]]);
     let mac = MacAddress(*packet[8..].first_chunk()?);
     let sender = ipv4_at(packet, 14)?;
     let target = ipv4_at(packet, 24)?;
+
     let kind = if sender == address {
         ClaimKind::Holds
     } else if operation == REQUEST && sender.is_unspecified() && target == address {

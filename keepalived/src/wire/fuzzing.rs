@@ -12,16 +12,19 @@ pub fn read_packet(packet: &[u8]) {
     read_any(packet);
     let source = Ipv6Addr::LOCALHOST;
     let group = Ipv6Addr::UNSPECIFIED;
+
     for (protocol, offset) in [(vrrp::PROTOCOL, 6), (ndp::PROTOCOL, 2)] {
         let mut payload = packet.to_vec();
         let Some(sum) = payload.get_mut(offset..offset + 2) else {
             continue;
         };
         sum.fill(0);
+
         let length = u16::try_from(payload.len()).unwrap_or(u16::MAX);
         let head = pseudo_header(source.into(), group.into(), protocol, length);
         let sum = internet_checksum(&[&head, &payload]).to_be_bytes();
         payload[offset..offset + 2].copy_from_slice(&sum);
+
         read_any(&v6_packet(source, group, protocol, &payload));
     }
 }

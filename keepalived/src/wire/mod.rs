@@ -145,6 +145,7 @@ fn probe_address(
     let mut claims = Vec::new();
     for n in 1..=PROBE_COUNT {
         socket.send(to, &packet)?;
+
         let deadline = Instant::now()
             + if n < PROBE_COUNT {
                 interval
@@ -159,6 +160,7 @@ fn probe_address(
             claims.extend(claim.filter(|c| c.mac != own_mac));
         }
     }
+
     claims.sort();
     claims.dedup();
     Ok(claims)
@@ -212,6 +214,7 @@ fn receive_advertisements(
         let Some(advertisement) = vrrp::parse_advertisement(&received.packet) else {
             continue;
         };
+
         let router = ObservedRouter {
             mac: MacAddress(received.from),
             advertisement,
@@ -224,6 +227,7 @@ fn receive_advertisements(
             break;
         }
     }
+
     Ok(routers)
 }
 

@@ -21,6 +21,7 @@ const TARGET_LINK_LAYER: u8 = 2;
 pub(super) fn build_probe(address: Ipv6Addr) -> (MacAddress, Vec<u8>) {
     let [.., high, low] = address.segments();
     let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | (high & 0xff), low);
+
     let mut message = [&[SOLICITATION, 0, 0, 0, 0, 0, 0, 0][..], &address.octets()].concat();
     let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
     let sum = internet_checksum(&[
@@ -28,6 +29,7 @@ pub(super) fn build_probe(address: Ipv6Addr) -> (MacAddress, Vec<u8>) {
         &message,
     ]);
     message[2..4].copy_from_slice(&sum.to_be_bytes());
+
     let octets = group.octets();
     (
         MacAddress([0x33, 0x33, octets[12], octets[13], octets[14], octets[15]]),
@@ -52,8 +54,10 @@ pub(super) fn read_claim(
     {
         return None;
     }
+
     let message: &[u8; 24] = ip.payload.first_chunk()?;
     let target = Ipv6Addr::from(*message[8..].first_chunk::<16>()?);
+
     match message[0] {
         ADVERTISEMENT if target == address => {
             let mac = target_link_layer(ip.payload.get(24..)?).unwrap_or(from);

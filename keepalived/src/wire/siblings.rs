@@ -31,8 +31,10 @@ pub async fn without_sibling_nics(
     if vip.is_ipv6() {
         return Ok(claims);
     }
+
     let own = own_macs(machine)?;
     claims.retain(|claim| !own.contains(&claim.mac.to_string()));
+
     let advertisers = Advertisers::of(vip, routers);
     for source in &advertisers.sources {
         if advertisers.explain_all(&claims) {

@@ -66,12 +66,14 @@ impl fmt::Debug for ObservedPassword {
 pub(super) fn parse_advertisement(packet: &[u8]) -> Option<VrrpAdvertisement> {
     let ip = on_link(packet, PROTOCOL)?;
     let header: &[u8; 8] = ip.payload.first_chunk()?;
+
     let version = header[0] >> 4;
     let kind = header[0] & 15;
     let count = usize::from(header[3]);
     if kind != ADVERTISEMENT || header[1] == 0 {
         return None;
     }
+
     let width = if ip.source.is_ipv4() { 4 } else { 16 };
     let addresses = ip
         .payload
@@ -79,6 +81,7 @@ pub(super) fn parse_advertisement(packet: &[u8]) -> Option<VrrpAdvertisement> {
         .chunks_exact(width)
         .filter_map(read_address)
         .collect();
+
     let (interval, password) = match version {
         2 if ip.source.is_ipv4() && has_plain_checksum(&ip) => {
             let password = ip
@@ -101,6 +104,7 @@ pub(super) fn parse_advertisement(packet: &[u8]) -> Option<VrrpAdvertisement> {
         }
         _ => return None,
     };
+
     Some(VrrpAdvertisement {
         source: ip.source,
         version,
