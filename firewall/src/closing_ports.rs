@@ -18,6 +18,7 @@ pub(crate) async fn closing_ports(
 ) -> Result<Vec<StateChange>> {
     let required = rules.required_rules();
     let ssh_ports = ssh::ssh_ports(machine).await?;
+
     let mut closing = BTreeMap::new();
     for listener in engine::listeners(machine)? {
         let port = listener.port;
@@ -26,6 +27,7 @@ pub(crate) async fn closing_ports(
             closing.entry((port, protocol.as_str())).or_insert(listener);
         }
     }
+
     Ok(closing
         .iter()
         .map(|((port, protocol), listener)| {

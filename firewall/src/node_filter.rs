@@ -217,6 +217,7 @@ impl NodeFilterLoader {
         {
             return Ok(false);
         }
+
         match &desired {
             Some(filter) => filter.load(machine).await?,
             None if machine.fs.exists(SAVED_RULES)? => {
@@ -224,11 +225,13 @@ impl NodeFilterLoader {
             }
             None => return Ok(false),
         }
+
         if open_etcd {
             let table = NodeFilter::TABLE;
             let rule = format!("insert rule inet {table} input tcp dport 2379-2380 accept");
             run_nft(machine, &[&rule]).await?;
         }
+
         self.etcd_is_open = open_etcd;
         self.listing = loaded_rules(machine).await?;
         self.filter = desired;

@@ -40,6 +40,7 @@ pub(crate) async fn active_firewalls(machine: &Machine) -> Vec<String> {
                 .map(|table| format!("nftables table '{table}' filters incoming traffic")),
         );
     }
+
     // `nft` may be missing, or the rules may be in the legacy iptables tables.
     for binary in [
         "iptables-legacy-save",
@@ -56,6 +57,7 @@ pub(crate) async fn active_firewalls(machine: &Machine) -> Vec<String> {
             found.push(format!("{tool} filters incoming traffic"));
         }
     }
+
     found
 }
 
@@ -160,8 +162,10 @@ pub(crate) fn nft_filters(json: &str) -> BTreeSet<String> {
     let Ok(all) = serde_json::from_str::<Ruleset>(json) else {
         return BTreeSet::new();
     };
+
     let mut tables: BTreeMap<String, BTreeMap<String, NftChain>> = BTreeMap::new();
     let mut input_chains: Vec<(String, String)> = Vec::new();
+
     for object in &all.nftables {
         let (o, chain) = match (&object.chain, &object.rule) {
             (Some(chain), _) => (chain, chain.name.clone()),
@@ -174,6 +178,7 @@ pub(crate) fn nft_filters(json: &str) -> BTreeSet<String> {
         if IGNORED_TABLES.iter().any(|t| name.starts_with(t)) {
             continue;
         }
+
         let id = format!("{family} {name}");
         let entry = tables
             .entry(id.clone())
@@ -186,6 +191,7 @@ pub(crate) fn nft_filters(json: &str) -> BTreeSet<String> {
         entry.refuses |= o.policy == "drop";
         collect_verdicts(&o.expr, entry);
     }
+
     input_chains
         .into_iter()
         .filter(|(table, chain)| may_refuse(&tables[table], chain))
@@ -237,6 +243,7 @@ pub(crate) fn iptables_filters(save: &str) -> bool {
             }
         }
     }
+
     may_refuse(&chains, "INPUT")
 }
 

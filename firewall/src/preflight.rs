@@ -28,6 +28,7 @@ async fn examine(host: &Host, rules: &FirewallRules) -> Result<PreflightFinding>
     if allowed.iter().any(|entry| entry.from == AllowedFrom::Nodes) {
         check_public_ports(rules, &ssh::ssh_ports(host).await?)?;
     }
+
     let firewalld = FirewalldStatus::of(host).await?;
     let ufw = ufw::is_active(host).await?;
     let mut others = Vec::new();
@@ -39,6 +40,7 @@ async fn examine(host: &Host, rules: &FirewallRules) -> Result<PreflightFinding>
             ufw::check_ipv6(host, rules)?;
         }
     }
+
     let detected = HostFirewalls {
         firewalld,
         ufw,
@@ -55,6 +57,7 @@ fn check_public_ports(rules: &FirewallRules, ssh_ports: &BTreeSet<u16>) -> Resul
     let api = (rules.role == Role::Server).then_some(("API", rules.port.get()));
     let health = rules.health.then_some(("health endpoint", HEALTH_PORT));
     let restricted = rules.node_only_ports();
+
     for (purpose, port) in ssh.chain(api).chain(health) {
         if restricted.iter().any(|spec| {
             spec.protocol == PortProtocol::Tcp && spec.ports.covers(PortRange::single(port))
@@ -143,6 +146,7 @@ impl HostFirewalls {
                 rules.summary_text()
             )));
         }
+
         let message = match self.firewalld {
             FirewalldStatus::Masked => return Err(masked_error()),
             FirewalldStatus::Running => "firewalld is running",
@@ -159,6 +163,7 @@ impl HostFirewalls {
         active
             .extend((self.firewalld == FirewalldStatus::Running).then_some("firewalld is running"));
         active.extend(self.ufw.then_some("ufw is active"));
+
         let disabled = format!(
             "firewall management is disabled ({})",
             mode_option(FirewallMode::None)

@@ -106,8 +106,10 @@ impl FirewallRules {
             .map(|entry| FirewallRule::from(entry.port));
         let networks = self.trusted.iter().map(IpNet::trunc);
         let networks = networks.map(|net| FirewallRule::Source { net });
+
         let cluster = self.cluster_rules();
         let mut required = without_duplicates(cluster.into_iter().chain(ports).chain(networks));
+
         if self.omits_node_ports {
             for spec in self.node_only_ports() {
                 required.retain(|rule| !rule.covers(&spec.into()));
@@ -127,6 +129,7 @@ impl FirewallRules {
         let mut restricted = vec![tcp(ETCD.0, ETCD.1), tcp(KUBELET, KUBELET)];
         restricted.extend(self.vxlan());
         restricted.extend(internal.iter().map(|entry| entry.port));
+
         let mut remaining = Vec::new();
         for PortSpec { ports, protocol } in restricted {
             let exempt: Vec<PortRange> = public
@@ -163,6 +166,7 @@ impl FirewallRules {
             NodeService::EmbeddedRegistry => Some(tcp(REGISTRY, REGISTRY)),
             NodeService::ExternalCni => None,
         });
+
         let ports = ports.into_iter().flatten().chain(services);
         let vrrp = self.vrrp.then_some(FirewallRule::Vrrp);
         vrrp.into_iter()

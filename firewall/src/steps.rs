@@ -45,6 +45,7 @@ const QUEUE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 pub async fn plan(host: &Host, rules: &FirewallRules) -> Result<StepPlan> {
     let mut plan = StepPlan::default();
     let rules = rules.clone();
+
     match Backend::detect(host, rules.settings.mode()).await? {
         None => {}
         Some(Backend::Ufw) => plan.push(UfwRulesStep { rules }),
@@ -62,6 +63,7 @@ pub async fn plan(host: &Host, rules: &FirewallRules) -> Result<StepPlan> {
             plan.push(OpenPortsStep { rules });
         }
     }
+
     Ok(plan)
 }
 
@@ -114,6 +116,7 @@ impl StartStep {
             offline::default_zone(host)
         );
         let zones = BTreeSet::from([interface_zone?, default_zone?]);
+
         for zone in &zones {
             for port in ports {
                 if !offline::allows_ssh(host, zone, *port).await? {
@@ -134,6 +137,7 @@ impl StartStep {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -223,8 +227,10 @@ impl Step for StartStep {
         if FirewalldStatus::of(host).await? == FirewalldStatus::Running {
             return self.wait_until_running(host).await;
         }
+
         let ports = ssh::ssh_ports(host).await?;
         self.allow_ssh(host, &ports).await?;
+
         let unit = host.systemd.unit_state(UNIT).await?;
         if !host
             .journal
@@ -242,9 +248,11 @@ impl Step for StartStep {
         if unit.load == LoadState::Masked {
             host.systemd.unmask_unit(UNIT).await?;
         }
+
         host.systemd.enable_unit(UNIT).await?;
         host.systemd.start_unit(UNIT).await?;
         self.wait_until_running(host).await?;
+
         // NetworkManager can assign the interface to a different zone than the configuration files
         // specify.
         let firewalld = Firewalld::connect(host).await?;
@@ -254,6 +262,7 @@ impl Step for StartStep {
         for state in states {
             add_rule(host, &firewalld, state, false).await?;
         }
+
         Ok(())
     }
 }
@@ -272,6 +281,7 @@ impl Step for OpenPortsStep {
 
     async fn check(&self, host: &Host) -> Result<StepState> {
         let mut changes = stale::describe(host, Backend::Firewalld, &self.rules)?;
+
         if FirewalldStatus::of(host).await? != FirewalldStatus::Running {
             let interface = &self.rules.interface;
             changes.extend(self.rules.required_rules().iter().map(|rule| match rule {
@@ -280,6 +290,7 @@ impl Step for OpenPortsStep {
             }));
             return Ok(StepState::from_changes(changes));
         }
+
         let subnets = node_subnets(host, &self.rules);
         let fingerprint = kernel_rules(host)
             .await
@@ -290,6 +301,7 @@ impl Step for OpenPortsStep {
         {
             return Ok(StepState::from_changes(changes));
         }
+
         let firewalld = Firewalld::connect(host).await?;
         let (mut missing, omitted) = required_states(&firewalld, host, &self.rules).await?;
         missing.retain(RuleState::is_missing);
@@ -301,6 +313,7 @@ impl Step for OpenPortsStep {
             refuse_conflict(&firewalld, state).await?;
             changes.push(describe_missing(state));
         }
+
         if let Some(fingerprint) = fingerprint {
             if missing.is_empty() {
                 fingerprint.mark_verified(host);
@@ -310,11 +323,13 @@ impl Step for OpenPortsStep {
             let restart = "restart firewalld (its rules are missing from the kernel)";
             changes.insert(0, StateChange::new(restart));
         }
+
         Ok(StepState::from_changes(changes))
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
         let firewalld = Firewalld::connect(host).await?;
+
         if was_flushed(host).await {
             // After a flush, a reload of firewalld 1.3.3 fails and leaves a table that drops all
             // new connections, including SSH.
@@ -331,8 +346,10 @@ impl Step for OpenPortsStep {
             })
             .await?;
         }
+
         // The removal comes first, because a stale range can contain a required port.
         stale::remove(host, Backend::Firewalld, &self.rules).await?;
+
         let (states, _) = required_states(&firewalld, host, &self.rules).await?;
         for state in states.into_iter().filter(RuleState::is_missing) {
             let optional = self.rules.is_optional(&state.rule);
@@ -384,6 +401,7 @@ async fn add_rule(
     let Some(zone) = &state.zone else {
         return Ok(());
     };
+
     let targets: Vec<ConfigTarget> = [
         (ConfigTarget::Runtime, state.runtime),
         (ConfigTarget::Permanent, state.permanent),
@@ -391,6 +409,7 @@ async fn add_rule(
     .into_iter()
     .filter_map(|(target, present)| (present == Some(false)).then_some(target))
     .collect();
+
     let mut additions = Vec::new();
     match state.rule {
         // firewalld merges overlapping ranges. Removing the whole range later would also close the
@@ -406,6 +425,7 @@ async fn add_rule(
         _ if targets.is_empty() => {}
         rule => additions.push((rule, targets)),
     }
+
     for (rule, targets) in additions {
         let permanent = targets.contains(&ConfigTarget::Permanent);
         if permanent {
@@ -426,5 +446,6 @@ async fn add_rule(
                 .await?;
         }
     }
+
     Ok(())
 }

@@ -44,6 +44,7 @@ pub(crate) async fn remove_rule(host: &Host, change: &FirewallChange) -> Result<
         FirewallChange::Ufw { command, .. } => return ufw::delete_rule(host, command).await,
         _ => return Ok(false),
     };
+
     if host.systemd.is_active(UNIT).await? {
         let firewalld = Firewalld::connect(host).await?;
         let removed_runtime = runtime
@@ -56,6 +57,7 @@ pub(crate) async fn remove_rule(host: &Host, change: &FirewallChange) -> Result<
                 .await?;
         return Ok(removed_runtime || removed_permanent);
     }
+
     let exists =
         permanent && offline::is_installed(host)? && offline::has_rule(host, rule, zone).await?;
     if exists {

@@ -259,6 +259,7 @@ impl<'a> Firewalld<'a> {
             let sources = active.source_settings(TRUSTED);
             zone_states.insert(TRUSTED, self.read_zone(TRUSTED, Some(sources)).await?);
         }
+
         let pairs = || {
             let pairs = rules.iter().flat_map(|rule| {
                 zone_states
@@ -267,6 +268,7 @@ impl<'a> Firewalld<'a> {
             });
             pairs.filter(|(rule, zone, _)| belongs_in_zone(rule, zone, &zones))
         };
+
         // The zones usually contain the rules directly, which saves the calls that read the
         // services.
         let no_services = Services::new();
@@ -277,6 +279,7 @@ impl<'a> Firewalld<'a> {
         } else {
             self.read_services(&zone_states).await?
         };
+
         let state = |(rule, zone, zone_state): (&FirewallRule, &str, &ZoneState)| {
             let [runtime, permanent] = zone_state.rule_coverage(rule, &services).map(Some);
             RuleState {
@@ -452,6 +455,7 @@ impl<'a> Firewalld<'a> {
                 with_timeout(call).await?
             }
         };
+
         match result {
             Ok(()) => Ok(true),
             Err(e) => match (action, error_code(&e)) {

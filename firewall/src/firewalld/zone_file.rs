@@ -47,6 +47,7 @@ pub(crate) fn restore_zone_files(machine: &Machine, files: &ZoneFiles) -> Result
     let zone = &files.zone;
     let path = custom_path(zone);
     let backup = backup_path(zone);
+
     let current = machine.fs.read_optional(&path)?;
     if current == files.current && machine.fs.read_optional(&backup)? == files.backup {
         return Ok(UndoneChange::already_gone(format!(
@@ -54,6 +55,7 @@ pub(crate) fn restore_zone_files(machine: &Machine, files: &ZoneFiles) -> Result
             path.display()
         )));
     }
+
     let original = match &files.current {
         Some(f) => Some(f.clone()),
         None => machine.fs.read_optional(shipped_path(zone))?,
@@ -66,6 +68,7 @@ pub(crate) fn restore_zone_files(machine: &Machine, files: &ZoneFiles) -> Result
             path.display()
         )));
     }
+
     restore_file(machine, &path, files.current.as_ref())?;
     restore_file(machine, &backup, files.backup.as_ref())?;
     Ok(UndoneChange::reverted(format!(
@@ -87,6 +90,7 @@ pub(crate) fn xml_tags(xml: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(xml);
     let mut rest = text.as_ref();
     let mut tags = Vec::new();
+
     while let Some(start) = rest.find('<') {
         rest = &rest[start..];
         let (skip, end) = if rest.starts_with("<!--") {
@@ -104,6 +108,7 @@ pub(crate) fn xml_tags(xml: &[u8]) -> Vec<String> {
         }
         rest = &rest[close + end.len()..];
     }
+
     tags.sort_unstable();
     tags
 }

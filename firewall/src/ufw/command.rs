@@ -37,6 +37,7 @@ impl UfwCommand {
             chain,
             matches,
         };
+
         match rule {
             FirewallRule::Port { ports, protocol } => {
                 let (ports, option) = if ports.first == ports.last {

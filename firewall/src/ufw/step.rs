@@ -43,11 +43,13 @@ impl Step for UfwRulesStep {
     async fn apply(&self, host: &Host) -> Result<()> {
         let state = UfwState::read(host, &self.rules).await?;
         let missing = state.missing()?;
+
         // ufw cannot add a rule while its chains are missing.
         if state.needs_reload() {
             run_ufw(host, "reload").await?;
         }
         stale::remove(host, Backend::Ufw, &self.rules).await?;
+
         let generation = ChangeHistory::of(host)?.generation();
         for CommandState { rule, command, .. } in missing {
             let change = FirewallChange::Ufw {
