@@ -128,6 +128,7 @@ impl JoinCredentials {
         let body = text.strip_prefix(PREFIX).ok_or_else(|| {
             bad("must start with 'smartup1.'; create a join token with `smartup token create`")
         })?;
+
         let corrupt = "the token is corrupt or truncated; copy the entire line that `smartup token create` \
              printed";
         // The serde error is discarded, because the message can quote the secret input.
@@ -136,6 +137,7 @@ impl JoinCredentials {
             .ok()
             .and_then(|json| serde_json::from_slice(&json).ok())
             .ok_or_else(|| bad(corrupt))?;
+
         let vrrp = match wire.vrrp {
             None => None,
             Some(v) => Some(VrrpSettings {
@@ -148,6 +150,7 @@ impl JoinCredentials {
                 unicast: v.unicast,
             }),
         };
+
         Ok(Self {
             role: wire.role,
             api: wire.api,

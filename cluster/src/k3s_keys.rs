@@ -160,6 +160,7 @@ pub fn unsupported(key: &str, value: &str) -> Option<&'static str> {
     if matches!(value, "" | "false") {
         return None;
     }
+
     // k3s accepts these spellings of false, and reads port 0 as unset.
     let is_on = !matches!(value, "0" | "f" | "F" | "False" | "FALSE");
     Some(match canonical(key) {

@@ -116,6 +116,7 @@ pub fn parse_manifest(text: &str, secret: bool) -> Result<Vec<ManifestObject>, I
             let reason = UserMessageFormatter.format_message(&error).to_string();
             invalid(format!("at line {line}"), reason)
         })?;
+
     if documents.is_empty() {
         let reason = "must contain at least one Kubernetes object";
         return Err(invalid("file".to_owned(), reason.to_owned()));

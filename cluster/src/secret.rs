@@ -55,6 +55,7 @@ impl JoinToken {
                  an environment file",
             );
         }
+
         let token = Self(text.to_owned().into());
         if text.starts_with("K10") {
             if token.ca_hash().is_none() {
@@ -69,6 +70,7 @@ impl JoinToken {
                  truncated",
             );
         }
+
         Ok(token)
     }
 

@@ -102,6 +102,7 @@ impl FromStr for BackupUrl {
         if path.chars().any(char::is_control) || path.split('/').any(|part| part == "..") {
             return Err(bad("the path must not contain '..' or control characters"));
         }
+
         match scheme {
             "s3" | "s3+http" => {
                 let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));

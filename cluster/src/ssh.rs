@@ -43,11 +43,13 @@ impl FromStr for SshHost {
         if name.is_empty() {
             return bad("must not be empty");
         }
+
         let is_ipv6 = name
             .split_once('%')
             .map_or(name, |(address, _zone)| address)
             .parse::<Ipv6Addr>()
             .is_ok();
+
         if name.contains('@') {
             return bad("must not include a user name; set ssh.user instead");
         }
@@ -63,6 +65,7 @@ impl FromStr for SshHost {
         {
             return bad("must be a hostname or an IP address");
         }
+
         Ok(Self(name.to_owned()))
     }
 }

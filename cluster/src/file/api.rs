@@ -53,6 +53,7 @@ impl KeyGroup for ApiKeys {
     fn read_keys(reader: &mut ValueReader<'_>, table: &mut YamlTable) -> Self {
         check_combination(reader, table);
         let keys = AddressKeys::read_keys(reader, table);
+
         if let Some(port) = &keys.port
             && port.value.get() == HEALTH_PORT
             && keys.endpoint.is_some()
@@ -65,6 +66,7 @@ impl KeyGroup for ApiKeys {
                 format!("choose another port, for example {}", TcpPort::API),
             );
         }
+
         let vip = keys.vip.map(ApiAddress::Vip);
         Self {
             address: vip.or(keys.endpoint.map(ApiAddress::Endpoint)),

@@ -278,6 +278,7 @@ fn read_cluster(
         env,
         problems: Vec::new(),
     };
+
     let cluster = match tree::load_yaml(source) {
         Ok(Some(root)) => read_root(&mut reader, root, rules),
         Ok(None) => {
@@ -289,6 +290,7 @@ fn read_cluster(
             None
         }
     };
+
     let mut problems = reader.problems;
     problems.sort_by_key(|p| (p.line, p.column));
     // An invalid anchor value is reported once for each alias, so remove the duplicates.
@@ -304,6 +306,7 @@ fn read_root(
     rules: Option<&UpdatesRules>,
 ) -> Option<ClusterSpec> {
     let mut keys: ClusterKeys = read_mapping(reader, root, "the config", "`vip: 10.0.0.10`")?;
+
     let updates = keys
         .updates
         .zip(rules)
@@ -315,6 +318,7 @@ fn read_root(
         level,
         roles: keys.roles,
     };
+
     let hosts = keys
         .hosts
         .map_or_else(Vec::new, |nodes| read_hosts(reader, nodes, &shared));
@@ -322,6 +326,7 @@ fn read_root(
 
     let address = shared.api?;
     let mut peers = Vec::new();
+
     if let Some(vip) = address.vip() {
         check_vip_is_unused(reader, vip, &hosts);
         if let Some(Located { value: true, at }) = keys.vrrp.unicast {
@@ -337,6 +342,7 @@ fn read_root(
             );
         }
     }
+
     Some(ClusterSpec {
         name: keys.name,
         api: address,

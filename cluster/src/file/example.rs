@@ -26,6 +26,7 @@ const HA_SERVERS: usize = 3;
 pub fn example_for(api: &ApiAddress, hosts: &[SshHost]) -> String {
     let name = ClusterName::for_api(api);
     let address = scalar(&api.to_string());
+
     let text = EXAMPLE.replace(NAME_LINE, &format!("\nname: {name}\n"));
     let text = match api {
         ApiAddress::Vip(_) => text.replace(VIP_LINE, &format!("\nvip: {address}\n")),
@@ -36,6 +37,7 @@ pub fn example_for(api: &ApiAddress, hosts: &[SshHost]) -> String {
     if hosts.is_empty() {
         return text;
     }
+
     let servers = if hosts.len() < HA_SERVERS {
         1
     } else {
@@ -55,6 +57,7 @@ pub fn example_for(api: &ApiAddress, hosts: &[SshHost]) -> String {
             format!("  - {{host: {host}, role: {role}}}\n")
         }
     };
+
     let entries: Vec<String> = hosts.iter().enumerate().map(entry).collect();
     text.replace(HOST_LINES, &entries.concat())
 }

@@ -278,6 +278,7 @@ pub(super) fn read_hosts(
         .into_iter()
         .filter_map(|node| read_host(reader, node, shared))
         .collect();
+
     // Skip this check if a host entry is invalid, because that entry may be the server.
     if hosts.len() == count && !hosts.iter().any(|h| h.spec.runs_api()) {
         let message = if count == 0 {
@@ -319,11 +320,14 @@ fn read_host(
     let keys: HostKeys = read_mapping(reader, node, "the host entry", HOST_EXAMPLE)?;
     let mut own = keys.inherited;
     let level = own.take_level(reader, Scope::Host);
+
     let host = keys.host?;
     let role = keys.role?;
+
     let common = &shared.all;
     let k3s_role = role.k3s_role();
     let mut merged = shared.roles.merge(&shared.level, k3s_role, &level);
+
     let (listed, node_ip_at) = keys
         .node_ip
         .map_or((Vec::new(), host.at), |l| (l.value.0, l.at));
@@ -341,6 +345,7 @@ fn read_host(
     } else {
         common
     };
+
     let attributes = common.attributes().overridden_by(&own.attributes());
     let source = common.k3s.source.overridden_by(&own.k3s.source);
     let spec = HostSpec {
@@ -373,6 +378,7 @@ fn read_host(
              FILE`, and configure registries in /etc/docker/daemon.json",
         );
     }
+
     Some(LocatedHost {
         spec,
         host_at: host.at,

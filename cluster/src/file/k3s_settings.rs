@@ -93,6 +93,7 @@ impl ConfigValue for K3sSection {
         let at = node.at;
         let empty = matches!(&node.value, YamlValue::Table(entries) if entries.is_empty());
         let keys: K3sKeys = read_mapping(reader, node, key, example)?;
+
         let source = match (keys.path, keys.version, keys.mirror) {
             (Some(path), None, None) => Some(K3sSource::File(path.value)),
             (None, Some(version), mirror) => Some(K3sSource::Release {
@@ -129,6 +130,7 @@ impl ConfigValue for K3sSection {
                 None
             }
         };
+
         Some(Self {
             source,
             config: keys.config,
@@ -389,6 +391,7 @@ fn read_entry(
         YamlValue::Text(_) => std::slice::from_ref(node),
         YamlValue::List(items) => items.as_slice(),
     };
+
     let name = key.name.strip_suffix('+');
     let entry = ConfigEntry {
         key: canonical(name.unwrap_or(&key.name)).to_owned(),
@@ -398,10 +401,12 @@ fn read_entry(
             .filter_map(|item| reader.scalar_text(item, &key.name))
             .collect(),
     };
+
     if let Err(error) = check_entry(&entry, scope) {
         reader.report_problem(key.at, error.to_string());
         return None;
     }
+
     Some(entry)
 }
 
@@ -429,6 +434,7 @@ fn read_env(
     scope: Scope,
 ) -> BTreeMap<String, EnvValue> {
     let mut env = BTreeMap::new();
+
     for (key, node) in table.into_iter().flat_map(YamlTable::into_entries) {
         let Some(value) = read_env_value(reader, &key, node) else {
             continue;
@@ -439,6 +445,7 @@ fn read_env(
         };
         let checked = check_variable(&key.name, text)
             .and_then(|()| key_of_variable(&key.name).map_or(Ok(()), |k| scope.check_key(k)));
+
         match checked {
             Ok(()) => {
                 env.insert(key.name, value);
@@ -446,6 +453,7 @@ fn read_env(
             Err(error) => reader.report_problem(key.at, error.to_string()),
         }
     }
+
     env
 }
 

@@ -14,6 +14,7 @@ pub(super) fn parse_addresses(
 ) -> Result<Vec<IpAddr>, InvalidInput> {
     let invalid = |reason: &str| InvalidInput::new(key_name, text, reason);
     let mut addresses: Vec<IpAddr> = Vec::new();
+
     for item in text.split(',') {
         let address: IpAddr = item
             .trim()
@@ -27,6 +28,7 @@ pub(super) fn parse_addresses(
         if addresses.iter().any(|a| a.is_ipv4() == address.is_ipv4()) {
             return Err(invalid("must contain at most one address per IP family"));
         }
+
         addresses.push(address);
     }
     Ok(addresses)
@@ -49,6 +51,7 @@ pub(super) fn resolve(
     } else {
         parse_addresses(KEY, &setting)?
     };
+
     let text: Vec<String> = listed.iter().map(ToString::to_string).collect();
     let agrees = match listed {
         [] => true,
@@ -59,9 +62,11 @@ pub(super) fn resolve(
         let reason = format!("differs from the k3s setting node-ip ({setting}); set only one");
         return Err(InvalidInput::new("nodeIp", text.join(","), reason));
     }
+
     if setting.is_empty() && listed.len() > 1 {
         config.set(KEY, K3sValue::One(text.join(",")));
     }
+
     let selected = addresses.into_iter().find(|address| match api {
         Some(ApiAddress::Vip(vip)) => vip.addr().is_ipv4() == address.is_ipv4(),
         Some(ApiAddress::Endpoint(_)) => true,

@@ -123,14 +123,17 @@ impl SourceLine {
         if line.is_empty() || at.length == 0 {
             return None;
         }
+
         let line: Vec<char> = redact_line(line)
             .chars()
             .map(|c| if c.is_control() { ' ' } else { c })
             .collect();
+
         let column = at.column.saturating_sub(1).min(line.len());
         let from = (column + 20).saturating_sub(MAX_SNIPPET_WIDTH);
         let shown = line.get(from..line.len().min(from + MAX_SNIPPET_WIDTH))?;
         let start = column - from;
+
         Some(Self {
             line: shown.iter().collect(),
             start,
@@ -186,11 +189,13 @@ fn redact_line(line: &str) -> String {
     let lower = line.to_ascii_lowercase();
     // `t` is the short spelling of the k3s setting `token`.
     let short = ["-t", " t", "{t"].map(|key| value_offset(&lower, key));
+
     // A flag can also be separated from its value by a space.
     let flags = lower.match_indices('-').filter_map(|(at, _)| {
         let (flag, _) = lower.get(at..)?.split_once(' ')?;
         is_secret(flag.trim_start_matches('-')).then_some(at + flag.len())
     });
+
     match SECRET_KEY_SUFFIXES
         .iter()
         .chain(&SENSITIVE_SETTINGS)

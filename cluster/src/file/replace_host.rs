@@ -20,10 +20,12 @@ impl ClusterSpec {
         new: &SshHost,
     ) -> Result<Option<String>, FileProblems> {
         let mut expected = Self::parse(source, &env)?;
+
         let Some(spec) = expected.hosts.iter_mut().find(|h| h.host.as_str() == old) else {
             return Ok(None);
         };
         spec.host = new.clone();
+
         let Some((at, literal)) = find_host_value(source, &env, old) else {
             return Ok(None);
         };
@@ -33,6 +35,7 @@ impl ClusterSpec {
                 "set `host` to {new} manually, then run the same command again"
             ))])
         };
+
         let offset = byte_offset(source, at)
             .and_then(|start| find_literal(source, start, &literal))
             .filter(|_| !literal.contains("${"));
@@ -42,9 +45,11 @@ impl ClusterSpec {
                  variable or an escape sequence",
             ));
         };
+
         let (before, rest) = source.split_at(start);
         let after = rest.strip_prefix(&literal).unwrap_or(rest);
         let text = format!("{before}{new}{after}");
+
         let found = Self::parse(&text, &env)?;
         if (&found.hosts, &found.api, &found.dns_name)
             != (&expected.hosts, &expected.api, &expected.dns_name)
@@ -54,6 +59,7 @@ impl ClusterSpec {
                  value through a YAML alias",
             ));
         }
+
         Ok(Some(text))
     }
 }

@@ -67,6 +67,7 @@ impl ConfigValue for Snapshots {
             keep,
             targets,
         } = read_mapping::<SnapshotKeys>(reader, node, key, example)?;
+
         if targets.is_empty() {
             if let Some(at) = every.map(|e| e.at).or(keep.map(|k| k.at)) {
                 reader.report_with_hint(
@@ -80,6 +81,7 @@ impl ConfigValue for Snapshots {
                 schedule: None,
             });
         }
+
         if recipients.is_empty() {
             reader.report_with_hint(
                 at,
@@ -87,6 +89,7 @@ impl ConfigValue for Snapshots {
                 "run `age-keygen`, and add the public key to `recipients`",
             );
         }
+
         let schedule = SnapshotSchedule {
             every: every.map_or(SnapshotSchedule::DEFAULT_INTERVAL, |e| e.value),
             keep: keep.map_or(SnapshotSchedule::DEFAULT_RETENTION, |k| k.value.get()),
@@ -109,6 +112,7 @@ impl ConfigValue for BackupTarget {
         let at = node.at;
         let keys: TargetKeys = read_mapping(reader, node, "the backup target", TARGET_EXAMPLE)?;
         let url = keys.url?;
+
         let Some(key_file) = keys.key_file else {
             reader.report_with_hint(
                 at,
@@ -118,6 +122,7 @@ impl ConfigValue for BackupTarget {
             );
             return None;
         };
+
         match &url {
             BackupUrl::Ssh { .. } if keys.host_key.is_none() => reader.report_with_hint(
                 at,
@@ -133,6 +138,7 @@ impl ConfigValue for BackupTarget {
             }
             _ => {}
         }
+
         Some(Self {
             url,
             key_file,

@@ -76,6 +76,7 @@ impl ValueReader<'_> {
                 return None;
             }
         };
+
         match replace_variables(text, self.env) {
             Ok(text) => Some(text),
             Err(e) => {
@@ -121,6 +122,7 @@ fn replace_variables(
 ) -> Result<String, UnresolvedVariable> {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
+
     while let Some(at) = rest.find('$') {
         let (before, from) = rest.split_at(at);
         out.push_str(before);
@@ -130,6 +132,7 @@ fn replace_variables(
         } else if let Some(inner) = from.strip_prefix("${") {
             let end = inner.find('}');
             let name = end.and_then(|end| inner.get(..end)).unwrap_or(inner);
+
             let found = from
                 .get(..2 + name.len() + usize::from(end.is_some()))
                 .unwrap_or(from)
@@ -141,6 +144,7 @@ fn replace_variables(
                     found,
                 });
             }
+
             match env(name) {
                 Some(value) => out.push_str(&value),
                 None => {
@@ -157,6 +161,7 @@ fn replace_variables(
             rest = from.get(1..).unwrap_or_default();
         }
     }
+
     out.push_str(rest);
     Ok(out)
 }

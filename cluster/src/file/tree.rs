@@ -51,6 +51,7 @@ pub(super) fn load_yaml(source: &str) -> Result<Option<YamlNode>, Box<FileProble
         non_finite_float_policy: serde_saphyr::NonFiniteFloatPolicy::PassThrough,
         with_snippet: false,
     };
+
     let documents: Vec<Spanned<RawValue>> =
         serde_saphyr::from_multiple_with_options(source, options)
             .map_err(|e| Box::new(convert_parser_error(source, &e)))?;
@@ -198,6 +199,7 @@ fn convert_parser_error(source: &str, error: &Error) -> FileProblem {
         other => other,
     };
     let new = |message: &str| FileProblem::new(source, at, message);
+
     match error {
         Error::DuplicateMappingKey { key: Some(key), .. } => new(&format!("duplicate key '{key}'")),
         Error::UnknownAnchor { .. } => new("the alias refers to an undefined anchor"),

@@ -33,12 +33,14 @@ impl UpdatesRules {
     pub(super) fn key_schema(&self) -> Value {
         let mut schema = self.schema.clone();
         forbid_unknown_keys(&mut schema);
+
         if let Some(Value::Object(fields)) = schema.get_mut("properties") {
             let description = "Allows updates and reboots at any time. Required if \
                                maintenanceWindows is not set.";
             let any_time = json!({ "type": "boolean", "description": description });
             fields.insert(ANY_TIME.to_owned(), any_time);
         }
+
         if let Value::Object(keywords) = &mut schema {
             let description = "Enables automatic OS updates: `smartup apply` installs the operator \
                                and applies these fields to the UpdateManager. Requires \
@@ -46,6 +48,7 @@ impl UpdatesRules {
                                apply` does not change the operator.";
             keywords.insert("description".to_owned(), description.into());
         }
+
         schema
     }
 }
@@ -90,6 +93,7 @@ pub(super) fn read_updates(
     let schema = rules.key_schema();
     let problems_before = reader.problems.len();
     let mut spec = Map::new();
+
     for (key, node) in table.into_entries() {
         let problems = reader.problems.len();
         let Some(value) = read_field(reader, &key, &node, &schema, "updates") else {
@@ -104,6 +108,7 @@ pub(super) fn read_updates(
         }
         spec.insert(key.name, value);
     }
+
     let any_time = spec.remove(ANY_TIME) == Some(Value::Bool(true));
     let windows = spec.entry(WINDOWS).or_insert_with(|| json!([]));
     let has_windows = windows.as_array().is_some_and(|list| !list.is_empty());
@@ -123,6 +128,7 @@ pub(super) fn read_updates(
             ),
         );
     }
+
     Value::Object(spec)
 }
 
@@ -142,11 +148,13 @@ fn read_field(
         reader.report_unknown_key(key, path, &known);
         return None;
     };
+
     let path = format!("{path}.{}", key.name);
     if matches!(node.value, YamlValue::Nothing) {
         reader.report_missing_value(key.at, &path);
         return None;
     }
+
     read_value(reader, node, field, &path)
 }
 
@@ -172,6 +180,7 @@ fn read_value(
         (Some("array"), _) => Err("must be a list".to_owned()),
         _ => parse_scalar(reader.scalar_text(node, path)?, schema),
     };
+
     match result {
         Ok(value) => Some(value),
         Err(message) => {

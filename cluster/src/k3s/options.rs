@@ -68,11 +68,13 @@ impl FromStr for K3sArg {
         let bad = |reason: &str| Err(InvalidInput::new("k3s flag", s, reason));
         // k3s accepts one dash or two dashes.
         let flag = s.trim_start_matches('-');
+
         // This check is first, because the other errors print the value, which can be a secret.
         let (key, value) = flag
             .split_once(|c: char| c == '=' || c.is_whitespace())
             .unwrap_or((flag, "true"));
         check_setting(key, value)?;
+
         let name = flag.split_once('=').map_or(flag, |(name, _)| name);
         if !s.starts_with('-')
             || name.is_empty()
@@ -86,6 +88,7 @@ impl FromStr for K3sArg {
         if s.contains(char::is_control) {
             return bad("must not contain control characters");
         }
+
         Ok(Self(s.to_owned()))
     }
 }

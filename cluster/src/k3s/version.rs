@@ -67,12 +67,14 @@ enum VersionPiece {
 fn parse_pieces(text: &str) -> Option<Vec<VersionPiece>> {
     let mut rest = text;
     let mut found = Vec::new();
+
     while let Some(first) = rest.chars().next() {
         let digits = first.is_ascii_digit();
         let end = rest
             .find(|c: char| c.is_ascii_digit() != digits)
             .unwrap_or(rest.len());
         let (piece, more) = rest.split_at(end);
+
         found.push(if digits {
             VersionPiece::Number(piece.parse().ok()?)
         } else {
@@ -96,6 +98,7 @@ impl VersionParts {
         let (core, revision) = number.split_once('+').unwrap_or((number, ""));
         let (core, stage) = parse_stage(core)?;
         let (revision, revision_stage) = parse_stage(revision)?;
+
         // A node can report any version. Parse each number as a `u32`, so that additions in `u64`
         // cannot overflow.
         let mut numbers = core
@@ -104,6 +107,7 @@ impl VersionParts {
         let major = numbers.next()??;
         let minor = numbers.next()??;
         let patch = numbers.next()??;
+
         let parts = Self {
             major,
             minor,

@@ -60,6 +60,7 @@ impl Vip {
                 format!("is outside the subnet of the interface ({subnet})"),
             ));
         }
+
         if self.addr == node_addr.addr() {
             return Err(InvalidInput::new(
                 "VIP",
@@ -90,6 +91,7 @@ impl Vip {
                 ),
             ));
         }
+
         let prefix = self.prefix.unwrap_or_else(|| node_addr.prefix_len());
         IpNet::new(self.addr, prefix).map_err(|e| InvalidInput::new("VIP", self, e.to_string()))
     }
@@ -116,6 +118,7 @@ impl FromStr for Vip {
         let addr: IpAddr = addr.parse().map_err(|_| {
             bad("must be an IPv4 or IPv6 address, for example 10.0.0.10 or 10.0.0.10/24")
         })?;
+
         let bits = if addr.is_ipv4() { 32 } else { 128 };
         let prefix = match prefix {
             None => None,
@@ -128,6 +131,7 @@ impl FromStr for Vip {
                 }
             },
         };
+
         check_unicast(addr).map_err(bad)?;
         Ok(Self { addr, prefix })
     }

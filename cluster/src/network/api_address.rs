@@ -128,6 +128,7 @@ impl FromStr for Endpoint {
                 "must be HOST or HOST:PORT, without a scheme, a path or a prefix length",
             ));
         }
+
         let (host, port) = split_authority(s).ok_or_else(|| {
             invalid(
                 "must be a DNS name or an IP address with an optional port, for example \
@@ -141,6 +142,7 @@ impl FromStr for Endpoint {
             }
             ApiHost::Name(_) => {}
         }
+
         let port = port
             .map(str::parse::<TcpPort>)
             .transpose()

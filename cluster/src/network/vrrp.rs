@@ -226,6 +226,7 @@ impl VrrpSettings {
             Some(pass) => (VrrpVersion::V2(pass), AdvertInterval::SECOND),
             None => (VrrpVersion::V3, AdvertInterval::FAST),
         };
+
         if let Some(other) = unicast.iter().find(|a| a.is_ipv4() != vip.is_ipv4()) {
             return Err(InvalidInput::new(
                 "unicast peer",
@@ -233,6 +234,7 @@ impl VrrpSettings {
                 "must have the same IP family as the VIP",
             ));
         }
+
         Ok(Self {
             version,
             router_id: RouterId::for_vip(vip),
