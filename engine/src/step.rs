@@ -216,7 +216,8 @@ impl<'a> StepRun<'a> {
                 let kind = e.kind;
                 let reason = e.reason;
                 let mut e = e.within(format!("step '{name}' failed"));
-                (e.kind, e.reason) = (kind, reason);
+                e.kind = kind;
+                e.reason = reason;
                 return Err(e);
             }
         }

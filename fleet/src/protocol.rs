@@ -578,7 +578,9 @@ impl From<&Error> for WireFailure {
 impl From<WireFailure> for Error {
     fn from(failure: WireFailure) -> Self {
         let mut error = Error::failed(failure.message).with_causes(failure.causes);
-        (error.kind, error.hint, error.reason) = (failure.kind, failure.hint, failure.reason);
+        error.kind = failure.kind;
+        error.hint = failure.hint;
+        error.reason = failure.reason;
         error
     }
 }

@@ -191,7 +191,8 @@ impl<T: PartialEq> WatchCache<T> {
             Event::InitDone => {
                 let init_buffer = std::mem::take(&mut self.init_buffer);
                 let changed = !self.synced || self.known != init_buffer;
-                (self.known, self.synced) = (init_buffer, true);
+                self.known = init_buffer;
+                self.synced = true;
                 changed
             }
         }

@@ -98,7 +98,8 @@ fn correct_outdated(node: &mut NodeEntry, reports: &Reports, now: &Zoned) {
         && items.status == State::UpToDate
     {
         let status = FixReport::of_listing(listing, now.timestamp()).status;
-        (items.status, items.reason) = (status.state(), status.reason().cloned());
+        items.status = status.state();
+        items.reason = status.reason().cloned();
     }
 }
 

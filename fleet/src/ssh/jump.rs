@@ -96,7 +96,8 @@ impl JumpCache {
 
 fn copy_error(e: &Error) -> Error {
     let mut copy = Error::failed(e.chain());
-    (copy.kind, copy.hint) = (e.kind, e.hint.clone());
+    copy.kind = e.kind;
+    copy.hint.clone_from(&e.hint);
     copy
 }
 

@@ -176,7 +176,8 @@ impl<'a> StartupWatch<'a> {
             "{}\n  last log lines of {}:\n  {lines}",
             error.message, self.unit
         ));
-        (e.kind, e.hint) = (kind, hint);
+        e.kind = kind;
+        e.hint = hint;
         e
     }
 }

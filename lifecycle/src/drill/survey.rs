@@ -45,7 +45,8 @@ pub fn survey_cluster(
                 )
             }));
             let Quorum { voters, healthy } = Quorum::of(&members);
-            (survey.voters, survey.healthy) = (voters, healthy);
+            survey.voters = voters;
+            survey.healthy = healthy;
             survey.servers = members.into_iter().map(|m| m.address).collect();
         }
     }

@@ -192,7 +192,8 @@ impl<'a> Reconfiguration<'a> {
         let kind = cause.kind;
         let reason = cause.reason;
         let mut error = cause.within("the change failed, and the previous files were restored");
-        (error.kind, error.reason) = (kind, reason);
+        error.kind = kind;
+        error.reason = reason;
         if !has_timed_out {
             return error;
         }

@@ -335,7 +335,8 @@ impl HostUpgrade {
             ),
         };
         let mut error = Error::failed(message).with_reason(ErrorReason::RolledBack);
-        (error.kind, error.hint) = (cause.kind, cause.hint);
+        error.kind = cause.kind;
+        error.hint = cause.hint;
         error
     }
 
