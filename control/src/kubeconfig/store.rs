@@ -407,28 +407,6 @@ mod tests {
     }
 
     #[test]
-    fn root_preserves_file_owner_and_inherits_directory_owner() {
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
-        let dir = tempfile::tempdir().unwrap();
-        let owner = |path: &Path| fs::metadata(path).map(|m| (m.uid(), m.gid())).unwrap();
-        std::os::unix::fs::chown(dir.path(), Some(1234), Some(1235)).unwrap();
-        let path = dir.path().join(".kube/config");
-        store_kubeconfig(&path, &admin("AAA1"), false).unwrap();
-        assert_eq!(
-            (owner(path.parent().unwrap()), owner(&path)),
-            ((1234, 1235), (1234, 1235))
-        );
-        std::os::unix::fs::chown(&path, Some(77), Some(78)).unwrap();
-        let backup = store_kubeconfig(&path, &admin("AAA2"), false)
-            .unwrap()
-            .backup
-            .unwrap();
-        assert_eq!((owner(&path), owner(&backup)), ((77, 78), (77, 78)));
-    }
-
-    #[test]
     fn a_broken_link_is_deleted_or_gets_an_empty_target() {
         for (keeps_link, remedy) in [(false, "delete the link"), (true, "create an empty file")] {
             let dir = tempfile::tempdir().unwrap();
@@ -446,6 +424,31 @@ mod tests {
 
             assert_eq!(path.is_symlink(), keeps_link);
             assert!(fs::read_to_string(&path).unwrap().contains("AAA1"));
+        }
+    }
+
+    mod external {
+        use super::*;
+
+        #[test]
+        #[ignore = "requires root; `make e2e` runs this test"]
+        fn root_preserves_file_owner_and_inherits_directory_owner() {
+            let dir = tempfile::tempdir().unwrap();
+            let owner = |path: &Path| fs::metadata(path).map(|m| (m.uid(), m.gid())).unwrap();
+            std::os::unix::fs::chown(dir.path(), Some(1234), Some(1235)).unwrap();
+            let path = dir.path().join(".kube/config");
+            store_kubeconfig(&path, &admin("AAA1"), false).unwrap();
+            assert_eq!(
+                (owner(path.parent().unwrap()), owner(&path)),
+                ((1234, 1235), (1234, 1235))
+            );
+
+            std::os::unix::fs::chown(&path, Some(77), Some(78)).unwrap();
+            let backup = store_kubeconfig(&path, &admin("AAA2"), false)
+                .unwrap()
+                .backup
+                .unwrap();
+            assert_eq!((owner(&path), owner(&backup)), ((77, 78), (77, 78)));
         }
     }
 }
