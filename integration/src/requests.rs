@@ -1,4 +1,5 @@
-//! Records which requests to an application failed. The client is the probe or a pod.
+//! Deploys test applications, and records which requests to an application failed. The client is
+//! the probe or a pod.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -11,7 +12,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 
 use crate::clock::now;
 use crate::outage::Request;
-use crate::{Host, Probe};
+use crate::{Host, Probe, until};
 
 /// The default time between the starts of two HTTP requests from the probe to an application.
 pub const INTERVAL: Duration = Duration::from_millis(100);
@@ -25,6 +26,10 @@ pub type Requests = BTreeMap<SocketAddr, Vec<Request>>;
 /// The file on each host to which the client pods (`kubernetes/coredns/client.go`) append their
 /// results.
 pub const POD_LOG: &str = "/var/log/lab-client.log";
+/// The timeout of a request from a client pod, as set in `client.go`.
+pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The period without failed requests after which the Services count as reachable.
+const STABLE_PERIOD: Duration = Duration::from_secs(6);
 
 /// A finished request of a client pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,6 +57,64 @@ pub fn from_pods(host: &Host, since: Duration) -> Result<Vec<PodRequest>> {
                 .with_context(|| format!("{node}: invalid line in {POD_LOG}: {line}"))
         })
         .collect()
+}
+
+/// Returns the finished requests that the clients on `hosts` started at or after `since`.
+///
+/// # Errors
+/// Fails if a client reported no request, because a stopped client would hide an outage.
+pub fn from_clients(hosts: &[&Host], since: Duration) -> Result<Vec<PodRequest>> {
+    let mut all = Vec::new();
+    for host in hosts {
+        let description = format!("the client on {} reports requests", host.name());
+        all.extend(until(&description, Duration::from_secs(10), || {
+            let requests = from_pods(host, since)?;
+            Ok((!requests.is_empty()).then_some(requests))
+        })?);
+    }
+    Ok(all)
+}
+
+/// Deploys `fixtures/web.yaml` and `fixtures/applications.yaml` through `server`: two applications,
+/// and a client pod on every node.
+///
+/// # Errors
+/// Fails if the API does not accept the objects within `timeout`.
+pub fn deploy_applications(server: &Host, timeout: Duration) -> Result<()> {
+    let manifests = concat!(
+        include_str!("../fixtures/web.yaml"),
+        "---\n",
+        include_str!("../fixtures/applications.yaml")
+    );
+    until("the applications are deployed", timeout, || {
+        let apply = ["k3s", "kubectl", "apply", "-f", "-"];
+        let outcome = server.exec_with(apply, manifests.as_bytes())?;
+        outcome.checked()?;
+        Ok(Some(()))
+    })
+}
+
+/// Waits until the clients on all `hosts` have reached all Services for several seconds.
+///
+/// # Errors
+/// Fails if requests still fail after `timeout`, or if a host has no running client.
+pub fn wait_for_services(hosts: &[&Host], timeout: Duration) -> Result<()> {
+    until("the clients reach all Services", timeout, || {
+        std::thread::sleep(Duration::from_secs(1));
+        let recent = from_clients(hosts, now().saturating_sub(STABLE_PERIOD))?;
+        let failure = recent.iter().find(|request| request.error.is_some());
+        ensure!(failure.is_none(), "a request failed: {failure:?}");
+
+        for host in hosts {
+            // A request can hang for the timeout before the client reports the failure.
+            let is_old = |request: &PodRequest| {
+                request.node == host.name() && request.sent_at + CLIENT_TIMEOUT * 2 < now()
+            };
+            let name = host.name();
+            ensure!(recent.iter().any(is_old), "the client on {name} is new");
+        }
+        Ok(Some(()))
+    })
 }
 
 fn parse_pod_request(node: &str, line: &str) -> Option<PodRequest> {

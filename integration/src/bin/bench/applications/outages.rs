@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use integration::Host;
 use integration::clock::now;
-use integration::requests::PodRequest;
+use integration::requests::{CLIENT_TIMEOUT, PodRequest, from_clients};
 
 use super::results::{Measurement, Outage};
-use super::scene::{CLIENT_TIMEOUT, DNS, KUBERNETES, Scene, WEB, requests};
+use super::scene::{DNS, KUBERNETES, Scene, WEB};
 use super::{scheduling, worst_server};
 
 /// The period without failed requests that ends an outage.
@@ -103,7 +103,9 @@ fn wait_for_recovery(
     let fails = |request: &PodRequest| {
         request.error.is_some() && services.contains(&request.check.as_str())
     };
-    while now() < deadline && (requests(hosts, quiet_since())?.iter().any(fails) || !condition()) {
+    while now() < deadline
+        && (from_clients(hosts, quiet_since())?.iter().any(fails) || !condition())
+    {
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
@@ -116,7 +118,7 @@ fn outages<const N: usize>(
     start: Duration,
 ) -> Result<[Outage; N]> {
     // The fault can also break a request that is in progress.
-    let all = requests(hosts, start.saturating_sub(CLIENT_TIMEOUT))?;
+    let all = from_clients(hosts, start.saturating_sub(CLIENT_TIMEOUT))?;
     let quiet_since = quiet_since();
 
     Ok(services.map(|service| {

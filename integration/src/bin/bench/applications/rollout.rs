@@ -5,10 +5,11 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use integration::Host;
 use integration::clock::now;
+use integration::requests::from_clients;
 
 use super::history::{evictions, periods, text};
 use super::results::{ROLLOUT_SERVICES, Rollout};
-use super::scene::{NODES, PODS, Scene, WAIT_TIMEOUT, requests, run_smartup};
+use super::scene::{NODES, PODS, Scene, WAIT_TIMEOUT, run_smartup};
 use crate::binary::Binary;
 use crate::operator;
 
@@ -48,7 +49,7 @@ pub fn reboot_all(scene: &Scene, binary: &Binary) -> Result<Rollout> {
         eprintln!("  {node} was cordoned from {from:.1?} to {to:.1?}");
     }
 
-    let mut counted = requests(&hosts, start)?;
+    let mut counted = from_clients(&hosts, start)?;
     counted.retain(|request| {
         let is_cordoned = cordons
             .iter()

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
-use integration::clock::now;
-use integration::requests::{POD_LOG, PodRequest, from_pods};
+use integration::requests::{POD_LOG, deploy_applications, wait_for_services};
 use integration::{Host, Lab, LabSpec, until};
 use serde_json::{Value, json};
 
@@ -31,13 +30,9 @@ pub const NODES: &str = "/api/v1/nodes";
 pub const PODS: &str = "/api/v1/pods";
 /// The API path of all `EndpointSlice` objects.
 pub const SLICES: &str = "/apis/discovery.k8s.io/v1/endpointslices";
-/// The timeout of a request from a client pod, as set in `client.go`.
-pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time for which the benchmarks wait for a state of the cluster.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The period without failed requests before a measurement.
-const STABLE_PERIOD: Duration = Duration::from_secs(6);
 const COREDNS: &str = "/apis/apps/v1/namespaces/kube-system/deployments/coredns";
 const HANDOVER: &str = "/etc/systemd/system/k3s-server.service.d/20-smartup-handover.conf";
 /// The lab has no images for the disabled components.
@@ -75,16 +70,7 @@ impl Scene {
         run_smartup(&lab, binary, &["apply", "--yes"])?;
 
         let server = ClusterHosts::of(&lab).first()?;
-        let manifests = concat!(
-            include_str!("../../../../fixtures/web.yaml"),
-            "---\n",
-            include_str!("../../../../fixtures/applications.yaml")
-        );
-        until("the applications are deployed", WAIT_TIMEOUT, || {
-            let apply = ["k3s", "kubectl", "apply", "-f", "-"];
-            let outcome = server.exec_with(apply, manifests.as_bytes())?;
-            outcome.checked().map(Some)
-        })?;
+        deploy_applications(server, WAIT_TIMEOUT)?;
 
         let api = Api::new(lab.probe(), server)?;
         Ok(Self { lab, api })
@@ -211,22 +197,7 @@ impl Scene {
     /// Waits until the clients on all nodes have reached all Services for several seconds.
     pub fn wait_until_stable(&self) -> Result<()> {
         let hosts: Vec<&Host> = self.lab.hosts().iter().collect();
-        until("the clients reach all Services", WAIT_TIMEOUT, || {
-            std::thread::sleep(Duration::from_secs(1));
-            let recent = requests(&hosts, now().saturating_sub(STABLE_PERIOD))?;
-            let failure = recent.iter().find(|request| request.error.is_some());
-            ensure!(failure.is_none(), "a request failed: {failure:?}");
-
-            for host in &hosts {
-                // A request can hang for the timeout before the client reports the failure.
-                let is_old = |request: &PodRequest| {
-                    request.node == host.name() && request.sent_at + CLIENT_TIMEOUT * 2 < now()
-                };
-                let name = host.name();
-                ensure!(recent.iter().any(is_old), "the client on {name} is new");
-            }
-            Ok(Some(()))
-        })
+        wait_for_services(&hosts, WAIT_TIMEOUT)
     }
 
     /// Prints the state of the cluster and the latest logs of every host to stderr.
@@ -264,22 +235,6 @@ pub fn run_smartup(lab: &Lab, binary: &Binary, arguments: &[&str]) -> Result<()>
     control
         .run(timeout.into_iter().chain(binary.command(arguments, &file)))
         .with_context(|| format!("smartup {} failed", arguments.join(" ")))
-}
-
-/// Returns the finished requests that the clients on `hosts` started at or after `since`.
-///
-/// # Errors
-/// Fails if a client reported no request, because a stopped client would hide an outage.
-pub fn requests(hosts: &[&Host], since: Duration) -> Result<Vec<PodRequest>> {
-    let mut all = Vec::new();
-    for host in hosts {
-        let description = format!("the client on {} reports requests", host.name());
-        all.extend(until(&description, Duration::from_secs(10), || {
-            let requests = from_pods(host, since)?;
-            Ok((!requests.is_empty()).then_some(requests))
-        })?);
-    }
-    Ok(all)
 }
 
 /// Returns the name of the node that a pod is bound to, or an empty string.

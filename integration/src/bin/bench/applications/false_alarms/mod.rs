@@ -10,14 +10,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use integration::clock::now;
 use integration::report::{Table, row};
-use integration::requests::PodRequest;
+use integration::requests::{CLIENT_TIMEOUT, PodRequest, from_clients};
 use integration::{Host, until};
 
 use super::Flags;
 use super::history::evictions;
-use super::scene::{
-    CLIENT_TIMEOUT, KUBERNETES, NODES, PODS, SLICES, Scene, Side, WAIT_TIMEOUT, requests,
-};
+use super::scene::{KUBERNETES, NODES, PODS, SLICES, Scene, Side, WAIT_TIMEOUT};
 use crate::binary::Binary;
 use fault::{FAULTS, Injection, Kind};
 use verdict::{Cause, Evidence};
@@ -166,7 +164,7 @@ fn inject(scene: &Scene, injection: &Injection) -> Result<Range<Duration>> {
 fn read_requests(hosts: &[&Host], since: Duration) -> (Vec<PodRequest>, Vec<String>) {
     let (mut all, mut problems) = (Vec::new(), Vec::new());
     for host in hosts {
-        match requests(&[*host], since) {
+        match from_clients(&[*host], since) {
             Ok(requests) => all.extend(requests),
             Err(error) => problems.push(format!("{error:#}")),
         }

@@ -11,14 +11,14 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use integration::requests::PodRequest;
+use integration::requests::{CLIENT_TIMEOUT, PodRequest};
 use serde_json::Value;
 
 use super::fault::Injection;
 use crate::applications::history::{
     Event, application, elements, is_ready, overlap, periods, ready_condition, service, text,
 };
-use crate::applications::scene::{CLIENT_TIMEOUT, DNS, KUBERNETES, node_of};
+use crate::applications::scene::{DNS, KUBERNETES, node_of};
 
 /// The time that kube-proxy on a busy node can need to apply a change of the endpoints.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(5);
