@@ -1,5 +1,5 @@
-//! `soak` injects random faults, one at a time, into a cluster that receives continuous writes. See
-//! `docs/development/reliability.md`.
+//! `soak` injects random faults, one at a time, into a cluster that runs applications and receives
+//! continuous writes. See `docs/development/reliability.md`.
 
 mod fault;
 mod report;
@@ -28,7 +28,8 @@ const SINGLE_HOLDER_TIMEOUT: Duration = Duration::from_secs(10);
 /// 16 failures of the full health check, which runs once per second. The timeout doubles that time
 /// for a busy machine.
 const VIP_RELEASE_TIMEOUT: Duration = Duration::from_secs(32);
-/// The maximum time from reverting a fault until the cluster is healthy.
+/// The maximum time from reverting a fault until the cluster is healthy. The applications then get
+/// the same time for their replicas, and again for their Services.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 /// The time for which all writes must succeed before writes count as recovered.
 const STABLE_PERIOD: Duration = Duration::from_secs(2);
@@ -36,8 +37,8 @@ const STABLE_PERIOD: Duration = Duration::from_secs(2);
 /// that is already in progress.
 const MARGIN: Duration = Duration::from_millis(200);
 
-/// Inject random faults into a cluster of three servers and one agent node, and check for data loss
-/// after each fault
+/// Inject random faults into a cluster of three servers and one agent node, and check after each
+/// fault that the applications recover and that no data is lost
 #[derive(Debug, Parser)]
 #[command(
     name = "soak",
@@ -149,6 +150,7 @@ fn round(site: &Site, case: &Case<'_>, duration: Duration) -> Result<Round> {
     )?;
     site.wait_until_healthy(RECOVERY_TIMEOUT)?;
     let healthy_at = now();
+    site.wait_for_applications(RECOVERY_TIMEOUT)?;
     site.check_no_lost_writes()?;
     site.wait_until_converged()?;
     // The measurement includes the final checks, so that no time between two faults is omitted.

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use integration::requests::{deploy_applications, wait_for_services};
 use integration::snapshot::Snapshot;
 use integration::watch::Watch;
 use integration::writes::Writes;
@@ -15,6 +16,10 @@ use serde_json::Value;
 const K3S_DISK: u32 = 928;
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(30);
 const FILE: &str = "/root/cluster.yaml";
+/// Makes the client pods critical. After a full disk, the kubelet rejects all other pods for five
+/// minutes, so the node would have no client.
+const CRITICAL_CLIENTS: &str = r#"k3s kubectl -n default patch daemonset client \
+    -p '{"spec": {"template": {"spec": {"priorityClassName": "system-node-critical"}}}}'"#;
 
 /// The hosts of a cluster with three servers and one agent node.
 #[derive(Debug)]
@@ -36,7 +41,7 @@ impl Cluster {
     }
 }
 
-/// A lab with a cluster that receives continuous writes.
+/// A lab with a cluster that runs applications and receives continuous writes.
 #[derive(Debug)]
 pub struct Site {
     // The fields are dropped in this order, so the clients stop before the lab is removed.
@@ -73,7 +78,8 @@ impl State {
 }
 
 impl Site {
-    /// Boots the hosts, creates a cluster with `smartup apply`, and starts the writes.
+    /// Boots the hosts, creates a cluster with `smartup apply`, deploys the applications, and
+    /// starts the writes.
     pub fn create() -> Result<Self> {
         let lab = Lab::up(&LabSpec::hosts(5).k3s_disk(K3S_DISK))?;
         let [servers @ .., agent, control] = lab.hosts() else {
@@ -103,6 +109,10 @@ impl Site {
         control.write("/root/.ssh/known_hosts", 0o600, known_hosts)?;
         control.write(FILE, 0o644, file)?;
         control.run(["smartup", "apply", "--yes", "-f", FILE])?;
+
+        deploy_applications(first, crate::RECOVERY_TIMEOUT)?;
+        first.sh(CRITICAL_CLIENTS)?;
+
         let writes = Writes::start(lab.probe(), first, SocketAddr::new(IpAddr::V4(vip), 9443))?;
         let watch = Watch::start(&cluster.servers, IpAddr::V4(vip));
         let mut site = Self {
@@ -114,6 +124,7 @@ impl Site {
             _lab: lab,
         };
         site.wait_until_healthy(crate::RECOVERY_TIMEOUT)?;
+        site.wait_for_applications(crate::RECOVERY_TIMEOUT)?;
         site.wait_until_converged()?;
         site.before = site.states()?;
         Ok(site)
@@ -205,6 +216,23 @@ impl Site {
         Ok(())
     }
 
+    /// Waits until the applications have all their replicas, and then until the client on every
+    /// node reaches DNS, the Kubernetes API and both applications. `timeout` applies to each wait.
+    pub fn wait_for_applications(&self, timeout: Duration) -> Result<()> {
+        let first = self.cluster.first()?;
+        until("the applications have all replicas", timeout, || {
+            for workload in ["deployment/web", "deployment/single", "daemonset/client"] {
+                first.sh(&format!(
+                    "k3s kubectl -n default rollout status --timeout=10s {workload}"
+                ))?;
+            }
+            Ok(Some(()))
+        })?;
+
+        let hosts: Vec<&Host> = self.cluster.hosts().collect();
+        wait_for_services(&hosts, timeout)
+    }
+
     /// Fails if an acknowledged write is missing from the cluster.
     pub fn check_no_lost_writes(&self) -> Result<()> {
         self.writes.verify_persisted(self.cluster.first()?)
@@ -268,8 +296,15 @@ impl Site {
         }
     }
 
-    /// Prints the last 80 log lines of k3s and keepalived from each running host.
+    /// Prints the last 80 log lines of k3s and keepalived from each running host, after the list
+    /// of pods.
     pub fn print_logs(&self) {
+        let list = "timeout 20 k3s kubectl get pods --all-namespaces -o wide";
+        let mut servers = self.cluster.servers.iter();
+        if let Some(pods) = servers.find_map(|server| server.sh(list).ok()) {
+            eprintln!("{pods}");
+        }
+
         for host in self.cluster.hosts().filter(|host| host.is_up()) {
             let log = host.run([
                 "journalctl",
