@@ -74,7 +74,7 @@ fn drill(bytes: &[u8]) {
     let change = |(n, at): (usize, &i64)| HolderChange {
         host: n % 3,
         at: *at,
-        holds: n % 2 == 0,
+        holds: n.is_multiple_of(2),
     };
     let changes: Vec<_> = times.iter().enumerate().map(change).collect();
     assert!(split_brain_time(0, &changes, MINUTE) >= 0);

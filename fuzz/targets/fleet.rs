@@ -38,15 +38,17 @@ fn message<T: Serialize + DeserializeOwned + Debug>(line: &str) {
 }
 
 /// Sample messages that hosts send to the orchestrator.
-const HOST_MESSAGES: [&str; 13] = [
+const HOST_MESSAGES: [&str; 15] = [
     r#"{"type":"state","name":"h1","member":null,"address":"10.0.0.11","holds_vip":false}"#,
     r#"{"type":"state","name":"h2","member":null,"address":null,"holds_vip":true}"#,
-    r#"{"type":"state","name":"h3","member":{"role":"server","first":true,"ca":"x","vrrp":null,"etcd":null,"encrypts_secrets":false},"address":null,"holds_vip":true}"#,
-    r#"{"type":"state","name":"h4","member":{"role":"agent","first":false,"ca":"y","vrrp":null,"etcd":null,"encrypts_secrets":false},"address":null,"holds_vip":false}"#,
+    r#"{"type":"state","name":"h3","member":{"role":"server","first":true,"ca":"x","vrrp":null,"etcd":null,"encrypts_secrets":false,"lacks_vip_san":false},"address":null,"holds_vip":true}"#,
+    r#"{"type":"state","name":"h4","member":{"role":"agent","first":false,"ca":"y","vrrp":null,"etcd":null,"encrypts_secrets":false,"lacks_vip_san":false},"address":null,"holds_vip":false}"#,
     r#"{"type":"measured","election_ms":1000,"heartbeat_ms":4294967295}"#,
-    r#"{"type":"surveyed","changed":1,"unchanged":0,"needs_join_token":true,"drains":false,"nodes":[]}"#,
-    r#"{"type":"surveyed","changed":0,"unchanged":18446744073709551615,"needs_join_token":false,"drains":true,"nodes":[{"name":"h9","role":"server","address":"h1","has_attributes":true}]}"#,
+    r#"{"type":"surveyed","changed":1,"unchanged":0,"needs_join_token":true,"nodes":[]}"#,
+    r#"{"type":"surveyed","changed":0,"unchanged":18446744073709551615,"needs_join_token":false,"impact":"restart","nodes":[{"name":"h9","role":"server","address":"h1","has_attributes":true}]}"#,
+    r#"{"type":"surveyed","changed":1,"unchanged":0,"needs_join_token":false,"impact":"restart","nodes":null}"#,
     r#"{"type":"voted"}"#,
+    r#"{"type":"api_ready"}"#,
     r#"{"type":"joined","server":"server's","agent":"agent's"}"#,
     r#"{"type":"no_join_tokens","kind":"refused","message":"no","hint":null}"#,
     r#"{"type":"done","result":null}"#,
@@ -88,7 +90,7 @@ fn simulate_run(script: &[u8]) {
         let (host, step) = (usize::from(*step) % HOSTS, usize::from(*step) / HOSTS);
         check(match HOST_MESSAGES.get(step) {
             Some(line) => run.handle_message(host, &serde_json::from_str(line).expect("a message")),
-            None if step % 4 == 0 => run.request_stop(),
+            None if step.is_multiple_of(4) => run.request_stop(),
             None if step % 4 == 1 => run.handle_loss(host, Error::failed("connection lost")),
             None => run.start_changes(),
         });
