@@ -1,15 +1,11 @@
-//! Builds the operator image from the running binary, and imports the image on this host.
+//! Builds the operator image from the running binary.
 
 use std::time::Duration;
 
-use cluster::ContainerRuntime;
-use engine::{Error, ErrorKind, Host, Machine, Result, RunMode, StepPlan, StepRun};
+use engine::{Error, ErrorKind, Machine, Result};
 use fleet::upload::BinarySet;
-use k3s::K3sHost;
-use maintenance::image::{ImageStep, OperatorImage, StaticBinary};
+use maintenance::image::{OperatorImage, StaticBinary};
 
-use crate::lock::lock_host;
-use crate::membership::Membership;
 use crate::version::Build;
 
 /// The timeout for a host to write the operator image and import the image into containerd or
@@ -67,32 +63,4 @@ pub(crate) fn operator_image_if_possible(machine: &Machine) -> Result<Option<Ope
         }
         Err(e) => Err(e),
     }
-}
-
-/// Imports the operator image on this host, and returns true if the host changed. If `runtime` is
-/// `None`, the container runtime from the membership of this host is used.
-///
-/// # Errors
-/// Returns `Refused` if this binary is dynamically linked, or if another smartup run is in progress
-/// on this host.
-pub async fn install_operator_image(
-    k3s: &K3sHost,
-    host: &Host,
-    runtime: Option<ContainerRuntime>,
-) -> Result<bool> {
-    let _lock = lock_host(host, false)?;
-
-    let runtime = runtime
-        .or(Membership::load(k3s)?.and_then(|m| m.settings.runtime))
-        .unwrap_or_default();
-    let mut plan = StepPlan::default();
-    plan.push(ImageStep {
-        k3s: k3s.clone(),
-        image: operator_image(host)?,
-        runtime,
-    });
-    let mut run = StepRun::new(host, RunMode::Apply, plan.0.len());
-    run.run_part(&plan).await?;
-
-    Ok(run.summary().changed > 0 && !host.dry_run.skips("install the operator image"))
 }

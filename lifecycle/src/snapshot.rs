@@ -8,7 +8,7 @@ pub mod store;
 mod token_store;
 
 use cluster::{AgeRecipient, JoinToken, Role};
-use engine::{Error, HostLock, Machine, Result};
+use engine::{Error, Machine, Result};
 use fleet::protocol::WireSecret;
 use k3s::restore::RestoreMarker;
 use k3s::{K3sHost, SnapshotName};
@@ -22,7 +22,6 @@ pub use schedule::{load_schedule, schedule_plan};
 pub use sealed_archive::OpenedSnapshot;
 pub use token_store::{SnapshotTokensStep, StoredToken};
 
-use crate::lock::lock_for_changes;
 use crate::membership::Membership;
 
 /// Returns the membership record of this host. Refuses if smartup has not set up the host.
@@ -84,22 +83,7 @@ pub(crate) fn own_token(k3s: &K3sHost) -> Result<Option<JoinToken>> {
 
 /// Saves an etcd snapshot, and stores the server token with the snapshot. The token is encrypted
 /// for `recipients`, or for the server's recorded recipients if the list is empty. Returns `None`
-/// in a dry run.
-///
-/// # Errors
-/// Fails if k3s cannot save the snapshot, or if a file cannot be written.
-pub async fn save_snapshot(
-    k3s: &K3sHost,
-    name: &SnapshotName,
-    recipients: &[AgeRecipient],
-) -> Result<Option<ListedSnapshot>> {
-    let membership = server_membership(k3s)?;
-    let _lock = lock_for_changes(k3s, HostLock::PATH)?;
-    save_with_token(k3s, &membership, name, recipients).await
-}
-
-/// Saves an etcd snapshot and the server token, like [`save_snapshot`]. The caller must hold the
-/// host lock.
+/// in a dry run. The caller must hold the host lock.
 ///
 /// # Errors
 /// Fails if k3s cannot save the snapshot, or if a file cannot be written.

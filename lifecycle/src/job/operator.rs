@@ -3,21 +3,25 @@
 use std::time::Duration;
 
 use cluster::ContainerRuntime;
-use engine::{Context as _, Result};
+use engine::{Context as _, Error, Result, RunMode, StepPlan, StepRun};
+use maintenance::image::ImageStep;
 use serde::{Deserialize, Serialize};
-use update_agent::auto_updates::{describe_takeover, held_services};
+use update_agent::auto_updates::{describe_takeover, held_services, release_services};
 use updates::api::HostRules;
 
 use super::{Job, JobContext};
 use crate::disruption::admin_client;
-use crate::operator_image::{IMPORT_TIMEOUT, check_build, install_operator_image};
+use crate::lock::lock_host;
+use crate::membership::Membership;
+use crate::operator_image::{IMPORT_TIMEOUT, check_build, operator_image};
 use crate::operator_install::{
     self, DISABLE_TIMEOUT, DisableResult, EnablePreview, EnableRequest, EnableResult,
 };
 use crate::version::Build;
 
 /// A job that installs the operator's container image on the host. The job returns true if the
-/// image was missing.
+/// image was missing. The job refuses if the binary is dynamically linked, or if another smartup
+/// run is in progress on the host.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct InstallImage {
     /// The container runtime that receives the operator's image. `None` selects the runtime of the
@@ -43,12 +47,24 @@ impl Job for InstallImage {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         check_build(&self.build)?;
-        install_operator_image(
-            &context.k3s,
-            &context.open_host(IMPORT_TIMEOUT).await?,
-            self.runtime,
-        )
-        .await
+
+        let host = context.open_host(IMPORT_TIMEOUT).await?;
+        let _lock = lock_host(&host, false)?;
+
+        let runtime = self
+            .runtime
+            .or(Membership::load(&context.k3s)?.and_then(|m| m.settings.runtime))
+            .unwrap_or_default();
+        let mut plan = StepPlan::default();
+        plan.push(ImageStep {
+            k3s: context.k3s.clone(),
+            image: operator_image(&host)?,
+            runtime,
+        });
+        let mut run = StepRun::new(&host, RunMode::Apply, plan.0.len());
+        run.run_part(&plan).await?;
+
+        Ok(run.summary().changed > 0 && !host.dry_run.skips("install the operator image"))
     }
 }
 
@@ -160,8 +176,8 @@ impl Job for DisableUpdates {
     }
 }
 
-/// A job that restores the automatic updates of the host's operating system. The job returns a
-/// description of each change.
+/// A job that restores the automatic updates of the host's operating system, in case the update
+/// agent did not. The job needs root privileges, and returns a description of each change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReleaseHost;
 
@@ -169,7 +185,21 @@ impl Job for ReleaseHost {
     type Output = Vec<String>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        operator_install::release_host(&context.open_host(DISABLE_TIMEOUT).await?).await
+        let host = context.open_host(DISABLE_TIMEOUT).await?;
+        if !host.facts.root {
+            return Err(Error::failed("smartup must run as root").hint("run the command with sudo"));
+        }
+
+        update_agent::remove_recovery_files(&host)?;
+        let released = release_services(&host).await?;
+        if let Some(kept) = boot::restore(&host).await? {
+            host.reporter.warn(kept, None);
+        }
+
+        Ok(released
+            .iter()
+            .map(|service| format!("override that disabled {service}"))
+            .collect())
     }
 }
 

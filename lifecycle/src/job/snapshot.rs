@@ -5,12 +5,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster::{AgeRecipient, JoinCredentials, NodeName};
-use engine::Result;
+use engine::{HostLock, Result};
 use fleet::protocol::WireSecret;
 use k3s::SnapshotName;
+use k3s::restore::{RestoreMarker, remove_rejoin_drop_in};
 use serde::{Deserialize, Serialize};
 
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
+use crate::lock::lock_for_changes;
 use crate::restore;
 use crate::snapshot::{self, BackupReport, ListedSnapshot, RestoreResult, RestoreState};
 
@@ -38,7 +40,10 @@ impl Job for SaveSnapshot {
     type Output = Option<ListedSnapshot>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        snapshot::save_snapshot(&context.k3s, &self.name, &self.recipients).await
+        let k3s = &context.k3s;
+        let membership = snapshot::server_membership(k3s)?;
+        let _lock = lock_for_changes(k3s, HostLock::PATH)?;
+        snapshot::save_with_token(k3s, &membership, &self.name, &self.recipients).await
     }
 }
 
@@ -201,7 +206,8 @@ impl Job for DeleteNodePassword {
 /// marker from a server.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FinishRestore {
-    /// The nodes to delete, because their hosts were reinstalled after the snapshot.
+    /// The nodes whose hosts were reinstalled after the snapshot. k3s would reject their new node
+    /// passwords.
     pub stale_nodes: Vec<NodeName>,
 }
 
@@ -209,11 +215,30 @@ impl Job for FinishRestore {
     type Output = Vec<String>;
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        restore::finish_restore(
-            &context.k3s,
-            &context.open_host(DEFAULT_TIMEOUT).await?,
-            &self.stale_nodes,
-        )
-        .await
+        let host = context.open_host(DEFAULT_TIMEOUT).await?;
+        let k3s = &context.k3s;
+
+        k3s.dry_run.record(
+            self.stale_nodes
+                .iter()
+                .map(|name| format!("delete node {name}, because its host is not set up")),
+        );
+        if k3s.dry_run.is_active() {
+            return Ok(Vec::new());
+        }
+
+        let mut changes = Vec::new();
+        if !self.stale_nodes.is_empty() {
+            let client = k3s::api_client(k3s, Path::new(k3s::paths::KUBECONFIG), None).await?;
+            for name in &self.stale_nodes {
+                if k3s::delete_node_with_password(&host, &client, name.as_str()).await? {
+                    changes.push(format!("deleted node {name} and its node password Secret"));
+                }
+            }
+        }
+
+        remove_rejoin_drop_in(k3s).await?;
+        RestoreMarker::clear(k3s)?;
+        Ok(changes)
     }
 }

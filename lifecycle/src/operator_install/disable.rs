@@ -377,27 +377,6 @@ async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) ->
     Ok(())
 }
 
-/// Restores the automatic updates of this host, in case the update agent did not. Returns a
-/// description of each change.
-///
-/// # Errors
-/// Fails without root privileges, or if systemd cannot reload its units.
-pub async fn release_host(host: &Host) -> Result<Vec<String>> {
-    if !host.facts.root {
-        return Err(Error::failed("smartup must run as root").hint("run the command with sudo"));
-    }
-    update_agent::remove_recovery_files(host)?;
-    let released = update_agent::auto_updates::release_services(host).await?;
-    if let Some(kept) = boot::restore(host).await? {
-        host.reporter.warn(kept, None);
-    }
-
-    Ok(released
-        .iter()
-        .map(|service| format!("override that disabled {service}"))
-        .collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,7 +12,7 @@ mod manifest;
 mod ownership;
 mod plans;
 
-pub use disable::{DISABLE_TIMEOUT, DisableResult, disable_updates, release_host};
+pub use disable::{DISABLE_TIMEOUT, DisableResult, disable_updates};
 pub use enable::enable_updates;
 pub use enable_result::EnableResult;
 pub use installation::{EnablePreview, EnableRequest, preview_updates};

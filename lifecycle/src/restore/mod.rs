@@ -667,37 +667,3 @@ async fn run_setup(host: &Host, setup: &HostSetup) -> Result<()> {
     let parts = setup.plan_parts(host).await?;
     run_plans(host, &parts.all()).await
 }
-
-/// Completes a restore, and removes the restore marker. Deletes the Nodes in `stale_nodes`, whose
-/// hosts were reinstalled after the snapshot, because k3s would reject their new node passwords.
-/// Returns a description of each change.
-///
-/// # Errors
-/// Fails if a Node cannot be deleted.
-pub async fn finish_restore(
-    k3s: &K3sHost,
-    host: &Host,
-    stale_nodes: &[NodeName],
-) -> Result<Vec<String>> {
-    k3s.dry_run.record(
-        stale_nodes
-            .iter()
-            .map(|name| format!("delete node {name}, because its host is not set up")),
-    );
-    if k3s.dry_run.is_active() {
-        return Ok(Vec::new());
-    }
-
-    let mut changes = Vec::new();
-    if !stale_nodes.is_empty() {
-        let client = k3s::api_client(k3s, Path::new(k3s::paths::KUBECONFIG), None).await?;
-        for name in stale_nodes {
-            if k3s::delete_node_with_password(host, &client, name.as_str()).await? {
-                changes.push(format!("deleted node {name} and its node password Secret"));
-            }
-        }
-    }
-    remove_rejoin_drop_in(k3s).await?;
-    RestoreMarker::clear(k3s)?;
-    Ok(changes)
-}
