@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{HostOptions, JoinCredentials, JoinToken, NodeName, Role};
+use cluster::{HostOptions, HostSettings, JoinCredentials, JoinToken, NodeName, Role};
 use engine::{Error, ErrorReason, Host, HostLock, Machine, Result, StepPlan, run_plans};
 use k3s::restore::{
     ArchiveDataStep, ClusterResetStep, RestoreMarker, RestoreStage, StopUnitStep, WriteMarkerStep,
@@ -251,8 +251,11 @@ async fn check_no_other_operation(k3s: &K3sHost, host: &Host, client: &Client) -
 /// Returns the request that sets up this host with its recorded options after a restore. `first` is
 /// true for the server on which the snapshot was restored.
 fn rejoin_request(membership: &Membership, first: bool, token: Option<JoinToken>) -> SetupRequest {
-    let mut settings = membership.settings.clone();
-    settings.interface = Some(membership.interface.clone());
+    // The setup keeps the other recorded settings. An outdated runtime would be refused.
+    let settings = HostSettings {
+        interface: Some(membership.interface.clone()),
+        ..HostSettings::default()
+    };
 
     SetupRequest {
         options: HostOptions {

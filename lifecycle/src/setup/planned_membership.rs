@@ -38,7 +38,8 @@ impl PlannedMembership<'_> {
     ///
     /// # Errors
     /// Returns `Invalid` if the VIP does not fit the subnet of a host that runs keepalived, or if
-    /// the API port is the health port of a cluster with an endpoint. Refuses to replace Docker.
+    /// the API port is the health port of a cluster with an endpoint. Refuses to replace Docker,
+    /// or the runtime of an adopted host.
     pub(crate) fn decide(self) -> Result<Membership> {
         let api = self.api()?;
         let settings = self.settings()?;
@@ -87,21 +88,30 @@ impl PlannedMembership<'_> {
             _ => self.options.settings.clone(),
         };
 
+        // The administrator selects the runtime of an adopted host, so the record can be outdated.
+        let runtime = match self.adopted_runtime {
+            Some(in_use) => self.options.settings.runtime.unwrap_or(in_use),
+            None => settings.runtime.unwrap_or_default(),
+        };
+
         // An explicit and an omitted default get the same record, so that `plan` reports no change.
-        let runtime = settings.runtime.or(self.adopted_runtime);
-        settings.runtime = Some(runtime.unwrap_or_default());
+        settings.runtime = Some(runtime);
         settings.firewall.mode = Some(settings.firewall.mode());
         // The recorded address identifies the interface, even after the interface is renamed.
         settings.interface = None;
 
-        let recorded_runtime = recorded.and_then(|recorded| recorded.runtime);
-        let current = self.adopted_runtime.or(recorded_runtime);
-        if current == Some(ContainerRuntime::Docker) && !settings.uses_docker() {
-            let message = "cannot change the container runtime from docker to containerd";
+        // smartup never removes `--docker`, and adds the flag only to its own unit.
+        let had_docker = recorded.is_some_and(HostSettings::uses_docker);
+        let docker = had_docker.then_some(ContainerRuntime::Docker);
+        if let Some(current) = self.adopted_runtime.or(docker)
+            && current != runtime
+        {
+            let message =
+                format!("cannot change the container runtime from {current} to {runtime}");
             let hint = format!(
                 "use {}. To change the runtime, remove the node from the cluster and join the \
                  host again",
-                HostOption::Runtime.in_both_syntaxes(Some("docker"))
+                HostOption::Runtime.in_both_syntaxes(Some(current.to_string().as_str()))
             );
             return Err(Error::refused(message)
                 .with_reason(ErrorReason::ImmutableSetting)
@@ -266,5 +276,30 @@ pub(crate) mod tests {
         assert_eq!(rerun(true, None), Err(Some(ErrorReason::ImmutableSetting)));
         assert_eq!(rerun(false, None), Ok(saved.settings.clone()));
         assert!(rerun(true, docker.settings.runtime).unwrap().uses_docker());
+    }
+
+    #[test]
+    fn an_adopted_host_records_only_the_runtime_in_use() {
+        let docker = Some(ContainerRuntime::Docker);
+        let containerd = Some(ContainerRuntime::Containerd);
+
+        for (earlier, in_use) in [(containerd, docker), (docker, containerd)] {
+            let plain = HostOptions::new(Role::Agent, vip("10.0.1.10"));
+            let mut explicit = plain.clone();
+            explicit.settings.runtime = earlier;
+            let saved = planned(&explicit).decide().unwrap();
+
+            let rerun = |options: &HostOptions| {
+                let inputs = PlannedMembership {
+                    saved: Some(&saved),
+                    declarative: false,
+                    adopted_runtime: in_use,
+                    ..planned(options)
+                };
+                inputs.settings().map_err(|error| error.reason)
+            };
+            assert_eq!(rerun(&plain).unwrap().runtime, in_use);
+            assert_eq!(rerun(&explicit), Err(Some(ErrorReason::ImmutableSetting)));
+        }
     }
 }
