@@ -102,17 +102,19 @@ fn immutable(key: &str, old: &str, new: &str) -> Error {
     ))
 }
 
-/// Returns the Kubernetes API port for this host: the requested port, the port of the `earlier` run
-/// or the default. An adopted server keeps the port on which k3s listens, and a request for another
-/// port is refused.
+/// Returns the Kubernetes API port for this host: the requested port, the recorded port or the
+/// default. An adopted server keeps the port on which k3s listens, and a request for another port
+/// is refused. If `declarative` is true, an omitted port is a request for the default.
 pub(crate) fn api_port(
     k3s: &K3sHost,
     options: &HostOptions,
-    earlier: Option<&Membership>,
+    saved: Option<&Membership>,
+    declarative: bool,
 ) -> Result<TcpPort> {
+    let requested = options.port.or(declarative.then_some(TcpPort::API));
     if options.role == Role::Agent || !k3s.is_adopted() {
-        let earlier = earlier.map(|earlier| earlier.port);
-        return Ok(options.port.or(earlier).unwrap_or(TcpPort::API));
+        let saved = saved.map(|saved| saved.port);
+        return Ok(requested.or(saved).unwrap_or(TcpPort::API));
     }
 
     let settings = k3s::effective_settings(k3s, Role::Server)?;
@@ -121,7 +123,7 @@ pub(crate) fn api_port(
         .unwrap_or(K3S_PORT)
         .parse()?;
 
-    match options.port.filter(|desired| *desired != port) {
+    match requested.filter(|desired| *desired != port) {
         None => Ok(port),
         Some(desired) => Err(Error::refused(format!(
             "cannot change the API port from {port} to {desired}"

@@ -188,8 +188,7 @@ impl SetupInputs<'_> {
         let options = &self.request.options;
         let facts = &self.host.facts;
 
-        let earlier = self.saved.filter(|_| !request.declarative);
-        let port = api_port(self.planned, options, earlier)?;
+        let port = api_port(self.planned, options, self.saved, request.declarative)?;
 
         let existing_vrrp = existing_vrrp_settings(self.host, self.saved, &options.api)?;
         let learns_vrrp = matches!(request.vrrp, VrrpChoice::Own { .. })

@@ -193,15 +193,21 @@ fn unmounted_servers_prevent_a_new_cluster() {
 
 /// Returns a running server that another tool has installed.
 pub(crate) fn installed_server() -> World {
+    server_installed_on(9443)
+}
+
+fn server_installed_on(port: u16) -> World {
     let world = single_server();
     world
         .disk(S1)
         .write_executable("/usr/local/bin/k3s", k3s_binary(K3S_VERSION));
     world.disk(S1).write(
         "/etc/systemd/system/k3s.service",
-        "[Service]\nType=notify\nRestart=always\nExecStart=/usr/local/bin/k3s server \
-         --cluster-init --token=s3cret --https-listen-port=9443\n\
-         [Install]\nWantedBy=multi-user.target\n",
+        format!(
+            "[Service]\nType=notify\nRestart=always\nExecStart=/usr/local/bin/k3s server \
+             --cluster-init --token=s3cret --https-listen-port={port}\n\
+             [Install]\nWantedBy=multi-user.target\n"
+        ),
     );
     touch_binary(&world);
     world.execute(S1, "systemctl start k3s").unwrap();
@@ -238,6 +244,13 @@ fn an_adoption_restarts_only_a_known_configuration() {
     }
     world.wait(30);
     world.run(adopt).unwrap();
+}
+
+#[test]
+fn an_omitted_port_is_refused_if_an_adopted_server_uses_another_port() {
+    let world = server_installed_on(6443);
+    let report = world.run(adopt).unwrap_err().chain_with_hint();
+    assert!(report.contains("API port from 6443 to 9443"), "{report}");
 }
 
 #[test]
