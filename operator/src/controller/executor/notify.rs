@@ -69,7 +69,13 @@ fn build_request(
 
     let service =
         parse_service_url(address).map_err(|reason| format!("{URL_PLACEHOLDER} {reason}"))?;
+    let json = webhook_body(notify, update);
+    let is_object = matches!(
+        serde_json::from_str(&json),
+        Ok(serde_json::Value::Object(_))
+    );
     let message = match &notify.template {
+        Some(_) if is_object && service.has_raw_body() => json,
         Some(template) => template.render_text(update.values(&update.event())),
         None => update.message(),
     };
@@ -360,6 +366,14 @@ mod tests {
         assert_eq!(ntfy.url.as_str(), "https://host/TOPIC");
         assert_eq!(ntfy.content_type, "text/plain");
         assert_eq!(ntfy.body, "h1: \"web\" is kept");
+    }
+
+    #[test]
+    fn a_json_template_stays_valid_with_a_generic_url() {
+        let address = "generic://example.com/hook?@Authorization=Bearer%20s";
+        let template = notify(Some(r#"{"message": "{{ message }}"}"#));
+        let request = build_request(address, &template, &update()).unwrap();
+        assert_eq!(request.body, r#"{"message": "\"web\" is kept"}"#);
     }
 
     #[tokio::test]

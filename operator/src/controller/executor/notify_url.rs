@@ -37,6 +37,11 @@ impl ServiceRequest {
         }
     }
 
+    /// Returns true if the message is the entire body of the request.
+    pub(super) fn has_raw_body(&self) -> bool {
+        matches!(self.body, ServiceBody::Raw(_))
+    }
+
     /// Returns the body of the request that delivers `message` to the chat service.
     pub(super) fn body(&self, message: &str) -> String {
         match &self.body {
