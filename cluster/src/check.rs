@@ -109,7 +109,7 @@ impl PreflightCheck {
             Self::Writable => (
                 "Checks that the binaries and scripts that smartup installs in `/usr` are not on a \
                  read-only file system",
-                "Fails. Warns if the files are already installed",
+                "Fails. Warns if the installed files need no change",
             ),
             Self::Clock => (
                 "Checks that a time synchronization service is running: chrony, ntpd, ptp4l or \

@@ -47,8 +47,8 @@ pub use fixed_paths::ENV_FILE;
 pub use host_ports::{HostPortsStep, LostHostPorts, lost_host_ports};
 pub use install::adopted::adoption_required;
 pub use install::binary::{
-    checksum_of, download_source, fetched_source, remove_download, source_binary, source_version,
-    version_of,
+    BinaryStep, checksum_of, download_source, fetched_source, remove_download, source_binary,
+    source_version, version_of,
 };
 pub use install::cgroups::check_cgroups;
 pub use install::datastore::{examine_datastore, remove_data_guard, starts_empty};

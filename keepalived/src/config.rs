@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use cluster::{InterfaceName, TcpPort, VrrpPriority, VrrpSettings, VrrpVersion};
-use engine::{Error, Machine, Result};
+use engine::{Error, FileStep, Machine, Result};
 use ipnet::IpNet;
 use templates::keepalived::{CheckScript, K3sDropIn, KeepalivedConfig, KeepalivedDropIn};
 
@@ -117,6 +117,14 @@ impl KeepalivedSettings {
     /// Returns true if the configuration contains a VRRP password.
     pub(crate) fn has_password(&self) -> bool {
         matches!(self.vrrp.version, VrrpVersion::V2(_))
+    }
+
+    /// Returns the step that writes the script [`paths::CHECK`].
+    ///
+    /// # Errors
+    /// Fails if the template cannot be rendered.
+    pub fn check_script_step(&self) -> Result<FileStep> {
+        Ok(FileStep::new(paths::CHECK, self.check_script()?).with_mode(0o755))
     }
 
     pub(crate) fn check_script(&self) -> Result<String> {

@@ -36,7 +36,7 @@ pub fn plan(settings: &KeepalivedSettings) -> Result<(StepPlan, StepPlan)> {
     let mut plan = StepPlan::default();
     let mut start = StepPlan::default();
 
-    plan.push(FileStep::new(paths::CHECK, settings.check_script()?).with_mode(0o755));
+    plan.push(settings.check_script_step()?);
     plan.push(FileStep::new(settings.k3s_drop_in_path(), k3s_drop_in()?));
     plan.push(FileStep::new(paths::DROP_IN, drop_in()?));
     plan.push(FileStep::new(paths::ADDRESS_PROTOCOL, ADDRESS_PROTOCOL));

@@ -23,17 +23,18 @@ use cluster::{
 };
 use engine::{
     CheckVerdict, Error, ErrorReason, Host, PackageStep, PreflightFinding, PreflightReport, Result,
-    StepPlan, check_network_overlap, host_checks,
+    Step, StepPlan, check_network_overlap, host_checks,
 };
-use firewall::FirewallRules;
+use firewall::{FirewallRules, NodeFilter};
 use fleet::snapshot::ScheduleWire;
 use k3s::{ClusterNetwork, ClusterPreflight, ImageSources, K3sFlags, K3sHost};
 use maintenance::image::ImageStep;
 
 use crate::availability::settings::{SettingsRequest, SettingsStep};
+use crate::binary_copy::BinaryCopyStep;
 use crate::health;
 use crate::membership::Membership;
-use crate::node_filter::node_filter_plan;
+use crate::node_filter::{self, node_filter_plan};
 use crate::operator_image::operator_image_if_possible;
 use crate::payload::payload_plan;
 use crate::setup::address_move::{AddressMove, MoveStep, retirement_plan};
@@ -43,7 +44,7 @@ use crate::setup::kernel_settings::KernelSettings;
 pub use crate::setup::planned_installation::plan_installation;
 use crate::setup::source_address::check_source_address;
 use crate::setup::writable::check_writable;
-use crate::snapshot::{SnapshotTokensStep, schedule_plan};
+use crate::snapshot::{SnapshotTokensStep, schedule, schedule_plan};
 use crate::version::VersionRecord;
 
 /// The requested configuration of a host, before defaults and existing settings are merged in.
@@ -292,8 +293,8 @@ impl HostSetup {
     pub async fn preflight(&mut self, host: &Host) -> Result<PreflightReport> {
         let node_name = self.planned.node_name();
         let mut checks = PreflightReport(host_checks(host, self.membership.node_ip, node_name));
-        for file in self.executables() {
-            checks.0.extend(check_writable(host, &file)?);
+        for (file, step) in self.executables()? {
+            checks.0.extend(check_writable(host, &file, &*step).await?);
         }
 
         checks
@@ -360,23 +361,42 @@ impl HostSetup {
         Ok(checks)
     }
 
-    /// Returns the binaries and scripts that this setup installs. The binary for scheduled backups
-    /// is in the same directory as the node filter.
-    fn executables(&self) -> Vec<PathBuf> {
-        let mut files = Vec::new();
-        if !self.k3s.registered && self.source != K3sSource::Host {
-            files.push(k3s::paths::binary(&self.planned));
+    /// Returns the binaries and scripts that this setup installs, each with its step.
+    fn executables(&self) -> Result<Vec<(PathBuf, Box<dyn Step>)>> {
+        let k3s = &self.planned;
+        let membership = &self.membership;
+        let mut files: Vec<(PathBuf, Box<dyn Step>)> = Vec::new();
+
+        if !k3s.is_adopted() && self.source != K3sSource::Host {
+            let step = k3s::BinaryStep {
+                k3s: k3s.clone(),
+                source: self.source.clone(),
+                unit: k3s::paths::unit(k3s, membership.role),
+            };
+            files.push((k3s::paths::binary(k3s), Box::new(step)));
         }
-        if !self.k3s.adopts {
-            files.push(crate::node_filter::BINARY_PATH.into());
+        if let Some(settings) = &self.keepalived {
+            let step = settings.check_script_step()?;
+            files.push((step.path.clone(), Box::new(step)));
         }
-        if self.membership.serves_health() {
-            files.push(health::paths::BINARY_PATH.into());
+
+        let uploads_snapshots =
+            self.snapshot_schedule.is_some() && self.k3s.declarative && membership.runs_api();
+        for (is_installed, path, unit) in [
+            (!self.k3s.adopts, node_filter::BINARY_PATH, NodeFilter::UNIT),
+            (
+                membership.serves_health(),
+                health::paths::BINARY_PATH,
+                health::paths::UNIT,
+            ),
+            (uploads_snapshots, schedule::BINARY, schedule::SERVICE),
+        ] {
+            if is_installed {
+                let step = BinaryCopyStep::new(k3s, path, unit)?;
+                files.push((path.into(), Box::new(step)));
+            }
         }
-        if self.keepalived.is_some() {
-            files.push(keepalived::paths::CHECK.into());
-        }
-        files
+        Ok(files)
     }
 
     fn check_overlap(&self, host: &Host) -> PreflightFinding {

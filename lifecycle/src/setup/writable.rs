@@ -3,16 +3,20 @@
 use std::path::Path;
 
 use cluster::PreflightCheck;
-use engine::{Context as _, Error, Machine, PreflightFinding, Result};
+use engine::{Context as _, Error, Host, PreflightFinding, Result, Step, StepState};
 
-/// Checks that smartup can install `file`. An existing file only causes a warning, because most
-/// runs do not change the file. Returns `None` if the file system is writable.
+/// Checks that `step` can install `file`. A read-only file that needs no change only causes a
+/// warning. Returns `None` if the file system is writable.
 ///
 /// # Errors
 /// Fails if the file or its file system cannot be inspected.
-pub(super) fn check_writable(machine: &Machine, file: &Path) -> Result<Option<PreflightFinding>> {
+pub(super) async fn check_writable(
+    host: &Host,
+    file: &Path,
+    step: &dyn Step,
+) -> Result<Option<PreflightFinding>> {
     let mut existing = file;
-    while !machine.fs.exists(existing)?
+    while !host.fs.exists(existing)?
         && let Some(parent) = existing.parent()
     {
         existing = parent;
@@ -20,7 +24,7 @@ pub(super) fn check_writable(machine: &Machine, file: &Path) -> Result<Option<Pr
 
     let name = file.display();
     let location = existing.display();
-    let is_read_only = machine
+    let is_read_only = host
         .is_read_only(existing)
         .context(format!("cannot read the mount options of {location}"))?;
     if !is_read_only {
@@ -28,7 +32,7 @@ pub(super) fn check_writable(machine: &Machine, file: &Path) -> Result<Option<Pr
     }
 
     let hint = format!("remount the file system of {location} read-write");
-    Ok(Some(if existing == file {
+    Ok(Some(if step.check(host).await? == StepState::InSync {
         let message = format!("{name} is on a read-only file system, and cannot be updated");
         PreflightFinding::warn(PreflightCheck::Writable, message, hint)
     } else {

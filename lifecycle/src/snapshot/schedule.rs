@@ -16,8 +16,10 @@ use crate::binary_copy::BinaryCopyStep;
 pub(crate) const DIRECTORY: &str = "/etc/smartup";
 /// The path of the backup schedule file.
 const SCHEDULE: &str = SnapshotSchedule::PATH;
-const BINARY: &str = "/usr/local/sbin/smartup-snapshot";
-const SERVICE: &str = "smartup-snapshot.service";
+/// The path of the copy of smartup that uploads the snapshots.
+pub(crate) const BINARY: &str = "/usr/local/sbin/smartup-snapshot";
+/// The systemd service that uploads the snapshots.
+pub(crate) const SERVICE: &str = "smartup-snapshot.service";
 /// The systemd timer that starts scheduled backups.
 pub(crate) const TIMER: &str = "smartup-snapshot.timer";
 

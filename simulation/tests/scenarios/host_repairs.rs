@@ -239,7 +239,8 @@ fn agents_do_not_wait_for_an_external_cloud_controller() {
 }
 
 #[test]
-fn a_read_only_usr_stops_only_the_first_setup() {
+fn a_read_only_usr_stops_only_a_setup_that_writes_there() {
+    const FILTER: &str = "/usr/local/sbin/smartup-node-filter";
     let world = World::empty();
     let set_mode = |path: &str, mode| {
         fs::set_permissions(world.disk(S1).path(path), Permissions::from_mode(mode)).unwrap();
@@ -252,6 +253,11 @@ fn a_read_only_usr_stops_only_the_first_setup() {
 
     set_mode("/usr/libexec", 0o755);
     init(&world).unwrap();
-    set_mode("/usr/local/sbin/smartup-node-filter", 0o555);
+    set_mode(FILTER, 0o555);
     init(&world).unwrap();
+
+    set_mode(FILTER, 0o755);
+    world.disk(S1).write(FILTER, "the previous version");
+    set_mode(FILTER, 0o555);
+    failure(init(&world), &format!("writable: cannot install {FILTER}"));
 }
