@@ -176,7 +176,7 @@ impl PreflightCheck {
                 "Checks that a new node can reach the cluster, that the cluster CA matches the \
                  hash in the token, and that the cluster accepts the token. A new server must \
                  also reach etcd. The endpoint of a new cluster must not lead to another cluster",
-                "Fails",
+                "Fails. Warns if no server responds at a new endpoint",
             ),
             Self::ClockOffset => (
                 "Checks that the clock of a new node is within 5 seconds of the server's clock",

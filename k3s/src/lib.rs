@@ -56,7 +56,7 @@ pub use install::images::{ImageArchive, ImageSources, ImagesStep};
 pub use install::installation::{DropIn, Installation, Origin};
 pub use install::preflight::{
     ClusterPreflight, check_etcd_access, check_fsync, cluster_preflight, other_role_error,
-    preflight,
+    preflight, silent_endpoint_warning,
 };
 pub use install::steps::{K3sSteps, plan};
 pub use k3s_host::{K3sHost, effective_settings, host_binary};

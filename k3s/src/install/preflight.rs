@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{HEALTH_PORT, JoinToken, PortProtocol, PreflightCheck, Role, k3s_keys};
+use cluster::{ApiHost, HEALTH_PORT, JoinToken, PortProtocol, PreflightCheck, Role, k3s_keys};
 use engine::{
     Error, Host, HostOption, Machine, OptionSyntax, PreflightFinding, Result, RetryPolicy,
 };
@@ -117,7 +117,7 @@ pub async fn cluster_preflight(
     // The check `vip` covers a cluster with a VIP.
     if settings.first && !settings.registered && settings.api.vip().is_none() {
         return Ok(ClusterPreflight {
-            findings: vec![check_endpoint_is_unused(k3s, &settings.join_url()).await],
+            findings: vec![check_endpoint_is_unused(k3s, settings).await],
             ..ClusterPreflight::default()
         });
     }
@@ -129,11 +129,20 @@ pub async fn cluster_preflight(
 
 /// Refuses to create a cluster behind the endpoint of another cluster. The load balancer would
 /// distribute the clients and the joining nodes between both clusters.
-async fn check_endpoint_is_unused(k3s: &K3sHost, url: &str) -> PreflightFinding {
-    if published_ca(k3s, url).await.is_none() {
-        let message = format!("no other cluster responds at {url}");
-        return PreflightFinding::ok(PreflightCheck::Cluster, message);
+async fn check_endpoint_is_unused(k3s: &K3sHost, settings: &K3sSettings) -> PreflightFinding {
+    let url = settings.join_url();
+    if published_ca(k3s, &url).await.is_none() {
+        // The address of this host cannot lead to the servers of another cluster.
+        return if url == ApiHost::Ip(settings.node_ip).url(settings.port) {
+            PreflightFinding::ok(
+                PreflightCheck::Cluster,
+                format!("no other cluster responds at {url}"),
+            )
+        } else {
+            silent_endpoint_warning(&url)
+        };
     }
+
     let error = Error::refused(format!(
         "cannot create a new cluster: another cluster already responds at {url}"
     ))
@@ -142,6 +151,17 @@ async fn check_endpoint_is_unused(k3s: &K3sHost, url: &str) -> PreflightFinding 
          cluster in cluster.yaml. To create a separate cluster, use another endpoint",
     );
     PreflightFinding::fail(PreflightCheck::Cluster, &error)
+}
+
+/// Returns the warning for a new endpoint at which no k3s server responds. An unused endpoint is
+/// indistinguishable from the endpoint of an unreachable cluster.
+pub fn silent_endpoint_warning(url: &str) -> PreflightFinding {
+    PreflightFinding::warn(
+        PreflightCheck::Cluster,
+        format!("no k3s server responded at {url}, so smartup assumes that the endpoint is unused"),
+        "no response is expected from a new endpoint. Make sure that the endpoint does not belong \
+         to another cluster that is stopped or unreachable",
+    )
 }
 
 /// Returns true if k3s runs on this host as a member of a cluster. A unit that is stopping also

@@ -47,14 +47,18 @@ impl AddressMove {
 
         if planned.serves_health()
             && let Some(own) = k3s.fs.read_text(k3s::paths::ca(k3s, Role::Server))?
-            && let Some(published) = k3s::published_ca(k3s, &url).await
-            && published != own.trim().as_bytes()
         {
-            let error = Error::refused(format!(
-                "cannot move the API address: another cluster already responds at {url}"
-            ))
-            .hint("use an endpoint that leads only to the servers of this cluster");
-            findings.push(PreflightFinding::fail(PreflightCheck::Cluster, &error));
+            match k3s::published_ca(k3s, &url).await {
+                None => findings.push(k3s::silent_endpoint_warning(&url)),
+                Some(published) if published == own.trim().as_bytes() => {}
+                Some(_) => {
+                    let error = Error::refused(format!(
+                        "cannot move the API address: another cluster already responds at {url}"
+                    ))
+                    .hint("use an endpoint that leads only to the servers of this cluster");
+                    findings.push(PreflightFinding::fail(PreflightCheck::Cluster, &error));
+                }
+            }
         }
 
         if k3s.is_adopted() {

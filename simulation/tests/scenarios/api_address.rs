@@ -149,6 +149,7 @@ fn a_plan_shows_the_move_and_a_missing_server_prevents_the_move() {
             .await
     });
     assert!(world.output().contains("API address: move from the VIP"));
+    assert!(world.output().contains("no k3s server responded at"));
 
     world.power_off(S2);
     let error = world.run(World::apply).unwrap_err();

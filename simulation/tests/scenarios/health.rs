@@ -46,6 +46,7 @@ fn a_faulty_health_daemon_reaches_only_one_server() {
         )
     });
     world.run(World::apply).unwrap();
+    assert!(world.output().contains("no k3s server responded at"));
 
     for server in SERVERS {
         world.disk(server).write(DAEMON, "the previous version");
