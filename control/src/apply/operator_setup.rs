@@ -30,13 +30,8 @@ const NEXT_COMMAND: &str = "To see the update status of each node, run `smartup 
 /// Returns the message after the installation of `preview`.
 fn installed_notice(preview: &EnablePreview) -> String {
     // If a CRD changes, the previewed spec can lack an existing suspension.
-    let updates_crd = |change: &StateChange| {
-        change
-            .description
-            .starts_with("update CustomResourceDefinition ")
-    };
     let spec: SpecFields = read_or_default(&preview.spec);
-    if spec.is_suspended(jiff::Timestamp::now()) || preview.changes.iter().any(updates_crd) {
+    if spec.is_suspended(jiff::Timestamp::now()) || preview.updates_crd {
         NEXT_COMMAND.to_owned()
     } else {
         format!("Automatic updates are enabled. {NEXT_COMMAND}")
@@ -399,6 +394,10 @@ mod tests {
         let notice = |spec| installed_notice(&EnablePreview::for_new_cluster(spec));
         assert!(notice(json!({})).starts_with("Automatic updates are enabled. "));
         assert_eq!(notice(json!({ "suspend": true })), NEXT_COMMAND);
+
+        let mut incomplete = EnablePreview::for_new_cluster(json!({}));
+        incomplete.updates_crd = true;
+        assert_eq!(installed_notice(&incomplete), NEXT_COMMAND);
     }
 
     #[test]

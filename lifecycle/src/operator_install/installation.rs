@@ -45,6 +45,9 @@ pub struct EnablePreview {
     pub changes: Vec<StateChange>,
     /// The spec of the `UpdateManager` after the installation.
     pub spec: Value,
+    /// True if an existing CRD changes. `spec` can then lack fields of the existing
+    /// `UpdateManager`.
+    pub updates_crd: bool,
     /// True if the current operator was installed from a manifest that the user passed, or by
     /// another tool, such as Helm or kubectl.
     pub has_custom_operator: bool,
@@ -61,6 +64,7 @@ impl EnablePreview {
         Self {
             changes,
             spec,
+            updates_crd: false,
             has_custom_operator: false,
         }
     }
@@ -226,11 +230,15 @@ pub(super) async fn compare_with_cluster(
 ) -> Result<EnablePreview> {
     let mut changes = Vec::new();
     let mut crds_change = false;
+    let mut updates_crd = false;
     for object in installation.manifest.in_order() {
         let verb = match objects.dry_run(object).await? {
             DryRun::Unchanged => continue,
             DryRun::Create => "create",
-            DryRun::Update(_) => "update",
+            DryRun::Update(_) => {
+                updates_crd |= object.is_crd();
+                "update"
+            }
         };
         crds_change |= object.is_crd();
         changes.push(StateChange::new(format!("{verb} {object}")));
@@ -273,6 +281,7 @@ pub(super) async fn compare_with_cluster(
     Ok(EnablePreview {
         changes,
         spec,
+        updates_crd,
         has_custom_operator: has_custom_operator(objects, &installation.manifest).await?,
     })
 }
