@@ -15,7 +15,6 @@ use ipnet::IpNet;
 use k3s::{ClusterApi, ClusterNetwork, ClusterSettings, K3sHost};
 use safety::identity::check_node_name;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 /// The settings with which this host was set up as a cluster member. The file is stored in
 /// smartup's state directory with mode 0600, because the settings can include the VRRP password.
@@ -331,7 +330,7 @@ pub(crate) fn ca_hash(k3s: &K3sHost, role: Role) -> Result<Option<String>> {
         .fs
         .read_optional(k3s::paths::ca(k3s, role))?
         .filter(|file| !file.content.is_empty())
-        .map(|file| engine::encode_hex(&Sha256::digest(file.content.trim_ascii()))))
+        .map(|file| engine::sha256_hex(file.content.trim_ascii())))
 }
 
 fn mask_password(line: &str) -> String {

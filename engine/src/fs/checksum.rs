@@ -3,7 +3,7 @@
 use ring::digest::{SHA256, digest};
 
 /// Returns the SHA-256 of `content` in lowercase hexadecimal, which is the format of the journal.
-pub(crate) fn sha256_hex(content: &[u8]) -> String {
+pub fn sha256_hex(content: &[u8]) -> String {
     encode_hex(digest(&SHA256, content).as_ref())
 }
 

@@ -15,7 +15,6 @@ use kube::api::{
 use kube::discovery::{Scope, pinned_kind};
 use kube::error::DiscoveryError;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 /// The annotation with the [`checksum`] of an applied object. smartup never deletes an object that
 /// lacks the annotation.
@@ -27,7 +26,7 @@ const INVENTORY_KEY: &str = "objects";
 
 /// Returns the SHA-256 of the object's content in hexadecimal.
 pub(super) fn checksum(object: &ManifestObject) -> String {
-    engine::encode_hex(&Sha256::digest(object.content.to_string()))
+    engine::sha256_hex(object.content.to_string().as_bytes())
 }
 
 /// Moves the `stringData` of a Secret to `data`. Server-side apply cannot track `stringData`, so a

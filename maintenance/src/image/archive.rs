@@ -256,7 +256,7 @@ struct ImageBlob {
 impl ImageBlob {
     fn of(bytes: &[u8]) -> Self {
         Self {
-            sha256: engine::encode_hex(digest::digest(&digest::SHA256, bytes).as_ref()),
+            sha256: engine::sha256_hex(bytes),
             size: bytes.len() as u64,
         }
     }
