@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Context as _, Journal, Machine, Result, UndoRecord, backup_path, if_found};
+use crate::{
+    Context as _, Journal, JournalEntry, Machine, Result, UndoRecord, backup_path, if_found,
+};
 
 /// The state of a file compared with the content that smartup last wrote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,10 +38,11 @@ pub struct WrittenFile {
 /// # Errors
 /// Fails if an existing file cannot be read.
 pub fn written_files(machine: &Machine, journal: &Journal) -> Result<Vec<WrittenFile>> {
+    let entries = journal.entries();
     let mut last = BTreeMap::new();
-    for entry in journal.entries() {
-        match entry.undo {
-            UndoRecord::File { path, after, .. } if after.is_empty() => last.remove(&path),
+    for entry in &entries {
+        match &entry.undo {
+            UndoRecord::File { path, after, .. } if after.is_empty() => last.remove(path),
             UndoRecord::File { path, after, .. } | UndoRecord::Installed { path, after, .. } => {
                 last.insert(path, after)
             }
@@ -49,23 +52,26 @@ pub fn written_files(machine: &Machine, journal: &Journal) -> Result<Vec<Written
 
     last.into_iter()
         .map(|(path, after)| {
-            let current = if_found(machine.fs.hash(&path))
+            let current = if_found(machine.fs.hash(path))
                 .context(format!("cannot read {}", path.display()))?;
             let state = match current {
                 None => FileDrift::Missing,
-                Some(current) if current == after => FileDrift::Unchanged,
-                Some(current) if was_installed(journal, &path, &current) => FileDrift::Unchanged,
+                Some(current) if current == *after => FileDrift::Unchanged,
+                Some(current) if was_installed(&entries, path, &current) => FileDrift::Unchanged,
                 Some(_) => FileDrift::Modified,
             };
-            Ok(WrittenFile { path, state })
+            Ok(WrittenFile {
+                path: path.clone(),
+                state,
+            })
         })
         .collect()
 }
 
 /// Returns true if smartup has installed or replaced a file with the SHA-256 `checksum` at `file`.
-fn was_installed(journal: &Journal, file: &Path, checksum: &str) -> bool {
+fn was_installed(entries: &[JournalEntry], file: &Path, checksum: &str) -> bool {
     let backup = Some(backup_path(checksum));
-    journal.entries().iter().any(|entry| {
+    entries.iter().any(|entry| {
         matches!(&entry.undo, UndoRecord::Installed { path, original, after }
             if path == file && (after == checksum || *original == backup))
     })
