@@ -8,24 +8,19 @@ use crate::change::{ChangeHistory, FirewallChange};
 use crate::ufw::command::UfwCommand;
 use crate::{FirewallRule, FirewallRules, stale};
 
-/// Returns the step that deletes smartup's outdated VRRP rules from ufw. The plan is empty if there
-/// is no such rule.
+/// Returns the step that deletes smartup's outdated VRRP rules from ufw. The plan is empty if
+/// smartup does not manage the firewall.
 ///
 /// Run the plan only after keepalived has stopped or has loaded its new settings. A keepalived that
 /// no longer receives advertisements claims the VIP as a second holder.
-///
-/// # Errors
-/// Fails if the journal contains an invalid firewall change.
-pub fn vrrp_cleanup_plan(host: &Host, rules: &FirewallRules) -> Result<StepPlan> {
+pub fn vrrp_cleanup_plan(rules: &FirewallRules) -> StepPlan {
     let mut plan = StepPlan::default();
-    if rules.settings.mode() != FirewallMode::None
-        && !outdated_rules(&ChangeHistory::of(host)?, rules).is_empty()
-    {
+    if rules.settings.mode() != FirewallMode::None {
         plan.push(VrrpCleanupStep {
             rules: rules.clone(),
         });
     }
-    Ok(plan)
+    plan
 }
 
 /// Returns the additions of VRRP rules that `rules` no longer requires, each with its ufw command.

@@ -647,7 +647,7 @@ impl HostSetup {
         node.append(node_filter);
         node.append(image);
         node.append(retirement_plan(&self.planned, host, &self.membership));
-        node.append(firewall::vrrp_cleanup_plan(host, &rules)?);
+        node.append(firewall::vrrp_cleanup_plan(&rules));
 
         Ok(SetupParts {
             prepare,
