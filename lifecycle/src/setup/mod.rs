@@ -659,7 +659,7 @@ impl HostSetup {
         })
     }
 
-    /// Returns the steps that write the membership record.
+    /// Returns the step that writes the membership record.
     fn membership_plan(&self) -> Result<StepPlan> {
         let mut plan = StepPlan::default();
         if self.address_move.is_some() {
@@ -667,8 +667,9 @@ impl HostSetup {
                 k3s: self.planned.clone(),
                 planned: self.membership.clone(),
             });
+        } else {
+            plan.push(self.membership.write_step()?);
         }
-        plan.push(self.membership.write_step()?);
         Ok(plan)
     }
 
