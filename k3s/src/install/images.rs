@@ -1,6 +1,5 @@
 //! Installs container image archives on air-gapped hosts.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -120,7 +119,9 @@ fn smartup_archives(machine: &Machine, directory: &Path) -> Result<Vec<PathBuf>>
 #[async_trait(?Send)]
 impl Step for ImagesStep {
     fn affected_unit(&self) -> Option<&str> {
-        Some(&self.unit)
+        // Removing an archive needs no restart. `check` reports a failure to list the archives.
+        let is_complete = self.missing_archives().is_ok_and(|all| all.is_empty());
+        (!is_complete).then_some(self.unit.as_str())
     }
 
     fn name(&self) -> String {
@@ -139,14 +140,6 @@ impl Step for ImagesStep {
             .into_iter()
             .map(|path| StateChange::new(format!("remove {}", path.display())));
         Ok(StepState::from_changes(import.chain(remove).collect()))
-    }
-
-    async fn preview(&self, host: &Host, marked: &mut BTreeSet<String>) -> Result<StepState> {
-        // Removing an archive needs no restart.
-        if !self.missing_archives()?.is_empty() {
-            marked.insert(self.unit.clone());
-        }
-        self.check(host).await
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {

@@ -82,5 +82,6 @@ fn only_a_missing_image_archive_previews_a_restart() {
         let (state, marked) = result.unwrap();
         assert_ne!(state, StepState::InSync);
         assert_eq!(marked.contains("k3s.service"), restarts);
+        assert_eq!(step.affected_unit().is_some(), restarts);
     }
 }
