@@ -93,17 +93,15 @@ pub async fn erase_credentials(
     host: &Host,
     tokens: &BTreeSet<String>,
 ) -> Result<UndoneChange> {
-    stop_workloads(k3s, false).await?;
+    let data_dir = paths::data(k3s);
+    stop_workloads(k3s, &data_dir, false).await?;
     if let Some(installation) = k3s.installation() {
         erase_from_installation(host, &installation, tokens).await?;
     }
 
     let mut obsolete = vec![PathBuf::from(paths::KUBECONFIG), "/etc/rancher/node".into()];
     for directory in ["server", "agent"] {
-        let entries = host
-            .fs
-            .entries(paths::data(k3s).join(directory))?
-            .into_iter();
+        let entries = host.fs.entries(data_dir.join(directory))?.into_iter();
         obsolete.extend(entries.filter(|path| !KEPT.iter().any(|name| path.ends_with(name))));
     }
     for path in obsolete {

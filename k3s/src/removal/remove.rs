@@ -124,6 +124,12 @@ impl SetupRecord {
         })
     }
 
+    /// Returns true if a reset deletes the whole data directory. A symlink that has replaced the
+    /// directory can lead to a disk that other software also uses.
+    fn is_exclusive(&self, fs: &FileSystem) -> Result<bool> {
+        Ok(self.absent.contains(&self.data_dir) && fs.link_target(&self.data_dir)?.is_none())
+    }
+
     /// Returns the paths of the directories whose contents a reset keeps, because a mount
     /// point or a symlink in the data directory leads there. Call this method before [`unmount_all`].
     fn kept_storage(&self, fs: &FileSystem) -> Result<BTreeSet<PathBuf>> {
@@ -134,7 +140,7 @@ impl SetupRecord {
         let data_dir = resolve(fs, &self.data_dir)?;
         let runtime = RUNTIME_DIRECTORIES.map(|name| data_dir.join(name));
         let mut mounts = list_mounts(fs)?;
-        let is_exclusive = self.absent.contains(&self.data_dir);
+        let is_exclusive = self.is_exclusive(fs)?;
         mounts.retain(|mount| {
             is_data_mount(mount, &data_dir, is_exclusive) && !is_below(mount, &runtime)
         });
@@ -228,7 +234,7 @@ pub async fn undo_k3s(
     let kept = record.kept_storage(&host.fs)?;
 
     host.report_waiting("undo", "stopping the pods and deleting the k3s data");
-    stop_workloads(k3s, record.absent.contains(&paths::data(k3s))).await?;
+    stop_workloads(k3s, &record.data_dir, record.is_exclusive(&host.fs)?).await?;
 
     let mut removed = 0;
     for path in record.added_paths(&host.fs)? {
@@ -253,11 +259,15 @@ pub async fn undo_k3s(
 }
 
 /// Kills all k3s pods on this host, and removes their mounts, network interfaces and iptables
-/// rules. `is_exclusive` is true if the data directory did not exist before the setup.
-pub(crate) async fn stop_workloads(k3s: &K3sHost, is_exclusive: bool) -> Result<()> {
+/// rules. `is_exclusive` is true if k3s owns everything in `data_dir`.
+pub(crate) async fn stop_workloads(
+    k3s: &K3sHost,
+    data_dir: &Path,
+    is_exclusive: bool,
+) -> Result<()> {
     kill_pods(k3s).await?;
     remove_docker_pods(k3s).await?;
-    unmount_all(k3s, is_exclusive)?;
+    unmount_all(k3s, data_dir, is_exclusive)?;
     remove_links(k3s).await?;
     remove_rules(k3s).await
 }
@@ -520,7 +530,7 @@ fn resolve(fs: &FileSystem, path: &Path) -> Result<PathBuf> {
 }
 
 /// Returns the mount points that a reset detaches, in the order of the mount table.
-fn k3s_mounts(k3s: &K3sHost, is_exclusive: bool) -> Result<Vec<String>> {
+fn k3s_mounts(k3s: &K3sHost, data_dir: &Path, is_exclusive: bool) -> Result<Vec<String>> {
     let mut mounts = list_mounts(&k3s.fs)?;
     // The mount table lists canonical paths, so resolve symlinks before comparing.
     let mut directories = Vec::new();
@@ -529,7 +539,7 @@ fn k3s_mounts(k3s: &K3sHost, is_exclusive: bool) -> Result<Vec<String>> {
             directories.push(resolve(&k3s.fs, directory)?);
         }
     }
-    let mut data_dir = paths::data(k3s);
+    let mut data_dir = data_dir.to_owned();
     if k3s.fs.exists(&data_dir)? {
         data_dir = resolve(&k3s.fs, &data_dir)?;
     }
@@ -552,8 +562,8 @@ fn is_data_mount(mount: &str, data_dir: &Path, is_exclusive: bool) -> bool {
     }
 }
 
-fn unmount_all(k3s: &K3sHost, is_exclusive: bool) -> Result<()> {
-    let mounts = k3s_mounts(k3s, is_exclusive)?;
+fn unmount_all(k3s: &K3sHost, data_dir: &Path, is_exclusive: bool) -> Result<()> {
+    let mounts = k3s_mounts(k3s, data_dir, is_exclusive)?;
     // Unmount the innermost mounts first. The host's own mounts, such as a disk at
     // /var/lib/rancher/k3s, stay mounted.
     for mount in mounts.iter().rev() {
@@ -862,12 +872,35 @@ mod tests {
         ] {
             let expected: BTreeSet<PathBuf> =
                 names.into_iter().map(|name| data.join(name)).collect();
-            let mounts = k3s_mounts(&k3s, is_exclusive).unwrap();
+            let mounts = k3s_mounts(&k3s, &data, is_exclusive).unwrap();
             let detached: BTreeSet<PathBuf> = mounts.into_iter().map(PathBuf::from).collect();
 
             assert_eq!(detached, expected);
             assert_eq!(record.kept_storage(fs).unwrap(), expected);
         }
+    }
+
+    #[test]
+    fn a_link_that_replaced_the_data_directory_does_not_expose_other_mounts() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        let record = SetupRecord::observe(&k3s, &[paths::DEFAULT_DATA]).unwrap();
+
+        fs.create_dir_all(data.parent().unwrap()).unwrap();
+        fs.create_dir_all("/disk").unwrap();
+        fs.symlink("/disk", &data).unwrap();
+        write_mounts(fs, &["/disk/postgres".into(), "/disk/storage".into()]);
+
+        let is_exclusive = record.is_exclusive(fs).unwrap();
+        assert_eq!(
+            k3s_mounts(&k3s, &data, is_exclusive).unwrap(),
+            ["/disk/storage"]
+        );
+        assert_eq!(
+            record.kept_storage(fs).unwrap(),
+            BTreeSet::from([PathBuf::from("/disk/storage")])
+        );
     }
 
     #[test]
