@@ -27,11 +27,12 @@ const CNI_NETNS_PREFIX: &str = "/run/netns/cni-";
 const DIRECTORIES: [&str; 4] = ["agent", "data", "server", "storage"];
 
 /// The nested directories that users move to other storage. Parents precede their children.
-const NESTED_DIRECTORIES: [&str; 5] = [
+const NESTED_DIRECTORIES: [&str; 6] = [
     "agent/containerd",
     "server/cred",
     "server/db",
     "server/db/etcd",
+    "server/db/snapshots",
     "server/tls",
 ];
 
@@ -804,6 +805,7 @@ mod tests {
             "server/cred",
             "server/db",
             "server/db/etcd",
+            "server/db/snapshots",
             "server/tls",
         ] {
             let root = tempfile::tempdir().unwrap();
