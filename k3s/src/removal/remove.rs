@@ -166,11 +166,13 @@ impl SetupRecord {
                 continue;
             }
 
+            let recorded = self.data_dir.join(name);
+            let existed = self.present.iter().any(|leaf| leaf.starts_with(&recorded));
             if let Some(target) = fs.link_target(&path)? {
                 kept.insert(path.parent().unwrap_or(&data_dir).join(target));
                 boundaries.push(path);
-            } else if fs.is_dir(&path)? && !is_plain_directory(fs, &path)? {
-                // A Btrfs subvolume is not in the mount table.
+            } else if existed && fs.is_dir(&path)? && !is_plain_directory(fs, &path)? {
+                // A Btrfs subvolume is not in the mount table. A reset deletes a new subvolume.
                 kept.insert(path);
             }
         }
