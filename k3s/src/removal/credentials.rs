@@ -10,7 +10,7 @@ use cluster::{JoinToken, Role};
 use engine::{ActiveState, Context as _, FileSystem, Host, Result, UndoneChange, UnitFileState};
 
 use crate::config::drop_in_directory;
-use crate::removal::remove::stop_workloads;
+use crate::removal::remove::{external_storage, report_kept, stop_workloads};
 use crate::{AGENT_TOKEN, DropIn, EnvFile, Installation, K3sHost, effective_settings, paths};
 
 /// The locations of config files that can contain a k3s token, as pairs of a directory and a name
@@ -86,6 +86,8 @@ pub async fn stop_all_units(k3s: &K3sHost, host: &Host) -> Result<()> {
 /// Stops the pods, deletes the keys and the datastore of k3s, and removes `tokens` from the
 /// configuration. Local volumes, image archives and manifests are kept. k3s must be stopped.
 ///
+/// The contents of mounted or linked storage are also kept, and the result lists that storage.
+///
 /// # Errors
 /// Fails if a pod cannot be stopped or a file cannot be changed.
 pub async fn erase_credentials(
@@ -94,16 +96,14 @@ pub async fn erase_credentials(
     tokens: &BTreeSet<String>,
 ) -> Result<UndoneChange> {
     let data_dir = paths::data(k3s);
+    let kept = external_storage(&host.fs, &data_dir)?;
     stop_workloads(k3s, &data_dir, false).await?;
     if let Some(installation) = k3s.installation() {
         erase_from_installation(host, &installation, tokens).await?;
     }
 
     let mut obsolete = vec![PathBuf::from(paths::KUBECONFIG), "/etc/rancher/node".into()];
-    for directory in ["server", "agent"] {
-        let entries = host.fs.entries(data_dir.join(directory))?.into_iter();
-        obsolete.extend(entries.filter(|path| !KEPT.iter().any(|name| path.ends_with(name))));
-    }
+    obsolete.extend(data_to_erase(&host.fs, &data_dir)?);
     for path in obsolete {
         host.fs.remove_tree(&path)?;
     }
@@ -117,9 +117,24 @@ pub async fn erase_credentials(
         }
     }
 
-    Ok(UndoneChange::reverted(
-        "stopped and disabled k3s, and deleted its data, keys and tokens",
-    ))
+    Ok(report_kept(&kept).unwrap_or_else(|| {
+        UndoneChange::reverted("stopped and disabled k3s, and deleted its data, keys and tokens")
+    }))
+}
+
+/// Returns the paths in `data_dir` to delete. A symlink is deleted without the contents of its
+/// target, because other hosts or other software can share that storage.
+fn data_to_erase(fs: &FileSystem, data_dir: &Path) -> Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for directory in ["server", "agent"].map(|name| data_dir.join(name)) {
+        if fs.link_target(&directory)?.is_some() {
+            found.push(directory);
+        } else {
+            let entries = fs.entries(&directory)?.into_iter();
+            found.extend(entries.filter(|path| !KEPT.iter().any(|name| path.ends_with(name))));
+        }
+    }
+    Ok(found)
 }
 
 /// Removes the credentials from the files that the unit and the settings of `k3s` name. These files
@@ -189,6 +204,38 @@ fn redact(text: &str, tokens: &BTreeSet<String>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mounted_and_linked_storage_is_kept_and_reported() {
+        let root = tempfile::tempdir().unwrap();
+        let (fs, data) = (&FileSystem::at(root.path()), Path::new("/data"));
+        for directory in [
+            "/proc/self",
+            "/data/server/db",
+            "/data/server/manifests",
+            "/shared/other",
+        ] {
+            fs.create_dir_all(directory).unwrap();
+        }
+        fs.symlink("/shared", "/data/agent").unwrap();
+        let table = "2 1 8:2 / /data/server/db rw - ext4 /dev/sdb rw";
+        fs.write("/proc/self/mountinfo", table).unwrap();
+
+        assert_eq!(
+            data_to_erase(fs, data).unwrap(),
+            [data.join("server/db"), data.join("agent")]
+        );
+
+        let kept = external_storage(fs, data).unwrap();
+        assert_eq!(
+            kept,
+            BTreeSet::from([data.join("server/db"), PathBuf::from("/shared")])
+        );
+        assert_eq!(
+            report_kept(&kept).unwrap().outcome,
+            engine::UndoOutcome::Kept
+        );
+    }
 
     #[test]
     fn only_tokens_are_replaced() {

@@ -51,7 +51,7 @@ const LINKS: [&str; 6] = [
 
 /// The journal data that describes the k3s directories before the setup. Every field is required,
 /// because a reset deletes the entries that the record does not list.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct SetupRecord {
     /// The names of the entries in the kubelet directory.
     kubelet: Vec<PathBuf>,
@@ -245,19 +245,36 @@ pub async fn undo_k3s(
     }
     clear_imported_images(k3s)?;
 
-    let kept: Vec<_> = kept.iter().map(|path| path.to_string_lossy()).collect();
-    Ok(if !kept.is_empty() {
-        UndoneChange::left_in_place(format!(
-            "the contents of {} (mounted or linked storage, which can contain the keys of the \
-             cluster). The pods and the other data of k3s were removed",
-            kept.join(", ")
-        ))
+    Ok(if let Some(change) = report_kept(&kept) {
+        change
     } else if removed == 0 {
         UndoneChange::already_gone("k3s pods and data")
     } else {
         UndoneChange::reverted(
             "removed the pods, mounts, network interfaces, iptables rules and data of k3s",
         )
+    })
+}
+
+/// Returns the mounted or linked storage in a `data_dir` for which the journal has no record. Call
+/// this function before [`stop_workloads`].
+pub(crate) fn external_storage(fs: &FileSystem, data_dir: &Path) -> Result<BTreeSet<PathBuf>> {
+    let record = SetupRecord {
+        data_dir: data_dir.to_owned(),
+        ..SetupRecord::default()
+    };
+    record.kept_storage(fs)
+}
+
+/// Returns the report that lists the storage in `kept`, or `None` if `kept` is empty.
+pub(crate) fn report_kept(kept: &BTreeSet<PathBuf>) -> Option<UndoneChange> {
+    let kept: Vec<_> = kept.iter().map(|path| path.to_string_lossy()).collect();
+    (!kept.is_empty()).then(|| {
+        UndoneChange::left_in_place(format!(
+            "the contents of {} (mounted or linked storage, which can contain the keys of the \
+             cluster). The pods and the other data of k3s were removed",
+            kept.join(", ")
+        ))
     })
 }
 
