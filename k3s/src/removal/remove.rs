@@ -549,14 +549,40 @@ fn resolve(fs: &FileSystem, path: &Path) -> Result<PathBuf> {
         .context(format!("cannot resolve {}", path.display()))
 }
 
+/// Returns the directories below which a kubelet with a custom `root-dir` mounts volumes. Invalid
+/// settings are skipped, so that a host with a broken configuration can still be reset.
+fn custom_volume_directories(k3s: &K3sHost) -> Vec<PathBuf> {
+    let arguments = match k3s.installation().map(|own| own.settings(k3s)) {
+        Some(Ok(settings)) => settings.values("kubelet-arg"),
+        Some(Err(e)) => {
+            tracing::warn!("pod volumes may stay mounted: {}", e.chain());
+            Vec::new()
+        }
+        None => Vec::new(),
+    };
+
+    arguments
+        .iter()
+        .rev()
+        .find_map(|argument| argument.trim_start_matches('-').strip_prefix("root-dir="))
+        .map(|root| Path::new("/").join(root))
+        .map_or_else(Vec::new, |root| {
+            vec![root.join("pods"), root.join("plugins")]
+        })
+}
+
 /// Returns the mount points that a reset detaches, in the order of the mount table.
 fn k3s_mounts(k3s: &K3sHost, data_dir: &Path, is_exclusive: bool) -> Result<Vec<String>> {
     let mut mounts = list_mounts(&k3s.fs)?;
     // The mount table lists canonical paths, so resolve symlinks before comparing.
     let mut directories = Vec::new();
-    for directory in MOUNTS.map(Path::new) {
-        if k3s.fs.exists(directory)? {
-            directories.push(resolve(&k3s.fs, directory)?);
+    for directory in MOUNTS
+        .map(PathBuf::from)
+        .into_iter()
+        .chain(custom_volume_directories(k3s))
+    {
+        if k3s.fs.exists(&directory)? {
+            directories.push(resolve(&k3s.fs, &directory)?);
         }
     }
     let mut data_dir = data_dir.to_owned();
@@ -921,6 +947,27 @@ mod tests {
         assert_eq!(
             record.kept_storage(fs).unwrap(),
             BTreeSet::from([PathBuf::from("/disk/storage")])
+        );
+    }
+
+    #[test]
+    fn the_volumes_of_a_custom_kubelet_directory_are_detached() {
+        let root = tempfile::tempdir().unwrap();
+        let installation = crate::Installation::managed(cluster::Role::Server);
+        let k3s = K3sHost::at(root.path()).with_installation(installation);
+        let fs = &k3s.fs;
+        for directory in ["/etc/rancher/k3s", "/disk/pods"] {
+            fs.create_dir_all(directory).unwrap();
+        }
+        fs.write(paths::DEFAULT_CONFIG, "kubelet-arg: [root-dir=/disk]\n")
+            .unwrap();
+
+        let volume = "/disk/pods/1/volumes/kubernetes.io~secret/keys";
+        write_mounts(fs, &["/disk", "/disk/postgres", volume].map(PathBuf::from));
+
+        assert_eq!(
+            k3s_mounts(&k3s, &paths::data(&k3s), false).unwrap(),
+            [volume]
         );
     }
 
