@@ -1,7 +1,7 @@
 //! Removal of a host from the cluster, for `remove`, `apply --prune` and `replace`.
 
 use cluster::{HostSpec, Role};
-use engine::{Error, ErrorReason, EventReporter, Result};
+use engine::{Error, ErrorReason, EventReporter, Result, UndoOutcome, UndoneChange};
 use lifecycle::job::cluster::ListNodes;
 use lifecycle::job::host::HostInfo;
 use lifecycle::job::removal::{LeaveCluster, RemoveNode, ResetHost};
@@ -90,7 +90,7 @@ pub async fn remove_host(
             hosts
                 .run(spec, &job, reporter)
                 .await
-                .map(|done| done.changes)
+                .map(|done| [done.changes, describe_kept(name, &done.reverted)].concat())
         };
 
         match departure {
@@ -133,14 +133,24 @@ pub async fn remove_host(
     changes.dedup();
     changes.extend(hosts.planned());
 
-    if reverted.is_some() {
+    if let Some(reverted) = reverted {
         if changes.is_empty() {
             changes.push(format!("{name} is not a member of the cluster"));
         }
         changes.push(format!("reverted smartup's changes on {name}"));
+        changes.extend(describe_kept(name, &reverted));
     }
 
     Ok(changes)
+}
+
+/// Returns a line for each item that the reset has kept on the host `name`.
+fn describe_kept(name: &str, undone: &[UndoneChange]) -> Vec<String> {
+    undone
+        .iter()
+        .filter(|change| change.outcome == UndoOutcome::Kept)
+        .map(|change| format!("kept on {name}: {}", change.description))
+        .collect()
 }
 
 /// Returns the next step after the removal of a node whose host was not reset. `cause` is the

@@ -283,6 +283,22 @@ fn the_hint_for_too_many_pruned_nodes_works() {
 }
 
 #[test]
+fn a_removal_lists_the_storage_that_remains_on_the_host() {
+    let world = World::cluster();
+    let storage = format!("{DATA}/storage");
+
+    for host in [A1, S3] {
+        let table = format!("2 1 8:2 / {storage} rw - ext4 /dev/sdb rw\n");
+        world.disk(host).write("/proc/self/mountinfo", table);
+
+        let output = world
+            .run(async |w| remove(&w.hosts()?, &address(host)).await)
+            .unwrap();
+        assert!(output.contains(&storage), "{output}");
+    }
+}
+
+#[test]
 fn a_dry_run_lists_each_change_once_and_changes_nothing() {
     let world = World::cluster();
     world.execute(S1, "systemctl stop k3s-server").unwrap();
