@@ -3,13 +3,21 @@
 use cluster::{ApiAddress, HostOptions, HostPayload, K3sConfig, K3sSource, Role};
 use control::hosts::deployment::Goal;
 use control::removal::cluster_reset::survey_for_reset;
-use engine::{Error, ErrorKind, Result, RunMode};
+use control::removal::prune::REMOVAL_OPTIONS;
+use control::removal::replacement::ReplacementPlan;
+use control::restore::snapshots::{run_backup, save_snapshots};
+use control::updates::{disable, enable};
+use engine::{Error, ErrorKind, EventReporter, Result, RunMode};
+use lifecycle::job::operator::DisableUpdates;
 use lifecycle::job::single_host::SetUpHost;
+use lifecycle::job::snapshot::{BackUp, SaveSnapshot};
+use lifecycle::operator_install::{EnableRequest, PlansRequest};
 use lifecycle::setup::{SetupRequest, VrrpChoice};
 use simulation::{
     A1, DATA, HostId, K3S_VERSION, Layer, NODES, S1, S2, S3, State, Sweep, VIP, World, k3s_binary,
 };
 
+use crate::restore::restore;
 use crate::secrets::{renew_on, rotate};
 use crate::upgrade::upgrade;
 
@@ -567,6 +575,45 @@ fn no_command_changes_a_host_of_another_cluster() {
         world.run(async |w| renew_on(&w.hosts()?).await),
         world.run(async |w| survey_for_reset(&w.hosts()?).await.map(drop)),
         world.execute(S1, "smartup remove -f FILE 10.79.0.12"),
+        world.run(restore),
+        world.run(async |w| {
+            let [old, new] = ["10.79.0.12", "10.79.0.16"].map(|host| host.parse().unwrap());
+            ReplacementPlan::new(w.hosts()?, &old, &new, REMOVAL_OPTIONS)
+                .await
+                .map(drop)
+        }),
+        world.run(async |w| {
+            let job = SaveSnapshot {
+                name: "mixed".parse().unwrap(),
+                recipients: Vec::new(),
+            };
+            Box::pin(save_snapshots(&w.hosts()?, job)).await.map(drop)
+        }),
+        world.run(async |w| {
+            let job = BackUp { if_due: false };
+            Box::pin(run_backup(&w.hosts()?, job)).await.map(drop)
+        }),
+        world.run(async |w| {
+            let request = EnableRequest {
+                plans: PlansRequest::Unchanged,
+                manifest: None,
+                update_manager: None,
+                windows: None,
+            };
+            Box::pin(enable::prepare(&w.hosts()?, &request))
+                .await
+                .map(drop)
+        }),
+        world.run(async |w| {
+            let job = DisableUpdates {
+                manifest: None,
+                now: true,
+            };
+            let reporter = EventReporter::default();
+            Box::pin(disable::disable(&w.hosts()?, &job, &reporter))
+                .await
+                .map(drop)
+        }),
     ] {
         let report = result.unwrap_err().chain();
         let causes = ["another cluster", "different clusters"];

@@ -1,5 +1,6 @@
 //! Restores of etcd snapshots. The model fails any test that restores while etcd runs elsewhere.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use control::hosts::set::HostSet;
@@ -17,9 +18,8 @@ const SHOP: &str = "/api/v1/namespaces/default/configmaps/shop";
 pub(crate) const SNAPSHOT: &str = "/home/user/snapshot";
 const LOST_SERVER: &str = "10.79.0.13";
 
-/// Returns a cluster whose data was damaged after `host` saved a snapshot.
-pub(crate) fn damaged_cluster(host: HostId) -> World {
-    let world = World::cluster();
+/// Saves a snapshot on `host`, and returns the path of the file outside the simulation.
+fn save_snapshot(world: &World, host: HostId) -> PathBuf {
     let job = SaveSnapshot {
         name: "good".parse().unwrap(),
         recipients: Vec::new(),
@@ -28,12 +28,13 @@ pub(crate) fn damaged_cluster(host: HostId) -> World {
         let local = world.local(host).await?;
         local.call(&local.spec, &job).await
     });
-    let disk = world.disk(host);
-    std::fs::copy(
-        disk.path(saved.unwrap().unwrap().snapshot.path),
-        disk.path(SNAPSHOT),
-    )
-    .unwrap();
+    world.disk(host).path(saved.unwrap().unwrap().snapshot.path)
+}
+
+/// Returns a cluster whose data was damaged after `host` saved a snapshot.
+pub(crate) fn damaged_cluster(host: HostId) -> World {
+    let world = World::cluster();
+    std::fs::copy(save_snapshot(&world, host), world.disk(host).path(SNAPSHOT)).unwrap();
 
     world
         .state()
@@ -190,6 +191,21 @@ fn a_running_server_that_is_not_listed_or_not_reachable_stops_nothing() {
 
     world.edit_config(|yaml| yaml.replace("  - {host: 10.79.0.13, role: server}\n", ""));
     assert_eq!(world.run(restore).unwrap_err().kind, ErrorKind::Refused);
+    world.state().check_healthy(&NODES).unwrap();
+}
+
+#[test]
+fn the_snapshot_of_another_cluster_stops_nothing() {
+    let other = crate::identity::single_server();
+    other.run(World::apply).unwrap();
+    let token = other.state().cluster().server_token.clone();
+
+    let world = World::cluster();
+    let disk = world.disk(S1);
+    std::fs::copy(save_snapshot(&other, S1), disk.path(SNAPSHOT)).unwrap();
+    disk.write("/home/snapshot-tokens/snapshot.token", &token);
+
+    crate::diagnosis::failure(world.run(restore), "snapshot belongs to another cluster");
     world.state().check_healthy(&NODES).unwrap();
 }
 
