@@ -265,6 +265,22 @@ fn the_hint_for_an_agent_node_without_a_node_object_works() {
 }
 
 #[test]
+fn an_unlisted_node_stays_without_a_confirmed_prune() {
+    let world = World::cluster();
+    unlist(&world, A1);
+
+    world.run(World::apply).unwrap();
+    world.state().check_healthy(&NODES).unwrap();
+
+    world.decline_prompts();
+    let goal = Goal::Cluster { prune: true };
+    world
+        .run(async |w| w.deploy(goal, RunMode::Apply).await)
+        .unwrap_err();
+    world.state().check_healthy(&NODES).unwrap();
+}
+
+#[test]
 fn the_hint_for_too_many_pruned_nodes_works() {
     let world = World::cluster();
     unlist(&world, A1);

@@ -262,6 +262,14 @@ fn a_resumed_rotation_stays_open_while_the_servers_are_unknown() {
 }
 
 #[test]
+fn an_agent_node_that_keeps_its_old_token_fails_the_rotation() {
+    let world = World::cluster();
+    world.fail(A1, Layer::Transport, "job install-tokens");
+
+    crate::diagnosis::failure(world.run(rotate), "10.79.0.14");
+}
+
+#[test]
 fn a_rotation_resumes_after_k3s_changed_only_its_files() {
     let world = World::cluster();
     let goal = rotated(&world);

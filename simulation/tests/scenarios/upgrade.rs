@@ -169,6 +169,18 @@ fn apply_does_not_replace_k3s_if_a_version_is_unknown() {
 }
 
 #[test]
+fn an_upgrade_changes_no_host_without_the_lease() {
+    let lease = "GET /apis/coordination.k8s.io/v1/namespaces/kube-system";
+    let world = cluster_with(NEXT_MINOR);
+    for server in SERVERS {
+        world.fail(server, Layer::Api, lease);
+    }
+
+    world.run(upgrade).unwrap_err();
+    check_version(&world.state(), K3S_VERSION).unwrap();
+}
+
+#[test]
 fn a_node_that_does_not_become_ready_is_rolled_back() {
     let world = cluster_with(NEXT_MINOR);
     world.state().crashing_version = Some(NEXT_MINOR.into());
