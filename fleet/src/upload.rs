@@ -295,26 +295,7 @@ pub async fn upload_file(
     progress: impl Fn(u64),
 ) -> Result<()> {
     let context = format!("cannot upload {}", file.path.display());
-    let target = file.remote_path();
-    let remove_older = if file.kind.replaces_older() {
-        format!(
-            "; for f in {UPLOAD_DIR}/{}-*; do test \"$f\" = {target} || rm -f \"$f\"; done",
-            file.kind.name()
-        )
-    } else {
-        String::new()
-    };
-    // A partial upload fails the checksum test and is removed. If the script cannot clean up, for
-    // example after a power loss or an undetected disconnect, the next upload removes the partial
-    // file. An upload in progress is never idle for more than one minute.
-    let script = format!(
-        "set -e; umask 077; mkdir -p {UPLOAD_DIR}; \
-         find {UPLOAD_DIR} -name \".part.*\" -mmin +1 -exec rm -f {{}} +; \
-         t=$(mktemp {UPLOAD_DIR}/.part.XXXXXX); trap \"rm -f $t\" EXIT; cat > $t; \
-         s=$(sha256sum < $t); test \"${{s%% *}}\" = {} || exit {EXIT_CHECKSUM_MISMATCH}; \
-         chmod 755 $t; sync $t; mv $t {target}{remove_older}",
-        file.sha256
-    );
+    let script = upload_script(file);
 
     let mut process = connection.exec_as_root(&format!("'{script}'")).await?;
     let copied = copy_file(file, &mut process, progress).await;
@@ -338,6 +319,30 @@ pub async fn upload_file(
             )))
         }
     }
+}
+
+/// Returns the shell script that reads `file` from stdin on the host, and installs the file.
+fn upload_script(file: &LocalFile) -> String {
+    let target = file.remote_path();
+    let remove_older = if file.kind.replaces_older() {
+        format!(
+            "; for f in {UPLOAD_DIR}/{}-*; do test \"$f\" = {target} || rm -f \"$f\"; done",
+            file.kind.name()
+        )
+    } else {
+        String::new()
+    };
+    // A partial upload fails the checksum test and is removed. If the script cannot clean up, for
+    // example after a power loss or an undetected disconnect, the next upload removes the partial
+    // file. An upload in progress is never idle for more than one minute.
+    format!(
+        "set -e; umask 077; mkdir -p {UPLOAD_DIR}; \
+         find {UPLOAD_DIR} -name \".part.*\" -mmin +1 -exec rm -f {{}} +; \
+         t=$(mktemp {UPLOAD_DIR}/.part.XXXXXX); trap \"rm -f $t\" EXIT; cat > $t; \
+         s=$(sha256sum < $t); test \"${{s%% *}}\" = {} || exit {EXIT_CHECKSUM_MISMATCH}; \
+         chmod 755 $t; sync $t; mv $t {target}{remove_older}",
+        file.sha256
+    )
 }
 
 async fn copy_file(
@@ -409,6 +414,31 @@ mod tests {
             "/var/lib/smartup/bin/smartup-ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
         );
         assert!(LocalFile::read(&directory.path().join("none"), FileKind::K3s).is_err());
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn only_a_complete_upload_is_installed() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, uploads) = (
+            directory.path().join("binary"),
+            directory.path().join("bin"),
+        );
+        fs::write(&path, "abc").unwrap();
+        let file = LocalFile::read(&path, FileKind::Smartup).unwrap();
+        let script = upload_script(&file).replace(UPLOAD_DIR, uploads.to_str().unwrap());
+
+        for (received, code, files) in [("ab", EXIT_CHECKSUM_MISMATCH, 0), ("abc", 0, 1)] {
+            fs::write(&path, received).unwrap();
+            let status = std::process::Command::new("sh")
+                .args(["-c", &script])
+                .stdin(fs::File::open(&path).unwrap())
+                .status()
+                .unwrap();
+
+            assert_eq!(status.code(), i32::try_from(code).ok());
+            assert_eq!(fs::read_dir(&uploads).unwrap().count(), files);
+        }
     }
 
     #[test]
