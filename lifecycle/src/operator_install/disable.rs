@@ -395,6 +395,29 @@ mod tests {
         assert!(kind_with(json!("v1")).is_err());
     }
 
+    #[tokio::test]
+    async fn the_lease_of_a_node_reveals_its_update_in_progress() {
+        let fake = fake_api::FakeApi::default();
+        let kind = GroupVersionKind::gvk(names::GROUP, names::VERSION, "NodeUpdate");
+        let resource = kube::core::ApiResource::from_gvk(&kind);
+        let leases = Api::<Lease>::namespaced(fake.client(), names::NAMESPACE);
+        let updates =
+            Api::<DynamicObject>::namespaced_with(fake.client(), names::NAMESPACE, &resource);
+
+        for (node, phase) in [("h1", "Installing"), ("h2", "Broken")] {
+            let name = format!("{}{node}", names::LOCK_PREFIX);
+            let lease = json!({ "metadata": { "name": name }, "spec": { "holderIdentity": node } });
+            fake.put(&format!("{}/{name}", leases.resource_url()), lease);
+
+            let spec = json!({ "transaction": { "phase": phase } });
+            let update = json!({ "metadata": { "name": node }, "spec": spec });
+            fake.put(&format!("{}/{node}", updates.resource_url()), update);
+        }
+
+        let busy = updates_in_progress(&leases, &updates).await.unwrap();
+        assert_eq!(busy, ["h1 is being updated (Installing)"]);
+    }
+
     #[test]
     fn only_updates_in_progress_have_an_active_phase() {
         let update_in = |phase: &str| json!({ "spec": { "transaction": { "phase": phase } } });
