@@ -139,8 +139,8 @@ fn may_delete_pods(host: &Host) -> Result<bool> {
 }
 
 /// Checks that the admission policy prevents an agent node from using its k3s credentials to
-/// suspend another node or to request an update. Unrelated labels, such as those that k3s sets,
-/// must be accepted.
+/// suspend another node or to request an update. Only the kubelet may set the node's own labels,
+/// and only flannel's annotations are accepted from `system:k3s-controller`.
 fn check_node_admission_policy(agent: &Host) -> Result<()> {
     let own = agent.name();
     let suspend = r#"{"labels":{"maintenance.virtuozzo.io/suspend":""}}"#;
@@ -157,7 +157,7 @@ fn check_node_admission_policy(agent: &Host) -> Result<()> {
         ("k3s-controller", "h1", annotation, true),
         ("k3s-controller", own, flannel, false),
         ("kubelet", own, run, true),
-        ("k3s-controller", own, unrelated, false),
+        ("k3s-controller", own, unrelated, true),
         ("kubelet", own, unrelated, false),
     ] {
         let response = agent.sh(&format!(
