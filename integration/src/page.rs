@@ -125,7 +125,8 @@ impl Command<'_> {
         let output = match host.sh(&typed) {
             Err(e) if format!("{e:#}").contains("stdin is not a terminal") => {
                 let on_terminal = ["env", "TERM=dumb", "script", "-qec", &typed, "/dev/null"];
-                host.exec_with(on_terminal, b"y\n")?.checked()
+                // `apply` asks once for the hosts, and once for smart updates.
+                host.exec_with(on_terminal, b"y\ny\n")?.checked()
             }
             output => output,
         };
