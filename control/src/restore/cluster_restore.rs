@@ -31,7 +31,8 @@ impl<'a> ClusterRestore<'a> {
     /// to the servers.
     ///
     /// # Errors
-    /// Refuses if a host belongs to another cluster.
+    /// Refuses if a host belongs to another cluster. Fails if the settings of a host would prevent
+    /// its setup after the restore.
     pub async fn examine(
         remote: &'a dyn HostSet,
         snapshot: &'a str,
@@ -54,6 +55,14 @@ impl<'a> ClusterRestore<'a> {
                     .iter()
                     .filter(|host| !replaces_ca || host.role() == Role::Server),
             )?;
+        }
+
+        for (host, candidate) in hosts.iter().zip(&candidates) {
+            if let Ok(state) = &candidate.state
+                && let Some(failure) = &state.settings_error
+            {
+                return Err(remote.on_host(host.spec, Error::from(failure.clone())));
+            }
         }
 
         Ok(Self {

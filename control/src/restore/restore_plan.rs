@@ -332,6 +332,7 @@ mod tests {
             marker: None,
             found: None,
             fixed_settings: Vec::new(),
+            settings_error: None,
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use cluster::{HostOptions, HostSettings, JoinCredentials, JoinToken, NodeName, Role};
 use engine::{Error, ErrorReason, Host, HostLock, Machine, Result, StepPlan, run_plans};
+use fleet::protocol::WireFailure;
 use k3s::restore::{
     ArchiveDataStep, ClusterResetStep, RestoreMarker, RestoreStage, StopUnitStep, WriteMarkerStep,
     check_server_flag, old_data, remove_rejoin_drop_in, restore_env_step, write_rejoin_drop_in,
@@ -62,6 +63,14 @@ pub async fn examine_restore(
         _ => (None, OtherMembers::LocalDown),
     };
 
+    let settings_error = match &saved {
+        Some(membership) => {
+            let request = rejoin_request(membership, false, None);
+            Box::pin(HostSetup::resolve(k3s, host, request)).await.err()
+        }
+        None => None,
+    };
+
     Ok(RestoreState {
         node: match &saved {
             Some(membership) => membership.node_name(k3s)?,
@@ -73,6 +82,7 @@ pub async fn examine_restore(
         others,
         marker: RestoreMarker::load(k3s)?,
         fixed_settings,
+        settings_error: settings_error.as_ref().map(WireFailure::from),
         found: match (role, EtcdSnapshot::find(k3s, snapshot)) {
             (Some(Role::Server), Ok(found)) => Some(examine_snapshot(k3s, found, token)?),
             (_, Err(e)) if e.kind != engine::ErrorKind::Invalid => return Err(e),

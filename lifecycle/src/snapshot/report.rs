@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use cluster::{NodeName, Role};
 use engine::{Error, Result};
-use fleet::protocol::JoinTokens;
+use fleet::protocol::{JoinTokens, WireFailure};
 use k3s::restore::RestoreMarker;
 use k3s::{EtcdSnapshot, KeptSetting, Quorum};
 use safety::restore::OtherMembers;
@@ -55,6 +55,9 @@ pub struct RestoreState {
     pub found: Option<FoundSnapshot>,
     /// The k3s settings that smartup cannot change on this server.
     pub fixed_settings: Vec<KeptSetting>,
+    /// The error with which the setup of this host would fail after the restore, or `None` if the
+    /// settings of the host are valid.
+    pub settings_error: Option<WireFailure>,
 }
 
 /// The result of inspecting a snapshot file before a restore.

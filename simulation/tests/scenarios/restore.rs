@@ -210,6 +210,21 @@ fn the_snapshot_of_another_cluster_stops_nothing() {
 }
 
 #[test]
+fn invalid_settings_on_any_host_stop_nothing() {
+    let world = damaged_cluster(S1);
+
+    for host in [S1, S3, A1] {
+        let disk = world.disk(host);
+        disk.write(k3s::paths::DEFAULT_CONFIG, "node-ip: 10.79.0.99\n");
+        crate::diagnosis::failure(world.run(restore), "conflicts with the address 10.79.0.99");
+        disk.remove(k3s::paths::DEFAULT_CONFIG);
+    }
+
+    assert_eq!(world.state().clusters.len(), 1);
+    world.state().check_healthy(&NODES).unwrap();
+}
+
+#[test]
 fn a_restore_resumes_after_a_server_has_rejoined() {
     let world = damaged_cluster(S1);
     world.interrupt_at(A1, Layer::Transport, "job rejoin");
