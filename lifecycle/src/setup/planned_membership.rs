@@ -29,6 +29,8 @@ pub(crate) struct PlannedMembership<'a> {
     pub(crate) node_name: Option<NodeName>,
     /// The container runtime of k3s, if another tool installed k3s.
     pub(crate) adopted_runtime: Option<ContainerRuntime>,
+    /// The container runtime that the present k3s settings select.
+    pub(crate) configured_runtime: ContainerRuntime,
     pub(crate) vrrp: Option<&'a VrrpSettings>,
 }
 
@@ -82,10 +84,16 @@ impl PlannedMembership<'_> {
     /// Returns the settings to record. An omitted key selects the default, and an omitted flag keeps
     /// the value of the earlier run.
     fn settings(&self) -> Result<HostSettings> {
-        let recorded = self.saved.map(|saved| &saved.settings);
-        let mut settings = match recorded {
-            Some(earlier) if !self.declarative => earlier.overridden_by(&self.options.settings),
-            _ => self.options.settings.clone(),
+        // A host that was set up by hand has no record, but can already use Docker.
+        let unrecorded = HostSettings {
+            runtime: Some(self.configured_runtime),
+            ..HostSettings::default()
+        };
+        let earlier = self.saved.map_or(&unrecorded, |saved| &saved.settings);
+        let mut settings = if self.declarative {
+            self.options.settings.clone()
+        } else {
+            earlier.overridden_by(&self.options.settings)
         };
 
         // The administrator selects the runtime of an adopted host, so the record can be outdated.
@@ -101,8 +109,7 @@ impl PlannedMembership<'_> {
         settings.interface = None;
 
         // smartup never removes `--docker`, and adds the flag only to its own unit.
-        let had_docker = recorded.is_some_and(HostSettings::uses_docker);
-        let docker = had_docker.then_some(ContainerRuntime::Docker);
+        let docker = earlier.uses_docker().then_some(ContainerRuntime::Docker);
         if let Some(current) = self.adopted_runtime.or(docker)
             && current != runtime
         {
@@ -176,6 +183,7 @@ pub(crate) mod tests {
             address: "10.0.1.11/24".parse().unwrap(),
             node_name: "h1".parse().ok(),
             adopted_runtime: None,
+            configured_runtime: ContainerRuntime::Containerd,
             vrrp: None,
         }
     }
@@ -276,6 +284,23 @@ pub(crate) mod tests {
         assert_eq!(rerun(true, None), Err(Some(ErrorReason::ImmutableSetting)));
         assert_eq!(rerun(false, None), Ok(saved.settings.clone()));
         assert!(rerun(true, docker.settings.runtime).unwrap().uses_docker());
+    }
+
+    #[test]
+    fn a_host_with_docker_and_without_a_record_is_not_recorded_with_containerd() {
+        let plain = HostOptions::new(Role::Agent, vip("10.0.1.10"));
+        let first_run = |declarative| {
+            let inputs = PlannedMembership {
+                declarative,
+                configured_runtime: ContainerRuntime::Docker,
+                ..planned(&plain)
+            };
+            inputs.settings()
+        };
+
+        assert!(first_run(false).unwrap().uses_docker());
+        let hint = first_run(true).unwrap_err().hint.unwrap();
+        assert!(hint.contains("runtime: docker"), "{hint}");
     }
 
     #[test]

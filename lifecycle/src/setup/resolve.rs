@@ -288,12 +288,11 @@ impl SetupInputs<'_> {
     /// Returns the membership record, without the fields that depend on the k3s settings.
     fn membership(&self, network: &HostNetwork) -> Result<Membership> {
         let options = &self.request.options;
-        let adopted_runtime = if !self.adopted {
-            None
-        } else if k3s::effective_settings(self.planned, options.role)?.is_true("docker") {
-            Some(ContainerRuntime::Docker)
+        let configured = k3s::effective_settings(self.planned, options.role)?;
+        let configured_runtime = if configured.is_true("docker") {
+            ContainerRuntime::Docker
         } else {
-            Some(ContainerRuntime::Containerd)
+            ContainerRuntime::Containerd
         };
 
         PlannedMembership {
@@ -306,7 +305,8 @@ impl SetupInputs<'_> {
             interface: network.interface.clone(),
             address: network.address,
             node_name: self.planned.node_name().ok(),
-            adopted_runtime,
+            adopted_runtime: self.adopted.then_some(configured_runtime),
+            configured_runtime,
             vrrp: network.vrrp.as_ref(),
         }
         .decide()
