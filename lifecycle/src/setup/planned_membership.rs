@@ -117,7 +117,8 @@ impl PlannedMembership<'_> {
                 format!("cannot change the container runtime from {current} to {runtime}");
             let hint = format!(
                 "use {}. To change the runtime, remove the node from the cluster and join the \
-                 host again",
+                 host again. If the setup of this host has never completed, run `smartup reset \
+                 --local` on the host instead, which deletes its k3s data",
                 HostOption::Runtime.in_both_syntaxes(Some(current.to_string().as_str()))
             );
             return Err(Error::refused(message)
@@ -301,6 +302,7 @@ pub(crate) mod tests {
         assert!(first_run(false).unwrap().uses_docker());
         let hint = first_run(true).unwrap_err().hint.unwrap();
         assert!(hint.contains("runtime: docker"), "{hint}");
+        assert!(hint.contains("`smartup reset --local`"), "{hint}");
     }
 
     #[test]
