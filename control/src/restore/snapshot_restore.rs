@@ -9,6 +9,7 @@ use cluster::file::HostSpec;
 use cluster::{JoinToken, NodeName};
 use engine::{Context as _, Error, Result};
 use fleet::protocol::WireSecret;
+use fleet::upload::{FileKind, LocalFile};
 use jiff::Timestamp;
 use lifecycle::age;
 use lifecycle::snapshot::FoundSnapshot;
@@ -26,7 +27,7 @@ use crate::restore::cluster_restore::ClusterRestore;
 use crate::restore::restore_plan::{
     RestoreCandidate, RestorePlan, RestoreTarget, check_origin, describe_loss, reported_state,
 };
-use crate::restore::stored_snapshots::FetchedSnapshot;
+use crate::restore::stored_snapshots::fetch_stored;
 
 /// The options for restoring an etcd snapshot.
 #[derive(Debug)]
@@ -45,6 +46,16 @@ pub struct SnapshotRestore {
     pub timeout: Duration,
     /// The options for the progress display while the restore sets up new hosts.
     pub progress: ProgressOptions,
+}
+
+/// A snapshot from a backup target, decrypted on the workstation.
+pub struct FetchedSnapshot {
+    /// The path of the snapshot on the workstation.
+    pub path: PathBuf,
+    /// The server token that was valid when the snapshot was taken.
+    pub token: JoinToken,
+    /// The time at which the snapshot was taken.
+    pub taken: Timestamp,
 }
 
 impl SnapshotRestore {
@@ -168,8 +179,9 @@ impl SnapshotRestore {
         // Handle signals so that an interrupted restore leaves no decrypted snapshot on disk.
         let stop = remote.console.stop_token()?;
         let restore = async {
-            let fetched = FetchedSnapshot::fetch(&remote, name, &identities).await?;
-            if expected_token.is_some_and(|token| token.password() != fetched.token().password()) {
+            // Dropping `opened` deletes the file.
+            let opened = fetch_stored(&remote, name, &identities).await?;
+            if expected_token.is_some_and(|token| token.password() != opened.token.password()) {
                 return Err(Error::refused(format!(
                     "the token in --token-file does not match the server token of snapshot {name}"
                 ))
@@ -179,10 +191,15 @@ impl SnapshotRestore {
                 ));
             }
 
+            let fetched = FetchedSnapshot {
+                path: opened.path.clone(),
+                token: opened.token.clone(),
+                taken: name.taken,
+            };
             if target.is_new {
-                self.restore_on_new(remote, &server, &fetched, name).await
+                self.restore_on_new(remote, &server, &fetched).await
             } else {
-                self.restore_fetched(&remote, &server, &fetched, name, false)
+                self.restore_fetched(&remote, &server, &fetched, false)
                     .await
             }
         };
@@ -202,37 +219,42 @@ impl SnapshotRestore {
         remote: &RemoteHosts,
         server: &HostSpec,
         fetched: &FetchedSnapshot,
-        name: &StoredName,
         on_new_hosts: bool,
     ) -> Result<Vec<String>> {
-        let path = fetched.send_to(remote, server).await?;
+        let file = LocalFile::read(&fetched.path, FileKind::Snapshot)?;
+        let notice = format!("{}: uploading the snapshot", server.host);
+        remote.console.notice(&notice);
+        remote.upload(server, &file).await?;
+
+        let path = file.remote_path();
         let source = SnapshotSource {
             path: &path,
-            token: Some(fetched.token().clone()),
-            created: Some(name.taken),
+            token: Some(fetched.token.clone()),
+            created: Some(fetched.taken),
             on_new_hosts,
         };
         let done = self.restore_all(remote, source).await;
-        let removed = fetched.remove_from(remote, server).await;
+        let removed = remote.remove_upload(server, &file).await;
         done.and_then(|done| removed.map(|()| done))
     }
 
     /// Creates a cluster on new hosts and restores a downloaded snapshot into that cluster.
-    async fn restore_on_new(
+    /// `server` creates the cluster. Returns the changes.
+    ///
+    /// # Errors
+    /// Fails if the setup or the restore fails on a host.
+    pub async fn restore_on_new(
         &self,
         remote: RemoteHosts,
         server: &HostSpec,
         fetched: &FetchedSnapshot,
-        name: &StoredName,
     ) -> Result<Vec<String>> {
         let mut remote = Deployment::new(remote, Goal::Hosts)?;
         let all = std::mem::replace(&mut remote.cluster.hosts, vec![server.clone()]);
-        remote.token = Some(WireSecret(fetched.token().password().to_owned()));
+        remote.token = Some(WireSecret(fetched.token.password().to_owned()));
         set_up_hosts(&remote, &[], self.progress).await?;
         remote.cluster.hosts = all;
-        let mut done = self
-            .restore_fetched(&remote, server, fetched, name, true)
-            .await?;
+        let mut done = self.restore_fetched(&remote, server, fetched, true).await?;
         set_up_hosts(&remote, &[], self.progress).await?;
         done.push("the other hosts joined the restored cluster".into());
         Ok(done)
