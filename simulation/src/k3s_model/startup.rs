@@ -377,7 +377,9 @@ impl State {
             ));
         }
         check_component_flags(&process.settings).map_err(Blocked::Fatal)?;
-        if !self.verify_node_password(host, cluster, &process.node_name) {
+        // A server verifies its own password locally, and only reports a mismatch with the Secret.
+        let is_verified = self.verify_node_password(host, cluster, &process.node_name);
+        if !is_verified && process.role == Role::Agent {
             let line = "level=info msg=\"Waiting to retrieve agent configuration; server is not \
                         ready: Node password rejected\"";
             self.log_line(host, &process.unit, line);

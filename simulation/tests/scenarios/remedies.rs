@@ -479,11 +479,7 @@ fn one_of_two_unfinished_first_servers_is_reset() {
 #[test]
 fn a_restore_moves_from_the_witness_to_a_server() {
     let world = damaged_cluster(S1);
-    // The witness must have the node password that the snapshot contains.
-    let path = "/etc/rancher/node/password";
-    let password = world.disk(S3).read(path).unwrap();
     world.execute(S3, "smartup leave").unwrap();
-    world.disk(S3).write(path, password);
     world.edit_config(|yaml| yaml.replace(".13, role: server", ".13, role: witness"));
     world.run(World::apply).unwrap();
     std::fs::copy(world.disk(S1).path(SNAPSHOT), world.disk(S3).path(SNAPSHOT)).unwrap();
