@@ -17,6 +17,7 @@ use crate::faults::is_tracing;
 pub(crate) struct RecordingConsole {
     lines: Arc<Mutex<Vec<String>>>,
     declines: Arc<AtomicBool>,
+    is_detached: Arc<AtomicBool>,
 }
 
 impl World {
@@ -33,6 +34,11 @@ impl World {
     /// Answers all later prompts with no. The default answer is yes.
     pub fn decline_prompts(&self) {
         self.console.declines.store(true, Ordering::Relaxed);
+    }
+
+    /// Runs all later operations without a terminal.
+    pub fn detach_terminal(&self) {
+        self.console.is_detached.store(true, Ordering::Relaxed);
     }
 }
 
@@ -61,6 +67,9 @@ impl Console for RecordingConsole {
     }
 
     fn require_interactive(&self) -> Result<()> {
+        if self.is_detached.load(Ordering::Relaxed) {
+            return Err(Error::invalid("stdin is not a terminal"));
+        }
         Ok(())
     }
 
@@ -70,6 +79,7 @@ impl Console for RecordingConsole {
     }
 
     fn require_confirmation(&self, target: &str, question: &str) -> Result<()> {
+        self.require_interactive()?;
         let confirmed = self.confirm(target, question)?;
         confirmed
             .then_some(())

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cluster::JoinToken;
 use control::hosts::set::HostSet;
-use control::restore::snapshot_restore::SnapshotRestore;
+use control::restore::snapshot_restore::{FetchedSnapshot, SnapshotRestore};
 use control::secrets::token_rotation::rotate_tokens;
 use engine::{ErrorKind, Result, RunMode};
 use k3s::restore::RestoreMarker;
@@ -45,8 +46,8 @@ pub(crate) fn damaged_cluster(host: HostId) -> World {
     world
 }
 
-pub(crate) async fn restore_on(hosts: &dyn HostSet, without: &[&str]) -> Result<()> {
-    let restore = SnapshotRestore {
+fn options(without: &[&str]) -> SnapshotRestore {
+    SnapshotRestore {
         snapshot: SNAPSHOT.into(),
         identity: None,
         without: without.iter().map(ToString::to_string).collect(),
@@ -54,7 +55,11 @@ pub(crate) async fn restore_on(hosts: &dyn HostSet, without: &[&str]) -> Result<
         confirmed: false,
         timeout: Duration::from_secs(60),
         progress: PROGRESS,
-    };
+    }
+}
+
+pub(crate) async fn restore_on(hosts: &dyn HostSet, without: &[&str]) -> Result<()> {
+    let restore = options(without);
     Box::pin(restore.run(hosts, None)).await.map(drop)
 }
 
@@ -222,6 +227,82 @@ fn invalid_settings_on_any_host_stop_nothing() {
 
     assert_eq!(world.state().clusters.len(), 1);
     world.state().check_healthy(&NODES).unwrap();
+}
+
+/// Returns reinstalled hosts, and a snapshot of the cluster that ran on the hosts.
+fn lost_cluster() -> (World, FetchedSnapshot) {
+    let world = World::cluster();
+    let path = world.workstation().path("snapshot");
+    std::fs::copy(save_snapshot(&world, S1), &path).unwrap();
+    let token = JoinToken::parse(&world.state().cluster().server_token).unwrap();
+    let snapshot = FetchedSnapshot {
+        path,
+        token,
+        taken: world.state().now,
+    };
+
+    for host in NODES {
+        world.power_off(host);
+        world.reinstall(host);
+    }
+    world.wait(60);
+    (world, snapshot)
+}
+
+/// Checks that all hosts run a cluster with the CA and the data of the first cluster.
+fn assert_rebuilt(world: &World) {
+    let state = world.state();
+    state.check_healthy(&NODES).unwrap();
+
+    let cluster = state.cluster();
+    assert_eq!(cluster.ca, state.clusters[0].ca);
+    assert_eq!(cluster.objects.get(SHOP).unwrap()["data"]["orders"], "1");
+}
+
+#[test]
+fn a_backup_is_restored_onto_new_hosts() {
+    let (world, fetched) = lost_cluster();
+    let restore = options(&[]);
+
+    let restored = world.run(async |world| {
+        let hosts = world.hosts()?;
+        let server = hosts.cluster.hosts[S1].clone();
+        Box::pin(restore.restore_on_new(hosts, &server, &fetched)).await
+    });
+    restored.unwrap();
+    assert_rebuilt(&world);
+}
+
+#[test]
+fn flags_allow_a_script_to_overwrite_another_cluster() {
+    let (world, fetched) = lost_cluster();
+    world.run(World::apply).unwrap();
+    std::fs::copy(&fetched.path, world.disk(S1).path(SNAPSHOT)).unwrap();
+    world.detach_terminal();
+
+    let restore = SnapshotRestore {
+        allow_other_cluster: true,
+        confirmed: true,
+        ..options(&[])
+    };
+    let restored = world.run(async |world| {
+        let hosts = world.hosts()?;
+        Box::pin(restore.run(&hosts, Some(fetched.token.clone()))).await
+    });
+    restored.unwrap();
+    assert_rebuilt(&world);
+}
+
+#[test]
+fn a_restore_without_a_terminal_requires_yes() {
+    let world = damaged_cluster(S1);
+    world.detach_terminal();
+
+    let changes = world.changes_of(async |world| {
+        crate::diagnosis::failure(restore(world).await, "pass `--yes`");
+        Ok(())
+    });
+    assert_eq!(changes, [""; 0]);
 }
 
 #[test]
