@@ -31,7 +31,7 @@ impl<'a> ClusterRestore<'a> {
     /// to the servers.
     ///
     /// # Errors
-    /// Refuses if a host belongs to another cluster. Fails if the settings of a host would prevent
+    /// Refuses if a host belongs to another cluster. Fails if the settings of a server would prevent
     /// its setup after the restore.
     pub async fn examine(
         remote: &'a dyn HostSet,

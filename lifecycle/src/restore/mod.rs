@@ -63,12 +63,13 @@ pub async fn examine_restore(
         _ => (None, OtherMembers::LocalDown),
     };
 
+    // An agent node restarts last, so its settings must not block the repair of the servers.
     let settings_error = match &saved {
-        Some(membership) => {
-            let request = rejoin_request(membership, false, None);
+        Some(server) if server.role == Role::Server => {
+            let request = rejoin_request(server, false, None);
             Box::pin(HostSetup::resolve(k3s, host, request)).await.err()
         }
-        None => None,
+        _ => None,
     };
 
     Ok(RestoreState {

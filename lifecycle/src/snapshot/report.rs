@@ -55,8 +55,8 @@ pub struct RestoreState {
     pub found: Option<FoundSnapshot>,
     /// The k3s settings that smartup cannot change on this server.
     pub fixed_settings: Vec<KeptSetting>,
-    /// The error with which the setup of this host would fail after the restore, or `None` if the
-    /// settings of the host are valid.
+    /// The error with which the setup of this server would fail after the restore. `None` if the
+    /// settings are valid, or if the host is not a server.
     pub settings_error: Option<WireFailure>,
 }
 

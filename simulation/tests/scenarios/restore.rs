@@ -215,10 +215,10 @@ fn the_snapshot_of_another_cluster_stops_nothing() {
 }
 
 #[test]
-fn invalid_settings_on_any_host_stop_nothing() {
+fn invalid_settings_on_any_server_stop_nothing() {
     let world = damaged_cluster(S1);
 
-    for host in [S1, S3, A1] {
+    for host in [S1, S3] {
         let disk = world.disk(host);
         disk.write(k3s::paths::DEFAULT_CONFIG, "node-ip: 10.79.0.99\n");
         crate::diagnosis::failure(world.run(restore), "conflicts with the address 10.79.0.99");
