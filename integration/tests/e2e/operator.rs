@@ -305,7 +305,7 @@ fn shows_metrics(h1: &Host, pod: &str) -> Result<()> {
     ))?;
     for line in [
         "smartup_controller_is_leader 1",
-        r#"smartup_nodes{stage="fast"}"#,
+        r#"smartup_nodes{stage="stable"} 1"#,
         "smartup_controller_writes_total ",
         "# EOF",
     ] {
