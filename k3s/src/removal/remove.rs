@@ -1,6 +1,6 @@
 //! Removes the pods, network configuration and data that k3s created on a host.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -51,7 +51,7 @@ const LINKS: [&str; 6] = [
 
 /// The journal data that describes the k3s directories before the setup. Every field is required,
 /// because a reset deletes the entries that the record does not list.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SetupRecord {
     /// The names of the entries in the kubelet directory.
     kubelet: Vec<PathBuf>,
@@ -139,17 +139,6 @@ impl SetupRecord {
         }
 
         let data_dir = resolve(fs, &self.data_dir)?;
-        let runtime = RUNTIME_DIRECTORIES.map(|name| data_dir.join(name));
-        let mut mounts = list_mounts(fs)?;
-        let is_exclusive = self.is_exclusive(fs)?;
-        mounts.retain(|mount| {
-            is_data_mount(mount, &data_dir, is_exclusive) && !is_below(mount, &runtime)
-        });
-
-        // An access to unreachable storage fails or hangs, so stop at these mount points and links.
-        let mut boundaries: Vec<PathBuf> = mounts.into_iter().map(PathBuf::from).collect();
-        let mut kept: BTreeSet<PathBuf> = boundaries.iter().cloned().collect();
-
         let leaves: Vec<&Path> = self
             .present
             .difference(&self.empty)
@@ -159,20 +148,18 @@ impl SetupRecord {
             .iter()
             .copied()
             .filter(|leaf| leaf.parent() == Some(Path::new("storage")));
-        let names = DIRECTORIES.into_iter().chain(NESTED_DIRECTORIES);
-        for name in names.map(Path::new).chain(volumes) {
-            let path = data_dir.join(name);
-            if boundaries.iter().any(|boundary| path.starts_with(boundary)) {
-                continue;
-            }
+        let mut names: Vec<&Path> = movable_directories();
+        names.extend(volumes);
 
-            let recorded = self.data_dir.join(name);
+        let external = find_mounts_and_links(fs, &data_dir, self.is_exclusive(fs)?, &names)?;
+        let is_local = |path: &Path| !external.keys().any(|entry| path.starts_with(entry));
+        let mut kept: BTreeSet<PathBuf> = external.values().cloned().collect();
+
+        // A Btrfs subvolume is not in the mount table. A reset deletes a new subvolume.
+        for name in names {
+            let (path, recorded) = (data_dir.join(name), self.data_dir.join(name));
             let existed = self.present.iter().any(|leaf| leaf.starts_with(&recorded));
-            if let Some(target) = fs.link_target(&path)? {
-                kept.insert(path.parent().unwrap_or(&data_dir).join(target));
-                boundaries.push(path);
-            } else if existed && fs.is_dir(&path)? && !is_plain_directory(fs, &path)? {
-                // A Btrfs subvolume is not in the mount table. A reset deletes a new subvolume.
+            if existed && is_local(&path) && fs.is_dir(&path)? && !is_plain_directory(fs, &path)? {
                 kept.insert(path);
             }
         }
@@ -180,7 +167,7 @@ impl SetupRecord {
         // The record also covers the mounts that an interrupted reset has detached.
         for leaf in leaves {
             let path = data_dir.join(leaf);
-            if !boundaries.iter().any(|boundary| path.starts_with(boundary)) && fs.is_dir(&path)? {
+            if is_local(&path) && fs.is_dir(&path)? {
                 kept.insert(resolve(fs, &path)?);
             }
         }
@@ -259,11 +246,49 @@ pub async fn undo_k3s(
 /// Returns the mounted or linked storage in a `data_dir` for which the journal has no record. Call
 /// this function before [`stop_workloads`].
 pub(crate) fn external_storage(fs: &FileSystem, data_dir: &Path) -> Result<BTreeSet<PathBuf>> {
-    let record = SetupRecord {
-        data_dir: data_dir.to_owned(),
-        ..SetupRecord::default()
-    };
-    record.kept_storage(fs)
+    if !fs.exists(data_dir)? {
+        return Ok(BTreeSet::new());
+    }
+
+    let data_dir = resolve(fs, data_dir)?;
+    let external = find_mounts_and_links(fs, &data_dir, false, &movable_directories())?;
+    Ok(external.into_values().collect())
+}
+
+/// Returns the directories that users move to other storage, relative to the data directory.
+/// Parents precede their children.
+fn movable_directories() -> Vec<&'static Path> {
+    let names = DIRECTORIES.into_iter().chain(NESTED_DIRECTORIES);
+    names.map(Path::new).collect()
+}
+
+/// Maps each mount point in the data directory to itself, and each symlink among `names` to its
+/// target. In `names`, parents must precede their children.
+///
+/// An access to unreachable storage fails or hangs, so the search stops at each of these entries.
+fn find_mounts_and_links(
+    fs: &FileSystem,
+    data_dir: &Path,
+    is_exclusive: bool,
+    names: &[&Path],
+) -> Result<BTreeMap<PathBuf, PathBuf>> {
+    let runtime = RUNTIME_DIRECTORIES.map(|name| data_dir.join(name));
+    let mut found: BTreeMap<PathBuf, PathBuf> = list_mounts(fs)?
+        .iter()
+        .filter(|mount| is_data_mount(mount, data_dir, is_exclusive) && !is_below(mount, &runtime))
+        .map(|mount| (PathBuf::from(mount), PathBuf::from(mount)))
+        .collect();
+
+    for name in names {
+        let path = data_dir.join(name);
+        if !found.keys().any(|entry| path.starts_with(entry))
+            && let Some(target) = fs.link_target(&path)?
+        {
+            let target = path.parent().unwrap_or(data_dir).join(target);
+            found.insert(path, target);
+        }
+    }
+    Ok(found)
 }
 
 /// Returns the report that lists the storage in `kept`, or `None` if `kept` is empty.
