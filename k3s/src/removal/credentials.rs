@@ -10,7 +10,8 @@ use cluster::{JoinToken, Role};
 use engine::{ActiveState, Context as _, FileSystem, Host, Result, UndoneChange, UnitFileState};
 
 use crate::config::drop_in_directory;
-use crate::removal::remove::{external_storage, report_kept, stop_workloads};
+use crate::removal::mounts::external_storage;
+use crate::removal::remove::{report_kept, stop_workloads};
 use crate::{AGENT_TOKEN, DropIn, EnvFile, Installation, K3sHost, effective_settings, paths};
 
 /// The locations of config files that can contain a k3s token, as pairs of a directory and a name

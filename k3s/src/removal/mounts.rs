@@ -1,0 +1,233 @@
+//! Finds the mounts and the linked storage of k3s, and detaches the mounts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use engine::{Context as _, FileSystem, Result};
+
+use crate::K3sHost;
+use crate::paths::KUBELET;
+
+/// Directories below which k3s and its pods create mounts, in addition to the data directory.
+const MOUNTS: [&str; 3] = ["/run/k3s", KUBELET, "/run/flannel"];
+
+/// The path prefix of the network namespaces that the CNI plugins mount.
+const CNI_NETNS_PREFIX: &str = "/run/netns/cni-";
+
+/// The subdirectories that k3s creates in the data directory.
+pub(crate) const DIRECTORIES: [&str; 4] = ["agent", "data", "server", "storage"];
+
+/// The nested directories that users move to other storage. Parents precede their children.
+const NESTED_DIRECTORIES: [&str; 6] = [
+    "agent/containerd",
+    "server/cred",
+    "server/db",
+    "server/db/etcd",
+    "server/db/snapshots",
+    "server/tls",
+];
+
+/// The directories in the data directory below which containerd and the kubelet can create mounts.
+const RUNTIME_DIRECTORIES: [&str; 2] = ["agent/containerd", "agent/kubelet"];
+
+/// Returns the mounted or linked storage in a `data_dir` for which the journal has no record. Call
+/// this function before [`unmount_all`].
+pub(crate) fn external_storage(fs: &FileSystem, data_dir: &Path) -> Result<BTreeSet<PathBuf>> {
+    if !fs.exists(data_dir)? {
+        return Ok(BTreeSet::new());
+    }
+
+    let data_dir = resolve(fs, data_dir)?;
+    let external = find_mounts_and_links(fs, &data_dir, false, &movable_directories())?;
+    Ok(external.into_values().collect())
+}
+
+/// Returns the directories that users move to other storage, relative to the data directory.
+/// Parents precede their children.
+pub(crate) fn movable_directories() -> Vec<&'static Path> {
+    let names = DIRECTORIES.into_iter().chain(NESTED_DIRECTORIES);
+    names.map(Path::new).collect()
+}
+
+/// Maps each mount point in the data directory to itself, and each symlink among `names` to its
+/// target. In `names`, parents must precede their children.
+///
+/// An access to unreachable storage fails or hangs, so the search stops at each of these entries.
+pub(crate) fn find_mounts_and_links(
+    fs: &FileSystem,
+    data_dir: &Path,
+    is_exclusive: bool,
+    names: &[&Path],
+) -> Result<BTreeMap<PathBuf, PathBuf>> {
+    let runtime = RUNTIME_DIRECTORIES.map(|name| data_dir.join(name));
+    let mut found: BTreeMap<PathBuf, PathBuf> = list_mounts(fs)?
+        .iter()
+        .filter(|mount| is_data_mount(mount, data_dir, is_exclusive) && !is_below(mount, &runtime))
+        .map(|mount| (PathBuf::from(mount), PathBuf::from(mount)))
+        .collect();
+
+    for name in names {
+        let path = data_dir.join(name);
+        if !found.keys().any(|entry| path.starts_with(entry))
+            && let Some(target) = fs.link_target(&path)?
+        {
+            let target = path.parent().unwrap_or(data_dir).join(target);
+            found.insert(path, target);
+        }
+    }
+    Ok(found)
+}
+
+/// Returns true if `path` is one of the [`DIRECTORIES`] of k3s, or is inside such a directory. The
+/// data directory can be a disk that other software also uses.
+pub(crate) fn belongs_to_k3s(path: &Path, data_dir: &Path) -> bool {
+    DIRECTORIES
+        .iter()
+        .any(|name| path.starts_with(data_dir.join(name)))
+}
+
+/// Returns the mount points of the host, in the order of the mount table.
+fn list_mounts(fs: &FileSystem) -> Result<Vec<String>> {
+    let table = fs
+        .read_to_string("/proc/self/mountinfo")
+        .context("cannot read /proc/self/mountinfo")?;
+    Ok(table
+        .lines()
+        .filter_map(|l| l.split_whitespace().nth(4))
+        .map(unescape_mount)
+        .collect())
+}
+
+pub(crate) fn resolve(fs: &FileSystem, path: &Path) -> Result<PathBuf> {
+    fs.canonicalize(path)
+        .context(format!("cannot resolve {}", path.display()))
+}
+
+/// Returns the directories below which a kubelet with a custom `root-dir` mounts volumes. Invalid
+/// settings are skipped, so that a host with a broken configuration can still be reset.
+fn custom_volume_directories(k3s: &K3sHost) -> Vec<PathBuf> {
+    let arguments = match k3s.installation().map(|own| own.settings(k3s)) {
+        Some(Ok(settings)) => settings.values("kubelet-arg"),
+        Some(Err(e)) => {
+            tracing::warn!("pod volumes may stay mounted: {}", e.chain());
+            Vec::new()
+        }
+        None => Vec::new(),
+    };
+
+    arguments
+        .iter()
+        .rev()
+        .find_map(|argument| argument.trim_start_matches('-').strip_prefix("root-dir="))
+        .map(|root| Path::new("/").join(root))
+        .map_or_else(Vec::new, |root| {
+            vec![root.join("pods"), root.join("plugins")]
+        })
+}
+
+/// Returns the mount points that a reset detaches, in the order of the mount table.
+pub(crate) fn k3s_mounts(
+    k3s: &K3sHost,
+    data_dir: &Path,
+    is_exclusive: bool,
+) -> Result<Vec<String>> {
+    let mut mounts = list_mounts(&k3s.fs)?;
+    // The mount table lists canonical paths, so resolve symlinks before comparing.
+    let mut directories = Vec::new();
+    for directory in MOUNTS
+        .map(PathBuf::from)
+        .into_iter()
+        .chain(custom_volume_directories(k3s))
+    {
+        if k3s.fs.exists(&directory)? {
+            directories.push(resolve(&k3s.fs, &directory)?);
+        }
+    }
+    let mut data_dir = data_dir.to_owned();
+    if k3s.fs.exists(&data_dir)? {
+        data_dir = resolve(&k3s.fs, &data_dir)?;
+    }
+
+    mounts.retain(|mount| {
+        is_below(mount, &directories)
+            || is_data_mount(mount, &data_dir, is_exclusive)
+            || mount.starts_with(CNI_NETNS_PREFIX)
+    });
+    Ok(mounts)
+}
+
+/// Returns true if `mount` is in a part of `data_dir` that k3s owns. Unless `is_exclusive` is true,
+/// other software can have mounts next to the [`DIRECTORIES`] of k3s.
+fn is_data_mount(mount: &str, data_dir: &Path, is_exclusive: bool) -> bool {
+    if is_exclusive {
+        is_below(mount, &[data_dir.to_owned()])
+    } else {
+        belongs_to_k3s(Path::new(mount), data_dir)
+    }
+}
+
+pub(crate) fn unmount_all(k3s: &K3sHost, data_dir: &Path, is_exclusive: bool) -> Result<()> {
+    let mounts = k3s_mounts(k3s, data_dir, is_exclusive)?;
+    // Unmount the innermost mounts first. The host's own mounts, such as a disk at
+    // /var/lib/rancher/k3s, stay mounted.
+    for mount in mounts.iter().rev() {
+        k3s.detach_mount(mount)
+            .context(format!("cannot unmount {mount}"))?;
+        if mount.starts_with(CNI_NETNS_PREFIX) {
+            let _ = k3s.fs.remove_file(mount);
+        }
+    }
+    Ok(())
+}
+
+/// Returns true if `mount` is strictly below any of the `directories`.
+fn is_below(mount: &str, directories: &[PathBuf]) -> bool {
+    let mount = Path::new(mount);
+    directories
+        .iter()
+        .any(|directory| mount != directory && mount.starts_with(directory))
+}
+
+/// Decodes the octal escapes that mountinfo uses for whitespace and backslashes (proc(5)).
+pub(crate) fn unescape_mount(path: &str) -> String {
+    path.replace("\\040", " ")
+        .replace("\\011", "\t")
+        .replace("\\012", "\n")
+        .replace("\\134", "\\")
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::paths;
+
+    pub(crate) fn write_mounts(fs: &FileSystem, mounts: &[PathBuf]) {
+        let lines: Vec<String> = mounts
+            .iter()
+            .map(|path| format!("2 1 8:2 / {} rw - ext4 /dev/sdb rw", path.display()))
+            .collect();
+        fs.create_dir_all("/proc/self").unwrap();
+        fs.write("/proc/self/mountinfo", lines.join("\n")).unwrap();
+    }
+
+    #[test]
+    fn the_volumes_of_a_custom_kubelet_directory_are_detached() {
+        let root = tempfile::tempdir().unwrap();
+        let installation = crate::Installation::managed(cluster::Role::Server);
+        let k3s = K3sHost::at(root.path()).with_installation(installation);
+        let fs = &k3s.fs;
+        for directory in ["/etc/rancher/k3s", "/disk/pods"] {
+            fs.create_dir_all(directory).unwrap();
+        }
+        fs.write(paths::DEFAULT_CONFIG, "kubelet-arg: [root-dir=/disk]\n")
+            .unwrap();
+
+        let volume = "/disk/pods/1/volumes/kubernetes.io~secret/keys";
+        write_mounts(fs, &["/disk", "/disk/postgres", volume].map(PathBuf::from));
+
+        assert_eq!(
+            k3s_mounts(&k3s, &paths::data(&k3s), false).unwrap(),
+            [volume]
+        );
+    }
+}
