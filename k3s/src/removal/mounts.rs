@@ -30,15 +30,48 @@ const NESTED_DIRECTORIES: [&str; 6] = [
 /// The directories in the data directory below which containerd and the kubelet can create mounts.
 const RUNTIME_DIRECTORIES: [&str; 2] = ["agent/containerd", "agent/kubelet"];
 
+/// The mount points of the host, and the data directory to compare them with.
+pub(crate) struct MountTable {
+    /// The mount points, in the order of the mount table.
+    mounts: Vec<String>,
+    /// The data directory with its symlinks resolved, because the mount table lists canonical paths.
+    pub(crate) data_dir: PathBuf,
+    /// True if k3s owns everything in the data directory. Otherwise, other software can have mounts
+    /// next to the [`DIRECTORIES`] of k3s.
+    is_exclusive: bool,
+}
+
+impl MountTable {
+    /// Reads the current mount table. `data_dir` does not have to exist.
+    pub(crate) fn read(fs: &FileSystem, data_dir: &Path, is_exclusive: bool) -> Result<Self> {
+        let data_dir = if fs.exists(data_dir)? {
+            resolve(fs, data_dir)?
+        } else {
+            data_dir.to_owned()
+        };
+
+        Ok(Self {
+            mounts: list_mounts(fs)?,
+            data_dir,
+            is_exclusive,
+        })
+    }
+
+    /// Returns true if `mount` is in a part of the data directory that k3s owns.
+    fn is_data_mount(&self, mount: &str) -> bool {
+        if self.is_exclusive {
+            is_below(mount, std::slice::from_ref(&self.data_dir))
+        } else {
+            belongs_to_k3s(Path::new(mount), &self.data_dir)
+        }
+    }
+}
+
 /// Returns the mounted or linked storage in a `data_dir` for which the journal has no record. Call
 /// this function before [`unmount_all`].
 pub(crate) fn external_storage(fs: &FileSystem, data_dir: &Path) -> Result<BTreeSet<PathBuf>> {
-    if !fs.exists(data_dir)? {
-        return Ok(BTreeSet::new());
-    }
-
-    let data_dir = resolve(fs, data_dir)?;
-    let external = find_mounts_and_links(fs, &data_dir, false, &movable_directories())?;
+    let table = MountTable::read(fs, data_dir, false)?;
+    let external = find_mounts_and_links(fs, &table, &movable_directories())?;
     Ok(external.into_values().collect())
 }
 
@@ -55,14 +88,15 @@ pub(crate) fn movable_directories() -> Vec<&'static Path> {
 /// An access to unreachable storage fails or hangs, so the search stops at each of these entries.
 pub(crate) fn find_mounts_and_links(
     fs: &FileSystem,
-    data_dir: &Path,
-    is_exclusive: bool,
+    table: &MountTable,
     names: &[&Path],
 ) -> Result<BTreeMap<PathBuf, PathBuf>> {
+    let data_dir = table.data_dir.as_path();
     let runtime = RUNTIME_DIRECTORIES.map(|name| data_dir.join(name));
-    let mut found: BTreeMap<PathBuf, PathBuf> = list_mounts(fs)?
+    let mut found: BTreeMap<PathBuf, PathBuf> = table
+        .mounts
         .iter()
-        .filter(|mount| is_data_mount(mount, data_dir, is_exclusive) && !is_below(mount, &runtime))
+        .filter(|mount| table.is_data_mount(mount) && !is_below(mount, &runtime))
         .map(|mount| (PathBuf::from(mount), PathBuf::from(mount)))
         .collect();
 
@@ -131,7 +165,8 @@ pub(crate) fn k3s_mounts(
     data_dir: &Path,
     is_exclusive: bool,
 ) -> Result<Vec<String>> {
-    let mut mounts = list_mounts(&k3s.fs)?;
+    let table = MountTable::read(&k3s.fs, data_dir, is_exclusive)?;
+
     // The mount table lists canonical paths, so resolve symlinks before comparing.
     let mut directories = Vec::new();
     for directory in MOUNTS
@@ -143,27 +178,13 @@ pub(crate) fn k3s_mounts(
             directories.push(resolve(&k3s.fs, &directory)?);
         }
     }
-    let mut data_dir = data_dir.to_owned();
-    if k3s.fs.exists(&data_dir)? {
-        data_dir = resolve(&k3s.fs, &data_dir)?;
-    }
 
-    mounts.retain(|mount| {
+    let mounts = table.mounts.iter().filter(|mount| {
         is_below(mount, &directories)
-            || is_data_mount(mount, &data_dir, is_exclusive)
+            || table.is_data_mount(mount)
             || mount.starts_with(CNI_NETNS_PREFIX)
     });
-    Ok(mounts)
-}
-
-/// Returns true if `mount` is in a part of `data_dir` that k3s owns. Unless `is_exclusive` is true,
-/// other software can have mounts next to the [`DIRECTORIES`] of k3s.
-fn is_data_mount(mount: &str, data_dir: &Path, is_exclusive: bool) -> bool {
-    if is_exclusive {
-        is_below(mount, &[data_dir.to_owned()])
-    } else {
-        belongs_to_k3s(Path::new(mount), data_dir)
-    }
+    Ok(mounts.cloned().collect())
 }
 
 pub(crate) fn unmount_all(k3s: &K3sHost, data_dir: &Path, is_exclusive: bool) -> Result<()> {

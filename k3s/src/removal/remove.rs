@@ -13,7 +13,8 @@ use tokio::time::Instant;
 use crate::K3sHost;
 use crate::paths::{self, KUBELET};
 use crate::removal::mounts::{
-    DIRECTORIES, belongs_to_k3s, find_mounts_and_links, movable_directories, resolve, unmount_all,
+    DIRECTORIES, MountTable, belongs_to_k3s, find_mounts_and_links, movable_directories, resolve,
+    unmount_all,
 };
 use crate::removal::packet_filter::remove_rules;
 
@@ -115,11 +116,9 @@ impl SetupRecord {
     /// Returns the paths of the directories whose contents a reset keeps, because a mount
     /// point or a symlink in the data directory leads there. Call this method before [`unmount_all`].
     fn kept_storage(&self, fs: &FileSystem) -> Result<BTreeSet<PathBuf>> {
-        if !fs.exists(&self.data_dir)? {
-            return Ok(BTreeSet::new());
-        }
+        let table = MountTable::read(fs, &self.data_dir, self.is_exclusive(fs)?)?;
+        let data_dir = &table.data_dir;
 
-        let data_dir = resolve(fs, &self.data_dir)?;
         let leaves: Vec<&Path> = self
             .present
             .difference(&self.empty)
@@ -132,7 +131,7 @@ impl SetupRecord {
         let mut names: Vec<&Path> = movable_directories();
         names.extend(volumes);
 
-        let external = find_mounts_and_links(fs, &data_dir, self.is_exclusive(fs)?, &names)?;
+        let external = find_mounts_and_links(fs, &table, &names)?;
         let is_local = |path: &Path| !external.keys().any(|entry| path.starts_with(entry));
         let mut kept: BTreeSet<PathBuf> = external.values().cloned().collect();
 
