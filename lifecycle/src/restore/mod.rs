@@ -39,13 +39,6 @@ pub async fn examine_restore(
 ) -> Result<RestoreState> {
     let saved = Membership::load(k3s)?;
     let role = saved.as_ref().map(|m| m.role);
-    let mut fixed_settings = Vec::new();
-    if role == Some(Role::Server) {
-        require_etcd(k3s)?;
-        check_server_flag(k3s)?;
-        fixed_settings.extend(KeptSetting::ALL);
-        fixed_settings.retain(|setting| setting.require_changeable(k3s, Role::Server).is_err());
-    }
 
     // A host that smartup has not set up can also run k3s.
     let running = match role.or_else(|| Some(k3s.installation()?.role)) {
@@ -56,21 +49,24 @@ pub async fn examine_restore(
         }
         None => false,
     };
-    let (quorum, others) = match &saved {
-        Some(server) if server.role == Role::Server => {
-            other_servers::observe(k3s, host, server, &[]).await?
-        }
-        _ => (None, OtherMembers::LocalDown),
-    };
 
+    let mut fixed_settings = Vec::new();
+    let (mut quorum, mut others) = (None, OtherMembers::LocalDown);
+    let mut settings_error = None;
     // An agent node restarts last, so its settings must not block the repair of the servers.
-    let settings_error = match &saved {
-        Some(server) if server.role == Role::Server => {
-            let request = rejoin_request(server, false, None);
-            Box::pin(HostSetup::resolve(k3s, host, request)).await.err()
-        }
-        _ => None,
-    };
+    if let Some(server) = &saved
+        && server.role == Role::Server
+    {
+        require_etcd(k3s)?;
+        check_server_flag(k3s)?;
+        fixed_settings.extend(KeptSetting::ALL);
+        fixed_settings.retain(|setting| setting.require_changeable(k3s, Role::Server).is_err());
+
+        (quorum, others) = other_servers::observe(k3s, host, server, &[]).await?;
+
+        let request = rejoin_request(server, false, None);
+        settings_error = Box::pin(HostSetup::resolve(k3s, host, request)).await.err();
+    }
 
     Ok(RestoreState {
         node: match &saved {
