@@ -132,6 +132,22 @@ fn list_mounts(fs: &FileSystem) -> Result<Vec<String>> {
         .collect())
 }
 
+/// Returns the mount points below `directory`, including bind mounts. Each path starts with
+/// `directory`, even if `directory` contains a symlink.
+pub(crate) fn mounts_below(fs: &FileSystem, directory: &Path) -> Result<BTreeSet<PathBuf>> {
+    if !fs.exists(directory)? {
+        return Ok(BTreeSet::new());
+    }
+
+    let resolved = resolve(fs, directory)?;
+    Ok(list_mounts(fs)?
+        .iter()
+        .filter_map(|mount| Path::new(mount).strip_prefix(&resolved).ok())
+        .filter(|name| !name.as_os_str().is_empty())
+        .map(|name| directory.join(name))
+        .collect())
+}
+
 pub(crate) fn resolve(fs: &FileSystem, path: &Path) -> Result<PathBuf> {
     fs.canonicalize(path)
         .context(format!("cannot resolve {}", path.display()))

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use crate::K3sHost;
 use crate::paths::{self, KUBELET};
 use crate::removal::mounts::{
-    DIRECTORIES, MountTable, belongs_to_k3s, find_mounts_and_links, movable_directories, resolve,
-    unmount_all,
+    DIRECTORIES, MountTable, belongs_to_k3s, find_mounts_and_links, mounts_below,
+    movable_directories, resolve, unmount_all,
 };
 use crate::removal::packet_filter::remove_rules;
 
@@ -61,8 +61,12 @@ impl SetupRecord {
             }
         }
 
+        // A reset detaches these mounts, and must keep the files that the mounts hide.
+        let mut mounts = mounts_below(&k3s.fs, &data_dir)?;
+        mounts.extend(mounts_below(&k3s.fs, Path::new(KUBELET))?);
+
         let kubelet = k3s.fs.entries(KUBELET)?;
-        let mut present = directory_leaves(&k3s.fs, &data_dir)?;
+        let mut present = directory_leaves(&k3s.fs, &data_dir, &mounts)?;
         present.retain(|leaf| belongs_to_k3s(leaf, &data_dir));
 
         let mut empty = BTreeSet::new();
@@ -72,7 +76,10 @@ impl SetupRecord {
             if data_dir.starts_with(path) {
                 continue;
             }
-            if is_plain_directory(&k3s.fs, path)? && k3s.fs.entries(path)?.is_empty() {
+            if !mounts.contains(path)
+                && is_plain_directory(&k3s.fs, path)?
+                && k3s.fs.entries(path)?.is_empty()
+            {
                 empty.insert(path.to_owned());
             }
         }
@@ -291,21 +298,30 @@ fn is_plain_path(fs: &FileSystem, path: &Path, data_dir: &Path) -> Result<bool> 
     is_plain_directory(fs, path)
 }
 
-/// Returns the files, symlinks and empty directories below `directory`. The mount point of another
-/// file system counts as a single entry, regardless of its contents.
+/// Returns the files, symlinks and empty directories below `directory`. Each of the `mounts`, and
+/// each directory on another device, counts as a single entry, regardless of its contents.
 ///
 /// # Errors
 /// Fails if a directory cannot be read.
-fn directory_leaves(fs: &FileSystem, directory: &Path) -> Result<Vec<PathBuf>> {
+fn directory_leaves(
+    fs: &FileSystem,
+    directory: &Path,
+    mounts: &BTreeSet<PathBuf>,
+) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for path in fs.entries(directory)? {
+        if mounts.contains(&path) {
+            found.push(path);
+            continue;
+        }
+
         let context = format!("cannot inspect {}", path.display());
         // The directory itself may be a symlink to another disk.
         let device = fs.metadata(directory).context(&context)?.dev();
         let entry = fs.symlink_metadata(&path).context(&context)?;
 
         let below = if entry.is_dir() && entry.dev() == device {
-            directory_leaves(fs, &path)?
+            directory_leaves(fs, &path, mounts)?
         } else {
             Vec::new()
         };
@@ -536,7 +552,8 @@ mod tests {
         };
         write("agent/images/airgap.tar");
         fs.create_dir_all(data.join("empty")).unwrap();
-        let present: BTreeSet<PathBuf> = directory_leaves(fs, data).unwrap().into_iter().collect();
+        let leaves = |path: &Path| directory_leaves(fs, path, &BTreeSet::new()).unwrap();
+        let present: BTreeSet<PathBuf> = leaves(data).into_iter().collect();
         assert_eq!(
             present,
             [data.join("agent/images/airgap.tar"), data.join("empty")].into()
@@ -561,7 +578,7 @@ mod tests {
             ]
             .map(|path| data.join(path))
         );
-        assert!(directory_leaves(fs, &data.join("none")).unwrap().is_empty());
+        assert!(leaves(&data.join("none")).is_empty());
     }
 
     #[test]
@@ -569,6 +586,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let k3s = K3sHost::at(root.path());
         let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        write_mounts(fs, &[]);
         let empty = [
             data.join("agent/containerd/snapshots"),
             data.join("server"),
@@ -600,6 +618,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let k3s = K3sHost::at(root.path());
         let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        write_mounts(fs, &[]);
         let directories = ["backups", "postgres", "server"].map(|name| data.join(name));
         for directory in &directories {
             fs.create_dir_all(directory).unwrap();
@@ -619,6 +638,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let k3s = K3sHost::at(root.path());
         let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        write_mounts(fs, &[]);
         fs.create_dir_all(&data).unwrap();
 
         let record = SetupRecord::observe(&k3s, &[paths::DEFAULT_DATA]).unwrap();
@@ -635,7 +655,8 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let k3s = K3sHost::at(root.path());
         let (fs, data) = (&k3s.fs, paths::data(&k3s));
-        for directory in ["/proc/self", "/volumes", "/binaries"] {
+        write_mounts(fs, &[]);
+        for directory in ["/volumes", "/binaries"] {
             fs.create_dir_all(directory).unwrap();
         }
         fs.create_dir_all(data.join("agent/images")).unwrap();
@@ -663,6 +684,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let k3s = K3sHost::at(root.path());
         let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        write_mounts(fs, &[]);
         fs.create_dir_all(data.join("server/db")).unwrap();
         fs.create_dir_all(data.join("storage")).unwrap();
         fs.write(data.join("storage/old"), "").unwrap();
@@ -675,6 +697,30 @@ mod tests {
         fs.write("/fast/db/new", "").unwrap();
         fs.write("/shared/new", "").unwrap();
         fs.create_dir_all(data.join("agent")).unwrap();
+
+        assert_eq!(record.added_paths(fs).unwrap(), [data.join("agent")]);
+    }
+
+    #[test]
+    fn the_files_that_a_bind_mount_hid_are_kept() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        let mounts = ["/disk/server", "/disk/storage", "/var/lib/kubelet/pods"].map(PathBuf::from);
+        for mount in &mounts {
+            fs.create_dir_all(mount).unwrap();
+        }
+        fs.create_dir_all(data.parent().unwrap()).unwrap();
+        fs.symlink("/disk", &data).unwrap();
+        fs.write("/disk/storage/visible", "").unwrap();
+        write_mounts(fs, &mounts);
+
+        let record = SetupRecord::observe(&k3s, &[]).unwrap();
+        fs.create_dir_all(data.join("agent")).unwrap();
+        // These files appear when the reset detaches the mounts.
+        for mount in &mounts {
+            fs.write(mount.join("hidden"), "").unwrap();
+        }
 
         assert_eq!(record.added_paths(fs).unwrap(), [data.join("agent")]);
     }
@@ -713,6 +759,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let k3s = K3sHost::at(root.path());
         let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        write_mounts(fs, &[]);
         fs.create_dir_all(data.join("storage")).unwrap();
         fs.write(data.join("storage/old"), "").unwrap();
 
@@ -741,6 +788,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let k3s = K3sHost::at(root.path());
         let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        write_mounts(fs, &[]);
         let exclusive = SetupRecord::observe(&k3s, &[paths::DEFAULT_DATA]).unwrap();
         fs.create_dir_all(&data).unwrap();
         let shared = SetupRecord::observe(&k3s, &[paths::DEFAULT_DATA]).unwrap();
