@@ -18,12 +18,13 @@ const CNI_NETNS_PREFIX: &str = "/run/netns/cni-";
 pub(crate) const DIRECTORIES: [&str; 4] = ["agent", "data", "server", "storage"];
 
 /// The nested directories that users move to other storage. Parents precede their children.
-const NESTED_DIRECTORIES: [&str; 6] = [
+const NESTED_DIRECTORIES: [&str; 7] = [
     "agent/containerd",
     "server/cred",
     "server/db",
     "server/db/etcd",
     "server/db/snapshots",
+    "server/manifests",
     "server/tls",
 ];
 

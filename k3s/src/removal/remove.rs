@@ -784,6 +784,27 @@ mod tests {
     }
 
     #[test]
+    fn linked_manifests_are_reported_without_an_access() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let (fs, link) = (&k3s.fs, paths::manifests(&k3s));
+        write_mounts(fs, &[]);
+        fs.create_dir_all(link.parent().unwrap()).unwrap();
+        fs.symlink("/unreachable", &link).unwrap();
+        let record = SetupRecord::observe(&k3s, &[]).unwrap();
+
+        // The target is now a symlink loop, so every access through the link fails.
+        fs.symlink("unreachable", "/unreachable").unwrap();
+        assert!(fs.is_dir(&link).is_err());
+
+        assert_eq!(
+            record.kept_storage(fs).unwrap(),
+            BTreeSet::from([PathBuf::from("/unreachable")])
+        );
+        assert!(record.added_paths(fs).unwrap().is_empty());
+    }
+
+    #[test]
     fn the_mounts_of_other_software_in_a_shared_data_directory_are_ignored() {
         let root = tempfile::tempdir().unwrap();
         let k3s = K3sHost::at(root.path());
