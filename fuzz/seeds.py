@@ -14,6 +14,17 @@ FUZZ = pathlib.Path(__file__).resolve().parent
 TEXT = re.compile(r'(?<![\w\'])(?:b?r(#*)"(?P<raw>.*?)"\1|b?"(?P<text>(?:[^"\\]|\\.)*)")', re.S)
 FIELD = re.compile(r"^\s*(?:pub(?:\(\w+\))? )?([a-z]\w+): ", re.M)
 ESCAPES = {"n": "\n", "t": "\t", "r": "\r", "0": "\0"}
+# Inputs that no test contains as a single literal. NUL separates the outputs of consecutive commands.
+EXTRA_SEEDS = {
+    "host": [
+        "set default='0>0'\nsubmenu 'More' --id more {\nmenuentry 'Linux' --id gnulinux-6.1-advanced {\n"
+        "linux /vmlinuz-6.1 ro -- single\ninitrd /initrd.img-6.1\n}\n}\n"
+    ],
+    "packages": [
+        "installed lab-good=1-1 lab-good=1-1\n\0Package: lab-good\nVersion: 2-1\nSize: 1\n\0"
+        "lab-good (2-1) stable; urgency=high\n\n  * CVE-2026-0001\n\0lab-good\n"
+    ],
+}
 
 
 def unescape(text):
@@ -48,11 +59,11 @@ def main(target):
     crates = {FUZZ.parent / name for name in re.findall(r"\b(\w+)::", source)}
     directories = {crate for crate in crates if (crate / "Cargo.toml").exists() and crate != FUZZ}
     directories |= {(FUZZ / "targets" / path).parent for path in re.findall(r'#\[path = "(.*)"\]', source)}
-    seeds, words = set(), set()
+    seeds, words = set(EXTRA_SEEDS.get(target, [])), set()
     for path in (path for directory in directories for path in directory.rglob("*")):
         if path.suffix == ".rs":
             code, _, tests = path.read_text().partition("#[cfg(test)]")
-            if path.name == "tests.rs":
+            if path.name.endswith("tests.rs") or "tests" in path.relative_to(FUZZ.parent).parts:
                 code, tests = "", code + tests
             seeds.update(texts(tests), objects(tests))
             words.update(word for word in [*texts(code), *FIELD.findall(code)] if 2 <= len(word) <= 32)

@@ -23,6 +23,8 @@ mod units;
 
 pub use kernel::{flavor, supersedes};
 pub use loader::Loader;
+#[cfg(fuzzing)]
+pub use loader::fuzzing;
 pub use record::{Stage, State, state};
 pub use setup::{Kernels, Setup, inspect, kept_kernels, kernels};
 pub use trial::{arm, confirm, disarm, protect, release, restore, revert};

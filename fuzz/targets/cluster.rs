@@ -4,7 +4,7 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use cluster::{
-    ApiHost, AuthPass, ClusterSpec, ContainerRuntime, DnsName, Endpoint, FirewallMode,
+    ApiHost, AuthPass, BackupUrl, ClusterSpec, ContainerRuntime, DnsName, Endpoint, FirewallMode,
     HostKeyFingerprint, ImageArchive, InterfaceName, JoinCredentials, JoinToken, K3sArg, K3sMirror,
     K3sVersion, LabelKey, LabelValue, NodeName, PortSpec, PreflightCheck, RegistriesConfig,
     ReleaseReference, Role, SshDestination, SshHost, SshUser, Taint, TcpPort, Timeout, Vip,
@@ -109,6 +109,7 @@ fn scalar_values(text: &str) {
     round_trip::<LabelKey>(text);
     round_trip::<LabelValue>(text);
     round_trip::<Taint>(text);
+    round_trip::<BackupUrl>(text);
     round_trip::<Timeout>(text);
     round_trip::<Role>(text);
     round_trip::<ContainerRuntime>(text);

@@ -1,5 +1,5 @@
 //! Fuzzes the parsers for data from a host and its network: k3s, etcd, keepalived, firewalls,
-//! packets, and the state files of smartup.
+//! boot loaders, packets, and the state files of smartup.
 #![no_main]
 
 use std::fmt::Debug;
@@ -30,6 +30,10 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         }
         (_, Some((b'i', text))) => state_files(text),
         (_, Some((b'j', text))) => manifest(text),
+        (_, Some((b'k', text))) => {
+            boot::fuzzing::read_menu(text);
+            boot::check::fuzzing::read_output(text);
+        }
         _ => return Corpus::Reject,
     }
     Corpus::Keep

@@ -11,8 +11,12 @@ use std::task::{Context, Waker};
 use engine::CommandOutput;
 use fuzz::{round_trip, split_input};
 use libfuzzer_sys::{Corpus, fuzz_target};
-use packages::{HostAccess, PackageManager, ReadyKernel, needs_reboot};
-use updates::{BannedPackages, PackageName};
+use packages::{
+    HostAccess, PackageManager, ReadyKernel, ReplacedFiles, needs_reboot, rollback,
+    updates_not_running,
+};
+use serde_json::json;
+use updates::{BannedPackages, FoundUpdate, PackageName};
 
 fuzz_target!(|data: &[u8]| -> Corpus {
     let Some((parser, text)) = split_input(data) else {
@@ -34,11 +38,11 @@ fuzz_target!(|data: &[u8]| -> Corpus {
     Corpus::Keep
 });
 
-/// The root directory of the fake host, which is initially empty.
+/// The root directory of the fake host, which initially has only an empty package cache.
 static ROOT: LazyLock<PathBuf> = LazyLock::new(|| {
-    tempfile::tempdir()
-        .expect("cannot create a directory for the host's files")
-        .keep()
+    let root = tempfile::tempdir().expect("cannot create a directory for the host's files");
+    std::fs::create_dir_all(root.path().join("var/cache")).expect("cannot create the cache");
+    root.keep()
 });
 
 /// Returns a fake host whose command outputs are the NUL-separated parts of `text`. In each part,
@@ -69,7 +73,25 @@ fn host(text: &str) -> HostAccess {
     HostAccess::with_responses(&*ROOT, text.split('\0').map(response).collect())
 }
 
+/// Looks up the builds that contain a fix, and the builds that a service does not run yet.
+async fn look_up_builds(manager: PackageManager, text: &str) {
+    let build = |name: &str| name.parse::<PackageName>().expect("a package");
+    let listed = [FoundUpdate {
+        installed: Some(build("lab-good=1-1")),
+        ..FoundUpdate::from(build("lab-good=2-1"))
+    }];
+    let request = json!({ "at": "2026-12-01T10:00:00Z", "cves": ["CVE-2026-0001"] });
+    let request = serde_json::from_value(request).expect("a request");
+    let _ = manager.look_up_fixes(&host(text), &request, &listed).await;
+
+    let service = "cron.service".parse().expect("a service");
+    let replaced = ReplacedFiles::from([(service, BTreeSet::from(["/usr/sbin/cron".to_owned()]))]);
+    let _ = updates_not_running(&host(text), manager, &replaced).await;
+}
+
 async fn run_all_operations(manager: PackageManager, text: &str) {
+    look_up_builds(manager, text).await;
+    let _ = manager.updater_policy(&host(text)).await;
     let _ = needs_reboot(&host(text), Some(manager), None).await;
     let _ = manager.unclean_packages(&host(text)).await;
     let _ = manager.successors(&host(text)).await;
@@ -86,6 +108,7 @@ async fn run_all_operations(manager: PackageManager, text: &str) {
         .available(&host(text), &Default::default(), &[])
         .await
     {
+        rollback::forecast(&host(text), manager, &found).await;
         desired.extend(found.upgrades.into_iter().take(6).map(|u| u.package));
     }
     let _ = manager.omitted_upgrades(&host(text), &desired).await;

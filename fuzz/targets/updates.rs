@@ -14,17 +14,18 @@ use libfuzzer_sys::{Corpus, fuzz_target};
 use planner::node_status::StatusInput;
 use planner::{AlertState, EtcdState, NodeInput, OperationState, PlanInput, plan_updates};
 use serde::{Serialize, de::DeserializeOwned};
-use serde_json::Value;
+use serde_json::{Value, json};
 use updates::api::{
     NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, RolloutStatuses, UpdateManagerSpec,
     UpdateManagerStatus,
 };
 use updates::edit::{ManagerEdit, apply_edits};
+use updates::health::ProbeResults;
 use updates::{
-    AlertPattern, BootId, CronSchedule, HostCommand, HostPath, IntOrPercent, LabelValue,
-    MaintenanceWindow, MetadataKey, NamePattern, NodeCordon, NodePolicy, PackageName, PatchName,
-    PodSelector, PublicationDates, ServiceName, TimeZoneName, UpdateItem, UpdateStage, WebUrl,
-    WindowDuration, WindowGate, window_gate,
+    AlertPattern, BootId, CronSchedule, HealthExpression, HostCommand, HostPath, IntOrPercent,
+    LabelValue, MaintenanceWindow, MetadataKey, NamePattern, NodeCordon, NodePolicy, NodeRequest,
+    NotifyTemplate, PackageName, PatchName, PodSelector, PublicationDates, ServiceName,
+    TimeZoneName, UpdateItem, UpdateStage, WebUrl, WindowDuration, WindowGate, window_gate,
 };
 
 fuzz_target!(|data: &[u8]| -> Corpus {
@@ -41,6 +42,7 @@ fuzz_target!(|data: &[u8]| -> Corpus {
                 assert!(request.body("\"hello\"").contains("hello"));
             }
         }
+        Some((b'g', source)) => health_expression(source),
         _ => return Corpus::Reject,
     }
     Corpus::Keep
@@ -69,11 +71,20 @@ fn scalar_values(text: &str) {
     round_trip::<MetadataKey>(text);
     round_trip::<LabelValue>(text);
     round_trip::<PodSelector>(text);
+    round_trip::<NotifyTemplate>(text);
     if let Some(pattern) = round_trip::<NamePattern>(text) {
         assert!(pattern.matches(text) && pattern.matches(&text.replace('*', "")));
     }
     if let Some(pattern) = round_trip::<AlertPattern>(text) {
         pattern.is_match("KubeNodeNotReady");
+    }
+}
+
+/// Parses a CEL expression, and evaluates the expression for the object of its unit tests.
+fn health_expression(source: &str) {
+    if let Ok(expression) = source.parse::<HealthExpression>() {
+        let object = json!({ "n": 3, "s": "é", "list": [{ "type": "Ready" }], "none": null });
+        let _ = expression.evaluate(&object);
     }
 }
 
@@ -129,9 +140,13 @@ fn manager(json: &str) {
 
 /// Parses fuzz input as a `NodeUpdate`, given as `{"spec": …, "status": …}`, only the spec, or only
 /// the status. Runs the planner on a complete object, and asserts that settling the publication
-/// dates of a status is idempotent.
+/// dates of a status is idempotent. Also parses the input as probe results and as a request.
 fn node(json: &str) {
     json_round_trip::<NodeUpdateSpec>(json);
+    json_round_trip::<ProbeResults>(json);
+    if let Some(request) = NodeRequest::from_annotation(json) {
+        request.is_valid_at(now());
+    }
     if let Ok(Value::Object(mut object)) = serde_json::from_str(json)
         && let Some(spec) = object.remove("spec")
         && let Ok(spec) = serde_json::from_value::<NodeUpdateSpec>(spec)

@@ -28,7 +28,7 @@ pub fn missing_devices(machine: &Machine) -> Result<Vec<Finding>> {
 }
 
 /// Returns the device of an entry that `local-fs.target` requires (systemd.mount(5)).
-fn required_device(row: &[&str]) -> Option<String> {
+pub(super) fn required_device(row: &[&str]) -> Option<String> {
     let options = row.get(3).copied().unwrap_or("defaults");
     let has = |name| option(options, name).is_some();
 

@@ -8,6 +8,8 @@ mod crypttab;
 mod device;
 mod dkms;
 mod fstab;
+#[cfg(fuzzing)]
+pub mod fuzzing;
 mod grub_device;
 mod space;
 #[cfg(test)]

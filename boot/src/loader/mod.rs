@@ -3,6 +3,8 @@
 mod bls;
 mod command;
 mod entry;
+#[cfg(fuzzing)]
+pub mod fuzzing;
 mod grub;
 mod grub_menu;
 mod systemd_boot;

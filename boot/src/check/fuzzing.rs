@@ -1,0 +1,12 @@
+//! The fuzzing entry point for the parsers of the boot checks.
+
+use super::{crypttab, device, dkms, fstab};
+
+/// Parses `text` as fstab(5), and as the output of `cryptsetup luksDump` and `dkms status`.
+pub fn read_output(text: &str) {
+    for row in device::rows(text) {
+        fstab::required_device(&row);
+    }
+    crypttab::unlocks_unattended(text);
+    dkms::installed_modules(text, "6.1.0-9");
+}
