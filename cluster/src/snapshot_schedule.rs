@@ -118,13 +118,14 @@ impl FromStr for BackupUrl {
             }
             "ssh" => {
                 let login: crate::SshDestination = authority.parse()?;
+                let path = path.trim_end_matches('/');
                 let user = login.user.filter(|_| !path.is_empty());
                 Ok(Self::Ssh {
                     user: user
                         .ok_or_else(|| bad("must have the form ssh://USER@HOST/DIRECTORY"))?,
                     host: login.host,
                     port: login.port,
-                    directory: format!("/{}", path.trim_end_matches('/')),
+                    directory: format!("/{path}"),
                 })
             }
             _ => Err(bad(
@@ -204,6 +205,7 @@ mod tests {
             "s3://s3.example.com/backups/../others",
             "ssh://nas/srv",
             "ssh://backup@nas",
+            "ssh://backup@nas//",
             "ssh://backup@-oProxyCommand=x/srv",
             "ssh://backup@nas/srv\nx",
         ] {
