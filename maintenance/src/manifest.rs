@@ -452,42 +452,54 @@ mod tests {
         );
     }
 
-    /// Evaluates the CEL expressions of an admission policy for a request that changes `before` to
-    /// `after`. Returns whether the request is admitted, or `None` if the policy does not match the
-    /// request.
-    fn admitted(policy: &str, request: &Value, [before, after]: [&Value; 2]) -> Option<bool> {
-        let documents = documents(true);
-        let policy = documents
-            .iter()
-            .find(|d| d["kind"] == "ValidatingAdmissionPolicy" && d["metadata"]["name"] == policy)
-            .unwrap();
-        let all_hold = |list: &str| {
-            let evaluate = |rule: &Value| {
-                let mut context = cel::Context::default();
-                context.add_variable("request", request).unwrap();
-                context.add_variable("oldObject", before).unwrap();
-                context.add_variable("object", after).unwrap();
-                match cel::Env::stdlib()
-                    .compile(rule["expression"].as_str().unwrap())
-                    .unwrap()
-                    .execute(&context)
-                    .unwrap()
-                {
-                    cel::Value::Bool(holds) => holds,
-                    other => panic!("{other:?} of {rule}"),
-                }
-            };
-            policy["spec"][list]
-                .as_array()
-                .unwrap()
+    /// The compiled CEL expressions of an admission policy.
+    struct Policy {
+        match_conditions: Vec<cel::Program>,
+        validations: Vec<cel::Program>,
+    }
+
+    impl Policy {
+        /// Renders the manifest and compiles one of its policies. Both are slow in a debug build.
+        fn named(name: &str) -> Self {
+            let documents = documents(true);
+            let policy = documents
                 .iter()
-                .all(evaluate)
-        };
-        all_hold("matchConditions").then(|| all_hold("validations"))
+                .find(|d| d["kind"] == "ValidatingAdmissionPolicy" && d["metadata"]["name"] == name)
+                .unwrap();
+
+            let env = cel::Env::stdlib();
+            let compile = |list: &str| -> Vec<cel::Program> {
+                let rules = policy["spec"][list].as_array().unwrap().iter();
+                rules
+                    .map(|rule| env.compile(rule["expression"].as_str().unwrap()).unwrap())
+                    .collect()
+            };
+            Self {
+                match_conditions: compile("matchConditions"),
+                validations: compile("validations"),
+            }
+        }
+
+        /// Returns whether a request that changes `before` to `after` is admitted, or `None` if the
+        /// policy does not match the request.
+        fn admits(&self, request: &Value, [before, after]: [&Value; 2]) -> Option<bool> {
+            let mut context = cel::Context::default();
+            context.add_variable("request", request).unwrap();
+            context.add_variable("oldObject", before).unwrap();
+            context.add_variable("object", after).unwrap();
+
+            let holds = |rule: &cel::Program| match rule.execute(&context).unwrap() {
+                cel::Value::Bool(holds) => holds,
+                other => panic!("{other:?} of {rule:?}"),
+            };
+            let is_match = self.match_conditions.iter().all(holds);
+            is_match.then(|| self.validations.iter().all(holds))
+        }
     }
 
     #[test]
     fn node_credentials_cannot_change_smartup_labels_or_annotations() {
+        let policy = Policy::named("smartup-node");
         let node = |labels: Value, annotations: Value| json!({ "metadata": { "name": "n1", "labels": labels, "annotations": annotations } });
         let plain = json!({ "metadata": { "name": "n1" } });
         let marked_nodes = [
@@ -506,7 +518,7 @@ mod tests {
         );
         let admitted_for = |user: &str, objects| {
             let request = json!({ "name": "n1", "userInfo": { "username": user } });
-            admitted("smartup-node", &request, objects)
+            policy.admits(&request, objects)
         };
         for marked in &marked_nodes {
             for change in [[&plain, marked], [marked, &plain], [marked, &unrelated]] {
@@ -545,6 +557,7 @@ mod tests {
 
     #[test]
     fn the_credential_that_all_nodes_share_can_change_only_flannel_annotations() {
+        let policy = Policy::named("smartup-node");
         let request = json!({ "name": "n1", "userInfo": { "username": "system:k3s-controller" } });
         let plain = json!({ "metadata": { "name": "n1" } });
         for (name, expected) in [
@@ -554,7 +567,7 @@ mod tests {
         ] {
             let annotated = json!({ "metadata": { "annotations": { name: "true" } } });
             for change in [[&plain, &annotated], [&annotated, &plain]] {
-                let result = admitted("smartup-node", &request, change);
+                let result = policy.admits(&request, change);
                 assert_eq!(result, Some(expected), "{change:?}");
             }
         }
@@ -562,10 +575,10 @@ mod tests {
 
     #[test]
     fn the_credential_that_all_nodes_share_cannot_change_any_label() {
+        let policy = Policy::named("smartup-node");
         let request = json!({ "name": "n1", "userInfo": { "username": "system:k3s-controller" } });
-        let is_admitted = |before: &Value, after: &Value| {
-            admitted("smartup-node", &request, [before, after]) == Some(true)
-        };
+        let is_admitted =
+            |before: &Value, after: &Value| policy.admits(&request, [before, after]) == Some(true);
         let unlabeled = json!({ "metadata": { "labels": { "kubernetes.io/os": "linux" } } });
         for label in [
             "node-role.kubernetes.io/control-plane",
@@ -591,6 +604,7 @@ mod tests {
 
     #[test]
     fn the_controller_can_only_release_and_withdraw_a_pod() {
+        let policy = Policy::named("smartup-controller");
         let user = format!(
             "system:serviceaccount:{}:smartup-controller",
             names::NAMESPACE
@@ -603,7 +617,7 @@ mod tests {
         let is_admitted = |patch: &Value| {
             let mut after = before.clone();
             fake_api::apply_merge_patch(&mut after, patch);
-            admitted("smartup-controller", &request, [&before, &after]).unwrap()
+            policy.admits(&request, [&before, &after]).unwrap()
         };
 
         assert!(is_admitted(&json!({
@@ -623,7 +637,8 @@ mod tests {
 
     #[test]
     fn an_update_agent_can_only_write_its_own_node_update() {
-        let admitted = |request: &Value| admitted("smartup-agent", request, [&Value::Null; 2]);
+        let policy = Policy::named("smartup-agent");
+        let admitted = |request: &Value| policy.admits(request, [&Value::Null; 2]);
         let request_from = |account: &str, extra: Value| {
             let name = format!("system:serviceaccount:{}:{account}", names::NAMESPACE);
             json!({ "name": "n1", "operation": "UPDATE", "userInfo": { "username": name, "extra": extra } })
