@@ -729,17 +729,18 @@ mod tests {
             .collect();
         let mut all = cluster(&names.iter().map(String::as_str).collect::<Vec<_>>());
         settle(&mut all);
+        let available: Vec<_> = (0..100)
+            .map(|n| AvailableUpdate::new(format!("bash={n}").parse().unwrap(), Time(now())))
+            .collect();
         for (name, update) in &mut all.updates {
             let status = Arc::make_mut(update).status.as_mut().unwrap();
             status.kernel = "5.14.0-503.40.1.el9_5.x86_64".into();
-            let available = (0..100)
-                .map(|n| AvailableUpdate::new(format!("bash={n}").parse().unwrap(), Time(now())));
             let checked_at = Some(Time(now()));
             status.packages = Some(UpdateListing {
                 checked_at: checked_at.clone(),
                 error: None,
                 unreachable: Vec::new(),
-                available: available.collect(),
+                available: available.clone(),
                 blocked: Vec::new(),
                 replaced_updater: None,
             });
