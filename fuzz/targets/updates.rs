@@ -39,7 +39,11 @@ fuzz_target!(|data: &[u8]| -> Corpus {
             if let Ok(request) = notify_url::parse_service_url(address) {
                 assert!(matches!(request.url.scheme(), "http" | "https"));
                 assert!(!request.content_type().is_empty() || address.contains('?'));
-                assert!(request.body("\"hello\"").contains("hello"));
+
+                let message = "\"hello\"";
+                let body = request.body(message);
+                assert!(body.contains("hello"));
+                assert_eq!(body == message, request.has_raw_body());
             }
         }
         Some((b'g', source)) => health_expression(source),
