@@ -97,27 +97,31 @@ pub async fn erase_credentials(
     tokens: &BTreeSet<String>,
 ) -> Result<UndoneChange> {
     let data_dir = paths::data(k3s);
-    let kept = external_storage(&host.fs, &data_dir)?;
+    let mut kept = external_storage(&host.fs, &data_dir)?;
     stop_workloads(k3s, &data_dir, false).await?;
+
+    let mut linked = Vec::new();
     if let Some(installation) = k3s.installation() {
-        erase_from_installation(host, &installation, tokens).await?;
+        linked = erase_from_installation(host, &installation, tokens).await?;
     }
 
     let mut obsolete = vec![PathBuf::from(paths::KUBECONFIG), "/etc/rancher/node".into()];
     obsolete.extend(data_to_erase(&host.fs, &data_dir)?);
     for path in obsolete {
         host.fs.remove_tree(&path)?;
+        linked.retain(|target| !target.starts_with(&path));
     }
 
     for (directory, prefix) in CONFIG_LOCATIONS {
         for path in host.fs.entries(Path::new(directory))? {
             let name = path.file_name().unwrap_or_default();
             if name.to_string_lossy().starts_with(prefix) {
-                redact_tree(&host.fs, &path, tokens)?;
+                linked.extend(redact_tree(&host.fs, &path, tokens)?);
             }
         }
     }
 
+    kept.extend(linked);
     Ok(report_kept(&kept).unwrap_or_else(|| {
         UndoneChange::reverted("stopped and disabled k3s, and deleted its data, keys and tokens")
     }))
@@ -139,12 +143,12 @@ fn data_to_erase(fs: &FileSystem, data_dir: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// Removes the credentials from the files that the unit and the settings of `k3s` name. These files
-/// can be outside the standard locations.
+/// can be outside the standard locations. Returns the link targets that [`redact_tree`] skips.
 async fn erase_from_installation(
     host: &Host,
     k3s: &Installation,
     tokens: &BTreeSet<String>,
-) -> Result<()> {
+) -> Result<Vec<PathBuf>> {
     // The drop-in can hide a token file of the administrator.
     host.fs.remove_file(k3s.drop_in(DropIn::Kept))?;
     let settings = k3s.settings(host).unwrap_or_default();
@@ -161,24 +165,34 @@ async fn erase_from_installation(
     files.extend(path_of("token-file"));
     files.extend(path_of("agent-token-file"));
 
+    let mut linked = Vec::new();
     for path in files {
         if host.fs.exists(&path)? {
-            redact_tree(&host.fs, &path, tokens)?;
+            linked.extend(redact_tree(&host.fs, &path, tokens)?);
         }
     }
-    Ok(())
+    Ok(linked)
 }
 
-fn redact_tree(fs: &FileSystem, path: &Path, tokens: &BTreeSet<String>) -> Result<()> {
+/// Removes `tokens` from the files at or below `path`. Returns the targets of the symlinks, which
+/// stay unchanged because other hosts can share them.
+fn redact_tree(fs: &FileSystem, path: &Path, tokens: &BTreeSet<String>) -> Result<Vec<PathBuf>> {
+    let mut linked = Vec::new();
+    if let Some(target) = fs.link_target(path)? {
+        // A masked unit is a link to /dev/null.
+        if target != Path::new("/dev/null") {
+            linked.push(path.parent().unwrap_or(path).join(target));
+        }
+        return Ok(linked);
+    }
+
     let context = || format!("cannot read {}", path.display());
     let metadata = fs.symlink_metadata(path).context(context())?;
     if metadata.is_dir() {
-        let entries = fs.entries(path)?;
-        return entries
-            .iter()
-            .try_for_each(|entry| redact_tree(fs, entry, tokens));
-    }
-    if metadata.is_file()
+        for entry in fs.entries(path)? {
+            linked.extend(redact_tree(fs, &entry, tokens)?);
+        }
+    } else if metadata.is_file()
         && let Ok(text) = String::from_utf8(fs.read(path).context(context())?)
         && let redacted = redact(&text, tokens)
         && redacted != text
@@ -186,7 +200,7 @@ fn redact_tree(fs: &FileSystem, path: &Path, tokens: &BTreeSet<String>) -> Resul
         let mode = metadata.permissions().mode() & 0o7777;
         fs.write_atomically(path, redacted.as_bytes(), mode)?;
     }
-    Ok(())
+    Ok(linked)
 }
 
 fn redact(text: &str, tokens: &BTreeSet<String>) -> String {
@@ -235,6 +249,27 @@ mod tests {
         assert_eq!(
             report_kept(&kept).unwrap().outcome,
             engine::UndoOutcome::Kept
+        );
+    }
+
+    #[test]
+    fn a_linked_config_file_is_unchanged_and_reported() {
+        let root = tempfile::tempdir().unwrap();
+        let (fs, config) = (&FileSystem::at(root.path()), Path::new("/config"));
+        fs.create_dir_all(config).unwrap();
+        for file in ["/config/local", "/shared"] {
+            fs.write(file, "token: secret").unwrap();
+        }
+        fs.symlink("/shared", "/config/linked").unwrap();
+        fs.symlink("/dev/null", "/config/masked").unwrap();
+
+        let linked = redact_tree(fs, config, &BTreeSet::from(["secret".to_owned()])).unwrap();
+
+        assert_eq!(linked, [PathBuf::from("/shared")]);
+        assert_eq!(fs.read_to_string("/shared").unwrap(), "token: secret");
+        assert_eq!(
+            fs.read_to_string("/config/local").unwrap(),
+            "token: REMOVED"
         );
     }
 

@@ -235,8 +235,8 @@ pub(crate) fn report_kept(kept: &BTreeSet<PathBuf>) -> Option<UndoneChange> {
     let kept: Vec<_> = kept.iter().map(|path| path.to_string_lossy()).collect();
     (!kept.is_empty()).then(|| {
         UndoneChange::left_in_place(format!(
-            "the contents of {} (mounted or linked storage, which can contain the keys of the \
-             cluster). The pods and the other data of k3s were removed",
+            "the contents of {} (mounted or linked storage, which can contain the keys and \
+             tokens of the cluster). The pods and the other data of k3s were removed",
             kept.join(", ")
         ))
     })
