@@ -176,12 +176,16 @@ fn custom_volume_directories(k3s: &K3sHost) -> Vec<PathBuf> {
         })
 }
 
-/// Returns the mount points that a reset detaches, in the order of the mount table.
-pub(crate) fn k3s_mounts(
-    k3s: &K3sHost,
-    data_dir: &Path,
-    is_exclusive: bool,
-) -> Result<Vec<String>> {
+/// The mount points that a reset detaches, in the order of the mount table.
+pub(crate) struct K3sMounts {
+    /// The volumes, root file systems and network namespaces of the pods.
+    pub(crate) pods: Vec<String>,
+    /// The other mounts in the data directory.
+    pub(crate) data: Vec<String>,
+}
+
+/// Returns the mount points that a reset detaches.
+pub(crate) fn k3s_mounts(k3s: &K3sHost, data_dir: &Path, is_exclusive: bool) -> Result<K3sMounts> {
     let table = MountTable::read(&k3s.fs, data_dir, is_exclusive)?;
 
     // The mount table lists canonical paths, so resolve symlinks before comparing.
@@ -196,16 +200,20 @@ pub(crate) fn k3s_mounts(
         }
     }
 
-    let mounts = table.mounts.iter().filter(|mount| {
-        is_below(mount, &directories)
-            || table.is_data_mount(mount)
-            || mount.starts_with(CNI_NETNS_PREFIX)
-    });
-    Ok(mounts.cloned().collect())
+    directories.extend(RUNTIME_DIRECTORIES.map(|name| table.data_dir.join(name)));
+
+    let (mut pods, mut data) = (Vec::new(), Vec::new());
+    for mount in &table.mounts {
+        if is_below(mount, &directories) || mount.starts_with(CNI_NETNS_PREFIX) {
+            pods.push(mount.clone());
+        } else if table.is_data_mount(mount) {
+            data.push(mount.clone());
+        }
+    }
+    Ok(K3sMounts { pods, data })
 }
 
-pub(crate) fn unmount_all(k3s: &K3sHost, data_dir: &Path, is_exclusive: bool) -> Result<()> {
-    let mounts = k3s_mounts(k3s, data_dir, is_exclusive)?;
+pub(crate) fn unmount_all(k3s: &K3sHost, mounts: &[String]) -> Result<()> {
     // Unmount the innermost mounts first. The host's own mounts, such as a disk at
     // /var/lib/rancher/k3s, stay mounted.
     for mount in mounts.iter().rev() {
@@ -264,7 +272,7 @@ pub(crate) mod tests {
         write_mounts(fs, &["/disk", "/disk/postgres", volume].map(PathBuf::from));
 
         assert_eq!(
-            k3s_mounts(&k3s, &paths::data(&k3s), false).unwrap(),
+            k3s_mounts(&k3s, &paths::data(&k3s), false).unwrap().pods,
             [volume]
         );
     }

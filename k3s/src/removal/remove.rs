@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::K3sHost;
 use crate::paths::{self, KUBELET};
 use crate::removal::mounts::{
-    DIRECTORIES, MountTable, belongs_to_k3s, find_mounts_and_links, mounts_below,
+    DIRECTORIES, MountTable, belongs_to_k3s, find_mounts_and_links, k3s_mounts, mounts_below,
     movable_directories, resolve, unmount_all,
 };
 use crate::removal::packet_filter::remove_rules;
@@ -251,9 +251,15 @@ pub(crate) async fn stop_workloads(
 ) -> Result<()> {
     kill_pods(k3s).await?;
     remove_docker_pods(k3s).await?;
-    unmount_all(k3s, data_dir, is_exclusive)?;
+
+    // A network volume can need the iptables rules of a Service until the volume is unmounted.
+    let mounts = k3s_mounts(k3s, data_dir, is_exclusive)?;
+    unmount_all(k3s, &mounts.pods)?;
     remove_links(k3s).await?;
-    remove_rules(k3s).await
+    remove_rules(k3s).await?;
+
+    // These mounts can contain the iptables binaries. A retry also needs the mounts for its report.
+    unmount_all(k3s, &mounts.data)
 }
 
 /// Truncates the list of imported image archives, because the images have been deleted. The user
@@ -520,7 +526,6 @@ async fn remove_links(machine: &Machine) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::removal::mounts::k3s_mounts;
     use crate::removal::mounts::tests::write_mounts;
 
     #[test]
@@ -824,7 +829,7 @@ mod tests {
         ] {
             let expected: BTreeSet<PathBuf> =
                 names.into_iter().map(|name| data.join(name)).collect();
-            let mounts = k3s_mounts(&k3s, &data, is_exclusive).unwrap();
+            let mounts = k3s_mounts(&k3s, &data, is_exclusive).unwrap().data;
             let detached: BTreeSet<PathBuf> = mounts.into_iter().map(PathBuf::from).collect();
 
             assert_eq!(detached, expected);
@@ -846,7 +851,7 @@ mod tests {
 
         let is_exclusive = record.is_exclusive(fs).unwrap();
         assert_eq!(
-            k3s_mounts(&k3s, &data, is_exclusive).unwrap(),
+            k3s_mounts(&k3s, &data, is_exclusive).unwrap().data,
             ["/disk/storage"]
         );
         assert_eq!(

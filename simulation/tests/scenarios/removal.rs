@@ -8,6 +8,7 @@ use control::removal::prune::REMOVAL_OPTIONS;
 use control::removal::replacement::ReplacementPlan;
 use engine::{Error, ErrorKind, Result, RunMode};
 use lifecycle::job::host::GetStatus;
+use lifecycle::removal::reset::ResetMode;
 use serde_json::json;
 use simulation::{
     A1, A2, DATA, HostId, Layer, NAMES, NODES, PROGRESS, S1, S2, S3, SPARE, State, Sweep, World,
@@ -78,9 +79,7 @@ pub(crate) fn follow(world: &World, host: HostId, text: &str) {
 async fn remove_and_clean_up(world: &World, host: HostId) -> Result<()> {
     let output = remove(&world.hosts()?, &address(host)).await?;
     if output.contains("did not reset") && world.state().hosts[host].powered {
-        world
-            .reset(host, lifecycle::removal::reset::ResetMode::Removed)
-            .await?;
+        world.reset(host, ResetMode::Removed).await?;
     }
     Ok(())
 }
@@ -577,22 +576,26 @@ fn a_reset_fails_until_the_pods_and_the_iptables_rules_are_gone() {
     disk.write_executable("/usr/sbin/iptables-save", "cannot acquire the lock");
     let bundled = format!("{DATA}/data/current/bin/aux/iptables-save");
     disk.write_executable(&bundled, "the bundled command failed");
+    let table = format!("2 1 8:2 / {DATA}/data rw - ext4 /dev/sdb rw\n");
+    disk.write("/proc/self/mountinfo", table);
+    let unmounts = |changes: &[String]| changes.iter().any(|change| change.contains("unmount"));
 
     for (cause, obstacle) in [
         ("process 70", "/proc/70"),
         ("the bundled command", bundled.as_str()),
         ("the lock", "/usr/sbin/iptables-save"),
     ] {
-        let error = world.execute(A1, "smartup reset --local").unwrap_err();
-        assert!(
-            error.chain().contains(cause) && disk.exists(DATA),
-            "{error}"
-        );
+        let changes = world.changes_of(async |w| {
+            let error = w.reset(A1, ResetMode::KeepQuorum).await.unwrap_err();
+            assert!(error.chain().contains(cause), "{error}");
+            Ok(())
+        });
+        assert!(disk.exists(DATA) && !unmounts(&changes), "{changes:#?}");
         disk.remove(obstacle);
     }
 
-    world.execute(A1, "smartup reset --local").unwrap();
-    assert!(!disk.exists(DATA));
+    let changes = world.changes_of(async |w| w.reset(A1, ResetMode::KeepQuorum).await);
+    assert!(!disk.exists(DATA) && unmounts(&changes), "{changes:#?}");
 }
 
 #[test]
