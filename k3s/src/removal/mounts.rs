@@ -18,8 +18,9 @@ const CNI_NETNS_PREFIX: &str = "/run/netns/cni-";
 pub(crate) const DIRECTORIES: [&str; 4] = ["agent", "data", "server", "storage"];
 
 /// The nested directories that users move to other storage. Parents precede their children.
-const NESTED_DIRECTORIES: [&str; 7] = [
+const NESTED_DIRECTORIES: [&str; 8] = [
     "agent/containerd",
+    "agent/images",
     "server/cred",
     "server/db",
     "server/db/etcd",

@@ -131,12 +131,13 @@ impl SetupRecord {
             .difference(&self.empty)
             .filter_map(|leaf| leaf.strip_prefix(&self.data_dir).ok())
             .collect();
-        let volumes = leaves
+        let parents = ["agent", "server", "storage"].map(|name| Some(Path::new(name)));
+        let children = leaves
             .iter()
             .copied()
-            .filter(|leaf| leaf.parent() == Some(Path::new("storage")));
+            .filter(|leaf| parents.contains(&leaf.parent()));
         let mut names: Vec<&Path> = movable_directories();
-        names.extend(volumes);
+        names.extend(children);
 
         let external = find_mounts_and_links(fs, &table, &names)?;
         let is_local = |path: &Path| !external.keys().any(|entry| path.starts_with(entry));
@@ -154,7 +155,7 @@ impl SetupRecord {
         // The record also covers the mounts that an interrupted reset has detached.
         for leaf in leaves {
             let path = data_dir.join(leaf);
-            if is_local(&path) && fs.is_dir(&path)? {
+            if is_local(&path) && fs.link_target(&path)?.is_none() && fs.is_dir(&path)? {
                 kept.insert(resolve(fs, &path)?);
             }
         }
@@ -265,6 +266,13 @@ pub(crate) async fn stop_workloads(
 /// Truncates the list of imported image archives, because the images have been deleted. The user
 /// creates the file, and k3s maintains the content.
 fn clear_imported_images(k3s: &K3sHost) -> Result<()> {
+    // A link at `agent` keeps the images. A link at `agent/images` does not, and k3s would skip the
+    // archives in a stale list.
+    let agent = paths::data(k3s).join("agent");
+    if k3s.fs.link_target(&agent)?.is_some() {
+        return Ok(());
+    }
+
     let list = &paths::imported(k3s);
     if k3s
         .fs
@@ -807,6 +815,50 @@ mod tests {
             BTreeSet::from([PathBuf::from("/unreachable")])
         );
         assert!(record.added_paths(fs).unwrap().is_empty());
+    }
+
+    #[test]
+    fn no_recorded_link_is_followed() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        write_mounts(fs, &[]);
+        for (name, target) in [
+            ("agent/etc", "/etcetera"),
+            ("agent/images", "/images"),
+            ("server/manifests/app.yaml", "/app"),
+        ] {
+            let link = data.join(name);
+            fs.create_dir_all(link.parent().unwrap()).unwrap();
+            fs.symlink(target, &link).unwrap();
+            // The target is a symlink loop, so every access through the link fails.
+            fs.symlink(target.trim_start_matches('/'), target).unwrap();
+        }
+
+        let record = SetupRecord::observe(&k3s, &[]).unwrap();
+
+        assert_eq!(
+            record.kept_storage(fs).unwrap(),
+            BTreeSet::from(["/etcetera", "/images"].map(PathBuf::from))
+        );
+    }
+
+    #[test]
+    fn the_list_of_imported_images_is_kept_only_with_the_images() {
+        for (name, expected) in [("agent", "{}"), ("agent/images", "")] {
+            let root = tempfile::tempdir().unwrap();
+            let k3s = K3sHost::at(root.path());
+            let (fs, link) = (&k3s.fs, paths::data(&k3s).join(name));
+            fs.create_dir_all(link.parent().unwrap()).unwrap();
+            fs.create_dir_all("/shared/images").unwrap();
+            fs.symlink("/shared", &link).unwrap();
+            fs.write(paths::imported(&k3s), "{}").unwrap();
+
+            clear_imported_images(&k3s).unwrap();
+
+            let list = fs.read_to_string(paths::imported(&k3s)).unwrap();
+            assert_eq!(list, expected, "{name}");
+        }
     }
 
     #[test]
