@@ -121,7 +121,8 @@ impl SetupRecord {
     }
 
     /// Returns the paths of the directories whose contents a reset keeps, because a mount
-    /// point or a symlink in the data directory leads there. Call this method before [`unmount_all`].
+    /// point or a symlink in the data directory leads there, or because an earlier kubelet used the
+    /// directory. Call this method before [`unmount_all`].
     fn kept_storage(&self, fs: &FileSystem) -> Result<BTreeSet<PathBuf>> {
         let table = MountTable::read(fs, &self.data_dir, self.is_exclusive(fs)?)?;
         let data_dir = &table.data_dir;
@@ -158,6 +159,12 @@ impl SetupRecord {
             if is_local(&path) && fs.link_target(&path)?.is_none() && fs.is_dir(&path)? {
                 kept.insert(resolve(fs, &path)?);
             }
+        }
+
+        // The directory can belong to another kubelet, so a reset also keeps the new pods.
+        let pods = Path::new(KUBELET).join("pods");
+        if self.kubelet.contains(&PathBuf::from("pods")) && !self.empty.contains(&pods) {
+            kept.insert(pods);
         }
         Ok(kept)
     }
@@ -236,8 +243,8 @@ pub(crate) fn report_kept(kept: &BTreeSet<PathBuf>) -> Option<UndoneChange> {
     let kept: Vec<_> = kept.iter().map(|path| path.to_string_lossy()).collect();
     (!kept.is_empty()).then(|| {
         UndoneChange::left_in_place(format!(
-            "the contents of {} (mounted or linked storage, which can contain the keys and \
-             tokens of the cluster). The pods and the other data of k3s were removed",
+            "the contents of {} (mounted, linked or previously used storage, which can contain the \
+             keys and tokens of the cluster). The pods and the other data of k3s were removed",
             kept.join(", ")
         ))
     })
@@ -736,6 +743,21 @@ mod tests {
         }
 
         assert_eq!(record.added_paths(fs).unwrap(), [data.join("agent")]);
+    }
+
+    #[test]
+    fn the_pod_directory_of_an_earlier_kubelet_is_reported_as_kept() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let (fs, pods) = (&k3s.fs, Path::new(KUBELET).join("pods"));
+        write_mounts(fs, &[]);
+        fs.create_dir_all(&pods).unwrap();
+        let unused = SetupRecord::observe(&k3s, &[]).unwrap();
+        fs.create_dir_all(pods.join("old")).unwrap();
+        let used = SetupRecord::observe(&k3s, &[]).unwrap();
+
+        assert!(unused.kept_storage(fs).unwrap().is_empty());
+        assert_eq!(used.kept_storage(fs).unwrap(), BTreeSet::from([pods]));
     }
 
     #[test]
