@@ -158,7 +158,8 @@ impl PreflightCheck {
                 "Warns",
             ),
             Self::DataDir => (
-                "Checks that `/var/lib/rancher/k3s` contains no data from another cluster",
+                "Checks that `/var/lib/rancher/k3s` contains no data from another cluster. Before \
+                 the first setup, also checks that its disks in `/etc/fstab` are mounted",
                 "Refuses",
             ),
             Self::Restore => ("Checks that no snapshot restore is in progress", "Refuses"),

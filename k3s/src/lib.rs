@@ -55,8 +55,8 @@ pub use install::datastore::{examine_datastore, remove_data_guard, starts_empty}
 pub use install::images::{ImageArchive, ImageSources, ImagesStep};
 pub use install::installation::{DropIn, Installation, Origin};
 pub use install::preflight::{
-    ClusterPreflight, check_etcd_access, check_fsync, cluster_preflight, other_role_error,
-    preflight, silent_endpoint_warning,
+    ClusterPreflight, check_data_mounts, check_etcd_access, check_fsync, cluster_preflight,
+    other_role_error, preflight, silent_endpoint_warning,
 };
 pub use install::steps::{K3sSteps, plan};
 pub use k3s_host::{K3sHost, effective_settings, host_binary};

@@ -3,6 +3,8 @@
 //! `findmnt --verify` cannot replace this check. The command accepts a missing path in `/dev`, and
 //! rejects a missing device that has `nofail`.
 
+use std::path::PathBuf;
+
 use engine::{Machine, Result};
 
 use super::Finding;
@@ -25,6 +27,27 @@ pub fn missing_devices(machine: &Machine) -> Result<Vec<Finding>> {
         }
     }
     Ok(findings)
+}
+
+/// Returns the mount points that `/etc/fstab` activates at boot.
+///
+/// # Errors
+/// Fails if `/etc/fstab` exists but is unreadable.
+pub fn boot_mount_points(machine: &Machine) -> Result<Vec<PathBuf>> {
+    let fstab = read_lossy(machine, "/etc/fstab")?;
+
+    let mut targets = Vec::new();
+    for row in rows(&fstab) {
+        let options = row.get(3).copied().unwrap_or("defaults");
+        let has = |name| option(options, name).is_some();
+        if let [_, target, ..] = row[..]
+            && target.starts_with('/')
+            && (!has("noauto") || has("x-systemd.automount"))
+        {
+            targets.push(PathBuf::from(target.replace("\\040", " ")));
+        }
+    }
+    Ok(targets)
 }
 
 /// Returns the device of an entry that `local-fs.target` requires (systemd.mount(5)).

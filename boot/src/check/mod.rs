@@ -17,7 +17,7 @@ mod tests;
 
 pub use crypttab::locked_volumes;
 pub use dkms::{missing_dkms_modules, missing_headers};
-pub use fstab::missing_devices;
+pub use fstab::{boot_mount_points, missing_devices};
 pub use grub_device::missing_grub_devices;
 pub use space::{BootFiles, missing_space};
 

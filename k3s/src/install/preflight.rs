@@ -1,7 +1,7 @@
 //! The preflight checks for k3s, which run before smartup changes a host.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cluster::{ApiHost, HEALTH_PORT, JoinToken, PortProtocol, PreflightCheck, Role, k3s_keys};
@@ -15,6 +15,7 @@ use crate::etcd::timing_probe::fsync_times;
 use crate::install::datastore::owns_data;
 use crate::install::unit::{self, find_vendor_unit};
 use crate::kubernetes::api::published_ca;
+use crate::removal::mounts::find_unmounted;
 use crate::settings::desired::K3sSettings;
 use crate::{
     ClusterNetwork, EffectiveSettings, EnvFile, JoinResponse, K3sFlags, K3sHost, Origin,
@@ -567,6 +568,40 @@ fn check_leftovers(k3s: &K3sHost, host: &Host, ca: Option<&[u8]>) -> Result<Pref
         PreflightCheck::DataDir,
         "this host has no data of another cluster",
     ))
+}
+
+/// Returns a failed finding if k3s has no data yet, and the next boot would mount a disk over the
+/// new data. A reset detaches such disks. `targets` are the mount points that the boot activates.
+///
+/// # Errors
+/// Fails if the mount table or the data directory cannot be read.
+pub fn check_data_mounts(
+    k3s: &K3sHost,
+    host: &Host,
+    targets: &[PathBuf],
+) -> Result<Option<PreflightFinding>> {
+    if targets.is_empty() || owns_data(host) {
+        return Ok(None);
+    }
+    let Some(target) = find_unmounted(&k3s.fs, &paths::data(k3s), targets)? else {
+        return Ok(None);
+    };
+    // Mounting the disk now would hide the existing data.
+    if k3s.fs.exists(paths::server_ca(k3s))? || k3s.fs.exists(paths::agent_ca(k3s))? {
+        return Ok(None);
+    }
+
+    let target = target.display();
+    let error = Error::refused(format!(
+        "{target} is in /etc/fstab but is not mounted, so the next boot would hide the data of k3s"
+    ))
+    .hint(format!(
+        "run `mkdir -p {target} && mount {target}`, or remove the entry from /etc/fstab"
+    ));
+    Ok(Some(PreflightFinding::fail(
+        PreflightCheck::DataDir,
+        &error,
+    )))
 }
 
 /// Returns the TCP ports that this host needs, each with the name prefix of the process that may

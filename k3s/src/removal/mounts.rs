@@ -150,6 +150,31 @@ pub(crate) fn mounts_below(fs: &FileSystem, directory: &Path) -> Result<BTreeSet
         .collect())
 }
 
+/// Returns the first of the `targets` that is `data_dir` or belongs to k3s, and is not mounted.
+pub(crate) fn find_unmounted(
+    fs: &FileSystem,
+    data_dir: &Path,
+    targets: &[PathBuf],
+) -> Result<Option<PathBuf>> {
+    let table = MountTable::read(fs, data_dir, false)?;
+    let is_mounted = |path: &Path| table.mounts.iter().any(|mount| Path::new(mount) == path);
+
+    for target in targets {
+        let is_data = [data_dir, table.data_dir.as_path()]
+            .into_iter()
+            .any(|root| target.as_path() == root || belongs_to_k3s(target, root));
+        if !is_data || is_mounted(target) {
+            continue;
+        }
+
+        // The mount table lists canonical paths.
+        if !fs.exists(target)? || !is_mounted(&resolve(fs, target)?) {
+            return Ok(Some(target.clone()));
+        }
+    }
+    Ok(None)
+}
+
 pub(crate) fn resolve(fs: &FileSystem, path: &Path) -> Result<PathBuf> {
     fs.canonicalize(path)
         .context(format!("cannot resolve {}", path.display()))
@@ -255,6 +280,26 @@ pub(crate) mod tests {
             .collect();
         fs.create_dir_all("/proc/self").unwrap();
         fs.write("/proc/self/mountinfo", lines.join("\n")).unwrap();
+    }
+
+    #[test]
+    fn an_unmounted_target_is_found_behind_a_linked_data_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let (fs, data) = (&FileSystem::at(root.path()), Path::new("/data"));
+        fs.create_dir_all("/disk/server").unwrap();
+        fs.symlink("/disk", data).unwrap();
+        write_mounts(fs, &["/disk", "/disk/server"].map(PathBuf::from));
+
+        for (target, is_found) in [
+            ("/data", false),
+            ("/data/server", false),
+            ("/data/postgres", false),
+            ("/data/storage", true),
+            ("/disk/storage", true),
+        ] {
+            let found = find_unmounted(fs, data, &[PathBuf::from(target)]).unwrap();
+            assert_eq!(found.is_some(), is_found, "{target}");
+        }
     }
 
     #[test]

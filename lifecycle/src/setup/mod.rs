@@ -306,6 +306,11 @@ impl HostSetup {
             .extend(check_cluster_settings(host.syntax, &self.changed_settings));
         checks.0.extend(self.check_vrrp_mode(host).await?);
 
+        let mount_points = boot::check::boot_mount_points(host)?;
+        checks
+            .0
+            .extend(k3s::check_data_mounts(&self.planned, host, &mount_points)?);
+
         let rules = self.membership.firewall_rules(&self.planned);
         let unit = k3s::paths::unit(&self.planned, self.membership.role);
         let kubelet_runs = self.planned.is_adopted() && host.systemd.is_running(&unit).await?;

@@ -211,6 +211,17 @@ fn the_data_of_another_cluster_is_moved_or_deleted() {
 }
 
 #[test]
+fn a_setup_is_refused_while_a_data_disk_is_not_mounted() {
+    let world = World::cluster();
+    let fstab = format!(
+        "/dev/sdb {DATA}/server ext4 noauto 0 0\n/dev/sdc {DATA}/storage ext4 nofail 0 0\n"
+    );
+    world.disk(SPARE).write("/etc/fstab", fstab);
+
+    failure(join(&world, SPARE), "storage is in /etc/fstab");
+}
+
+#[test]
 fn init_succeeds_without_the_files_of_another_installation() {
     let unit = "/etc/systemd/system/k3s-server.service";
     let database = format!("{DATA}/server/db/state.db");
