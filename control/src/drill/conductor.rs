@@ -28,8 +28,8 @@ use super::service_outage::{ServiceProbe, ServiceReport, measure_service};
 use crate::hosts::clock::ClockOffset;
 use crate::hosts::remote::RemoteHosts;
 
-/// The timeout for connecting to a host at the start of a drill, including the upload of smartup to
-/// the host.
+/// The timeout for connecting to the hosts at the start of a drill. The timeout restarts whenever an
+/// upload of smartup makes progress.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for a host's reply to a drill order that requires no checks on the host.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -154,11 +154,13 @@ struct DrillRecord {
     vip_holder_lost: bool,
 }
 
-/// An event that ends a drill's wait for messages from the hosts: a reply, a lost session or the
-/// deadline.
+/// An event that ends a drill's wait for messages from the hosts: a reply, upload progress, a lost
+/// session or the deadline.
 enum PeerEvent {
     /// The host with this index sent a reply to the drill.
     Reply(usize, DrillReply),
+    /// The upload of smartup to the host with this index made progress.
+    Uploading(usize),
     /// The drill session with the host with this index ended with the given error.
     Lost(usize, Error),
     /// The deadline of the drill's wait passed before a host replied.
@@ -869,6 +871,9 @@ impl<'a> DrillSession<'a> {
 
     /// Sends `order` to `hosts`, and waits until `pick` accepts a reply from each host. Other
     /// messages are recorded in the meantime. The result has an entry for every host.
+    ///
+    /// Upload progress restarts `timeout` for all hosts, because a host can be waiting for the
+    /// connection slot that the upload occupies.
     async fn collect_replies<T>(
         &mut self,
         hosts: &[usize],
@@ -888,7 +893,7 @@ impl<'a> DrillSession<'a> {
             }
         }
 
-        let deadline = Instant::now() + timeout;
+        let mut deadline = Instant::now() + timeout;
         while hosts.iter().any(|h| !replies.contains_key(h)) {
             match self.next_event(deadline).await? {
                 PeerEvent::Reply(host, reply) => {
@@ -897,6 +902,11 @@ impl<'a> DrillSession<'a> {
                         pick(self.elapsed_us(), reply),
                     ) {
                         replies.insert(host, Ok(picked));
+                    }
+                }
+                PeerEvent::Uploading(host) => {
+                    if hosts.contains(&host) && !replies.contains_key(&host) {
+                        deadline = Instant::now() + timeout;
                     }
                 }
                 PeerEvent::Lost(host, error) => {
@@ -957,8 +967,7 @@ impl<'a> DrillSession<'a> {
         Ok(())
     }
 
-    /// Waits for the next reply, a lost session or the deadline. Records API probes and VIP changes
-    /// in the meantime.
+    /// Waits for the next [`PeerEvent`]. Records API probes and VIP changes in the meantime.
     async fn next_event(&mut self, deadline: Instant) -> Result<PeerEvent> {
         loop {
             let (host, generation, input) = tokio::select! {
@@ -979,7 +988,7 @@ impl<'a> DrillSession<'a> {
             }
 
             let error = match input {
-                SessionInput::Sending { .. } => continue,
+                SessionInput::Sending { .. } => return Ok(PeerEvent::Uploading(host)),
                 SessionInput::Message(FromNode::Event { event }) => {
                     self.reporter.report(event);
                     continue;

@@ -1,16 +1,22 @@
 //! A dry run has the checks of the real run, lists its changes, and changes nothing.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::Role;
+use control::drill::conductor::run_drill;
 use control::hosts::deployment::Deployment;
 use control::hosts::deployment::Goal;
 use control::hosts::set::HostSet;
 use control::removal::prune::REMOVAL_OPTIONS;
 use control::removal::replacement::ReplacementPlan;
 use control::upgrade::upgrade_releases::OfferedReleases;
-use engine::{Result, RunMode};
+use engine::{EventReporter, Result, RunMode};
+use fleet::ssh::{SshOptions, SshTarget};
+use fleet::transport::{JobTransport, Session, SessionInput};
+use fleet::upload::LocalFile;
+use futures::future::BoxFuture;
 use lifecycle::job::{CHANGES, Change, operator, removal, secrets, snapshot};
 use lifecycle::operator_install::{EnableRequest, PlansRequest};
 use lifecycle::removal::node::RemovalPart;
@@ -18,6 +24,8 @@ use lifecycle::removal::reset::ResetMode;
 use lifecycle::restart::RestartK3s;
 use serde_json::json;
 use simulation::{A1, HostId, Layer, PROGRESS, S1, S2, S3, SERVERS, World};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use crate::diagnosis::{assert_contains, failure};
 use crate::restore::{SNAPSHOT, damaged_cluster};
@@ -340,4 +348,59 @@ fn a_failed_listing_of_the_boot_settings_is_reported() {
         &world.output(),
         "cannot check the host settings for the next boot",
     );
+}
+
+/// A transport whose upload makes progress for two minutes, and then stalls.
+struct StallingUpload;
+
+impl JobTransport for StallingUpload {
+    fn run(&self, _: SshTarget, mut session: Session) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            for percent in 1..=3 {
+                sleep(Duration::from_secs(40)).await;
+                (session.on_input)(SessionInput::Sending {
+                    file_kind: "smartup",
+                    percent,
+                });
+            }
+            while session.orders.recv().await.is_some() {}
+        })
+    }
+
+    fn check_reachable<'a>(&'a self, _: &'a SshTarget) -> BoxFuture<'a, Result<()>> {
+        unreachable!()
+    }
+
+    fn upload<'a>(&'a self, _: &'a SshTarget, _: &'a LocalFile) -> BoxFuture<'a, Result<()>> {
+        unreachable!()
+    }
+
+    fn remove_upload<'a>(
+        &'a self,
+        _: &'a SshTarget,
+        _: &'a LocalFile,
+    ) -> BoxFuture<'a, Result<()>> {
+        unreachable!()
+    }
+
+    fn ssh_options(&self) -> Option<&SshOptions> {
+        None
+    }
+}
+
+#[test]
+fn a_drill_waits_while_an_upload_makes_progress() {
+    let result = World::empty().run(async |w| {
+        let mut hosts = w.hosts()?;
+        hosts.transport = Arc::new(StallingUpload);
+        let (reporter, stop) = (EventReporter::default(), CancellationToken::new());
+
+        let started = Instant::now();
+        let drill = run_drill(&hosts, &[], TIMEOUT, |_| Ok(false), reporter, stop);
+        let (_, result) = Box::pin(drill).await;
+        assert!(started.elapsed() >= Duration::from_secs(180), "{result:?}");
+        result
+    });
+
+    failure(result, "no response within 60s");
 }
