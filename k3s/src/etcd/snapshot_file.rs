@@ -6,6 +6,7 @@ use std::path::Path;
 
 use cluster::JoinToken;
 use engine::{Context as _, Error, Machine, Result, encode_hex};
+use memchr::memmem::Finder;
 use prost::encoding::decode_varint;
 use sha2::{Digest as _, Sha256};
 
@@ -279,15 +280,8 @@ impl KeyScan {
         text.extend_from_slice(chunk);
 
         let key_len = BOOTSTRAP_PREFIX.len() + HASH_DIGITS;
-        for (at, _) in text
-            .iter()
-            .enumerate()
-            .filter(|(_, b)| **b == BOOTSTRAP_PREFIX[0])
-        {
-            let digits = text
-                .get(at..at + key_len)
-                .filter(|t| t.starts_with(BOOTSTRAP_PREFIX))
-                .map(|t| &t[BOOTSTRAP_PREFIX.len()..]);
+        for at in find_all(&text, BOOTSTRAP_PREFIX) {
+            let digits = text.get(at + BOOTSTRAP_PREFIX.len()..at + key_len);
             if let Some(digits) =
                 digits.filter(|d| d.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')))
             {
@@ -295,15 +289,26 @@ impl KeyScan {
                     .insert(String::from_utf8_lossy(digits).into_owned());
                 self.key_offsets.insert(self.offset + as_offset(at));
             }
+        }
 
+        for at in find_all(&text, SECRETS_PREFIX) {
             let head = &text[at..text.len().min(at + SECRET_HEAD_SIZE)];
-            self.encrypted_secrets |= head.starts_with(SECRETS_PREFIX) && is_encrypted(head);
+            self.encrypted_secrets |= is_encrypted(head);
         }
 
         let scanned = text.len().saturating_sub(SECRET_HEAD_SIZE.max(key_len) - 1);
         self.rest = text.split_off(scanned);
         self.offset += as_offset(scanned);
     }
+}
+
+/// Returns the positions of all occurrences of `needle` in `text`, including overlapping ones.
+///
+/// The release profile optimizes memchr but not this crate, so a loop over the bytes would be slow.
+fn find_all(text: &[u8], needle: &[u8]) -> Vec<usize> {
+    let finder = Finder::new(needle);
+    let find_from = |start: usize| Some(start + finder.find(text.get(start..)?)?);
+    std::iter::successors(find_from(0), |at| find_from(*at + 1)).collect()
 }
 
 /// Converts a position in an in-memory chunk to a `u64` for use in a file offset.
@@ -346,6 +351,12 @@ mod tests {
                 .replace(&file.path().display().to_string(), "FILE");
             e
         })
+    }
+
+    #[test]
+    fn finds_overlapping_occurrences() {
+        assert_eq!(find_all(b"/a/a/b/a/", b"/a/"), [0, 2, 6]);
+        assert_eq!(find_all(b"/a", b"/a/"), [0_usize; 0]);
     }
 
     #[test]
