@@ -452,10 +452,12 @@ mod tests {
         );
     }
 
+    type CompiledRule = cel::Program;
+
     /// The compiled CEL expressions of an admission policy.
     struct Policy {
-        match_conditions: Vec<cel::Program>,
-        validations: Vec<cel::Program>,
+        match_conditions: Vec<CompiledRule>,
+        validations: Vec<CompiledRule>,
     }
 
     impl Policy {
@@ -468,7 +470,7 @@ mod tests {
                 .unwrap();
 
             let env = cel::Env::stdlib();
-            let compile = |list: &str| -> Vec<cel::Program> {
+            let compile = |list: &str| -> Vec<CompiledRule> {
                 let rules = policy["spec"][list].as_array().unwrap().iter();
                 rules
                     .map(|rule| env.compile(rule["expression"].as_str().unwrap()).unwrap())
@@ -488,7 +490,7 @@ mod tests {
             context.add_variable("oldObject", before).unwrap();
             context.add_variable("object", after).unwrap();
 
-            let holds = |rule: &cel::Program| match rule.execute(&context).unwrap() {
+            let holds = |rule: &CompiledRule| match rule.execute(&context).unwrap() {
                 cel::Value::Bool(holds) => holds,
                 other => panic!("{other:?} of {rule:?}"),
             };
