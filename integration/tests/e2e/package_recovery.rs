@@ -46,10 +46,17 @@ fn killed_in_each_phase(kind: &str, manager: &str, variant: Variant) -> Result<(
         kind,
         manager,
     };
+
+    if kind == "apt" {
+        // The lab images omit documentation, and `dpkg --verify` reports omitted files as missing.
+        let include = "path-include=/usr/share/doc/lab-*\n";
+        host.write("/etc/dpkg/dpkg.cfg.d/documentation", 0o644, include)?;
+    }
     if tried.has_rpm() {
         packages(host, kind, "lab-shell|1||\n")?;
         killed_in_replacement(&tried).context("killed in a replacement")?;
     }
+
     for phase in PHASES {
         // pacman runs no script of the old build during an upgrade.
         if kind != "pacman" || !["removal", "removed"].contains(&phase) {
