@@ -452,16 +452,14 @@ mod tests {
         );
     }
 
-    type CompiledRule = cel::Program;
-
-    /// The compiled CEL expressions of an admission policy.
+    /// The parsed CEL expressions of an admission policy.
     struct Policy {
-        match_conditions: Vec<CompiledRule>,
-        validations: Vec<CompiledRule>,
+        match_conditions: Vec<cel::IdedExpr>,
+        validations: Vec<cel::IdedExpr>,
     }
 
     impl Policy {
-        /// Renders the manifest and compiles one of its policies. Both are slow in a debug build.
+        /// Renders the manifest and parses one of its policies. Both are slow in a debug build.
         fn named(name: &str) -> Self {
             let documents = documents(true);
             let policy = documents
@@ -470,15 +468,16 @@ mod tests {
                 .unwrap();
 
             let env = cel::Env::stdlib();
-            let compile = |list: &str| -> Vec<CompiledRule> {
+            let parse = |list: &str| -> Vec<cel::IdedExpr> {
                 let rules = policy["spec"][list].as_array().unwrap().iter();
                 rules
-                    .map(|rule| env.compile(rule["expression"].as_str().unwrap()).unwrap())
+                    .map(|rule| rule["expression"].as_str().unwrap())
+                    .map(|source| env.parser().parse(source).unwrap())
                     .collect()
             };
             Self {
-                match_conditions: compile("matchConditions"),
-                validations: compile("validations"),
+                match_conditions: parse("matchConditions"),
+                validations: parse("validations"),
             }
         }
 
@@ -490,7 +489,7 @@ mod tests {
             context.add_variable("oldObject", before).unwrap();
             context.add_variable("object", after).unwrap();
 
-            let holds = |rule: &CompiledRule| match rule.execute(&context).unwrap() {
+            let holds = |rule: &cel::IdedExpr| match context.resolve(rule).unwrap() {
                 cel::Value::Bool(holds) => holds,
                 other => panic!("{other:?} of {rule:?}"),
             };
