@@ -31,11 +31,11 @@ lint:
 	cargo clippy --workspace --all-targets -- -D warnings
 	cargo clippy --workspace --test '*' -- -D warnings
 
-# fuzz/ is a separate workspace, so this target checks all dependencies again.
+# integration/fuzz is a separate workspace, so this target checks all dependencies again.
 lint-fuzz:
-	cp Cargo.lock fuzz/
-	cargo fmt --manifest-path fuzz/Cargo.toml --check
-	RUSTFLAGS='--cfg fuzzing' cargo clippy --manifest-path fuzz/Cargo.toml -- -D warnings
+	cp Cargo.lock integration/fuzz/
+	cargo fmt --manifest-path integration/fuzz/Cargo.toml --check
+	RUSTFLAGS='--cfg fuzzing' cargo clippy --manifest-path integration/fuzz/Cargo.toml -- -D warnings
 
 unit:
 	cargo test
@@ -130,7 +130,7 @@ soak: root lab
 # Fuzzes the parsers. MINUTES=10 sets the duration per target. TARGET=cluster selects a single target instead
 # of all targets.
 fuzz:
-	fuzz/run $(or $(MINUTES),10) $(TARGET)
+	integration/fuzz/run $(or $(MINUTES),10) $(TARGET)
 
 deny: $(TOOLS)/cargo-deny
 	$< check bans licenses sources

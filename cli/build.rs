@@ -11,9 +11,8 @@ use std::process::Command;
 
 /// The path of the Cargo workspace root, relative to this crate.
 const ROOT: &str = "..";
-/// The test crates of the workspace. The build ID excludes their sources, because these crates are
-/// not part of the binary.
-const TEST_CRATES: [&str; 3] = ["fuzz", "integration", "simulation"];
+/// The directories whose content is not part of the binary, and therefore not of the build ID.
+const EXCLUDED: [&str; 3] = ["fake-api", "integration", "target"];
 
 /// The initial value of the 64-bit FNV-1a hash that computes the build ID. The ID distinguishes
 /// builds, and is not a security measure.
@@ -74,21 +73,36 @@ fn rev_parse(argument: &str) -> Option<String> {
 fn source_files() -> io::Result<Vec<PathBuf>> {
     let root = Path::new(ROOT);
     let mut files = vec![root.join("Cargo.lock"), root.join("Cargo.toml")];
-    for entry in fs::read_dir(root)? {
-        let directory = entry?.path();
-        let manifest = directory.join("Cargo.toml");
-        if !manifest.is_file() || TEST_CRATES.iter().any(|name| directory.ends_with(name)) {
-            continue;
-        }
-        if directory.ends_with("templates") {
-            collect_files(&directory, &mut files)?;
-        } else if directory.join("src").is_dir() {
-            files.push(manifest);
-            collect_files(&directory.join("src"), &mut files)?;
+    collect_files(&root.join("templates"), &mut files)?;
+    for directory in subdirectories(root)? {
+        // A layer, such as `updates`, can have one crate in each subdirectory.
+        let nested = subdirectories(&directory)?;
+        for candidate in nested.into_iter().chain([directory]) {
+            let manifest = candidate.join("Cargo.toml");
+            if manifest.is_file() {
+                files.push(manifest);
+                collect_files(&candidate.join("src"), &mut files)?;
+            }
         }
     }
+
     files.sort();
+    files.dedup();
     Ok(files)
+}
+
+/// Returns the subdirectories of `directory`, except hidden and [`EXCLUDED`] directories.
+fn subdirectories(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let is_excluded = name.starts_with('.') || EXCLUDED.contains(&name.as_str());
+        if entry.file_type()?.is_dir() && !is_excluded {
+            found.push(entry.path());
+        }
+    }
+    Ok(found)
 }
 
 /// Adds all files below `directory`, except hidden files, editor backups and test snapshots.

@@ -1,6 +1,6 @@
 //! Runs the contract of the simulated hosts on a lab host, so that the models match the real software.
 
-#[path = "../../../simulation/tests/scenarios/contract/checks.rs"]
+#[path = "../../simulation/tests/scenarios/contract/checks.rs"]
 mod checks;
 
 use anyhow::{Result, ensure};

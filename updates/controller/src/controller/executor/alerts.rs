@@ -114,7 +114,7 @@ mod tests {
         let all: BlockingAlerts =
             serde_json::from_value(json!({ "prometheusUrl": "http://prometheus" })).unwrap();
         assert!(all.blocks("KubeDown"));
-        let ours = include_str!("../../../../deploy/monitoring/alerts.yaml");
+        let ours = include_str!("../../../../../deploy/monitoring/alerts.yaml");
         let names: Vec<_> = ours
             .lines()
             .filter_map(|line| line.split_once("- alert: "))

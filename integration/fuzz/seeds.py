@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Generates the seed corpus and the dictionary for a fuzz target. Usage: fuzz/seeds.py TARGET
+"""Generates the seed corpus and the dictionary for a fuzz target. Usage: integration/fuzz/seeds.py TARGET
 
-The seeds are the string literals in the tests, and the fixtures, of the directories that the target uses. fuzz/corpus/TARGET gets one file per seed and parser,
-whose first byte selects the parser. libFuzzer keeps the seeds that add coverage. fuzz/corpus/TARGET.dict lists the strings and field names in the code.
+The seeds are the string literals in the tests, and the fixtures, of the directories that the target uses. corpus/TARGET gets one file per seed and parser,
+whose first byte selects the parser. libFuzzer keeps the seeds that add coverage. corpus/TARGET.dict lists the strings and field names in the code.
 """
 import hashlib
 import json
@@ -11,6 +11,7 @@ import re
 import sys
 
 FUZZ = pathlib.Path(__file__).resolve().parent
+ROOT = FUZZ.parent.parent
 TEXT = re.compile(r'(?<![\w\'])(?:b?r(#*)"(?P<raw>.*?)"\1|b?"(?P<text>(?:[^"\\]|\\.)*)")', re.S)
 FIELD = re.compile(r"^\s*(?:pub(?:\(\w+\))? )?([a-z]\w+): ", re.M)
 ESCAPES = {"n": "\n", "t": "\t", "r": "\r", "0": "\0"}
@@ -56,14 +57,14 @@ def objects(code):
 def main(target):
     source = (FUZZ / "targets" / f"{target}.rs").read_text()
     parsers = sorted(set(re.findall(r"b'([a-z])'", source)))
-    crates = {FUZZ.parent / name for name in re.findall(r"\b(\w+)::", source)}
+    crates = {ROOT / name.replace("_", "/") for name in re.findall(r"\b(\w+)::", source)}
     directories = {crate for crate in crates if (crate / "Cargo.toml").exists() and crate != FUZZ}
     directories |= {(FUZZ / "targets" / path).parent for path in re.findall(r'#\[path = "(.*)"\]', source)}
     seeds, words = set(EXTRA_SEEDS.get(target, [])), set()
     for path in (path for directory in directories for path in directory.rglob("*")):
         if path.suffix == ".rs":
             code, _, tests = path.read_text().partition("#[cfg(test)]")
-            if path.name.endswith("tests.rs") or "tests" in path.relative_to(FUZZ.parent).parts:
+            if path.name.endswith("tests.rs") or "tests" in path.relative_to(ROOT).parts:
                 code, tests = "", code + tests
             seeds.update(texts(tests), objects(tests))
             words.update(word for word in [*texts(code), *FIELD.findall(code)] if 2 <= len(word) <= 32)

@@ -2,7 +2,7 @@
 //! URLs of notification services.
 #![no_main]
 
-#[path = "../../operator/src/controller/executor/notify_url.rs"]
+#[path = "../../../updates/controller/src/controller/executor/notify_url.rs"]
 mod notify_url;
 
 use std::collections::BTreeMap;
