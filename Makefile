@@ -45,8 +45,8 @@ faults:
 	SIM_ALL=1 cargo test --test scenarios -- --nocapture $(FILTER)
 
 core: lab
-	integration/prepare-lab debian13 images coredns $(if $(SMARTUP_LAB_K3S),,fastest)
-	cargo test --config 'target."cfg(unix)".runner = "integration/as-root"' --test core_suite -- --nocapture
+	integration/scripts/prepare-lab debian13 images coredns $(if $(SMARTUP_LAB_K3S),,fastest)
+	cargo test --config 'target."cfg(unix)".runner = "integration/scripts/as-root"' --test core_suite -- --nocapture
 
 # FILTER=WORD selects the tests whose names contain WORD, and EXPR=FILTERSET takes a nextest filterset. SHARD=1/4 runs the first quarter.
 # With SMARTUP_LAB_K3S, only the tests that support a real k3s run.
@@ -62,9 +62,9 @@ e2e-list: $(TOOLS)/cargo-nextest
 	cargo nextest list $(E2E_TESTS) --message-format oneline | cut -d ' ' -f 2
 
 e2e-setup: root lab
-	integration/setup e2e
+	integration/scripts/setup e2e
 	$(MAKE) --silent $(addprefix $(TOOLS)/,cargo-nextest nfpm helm mdbook lychee)
-	integration/prepare-lab debian13 plain debian12 testing debs images coredns $(if $(SMARTUP_LAB_K3S),,kubernetes kine fastest)
+	integration/scripts/prepare-lab debian13 plain debian12 testing debs images coredns $(if $(SMARTUP_LAB_K3S),,kubernetes kine fastest)
 
 # Records how long the tests of the last `make e2e` took. CI plans its time budget with these durations.
 e2e-durations:
@@ -73,13 +73,13 @@ e2e-durations:
 # Tests kernels, boot loaders and power cuts in a VM. FILTER=WORD selects the tests whose names contain WORD.
 # SMARTUP_VM_IMAGE=FILE runs the tests for a cloud image instead.
 vm: root lab
-	integration/setup vm
-	integration/prepare-lab $(if $(SMARTUP_VM_IMAGE),,debian13 images coredns fastest) vm
+	integration/scripts/setup vm
+	integration/scripts/prepare-lab $(if $(SMARTUP_VM_IMAGE),,debian13 images coredns fastest) vm
 	cargo test --test vm -- --nocapture --test-threads 1 $(if $(SMARTUP_VM_IMAGE),--ignored) $(FILTER)
 
 # Builds the arm64 binary, and runs the unit tests and a few commands under emulation.
 arm64: lab-binaries
-	integration/setup arm64
+	integration/scripts/setup arm64
 	.ci/arm64
 
 # Type-checks the macOS client.
@@ -87,11 +87,11 @@ macos:
 	.ci/check-macos
 
 demo: lab
-	@integration/demo $(if $(KEEP),--keep)
+	@integration/demo/run $(if $(KEEP),--keep)
 
 # K3S=PATH|VERSION UPGRADE=PATH|VERSION runs the core suite with a real k3s, and records the run in docs/development/verified.md.
 verify:
-	integration/verify "$(K3S)" "$(UPGRADE)"
+	integration/scripts/verify "$(K3S)" "$(UPGRADE)"
 
 root:
 	@[ "$$(id -u)" = 0 ] || { echo "error: 'make $(MAKECMDGOALS)' must run as root; 'make test' and 'make demo' use sudo instead" >&2; exit 1; }
@@ -117,13 +117,13 @@ site: $(TOOLS)/mdbook $(TOOLS)/lychee
 # ARGS="--only idle,crowd --markdown" passes flags to the benchmarks. A complete run takes several hours.
 # The benchmarks `applications` and `false-alarms` run only if selected, and need a real k3s in SMARTUP_LAB_K3S.
 bench: root lab small
-	integration/prepare-lab debian12 debian13 images coredns kubernetes kine
+	integration/scripts/prepare-lab debian12 debian13 images coredns kubernetes kine
 	cargo build --workspace --bin bench
 	target/debug/bench $(ARGS)
 
 # Runs the soak test. ARGS="--seed 7 --minutes 60 --faults power,cut" passes flags to the test.
 soak: root lab
-	integration/prepare-lab debian13 images coredns kubernetes kine
+	integration/scripts/prepare-lab debian13 images coredns kubernetes kine
 	cargo build --workspace --bin soak
 	target/debug/soak $(ARGS)
 
@@ -152,4 +152,4 @@ dist: $(TOOLS)/nfpm
 # This target does not depend on `lab`, because a cleanup needs neither Go nor the lab's packages.
 clean-lab:
 	@integration/progress "Compiling the lab" cargo build --workspace --bin lab
-	integration/as-root target/debug/lab gc
+	integration/scripts/as-root target/debug/lab gc

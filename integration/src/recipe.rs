@@ -309,7 +309,7 @@ impl Recipe<'_> {
             .context("cannot run bash")?;
         ensure!(
             status.success(),
-            "the script failed with {status}:\n{}\nhint: `integration/setup lab go` installs what the scripts need",
+            "the script failed with {status}:\n{}\nhint: `integration/scripts/setup lab go` installs what the scripts need",
             tail(&fs::read_to_string(&log_path).unwrap_or_default(), 20)
         );
         // The trees become a host's `/`, and sshd requires that only root can write to `/`.

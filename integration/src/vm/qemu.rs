@@ -86,7 +86,7 @@ pub(super) fn command_line(
         let variables = file("efi-variables");
         if !fs::exists(&variables)? {
             fs::copy("/usr/share/OVMF/OVMF_VARS_4M.fd", &variables)
-                .context("cannot copy the UEFI firmware; hint: integration/setup vm")?;
+                .context("cannot copy the UEFI firmware; hint: integration/scripts/setup vm")?;
         }
         drives.push("if=pflash,readonly=on,file=/usr/share/OVMF/OVMF_CODE_4M.fd".to_owned());
         drives.push(format!("if=pflash,file={variables}"));
