@@ -6,20 +6,20 @@ import { launchChromium } from "./chromium.js";
 
 // The page must be among the results for the term.
 const EXPECTED_RESULTS = {
-  witness: "guides/witness",
+  witness: "guides/setup/witness",
   soakTime: "reference/api",
-  grafana: "guides/monitoring",
+  grafana: "guides/operations/monitoring",
 };
 
 // The page must be the first result for the term.
 const EXPECTED_FIRST_RESULTS = {
-  expired: "guides/certificates",
+  expired: "guides/operations/certificates",
   downtime: "concepts/high-availability",
-  rollback: "guides/upgrade",
-  "air-gap": "guides/air-gap",
-  backup: "guides/backup",
-  idempotent: "guides/apply",
-  troubleshooting: "guides/troubleshooting",
+  rollback: "guides/updates/upgrade",
+  "air-gap": "guides/setup/air-gap",
+  backup: "guides/operations/backup",
+  idempotent: "guides/setup/apply",
+  troubleshooting: "guides/operations/troubleshooting",
   "high availability": "concepts/high-availability",
   requirements: "getting-started/requirements",
   "split brain": "concepts/high-availability",

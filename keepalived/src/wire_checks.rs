@@ -52,7 +52,7 @@ pub fn check_wire(
 
 /// The hint for a cluster whose VIP another tool manages.
 pub(crate) const MIGRATION_HINT: &str = "first migrate the existing VIP setup (for example \
-    kube-vip or keepalived) as described in docs/guides/adopt.md";
+    kube-vip or keepalived) as described in docs/guides/setup/adopt.md";
 
 /// Adapts the findings of [`check_wire`] to a server that smartup is about to take over. The cluster
 /// of such a server has no join token, and normally no server that advertises the VIP.

@@ -584,7 +584,7 @@ async fn find_own_member(
                 "cannot remove {name}: the other nodes reach the API at the address of this server"
             ))
             .hint(
-                "first move the cluster to another API address (see docs/guides/api-address.md)",
+                "first move the cluster to another API address (see docs/guides/setup/api-address.md)",
             ));
         }
     } else if target.successor.is_some()

@@ -428,7 +428,7 @@ fn check_api_change(
         return Ok(());
     } else {
         "to move the cluster to the new address, list all nodes in cluster.yaml, and run `smartup \
-         apply` (see docs/guides/api-address.md)"
+         apply` (see docs/guides/setup/api-address.md)"
     };
 
     let message = format!(

@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::Nodes;
 use crate::common::{Control, WAIT_TIMEOUT, health_status, http_status, in_parallel, install};
 
-const PAGE: &str = include_str!("../../../docs/guides/load-balancer.md");
+const PAGE: &str = include_str!("../../../docs/guides/setup/load-balancer.md");
 /// The example addresses of the three servers in the load balancer guide ([`PAGE`]). The test
 /// replaces these addresses with those of the lab hosts.
 const DOCUMENTED_SERVERS: [&str; 3] = ["10.0.0.11", "10.0.1.12", "10.0.2.13"];

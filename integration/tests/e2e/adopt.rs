@@ -10,7 +10,7 @@ use crate::common::{Control, FILE, smartup_ok, wait_for_healthy_cluster};
 #[test]
 fn the_adoption_guide_works() -> Result<()> {
     let [adoption, updates_alone] =
-        integration::page::steps(include_str!("../../../docs/guides/adopt.md"))?;
+        integration::page::steps(include_str!("../../../docs/guides/setup/adopt.md"))?;
     let lab = Lab::up(&LabSpec::hosts(2))?;
     let h1 = lab.host("h1")?;
     let config = format!("node-label: [origin=installer]\n{}", kubelet_settings());

@@ -143,7 +143,7 @@ pub fn check_drills(lab: &Lab) -> Result<()> {
     systemd_reverts_a_fault(&fixture)?;
 
     // The commands in the guide also show that the next drill can start.
-    let guide = include_str!("../../../docs/guides/drill.md");
+    let guide = include_str!("../../../docs/guides/operations/drill.md");
     PageReader::on(lab, fixture.control.host).run_page(guide)?;
     fixture.wait_until_healthy()
 }

@@ -24,7 +24,7 @@ fn host_by_host() -> Result<()> {
     let [init, join] = ["init", "join"].map(|command| smartup_command(&[command]).join(" "));
     let flags = [("smartup init", init.as_str()), ("smartup join", &join)];
     let [first, with_join_token, with_server_token] =
-        steps(include_str!("../../../docs/guides/init-and-join.md"))?;
+        steps(include_str!("../../../docs/guides/setup/init-and-join.md"))?;
     reader.run_page_with(&(first + &with_join_token), &flags)?;
     h3.write(
         "/root/token",
@@ -34,12 +34,12 @@ fn host_by_host() -> Result<()> {
     reader.run_page_with(&with_server_token, &flags)?;
     wait_for_healthy_cluster(&[h1, h2, h3], &[h4])?;
 
-    reader.run_page(include_str!("../../../docs/guides/kubeconfig.md"))?;
+    reader.run_page(include_str!("../../../docs/guides/setup/kubeconfig.md"))?;
     reader.run_page(include_str!("../../../docs/reference/output.md"))?;
     smartup_ok(h1, &["token", "rotate", "--yes"])?;
     for server in ["h2", "h3"] {
         reader.run_page_with(
-            include_str!("../../../docs/guides/tokens.md"),
+            include_str!("../../../docs/guides/operations/tokens.md"),
             &[("node2", server)],
         )?;
     }
@@ -52,8 +52,8 @@ fn from_one_file() -> Result<()> {
     let (server, control) = (lab.host("h1")?, Control::on(&lab, "h2", "")?);
     let laptop = control.host;
     let reader = PageReader::on(&lab, laptop);
-    reader.run_page(include_str!("../../../docs/guides/cluster-config.md"))?;
-    let [example, apply] = steps(include_str!("../../../docs/guides/apply.md"))?;
+    reader.run_page(include_str!("../../../docs/guides/setup/cluster-config.md"))?;
+    let [example, apply] = steps(include_str!("../../../docs/guides/setup/apply.md"))?;
     reader.run_page(&example)?;
     let schedule = format!(
         "snapshots: {{recipients: [{RECIPIENT}], targets: [{}]}}",
@@ -63,7 +63,7 @@ fn from_one_file() -> Result<()> {
     reader.run_page(&apply)?;
 
     let [from_server, from_store] =
-        steps(include_str!("../../../docs/guides/disaster-recovery.md"))?;
+        steps(include_str!("../../../docs/guides/operations/disaster-recovery.md"))?;
     laptop.write("/root/key.txt", 0o600, IDENTITY)?;
     common::create_secret(server, "kept")?;
     smartup_ok(server, &["snapshot", "save", "--upload"])?;
@@ -96,7 +96,7 @@ fn from_one_file() -> Result<()> {
         "cd; cp /usr/local/bin/k3s newer; printf '\\nlab-k3s-release=v1.37.99+k3s1\\n' >> newer",
     )?;
     reader.run_page_with(
-        include_str!("../../../docs/guides/upgrade.md"),
+        include_str!("../../../docs/guides/updates/upgrade.md"),
         &[("--to stable", "--k3s-binary ./newer")],
     )?;
     ensure!(server.sh("k3s --version")?.contains("v1.37.99"));
@@ -124,7 +124,7 @@ fn follows_a_repository(reader: &PageReader<'_>) -> Result<()> {
         git -c user.name=me -c user.email=me@example.com commit -qm first",
     )?;
     reader.run_page_with(
-        include_str!("../../../docs/guides/gitops.md"),
+        include_str!("../../../docs/guides/setup/gitops.md"),
         &[("git@git.example.org:ops/cluster.git", "/srv/cluster")],
     )
 }
@@ -146,7 +146,7 @@ fn manage_updates_guides() -> Result<()> {
     let reader = PageReader::on(&lab, laptop);
 
     let [plan, approve, rest @ ..] =
-        steps::<9>(include_str!("../../../docs/guides/manage-updates.md"))?;
+        steps::<9>(include_str!("../../../docs/guides/updates/manage-updates.md"))?;
     reader.run_page(&plan)?;
     repository(h2)?;
     release(h2, "other", 2, "true")?;
@@ -162,17 +162,17 @@ fn manage_updates_guides() -> Result<()> {
     for host in [h1, h2] {
         install_command(host, "clean-images", "true")?;
     }
-    reader.run_page(include_str!("../../../docs/guides/node-maintenance.md"))?;
-    reader.run_page(include_str!("../../../docs/guides/from-kured.md"))?;
+    reader.run_page(include_str!("../../../docs/guides/operations/node-maintenance.md"))?;
+    reader.run_page(include_str!("../../../docs/guides/migration/from-kured.md"))?;
     admin.kubectl("delete secret smartup-notify")?;
     let non_interactive = [
         ("$ kubectl", "$ KUBE_EDITOR=true kubectl"),
         ("$ cat >", "$ echo http://127.0.0.1:9/ >"),
     ];
     reader.run_page_with(&rest.concat(), &non_interactive)?;
-    reader.run_page(include_str!("../../../docs/guides/enable-updates.md"))?;
+    reader.run_page(include_str!("../../../docs/guides/updates/enable-updates.md"))?;
     reader.run_page_with(
-        include_str!("../../../docs/guides/update-groups.md"),
+        include_str!("../../../docs/guides/updates/update-groups.md"),
         &[("dev.yaml", "cluster.yaml")],
     )
 }

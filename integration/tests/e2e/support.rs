@@ -133,7 +133,7 @@ fn bundle_has_diagnostics_but_no_secrets() -> Result<()> {
     leak(h1, &secrets)?;
 
     PageReader::on(&lab, laptop)
-        .run_page(include_str!("../../../docs/guides/support-bundle.md"))?;
+        .run_page(include_str!("../../../docs/guides/operations/support-bundle.md"))?;
     let all = unpack_without(laptop, "/root/outage.tar.gz", &secrets)?;
     ensure!(all.matches("careless (redacted)\n").count() == secrets.len());
     for (file, expected) in [

@@ -18,7 +18,7 @@ use crate::common::{
 };
 use crate::operator::{check_image_on_all_nodes, check_running, get};
 
-const FROM_SALT: &str = include_str!("../../../docs/guides/from-salt.md");
+const FROM_SALT: &str = include_str!("../../../docs/guides/migration/from-salt.md");
 const VENDOR_MANIFEST: &str = "/usr/share/smart-updates/maintenance-operator.yaml";
 const OLD_JOB: &str = "vz-maintenance-deployment-job-v0.0.1";
 

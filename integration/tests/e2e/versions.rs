@@ -76,7 +76,7 @@ fn a_newer_release_upgrades_and_an_older_release_is_refused() -> Result<()> {
     run(OLDER, &["kubeconfig"])?.checked()?;
     run(NEWER, &["plan", "--exit-code"])?.checked()?;
 
-    // Downgrade as docs/guides/upgrade-smartup.md describes.
+    // Downgrade as docs/guides/operations/upgrade-smartup.md describes.
     control.run("run", &["--", "rm", "-f", RECORD])?.checked()?;
     ensure_refused(&run(OLDER, ENABLE)?, "the operator")?;
     h1.sh(&format!(

@@ -10,10 +10,13 @@ use clap::{Command, CommandFactory as _};
 use super::Cli;
 
 /// The directories that contain the user documentation.
-const DOCS_DIRECTORIES: [&str; 5] = [
+const DOCS_DIRECTORIES: [&str; 8] = [
     "docs",
     "docs/getting-started",
-    "docs/guides",
+    "docs/guides/migration",
+    "docs/guides/operations",
+    "docs/guides/setup",
+    "docs/guides/updates",
     "docs/concepts",
     "docs/reference",
 ];

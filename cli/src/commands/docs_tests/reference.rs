@@ -234,7 +234,7 @@ fn cluster_page() -> Vec<String> {
     let mut lines = vec![
         "# cluster.yaml reference\n".into(),
         "This page lists all keys of the cluster config. For examples, see the \
-         [cluster config guide](../guides/cluster-config.md).\n"
+         [cluster config guide](../guides/setup/cluster-config.md).\n"
             .into(),
     ];
     let schema = cluster::file::json_schema(control::config::updates_config::updates_rules());
@@ -247,7 +247,7 @@ fn api_page() -> Vec<String> {
         "# UpdateManager and NodeUpdate API\n".into(),
         "This page lists the fields of the operator's custom resources. `kubectl explain` shows \
          the same descriptions. For examples, see the \
-         [guide to managing updates](../guides/manage-updates.md).\n"
+         [guide to managing updates](../guides/updates/manage-updates.md).\n"
             .into(),
     ];
     for crd in updates::api::crds() {
@@ -286,7 +286,7 @@ fn doctor_page() -> Vec<String> {
         "# Doctor checks\n".into(),
         "`smartup doctor` runs these checks. To run only some checks, pass their names to \
          `--checks`. To diagnose a specific symptom, see the \
-         [troubleshooting guide](../guides/troubleshooting.md).\n"
+         [troubleshooting guide](../guides/operations/troubleshooting.md).\n"
             .into(),
     ];
     let mut checks = CHECKS.to_vec();

@@ -449,7 +449,7 @@ proptest! {
 
 /// Returns the text and the YAML blocks of the kured migration guide.
 fn kured_page() -> (&'static str, Vec<&'static str>) {
-    let page = include_str!("../../../../docs/guides/from-kured.md");
+    let page = include_str!("../../../../docs/guides/migration/from-kured.md");
     let blocks = page.split("```yaml\n").skip(1);
     (
         page,

@@ -339,7 +339,7 @@ mod tests {
 
     /// Builds the request from the row of `service` in the documentation's table of services.
     fn documented_request(service: &str) -> NotifyRequest {
-        let page = include_str!("../../../../../docs/guides/manage-updates.md");
+        let page = include_str!("../../../../../docs/guides/updates/manage-updates.md");
         let start = format!("| {service} | `");
         let row = page.lines().find(|line| line.starts_with(&start)).unwrap();
 
