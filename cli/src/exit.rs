@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use engine::Error;
+use system::Error;
 
 /// The exit code if `--dry-run --exit-code` found changes.
 pub const CHANGES: u8 = 3;
@@ -46,7 +46,7 @@ fn error_text(error: &Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use engine::ErrorKind;
+    use system::ErrorKind;
 
     use super::*;
 

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use control::console::ProgressOptions;
-use control::hosts::local::LocalHost;
-use engine::{Machine, Result, RunMode};
+use cluster::console::ProgressOptions;
+use cluster::hosts::local::LocalHost;
 use k3s::{K3sHost, NetworkConnector};
+use system::{Machine, Result, RunMode};
 
 use crate::output::Terminal;
 

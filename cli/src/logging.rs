@@ -1,6 +1,6 @@
 //! Installs the log subscriber.
 
-use engine::{Error, Result};
+use system::{Error, Result};
 use tracing::Level;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -10,25 +10,19 @@ use tracing_subscriber::{Layer, Registry};
 use crate::commands::{Cli, LogFormat};
 use crate::output::{LogWriter, PlainLogFormat};
 
-/// The log targets of smartup's own code: the workspace crates that are linked into the binary.
-const CRATES: [&str; 18] = [
-    "boot",
+/// The prefixes of the log targets of smartup's own code, one for each top-level directory. A
+/// prefix also matches the crates in the subdirectories, such as `updates_planner`.
+const CRATES: [&str; 11] = [
     "cluster",
-    "control",
-    "engine",
+    "config",
     "firewall",
-    "fleet",
+    "host",
     "k3s",
     "keepalived",
-    "lifecycle",
-    "maintenance",
-    "operator",
-    "packages",
-    "planner",
-    "safety",
+    "remote",
     "smartup",
+    "system",
     "templates",
-    "update_agent",
     "updates",
 ];
 
@@ -112,22 +106,21 @@ mod tests {
     fn a_log_filter_sets_levels_by_target() {
         let filter = parse_log_filter("k3s=debug,warn,kube_client=off").unwrap();
         assert!(filter.would_enable("k3s::drain", &Level::DEBUG));
-        assert!(filter.would_enable("engine", &Level::WARN));
-        assert!(!filter.would_enable("engine", &Level::INFO));
+        assert!(filter.would_enable("system", &Level::WARN));
+        assert!(!filter.would_enable("system", &Level::INFO));
         assert!(!filter.would_enable("kube_client::client", &Level::ERROR));
         let error = parse_log_filter("k3s=loud").unwrap_err();
-        assert_eq!(error.kind, engine::ErrorKind::Invalid);
+        assert_eq!(error.kind, system::ErrorKind::Invalid);
     }
 
     #[test]
     fn two_verbose_flags_enable_debug_logs_for_smartup_only() {
         for target in [
-            "boot",
-            "fleet::remote",
-            "control",
-            "operator",
-            "packages",
-            "updates",
+            "updates_boot",
+            "remote::log",
+            "cluster",
+            "updates_controller::controller",
+            "k3s_safety",
         ] {
             assert!(!verbosity_filter(1).would_enable(target, &Level::DEBUG));
             assert!(verbosity_filter(2).would_enable(target, &Level::DEBUG));

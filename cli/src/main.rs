@@ -10,7 +10,7 @@ mod signals;
 use std::ffi::OsStr;
 use std::process::ExitCode;
 
-use engine::{Error, Machine};
+use system::{Error, Machine};
 
 use crate::commands::parse_command_line;
 
@@ -19,9 +19,9 @@ use crate::commands::parse_command_line;
 const BUILD: &str = concat!(env!("CARGO_PKG_VERSION"), "-", env!("SMARTUP_BUILD_ID"));
 
 fn main() -> ExitCode {
-    lifecycle::version::set_build(BUILD);
+    host::version::set_build(BUILD);
     // The process memory can contain cluster secrets.
-    let _ = engine::platform::protect_memory();
+    let _ = system::platform::protect_memory();
 
     let args: Vec<_> = std::env::args_os().collect();
     let cli = parse_command_line(&args).unwrap_or_else(|e| e.exit());
@@ -48,7 +48,7 @@ fn main() -> ExitCode {
         let result = commands::run_command(&machine, cli).await;
         let arguments: Vec<_> = std::env::args_os().skip(1).collect();
         let command_line = format!("smartup {}", arguments.join(OsStr::new(" ")).display());
-        engine::log_run(&machine, &command_line, None, result.as_ref().err()).await;
+        system::log_run(&machine, &command_line, None, result.as_ref().err()).await;
         result
     });
 

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use engine::{Error, Result};
+use system::{Error, Result};
 use tokio_util::sync::CancellationToken;
 
 /// Returns a token that is canceled on SIGINT (Ctrl-C) or SIGTERM, so that the current step can

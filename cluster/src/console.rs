@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::{Error, EventReporter, Result, RunEvent, RunMode, StateChange, StepOutcome};
-use fleet::apply::HostActivity;
-use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
 use futures::future::LocalBoxFuture;
+use remote::apply::HostActivity;
+use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
+use system::{Error, EventReporter, Result, RunEvent, RunMode, StateChange, StepOutcome};
 use tokio_util::sync::CancellationToken;
 
 /// The interface through which an operation shows messages and progress to the user, and prompts
@@ -156,5 +156,5 @@ pub fn outcome_name(outcome: &HostOutcome) -> &'static str {
 
 /// Joins host names with commas, and truncates a long list.
 pub fn shorten_names(names: &[&str]) -> String {
-    cluster::shorten_list(names, 6, ", ")
+    config::shorten_list(names, 6, ", ")
 }

@@ -1,7 +1,7 @@
 //! Cordons and uncordons nodes at the request of a user.
 
-use engine::{Error, Result};
 use kube::Client;
+use system::{Error, Result};
 
 /// Marks `node` as unschedulable, unless `dry_run` is true. Returns true if the node was already
 /// cordoned.
@@ -35,7 +35,7 @@ pub async fn uncordon(client: &Client, node: &str, dry_run: bool) -> Result<bool
 /// Returns `Refused` if the operator is updating `node`, because the operator sets and removes the
 /// cordon of that node.
 pub async fn refuse_while_updating(client: &Client, node: &str) -> Result<()> {
-    let updating = maintenance::slot_leases::updating_nodes(client)
+    let updating = updates_health::slot_leases::updating_nodes(client)
         .await
         .map_err(|e| {
             Error::failed(format!(

@@ -6,8 +6,8 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-use engine::platform::require_linux;
-use engine::{Error, Host, Result};
+use system::platform::require_linux;
+use system::{Error, Host, Result};
 
 const DEFAULT_CONFIG: &str = "cluster.yaml";
 

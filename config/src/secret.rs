@@ -21,7 +21,7 @@ use crate::InvalidInput;
 ///
 /// # Examples
 /// ```
-/// use cluster::JoinToken;
+/// use config::JoinToken;
 ///
 /// let ca_hash = "ab".repeat(32);
 /// let token = JoinToken::parse(&format!("K10{ca_hash}::server:s3cret"))?;
@@ -190,7 +190,7 @@ fn encode_hex(bytes: &[u8]) -> String {
 ///
 /// # Examples
 /// ```
-/// use cluster::AuthPass;
+/// use config::AuthPass;
 ///
 /// assert_eq!(AuthPass::parse("s3cret")?.expose(), "s3cret");
 ///

@@ -1,8 +1,8 @@
 //! Detects the host's firewalls, and selects the firewall that smartup configures.
 
-use cluster::FirewallMode;
-use engine::{Error, Host, LoadState, Result};
+use config::FirewallMode;
 use strum::Display;
+use system::{Error, Host, LoadState, Result};
 
 use crate::firewalld::UNIT;
 use crate::hints::suggest_no_firewall;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use engine::{CommandOutput, Error, Machine, Result};
+use system::{CommandOutput, Error, Machine, Result};
 
 /// The path of `nft` on all supported distributions. The node filter's unit names this path, also
 /// before the package is installed.

@@ -1,7 +1,7 @@
 //! The journal records for changes to the firewall.
 
-use engine::{Context as _, FileState, Host, Result, UndoRecord};
 use serde::{Deserialize, Serialize};
+use system::{Context as _, FileState, Host, Result, UndoRecord};
 
 use crate::FirewallRule;
 

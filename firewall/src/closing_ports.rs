@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use cluster::{PortProtocol, PortRange};
-use engine::{Machine, Result, StateChange};
+use config::{PortProtocol, PortRange};
+use system::{Machine, Result, StateChange};
 
 use crate::{FirewallRule, FirewallRules, ssh};
 
@@ -20,7 +20,7 @@ pub(crate) async fn closing_ports(
     let ssh_ports = ssh::ssh_ports(machine).await?;
 
     let mut closing = BTreeMap::new();
-    for listener in engine::listeners(machine)? {
+    for listener in system::listeners(machine)? {
         let port = listener.port;
         let protocol = listener.protocol;
         if will_close(listener.address, port, protocol, &required, &ssh_ports) {
@@ -61,7 +61,7 @@ fn will_close(
 
 #[cfg(test)]
 mod tests {
-    use cluster::Role;
+    use config::Role;
 
     use super::*;
     use crate::requirements::tests::allowing;

@@ -1,7 +1,7 @@
 //! The parts of error hints that suggest another firewall mode.
 
-use cluster::FirewallMode;
-use engine::{Error, HostOption};
+use config::FirewallMode;
+use system::{Error, HostOption};
 
 /// Adds the mode `auto` to the hint of an error that prevents smartup from starting firewalld.
 pub(crate) fn suggest_no_firewall(error: Error) -> Error {

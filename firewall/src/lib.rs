@@ -33,7 +33,7 @@ mod undo;
 
 pub use backend::Backend;
 pub use change::JOURNAL_COMPONENT;
-pub use cluster::{PortProtocol, PortRange};
+pub use config::{PortProtocol, PortRange};
 pub use firewalld::verified::VERIFIED_RECORD;
 pub use node_filter::{NodeFilter, NodeFilterLoader};
 pub use preflight::preflight;

@@ -8,7 +8,7 @@
 //! smartup therefore masks the unit until the permanent configuration allows SSH. The mask persists
 //! across reboots, because the host can lose power.
 
-use engine::{Error, Host, LoadState, Result, UndoneChange};
+use system::{Error, Host, LoadState, Result, UndoneChange};
 
 use crate::change::{ChangeHistory, FirewallChange};
 use crate::firewalld::UNIT;

@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use cluster::PortSpec;
-use engine::{
+use config::PortSpec;
+use ipnet::IpNet;
+use system::{
     Context as _, FileStep, Host, Machine, PackageStep, ProbeResult, Result, Step, StepState,
     UndoneChange,
 };
-use ipnet::IpNet;
 use templates::firewall::{NodeFilterRules, NodeFilterUnit, RestrictedPorts, SourceNetwork};
 
 use crate::RulesetWatch;

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cluster::json::{lenient, lenient_list, read_or_default};
-use engine::Machine;
+use config::json::{lenient, lenient_list, read_or_default};
 use serde::Deserialize;
 use serde_json::Value;
+use system::Machine;
 
 use crate::NodeFilter;
 
@@ -67,7 +67,7 @@ async fn command_output(machine: &Machine, binary: &str, args: &[&str]) -> Optio
         .run(binary, args, COMMAND_TIMEOUT)
         .await
         .ok()
-        .filter(engine::CommandOutput::success)
+        .filter(system::CommandOutput::success)
         .map(|out| out.stdout)
 }
 

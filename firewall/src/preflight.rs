@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use cluster::{
+use config::{
     AllowedFrom, FirewallMode, HEALTH_PORT, PortProtocol, PortRange, PreflightCheck, Role,
 };
-use engine::{Error, Host, OptionSyntax, PreflightFinding, Result};
+use system::{Error, Host, OptionSyntax, PreflightFinding, Result};
 
 use crate::backend::{FirewalldStatus, masked_error};
 use crate::hints::mode_option;
@@ -184,7 +184,7 @@ impl HostFirewalls {
 
 #[cfg(test)]
 mod tests {
-    use engine::{CheckVerdict, ErrorKind};
+    use system::{CheckVerdict, ErrorKind};
 
     use super::*;
     use crate::requirements::tests::{allowing, rules};

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use cluster::{
+use config::{
     AllowedFrom, AllowedPort, Cni, FirewallMode, FirewallSettings, HEALTH_PORT, InterfaceName,
     NodeService, PortProtocol, PortRange, PortSpec, Role, TcpPort,
 };
-use engine::{Machine, Result};
 use ipnet::IpNet;
+use system::{Machine, Result};
 
 use crate::{FirewallRule, NodeFilter};
 

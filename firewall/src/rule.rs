@@ -1,6 +1,6 @@
 //! A firewall rule, and the state of the rule on a host.
 
-use cluster::{PortProtocol, PortRange, PortSpec};
+use config::{PortProtocol, PortRange, PortSpec};
 use derive_more::Display;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};

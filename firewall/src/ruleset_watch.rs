@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::time::Duration;
 
-use engine::platform::open_netfilter_socket;
+use system::platform::open_netfilter_socket;
 use tokio::time::Instant;
 
 /// The maximum interval between two checks of the firewall rules while the nftables generation is

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use cluster::PortSpec;
+use config::PortSpec;
 use ipnet::IpNet;
 
 use crate::{FirewallRule, PortProtocol, PortRange};

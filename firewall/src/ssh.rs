@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use engine::{Machine, Result};
+use system::{Machine, Result};
 
 use crate::binaries::find_binary;
 

@@ -2,7 +2,7 @@
 //!
 //! The node filter no longer restricts such a port, so the rule would open the port to everyone.
 
-use engine::{Host, Result, StateChange};
+use system::{Host, Result, StateChange};
 
 use crate::change::{ChangeHistory, FirewallChange};
 use crate::undo::remove_rule;
@@ -69,7 +69,7 @@ pub(crate) async fn remove_addition(host: &Host, addition: &FirewallChange) -> R
 
 #[cfg(test)]
 mod tests {
-    use cluster::Role;
+    use config::Role;
 
     use super::*;
     use crate::requirements::tests::{allowing, port};

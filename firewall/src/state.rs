@@ -1,6 +1,6 @@
 //! Reports whether the host firewall has the required rules.
 
-use engine::{Host, Result};
+use system::{Host, Result};
 
 use crate::change::{ChangeHistory, FirewallChange};
 use crate::firewalld::{Firewalld, UNIT, was_flushed};
@@ -92,9 +92,9 @@ fn unknown_states(rules: &FirewallRules) -> Vec<RuleState> {
 }
 
 /// Returns the subnets of the network interface through which the host reaches the other nodes.
-pub(crate) fn node_subnets(host: &Host, rules: &FirewallRules) -> Vec<cluster::Subnet> {
+pub(crate) fn node_subnets(host: &Host, rules: &FirewallRules) -> Vec<config::Subnet> {
     let link = host.facts.links.iter().find(|l| l.name == rules.interface);
     link.into_iter()
-        .flat_map(|l| l.addrs.iter().map(cluster::Subnet::trunc))
+        .flat_map(|l| l.addrs.iter().map(config::Subnet::trunc))
         .collect()
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster::FirewallMode;
-use engine::{
+use config::FirewallMode;
+use system::{
     ActiveState, Error, Host, LoadState, Machine, PackageStep, ProbeResult, Result, StateChange,
     Step, StepPlan, StepState, UndoRecord,
 };

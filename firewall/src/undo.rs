@@ -1,6 +1,6 @@
 //! Reverts the firewall changes that are recorded in the journal.
 
-use engine::{Host, Result, UndoneChange};
+use system::{Host, Result, UndoneChange};
 
 use crate::change::{ChangeHistory, FirewallChange};
 use crate::firewalld::{ConfigTarget, Firewalld, RuleAction, UNIT};

@@ -8,9 +8,9 @@ use std::io::{self, BufRead, Read, Write};
 
 use age::stream::StreamReader;
 use age::{DecryptError, Decryptor, Encryptor, Identity, Recipient, x25519};
-use cluster::AgeRecipient;
+use config::AgeRecipient;
 use curve25519_dalek::MontgomeryPoint;
-use engine::{Context as _, Error, Result};
+use system::{Context as _, Error, Result};
 
 /// An age private key (`AGE-SECRET-KEY-1…`).
 pub struct AgeIdentity(x25519::Identity);

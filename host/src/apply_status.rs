@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use cluster::Role;
-use engine::{Context as _, Error, Result};
-use fleet::apply_status::ApplyStatus;
+use config::Role;
 use k3s::K3sHost;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{Api, Patch, PatchParams};
+use remote::apply_status::ApplyStatus;
 use serde_json::{Value, json};
+use system::{Context as _, Error, Result};
 
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "smartup-apply";
@@ -63,7 +63,7 @@ fn parse_status(data: BTreeMap<String, String>) -> Result<ApplyStatus> {
 
 #[cfg(test)]
 mod tests {
-    use fleet::apply_status::ApplyState;
+    use remote::apply_status::ApplyState;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use engine::{Context as _, Host, Machine, Result, Step, StepState, install_file};
+use system::{Context as _, Host, Machine, Result, Step, StepState, install_file};
 
 /// A step that copies the running binary to the path from which a systemd unit runs smartup.
 pub struct BinaryCopyStep {

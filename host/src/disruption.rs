@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::Role;
-use engine::{Context as _, Error, ErrorReason, Host, HostFacts, Result};
+use config::Role;
 use k3s::{ClusterLease, K3sHost, LeaseHolder, Quorum};
 use kube::Client;
+use system::{Context as _, Error, ErrorReason, Host, HostFacts, Result};
 
 use crate::health;
 use crate::membership::Membership;
@@ -81,7 +81,7 @@ pub async fn acquire_cluster_lease(
         host.report_waiting("lease", message);
     })
     .await?;
-    engine::audit_changes(host);
+    system::audit_changes(host);
     Ok(OperationLease(Some(lease)))
 }
 
@@ -110,8 +110,8 @@ pub async fn withdraw_from_api(k3s: &K3sHost, host: &Host, membership: &Membersh
     let url = membership.api_url();
     host.wait_for(membership.api.kind(), awaited, async || {
         Ok(match k3s::check_api(k3s, &kubeconfig, &url).await {
-            Ok(()) => engine::ProbeResult::Done(()),
-            Err(e) => engine::ProbeResult::still_missing(e.chain()),
+            Ok(()) => system::ProbeResult::Done(()),
+            Err(e) => system::ProbeResult::still_missing(e.chain()),
         })
     })
     .await
@@ -154,7 +154,7 @@ pub(crate) async fn full_etcd_error(k3s: &K3sHost) -> Option<Error> {
 
 /// Refuses if smart updates are in progress on a server other than `except`.
 async fn refuse_during_updates(client: &Client, except: Option<&str>) -> Result<()> {
-    let updating = maintenance::slot_leases::updating_nodes(client)
+    let updating = updates_health::slot_leases::updating_nodes(client)
         .await
         .map_err(|e| unknown_updates_error(&e))?;
     if updating.iter().all(|node| Some(node.as_str()) == except) {

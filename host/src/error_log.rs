@@ -1,6 +1,6 @@
 //! Error logging for the loops of a daemon.
 
-use engine::Error;
+use system::Error;
 
 /// Logs the errors of a loop. A repeated error is logged once.
 #[derive(Default)]

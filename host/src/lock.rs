@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use engine::{Host, HostLock, Machine, Result};
+use system::{Host, HostLock, Machine, Result};
 
 /// Acquires the lock that prevents concurrent smartup runs on this host. Returns `None` without
 /// locking in a dry run, or if the user is not root.

@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use cluster::{
+use config::{
     AgeRecipient, ApiAddress, ApiHost, Cni, DnsName, HostSettings, InterfaceName, K3sConfig,
     NodeName, NodeService, Role, TcpPort, Vip,
 };
-use engine::{Error, FileStep, Host, HostFacts, Machine, Result};
 use firewall::FirewallRules;
-use fleet::protocol::VrrpWire;
 use ipnet::IpNet;
 use k3s::{ClusterApi, ClusterNetwork, ClusterSettings, K3sHost};
-use safety::identity::check_node_name;
+use k3s_safety::identity::check_node_name;
+use remote::protocol::VrrpWire;
 use serde::{Deserialize, Serialize};
+use system::{Error, FileStep, Host, HostFacts, Machine, Result};
 
 /// The settings with which this host was set up as a cluster member. The file is stored in
 /// smartup's state directory with mode 0600, because the settings can include the VRRP password.
@@ -136,7 +136,7 @@ impl Membership {
     /// # Errors
     /// Refuses if this host is a server that joined with another address.
     pub fn check_address(&self, address: Option<IpAddr>) -> Result<()> {
-        safety::identity::check_address(self.role, self.node_ip, address)
+        k3s_safety::identity::check_address(self.role, self.node_ip, address)
     }
 
     /// Returns true if this host runs the Kubernetes API server, which means that the host is a
@@ -269,7 +269,7 @@ impl Membership {
     /// added to `tls-san` in `config`.
     pub fn k3s_settings(
         &self,
-        token: cluster::JoinToken,
+        token: config::JoinToken,
         mut config: K3sConfig,
         declarative: bool,
     ) -> k3s::K3sSettings {
@@ -330,7 +330,7 @@ pub(crate) fn ca_hash(k3s: &K3sHost, role: Role) -> Result<Option<String>> {
         .fs
         .read_optional(k3s::paths::ca(k3s, role))?
         .filter(|file| !file.content.is_empty())
-        .map(|file| engine::sha256_hex(file.content.trim_ascii())))
+        .map(|file| system::sha256_hex(file.content.trim_ascii())))
 }
 
 fn mask_password(line: &str) -> String {
@@ -344,7 +344,7 @@ fn mask_password(line: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{AuthPass, HostOptions, JoinToken, VrrpSettings};
+    use config::{AuthPass, HostOptions, JoinToken, VrrpSettings};
 
     use super::*;
     use crate::setup::planned_membership::tests::{endpoint, planned, vip};

@@ -6,14 +6,14 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
-use cluster::{ApiAddress, Role};
-use engine::{HostFacts, NetworkLink, OnChange, Result, StepPlan, UnitStep};
+use config::{ApiAddress, Role};
 use firewall::{NodeFilter, NodeFilterLoader, RulesetWatch};
 use futures::StreamExt as _;
 use ipnet::IpNet;
 use jiff::Timestamp;
 use k3s::K3sHost;
 use k3s::restore::{RestoreMarker, RestoreStage};
+use system::{HostFacts, NetworkLink, OnChange, Result, StepPlan, UnitStep};
 use tokio::sync::watch;
 
 use crate::binary_copy::BinaryCopyStep;

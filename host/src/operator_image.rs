@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use engine::{Error, ErrorKind, Machine, Result};
-use fleet::upload::BinarySet;
-use maintenance::image::{OperatorImage, StaticBinary};
+use remote::upload::BinarySet;
+use system::{Error, ErrorKind, Machine, Result};
+use updates_health::image::{OperatorImage, StaticBinary};
 
 use crate::version::Build;
 
@@ -39,7 +39,7 @@ pub(crate) fn check_build(sender: &str) -> Result<()> {
 /// Returns `Refused` if the binary is dynamically linked. Fails if the binary is missing or cannot
 /// be read.
 pub fn operator_image(machine: &Machine) -> Result<OperatorImage> {
-    let binary = if engine::platform::IS_LINUX {
+    let binary = if system::platform::IS_LINUX {
         StaticBinary::running_binary(machine)?
     } else {
         let binaries = BinarySet::find(&[])?;

@@ -1,8 +1,8 @@
 //! Restarts k3s on this host, and protects the quorum of etcd during the restart.
 
-use engine::{Host, Result, run_plans};
 use k3s::K3sHost;
 use serde::{Deserialize, Serialize};
+use system::{Host, Result, run_plans};
 
 use crate::disruption::Disruption;
 use crate::membership::Membership;
@@ -39,7 +39,7 @@ impl RestartK3s {
         let disruption = match self {
             Self::Outage if host.dry_run.skips("restart k3s") => return Ok(()),
             Self::Outage => {
-                engine::mark_changed(k3s, &unit)?;
+                system::mark_changed(k3s, &unit)?;
                 return run_plans(host, &[&k3s::outage_restart_plan(k3s, role, &api)]).await;
             }
             Self::WithinUpdate => {
@@ -51,17 +51,17 @@ impl RestartK3s {
             }
             _ => Disruption::begin(k3s, host, &membership, operation).await,
         };
-        let disruption = disruption.map_err(engine::Error::before_any_change)?;
+        let disruption = disruption.map_err(system::Error::before_any_change)?;
 
         let result = async {
             let prepared = disruption.prepare_to_stop(k3s, host).await;
-            prepared.map_err(engine::Error::before_any_change)?;
+            prepared.map_err(system::Error::before_any_change)?;
             if host.dry_run.skips("restart k3s") {
                 return Ok(());
             }
 
             if self != Self::IfChanged {
-                engine::mark_changed(k3s, &unit)?;
+                system::mark_changed(k3s, &unit)?;
             }
             run_plans(
                 host,

@@ -7,11 +7,11 @@ mod sealed_archive;
 pub mod store;
 mod token_store;
 
-use cluster::{AgeRecipient, JoinToken, Role};
-use engine::{Error, Machine, Result};
-use fleet::protocol::WireSecret;
+use config::{AgeRecipient, JoinToken, Role};
 use k3s::restore::RestoreMarker;
 use k3s::{K3sHost, SnapshotName};
+use remote::protocol::WireSecret;
+use system::{Error, Machine, Result};
 
 pub use backup::{BackupReport, back_up, cluster_id, newest_snapshots, start_new_lineage};
 pub(crate) use report::token_mismatch_error;
@@ -103,7 +103,7 @@ pub(crate) async fn save_with_token(
         return Ok(None);
     }
 
-    engine::audit_changes(k3s);
+    system::audit_changes(k3s);
     let snapshot = k3s::save_snapshot(k3s, name, membership.port).await?;
     let recipients = recipients_or_saved(recipients, membership);
     let token = token_store::store_token(k3s, &snapshot.path, &token, recipients)?;

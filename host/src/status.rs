@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use cluster::Role;
-use engine::{
+use config::Role;
+use firewall::RuleState;
+use k3s::{K3sHost, NodeInfo};
+use remote::apply_status::ApplyStatus;
+use remote::protocol::VrrpWire;
+use serde::{Deserialize, Serialize};
+use system::{
     ActiveState, Error, EventReporter, FileDrift, Host, Result, WrittenFile, written_files,
 };
-use firewall::RuleState;
-use fleet::apply_status::ApplyStatus;
-use fleet::protocol::VrrpWire;
-use k3s::{K3sHost, NodeInfo};
-use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use crate::apply_status::read_apply_status;
@@ -357,7 +357,7 @@ pub fn format_host(report: &StatusReport, title: &str) -> String {
             unit.unit,
             unit.active,
             unit.sub,
-            cluster::pluralize(unit.restarts, "restart")
+            config::pluralize(unit.restarts, "restart")
         ));
     }
 

@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use cluster::K3sVersion;
-use engine::{Context as _, Error, ErrorReason, FileStep, Host, Machine, Result};
+use config::K3sVersion;
 use serde::{Deserialize, Serialize};
+use system::{Context as _, Error, ErrorReason, FileStep, Host, Machine, Result};
 
 /// The format of all state that smartup stores on a host. Readers ignore unknown fields and journal
 /// records, so an addition keeps the number. Increase the number if an older version would misread

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::SystemTime;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use cluster::ReleaseReference;
+use config::ReleaseReference;
 
 use crate::recipe;
 
@@ -41,7 +41,7 @@ pub(crate) fn lab() -> Result<PathBuf> {
 pub(crate) fn k3s() -> Result<Vec<(String, PathBuf)>> {
     match k3s_from("SMARTUP_LAB_K3S")? {
         Some(binaries) => Ok(binaries),
-        None => Ok(vec![("k3s".to_owned(), built("k3s", "lab-k3s")?)]),
+        None => Ok(vec![("k3s".to_owned(), built("k3s", "integration-k3s")?)]),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use cluster::Role;
+use config::Role;
 
 /// The kubelet's directory, which is independent of the data directory of k3s.
 pub const KUBELET: &str = "/var/lib/kubelet";

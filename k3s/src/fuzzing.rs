@@ -1,9 +1,9 @@
 //! Entry points for the fuzz targets. The functions exercise the parsers for input from k3s, etcd
 //! and administrators.
 
-use cluster::{K3sVersion, Role};
-use engine::OptionSyntax;
+use config::{K3sVersion, Role};
 use prost::Message as _;
+use system::OptionSyntax;
 
 use crate::etcd::client::{InitialCluster, proto};
 use crate::upgrade::skew::{

@@ -11,11 +11,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cluster::json::{lenient, lenient_list, read_or_default};
+use config::json::{lenient, lenient_list, read_or_default};
 use derive_more::Display;
-use engine::{Context as _, Error, Host, Result, StateChange, Step, StepState};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use system::{Context as _, Error, Host, Result, StateChange, Step, StepState};
 
 use crate::{K3sHost, paths};
 

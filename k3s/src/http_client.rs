@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cluster::SecretText;
+use config::SecretText;
 use http::header::AUTHORIZATION;
 use kube::Config;
 use kube::client::ConfigExt as _;

@@ -5,8 +5,8 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cluster::{NodeName, Role};
-use engine::{Error, HostOption, Machine, OptionSyntax, Result};
+use config::{NodeName, Role};
+use system::{Error, HostOption, Machine, OptionSyntax, Result};
 
 use crate::fixed_paths::DEFAULT_BINARY;
 use crate::http_client::HttpProxy;

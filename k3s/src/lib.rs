@@ -60,6 +60,7 @@ pub use install::preflight::{
 };
 pub use install::steps::{K3sSteps, plan};
 pub use k3s_host::{K3sHost, effective_settings, host_binary};
+pub use k3s_safety::quorum::Quorum;
 pub use kubernetes::api::{JoinResponse, JoinTarget, published_ca};
 pub use kubernetes::api_certificate::serves_address;
 pub use kubernetes::api_error::{api_failure, describe_api_error, is_transient};
@@ -88,7 +89,6 @@ pub use removal::credentials::{erase_credentials, known_tokens, stop_all_units};
 pub use removal::handover::Handover;
 pub use removal::pod_routes::PodRoutes;
 pub use removal::remove::{check_k3s_record, undo_k3s};
-pub use safety::quorum::Quorum;
 pub use secrets::bootstrap_token::{create_bootstrap_token, revoke_bootstrap_tokens};
 pub use secrets::certificates::{
     RenewableCertificates, StoredCertificate, read_certificates, record_unrenewed_certificates,

@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use cluster::Role;
+use config::Role;
 
 pub use crate::fixed_paths::{
     DEFAULT_BINARY, DEFAULT_CONFIG, DEFAULT_DATA, KUBECONFIG, KUBELET, REGISTRIES, env,

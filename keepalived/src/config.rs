@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use cluster::{InterfaceName, TcpPort, VrrpPriority, VrrpSettings, VrrpVersion};
-use engine::{Error, FileStep, Machine, Result};
+use config::{InterfaceName, TcpPort, VrrpPriority, VrrpSettings, VrrpVersion};
 use ipnet::IpNet;
+use system::{Error, FileStep, Machine, Result};
 use templates::keepalived::{CheckScript, K3sDropIn, KeepalivedConfig, KeepalivedDropIn};
 
 use crate::paths;
@@ -167,7 +167,7 @@ pub(crate) fn k3s_drop_in() -> Result<String> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use cluster::AuthPass;
+    use config::AuthPass;
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use cluster::{AdvertInterval, AuthPass, RouterId, VrrpSettings, VrrpVersion};
+use config::{AdvertInterval, AuthPass, RouterId, VrrpSettings, VrrpVersion};
 
 /// The classification of an existing keepalived configuration.
 #[derive(Debug, PartialEq, Eq)]

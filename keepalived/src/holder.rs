@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use cluster::{AdvertInterval, InterfaceName, VrrpSettings};
-use engine::{Context as _, Error, Machine, Result};
+use config::{AdvertInterval, InterfaceName, VrrpSettings};
 use serde::Deserialize;
+use system::{Context as _, Error, Machine, Result};
 
 use crate::wire::{self, ClaimKind, MacAddress, ObservedRouter, ProbePace};
 

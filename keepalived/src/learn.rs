@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use cluster::{AdvertInterval, InterfaceName, RouterId};
-use engine::Machine;
+use config::{AdvertInterval, InterfaceName, RouterId};
+use system::Machine;
 
 use crate::wire::{self, VrrpAdvertisement};
 

@@ -8,8 +8,8 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster::InterfaceName;
-use engine::{Error, FileStep, Host, Machine, ReloadUnitStep, Result, StepPlan};
+use config::InterfaceName;
+use system::{Error, FileStep, Host, Machine, ReloadUnitStep, Result, StepPlan};
 use templates::keepalived::NetworkdDropIn;
 
 const UNIT: &str = "systemd-networkd.service";

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use cluster::{PreflightCheck, VrrpSettings};
-use engine::{CheckVerdict, Error, Host, ImageTool, PreflightFinding, Result};
+use config::{PreflightCheck, VrrpSettings};
+use system::{CheckVerdict, Error, Host, ImageTool, PreflightFinding, Result};
 
 use crate::existing::{ExistingConfig, examine_config, parse_vrrp_settings};
 use crate::version::{self, KeepalivedRelease};

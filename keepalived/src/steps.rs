@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use engine::{
+use system::{
     Context as _, Error, FileStep, Host, Machine, OnChange, Result, SeLinux, StateChange, Step,
     StepPlan, StepState, UnitStep,
 };

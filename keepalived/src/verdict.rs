@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::Machine;
+use system::Machine;
 
 use crate::paths;
 

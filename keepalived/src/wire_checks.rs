@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use cluster::{PreflightCheck, VrrpVersion};
-use engine::{CheckVerdict, Error, HostOption, PreflightFinding};
+use config::{PreflightCheck, VrrpVersion};
+use system::{CheckVerdict, Error, HostOption, PreflightFinding};
 
 use crate::KeepalivedSettings;
 use crate::wire::{AddressClaim, ClaimKind, MacAddress, ObservedRouter, VrrpAdvertisement};
@@ -355,8 +355,8 @@ fn join_routers(routers: &[&ObservedRouter]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use engine::ErrorKind;
     use proptest::prelude::*;
+    use system::ErrorKind;
 
     use super::*;
     use crate::config::tests::settings;

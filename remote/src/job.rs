@@ -1,11 +1,11 @@
-//! The wire format of a job. `lifecycle::job` defines the jobs and their result types.
+//! The wire format of a job. `host::job` defines the jobs and their result types.
 
 use std::fmt;
 
-use cluster::ApiHost;
-use engine::{Context as _, Error, ErrorReason, Result};
+use config::ApiHost;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use system::{Context as _, Error, ErrorReason, Result};
 
 /// A request that runs a job on a host, with the identity of the cluster for which the job is
 /// intended.

@@ -26,8 +26,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::IpAddr;
 
-use cluster::{ApiAddress, EtcdTiming, NodeName, Role};
-use engine::{Error, ErrorKind, ErrorReason};
+use config::{ApiAddress, EtcdTiming, NodeName, Role};
+use system::{Error, ErrorKind, ErrorReason};
 
 use crate::protocol::{
     ClusterNode, FromNode, HostPlacement, HostState, JoinTokens, NodeImpact, SetupSurvey, ToNode,
@@ -541,7 +541,7 @@ impl Orchestrator {
         let nodes = self.node_lists().find(|nodes| !nodes.is_empty());
         let all: Vec<_> = nodes.into_iter().flatten().map(|node| node.role).collect();
         let unlisted: Vec<_> = unlisted.iter().map(|node| node.role).collect();
-        safety::removal::check_prune_limit(&all, &unlisted).err()
+        k3s_safety::removal::check_prune_limit(&all, &unlisted).err()
     }
 
     /// Adds a host that cluster.yaml does not list to the results, and returns the ID of the host.
@@ -1088,7 +1088,7 @@ impl Orchestrator {
             if let Err(error) = self.decide_placement() {
                 let is_explained = self.is_explained_by_servers();
                 let mut error =
-                    Some(error).filter(|e| !is_explained || e.kind != engine::ErrorKind::Refused);
+                    Some(error).filter(|e| !is_explained || e.kind != system::ErrorKind::Refused);
                 for host_progress in self.progress.iter_mut().filter(|s| s.is_pending()) {
                     host_progress.outcome = Some(match error.take() {
                         Some(error) => HostOutcome::Failed {
@@ -1705,7 +1705,7 @@ mod tests {
         FromNode::Failed(WireFailure {
             causes: Vec::new(),
             reason: None,
-            kind: engine::ErrorKind::Failed,
+            kind: system::ErrorKind::Failed,
             message: "it broke".into(),
             hint: None,
         })
@@ -1907,7 +1907,7 @@ mod tests {
         // The first member cannot create join tokens, so the next member is queried.
         let no = FromNode::NoJoinTokens(WireFailure {
             causes: Vec::new(),
-            kind: engine::ErrorKind::Failed,
+            kind: system::ErrorKind::Failed,
             message: "no".into(),
             reason: None,
             hint: None,
@@ -2459,8 +2459,8 @@ mod tests {
     fn a_new_server_must_be_a_vrrp_peer_of_all_servers() {
         let refusal = |peers: &[&str], selected: bool, second_responds: bool| {
             let unicast = peers.iter().map(|p| p.parse().unwrap()).collect();
-            let vrrp = cluster::VrrpSettings::for_vip("10.0.0.10".parse().unwrap(), None, unicast)
-                .unwrap();
+            let vrrp =
+                config::VrrpSettings::for_vip("10.0.0.10".parse().unwrap(), None, unicast).unwrap();
             let FromNode::State(mut state) = member(Some("ca"), false) else {
                 unreachable!()
             };

@@ -43,14 +43,14 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use cluster::{
+use config::{
     AdvertInterval, ApiAddress, AuthPass, DnsName, EnvVariable, EtcdTiming, HostOptions,
     HostPayload, JoinCredentials, K3sConfig, K3sVersion, NodeName, PortProtocol, PreflightCheck,
     Role, RouterId, Subnet, TcpPort, VrrpSettings, VrrpVersion,
 };
 use derive_more::Display;
-use engine::{Error, ErrorKind, ErrorReason, RunEvent};
 use serde::{Deserialize, Serialize};
+use system::{Error, ErrorKind, ErrorReason, RunEvent};
 
 use crate::drill;
 use crate::job::{JobRequest, Payload};
@@ -305,7 +305,7 @@ impl VrrpWire {
     ///
     /// # Errors
     /// Fails if the VRRP password is invalid.
-    pub fn to_settings(&self) -> Result<VrrpSettings, cluster::InvalidInput> {
+    pub fn to_settings(&self) -> Result<VrrpSettings, config::InvalidInput> {
         let version = match &self.auth_pass {
             Some(pass) => VrrpVersion::V2(AuthPass::parse(&pass.0)?),
             None => VrrpVersion::V3,
@@ -526,7 +526,7 @@ impl JoinTokens {
     pub fn from_tokens(
         server: &JoinCredentials,
         agent: &JoinCredentials,
-    ) -> Result<Self, cluster::InvalidInput> {
+    ) -> Result<Self, config::InvalidInput> {
         Ok(Self {
             server: WireSecret(server.expose()?),
             agent: WireSecret(agent.expose()?),
@@ -547,7 +547,7 @@ pub struct KubeconfigResponse {
     pub dns_name: Option<DnsName>,
 }
 
-/// The serializable form of [`engine::Error`].
+/// The serializable form of [`system::Error`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireFailure {
     /// The category of the error.
@@ -665,7 +665,7 @@ mod tests {
         let settings = json!({
             "interface": "eth0", "runtime": "docker", "firewall": { "mode": "auto", "allow": allow }
         });
-        let settings: cluster::HostSettings = serde_json::from_value(settings).unwrap();
+        let settings: config::HostSettings = serde_json::from_value(settings).unwrap();
         let job = json!({
             "plan": true, "build": "0123456789ab",
             "role": "server", "witness": false, "adopts": true,

@@ -1,6 +1,6 @@
 //! Runs a user-supplied command line on a remote host.
 
-use engine::{Context as _, Result};
+use system::{Context as _, Result};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tracing::Instrument as _;
 

@@ -3,8 +3,8 @@
 //! Servers are visited one at a time, and the server that holds the VIP is the last server. Agent
 //! nodes are visited in batches.
 
-use cluster::Role;
-use engine::{Error, Result};
+use config::Role;
+use system::{Error, Result};
 use tokio_util::sync::CancellationToken;
 
 /// The properties of a host that determine the position of the host in a rollout.
@@ -45,8 +45,8 @@ pub enum Outcome<T> {
 ///
 /// # Examples
 /// ```
-/// use cluster::Role;
-/// use fleet::rolling::{RollingHost, Rollout, Strategy};
+/// use config::Role;
+/// use remote::rolling::{RollingHost, Rollout, Strategy};
 /// use tokio_util::sync::CancellationToken;
 ///
 /// struct Node(&'static str, Role);

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::{Context as _, Error, ErrorReason, Result, RunMode};
 use futures::future::BoxFuture;
 use serde_json::Value;
+use system::{Context as _, Error, ErrorReason, Result, RunMode};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -171,7 +171,7 @@ async fn run_session(
 }
 
 /// The log target of the records that hosts forward.
-const REMOTE_LOG_TARGET: &str = "fleet::remote";
+const REMOTE_LOG_TARGET: &str = "remote::log";
 
 /// Returns true if the log filter of this process shows the records that hosts forward.
 pub fn shows_remote_logs() -> bool {
@@ -264,7 +264,7 @@ enum StartResult {
 }
 
 fn noexec_error() -> Error {
-    let directory = engine::Host::BIN_DIR;
+    let directory = system::Host::BIN_DIR;
     Error::failed(format!(
         "cannot run smartup on the host: {directory} is on a file system that is mounted with \
          noexec"
@@ -477,7 +477,7 @@ fn start_error(exit: &CommandExit, line: &str, stderr: &str) -> Error {
     Error::failed(format!("cannot run smartup on the host: {output}")).hint(format!(
         "check that the shell startup files of the SSH user print nothing, and that root can run \
          the binaries in {}",
-        engine::Host::BIN_DIR
+        system::Host::BIN_DIR
     ))
 }
 
@@ -514,7 +514,7 @@ fn unexpected_exit_error(connection: &SshConnection, exit: &CommandExit, stderr:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use engine::RunEvent;
+    use system::RunEvent;
 
     #[tokio::test]
     async fn rejects_host_output_above_the_size_limit() {

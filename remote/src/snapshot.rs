@@ -1,6 +1,6 @@
 //! The snapshot schedule that a server receives.
 
-use cluster::SnapshotSchedule;
+use config::SnapshotSchedule;
 use serde::{Deserialize, Serialize};
 
 use crate::secret::WireSecret;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use engine::{Error, Result, RunMode};
 use futures::future::BoxFuture;
+use system::{Error, Result, RunMode};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::job::JobRequest;

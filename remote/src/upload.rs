@@ -6,7 +6,7 @@ use std::fs;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use engine::{Context as _, Error, Host, Machine, Result};
+use system::{Context as _, Error, Host, Machine, Result};
 use tokio::io::AsyncReadExt as _;
 use tokio::io::AsyncWriteExt as _;
 
@@ -74,7 +74,7 @@ impl LocalFile {
         Ok(Self {
             kind,
             path: path.to_owned(),
-            sha256: engine::FileSystem::local().hash(path).context(&context)?,
+            sha256: system::FileSystem::local().hash(path).context(&context)?,
             size,
         })
     }
@@ -110,7 +110,7 @@ struct Platform {
 impl Platform {
     /// The platform of the running binary.
     const CURRENT: Self = Self {
-        is_linux: engine::platform::IS_LINUX,
+        is_linux: system::platform::IS_LINUX,
         arch: std::env::consts::ARCH,
     };
 

@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use engine::{Error, ErrorKind};
-use fleet::ssh::{
+use futures::future::join_all;
+use remote::ssh::{
     CommandExit, PassphraseStore, SshOptions, SshTarget, SshTunnel, connect, is_direct,
 };
-use futures::future::join_all;
 use sshd::{Agent, Sshd, certify, keygen, output, run};
+use system::{Error, ErrorKind};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 
 /// Formats an error and the hint as shown to the user.
@@ -159,7 +159,7 @@ async fn rejects_an_unknown_host_key_and_suggests_a_valid_line() {
     let sshd = Sshd::start(&["ed25519"], "");
     let e = sshd.connect().await.unwrap_err();
     assert_eq!(e.kind, ErrorKind::Refused);
-    assert!(e.is(engine::ErrorReason::UnknownHostKey));
+    assert!(e.is(system::ErrorReason::UnknownHostKey));
     let fingerprint = run(Command::new("ssh-keygen")
         .arg("-lf")
         .arg(sshd.path("host_ed25519.pub")));

@@ -55,7 +55,7 @@ pub enum ErrorReason {
 ///
 /// # Examples
 /// ```
-/// use engine::Error;
+/// use system::Error;
 ///
 /// let error = Error::refused("cannot listen on port 6443")
 ///     .because("address in use")
@@ -219,8 +219,8 @@ impl Clone for Error {
     }
 }
 
-impl From<cluster::InvalidInput> for Error {
-    fn from(e: cluster::InvalidInput) -> Self {
+impl From<config::InvalidInput> for Error {
+    fn from(e: config::InvalidInput) -> Self {
         Self::invalid(e.to_string())
     }
 }

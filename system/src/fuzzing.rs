@@ -1,6 +1,6 @@
 //! Entry points for the fuzz targets.
 
-use cluster::PortProtocol;
+use config::PortProtocol;
 
 use crate::network::routes::{Family, parse_routes};
 

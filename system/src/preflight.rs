@@ -1,6 +1,6 @@
 //! The findings of the preflight checks, which run before the host is changed.
 
-use cluster::PreflightCheck;
+use config::PreflightCheck;
 
 use crate::{Error, ErrorKind, HostOption, OptionSyntax};
 

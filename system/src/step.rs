@@ -11,7 +11,7 @@ use crate::{Error, Host, Result, RunEvent, StateChange, StepOutcome, audit_chang
 ///
 /// # Examples
 /// ```
-/// use engine::{StateChange, StepState};
+/// use system::{StateChange, StepState};
 ///
 /// assert_eq!(StepState::from_changes(Vec::new()), StepState::InSync);
 ///

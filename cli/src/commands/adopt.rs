@@ -4,13 +4,13 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{ArgGroup, Args};
-use cluster::{ApiAddress, Endpoint, SshDestination, Vip};
-use control::adopt::config_files::write_config;
-use control::adopt::generated_config::{GeneratedConfig, generate_config};
-use control::adopt::upstream_cluster::describe_cluster;
-use control::apply::setup::run_apply;
-use control::hosts::deployment::{Deployment, Goal};
-use engine::{Context as _, Error, Result};
+use cluster::adopt::config_files::write_config;
+use cluster::adopt::generated_config::{GeneratedConfig, generate_config};
+use cluster::adopt::upstream_cluster::describe_cluster;
+use cluster::apply::setup::run_apply;
+use cluster::hosts::deployment::{Deployment, Goal};
+use config::{ApiAddress, Endpoint, SshDestination, Vip};
+use system::{Context as _, Error, Result};
 
 use super::args::{ConfirmArgs, api_address};
 use super::connect::ConnectArgs;
@@ -141,7 +141,7 @@ fn save_config(path: &Path, server: &SshDestination, config: &GeneratedConfig) -
     if !config.secrets.is_empty() {
         anstream::eprintln!(
             "Wrote {} to {}. Do not commit this directory to version control.",
-            cluster::pluralize(config.secrets.len(), "secret"),
+            config::pluralize(config.secrets.len(), "secret"),
             secrets.display()
         );
     }

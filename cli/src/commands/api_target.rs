@@ -4,17 +4,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use control::console::ProgressOptions;
-use control::hosts::prompt_target;
-use control::hosts::remote::RemoteHosts;
-use control::hosts::set::HostSet;
-use control::target::{Scope, Target};
-use control::updates::audit::AuditSources;
-use control::updates::client::{
+use cluster::console::ProgressOptions;
+use cluster::hosts::prompt_target;
+use cluster::hosts::remote::RemoteHosts;
+use cluster::hosts::set::HostSet;
+use cluster::target::{Scope, Target};
+use cluster::updates::audit::AuditSources;
+use cluster::updates::client::{
     ApiRoute, REQUEST_TIMEOUT, UpdateObjects, describe_context, local_kubeconfig,
 };
-use engine::{Error, ErrorReason, Result};
 use kube::Client;
+use system::{Error, ErrorReason, Result};
 
 use super::target::{TARGET_OPTIONS, TargetArgs};
 use crate::output::Terminal;
@@ -95,7 +95,7 @@ impl ApiTargetArgs {
         let hosts: Box<dyn HostSet> = match self.resolve()? {
             Target::Local => Box::new(
                 crate::local::this_host(
-                    &engine::Machine::local(),
+                    &system::Machine::local(),
                     true,
                     ProgressOptions::default(),
                 )

@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use control::apply::report::{ApplyFailure, exit_code, first_failure};
-use control::apply::setup::run_apply;
-use control::apply::watch::apply_changes;
-use control::hosts::deployment::{Deployment, Goal};
-use engine::Result;
-use lifecycle::operator_image::operator_image;
+use cluster::apply::report::{ApplyFailure, exit_code, first_failure};
+use cluster::apply::setup::run_apply;
+use cluster::apply::watch::apply_changes;
+use cluster::hosts::deployment::{Deployment, Goal};
+use host::operator_image::operator_image;
+use system::Result;
 
 use super::args::{ConfirmArgs, parse_duration};
 use super::connect::ConnectArgs;

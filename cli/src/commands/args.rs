@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
-use cluster::{
+use cluster::hosts::set::HostSet;
+use cluster::target::Scope;
+use config::{
     ApiAddress, Endpoint, HostOptions, HostSettings, InvalidInput, JoinToken, K3sArg, K3sConfig,
     K3sMirror, K3sSource, PreflightCheck, ReleaseReference, Role, TcpPort, Timeout, Vip,
 };
-use control::hosts::set::HostSet;
-use control::target::Scope;
-use engine::{Error, Machine, Result};
+use host::removal::node::RemovalOptions;
+use host::setup::{SetupRequest, VrrpChoice};
 use k3s::ImageSources;
-use lifecycle::removal::node::RemovalOptions;
-use lifecycle::setup::{SetupRequest, VrrpChoice};
+use system::{Error, Machine, Result};
 
 use super::target::TargetArgs;
 use crate::output::OutputArgs;
@@ -194,7 +194,7 @@ impl HostArgs {
             cluster_k3s: None,
             agent_token: None,
             images: ImageSources::default(),
-            payload: cluster::HostPayload::default(),
+            payload: config::HostPayload::default(),
             adds_vip_san: false,
             declarative: false,
         })

@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use control::hosts::prompt_target;
-use control::hosts::rollout::HostResult;
-use control::secrets::certificate_renewal::{Renewal, RenewalReport, renew_certificates};
-use control::target::Scope;
-use engine::{Machine, Result};
+use cluster::hosts::prompt_target;
+use cluster::hosts::rollout::HostResult;
+use cluster::secrets::certificate_renewal::{Renewal, RenewalReport, renew_certificates};
+use cluster::target::Scope;
+use system::{Machine, Result};
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs};
 use crate::{exit, output};

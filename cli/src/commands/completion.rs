@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::{Args, CommandFactory as _};
-use engine::Result;
+use system::Result;
 
 use super::Cli;
 

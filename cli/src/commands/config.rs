@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{ArgGroup, Args, Subcommand};
-use cluster::{ApiAddress, ClusterSpec, Endpoint, Role, SshHost, TcpPort, Vip, file};
-use control::config::input::{display_name, invalid_file, load_cluster};
-use control::config::named_files::check_named_files;
-use control::config::updates_config::updates_rules;
-use engine::{Context as _, Result};
+use cluster::config::input::{display_name, invalid_file, load_cluster};
+use cluster::config::named_files::check_named_files;
+use cluster::config::updates_config::updates_rules;
+use config::{ApiAddress, ClusterSpec, Endpoint, Role, SshHost, TcpPort, Vip, file};
+use system::{Context as _, Result};
 
 use super::args::api_address;
 use super::target::ConfigFileArgs;
@@ -168,7 +168,7 @@ fn describe_hosts(cluster: &ClusterSpec, role: Role) -> String {
     if names.is_empty() {
         return "none".to_owned();
     }
-    let shown = cluster::shorten_list(&names, 8, ", ");
+    let shown = config::shorten_list(&names, 8, ", ");
     format!("{} ({shown})", names.len())
 }
 

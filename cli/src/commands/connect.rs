@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use control::hosts::remote::{ConnectOptions, RemoteHosts};
-use engine::{Result, RunMode};
-use fleet::session::SshTransport;
-use fleet::ssh::{self, PassphraseStore, SudoPasswords};
-use fleet::upload::BinarySet;
+use cluster::hosts::remote::{ConnectOptions, RemoteHosts};
+use remote::session::SshTransport;
+use remote::ssh::{self, PassphraseStore, SudoPasswords};
+use remote::upload::BinarySet;
+use system::{Result, RunMode};
 
 use crate::output::{self, Terminal};
 
@@ -82,7 +82,7 @@ impl ConnectArgs {
         let options = ConnectOptions {
             transport: Arc::new(SshTransport::new(ssh, binaries, self.parallel())),
             connector: Arc::new(k3s::NetworkConnector),
-            workstation: engine::Machine::local(),
+            workstation: system::Machine::local(),
             parallel: self.parallel(),
             mode: if keep {
                 RunMode::Apply

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
-use control::config::input::read_file;
-use control::hosts::prompt_target;
-use control::target::Scope;
-use control::updates::disable::{describe_result, disable};
-use engine::{Machine, Result};
-use lifecycle::job::operator::DisableUpdates;
+use cluster::config::input::read_file;
+use cluster::hosts::prompt_target;
+use cluster::target::Scope;
+use cluster::updates::disable::{describe_result, disable};
+use host::job::operator::DisableUpdates;
+use system::{Machine, Result};
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs};
 use crate::output::{self, ProgressDisplay};

@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use control::doctor::examination::{examine_cluster, examine_this_host};
-use engine::Result;
-use lifecycle::doctor::{CHECKS, DoctorVerdict};
+use cluster::doctor::examination::{examine_cluster, examine_this_host};
+use host::doctor::{CHECKS, DoctorVerdict};
+use system::Result;
 
 use super::target::TargetArgs;
 use crate::exit::report_code;

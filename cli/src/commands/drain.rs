@@ -4,10 +4,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use control::cordon::{cordon, refuse_while_updating, uncordon};
-use control::updates::client::REQUEST_TIMEOUT;
-use engine::Result;
+use cluster::cordon::{cordon, refuse_while_updating, uncordon};
+use cluster::updates::client::REQUEST_TIMEOUT;
 use k3s::{DrainOptions, DrainRules};
+use system::Result;
 
 use super::api_target::ApiTargetArgs;
 use super::args::{DryRunArgs, parse_duration};
@@ -128,7 +128,7 @@ impl DrainCommand {
             "node {} drained ({} evicted)\nTo make the node schedulable again, run \
              `smartup uncordon {}` with the same cluster options (such as -f).",
             self.node,
-            cluster::pluralize(done.evicted.len(), "pod"),
+            config::pluralize(done.evicted.len(), "pod"),
             self.node
         );
         Ok(ExitCode::SUCCESS)

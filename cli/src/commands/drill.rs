@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser as _};
-use control::drill::faults::select_faults;
-use control::drill::{conductor, report};
-use control::hosts::prompt_target;
-use control::hosts::remote::RemoteHosts;
-use engine::Result;
-use fleet::drill::DrillFault;
+use cluster::drill::faults::select_faults;
+use cluster::drill::{conductor, report};
+use cluster::hosts::prompt_target;
+use cluster::hosts::remote::RemoteHosts;
+use remote::drill::DrillFault;
+use system::Result;
 
 use super::args::{ConfirmArgs, DryRunArgs, parse_duration};
 use super::connect::ConnectArgs;

@@ -5,20 +5,20 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use cluster::SshDestination;
-use control::adopt::upstream_cluster::upstream_hosts;
-use control::apply::operator_setup::{install_operator, install_question};
-use control::config::input::read_file;
-use control::config::updates_config::manager_manifest;
-use control::hosts::prompt_target;
-use control::hosts::set::HostSet;
-use control::target::Scope;
-use control::updates::enable::{prepare, summary};
-use engine::{Error, Machine, Result};
-use lifecycle::job::operator::EnableUpdates;
-use lifecycle::operator_install::{EnableRequest, EnableResult, PlansRequest};
+use cluster::adopt::upstream_cluster::upstream_hosts;
+use cluster::apply::operator_setup::{install_operator, install_question};
+use cluster::config::input::read_file;
+use cluster::config::updates_config::manager_manifest;
+use cluster::hosts::prompt_target;
+use cluster::hosts::set::HostSet;
+use cluster::target::Scope;
+use cluster::updates::enable::{prepare, summary};
+use config::SshDestination;
+use host::job::operator::EnableUpdates;
+use host::operator_install::{EnableRequest, EnableResult, PlansRequest};
 use serde_json::Value;
-use updates::{MaintenanceWindow, PlanNamespace, upgrade_plan};
+use system::{Error, Machine, Result};
+use updates_api::{MaintenanceWindow, PlanNamespace, upgrade_plan};
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs, parse_duration};
 use super::target::TARGET_OPTIONS;
@@ -218,8 +218,8 @@ impl EnableUpdatesCommand {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use engine::ErrorKind;
     use serde_json::json;
+    use system::ErrorKind;
 
     use super::*;
 

@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
-use engine::Result;
-use lifecycle::availability::handover;
+use host::availability::handover;
+use system::Result;
 
 /// Hand over the work of this server to the other servers (internal: the k3s unit runs this
 /// command)

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use engine::Result;
+use system::Result;
 
 /// Serve the health endpoint for load balancers (internal: `smartup-health.service` runs this
 /// command)
@@ -12,7 +12,7 @@ pub struct HealthCommand {}
 
 impl HealthCommand {
     pub async fn run(self) -> Result<ExitCode> {
-        lifecycle::health::serve(&k3s::K3sHost::local_or_recorded().await).await?;
+        host::health::serve(&k3s::K3sHost::local_or_recorded().await).await?;
         Ok(ExitCode::SUCCESS)
     }
 }

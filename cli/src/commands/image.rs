@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use engine::{Context as _, Machine, Result};
-use lifecycle::operator_image::operator_image;
+use host::operator_image::operator_image;
+use system::{Context as _, Machine, Result};
 
 /// Export the container image of the operator
 #[derive(Debug, Args)]

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{ArgGroup, Args};
-use cluster::{
+use cluster::config::input::read_secret;
+use config::{
     AuthPass, AvailabilityOptions, DnsName, Endpoint, JoinToken, Role, RouterId, TcpPort, Vip,
 };
-use control::config::input::read_secret;
-use engine::{Machine, Result};
-use lifecycle::setup::{VrrpChoice, default_api_address};
+use host::setup::{VrrpChoice, default_api_address};
+use system::{Machine, Result};
 
 use super::args::{HostArgs, api_address};
 use super::local_run;

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{ArgGroup, Args};
-use cluster::{ApiAddress, AuthPass, Endpoint, JoinCredentials, JoinToken, Role, TcpPort, Vip};
-use control::config::input::read_secret;
-use engine::{Error, Machine, Result};
+use cluster::config::input::read_secret;
+use config::{ApiAddress, AuthPass, Endpoint, JoinCredentials, JoinToken, Role, TcpPort, Vip};
+use host::setup::{SetupRequest, VrrpChoice, has_joined};
 use k3s::K3sHost;
-use lifecycle::setup::{SetupRequest, VrrpChoice, has_joined};
+use system::{Error, Machine, Result};
 
 use super::args::{HostArgs, RoleArg, api_address};
 use super::local_run;

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use control::kubeconfig::{
+use cluster::kubeconfig::{
     EntryName, MergeChange, StoreResult, cluster_admin_access, local_admin_access, preview_store,
     store_kubeconfig,
 };
-use engine::{Error, Result};
+use system::{Error, Result};
 
 use super::target::TargetArgs;
 use crate::output::{OutputFormat, print_dry_run};
@@ -60,7 +60,7 @@ impl KubeconfigCommand {
     pub async fn run(self) -> Result<ExitCode> {
         let admin = match self.target.load_remote(false)? {
             Some(remote) => cluster_admin_access(&remote, self.name).await?,
-            None => local_admin_access(&engine::Machine::local(), self.name)?,
+            None => local_admin_access(&system::Machine::local(), self.name)?,
         };
 
         if !self.merge {

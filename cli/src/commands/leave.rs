@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use control::hosts::prompt_target;
-use engine::{Machine, Result};
-use lifecycle::job::removal::LeaveCluster;
+use cluster::hosts::prompt_target;
+use host::job::removal::LeaveCluster;
+use system::{Machine, Result};
 
 use super::args::RemovalArgs;
 use crate::local::this_host;

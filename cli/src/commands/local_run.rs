@@ -2,13 +2,13 @@
 
 use std::process::ExitCode;
 
-use cluster::{ApiAddress, Role};
-use control::console::ProgressOptions;
-use engine::{Error, Machine, Result, RunSummary};
-use lifecycle::job::single_host::SetUpHost;
-use lifecycle::setup::SetupRequest;
+use cluster::console::ProgressOptions;
+use config::{ApiAddress, Role};
+use host::job::single_host::SetUpHost;
+use host::setup::SetupRequest;
 use serde::Serialize;
 use serde_json::json;
+use system::{Error, Machine, Result, RunSummary};
 
 use super::args::HostArgs;
 use crate::exit;
@@ -123,7 +123,7 @@ fn describe_setup(report: &SetupReport<'_>, next_steps: &str) -> String {
             0 => format!("Dry run: nothing would change ({unchanged} steps checked)."),
             n => format!(
                 "{}: {n} would change, {unchanged} unchanged\nDry run: nothing was changed.",
-                cluster::pluralize(n + unchanged, "step")
+                config::pluralize(n + unchanged, "step")
             ),
         };
     }
@@ -133,7 +133,7 @@ fn describe_setup(report: &SetupReport<'_>, next_steps: &str) -> String {
     } else {
         format!(
             "{} changed, {unchanged} unchanged",
-            cluster::pluralize(*changed, "step")
+            config::pluralize(*changed, "step")
         )
     };
     let kind = if *role == Role::Server {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, CommandFactory as _};
-use engine::{Context as _, Result};
+use system::{Context as _, Result};
 
 use super::Cli;
 

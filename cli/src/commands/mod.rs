@@ -48,11 +48,11 @@ mod usage_tip;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, ValueEnum};
-use engine::platform::require_linux;
-use engine::{Machine, Result};
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
-use lifecycle::version::Build;
+use host::version::Build;
+use system::platform::require_linux;
+use system::{Machine, Result};
 
 pub use usage_tip::parse_command_line;
 
@@ -95,7 +95,7 @@ pub struct Cli {
 
 impl Cli {
     /// Returns the writer for the log that `smartup node` forwards, or `None` for other commands.
-    pub fn forwarded_log(&self) -> Option<lifecycle::job::ForwardingLogWriter> {
+    pub fn forwarded_log(&self) -> Option<host::job::ForwardingLogWriter> {
         match &self.command {
             Command::Node(node) => Some(node.log.clone()),
             _ => None,

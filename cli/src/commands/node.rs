@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use engine::Machine;
-use lifecycle::job;
+use host::job;
+use system::Machine;
 
 /// Run a job from stdin (internal: smartup runs this command over SSH)
 #[derive(Debug, Args)]

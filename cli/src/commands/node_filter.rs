@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use engine::Result;
+use system::Result;
 
 /// Restrict cluster-internal ports to the nodes (internal: `smartup-node-filter.service` runs this
 /// command)
@@ -12,7 +12,7 @@ pub struct NodeFilterCommand {}
 
 impl NodeFilterCommand {
     pub async fn run(self) -> Result<ExitCode> {
-        lifecycle::follow_nodes(&k3s::K3sHost::local_or_recorded().await).await?;
+        host::follow_nodes(&k3s::K3sHost::local_or_recorded().await).await?;
         Ok(ExitCode::SUCCESS)
     }
 }

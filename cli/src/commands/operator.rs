@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
-use engine::{Context as _, Machine, Result};
-use lifecycle::operator_image::operator_image;
-use maintenance::image::ImageReference;
-use maintenance::{ManifestOptions, PodContext};
-use updates::PlanNamespace;
+use host::operator_image::operator_image;
+use system::{Context as _, Machine, Result};
+use updates_api::PlanNamespace;
+use updates_health::image::ImageReference;
+use updates_health::{ManifestOptions, PodContext};
 
 use crate::signals::stop_on_signal;
 
@@ -93,7 +93,7 @@ Examples:
     #[command(hide = true)]
     Probe {
         /// Probes to run, as JSON
-        request: maintenance::health::ProbeRequest,
+        request: updates_health::health::ProbeRequest,
     },
     /// Watch an unverified update (inside a systemd unit on the host)
     #[command(hide = true)]
@@ -147,7 +147,7 @@ fn image_or_default(requested: Option<ImageReference>) -> Result<ImageReference>
 /// Creates `directory` and writes the operator's Helm chart into the new directory. Fails if the
 /// directory already exists.
 fn write_chart(directory: &Path, image: &ImageReference) -> Result<()> {
-    let files = maintenance::render_chart(image)?;
+    let files = updates_health::render_chart(image)?;
     let message = format!("cannot write the chart to {}", directory.display());
     std::fs::create_dir(directory).context(&message)?;
     for name in ["crds", "templates"] {
@@ -186,42 +186,45 @@ impl OperatorCommand {
                     plans,
                 };
                 if let Some(namespace) = &options.plans {
-                    anstream::println!("{}---", maintenance::render_plans_manifest(namespace)?);
+                    anstream::println!("{}---", updates_health::render_plans_manifest(namespace)?);
                 }
-                anstream::print!("{}", maintenance::render_manifest(&image, &options)?);
+                anstream::print!("{}", updates_health::render_manifest(&image, &options)?);
             }
             OperatorAction::Chart { directory, image } => {
                 write_chart(&directory, &image_or_default(image)?)?;
             }
             OperatorAction::Controller { pod, plans } => {
-                operator::run_controller(&pod.into(), plans.as_ref(), &stop_on_signal()?).await?;
+                updates_controller::run_controller(&pod.into(), plans.as_ref(), &stop_on_signal()?)
+                    .await?;
             }
             OperatorAction::Agent(pod) => {
-                Box::pin(update_agent::run_agent(&pod.into(), &stop_on_signal()?)).await?;
+                Box::pin(updates_agent::run_agent(&pod.into(), &stop_on_signal()?)).await?;
             }
-            OperatorAction::Guard => Box::pin(update_agent::run_guard()).await?,
-            OperatorAction::Probe { request } => maintenance::health::run_probe(&request).await?,
+            OperatorAction::Guard => Box::pin(updates_agent::run_guard()).await?,
+            OperatorAction::Probe { request } => {
+                updates_health::health::run_probe(&request).await?
+            }
             OperatorAction::WaitReady { operator_version } => {
-                operator::run_job(&operator_version, &stop_on_signal()?).await?;
+                updates_controller::run_job(&operator_version, &stop_on_signal()?).await?;
             }
             OperatorAction::RunTask {
                 unit: TaskUnitArg::Update,
-            } => Box::pin(run_task(machine, update_agent::TaskUnit::Update)).await?,
+            } => Box::pin(run_task(machine, updates_agent::TaskUnit::Update)).await?,
             OperatorAction::RunTask {
                 unit: TaskUnitArg::Check,
-            } => Box::pin(run_task(machine, update_agent::TaskUnit::Check)).await?,
+            } => Box::pin(run_task(machine, updates_agent::TaskUnit::Check)).await?,
         }
 
         Ok(ExitCode::SUCCESS)
     }
 }
 
-async fn run_task(machine: &Machine, unit: update_agent::TaskUnit) -> Result<()> {
+async fn run_task(machine: &Machine, unit: updates_agent::TaskUnit) -> Result<()> {
     // Packages must be repairable while D-Bus is broken. Only a change of k3s requires the
     // installation.
     let host = crate::local::undiscovered_host(machine);
     let host = host.rediscover().await.unwrap_or(host);
-    let change_k3s = async |task| lifecycle::change_k3s(&host.rediscover().await?, task).await;
+    let change_k3s = async |task| host::change_k3s(&host.rediscover().await?, task).await;
 
-    update_agent::run_task(&host, unit, change_k3s).await
+    updates_agent::run_task(&host, unit, change_k3s).await
 }

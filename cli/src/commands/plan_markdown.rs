@@ -6,12 +6,12 @@
 
 use std::path::Path;
 
-use control::apply::report::{
+use cluster::apply::report::{
     describe_causes, describe_unlisted_nodes, outcome_label, summarize_outcomes,
 };
-use control::console::HostProgress;
-use engine::StateChange;
-use fleet::orchestrator::{HostOutcome, RunResults};
+use cluster::console::HostProgress;
+use remote::orchestrator::{HostOutcome, RunResults};
+use system::StateChange;
 
 /// The maximum length of the output of `smartup plan -o markdown`, in bytes. GitHub limits comments
 /// to 65,536 characters, and the user may add a heading.
@@ -123,7 +123,7 @@ fn fit_changes(hosts: &[ChangedHost<'_>], max_bytes: usize) -> Vec<String> {
         let omitted = hosts.len() - shown;
         parts.push(format!(
             "Changes on {} are not shown.",
-            cluster::pluralize(omitted, "more host")
+            config::pluralize(omitted, "more host")
         ));
     }
 
@@ -139,7 +139,7 @@ impl ChangedHost<'_> {
             let diff = diff.map(|diff| truncate_lines(diff, longest_diff));
             std::iter::once(change.description.clone()).chain(diff)
         });
-        let count = cluster::pluralize(self.changes.len(), "change");
+        let count = config::pluralize(self.changes.len(), "change");
         format!(
             "<details><summary><code>{}</code> ({}): {count}</summary>\n\n{}\n\n</details>",
             self.name,
@@ -172,7 +172,7 @@ fn truncate_lines(text: &str, max_bytes: usize) -> String {
     let (kept, omitted) = text.split_at(end);
     format!(
         "{kept}… {} not shown",
-        cluster::pluralize(omitted.lines().count(), "more line")
+        config::pluralize(omitted.lines().count(), "more line")
     )
 }
 
@@ -180,12 +180,12 @@ fn truncate_lines(text: &str, max_bytes: usize) -> String {
 mod tests {
     use std::time::Duration;
 
-    use cluster::Role;
-    use engine::{Error, StepOutcome};
-    use fleet::orchestrator::ListedHost;
+    use config::Role;
     use proptest::prelude::*;
+    use remote::orchestrator::ListedHost;
+    use system::{Error, StepOutcome};
 
-    use fleet::orchestrator::Orchestrator;
+    use remote::orchestrator::Orchestrator;
 
     use super::*;
     use crate::output::MultiHostProgress;

@@ -4,8 +4,8 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use engine::Result;
-use updates::NodeRequest;
+use system::Result;
+use updates_api::NodeRequest;
 
 use super::api_target::ApiTargetArgs;
 use super::args::{ConfirmArgs, DryRunArgs};

@@ -3,12 +3,12 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use control::hosts::prompt_target;
-use control::removal::departing_host::find_departing_host;
-use control::removal::host_removal::remove_host;
-use control::target::Scope;
-use engine::{EventReporter, Machine, Result};
+use cluster::hosts::prompt_target;
+use cluster::removal::departing_host::find_departing_host;
+use cluster::removal::host_removal::remove_host;
+use cluster::target::Scope;
 use serde::Serialize;
+use system::{EventReporter, Machine, Result};
 
 use super::args::{ReachArgs, RemovalArgs};
 use crate::output::{self, ProgressDisplay};

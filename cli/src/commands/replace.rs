@@ -4,11 +4,11 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use cluster::SshHost;
-use control::hosts::prompt_target;
-use control::removal::replacement::ReplacementPlan;
-use engine::Result;
+use cluster::hosts::prompt_target;
+use cluster::removal::replacement::ReplacementPlan;
+use config::SshHost;
 use serde::Serialize;
+use system::Result;
 
 use super::args::RemovalArgs;
 use super::connect::ConnectArgs;

@@ -3,15 +3,15 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use control::hosts::prompt_target;
-use control::hosts::remote::RemoteHosts;
-use control::hosts::rollout::HostResult;
-use control::removal::cluster_reset::{reset_hosts, survey_for_reset};
-use control::removal::local_reset::reset_this_host;
-use control::target::Scope;
-use engine::{Machine, Result};
-use lifecycle::job::removal::ResetHost;
-use lifecycle::removal::reset::ResetMode;
+use cluster::hosts::prompt_target;
+use cluster::hosts::remote::RemoteHosts;
+use cluster::hosts::rollout::HostResult;
+use cluster::removal::cluster_reset::{reset_hosts, survey_for_reset};
+use cluster::removal::local_reset::reset_this_host;
+use cluster::target::Scope;
+use host::job::removal::ResetHost;
+use host::removal::reset::ResetMode;
+use system::{Machine, Result};
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs};
 use crate::exit::report_code;
@@ -85,7 +85,7 @@ impl ResetCommand {
                 &format!(
                     "This reverts smartup's changes on {}: {}\nIf smartup created the cluster, the \
                      cluster and all its data are deleted.\n",
-                    cluster::pluralize(names.len(), "host"),
+                    config::pluralize(names.len(), "host"),
                     names.join(", ")
                 ),
             )?;

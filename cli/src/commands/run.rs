@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use control::hosts::shell_command::{HostOutput, describe_host, preview, run_on_all, summary};
-use engine::Result;
-use updates::{HostCommand, NodeRequest};
+use cluster::hosts::shell_command::{HostOutput, describe_host, preview, run_on_all, summary};
+use system::Result;
+use updates_api::{HostCommand, NodeRequest};
 
 use super::api_target::ApiTargetArgs;
 use super::args::DryRunArgs;

@@ -5,23 +5,23 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use cluster::{AgeRecipient, JoinCredentials, JoinToken};
-use control::config::input::read_secret;
-use control::hosts::local::LocalHost;
-use control::hosts::prompt_target;
-use control::restore::snapshot_restore::SnapshotRestore;
-use control::restore::snapshots::{
+use cluster::config::input::read_secret;
+use cluster::hosts::local::LocalHost;
+use cluster::hosts::prompt_target;
+use cluster::restore::snapshot_restore::SnapshotRestore;
+use cluster::restore::snapshots::{
     SnapshotList, SnapshotRow, list_snapshots, read_recipients, run_backup, save_snapshots,
 };
-use control::target::Scope;
-use engine::platform::require_linux;
-use engine::{Machine, Result};
-use fleet::protocol::WireSecret;
+use cluster::target::Scope;
+use config::{AgeRecipient, JoinCredentials, JoinToken};
+use host::format_table;
+use host::job::snapshot::{BackUp, RejoinCluster, SaveSnapshot, StopForRestore};
+use host::snapshot::{BackupReport, ListedSnapshot, TokenStorage};
 use k3s::SnapshotName;
-use lifecycle::format_table;
-use lifecycle::job::snapshot::{BackUp, RejoinCluster, SaveSnapshot, StopForRestore};
-use lifecycle::snapshot::{BackupReport, ListedSnapshot, TokenStorage};
+use remote::protocol::WireSecret;
 use serde::Serialize;
+use system::platform::require_linux;
+use system::{Machine, Result};
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs, parse_duration};
 use crate::exit;

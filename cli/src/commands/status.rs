@@ -4,12 +4,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use control::console::ProgressOptions;
-use control::target::Scope;
-use engine::{Machine, Result};
-use lifecycle::job::host::GetStatus;
-use lifecycle::status::{self, StatusReport};
+use cluster::console::ProgressOptions;
+use cluster::target::Scope;
+use host::job::host::GetStatus;
+use host::status::{self, StatusReport};
 use serde_json::{Value, json};
+use system::{Machine, Result};
 
 use super::target::TargetArgs;
 use crate::exit;
@@ -86,7 +86,7 @@ impl StatusCommand {
 
     fn print_all(
         &self,
-        responses: Vec<(&cluster::HostSpec, Result<StatusReport>)>,
+        responses: Vec<(&config::HostSpec, Result<StatusReport>)>,
     ) -> Result<ExitCode> {
         let all: Vec<(&str, Result<StatusReport, String>)> = responses
             .into_iter()

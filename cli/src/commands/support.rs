@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use control::doctor::support_bundle::write_bundle;
-use control::target::Scope;
-use engine::{Error, Result};
+use cluster::doctor::support_bundle::write_bundle;
+use cluster::target::Scope;
 use jiff::Timestamp;
+use system::{Error, Result};
 
 use super::target::TargetArgs;
 use crate::output::Terminal;

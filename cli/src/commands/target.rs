@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use control::console::ProgressOptions;
-use control::hosts::remote::RemoteHosts;
-use control::hosts::set::HostSet;
-use control::target::{Environment, Scope, Target, config_path};
-use engine::{Error, Machine, Result};
+use cluster::console::ProgressOptions;
+use cluster::hosts::remote::RemoteHosts;
+use cluster::hosts::set::HostSet;
+use cluster::target::{Environment, Scope, Target, config_path};
+use system::{Error, Machine, Result};
 
 use super::connect::ConnectArgs;
 
@@ -84,7 +84,7 @@ impl TargetArgs {
             .flag()
             .or(self.local.then_some(Target::Local))
             .or(kubeconfig.map(|path| Target::Kubeconfig(vec![path.to_owned()])));
-        let target = control::target::resolve(flag, scope, environment)?;
+        let target = cluster::target::resolve(flag, scope, environment)?;
         if self.connect.is_some() && !matches!(target, Target::Config(_)) {
             return Err(Error::invalid("SSH options require a cluster config")
                 .hint("pass `-f FILE`, or remove the SSH options"));
@@ -134,7 +134,7 @@ impl TargetArgs {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use engine::ErrorKind;
+    use system::ErrorKind;
 
     use super::*;
 

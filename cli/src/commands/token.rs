@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use cluster::JoinCredentials;
-use control::config::input::read_secret;
-use control::hosts::prompt_target;
-use control::hosts::rollout::HostResult;
-use control::secrets::token_rotation::{RotationReport, rotate_tokens};
-use control::target::Scope;
-use engine::{Machine, Result};
+use cluster::config::input::read_secret;
+use cluster::hosts::prompt_target;
+use cluster::hosts::rollout::HostResult;
+use cluster::secrets::token_rotation::{RotationReport, rotate_tokens};
+use cluster::target::Scope;
+use config::JoinCredentials;
+use system::{Machine, Result};
 
 use super::args::{ConfirmArgs, DryRunArgs, ReachArgs};
 use super::token_create::CreateTokenCommand;

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 use std::process::ExitCode;
 
 use clap::Args;
-use cluster::{JoinCredentials, Role};
-use control::console::ProgressOptions;
-use control::secrets::join_tokens::create_join_token;
-use engine::platform::require_linux;
-use engine::{Error, Machine, Result};
+use cluster::console::ProgressOptions;
+use cluster::secrets::join_tokens::create_join_token;
+use config::{JoinCredentials, Role};
+use system::platform::require_linux;
+use system::{Error, Machine, Result};
 
 use super::args::{DryRunArgs, RoleArg};
 use crate::local::this_host;

@@ -4,8 +4,8 @@ use std::io::IsTerminal as _;
 use std::process::{ExitCode, Stdio};
 
 use clap::Args;
-use control::updates::status_page::{PageProxy, REQUEST_TIMEOUT, listen};
-use engine::Result;
+use cluster::updates::status_page::{PageProxy, REQUEST_TIMEOUT, listen};
+use system::Result;
 
 use super::api_target::ApiTargetArgs;
 use crate::signals::stop_on_signal;
@@ -56,7 +56,7 @@ fn open_browser(url: &str) {
     let has_display = ["DISPLAY", "WAYLAND_DISPLAY"]
         .iter()
         .any(|name| std::env::var_os(name).is_some());
-    let (opener, has_desktop) = if engine::platform::IS_LINUX {
+    let (opener, has_desktop) = if system::platform::IS_LINUX {
         ("xdg-open", has_display)
     } else {
         ("open", true)
@@ -64,7 +64,7 @@ fn open_browser(url: &str) {
     if has_desktop && std::io::stdout().is_terminal() {
         // The URL is already printed, so errors are ignored. The separate process group keeps
         // Ctrl-C from stopping the browser.
-        let _ = engine::child_command(opener)
+        let _ = system::child_command(opener)
             .arg(url)
             .process_group(0)
             .stdin(Stdio::null())

@@ -5,17 +5,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use cluster::{K3sMirror, K3sVersion};
-use control::apply::setup::confirm_changes;
-use control::console::HostProgress;
-use control::hosts::deployment::{Deployment, Goal};
-use control::hosts::prompt_target;
-use control::hosts::set::HostSet;
-use control::upgrade::cluster_upgrade::{ClusterUpgrade, UpgradeReport};
-use control::upgrade::upgrade_releases::OfferedReleases;
-use engine::{Error, Machine, Result, RunSummary};
-use lifecycle::job::upgrade::UpgradeResult;
+use cluster::apply::setup::confirm_changes;
+use cluster::console::HostProgress;
+use cluster::hosts::deployment::{Deployment, Goal};
+use cluster::hosts::prompt_target;
+use cluster::hosts::set::HostSet;
+use cluster::upgrade::cluster_upgrade::{ClusterUpgrade, UpgradeReport};
+use cluster::upgrade::upgrade_releases::OfferedReleases;
+use config::{K3sMirror, K3sVersion};
+use host::job::upgrade::UpgradeResult;
 use serde_json::json;
+use system::{Error, Machine, Result, RunSummary};
 
 use super::args::{ConfirmArgs, parse_checked, parse_duration};
 use super::local_run::print_host_done_event;
@@ -115,7 +115,7 @@ impl UpgradeCommand {
         let releases = match (&self.to, &self.k3s_binary, hosts.config()) {
             (Some(to), ..) => OfferedReleases::of_version(to, self.k3s_mirror.clone()).await?,
             (None, Some(path), _) => {
-                OfferedReleases::of_path(&engine::Machine::local(), path).await?
+                OfferedReleases::of_path(&system::Machine::local(), path).await?
             }
             (None, None, Some(remote)) => OfferedReleases::of_config(remote).await?,
             (None, None, None) => {

@@ -1,9 +1,9 @@
 //! The flags that select the output format of a command, and the final event of `--events`.
 
 use clap::{Args, ValueEnum};
-use control::console::ProgressOptions;
-use engine::{Context as _, Result};
+use cluster::console::ProgressOptions;
 use serde::Serialize;
+use system::{Context as _, Result};
 
 /// The help heading of `--output` and `--events`.
 pub const OUTPUT_OPTIONS: &str = "Output options";

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use engine::Result;
 use serde::Serialize;
+use system::Result;
 
 use super::{OutputArgs, OutputFormat, print_data};
 

@@ -1,8 +1,8 @@
 //! Formats doctor findings as text.
 
-use control::console::shorten_names;
-use control::doctor::cross_host::HostFinding;
-use lifecycle::doctor::{DoctorFinding, DoctorVerdict};
+use cluster::console::shorten_names;
+use cluster::doctor::cross_host::HostFinding;
+use host::doctor::{DoctorFinding, DoctorVerdict};
 
 /// Formats all `smartup doctor` findings of a single host, followed by a summary line.
 pub fn format_single_host(findings: &[DoctorFinding]) -> String {
@@ -43,7 +43,7 @@ pub fn format_multiple_hosts(findings: &[HostFinding], include_ok: bool) -> Stri
 
     text.push(format!(
         "{}: {}.",
-        cluster::pluralize(hosts.len(), "host"),
+        config::pluralize(hosts.len(), "host"),
         count_verdicts(findings.iter().map(|f| f.finding.verdict))
     ));
     text.join("\n")

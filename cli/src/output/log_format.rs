@@ -42,7 +42,7 @@ mod tests {
             .event_format(PlainLogFormat)
             .finish();
         tracing::subscriber::with_default(subscriber, || {
-            tracing::warn!(target: "fleet::ssh::host_key", "h1: its key was not known");
+            tracing::warn!(target: "remote::ssh::host_key", "h1: its key was not known");
         });
         assert_eq!(
             std::fs::read_to_string(log.path()).unwrap(),

@@ -23,9 +23,9 @@ use std::io::{IsTerminal as _, Write as _};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use engine::{Context as _, Error, Result};
 use indicatif::{MultiProgress, ProgressDrawTarget};
 use serde::Serialize;
+use system::{Context as _, Error, Result};
 
 /// Prints data to stdout in the given format. `table` renders the human-readable form.
 ///

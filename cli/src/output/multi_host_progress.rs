@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::time::Duration;
 
-use control::console::{Changes, HostProgress, outcome_name, shorten_names};
-use engine::{RunEvent, StepOutcome};
-use fleet::apply::HostActivity;
-use fleet::orchestrator::{HostId, HostOutcome};
+use cluster::console::{Changes, HostProgress, outcome_name, shorten_names};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use remote::apply::HostActivity;
+use remote::orchestrator::{HostId, HostOutcome};
 use serde::Serialize;
 use serde_json::json;
+use system::{RunEvent, StepOutcome};
 
 use super::EventFormat;
 
@@ -97,7 +97,7 @@ impl MultiHostProgress {
                 self.phases.insert(host, HostPhase::Checked);
                 Some(match pending {
                     0 => "checked     up to date".to_owned(),
-                    n => format!("checked     {} to apply", cluster::pluralize(*n, "step")),
+                    n => format!("checked     {} to apply", config::pluralize(*n, "step")),
                 })
             }
             HostActivity::Event(RunEvent::StepStarted { step, .. }) => {
@@ -392,7 +392,7 @@ impl LiveLines {
     }
 
     fn update_count(&mut self) {
-        let all = cluster::pluralize(self.bars.len(), "host");
+        let all = config::pluralize(self.bars.len(), "host");
         self.summary
             .set_message(format!("{} of {all} finished", self.finished));
     }
@@ -400,7 +400,7 @@ impl LiveLines {
 
 #[cfg(test)]
 mod tests {
-    use engine::Error;
+    use system::Error;
 
     use super::*;
 

@@ -3,8 +3,8 @@
 use std::io::Write as _;
 use std::time::Instant;
 
-use engine::{EventReporter, RunEvent, StateChange, StepOutcome};
 use rustix::termios::tcgetwinsize;
+use system::{EventReporter, RunEvent, StateChange, StepOutcome};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinHandle;
 

@@ -1,13 +1,13 @@
 //! Formats the changes that a reset has reverted or kept.
 
-use control::removal::cluster_reset::ResetReport;
-use engine::{UndoOutcome, UndoneChange};
+use cluster::removal::cluster_reset::ResetReport;
+use system::{UndoOutcome, UndoneChange};
 
 /// Formats the result of `smartup reset` on one host: the number of reverted changes, followed by a
 /// line for each change that was kept.
 pub fn describe_host_reset(report: &ResetReport) -> String {
     let count = filter_changes(&report.reverted, UndoOutcome::Reverted).count();
-    let mut text = format!("{} reverted", cluster::pluralize(count, "change"));
+    let mut text = format!("{} reverted", config::pluralize(count, "change"));
     for kept in report
         .reverted
         .iter()
@@ -35,7 +35,7 @@ pub fn describe_reset(all: &[UndoneChange]) -> String {
     }
 
     let reverted = filter_changes(all, UndoOutcome::Reverted).count();
-    let reverted = cluster::pluralize(reverted, "change");
+    let reverted = config::pluralize(reverted, "change");
     text.push(match filter_changes(all, UndoOutcome::Kept).count() {
         0 => format!("Reset complete: {reverted} reverted"),
         kept => format!("Reset complete: {reverted} reverted, {kept} kept"),

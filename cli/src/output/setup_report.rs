@@ -3,14 +3,14 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use cluster::Role;
-use control::apply::report::{
+use cluster::apply::report::{
     describe_causes, describe_changes, describe_unlisted_nodes, exit_code, summarize_outcomes,
 };
-use control::console::{HostProgress, outcome_name};
-use engine::Result;
-use fleet::orchestrator::{HostId, HostOutcome, ListedHost, RunResults};
+use cluster::console::{HostProgress, outcome_name};
+use config::Role;
+use remote::orchestrator::{HostId, HostOutcome, ListedHost, RunResults};
 use serde::Serialize;
+use system::Result;
 
 use super::{OutputArgs, OutputFormat, print_data};
 use crate::exit;
@@ -39,7 +39,7 @@ struct AppliedHost<'a> {
 #[derive(Debug, Serialize)]
 struct StepReport<'a> {
     step: &'a str,
-    changes: &'a [engine::StateChange],
+    changes: &'a [system::StateChange],
 }
 
 /// Prints the report of a run on several hosts as text, JSON or YAML, and returns the exit code.
@@ -160,9 +160,9 @@ fn format_report(
 
 #[cfg(test)]
 mod tests {
-    use engine::{Error, ErrorKind};
-    use fleet::orchestrator::Orchestrator;
-    use fleet::protocol::{FromNode, HostState};
+    use remote::orchestrator::Orchestrator;
+    use remote::protocol::{FromNode, HostState};
+    use system::{Error, ErrorKind};
 
     use super::*;
     use crate::output::MultiHostProgress;

@@ -1,8 +1,8 @@
 //! Connects the operations of the `control` crate to the terminal.
 
-use control::console::{Console, HostProgress, ProgressOptions};
-use engine::{Error, EventReporter, Result, RunMode};
+use cluster::console::{Console, HostProgress, ProgressOptions};
 use futures::future::LocalBoxFuture;
+use system::{Error, EventReporter, Result, RunMode};
 use tokio_util::sync::CancellationToken;
 
 use super::{EventFormat, MultiHostProgress, ProgressDisplay};

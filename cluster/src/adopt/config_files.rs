@@ -6,8 +6,8 @@ use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use cluster::SecretText;
-use engine::{Context as _, Error, Result};
+use config::SecretText;
+use system::{Context as _, Error, Result};
 
 use crate::adopt::generated_config::{GeneratedConfig, SECRETS_DIRECTORY};
 

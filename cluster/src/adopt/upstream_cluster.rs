@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use cluster::{ApiAddress, SshDestination};
-use engine::{Context as _, Error, Result};
-use fleet::protocol::ClusterDescription;
-use lifecycle::job::describe::DescribeCluster;
+use config::{ApiAddress, SshDestination};
+use host::job::describe::DescribeCluster;
+use remote::protocol::ClusterDescription;
+use system::{Context as _, Error, Result};
 
 use crate::adopt::generated_config::{generate_config, ssh_lines};
 use crate::hosts::remote::RemoteHosts;
@@ -66,7 +66,7 @@ fn load_text(text: &str, load: LoadHosts<'_>, keep: bool) -> Result<RemoteHosts>
 
 #[cfg(test)]
 mod tests {
-    use cluster::ClusterSpec;
+    use config::ClusterSpec;
 
     use super::*;
 

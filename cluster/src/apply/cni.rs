@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use engine::{Result, RunEvent};
-use fleet::apply::HostActivity;
-use fleet::orchestrator::Orchestrator;
 use k3s::NodeInfo;
+use remote::apply::HostActivity;
+use remote::orchestrator::Orchestrator;
+use system::{Result, RunEvent};
 use tokio::time::Instant;
 
 use crate::console::HostProgress;

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use cluster::{HostSpec, ObjectRef};
-use engine::{Result, RunEvent, StateChange, StepOutcome};
-use fleet::apply::HostActivity;
-use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
-use lifecycle::job::manifests::{ApplyManifests, CompareManifests};
-use lifecycle::manifests::ManifestDrift;
+use config::{HostSpec, ObjectRef};
+use host::job::manifests::{ApplyManifests, CompareManifests};
+use host::manifests::ManifestDrift;
+use remote::apply::HostActivity;
+use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
+use system::{Result, RunEvent, StateChange, StepOutcome};
 use tokio::time::Instant;
 
 use crate::console::{HostProgress, relay_events};
@@ -136,7 +136,7 @@ fn unlisted_warning(unlisted: &[ObjectRef]) -> RunEvent {
     RunEvent::Warning {
         message: format!(
             "objects that no manifest contains anymore remain in the cluster: {}",
-            cluster::shorten_list(&names, 10, ", ")
+            config::shorten_list(&names, 10, ", ")
         ),
         hint: Some("to delete the objects, run `smartup apply --prune`".to_owned()),
     }

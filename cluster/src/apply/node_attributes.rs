@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use cluster::{ClusterSpec, NodeAttributes, NodeName};
-use engine::{Error, EventReporter, Result, StateChange, StepOutcome};
-use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
-use lifecycle::job::cluster::SetAttributes;
+use config::{ClusterSpec, NodeAttributes, NodeName};
+use host::job::cluster::SetAttributes;
+use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
+use system::{Error, EventReporter, Result, StateChange, StepOutcome};
 use tokio::time::Instant;
 
 use crate::console::HostProgress;

@@ -4,15 +4,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster::HostSpec;
-use cluster::json::read_or_default;
-use engine::{Error, EventReporter, Result, RunEvent, StateChange, StepOutcome};
-use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
-use lifecycle::job::operator::{
+use config::HostSpec;
+use config::json::read_or_default;
+use host::job::operator::{
     EnableUpdates, GetOperatorBuild, InstallImage, PreviewTakeover, PreviewUpdates,
 };
-use lifecycle::operator_install::{EnablePreview, EnableRequest, EnableResult, PlansRequest};
-use lifecycle::version::Build;
+use host::operator_install::{EnablePreview, EnableRequest, EnableResult, PlansRequest};
+use host::version::Build;
+use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
+use system::{Error, EventReporter, Result, RunEvent, StateChange, StepOutcome};
 use tokio::time::Instant;
 
 use super::report::OPERATOR_STEP;
@@ -373,8 +373,8 @@ async fn install_image(
 
 #[cfg(test)]
 mod tests {
-    use engine::ErrorKind;
     use serde_json::json;
+    use system::ErrorKind;
 
     use super::*;
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use cluster::Role;
-use engine::{Error, ErrorKind, ErrorReason, StateChange};
-use fleet::orchestrator::{HostId, HostOutcome, ListedHost, RunResults};
+use config::Role;
+use remote::orchestrator::{HostId, HostOutcome, ListedHost, RunResults};
+use system::{Error, ErrorKind, ErrorReason, StateChange};
 
 use crate::console::{Changes, outcome_name, shorten_names};
 
@@ -300,7 +300,7 @@ pub fn summarize_outcomes(results: &RunResults<'_>) -> String {
         .collect();
     format!(
         "{}: {}",
-        cluster::pluralize(results.hosts.len(), "host"),
+        config::pluralize(results.hosts.len(), "host"),
         parts.join(", ")
     )
 }
@@ -317,8 +317,8 @@ fn count_outcome(results: &RunResults<'_>, text: &str) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use fleet::orchestrator::Orchestrator;
-    use fleet::protocol::{FromNode, HostState};
+    use remote::orchestrator::Orchestrator;
+    use remote::protocol::{FromNode, HostState};
 
     use super::*;
 

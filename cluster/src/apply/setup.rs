@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use cluster::{ApiAddress, K3sVersion};
-use engine::{Error, Result};
-use fleet::apply::HostWork;
-use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
+use config::{ApiAddress, K3sVersion};
+use remote::apply::HostWork;
+use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
+use system::{Error, Result};
 
 use super::operator_setup::{enable_from_config, warn_about_other_build};
 use super::report::{describe_failures, failed_hosts};
@@ -232,7 +232,7 @@ async fn run_setup(
         stop.run_until_cancelled(removal).await.is_some()
     };
 
-    let orchestrator = fleet::apply::apply_hosts(
+    let orchestrator = remote::apply::apply_hosts(
         &*remote.transport,
         work,
         orchestrator,
@@ -276,7 +276,7 @@ fn pending_changes(
     let mut lines = Vec::new();
     let upgrades = orchestrator.hosts_to_upgrade().len();
     if upgrades > 0 {
-        let count = cluster::pluralize(upgrades, "host");
+        let count = config::pluralize(upgrades, "host");
         lines.push(format!(
             "  rolling k3s upgrade of {count}, before all other changes"
         ));
@@ -296,7 +296,7 @@ fn pending_changes(
                 error.chain().lines().next().unwrap_or_default()
             ),
             Some(_) => continue,
-            None => cluster::pluralize(steps, "step"),
+            None => config::pluralize(steps, "step"),
         };
         lines.push(format!(
             "  {} ({}): {summary}",

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use engine::{Error, EventReporter, Result};
-use fleet::apply_status::{ApplyState, ApplyStatus};
+use host::job::cluster::WriteApplyStatus;
 use jiff::Timestamp;
-use lifecycle::job::cluster::WriteApplyStatus;
+use remote::apply_status::{ApplyState, ApplyStatus};
+use system::{Error, EventReporter, Result};
 
 use super::file_watch::{ChangeSource, FETCH_INTERVAL, FileRevision, retry_delay};
 use super::report::ApplyFailure;

@@ -3,8 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use cluster::{ClusterSpec, file};
-use engine::{Context as _, Error, Result};
+use config::{ClusterSpec, file};
+use system::{Context as _, Error, Result};
 
 use crate::config::updates_config::updates_rules;
 use crate::console::Console;
@@ -37,7 +37,7 @@ pub fn read_secret(path: &Path, description: &str) -> Result<String> {
 
 /// Sets the kind of the error to `Invalid`, which marks the error as caused by user input.
 pub fn into_invalid(mut e: Error) -> Error {
-    e.kind = engine::ErrorKind::Invalid;
+    e.kind = system::ErrorKind::Invalid;
     e
 }
 
@@ -77,7 +77,7 @@ pub fn display_name(path: &Path) -> String {
 
 /// Returns an error that lists all problems of an invalid file.
 pub fn invalid_file(name: &str, problems: &file::FileProblems) -> Error {
-    let count = cluster::pluralize(problems.0.len(), "error");
+    let count = config::pluralize(problems.0.len(), "error");
     Error::invalid(format!(
         "found {count} in {name}:\n{}",
         problems.to_text(name)

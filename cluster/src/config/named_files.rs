@@ -5,8 +5,8 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use cluster::{AuthPass, ClusterSpec, JoinToken, K3sSource, RegistriesConfig};
-use engine::{Error, Result};
+use config::{AuthPass, ClusterSpec, JoinToken, K3sSource, RegistriesConfig};
+use system::{Error, Result};
 
 use crate::config::input::{invalid_file, read_secret, resolve_path};
 use crate::config::payload::PayloadFiles;
@@ -78,7 +78,7 @@ pub fn combine_errors(errors: &[Error]) -> Error {
     let lines: Vec<String> = errors.iter().map(Error::chain_with_hint).collect();
     Error::invalid(format!(
         "found {} in the files that the cluster config names:\n{}",
-        cluster::pluralize(errors.len(), "error"),
+        config::pluralize(errors.len(), "error"),
         lines.join("\n")
     ))
 }

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use cluster::{
+use config::{
     ClusterSpec, Cni, EnvValue, EnvVariable, HostFile, HostPayload, HostSpec, ManifestObject,
     SecretText, check_variable, k3s_keys, parse_manifest,
 };
-use engine::{Context as _, Error, Result};
+use system::{Context as _, Error, Result};
 
 use crate::config::input::{into_invalid, read_secret, resolve_path};
 

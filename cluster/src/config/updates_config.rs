@@ -2,12 +2,12 @@
 
 use std::sync::LazyLock;
 
-use cluster::file::UpdatesRules;
-use cluster::json::{lenient, lenient_list, read_or_default};
+use config::file::UpdatesRules;
+use config::json::{lenient, lenient_list, read_or_default};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use updates::api::UpdateManagerSpec;
-use updates::{Blackout, CronSchedule, names};
+use updates_api::api::UpdateManagerSpec;
+use updates_api::{Blackout, CronSchedule, names};
 
 const KIND: &str = "UpdateManager";
 
@@ -19,7 +19,7 @@ pub fn updates_rules() -> &'static UpdatesRules {
 }
 
 fn generate_rules() -> UpdatesRules {
-    let crds = updates::api::crds();
+    let crds = updates_api::api::crds();
     let crd = crds.iter().find(|crd| crd.spec.names.kind == KIND);
     let root = crd
         .and_then(|crd| crd.spec.versions.first()?.schema.as_ref())
@@ -125,9 +125,9 @@ fn describe_windows(windows: &[WindowText]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use cluster::ClusterSpec;
-    use cluster::file::{EXAMPLE, FileProblems};
-    use lifecycle::operator_install::OperatorManifest;
+    use config::ClusterSpec;
+    use config::file::{EXAMPLE, FileProblems};
+    use host::operator_install::OperatorManifest;
 
     use super::*;
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use cluster::{ApiAddress, PortProtocol, Role, TcpPort};
-use fleet::protocol::{ClusterMember, HostExamination, HostPort, PortProbe, PortProbeResult};
+use config::{ApiAddress, PortProtocol, Role, TcpPort};
+use remote::protocol::{ClusterMember, HostExamination, HostPort, PortProbe, PortProbeResult};
 
-use lifecycle::doctor::DoctorFinding;
-use lifecycle::doctor::port_probe::{self, KUBELET, VXLAN};
+use host::doctor::DoctorFinding;
+use host::doctor::port_probe::{self, KUBELET, VXLAN};
 use serde::Serialize;
 
 use crate::hosts::clock::ClockOffset;
@@ -465,7 +465,7 @@ pub fn check_connectivity(
                 CONNECTIVITY_CHECK,
                 format!(
                     "all required ports on other hosts are reachable ({})",
-                    cluster::pluralize(reachable, "port")
+                    config::pluralize(reachable, "port")
                 ),
             ),
         )];
@@ -580,11 +580,11 @@ fn may_await_admission(from: &HostFindings, to: &HostFindings, port: HostPort) -
 
 #[cfg(test)]
 mod tests {
-    use cluster::{Vip, VrrpSettings};
-    use fleet::protocol::VrrpWire;
+    use config::{Vip, VrrpSettings};
+    use remote::protocol::VrrpWire;
 
     use super::*;
-    use lifecycle::doctor::DoctorVerdict;
+    use host::doctor::DoctorVerdict;
 
     fn vip() -> Vip {
         "10.0.0.10".parse().unwrap()
@@ -611,7 +611,7 @@ mod tests {
     /// that runs k3s. Otherwise, the host has not joined yet.
     fn host_findings(n: u8, role: Role, runs: bool) -> HostFindings {
         let examination = HostExamination {
-            findings: fleet::job::Payload::default(),
+            findings: remote::job::Payload::default(),
             member: runs.then(|| member(role)),
             cluster: runs.then(|| (api(), TcpPort::API)),
             networks: ["10.43.0.0/16", "10.42.0.0/16"]
@@ -883,7 +883,7 @@ mod tests {
         hosts[2].examination.cluster =
             Some((ApiAddress::Vip("10.0.0.99".parse().unwrap()), TcpPort::API));
         let slow = VrrpSettings {
-            advert_interval: cluster::AdvertInterval::SECOND,
+            advert_interval: config::AdvertInterval::SECOND,
             ..VrrpSettings::for_vip(vip().addr(), None, Vec::new()).unwrap()
         };
         hosts[3].examination.member.as_mut().unwrap().vrrp = Some(VrrpWire::from_settings(&slow));

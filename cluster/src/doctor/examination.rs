@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::TcpPort;
-use cluster::file::HostSpec;
-use engine::{Error, Result};
-use fleet::protocol::{self, FromNode, HostExamination, PortProbeResult, ToNode};
-use fleet::transport::SessionInput;
+use config::TcpPort;
+use config::file::HostSpec;
 use futures::future::join_all;
+use host::doctor::{DoctorFinding, DoctorVerdict, ExaminedHost, examine_host, port_probe};
 use k3s::K3sHost;
-use lifecycle::doctor::{DoctorFinding, DoctorVerdict, ExaminedHost, examine_host, port_probe};
+use remote::protocol::{self, FromNode, HostExamination, PortProbeResult, ToNode};
+use remote::transport::SessionInput;
+use system::{Error, Result};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::timeout;

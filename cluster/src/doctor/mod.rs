@@ -1,5 +1,5 @@
 //! Runs the doctor checks, and compares the results of several hosts. The checks for a single host
-//! are in `lifecycle::doctor`.
+//! are in `host::doctor`.
 
 pub mod cross_host;
 pub mod examination;

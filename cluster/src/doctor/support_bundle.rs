@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::Path;
 
-use engine::{Context as _, Error, Result};
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use host::job::host::CollectSupport;
+use host::support::{Redactor, SupportFiles, collect_support, yaml_as_json};
 use jiff::Timestamp;
-use lifecycle::job::host::CollectSupport;
-use lifecycle::support::{Redactor, SupportFiles, collect_support, yaml_as_json};
+use system::{Context as _, Error, Result};
 use tempfile::NamedTempFile;
 use tokio_util::sync::CancellationToken;
 
@@ -100,7 +100,7 @@ async fn collect_files(
 /// Adds the files of a host to the host's directory in the bundle. File names are sanitized, so
 /// that a host cannot write outside that directory.
 fn add_host(bundle: &mut BundleFiles, host: &str, files: SupportFiles) {
-    let mut summary = format!("{host}: {}", cluster::pluralize(files.len(), "file"));
+    let mut summary = format!("{host}: {}", config::pluralize(files.len(), "file"));
     if files.contains_key("missing.txt") {
         summary.push_str(" (incomplete, see missing.txt)");
     }

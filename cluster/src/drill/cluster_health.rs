@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use engine::{Error, Result};
-use fleet::drill::{ClusterSurvey, HostHealth};
 use k3s::Quorum;
+use remote::drill::{ClusterSurvey, HostHealth};
+use system::{Error, Result};
 
 /// The health of a server from the cluster config, as input for the check of whether a drill can
 /// inject a fault.

@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use cluster::Role;
-use cluster::file::HostSpec;
-use engine::{Error, EventReporter, Result, RunEvent};
-use fleet::drill::{
+use config::Role;
+use config::file::HostSpec;
+use host::drill::{LINK_DOWN_DURATION, MAX_FAULT_DURATION, VIP_POLL_INTERVAL};
+use remote::drill::{
     ApiRequestKind, DrillFault, DrillJob, DrillOrder, DrillReply, ParticipantInfo, ProbedService,
 };
-use fleet::protocol::{FromNode, ToNode};
-use fleet::transport::SessionInput;
-use lifecycle::drill::{LINK_DOWN_DURATION, MAX_FAULT_DURATION, VIP_POLL_INTERVAL};
+use remote::protocol::{FromNode, ToNode};
+use remote::transport::SessionInput;
+use system::{Error, EventReporter, Result, RunEvent};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};

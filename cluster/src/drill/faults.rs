@@ -1,7 +1,7 @@
 //! Selects the faults that a drill injects.
 
-use engine::{Error, Result};
-use fleet::drill::DrillFault;
+use remote::drill::DrillFault;
+use system::{Error, Result};
 
 /// The faults that are injected if `--faults` is not set. The default faults affect only processes,
 /// not the host itself.
@@ -34,7 +34,7 @@ pub fn select_faults(requested: &[DrillFault], has_vip: bool) -> Result<Vec<Dril
 #[cfg(test)]
 mod tests {
     use DrillFault::{FreezeK3s, KillK3s, Reboot, StopKeepalived};
-    use engine::ErrorKind;
+    use system::ErrorKind;
 
     use super::*;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use fleet::drill::DrillFault;
-use lifecycle::format_table;
+use host::format_table;
+use remote::drill::DrillFault;
 use serde::Serialize;
 
 use super::outage::OutageTime;

@@ -1,7 +1,5 @@
 //! Clients for a Kubernetes API server that is reachable only through SSH or through a proxy.
 
-use engine::{Error, Result};
-use fleet::ssh::SshTunnel;
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
@@ -10,6 +8,8 @@ use hyper_util::rt::TokioIo;
 use k3s::{ApiService, client_with_connector};
 use kube::Config;
 use kube::client::{ClientBuilder, ConfigExt as _};
+use remote::ssh::SshTunnel;
+use system::{Error, Result};
 use tower::BoxError;
 
 /// Creates a client like `ClientBuilder::try_from`, but connects through the SSH tunnel. TLS

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use cluster::{HostSpec, NodeName};
-use engine::{Error, ErrorReason, Result};
+use config::{HostSpec, NodeName};
+use host::job::cluster::ListNodes;
+use host::job::host::{GetHostInfo, HostInfo};
 use k3s::NodeInfo;
-use lifecycle::job::cluster::ListNodes;
-use lifecycle::job::host::{GetHostInfo, HostInfo};
+use system::{Error, ErrorReason, Result};
 use tokio::time::Instant;
 
 use crate::hosts::set::HostSet;

@@ -5,13 +5,13 @@ use std::collections::btree_map::Entry;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 
-use cluster::{HostOptions, HostSpec, K3sSource, K3sVersion, Role};
-use engine::Result;
-use fleet::apply::HostWork;
-use fleet::protocol::{ImageArchiveWire, SetupJob, WireSecret};
-use fleet::snapshot::ScheduleWire;
-use fleet::upload::{FileKind, LocalFile};
-use lifecycle::removal::node::RemovalOptions;
+use config::{HostOptions, HostSpec, K3sSource, K3sVersion, Role};
+use host::removal::node::RemovalOptions;
+use remote::apply::HostWork;
+use remote::protocol::{ImageArchiveWire, SetupJob, WireSecret};
+use remote::snapshot::ScheduleWire;
+use remote::upload::{FileKind, LocalFile};
+use system::Result;
 
 use crate::config::input::{into_invalid, read_secret};
 use crate::config::named_files::{combine_errors, read_registries};
@@ -233,7 +233,7 @@ impl Deployment {
     }
 
     /// Returns the remote path, checksum and suffix of an image archive after the upload.
-    fn sent_archive(&self, image: &cluster::ImageArchive) -> Option<ImageArchiveWire> {
+    fn sent_archive(&self, image: &config::ImageArchive) -> Option<ImageArchiveWire> {
         let file = self.files.get(&self.local_path(image.path()))?;
         Some(ImageArchiveWire {
             path: file.remote_path().into(),
@@ -256,7 +256,7 @@ impl Deployment {
     fn setup_job(&self, host: &HostSpec, plan: bool) -> Result<SetupJob> {
         Ok(SetupJob {
             plan,
-            build: lifecycle::version::Build::own().id.to_owned(),
+            build: host::version::Build::own().id.to_owned(),
             options: self.host_options(host),
             auth_pass: self.auth_pass.clone().filter(|_| host.role == Role::Server),
             unicast: self.cluster.unicast.clone(),

@@ -3,11 +3,11 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use cluster::file::SshSpec;
-use cluster::{HostSpec, Role};
-use engine::{Result, RunMode};
+use config::file::SshSpec;
+use config::{HostSpec, Role};
+use host::job::{InProcess, InProcessHost};
 use k3s::K3sHost;
-use lifecycle::job::{InProcess, InProcessHost};
+use system::{Result, RunMode};
 use tokio_util::sync::CancellationToken;
 
 use crate::console::{Console, ProgressOptions};

@@ -4,15 +4,15 @@ use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cluster::file::{ClusterSpec, HostSpec};
-use cluster::{AuthPass, HostOptions, JoinToken, K3sSource};
-use engine::{Error, Result, RunMode};
-use fleet::orchestrator::ListedHost;
-use fleet::protocol::WireSecret;
-use fleet::transport::JobTransport;
-use fleet::upload::LocalFile;
+use config::file::{ClusterSpec, HostSpec};
+use config::{AuthPass, HostOptions, JoinToken, K3sSource};
+use host::snapshot::store::OpenStore;
 use k3s::http_client::HttpProxy;
-use lifecycle::snapshot::store::OpenStore;
+use remote::orchestrator::ListedHost;
+use remote::protocol::WireSecret;
+use remote::transport::JobTransport;
+use remote::upload::LocalFile;
+use system::{Error, Result, RunMode};
 
 use crate::config::input::{load_cluster, read_secret, resolve_path};
 use crate::console::Console;
@@ -29,7 +29,7 @@ pub struct ConnectOptions {
     /// The connector for direct connections from the workstation to the Kubernetes API.
     pub connector: Arc<dyn k3s::Connector>,
     /// The machine on which the command runs.
-    pub workstation: engine::Machine,
+    pub workstation: system::Machine,
     /// The maximum number of hosts that are processed concurrently.
     pub parallel: usize,
     /// The mode of the command. A read-only command is a dry run, which leaves no files on the hosts.
@@ -57,7 +57,7 @@ pub struct RemoteHosts {
     /// The connector for direct connections from the workstation to the Kubernetes API.
     pub connector: Arc<dyn k3s::Connector>,
     /// The machine on which the command runs.
-    pub workstation: engine::Machine,
+    pub workstation: system::Machine,
     pub(super) auth_pass: Option<WireSecret>,
     runner: JobRunner,
 }

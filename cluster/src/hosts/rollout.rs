@@ -1,11 +1,11 @@
 //! Checks the identity of hosts before a command changes them, and reports rolling operations.
 
-use cluster::{HostSpec, NodeName, Role};
-use engine::{Error, ErrorReason, Result};
-use fleet::job::other_ca_error;
-use fleet::rolling::{Outcome, RollingHost, Rollout, Strategy};
-use lifecycle::job::host::{GetHostInfo, HostInfo};
+use config::{HostSpec, NodeName, Role};
+use host::job::host::{GetHostInfo, HostInfo};
+use remote::job::other_ca_error;
+use remote::rolling::{Outcome, RollingHost, Rollout, Strategy};
 use serde::Serialize;
+use system::{Error, ErrorReason, Result};
 
 use crate::hosts::cluster_nodes::list_nodes;
 use crate::hosts::runner::JobRunner;

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use cluster::{ApiHost, HostSpec};
-use engine::{Error, ErrorReason, EventReporter, Result, RunMode};
-use fleet::apply::HostActivity;
-use fleet::job::{ClusterIdentity, JobRequest, Payload};
-use fleet::protocol::{FromNode, ToNode};
-use fleet::ssh;
-use fleet::transport::{JobTransport, Session, SessionInput};
-use fleet::upload::LocalFile;
+use config::{ApiHost, HostSpec};
 use futures::future::{BoxFuture, join_all};
-use lifecycle::job::{Change, Job};
+use host::job::{Change, Job};
+use remote::apply::HostActivity;
+use remote::job::{ClusterIdentity, JobRequest, Payload};
+use remote::protocol::{FromNode, ToNode};
+use remote::ssh;
+use remote::transport::{JobTransport, Session, SessionInput};
+use remote::upload::LocalFile;
+use system::{Error, ErrorReason, EventReporter, Result, RunMode};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio_util::sync::CancellationToken;
 
@@ -137,7 +137,7 @@ impl JobRunner {
         });
         ssh::SshTarget {
             name: host.host.to_string(),
-            port: host.ssh.port.map(cluster::TcpPort::get),
+            port: host.ssh.port.map(config::TcpPort::get),
             user: host.ssh.user.as_ref().map(ToString::to_string),
             identity_files: files.map(|f| resolve_path(&self.directory, f)).collect(),
             jump: jump.unwrap_or_default(),
@@ -198,7 +198,7 @@ impl JobRunner {
             },
             dry_run,
             input,
-            forward_logs: fleet::session::shows_remote_logs(),
+            forward_logs: remote::session::shows_remote_logs(),
         }
     }
 

@@ -2,9 +2,9 @@
 
 use std::ops::Deref;
 
-use cluster::HostSpec;
-use engine::{Error, ErrorReason, EventReporter, Result};
-use lifecycle::job::{Change, Job};
+use config::HostSpec;
+use host::job::{Change, Job};
+use system::{Error, ErrorReason, EventReporter, Result};
 
 use crate::hosts::deployment::Deployment;
 use crate::hosts::local::LocalHost;

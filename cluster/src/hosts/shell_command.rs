@@ -1,10 +1,10 @@
 //! Runs a shell command on several hosts in parallel.
 
-use engine::{Error, Result};
-use fleet::remote_command::run_command_line;
-use fleet::ssh::CommandExit;
 use futures::{StreamExt as _, TryStreamExt as _};
+use remote::remote_command::run_command_line;
+use remote::ssh::CommandExit;
 use serde::Serialize;
+use system::{Error, Result};
 use tokio::sync::Semaphore;
 
 use crate::hosts::remote::RemoteHosts;
@@ -101,7 +101,7 @@ pub fn describe_host(host: &HostOutput) -> String {
 /// Formats a line with the numbers of hosts on which the command succeeded and failed.
 pub fn summary(hosts: &[HostOutput]) -> String {
     let succeeded = hosts.iter().filter(|h| h.exit_code == Some(0)).count();
-    let all = cluster::pluralize(hosts.len(), "host");
+    let all = config::pluralize(hosts.len(), "host");
     match hosts.len() - succeeded {
         0 => format!("{all}: {succeeded} succeeded"),
         failed => format!("{all}: {succeeded} succeeded, {failed} failed"),

@@ -5,9 +5,9 @@ use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cluster::{ApiHost, ClusterName};
+use config::{ApiHost, ClusterName};
 use derive_more::Display;
-use engine::{Error, Result};
+use system::{Error, Result};
 
 use super::document::{Entry, EntryBody, Format, Kubeconfig, find_entry, upsert_entry};
 

@@ -6,11 +6,11 @@
 
 use std::fmt;
 
-use engine::{Context as _, Error, Result};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value};
+use system::{Context as _, Error, Result};
 
 use super::syntax::{InvalidYaml, parse_yaml};
 

@@ -1,10 +1,10 @@
 //! Gets the admin kubeconfig from this server, or from the servers of a cluster config.
 
-use cluster::{ApiHost, HostSpec, Role};
-use engine::{Error, ErrorReason, Machine, Result};
-use fleet::protocol::KubeconfigResponse;
-use lifecycle::Membership;
-use lifecycle::job::cluster::GetKubeconfig;
+use config::{ApiHost, HostSpec, Role};
+use host::Membership;
+use host::job::cluster::GetKubeconfig;
+use remote::protocol::KubeconfigResponse;
+use system::{Error, ErrorReason, Machine, Result};
 
 use crate::hosts::remote::RemoteHosts;
 use crate::kubeconfig::admin::{AdminAccess, EntryName};

@@ -1,7 +1,7 @@
 //! Merges admin credentials into a kubeconfig that can contain other entries. This module performs
 //! no I/O.
 
-use engine::{Error, Result};
+use system::{Error, Result};
 
 use super::admin::AdminAccess;
 use super::document::{

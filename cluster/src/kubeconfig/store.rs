@@ -7,7 +7,7 @@ use std::os::unix::fs::{
 };
 use std::path::{Path, PathBuf};
 
-use engine::{Context as _, Error, FileState, FileSystem, Result};
+use system::{Context as _, Error, FileState, FileSystem, Result};
 
 use super::admin::AdminAccess;
 use super::merge::{MergeChange, MergeResult, merge_kubeconfig};

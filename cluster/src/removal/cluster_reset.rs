@@ -2,15 +2,15 @@
 
 use std::cell::RefCell;
 
-use cluster::Role;
-use engine::{Error, Result, UndoneChange};
-use fleet::apply::HostActivity;
-use fleet::orchestrator::HostOutcome;
-use fleet::rolling::{RollingHost as _, Strategy};
-use lifecycle::job::removal::{ListRunningServers, ResetHost};
-use lifecycle::removal::reset::ResetMode;
-use safety::removal::{ServerOrigin, check_server_origins};
+use config::Role;
+use host::job::removal::{ListRunningServers, ResetHost};
+use host::removal::reset::ResetMode;
+use k3s_safety::removal::{ServerOrigin, check_server_origins};
+use remote::apply::HostActivity;
+use remote::orchestrator::HostOutcome;
+use remote::rolling::{RollingHost as _, Strategy};
 use serde::Serialize;
+use system::{Error, Result, UndoneChange};
 
 use crate::console::ProgressOptions;
 use crate::hosts::remote::RemoteHosts;
@@ -134,5 +134,5 @@ async fn refuse_unlisted_servers(remote: &RemoteHosts, hosts: &[SurveyedHost<'_>
         })
     });
     let unmatched: Vec<&str> = running.iter().map(|(name, _)| name.as_str()).collect();
-    safety::removal::check_all_servers_listed(&unmatched, unreachable.len())
+    k3s_safety::removal::check_all_servers_listed(&unmatched, unreachable.len())
 }

@@ -7,10 +7,10 @@
 
 use std::cell::RefCell;
 
-use engine::{EventReporter, Result, RunEvent, StepOutcome};
-use fleet::orchestrator::Orchestrator;
-use lifecycle::job::removal::RemoveNode;
-use lifecycle::removal::node::{RemovalOptions, RemovalPart};
+use host::job::removal::RemoveNode;
+use host::removal::node::{RemovalOptions, RemovalPart};
+use remote::orchestrator::Orchestrator;
+use system::{EventReporter, Result, RunEvent, StepOutcome};
 use tokio::time::Instant;
 
 use crate::console::{HostProgress, relay_events};

@@ -1,8 +1,8 @@
 //! Finds the host that a user wants to remove, and checks whether the host is reachable.
 
-use cluster::{HostSpec, Role};
-use engine::{Error, Result};
-use lifecycle::job::host::GetHostInfo;
+use config::{HostSpec, Role};
+use host::job::host::GetHostInfo;
+use system::{Error, Result};
 
 use crate::hosts::rollout::SurveyedHost;
 use crate::hosts::set::HostSet;

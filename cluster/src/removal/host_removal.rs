@@ -1,12 +1,12 @@
 //! Removal of a host from the cluster, for `remove`, `apply --prune` and `replace`.
 
-use cluster::{HostSpec, Role};
-use engine::{Error, ErrorReason, EventReporter, Result, UndoOutcome, UndoneChange};
-use lifecycle::job::cluster::ListNodes;
-use lifecycle::job::host::HostInfo;
-use lifecycle::job::removal::{LeaveCluster, RemoveNode, ResetHost};
-use lifecycle::removal::node::{NodeRemoval, RemovalOptions, RemovalPart};
-use lifecycle::removal::reset::ResetMode;
+use config::{HostSpec, Role};
+use host::job::cluster::ListNodes;
+use host::job::host::HostInfo;
+use host::job::removal::{LeaveCluster, RemoveNode, ResetHost};
+use host::removal::node::{NodeRemoval, RemovalOptions, RemovalPart};
+use host::removal::reset::ResetMode;
+use system::{Error, ErrorReason, EventReporter, Result, UndoOutcome, UndoneChange};
 
 use crate::hosts::cluster_nodes::identify_host;
 use crate::hosts::remote::UNREACHABLE_HINT;
@@ -31,7 +31,7 @@ pub struct DepartingHost {
 /// again.
 ///
 /// # Errors
-/// Fails if `lifecycle::removal::node::remove_node` fails, or if no other server is reachable.
+/// Fails if `host::removal::node::remove_node` fails, or if no other server is reachable.
 /// Refuses if the host belongs to another cluster, or if the host is an agent node without a Node
 /// object.
 pub async fn remove_host(
@@ -185,7 +185,7 @@ fn node_identifiers(identifiers: &[String], host: &HostInfo) -> Result<Vec<Strin
     };
 
     if let Some(current) = &host.node {
-        safety::identity::check_node_name(member.node.as_ref(), current)?;
+        k3s_safety::identity::check_node_name(member.node.as_ref(), current)?;
     }
     // etcd also identifies a member by its address.
     let address = (member.role == Role::Server).then(|| member.address.to_string());
@@ -233,7 +233,7 @@ async fn find_other_server<'a>(hosts: &'a dyn HostSet, name: &str) -> Result<&'a
 
 #[cfg(test)]
 mod tests {
-    use lifecycle::job::host::MemberInfo;
+    use host::job::host::MemberInfo;
 
     use super::*;
 

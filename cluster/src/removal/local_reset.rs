@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use cluster::Role;
-use engine::{EventReporter, Host, Result, UndoneChange};
-use lifecycle::Membership;
-use lifecycle::job::removal::{LeaveCluster, ResetHost};
-use lifecycle::removal::node::RemovalOptions;
-use lifecycle::removal::reset::{ResetMode, check_departure, describe_change, has_rejoined};
+use config::Role;
+use host::Membership;
+use host::job::removal::{LeaveCluster, ResetHost};
+use host::removal::node::RemovalOptions;
+use host::removal::reset::{ResetMode, check_departure, describe_change, has_rejoined};
+use system::{EventReporter, Host, Result, UndoneChange};
 
 use crate::hosts::local::LocalHost;
 use crate::hosts::prompt_target;
@@ -72,7 +72,7 @@ fn confirm_reset(local: &LocalHost, host: &Host, removed: bool) -> Result<()> {
     };
     let mut text = format!(
         "This {effect} and reverts {}:\n",
-        cluster::pluralize(entries.len(), "change")
+        config::pluralize(entries.len(), "change")
     );
 
     for entry in entries.iter().rev() {

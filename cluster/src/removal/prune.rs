@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use cluster::{HostSpec, NodeName, Role, SshHost};
-use engine::{Error, EventReporter, Result, StateChange, StepOutcome};
-use fleet::apply::HostActivity;
-use fleet::orchestrator::{HostId, HostOutcome, ListedHost, Orchestrator};
-use fleet::protocol::ClusterNode;
+use config::{HostSpec, NodeName, Role, SshHost};
+use host::job::removal::ForecastRemovals;
+use host::removal::node::RemovalOptions;
 use k3s::NodeInfo;
-use lifecycle::job::removal::ForecastRemovals;
-use lifecycle::removal::node::RemovalOptions;
+use remote::apply::HostActivity;
+use remote::orchestrator::{HostId, HostOutcome, ListedHost, Orchestrator};
+use remote::protocol::ClusterNode;
+use system::{Error, EventReporter, Result, StateChange, StepOutcome};
 use tokio::time::Instant;
 
 use crate::console::{HostProgress, relay_events};

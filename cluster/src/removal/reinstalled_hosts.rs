@@ -6,11 +6,11 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use cluster::Role;
-use engine::{Error, EventReporter, Result, RunEvent, StateChange, StepOutcome};
-use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
-use lifecycle::job::removal::{ListLocalVolumes, RemoveNode};
-use lifecycle::removal::node::RemovalPart;
+use config::Role;
+use host::job::removal::{ListLocalVolumes, RemoveNode};
+use host::removal::node::RemovalPart;
+use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
+use system::{Error, EventReporter, Result, RunEvent, StateChange, StepOutcome};
 use tokio::time::Instant;
 
 use crate::console::{HostProgress, relay_events};
@@ -258,6 +258,6 @@ mod tests {
         };
         node(true).check_owner().unwrap();
         let error = node(false).check_owner().unwrap_err();
-        assert_eq!(error.kind, engine::ErrorKind::Refused);
+        assert_eq!(error.kind, system::ErrorKind::Refused);
     }
 }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use cluster::{HostSpec, Role, SshHost};
-use engine::{Error, Result, RunMode};
+use config::{HostSpec, Role, SshHost};
+use host::job::host::HostInfo;
+use host::removal::node::RemovalOptions;
 use k3s::NodeInfo;
-use lifecycle::job::host::HostInfo;
-use lifecycle::removal::node::RemovalOptions;
+use system::{Error, Result, RunMode};
 
 use crate::apply::setup::{preview_setup, set_up_hosts};
 use crate::config::input::read_file;

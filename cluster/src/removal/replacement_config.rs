@@ -3,8 +3,8 @@
 use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 
-use cluster::{ClusterSpec, HostSpec, SshHost};
-use engine::{Context as _, Error, FileSystem, Result};
+use config::{ClusterSpec, HostSpec, SshHost};
+use system::{Context as _, Error, FileSystem, Result};
 
 use crate::config::input::{invalid_file, read_file};
 

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use cluster::{JoinToken, NodeName, Role};
-use engine::{Error, ErrorReason, Result};
-use fleet::protocol::WireSecret;
-use fleet::rolling::{self, Outcome, RollingHost as _, Strategy};
-use lifecycle::job::Change;
-use lifecycle::job::snapshot::{
+use config::{JoinToken, NodeName, Role};
+use host::job::Change;
+use host::job::snapshot::{
     DeleteNodePassword, ExamineRestore, FinishRestore, RejoinCluster, RestoreSnapshot,
     StopForRestore,
 };
+use remote::protocol::WireSecret;
+use remote::rolling::{self, Outcome, RollingHost as _, Strategy};
+use system::{Error, ErrorReason, Result};
 
 use crate::hosts::rollout::{RESUME_HINT, SurveyedHost, common_ca};
 use crate::hosts::set::HostSet;
@@ -305,7 +305,7 @@ impl<'a> ClusterRestore<'a> {
 /// Checks that the only host of a local run is a server that has the snapshot.
 fn check_local(host: &RestoreCandidate, snapshot: &str) -> Result<()> {
     let state = host.state.as_ref().map_err(Error::clone)?;
-    lifecycle::snapshot::require_server(state.role)?;
+    host::snapshot::require_server(state.role)?;
 
     match state.found {
         Some(_) => Ok(()),

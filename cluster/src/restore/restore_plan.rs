@@ -3,12 +3,12 @@
 
 use std::fmt;
 
-use cluster::{NodeName, Role};
-use engine::{Error, ErrorReason, Result};
+use config::{NodeName, Role};
+use host::snapshot::{FoundSnapshot, RestoreState};
 use jiff::Timestamp;
 use k3s::Quorum;
 use k3s::restore::RestoreStage;
-use lifecycle::snapshot::{FoundSnapshot, RestoreState};
+use system::{Error, ErrorReason, Result};
 
 use crate::hosts::remote::UNREACHABLE_HINT;
 
@@ -285,7 +285,7 @@ pub fn check_origin(state: &RestoreState, found: &FoundSnapshot) -> Result<()> {
 pub fn describe_loss(created: Timestamp, now: Timestamp) -> impl fmt::Display {
     let minutes = now.duration_since(created).as_mins();
     let ago = match minutes {
-        0..=119 => cluster::pluralize(minutes, "minute"),
+        0..=119 => config::pluralize(minutes, "minute"),
         120..=2879 => format!("{} hours", minutes / 60),
         _ => format!("{} days", minutes / 1440),
     };
@@ -297,9 +297,9 @@ pub fn describe_loss(created: Timestamp, now: Timestamp) -> impl fmt::Display {
 
 #[cfg(test)]
 mod tests {
+    use host::snapshot::MatchingToken;
     use k3s::EtcdSnapshot;
     use k3s::restore::RestoreMarker;
-    use lifecycle::snapshot::MatchingToken;
 
     use super::*;
 
@@ -328,7 +328,7 @@ mod tests {
             role,
             running: role.is_some(),
             quorum: None,
-            others: safety::restore::OtherMembers::Stopped,
+            others: k3s_safety::restore::OtherMembers::Stopped,
             marker: None,
             found: None,
             fixed_settings: Vec::new(),
@@ -365,7 +365,7 @@ mod tests {
         snapshot.check_settings(&server).unwrap();
         snapshot.changed_settings.push(k3s::KeptSetting::Token);
         let error = snapshot.check_settings(&server).unwrap_err();
-        assert_eq!(error.kind, engine::ErrorKind::Refused);
+        assert_eq!(error.kind, system::ErrorKind::Refused);
     }
 
     fn state_mut(candidate: &mut RestoreCandidate) -> &mut RestoreState {
@@ -399,7 +399,7 @@ mod tests {
         assert_eq!(
             (e.kind, e.message.as_str()),
             (
-                engine::ErrorKind::Refused,
+                system::ErrorKind::Refused,
                 "server h3 is unreachable and might still run the old cluster: no route"
             )
         );
@@ -441,7 +441,7 @@ mod tests {
         let e = RestorePlan::of(&all, "s", &[]).unwrap_err();
         assert_eq!(
             (e.kind, e.message.as_str()),
-            (engine::ErrorKind::Invalid, "h2: it is damaged")
+            (system::ErrorKind::Invalid, "h2: it is damaged")
         );
         state_mut(&mut all[1]).found = Some(FoundSnapshot {
             token: MatchingToken::None,
@@ -449,7 +449,7 @@ mod tests {
             ..found()
         });
         let e = RestorePlan::of(&all, "s", &[]).unwrap_err();
-        assert_eq!(e.kind, engine::ErrorKind::Refused);
+        assert_eq!(e.kind, system::ErrorKind::Refused);
         insta::assert_snapshot!(e.hint.unwrap(), @"pass --identity FILE to decrypt the server token that is stored with the snapshot, or pass the server token directly with --token-file FILE");
     }
 
@@ -506,7 +506,7 @@ mod tests {
             ..found()
         };
         let error = check_origin(&server, &other).unwrap_err();
-        assert_eq!(error.kind, engine::ErrorKind::Refused);
+        assert_eq!(error.kind, system::ErrorKind::Refused);
         let snapshot = other.snapshot.path.clone();
         server.marker = Some(marker_at(RestoreStage::Restoring { snapshot }));
         check_origin(&server, &other).unwrap();
@@ -536,7 +536,7 @@ mod tests {
         state_mut(&mut all[0]).role = None;
 
         let error = RestorePlan::of(&all, "s", &[]).unwrap_err();
-        assert_eq!(error.kind, engine::ErrorKind::Refused);
+        assert_eq!(error.kind, system::ErrorKind::Refused);
     }
 
     #[test]

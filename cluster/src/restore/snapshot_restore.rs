@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use cluster::file::HostSpec;
-use cluster::{JoinToken, NodeName};
-use engine::{Context as _, Error, Result};
-use fleet::protocol::WireSecret;
-use fleet::upload::{FileKind, LocalFile};
+use config::file::HostSpec;
+use config::{JoinToken, NodeName};
+use host::age;
+use host::snapshot::FoundSnapshot;
+use host::snapshot::store::StoredName;
 use jiff::Timestamp;
-use lifecycle::age;
-use lifecycle::snapshot::FoundSnapshot;
-use lifecycle::snapshot::store::StoredName;
-use safety::restore::OtherMembers;
+use k3s_safety::restore::OtherMembers;
+use remote::protocol::WireSecret;
+use remote::upload::{FileKind, LocalFile};
+use system::{Context as _, Error, Result};
 
 use crate::apply::setup::set_up_hosts;
 use crate::config::input::read_secret;

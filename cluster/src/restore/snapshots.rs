@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use cluster::AgeRecipient;
-use cluster::file::HostSpec;
-use engine::{Error, Result};
+use config::AgeRecipient;
+use config::file::HostSpec;
+use host::job::snapshot::{BackUp, ListSnapshots, SaveSnapshot};
+use host::snapshot::{BackupReport, ListedSnapshot, TokenStorage};
 use k3s::EtcdSnapshot;
-use lifecycle::job::snapshot::{BackUp, ListSnapshots, SaveSnapshot};
-use lifecycle::snapshot::{BackupReport, ListedSnapshot, TokenStorage};
 use serde::Serialize;
+use system::{Error, Result};
 
 use crate::config::input::read_secret;
 use crate::hosts::remote::RemoteHosts;
@@ -124,7 +124,7 @@ pub async fn run_backup(hosts: &dyn HostSet, job: BackUp) -> Result<Option<Backu
             hosts.console.notice(&earlier.chain());
         }
         match hosts.change(server, &job).await {
-            Err(e) if e.kind == engine::ErrorKind::Failed => {
+            Err(e) if e.kind == system::ErrorKind::Failed => {
                 failure = Some(hosts.on_host(server, e));
             }
             result => return result.map(Option::flatten),

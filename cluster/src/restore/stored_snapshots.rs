@@ -1,9 +1,9 @@
 //! Lists and downloads the snapshots in the backup locations of cluster.yaml.
 
-use engine::Result;
-use lifecycle::age::AgeIdentity;
-use lifecycle::snapshot::OpenedSnapshot;
-use lifecycle::snapshot::store::{OpenStore, StoredName, StoredSnapshot, fetch_snapshot};
+use host::age::AgeIdentity;
+use host::snapshot::OpenedSnapshot;
+use host::snapshot::store::{OpenStore, StoredName, StoredSnapshot, fetch_snapshot};
+use system::Result;
 
 use crate::hosts::remote::RemoteHosts;
 

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use cluster::Role;
-use engine::{Error, Result};
-use fleet::rolling::{Outcome, RollingHost as _, Strategy};
+use config::Role;
 use futures::future::join_all;
-use jiff::Timestamp;
-use lifecycle::job::secrets::{
+use host::job::secrets::{
     CertificateState, CertificateSurvey, RenewCertificates, SurveyCertificates,
 };
-use lifecycle::restart::RestartK3s;
+use host::restart::RestartK3s;
+use jiff::Timestamp;
+use remote::rolling::{Outcome, RollingHost as _, Strategy};
 use serde::Serialize;
+use system::{Error, Result};
 
 use crate::hosts::rollout::{HostResult, SurveyedHost};
 use crate::hosts::set::HostSet;
@@ -283,7 +283,7 @@ mod tests {
     fn an_outage_restart_requires_most_servers() {
         check_majority(2, 3).unwrap();
         let error = check_majority(1, 3).unwrap_err();
-        assert_eq!(error.kind, engine::ErrorKind::Refused);
+        assert_eq!(error.kind, system::ErrorKind::Refused);
         assert!(check_majority(1, 2).is_err());
     }
 }

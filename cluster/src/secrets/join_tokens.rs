@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use cluster::{JoinCredentials, Role};
-use engine::{EventReporter, Result};
-use lifecycle::job::secrets::CreateJoinToken;
+use config::{JoinCredentials, Role};
+use host::job::secrets::CreateJoinToken;
+use system::{EventReporter, Result};
 
 use crate::hosts::set::HostSet;
 

@@ -1,14 +1,14 @@
 //! Applies `secretsEncryption: true` to a cluster that runs without Secrets encryption. All servers
 //! receive a key and restart one at a time. The servers then start to encrypt.
 
-use engine::{Error, Result, StateChange, StepOutcome};
-use fleet::orchestrator::{HostId, HostOutcome, Orchestrator};
-use fleet::protocol::WireSecret;
-use fleet::rolling::{self, RollingHost as _, Strategy};
+use host::job::secrets::{ChangeEncryption, SurveyEncryption};
+use host::restart::RestartK3s;
+use host::secrets::encryption::EncryptionSurvey;
 use k3s::SecretsEncryption;
-use lifecycle::job::secrets::{ChangeEncryption, SurveyEncryption};
-use lifecycle::restart::RestartK3s;
-use lifecycle::secrets::encryption::EncryptionSurvey;
+use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
+use remote::protocol::WireSecret;
+use remote::rolling::{self, RollingHost as _, Strategy};
+use system::{Error, Result, StateChange, StepOutcome};
 use tokio::time::Instant;
 
 use crate::console::HostProgress;

@@ -1,14 +1,14 @@
 //! Rotates the server token and the agent token.
 
-use cluster::{AgeRecipient, HostSpec, JoinCredentials, Role};
-use engine::{Error, ErrorKind, Result};
-use fleet::protocol::WireSecret;
-use fleet::rolling::{Outcome, RollingHost as _, Strategy};
-use lifecycle::job::secrets::{
+use config::{AgeRecipient, HostSpec, JoinCredentials, Role};
+use host::job::secrets::{
     AdoptTokens, BeginRotation, CreateJoinToken, FinishRotation, RevokeJoinTokens, SurveyTokens,
 };
-use lifecycle::restart::RestartK3s;
+use host::restart::RestartK3s;
+use remote::protocol::WireSecret;
+use remote::rolling::{Outcome, RollingHost as _, Strategy};
 use serde::Serialize;
+use system::{Error, ErrorKind, Result};
 use tokio::sync::OnceCell;
 
 use crate::hosts::rollout::{

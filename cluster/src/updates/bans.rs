@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use cluster::json::{spec_of, status_of};
-use engine::{Error, Result};
+use config::json::{spec_of, status_of};
+use host::format_table;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use lifecycle::format_table;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use updates::edit::ManagerEdit;
-use updates::{BanLists, BannedPackages, UpdateItem, ban_notes, suggest_item, time_format};
+use system::{Error, Result};
+use updates_api::edit::ManagerEdit;
+use updates_api::{BanLists, BannedPackages, UpdateItem, ban_notes, suggest_item, time_format};
 
 use super::client::UpdateObjects;
 use super::edits::patch_manager;
@@ -26,7 +26,7 @@ pub async fn ban(objects: &UpdateObjects, items: &[String], report: impl Fn(&str
     // The node on which a version failed may no longer list the version.
     let StatusFields { canary, .. } = status_of(&objects.read_manager_json().await?);
     let stopped = canary.stopped.iter().flat_map(|stop| &stop.versions);
-    available.extend(stopped.filter_map(updates::api::Version::to_item));
+    available.extend(stopped.filter_map(updates_api::api::Version::to_item));
 
     let banned = banned_items(objects).await?;
     let edits = items
@@ -128,7 +128,7 @@ fn ban_row(kind: &str, text: &str, note: Option<&BanNote>, zone: &TimeZone) -> V
 }
 
 fn parse_item(text: &str, known: &[UpdateItem]) -> Result<UpdateItem> {
-    text.parse().map_err(|e: cluster::InvalidInput| {
+    text.parse().map_err(|e: config::InvalidInput| {
         let error = Error::from(e);
         match suggest_item(text, known) {
             Some(near) => error.hint(format!("did you mean {near}?")),
@@ -175,7 +175,7 @@ fn ban_covers(ban: &UpdateItem, known: &UpdateItem) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use updates::names::BANS_ANNOTATION;
+    use updates_api::names::BANS_ANNOTATION;
 
     use super::*;
     use serde_json::json;

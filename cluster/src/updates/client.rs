@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use engine::{Context as _, Error, ErrorReason, Result};
-use fleet::ssh::{self, SshTunnel};
+use host::Membership;
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
 use k3s::ApiService;
@@ -17,12 +16,13 @@ use kube::client::{Body, ClientBuilder};
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::error::DiscoveryError;
 use kube::{Client, Config, ResourceExt as _, discovery};
-use lifecycle::Membership;
+use remote::ssh::{self, SshTunnel};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use system::{Context as _, Error, ErrorReason, Result};
 use tower::buffer::BufferLayer;
 use tower::retry::RetryLayer;
-use updates::names::{FIELD_MANAGER, GROUP, INSTANCE, NAMESPACE};
+use updates_api::names::{FIELD_MANAGER, GROUP, INSTANCE, NAMESPACE};
 
 use crate::hosts::api_tunnel::{ApiProxy, tunnelled_client};
 use crate::hosts::remote::RemoteHosts;
@@ -220,7 +220,7 @@ impl ApiRoute {
     pub fn external_url(&self, targets_this_host: bool) -> Result<String> {
         let is_local = targets_this_host || is_loopback(&self.config.cluster_url);
         let membership = if is_local {
-            Membership::load(&engine::Machine::local())?
+            Membership::load(&system::Machine::local())?
         } else {
             None
         };
@@ -452,7 +452,7 @@ impl UpdateObjects {
 /// # Errors
 /// Fails if the object cannot be serialized as JSON.
 pub(super) fn object_json(object: &DynamicObject) -> Result<Value> {
-    engine::Context::context(
+    system::Context::context(
         serde_json::to_value(object),
         "cannot serialize the object as JSON",
     )
@@ -524,7 +524,7 @@ mod tests {
             (&paths[..2], None),
         ] {
             let route = ApiRoute::from_kubeconfigs(paths, context).await;
-            assert_eq!(route.err().unwrap().kind, engine::ErrorKind::Invalid);
+            assert_eq!(route.err().unwrap().kind, system::ErrorKind::Invalid);
         }
     }
 
@@ -603,7 +603,7 @@ mod tests {
             .await
             .err()
             .unwrap();
-        assert_eq!(error.kind, engine::ErrorKind::Invalid);
+        assert_eq!(error.kind, system::ErrorKind::Invalid);
         assert!(!error.chain().contains("secret"));
     }
 

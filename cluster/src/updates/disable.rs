@@ -1,9 +1,9 @@
 //! Uninstalls the operator from a cluster.
 
-use engine::{EventReporter, Result};
-use fleet::rolling::{self, RollingHost as _, Strategy};
-use lifecycle::job::operator::{DisableUpdates, ReleaseHost};
-use lifecycle::operator_install::DisableResult;
+use host::job::operator::{DisableUpdates, ReleaseHost};
+use host::operator_install::DisableResult;
+use remote::rolling::{self, RollingHost as _, Strategy};
+use system::{EventReporter, Result};
 
 use crate::hosts::rollout::SurveyedHost;
 use crate::hosts::set::HostSet;

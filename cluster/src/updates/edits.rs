@@ -1,9 +1,9 @@
 //! Applies edits to the `UpdateManager` and to node labels without overwriting concurrent changes.
 
-use cluster::json::spec_of;
-use engine::{Error, Result};
+use config::json::spec_of;
 use serde_json::Value;
-use updates::edit::{EditRefusal, ManagerEdit, NodeEdit, apply_edits, edit_labels};
+use system::{Error, Result};
+use updates_api::edit::{EditRefusal, ManagerEdit, NodeEdit, apply_edits, edit_labels};
 
 use super::client::{UpdateObjects, object_json};
 
@@ -32,7 +32,7 @@ pub async fn patch_manager(
         };
 
         if let Some(after) = objects
-            .patch(&objects.managers, updates::names::INSTANCE, patch)
+            .patch(&objects.managers, updates_api::names::INSTANCE, patch)
             .await?
         {
             report_changes(objects, &edited.messages, &report);
@@ -106,11 +106,11 @@ fn refusal_error(refusal: EditRefusal) -> Error {
 /// Returns the error for an unknown node name. The hint suggests the most similar name in `known`,
 /// or lists the known names.
 pub(super) fn no_such_node(name: &str, known: &[&str]) -> Error {
-    let hint = match cluster::nearest_word(name, known.iter().copied()) {
+    let hint = match config::nearest_word(name, known.iter().copied()) {
         Some(near) => format!("did you mean {near}?"),
         None => format!(
             "specify one of these nodes: {}",
-            cluster::shorten_list(known, MAX_NODES_IN_HINT, ", ")
+            config::shorten_list(known, MAX_NODES_IN_HINT, ", ")
         ),
     };
     Error::invalid(format!("node {name} not found")).hint(hint)
@@ -213,7 +213,7 @@ mod tests {
 
         let add = ManagerEdit::AddWindow(serde_json::from_value(window("0 0 * * *")).unwrap());
         let remove = ManagerEdit::RemoveWindow {
-            selector: updates::edit::WindowSelector {
+            selector: updates_api::edit::WindowSelector {
                 schedule: "0 1 * * *".parse().unwrap(),
                 duration: None,
                 time_zone: None,

@@ -1,8 +1,8 @@
 //! Prepares the installation of the operator, and describes the result.
 
-use engine::{EventReporter, Result};
-use lifecycle::job::operator::PreviewUpdates;
-use lifecycle::operator_install::{EnablePreview, EnableRequest, EnableResult};
+use host::job::operator::PreviewUpdates;
+use host::operator_install::{EnablePreview, EnableRequest, EnableResult};
+use system::{EventReporter, Result};
 
 use crate::apply::operator_setup::preview_takeovers;
 use crate::config::updates_config::schedule_warnings;
@@ -72,11 +72,11 @@ pub fn summary(done: &EnableResult, verbose: bool) -> String {
     lines.push(match done.changed.len() {
         0 => format!(
             "Smart updates are already enabled: {} unchanged.\n{nodes}.",
-            cluster::pluralize(done.unchanged, "object")
+            config::pluralize(done.unchanged, "object")
         ),
         n => format!(
             "Smart updates are enabled: {} applied, {} unchanged.\nJob {} is complete. {nodes}.",
-            cluster::pluralize(n, "object"),
+            config::pluralize(n, "object"),
             done.unchanged,
             done.job
         ),

@@ -1,9 +1,9 @@
 //! Formats the rollout status of node groups and upstream clusters.
 
+use host::format_table;
 use jiff::Zoned;
-use lifecycle::format_table;
-use updates::api::GroupStatus;
-use updates::time_format;
+use updates_api::api::GroupStatus;
+use updates_api::time_format;
 
 use super::spec_fields::{GroupEntry, SpecFields};
 use super::status_fields::NodeEntry;

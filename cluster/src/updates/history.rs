@@ -2,12 +2,12 @@
 
 use std::cmp::Reverse;
 
+use host::format_table;
 use jiff::tz::TimeZone;
-use lifecycle::format_table;
 use serde::Serialize;
-use update_agent::UpdateRecord;
-use updates::api::RollbackOutcome;
-use updates::{PackageName, time_format};
+use updates_agent::UpdateRecord;
+use updates_api::api::RollbackOutcome;
+use updates_api::{PackageName, time_format};
 
 use super::audit::NodeRecords;
 

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cluster::json::{metadata_of, status_of};
-use engine::{Error, Result};
+use config::json::{metadata_of, status_of};
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use updates::UpdateStage;
-use updates::api::Reason;
-use updates::forecast::SimulateUpdates;
-use updates::names::{CHECK_ANNOTATION, INSTANCE, POLICY_LABEL, RUN_ANNOTATION};
+use system::{Error, Result};
+use updates_api::UpdateStage;
+use updates_api::api::Reason;
+use updates_api::forecast::SimulateUpdates;
+use updates_api::names::{CHECK_ANNOTATION, INSTANCE, POLICY_LABEL, RUN_ANNOTATION};
 
 use super::client::{UpdateObjects, missing_manager};
 use super::edits::no_such_node;

@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use engine::{Error, Result};
 use jiff::Timestamp;
 use kube::ResourceExt as _;
 use serde::Serialize;
 use serde_json::json;
+use system::{Error, Result};
 use tokio_util::sync::CancellationToken;
-use updates::NodeRequest;
-use updates::api::{NodeUpdate, Phase, RollbackOutcome, UpdateRun, UpdateTransaction};
-use updates::names::REQUEST_ANNOTATION;
+use updates_api::NodeRequest;
+use updates_api::api::{NodeUpdate, Phase, RollbackOutcome, UpdateRun, UpdateTransaction};
+use updates_api::names::REQUEST_ANNOTATION;
 
 use super::client::UpdateObjects;
 use super::edits::no_such_node;

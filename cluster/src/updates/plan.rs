@@ -5,21 +5,21 @@ mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::Role;
-use engine::{Context as _, Error, Result};
+use config::Role;
+use host::format_table;
 use jiff::{Timestamp, Zoned};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::api::ListParams;
-use lifecycle::format_table;
 use serde::{Deserialize as _, Serialize};
 use sha2::{Digest as _, Sha256};
-use updates::api::{Approval, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
-use updates::edit::ManagerEdit;
-use updates::forecast::{
+use system::{Context as _, Error, Result};
+use updates_api::api::{Approval, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
+use updates_api::edit::ManagerEdit;
+use updates_api::forecast::{
     CurrentFixes, PlannedReboot, PlannedUpdate, SimulateUpdates, SimulatedNode, UpdateForecast,
 };
-use updates::{
+use updates_api::{
     BootId, FixReport, MaintenanceWindow, NodeCordon, PublicationDates, UpdateItem, UpdateSlot,
     names, time_format, window_at,
 };

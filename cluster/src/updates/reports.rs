@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use kube::api::{DynamicObject, ObjectMeta};
 use serde::{Deserialize, Deserializer};
-use updates::api::{
+use updates_api::api::{
     BlockedUpdate, BootStatus, RebootNeed, Rollback, Trial, Tristate, UpdateListing,
 };
-use updates::{PackageName, UpdateItem};
+use updates_api::{PackageName, UpdateItem};
 
 /// The last report of a node's update agent, combined with the controller's state for the node.
 #[derive(Debug, Clone, PartialEq)]

@@ -1,9 +1,9 @@
 //! Releases the versions that a failed update has stopped.
 
-use cluster::json::status_of;
-use engine::Result;
+use config::json::status_of;
 use serde_json::json;
-use updates::names::{INSTANCE, RETRY_ANNOTATION};
+use system::Result;
+use updates_api::names::{INSTANCE, RETRY_ANNOTATION};
 
 use super::client::{UpdateObjects, missing_manager};
 use super::status_fields::StatusFields;

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret, ServiceAccount};
 use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef, Subject};
@@ -14,7 +13,8 @@ use kube::{Client, Resource, ResourceExt as _};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use updates::names::{FIELD_MANAGER, INSTANCE, NAMESPACE, ROLLOUT_CONFIG_MAP};
+use system::{Context as _, Error, Result};
+use updates_api::names::{FIELD_MANAGER, INSTANCE, NAMESPACE, ROLLOUT_CONFIG_MAP};
 
 use super::client::{UpdateObjects, api_error};
 

@@ -3,11 +3,11 @@
 //! The spec can be invalid, so a missing or invalid field has its default value instead of causing
 //! an error.
 
-use cluster::json::{lenient, lenient_list};
+use config::json::{lenient, lenient_list};
 use jiff::Timestamp;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use updates::Blackout;
+use updates_api::Blackout;
 
 /// The suspension, the maintenance windows and the node groups of an `UpdateManager`.
 #[derive(Default, Deserialize)]

@@ -5,15 +5,15 @@ mod notification;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::Result;
 use futures::stream::{BoxStream, StreamExt as _, pending};
 use kube::ResourceExt as _;
 use kube::api::{Api, DynamicObject};
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{self, Event, watcher};
 use serde_json::Value;
+use system::Result;
 use tokio_util::sync::CancellationToken;
-use updates::names::INSTANCE;
+use updates_api::names::INSTANCE;
 
 pub use self::notification::test_notification;
 use super::client::{UpdateObjects, missing_manager, object_json};

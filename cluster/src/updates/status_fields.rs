@@ -3,11 +3,11 @@
 //! A third-party operator or a later version of smartup can write the status, so a missing or
 //! invalid field becomes `None` instead of an error.
 
-use cluster::json::{lenient, lenient_list, read_or_default};
+use config::json::{lenient, lenient_list, read_or_default};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use updates::api::{CanaryStatus, GroupStatus, ItemsStatus, NotificationTest};
+use updates_api::api::{CanaryStatus, GroupStatus, ItemsStatus, NotificationTest};
 
 /// The lists in the status of an `UpdateManager`.
 #[derive(Default, Deserialize)]

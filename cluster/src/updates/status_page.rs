@@ -5,7 +5,6 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result};
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
@@ -14,10 +13,11 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, Client};
-use maintenance::{LEASE, STATUS_PAGE_PORT};
+use system::{Context as _, Error, Result};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
-use updates::names::NAMESPACE;
+use updates_api::names::NAMESPACE;
+use updates_health::{LEASE, STATUS_PAGE_PORT};
 
 use super::client::api_error;
 
@@ -62,7 +62,7 @@ impl PageProxy {
         let proxy = Self {
             leases: Api::namespaced(client.clone(), NAMESPACE),
             pods: Api::namespaced(client, NAMESPACE),
-            prefix: format!("/{}/", engine::encode_hex(&random)),
+            prefix: format!("/{}/", system::encode_hex(&random)),
         };
         // Fetch a file now, so that errors appear in the terminal instead of the browser.
         proxy.fetch(&http::Method::GET, "/page.css").await?;

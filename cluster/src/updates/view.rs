@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use cluster::json::{spec_of, status_of};
+use config::json::{spec_of, status_of};
+use host::format_table;
 use jiff::Zoned;
-use lifecycle::format_table;
 use serde_json::Value;
-use updates::api::{
+use updates_api::api::{
     CanaryStatus, ItemsStatus, Reason, RollbackOutcome, SPEC_VALID, State, Trial, TrialState,
     UpdateListing, UpdateManagerSpec,
 };
-use updates::{FixReport, PackageName, time_format};
+use updates_api::{FixReport, PackageName, time_format};
 
 use super::group_view;
 use super::reports::{NodeReport, Reports};
@@ -144,7 +144,7 @@ fn describe_banned_fixes(spec: &UpdateManagerSpec, report: &NodeReport) -> Optio
             "{} of {} fixes blocked by a ban or an exclusion: {}",
             banned.len(),
             fixes.len(),
-            cluster::shorten_list(&banned, 5, ", ")
+            config::shorten_list(&banned, 5, ", ")
         )
     })
 }
@@ -167,7 +167,7 @@ fn describe_progress(canary: &CanaryStatus, reports: &Reports) -> Vec<String> {
         lines.push(format!(
             "On {}: the canary must reboot to complete {}",
             deferred.node,
-            cluster::shorten_list(&versions, 5, ", ")
+            config::shorten_list(&versions, 5, ", ")
         ));
     }
     lines
@@ -241,7 +241,7 @@ fn names_cell(names: &[&str]) -> String {
     if names.is_empty() {
         "-".into()
     } else {
-        cluster::shorten_list(names, 5, ", ")
+        config::shorten_list(names, 5, ", ")
     }
 }
 
@@ -479,11 +479,11 @@ fn unmet_condition(condition: &ConditionEntry) -> Option<String> {
     let summary = match (condition.kind.as_deref()?, condition.status.as_deref()?) {
         (_, "True") => return None,
         (SPEC_VALID, _) => "Invalid UpdateManager",
-        (updates::api::AGENTS_REPORTING, _) => "The status may be outdated",
-        (updates::api::UPDATES_ALLOWED, _) => "Updates are blocked",
-        (updates::api::BUDGETS_RESPECTED, _) => "Drains can violate PodDisruptionBudgets",
-        (updates::api::ALL_NODES_LISTED, _) => "The node list is incomplete",
-        (updates::api::NOTIFICATIONS_DELIVERED, _) => {
+        (updates_api::api::AGENTS_REPORTING, _) => "The status may be outdated",
+        (updates_api::api::UPDATES_ALLOWED, _) => "Updates are blocked",
+        (updates_api::api::BUDGETS_RESPECTED, _) => "Drains can violate PodDisruptionBudgets",
+        (updates_api::api::ALL_NODES_LISTED, _) => "The node list is incomplete",
+        (updates_api::api::NOTIFICATIONS_DELIVERED, _) => {
             "Notifications are failing (after a fix, run `smartup updates test-notification`)"
         }
         // For a third-party condition, it is unknown whether `False` indicates a problem.

@@ -1,12 +1,12 @@
 //! Parses, evaluates and formats the maintenance windows of an `UpdateManager`.
 
-use cluster::json::spec_of;
+use config::json::spec_of;
+use host::format_table;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
-use lifecycle::format_table;
 use serde::Serialize;
 use serde_json::Value;
-use updates::{
+use updates_api::{
     Blackout, MaintenanceWindow, TimeZoneName, WindowGate, describe_blackouts, time_format,
     window_at, window_gate,
 };

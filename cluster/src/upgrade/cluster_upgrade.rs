@@ -4,15 +4,15 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use cluster::{K3sSource, Role};
-use engine::{Error, EventReporter, Result};
-use fleet::orchestrator::{HostId, HostOutcome, ListedHost, Orchestrator, RunResults};
-use fleet::protocol::ClusterNode;
-use fleet::rolling::RollingHost as _;
-use fleet::upload::{FileKind, LocalFile};
+use config::{K3sSource, Role};
+use host::job::cluster::ListNodes;
+use host::job::upgrade::{UpgradeK3s, UpgradePhase, UpgradeResult};
 use k3s::{NodeInfo, RunningNode, UpgradeLeg};
-use lifecycle::job::cluster::ListNodes;
-use lifecycle::job::upgrade::{UpgradeK3s, UpgradePhase, UpgradeResult};
+use remote::orchestrator::{HostId, HostOutcome, ListedHost, Orchestrator, RunResults};
+use remote::protocol::ClusterNode;
+use remote::rolling::RollingHost as _;
+use remote::upload::{FileKind, LocalFile};
+use system::{Error, EventReporter, Result};
 
 use crate::console::{HostProgress, ProgressOptions};
 use crate::hosts::deployment::Deployment;

@@ -3,14 +3,14 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use cluster::Role;
-use engine::{Error, ErrorReason, EventReporter, Result, RunEvent};
-use fleet::apply::HostActivity;
-use fleet::orchestrator::HostOutcome;
-use fleet::rolling::{Outcome, RollingHost as _, Rollout, Strategy};
+use config::Role;
+use host::job::cluster::ListNodes;
+use host::job::upgrade::{UpgradeK3s, UpgradePhase, UpgradeResult};
 use k3s::EtcdSnapshot;
-use lifecycle::job::cluster::ListNodes;
-use lifecycle::job::upgrade::{UpgradeK3s, UpgradePhase, UpgradeResult};
+use remote::apply::HostActivity;
+use remote::orchestrator::HostOutcome;
+use remote::rolling::{Outcome, RollingHost as _, Rollout, Strategy};
+use system::{Error, ErrorReason, EventReporter, Result, RunEvent};
 
 use crate::console::HostProgress;
 use crate::hosts::remote::RemoteHosts;

@@ -9,18 +9,18 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result, RetryPolicy, RunEvent};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{DeleteParams, ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client, CustomResourceExt as _, Resource as _, ResourceExt as _};
-use maintenance::health::HealthGate;
+use system::{Context as _, Error, Result, RetryPolicy, RunEvent};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use updates::api::{UpdateManager, UpdateManagerSpec};
-use updates::health::{Baseline, Scope, Verdict};
-use updates::names::{INSTANCE, NAMESPACE};
+use updates_api::api::{UpdateManager, UpdateManagerSpec};
+use updates_api::health::{Baseline, Scope, Verdict};
+use updates_api::names::{INSTANCE, NAMESPACE};
+use updates_health::health::HealthGate;
 
 use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::RESUME_HINT;
@@ -64,7 +64,7 @@ impl UpgradeGate {
     /// # Errors
     /// Fails if the API is unavailable, or if the `UpdateManager` is invalid.
     pub async fn connect(remote: &RemoteHosts, stop: &CancellationToken) -> Result<Self> {
-        let image = lifecycle::operator_image::operator_image(&remote.workstation).ok();
+        let image = host::operator_image::operator_image(&remote.workstation).ok();
         let image = image.map(|image| image.reference().to_string());
         let open = async |always_tunnel| {
             let client = ApiRoute::client(remote, always_tunnel).await?;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use cluster::{K3sSource, K3sVersion, ReleaseReference};
-use engine::{Context as _, Error, Machine, Result};
+use config::{K3sSource, K3sVersion, ReleaseReference};
 use k3s::{ReleaseChannels, RunningNode, UpgradeLeg, plan_upgrade_path};
+use system::{Context as _, Error, Machine, Result};
 
 use crate::hosts::remote::RemoteHosts;
 
@@ -276,8 +276,8 @@ fn is_channel(text: &str) -> bool {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
-    use cluster::Role;
-    use engine::ErrorKind;
+    use config::Role;
+    use system::ErrorKind;
 
     use super::*;
 

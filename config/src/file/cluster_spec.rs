@@ -145,7 +145,7 @@ pub fn json_schema(updates: &UpdatesRules) -> Value {
 ///
 /// # Examples
 /// ```
-/// use cluster::ClusterSpec;
+/// use config::ClusterSpec;
 ///
 /// let config = "vip: 10.0.0.10\nhosts: [{host: node1, role: server}]\n";
 /// let spec = ClusterSpec::parse(config, |_| None)?;

@@ -17,7 +17,7 @@ use crate::names::string_serde;
 ///
 /// # Examples
 /// ```
-/// use cluster::K3sVersion;
+/// use config::K3sVersion;
 ///
 /// let version: K3sVersion = "v1.31.10+k3s1".parse()?;
 /// assert_eq!(version.minor(), (1, 31));

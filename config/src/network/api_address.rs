@@ -175,7 +175,7 @@ fn split_authority(text: &str) -> Option<(ApiHost, Option<&str>)> {
 ///
 /// # Examples
 /// ```
-/// use cluster::ApiAddress;
+/// use config::ApiAddress;
 ///
 /// let vip = ApiAddress::Vip("10.0.0.10/24".parse()?);
 /// assert_eq!(vip.host().to_string(), "10.0.0.10");

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
 use std::time::Duration;
 
-use cluster::FirewallMode;
-use engine::{Error, Host, Machine, Result};
+use config::FirewallMode;
 use ipnet::IpNet;
+use system::{Error, Host, Machine, Result};
 use zbus::proxy::CacheProperties;
 use zbus::{Connection, OwnedObjectPath, proxy};
 

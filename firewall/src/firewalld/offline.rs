@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use engine::{CommandOutput, Error, Machine, Result};
+use system::{CommandOutput, Error, Machine, Result};
 
 use crate::FirewallRule;
 use crate::binaries::find_binary;

@@ -8,9 +8,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use engine::{Machine, encode_hex};
 use ipnet::IpNet;
 use sha2::{Digest as _, Sha256};
+use system::{Machine, encode_hex};
 
 use crate::FirewallRules;
 
@@ -137,7 +137,7 @@ fn collect_stamps(machine: &Machine, directory: &Path, depth: usize, stamps: &mu
 mod tests {
     use std::fs;
 
-    use cluster::Role;
+    use config::Role;
 
     use super::*;
     use crate::requirements::tests::allowing;

@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::{FileState, Host, Machine, Result, UndoneChange};
+use system::{FileState, Host, Machine, Result, UndoneChange};
 
 use crate::change::{ChangeHistory, FirewallChange, ZoneFiles};
 

@@ -3,8 +3,8 @@
 
 use std::collections::HashMap;
 
-use cluster::PortSpec;
-use engine::EventReporter;
+use config::PortSpec;
+use system::EventReporter;
 
 use crate::FirewallRule;
 use crate::settings::{ServiceSettings, Services};

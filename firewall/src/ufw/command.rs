@@ -134,7 +134,7 @@ impl AddedRules {
 
 #[cfg(test)]
 mod tests {
-    use cluster::Role;
+    use config::Role;
 
     use super::*;
     use crate::requirements::tests::rules;

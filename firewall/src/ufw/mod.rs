@@ -9,8 +9,8 @@ pub(crate) mod vrrp_cleanup;
 
 use std::time::Duration;
 
-use cluster::FirewallMode;
-use engine::{CommandOutput, Error, Host, Machine, Result, UnitState};
+use config::FirewallMode;
+use system::{CommandOutput, Error, Host, Machine, Result, UnitState};
 
 use crate::binaries::{command_error, find_binary};
 use crate::hints::mode_option;
@@ -273,8 +273,8 @@ pub(crate) async fn delete_rule(machine: &Machine, line: &str) -> Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use cluster::Role;
-    use engine::ErrorKind;
+    use config::Role;
+    use system::ErrorKind;
 
     use super::*;
     use crate::requirements::tests::{port, rules};
@@ -310,7 +310,7 @@ mod tests {
                 load: load.parse().unwrap(),
                 active: active.parse().unwrap(),
                 sub: String::new(),
-                file: file.parse().unwrap_or(engine::UnitFileState::NotEnabled),
+                file: file.parse().unwrap_or(system::UnitFileState::NotEnabled),
                 fragment: None,
                 stale: false,
                 drop_ins: Vec::new(),

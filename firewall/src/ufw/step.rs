@@ -1,7 +1,7 @@
 //! The step that updates the rules of ufw.
 
 use async_trait::async_trait;
-use engine::{Host, Result, StateChange, Step, StepState};
+use system::{Host, Result, StateChange, Step, StepState};
 
 use crate::backend::RULES_STEP;
 use crate::change::{ChangeHistory, FirewallChange};

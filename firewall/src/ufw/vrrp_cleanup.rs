@@ -1,8 +1,8 @@
 //! Deletes the ufw rules for former VRRP peers, for a former VRRP mode, and for a former VIP.
 
 use async_trait::async_trait;
-use cluster::FirewallMode;
-use engine::{Host, Result, StateChange, Step, StepPlan, StepState};
+use config::FirewallMode;
+use system::{Host, Result, StateChange, Step, StepPlan, StepState};
 
 use crate::change::{ChangeHistory, FirewallChange};
 use crate::ufw::command::UfwCommand;
@@ -75,7 +75,7 @@ impl Step for VrrpCleanupStep {
 
 #[cfg(test)]
 mod tests {
-    use cluster::Role;
+    use config::Role;
 
     use super::*;
     use crate::requirements::tests::rules;

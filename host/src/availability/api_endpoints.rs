@@ -3,9 +3,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use engine::Result;
 use k3s::{EtcdClient, K3sHost, api_failure};
 use kube::{Api, Client};
+use system::Result;
 
 use super::endpoint_slice::{Endpoint, EndpointSlice};
 
@@ -81,7 +81,7 @@ fn address_of(endpoint: &Endpoint) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use engine::Result;
 use k3s::api_failure;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::api::discovery::v1::{EndpointConditions, EndpointPort};
@@ -10,6 +9,7 @@ use kube::api::{ObjectMeta, Patch, PatchParams};
 use kube::{Api, Client, Resource, ResourceExt as _};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use system::Result;
 
 /// An `EndpointSlice`. The type in `k8s-openapi` would drop hints such as `forNodes`.
 #[derive(Debug, Clone, Deserialize, Resource)]

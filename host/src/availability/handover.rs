@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use engine::{Context as _, Error, FileStep, Result, RetryPolicy, StepPlan};
 use jiff::{SignedDuration, Timestamp};
 use k3s::{K3sHost, api_failure};
 use k8s_openapi::api::coordination::v1::Lease;
@@ -14,6 +13,7 @@ use kube::api::{Patch, PatchParams};
 use kube::{Api, Client};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use system::{Context as _, Error, FileStep, Result, RetryPolicy, StepPlan};
 use templates::health::HandoverDropIn;
 use tokio::time::{sleep, timeout};
 
@@ -232,7 +232,7 @@ async fn within_timeout(action: &str, work: impl Future<Output = Result<()>>) ->
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
 
     use super::*;
 

@@ -11,10 +11,10 @@ pub(crate) mod settings;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::Role;
-use engine::Result;
+use config::Role;
 use k3s::K3sHost;
 use kube::Client;
+use system::Result;
 use tokio::sync::watch;
 
 use self::settings::AvailabilitySettings;

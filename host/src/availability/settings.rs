@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
-use cluster::{AvailabilityOptions, Role};
-use engine::{Error, Host, ProbeResult, Result, StateChange, Step, StepState};
+use config::{AvailabilityOptions, Role};
 use k3s::{K3sHost, api_failure, describe_api_error, is_transient};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::Client;
 use kube::api::{Api, PostParams};
+use system::{Error, Host, ProbeResult, Result, StateChange, Step, StepState};
 
 const NAMESPACE: &str = "kube-system";
 const CONFIG_MAP: &str = "smartup-availability";
@@ -182,7 +182,7 @@ fn is_retryable(error: &kube::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

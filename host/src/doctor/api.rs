@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
-use engine::{Context as _, OptionSyntax, Result};
 use k3s::{NodeInfo, Readiness};
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::{Api, ListParams};
 use kube::client::Body;
+use system::{Context as _, OptionSyntax, Result};
 
 use super::finding::DoctorFinding;
 
@@ -46,7 +46,7 @@ pub async fn request_readiness(
     let response = client
         .send(request)
         .await
-        .map_err(|e| engine::Error::failed(k3s::describe_api_error(&e)))?;
+        .map_err(|e| system::Error::failed(k3s::describe_api_error(&e)))?;
     let received_at = now();
 
     let date = response
@@ -134,7 +134,7 @@ pub async fn list_nodes(client: &Client) -> Result<Vec<NodeAddresses>> {
         .list(&ListParams::default())
         .await;
     let list = list.map_err(|e| {
-        engine::Error::failed(format!(
+        system::Error::failed(format!(
             "cannot list nodes: {}",
             k3s::describe_api_error(&e)
         ))
@@ -264,7 +264,7 @@ fn missing_cni(nodes: &[&NodeAddresses]) -> DoctorFinding {
         NODES,
         format!(
             "no CNI plugin is installed on {}: {}",
-            cluster::pluralize(names.len(), "node"),
+            config::pluralize(names.len(), "node"),
             names.join(", ")
         ),
         "install a CNI plugin, for example with `manifests:` in cluster.yaml. If a plugin is \

@@ -1,7 +1,7 @@
 //! Checks whether the host can return to its previous kernel by itself.
 
-use boot::Kernels;
-use engine::{Machine, Result};
+use system::{Machine, Result};
+use updates_boot::Kernels;
 
 use super::finding::DoctorFinding;
 
@@ -9,43 +9,49 @@ const CHECK: &str = "boot-fallback";
 
 /// Returns the finding `boot-fallback`.
 pub(super) async fn check_boot_fallback(machine: &Machine) -> Result<DoctorFinding> {
-    let setup = boot::inspect(machine).await?;
+    let setup = updates_boot::inspect(machine).await?;
     let Some(loader) = setup.loader else {
         // A container has no kernel of its own, so a warning could never be resolved.
         let message = "no fallback kernel: the host was not started by GRUB or systemd-boot";
         return Ok(DoctorFinding::ok(CHECK, message));
     };
 
-    Ok(match (boot::kernels(machine)?, setup.no_fallback(false)) {
-        (
-            Kernels {
-                confirmed: Some(good),
-                rejected: Some(bad),
-                ..
-            },
-            _,
-        ) => DoctorFinding::warn(
-            CHECK,
-            format!("kernel {good} stays the default, because kernel {bad} was not confirmed"),
-            format!(
-                "remove kernel {bad}, or wait for a later kernel. To accept the kernel, boot it once from the menu of {loader}"
+    Ok(
+        match (updates_boot::kernels(machine)?, setup.no_fallback(false)) {
+            (
+                Kernels {
+                    confirmed: Some(good),
+                    rejected: Some(bad),
+                    ..
+                },
+                _,
+            ) => DoctorFinding::warn(
+                CHECK,
+                format!("kernel {good} stays the default, because kernel {bad} was not confirmed"),
+                format!(
+                    "remove kernel {bad}, or wait for a later kernel. To accept the kernel, boot it once from the menu of {loader}"
+                ),
             ),
-        ),
-        (_, Some(reason)) => DoctorFinding::warn(
-            CHECK,
-            format!("no fallback kernel: {reason}"),
-            "make sure that you can reach the console of the host during a kernel update",
-        ),
-        (
-            Kernels {
-                confirmed: Some(good),
-                ..
-            },
-            None,
-        ) => DoctorFinding::ok(
-            CHECK,
-            format!("kernel {good} stays the default until a new kernel has passed its trial boot"),
-        ),
-        (_, None) => DoctorFinding::ok(CHECK, format!("{loader} can boot a new kernel on trial")),
-    })
+            (_, Some(reason)) => DoctorFinding::warn(
+                CHECK,
+                format!("no fallback kernel: {reason}"),
+                "make sure that you can reach the console of the host during a kernel update",
+            ),
+            (
+                Kernels {
+                    confirmed: Some(good),
+                    ..
+                },
+                None,
+            ) => DoctorFinding::ok(
+                CHECK,
+                format!(
+                    "kernel {good} stays the default until a new kernel has passed its trial boot"
+                ),
+            ),
+            (_, None) => {
+                DoctorFinding::ok(CHECK, format!("{loader} can boot a new kernel on trial"))
+            }
+        },
+    )
 }

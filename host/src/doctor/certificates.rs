@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{ApiAddress, ApiHost};
+use config::{ApiAddress, ApiHost};
 use k3s::StoredCertificate;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -49,7 +49,7 @@ pub fn check_certificates(
                 CERTIFICATES,
                 format!(
                     "{file} expired {} ago",
-                    cluster::pluralize((now - not_after) / DAY, "day")
+                    config::pluralize((now - not_after) / DAY, "day")
                 ),
                 hint,
             ));
@@ -63,7 +63,7 @@ pub fn check_certificates(
         } else if days < EXPIRY_WARNING_DAYS {
             findings.push(DoctorFinding::warn(
                 CERTIFICATES,
-                format!("{file} expires in {}", cluster::pluralize(days, "day")),
+                format!("{file} expires in {}", config::pluralize(days, "day")),
                 hint,
             ));
         }
@@ -116,7 +116,7 @@ pub fn check_api_certificate(
                 API,
                 format!(
                     "the API server certificate includes {address} and expires in {}",
-                    cluster::pluralize(days, "day")
+                    config::pluralize(days, "day")
                 ),
             )
         }

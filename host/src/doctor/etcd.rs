@@ -180,7 +180,7 @@ fn check_space(k3s: &K3sHost, members: &[MemberState], quota: u64) -> Vec<Doctor
                 "etcd rejects writes when the quota is reached. To free space, delete unused \
                  objects and defragment etcd. To raise the quota, run {} with {}",
                 k3s.syntax.setup_command(),
-                engine::HostOption::K3sArg
+                system::HostOption::K3sArg
                     .with_value(k3s.syntax, "--etcd-arg=quota-backend-bytes=BYTES")
             );
             DoctorFinding::warn(SPACE, message, hint)

@@ -5,14 +5,14 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cluster::{
+use config::{
     ApiAddress, HostOptions, HostSettings, InterfaceName, JoinToken, K3sConfig, Role, TcpPort, Vip,
     VrrpSettings,
 };
-use engine::{Error, EventReporter, Host, Result};
-use fleet::protocol::{DoctorJob, VrrpWire};
 use ipnet::IpNet;
 use k3s::K3sHost;
+use remote::protocol::{DoctorJob, VrrpWire};
+use system::{Error, EventReporter, Host, Result};
 use tokio_util::sync::CancellationToken;
 
 use crate::membership::{Membership, node_addresses};

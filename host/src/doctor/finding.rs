@@ -453,12 +453,12 @@ impl DoctorFinding {
     }
 }
 
-impl From<engine::PreflightFinding> for DoctorFinding {
-    fn from(f: engine::PreflightFinding) -> Self {
+impl From<system::PreflightFinding> for DoctorFinding {
+    fn from(f: system::PreflightFinding) -> Self {
         let verdict = match f.verdict {
-            engine::CheckVerdict::Ok => DoctorVerdict::Ok,
-            engine::CheckVerdict::Warn => DoctorVerdict::Warn,
-            engine::CheckVerdict::Fail => DoctorVerdict::Fail,
+            system::CheckVerdict::Ok => DoctorVerdict::Ok,
+            system::CheckVerdict::Warn => DoctorVerdict::Warn,
+            system::CheckVerdict::Fail => DoctorVerdict::Fail,
         };
         Self::new(f.check.name(), verdict, f.message, f.hint)
     }

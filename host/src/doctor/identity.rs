@@ -1,7 +1,7 @@
 //! Compares a member with the identity and the settings that were recorded when it joined.
 
-use cluster::Role;
-use engine::Result;
+use config::Role;
+use system::Result;
 
 use super::{DoctorFinding, ExaminedHost};
 use crate::membership::node_addresses;

@@ -3,9 +3,9 @@
 
 use std::fmt::Display;
 
-use cluster::{HEALTH_PORT, InterfaceName};
-use engine::{OptionSyntax, Result, StateChange};
+use config::{HEALTH_PORT, InterfaceName};
 use firewall::NodeFilter;
+use system::{OptionSyntax, Result, StateChange};
 
 use super::finding::DoctorFinding;
 use crate::health;
@@ -64,7 +64,7 @@ pub(super) fn check_host_ports(syntax: OptionSyntax, lost: &[impl Display]) -> D
         HOST_PORTS,
         format!(
             "the iptables rules for the hostPorts of {} are missing: {}",
-            cluster::pluralize(pods.len(), "pod"),
+            config::pluralize(pods.len(), "pod"),
             pods.join(", ")
         ),
         format!(
@@ -110,7 +110,7 @@ pub(super) fn networkd_warning(syntax: OptionSyntax, interface: &InterfaceName) 
 
 #[cfg(test)]
 mod tests {
-    use engine::Error;
+    use system::Error;
 
     use super::super::DoctorVerdict::{self, Fail, Warn};
     use super::*;

@@ -3,9 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::{ActiveState, FileDrift, HostOption, OptionSyntax, Result, UnitState, WrittenFile};
 use firewall::FirewallState;
 use k3s::K3sHost;
+use system::{ActiveState, FileDrift, HostOption, OptionSyntax, Result, UnitState, WrittenFile};
 
 use super::finding::DoctorFinding;
 
@@ -276,7 +276,7 @@ pub fn check_leftovers(leftovers: &Leftovers) -> DoctorFinding {
         format!("{kind} {}", names.join(", "))
     })
     .chain((leftovers.changes > 0).then(|| {
-        let changes = cluster::pluralize(leftovers.changes, "unreverted change");
+        let changes = config::pluralize(leftovers.changes, "unreverted change");
         format!("{changes} by smartup")
     }))
     .collect();
@@ -305,7 +305,7 @@ pub fn check_leftovers(leftovers: &Leftovers) -> DoctorFinding {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{FirewallSettings, Role, TcpPort};
+    use config::{FirewallSettings, Role, TcpPort};
     use firewall::{Backend, RuleState};
 
     use super::super::finding::DoctorVerdict;
@@ -313,10 +313,10 @@ mod tests {
 
     fn unit(active: &str, file: &str) -> UnitState {
         UnitState {
-            load: engine::LoadState::Loaded,
+            load: system::LoadState::Loaded,
             active: active.parse().unwrap(),
             sub: "x".into(),
-            file: file.parse().unwrap_or(engine::UnitFileState::NotEnabled),
+            file: file.parse().unwrap_or(system::UnitFileState::NotEnabled),
             fragment: None,
             drop_ins: Vec::new(),
             stale: false,
@@ -343,7 +343,7 @@ mod tests {
             (
                 "c.service".to_owned(),
                 UnitState {
-                    load: engine::LoadState::NotFound,
+                    load: system::LoadState::NotFound,
                     ..unit("inactive", "")
                 },
             ),

@@ -22,11 +22,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{NodeService, Role};
-use engine::{Context as _, Error, Result, StepState, written_files};
+use config::{NodeService, Role};
 use firewall::NodeFilter;
 use k3s::K3sHost;
 use strum::VariantArray;
+use system::{Context as _, Error, Result, StepState, written_files};
 
 use crate::membership::Membership;
 use crate::setup::kernel_settings::KernelSettings;
@@ -226,12 +226,12 @@ impl DoctorProbe {
     async fn run_probe(self, examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
         let k3s = &examined.k3s;
         match self {
-            Self::Host => Ok(to_findings(engine::host_checks(
+            Self::Host => Ok(to_findings(system::host_checks(
                 &examined.host,
                 examined.own_address(),
                 examined.k3s.node_name(),
             ))),
-            Self::NetworkOverlap => Ok(to_findings([engine::check_network_overlap(
+            Self::NetworkOverlap => Ok(to_findings([system::check_network_overlap(
                 examined.host.syntax,
                 &examined.host.facts,
                 &examined.networks()?,
@@ -317,7 +317,7 @@ pub(crate) fn uses_external_cni(examined: &ExaminedHost) -> bool {
     }
 }
 
-fn to_findings(found: impl IntoIterator<Item = engine::PreflightFinding>) -> Vec<DoctorFinding> {
+fn to_findings(found: impl IntoIterator<Item = system::PreflightFinding>) -> Vec<DoctorFinding> {
     found.into_iter().map(DoctorFinding::from).collect()
 }
 
@@ -626,7 +626,7 @@ async fn vrrp_findings_once(examined: &ExaminedHost) -> Result<Vec<DoctorFinding
             .await?;
 
             // Read the addresses again, because the VIP can have moved in the meantime.
-            let holds_vip = engine::HostFacts::gather(&examined.k3s)
+            let holds_vip = system::HostFacts::gather(&examined.k3s)
                 .await?
                 .has_address(vip);
             let mut found = observed.check_vip(vip, holds_vip).to_vec();

@@ -5,9 +5,9 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use cluster::{PortProtocol, Role, TcpPort};
-use engine::Machine;
-use fleet::protocol::{HostPort, PortProbe, PortProbeResult};
+use config::{PortProtocol, Role, TcpPort};
+use remote::protocol::{HostPort, PortProbe, PortProbeResult};
+use system::Machine;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 

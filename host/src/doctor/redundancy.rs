@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use engine::Result;
 use k3s::api_failure;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
+use system::Result;
 
 use super::finding::DoctorFinding;
 use super::system_pods::is_dns_pod;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use cluster::{BackupUrl, SnapshotSchedule};
-use engine::Result;
+use config::{BackupUrl, SnapshotSchedule};
 use jiff::Timestamp;
 use k3s::restore::{RestoreMarker, RestoreStage};
+use system::Result;
 
 use super::DoctorFinding;
 
@@ -71,7 +71,7 @@ pub(super) fn check_restore(marker: Option<&RestoreMarker>) -> DoctorFinding {
 
 #[cfg(test)]
 mod tests {
-    use engine::Error;
+    use system::Error;
 
     use super::super::DoctorVerdict;
     use super::*;

@@ -2,14 +2,14 @@
 
 use std::net::IpAddr;
 
-use engine::{Error, Result};
 use ipnet::IpNet;
 use jiff::{SignedDuration, Timestamp};
 use k3s::NodeInfo;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
-use updates::health::is_pod_ready;
+use system::{Error, Result};
+use updates_api::health::is_pod_ready;
 
 use super::finding::DoctorFinding;
 
@@ -63,7 +63,7 @@ pub(super) fn check_pods(pods: &[Pod], nodes: &[NodeInfo], now: Timestamp) -> Ve
         .collect();
 
     if !skipped.is_empty() {
-        let count = cluster::pluralize(skipped.len(), "pod");
+        let count = config::pluralize(skipped.len(), "pod");
         let reason = format!("skipped {count} in {NAMESPACE} because the pod network is not ready");
         found.push(DoctorFinding::unknown(CHECK, reason, None));
     }

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use cluster::{AdvertInterval, InterfaceName};
-use engine::{HostFacts, Machine, Result};
+use config::{AdvertInterval, InterfaceName};
 use keepalived::wire::{self, ClaimKind, MacAddress, ObservedRouter, ProbePace};
 use keepalived::{KeepalivedSettings, WireObservation};
+use system::{HostFacts, Machine, Result};
 
 use super::finding::DoctorFinding;
 use crate::membership::Membership;

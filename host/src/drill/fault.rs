@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use cluster::{InterfaceName, Role, Vip};
-use engine::{Context as _, Error, Result, UndoTimer, run_ip};
-use fleet::drill::DrillFault;
+use config::{InterfaceName, Role, Vip};
 use k3s::K3sHost;
+use remote::drill::DrillFault;
 use rustix::process::Signal;
 use serde::Deserialize;
+use system::{Context as _, Error, Result, UndoTimer, run_ip};
 
 /// The systemd unit that reverts a fault, even if smartup is terminated.
 pub const UNDO_UNIT: &str = "smartup-drill.service";

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use cluster::Role;
-use engine::{Context as _, Error, EventReporter, Host, HostLock, Machine, Result, UndoTimer};
-use fleet::drill::{
+use config::Role;
+use k3s::{ApiProbe, K3sHost};
+use remote::drill::{
     ApiRequestKind, DrillFault, DrillOrder, DrillReply, HostHealth, ParticipantInfo, ProbedService,
 };
-use fleet::protocol::{ToNode, VrrpWire};
-use k3s::{ApiProbe, K3sHost};
+use remote::protocol::{ToNode, VrrpWire};
 use rustix::time::{ClockId, clock_gettime};
+use system::{Context as _, Error, EventReporter, Host, HostLock, Machine, Result, UndoTimer};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -197,7 +197,7 @@ impl DrillParticipant {
         let Some(vip) = self.member.vip() else {
             return Ok(false);
         };
-        engine::has_address(&self.host, vip.addr())
+        system::has_address(&self.host, vip.addr())
             .context("cannot list the IP addresses of this host")
     }
 
@@ -264,7 +264,7 @@ impl DrillParticipant {
     }
 
     /// Checks the health of the cluster, as seen from this host.
-    async fn survey_cluster(&self) -> Result<fleet::drill::ClusterSurvey> {
+    async fn survey_cluster(&self) -> Result<remote::drill::ClusterSurvey> {
         let member = &self.member;
         let vip = on_link_vip(member, &self.host.facts);
         let kubeconfig = &k3s::paths::kubeconfig(&self.k3s, Role::Server);
@@ -479,11 +479,11 @@ impl VipWatch {
         let stop_flag = stopped.clone();
 
         std::thread::spawn(move || {
-            let mut held = engine::has_address(&machine, vip).unwrap_or(false);
+            let mut held = system::has_address(&machine, vip).unwrap_or(false);
             while !stop_flag.load(Ordering::Relaxed) {
                 std::thread::sleep(VIP_POLL_INTERVAL);
                 // Ignore a failed check, which provides no information about the VIP.
-                if let Ok(holds) = engine::has_address(&machine, vip)
+                if let Ok(holds) = system::has_address(&machine, vip)
                     && holds != held
                 {
                     held = holds;

@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use cluster::Role;
-use engine::{Context as _, Error, Result};
-use fleet::drill::ProbedService;
+use config::Role;
 use k3s::{ApiProbe, K3sHost};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
+use remote::drill::ProbedService;
+use system::{Context as _, Error, Result};
 use tokio::net::UdpSocket;
 
 /// The header of a DNS query with the ID 1, recursion desired, and one question (RFC 1035, 4.1.1).

@@ -1,10 +1,10 @@
 //! Evaluates the health of the cluster for a drill, as seen from one server. This module performs
 //! no I/O.
 
-use engine::Result;
-use fleet::drill::ClusterSurvey;
 use k3s::{MemberState, NodeInfo, Quorum};
 use keepalived::VipHolders;
+use remote::drill::ClusterSurvey;
+use system::Result;
 
 /// Returns the health of the cluster as one server sees it. `holds_vip` is true if that server holds the
 /// VIP. `holders` is `None` without a VIP, and outside the subnet of the VIP.
@@ -79,9 +79,9 @@ mod tests {
     use std::collections::BTreeSet;
     use std::net::IpAddr;
 
-    use cluster::Role;
-    use engine::Error;
+    use config::Role;
     use keepalived::wire::MacAddress;
+    use system::Error;
 
     use super::*;
 

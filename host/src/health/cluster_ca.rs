@@ -7,10 +7,10 @@
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use engine::{Context as _, Error, FileStep, Host, Result, Step, StepState};
 use k3s::K3sHost;
 use k3s::restore::RestoreMarker;
 use keepalived::paths::CLUSTER_CA;
+use system::{Context as _, Error, FileStep, Host, Result, Step, StepState};
 
 /// A step that copies the server CA of k3s. Only a restore can replace the copy with an unrelated
 /// CA.

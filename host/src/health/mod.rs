@@ -17,11 +17,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use cluster::{ApiHost, HEALTH_PORT};
-use engine::Result;
+use config::{ApiHost, HEALTH_PORT};
 use http::StatusCode;
 use k3s::K3sHost;
-use maintenance::probe_server::{self, ProbeResponse};
+use system::Result;
+use updates_health::probe_server::{self, ProbeResponse};
 
 use self::monitor::ApiMonitor;
 use self::paths::stop_marker;

@@ -123,7 +123,7 @@ impl ApiMonitor {
         let kubeconfig = k3s::paths::data(&self.k3s).join("server/cred/admin.kubeconfig");
         let client =
             ApiProbe::persistent(&self.k3s, &kubeconfig, self.url.clone(), API_TIMEOUT).await;
-        let error = client.as_ref().err().map(engine::Error::chain);
+        let error = client.as_ref().err().map(system::Error::chain);
         if error != self.kubeconfig_error
             && let Some(error) = &error
         {

@@ -4,10 +4,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster::HEALTH_PORT;
-use engine::{Context as _, Host, ProbeResult, Result, Step, StepState};
+use config::HEALTH_PORT;
 use k3s::K3sHost;
 use k3s::http_client::{Destination, HttpRequest};
+use system::{Context as _, Host, ProbeResult, Result, Step, StepState};
 
 use super::paths::UNIT;
 

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use engine::{
+use k3s::K3sHost;
+use system::{
     Context as _, FileStep, Host, Machine, OnChange, Result, Step, StepPlan, StepState, UnitStep,
 };
-use k3s::K3sHost;
 use templates::health::{HealthService, WithdrawalDropIn};
 
 use super::WITHDRAWAL_DELAY;

@@ -10,10 +10,10 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
-use cluster::{ApiHost, Role, TcpPort};
-use engine::{Context as _, Machine, Result};
+use config::{ApiHost, Role, TcpPort};
 use k3s::K3sHost;
 use keepalived::{TrackFiles, Verdict};
+use system::{Context as _, Machine, Result};
 use tokio::sync::watch;
 
 use super::cluster_ca::check_cluster_ca;

@@ -1,11 +1,11 @@
 //! Jobs that report the installed and the missing updates of a host. The jobs need no cluster.
 
-use engine::{Error, Result};
-use packages::HostAccess;
 use serde::{Deserialize, Serialize};
-use update_agent::StoredHistory;
-use updates::PackageName;
-use updates::api::{PackageSelection, UpdateListing};
+use system::{Error, Result};
+use updates_agent::StoredHistory;
+use updates_api::PackageName;
+use updates_api::api::{PackageSelection, UpdateListing};
+use updates_packages::HostAccess;
 
 use super::{Job, JobContext};
 
@@ -44,6 +44,6 @@ impl Job for ListMissingUpdates {
     const RUNS_IN_ANY_CLUSTER: bool = true;
 
     async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        update_agent::check_packages(&HostAccess::this_host(), &PackageSelection::default()).await
+        updates_agent::check_packages(&HostAccess::this_host(), &PackageSelection::default()).await
     }
 }

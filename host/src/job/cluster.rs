@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{NodeAttributes, NodeName, Role};
-use engine::{Context as _, Result};
-use fleet::apply_status::ApplyStatus;
-use fleet::protocol::{ClusterNode, KubeconfigResponse, WireSecret};
+use config::{NodeAttributes, NodeName, Role};
 use k3s::{K3sHost, NodeInfo};
+use remote::apply_status::ApplyStatus;
+use remote::protocol::{ClusterNode, KubeconfigResponse, WireSecret};
 use serde::{Deserialize, Serialize};
+use system::{Context as _, Result};
 
 use super::{Job, JobContext};
 use crate::apply_status::write_apply_status;

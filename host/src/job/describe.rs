@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cluster::{ApiAddress, EnvVariable, K3sConfig, Role, SecretText, TcpPort, k3s_keys};
-use engine::{Error, Result};
-use fleet::protocol::{ClusterDescription, DescribedNode};
+use config::{ApiAddress, EnvVariable, K3sConfig, Role, SecretText, TcpPort, k3s_keys};
 use k3s::{EffectiveSettings, Installation, K3sFlags, K3sHost, Origin};
+use remote::protocol::{ClusterDescription, DescribedNode};
 use serde::{Deserialize, Serialize};
+use system::{Error, Result};
 
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::disruption::admin_client;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use cluster::Role;
-use engine::{OptionSyntax, Result};
-use fleet::job::Payload;
-use fleet::protocol::{DoctorJob, FromNode, HostExamination, HostPort, ToNode};
+use config::Role;
+use remote::job::Payload;
+use remote::protocol::{DoctorJob, FromNode, HostExamination, HostPort, ToNode};
+use system::{OptionSyntax, Result};
 
 use super::host::k3s_runs;
 use super::setup::member_of;
@@ -73,7 +73,7 @@ async fn describe_examined(
     findings: Payload,
     listening_ports: Vec<HostPort>,
 ) -> Result<HostExamination> {
-    let facts = engine::HostFacts::gather(&examined.k3s).await?;
+    let facts = system::HostFacts::gather(&examined.k3s).await?;
     let saved = examined.membership.as_ref();
     let ipv6 = examined.own_address().is_ipv6();
     let external_cni = doctor::uses_external_cni(examined);

@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use cluster::{NodeName, Role};
-use engine::Result;
+use config::{NodeName, Role};
 use k3s::K3sHost;
 use serde::{Deserialize, Serialize};
+use system::Result;
 
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::membership::{Membership, host_ca};

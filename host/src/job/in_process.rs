@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use engine::{Error, Machine, Result};
-use fleet::job::JobRequest;
-use fleet::protocol::{FromNode, ToNode};
-use fleet::ssh::{SshOptions, SshTarget};
-use fleet::transport::{JobTransport, Session, SessionInput};
-use fleet::upload::LocalFile;
 use futures::future::BoxFuture;
 use k3s::K3sHost;
+use remote::job::JobRequest;
+use remote::protocol::{FromNode, ToNode};
+use remote::ssh::{SshOptions, SshTarget};
+use remote::transport::{JobTransport, Session, SessionInput};
+use remote::upload::LocalFile;
+use system::{Error, Machine, Result};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio_util::sync::CancellationToken;
 

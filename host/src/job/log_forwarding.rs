@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
-use fleet::protocol::FromNode;
+use remote::protocol::FromNode;
 use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender};
 
 use crate::support::Redactor;

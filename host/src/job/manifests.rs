@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use cluster::{ManifestObject, ObjectRef};
-use engine::{Error, ErrorReason, ProbeResult, Result};
+use config::{ManifestObject, ObjectRef};
 use kube::Client;
 use serde::{Deserialize, Serialize};
+use system::{Error, ErrorReason, ProbeResult, Result};
 
 use super::{Job, JobContext};
 use crate::disruption::admin_client;
@@ -48,7 +48,7 @@ impl Job for ApplyManifests {
     type Output = ();
 
     async fn run(self, context: &mut JobContext) -> Result<()> {
-        engine::audit_changes(&context.k3s);
+        system::audit_changes(&context.k3s);
         retry(context, self.timeout, async |client| {
             manifests::apply(client, &self.objects, &self.delete).await
         })

@@ -23,15 +23,15 @@ pub mod upgrade;
 
 use std::time::Duration;
 
-use engine::{EventReporter, Host, Result};
-use fleet::drill::DrillJob;
-use fleet::job::{ClusterIdentity, JobRequest, Payload};
-use fleet::protocol::{DoctorJob, FromNode, SetupJob, ToNode};
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
 use k3s::K3sHost;
+use remote::drill::DrillJob;
+use remote::job::{ClusterIdentity, JobRequest, Payload};
+use remote::protocol::{DoctorJob, FromNode, SetupJob, ToNode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use system::{EventReporter, Host, Result};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
@@ -77,7 +77,7 @@ pub trait NamedJob {
 
 /// A job that changes a host or the cluster, and supports a dry run.
 ///
-/// A dry run also calls [`Job::run`], which asks [`engine::DryRun`] before each change. The dry run
+/// A dry run also calls [`Job::run`], which asks [`system::DryRun`] before each change. The dry run
 /// takes no lock and no Lease, and returns the skipped changes instead of the output.
 pub trait Change: Job {}
 
@@ -105,7 +105,7 @@ macro_rules! jobs {
             let job: LocalBoxFuture<'_, _> = match (request.job.as_str(), request.dry_run) {
                 $(($name, false) => execute_request::<$job>(request, context).boxed_local(),)*
                 $(($change_name, _) => execute_request::<$change>(request, context).boxed_local(),)*
-                (other, _) => return Err(engine::Error::invalid(format!("unknown job {other:?}"))),
+                (other, _) => return Err(system::Error::invalid(format!("unknown job {other:?}"))),
             };
             job.await
         }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use cluster::ContainerRuntime;
-use engine::{Context as _, Error, Result, RunMode, StepPlan, StepRun};
-use maintenance::image::ImageStep;
+use config::ContainerRuntime;
 use serde::{Deserialize, Serialize};
-use update_agent::auto_updates::{describe_takeover, held_services, release_services};
-use updates::api::HostRules;
+use system::{Context as _, Error, Result, RunMode, StepPlan, StepRun};
+use updates_agent::auto_updates::{describe_takeover, held_services, release_services};
+use updates_api::api::HostRules;
+use updates_health::image::ImageStep;
 
 use super::{Job, JobContext};
 use crate::disruption::admin_client;
@@ -190,9 +190,9 @@ impl Job for ReleaseHost {
             return Err(Error::failed("smartup must run as root").hint("run the command with sudo"));
         }
 
-        update_agent::remove_recovery_files(&host)?;
+        updates_agent::remove_recovery_files(&host)?;
         let released = release_services(&host).await?;
-        if let Some(kept) = boot::restore(&host).await? {
+        if let Some(kept) = updates_boot::restore(&host).await? {
             host.reporter.warn(kept, None);
         }
 
@@ -205,7 +205,7 @@ impl Job for ReleaseHost {
 
 #[cfg(test)]
 mod tests {
-    use engine::ErrorKind;
+    use system::ErrorKind;
 
     use super::*;
 

@@ -1,8 +1,8 @@
 //! Jobs that remove nodes and reset hosts.
 
-use cluster::Role;
-use engine::{Result, UndoneChange};
+use config::Role;
 use serde::{Deserialize, Serialize};
+use system::{Result, UndoneChange};
 
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::disruption::admin_client;

@@ -1,6 +1,6 @@
 //! The job that restarts k3s.
 
-use engine::Result;
+use system::Result;
 
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::lock::lock_host;

@@ -5,9 +5,9 @@ use std::io::{BufRead as _, Write as _};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use engine::Error;
-use fleet::protocol::{FromNode, ToNode};
 use k3s::K3sHost;
+use remote::protocol::{FromNode, ToNode};
+use system::Error;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio_util::sync::CancellationToken;
 
@@ -29,7 +29,7 @@ pub async fn serve_job(k3s: K3sHost, log: &ForwardingLogWriter, sender: Option<&
 
             let result = Box::pin(dispatch(&request, &mut context)).await;
             let command = format!("smartup node: {}", request.job);
-            engine::log_run(&context.k3s, &command, sender, result.as_ref().err()).await;
+            system::log_run(&context.k3s, &command, sender, result.as_ref().err()).await;
             result
         }
         _ => Err(Error::invalid("no job was received on stdin").hint(

@@ -4,19 +4,19 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{
+use config::{
     ApiAddress, AuthPass, HostOptions, JoinCredentials, JoinToken, K3sSource, PreflightCheck,
     RegistriesConfig, Role,
 };
-use engine::{
-    Context as _, Error, Host, OptionSyntax, ProbeResult, Result, RunEvent, RunMode, RunSummary,
-    StateChange, StepOutcome, StepRun,
-};
-use fleet::protocol::{
+use k3s::{ImageArchive, ImageSources, K3sHost, Origin};
+use remote::protocol::{
     self, ClusterMember, FromNode, HostPlacement, HostState, NodeImpact, SetupJob, SetupSurvey,
     ToNode, VrrpWire,
 };
-use k3s::{ImageArchive, ImageSources, K3sHost, Origin};
+use system::{
+    Context as _, Error, Host, OptionSyntax, ProbeResult, Result, RunEvent, RunMode, RunSummary,
+    StateChange, StepOutcome, StepRun,
+};
 use tokio::time::Instant;
 
 use super::cluster::cluster_nodes;
@@ -581,7 +581,7 @@ fn setup_request(job: protocol::SetupJob, begin: &HostPlacement) -> Result<Setup
 
 #[cfg(test)]
 mod tests {
-    use engine::ErrorKind;
+    use system::ErrorKind;
 
     use super::*;
 
@@ -606,7 +606,7 @@ mod tests {
             unicast: Vec::new(),
             images: Vec::new(),
             registries: None,
-            payload: cluster::HostPayload::default(),
+            payload: config::HostPayload::default(),
             snapshot_schedule: None,
             ignore: Vec::new(),
             timeout_s: 1,
@@ -620,7 +620,7 @@ mod tests {
             tokio::sync::mpsc::unbounded_channel().0,
         );
         let error = Box::pin(job.run(&mut context)).await.unwrap_err();
-        assert_eq!(error.kind, engine::ErrorKind::Refused);
+        assert_eq!(error.kind, system::ErrorKind::Refused);
         assert!(error.message.contains("0123456789ab"), "{error}");
     }
 }

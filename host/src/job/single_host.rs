@@ -4,14 +4,14 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cluster::{
+use config::{
     ApiAddress, AuthPass, EtcdTiming, HostOptions, HostPayload, JoinToken, K3sSource, K3sVersion,
     NodeName, PreflightCheck, ReleaseReference, Role,
 };
-use engine::{Result, RunSummary};
-use fleet::protocol::{VrrpWire, WireSecret};
 use k3s::{ImageSources, K3sHost};
+use remote::protocol::{VrrpWire, WireSecret};
 use serde::{Deserialize, Serialize};
+use system::{Result, RunSummary};
 
 use super::setup::{change_host, check_host, survey};
 use super::{Job, JobContext};

@@ -4,12 +4,12 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{AgeRecipient, JoinCredentials, NodeName};
-use engine::{HostLock, Result};
-use fleet::protocol::WireSecret;
+use config::{AgeRecipient, JoinCredentials, NodeName};
 use k3s::SnapshotName;
 use k3s::restore::{RestoreMarker, remove_rejoin_drop_in};
+use remote::protocol::WireSecret;
 use serde::{Deserialize, Serialize};
+use system::{HostLock, Result};
 
 use super::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::lock::lock_for_changes;
@@ -63,7 +63,7 @@ impl Job for BackUp {
         // A backup has no steps, and an unresponsive backup target must not delay an interruption.
         let backup = Box::pin(snapshot::back_up(&context.k3s, self.if_due));
         let result = context.stop.run_until_cancelled(backup).await;
-        result.ok_or_else(|| engine::Error::failed("the backup was interrupted"))?
+        result.ok_or_else(|| system::Error::failed("the backup was interrupted"))?
     }
 }
 

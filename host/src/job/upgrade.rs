@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use cluster::{K3sSource, K3sVersion, NodeName, Role};
-use engine::{Error, Result, RunSummary, StepPlan, run_plans};
-use fleet::protocol::ImageArchiveWire;
+use config::{K3sSource, K3sVersion, NodeName, Role};
 use k3s::{EtcdSnapshot, ImagesStep};
+use remote::protocol::ImageArchiveWire;
 use serde::{Deserialize, Serialize};
+use system::{Error, Result, RunSummary, StepPlan, run_plans};
 
 use super::setup::{image_archives, receive_file, receive_images};
 use super::{Job, JobContext};

@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::{ManifestObject, ObjectRef};
-use engine::{Context as _, Error, Result};
+use config::{ManifestObject, ObjectRef};
 use k3s::api_failure;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -15,6 +14,7 @@ use kube::api::{
 use kube::discovery::{Scope, pinned_kind};
 use kube::error::DiscoveryError;
 use serde_json::{Value, json};
+use system::{Context as _, Error, Result};
 
 /// The annotation with the [`checksum`] of an applied object. smartup never deletes an object that
 /// lacks the annotation.
@@ -26,7 +26,7 @@ const INVENTORY_KEY: &str = "objects";
 
 /// Returns the SHA-256 of the object's content in hexadecimal.
 pub(super) fn checksum(object: &ManifestObject) -> String {
-    engine::sha256_hex(object.content.to_string().as_bytes())
+    system::sha256_hex(object.content.to_string().as_bytes())
 }
 
 /// Moves the `stringData` of a Secret to `data`. Server-side apply cannot track `stringData`, so a

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::ManifestObject;
-use engine::{Result, StateChange};
+use config::ManifestObject;
 use kube::api::DynamicObject;
 use serde_json::{Value, json};
+use system::{Result, StateChange};
 
 use super::api::CHECKSUM;
 use crate::support::Redactor;

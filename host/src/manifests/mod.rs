@@ -11,11 +11,11 @@ mod tests;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use cluster::{ManifestObject, ObjectRef};
-use engine::{Error, Result, StateChange};
+use config::{ManifestObject, ObjectRef};
 use kube::api::DynamicObject;
 use kube::{Client, ResourceExt as _};
 use serde::{Deserialize, Serialize};
+use system::{Error, Result, StateChange};
 use tokio::time::Instant;
 
 use api::{CHECKSUM, ObjectApi, checksum};
@@ -205,7 +205,7 @@ async fn apply_pending(api: &mut ObjectApi, mut pending: Vec<&ManifestObject>) -
             return Ok(());
         }
         if last_success.elapsed() >= FAILURE_TIMEOUT {
-            return Err(Error::failed(cluster::shorten_list(&failures, 5, "; ")).hint(
+            return Err(Error::failed(config::shorten_list(&failures, 5, "; ")).hint(
                 "fix the manifest, then run the command again. If the manifest depends on a Helm \
                  chart, run the command again after the chart is installed",
             ));

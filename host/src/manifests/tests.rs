@@ -1,4 +1,4 @@
-use fake_api::{FakeApi, status};
+use k3s_fake_api::{FakeApi, status};
 use serde_json::json;
 
 use super::*;
@@ -10,7 +10,7 @@ const A_PATH: &str = "/api/v1/namespaces/default/configmaps/a";
 const TWO_PATH: &str = "/api/v1/namespaces/two";
 
 fn objects(documents: &[&str]) -> Vec<ManifestObject> {
-    cluster::parse_manifest(&documents.join("\n---\n"), false).unwrap()
+    config::parse_manifest(&documents.join("\n---\n"), false).unwrap()
 }
 
 /// Returns an API server with discovery and server-side apply, to which `documents` were applied.
@@ -114,7 +114,7 @@ async fn an_object_that_someone_else_recreated_is_not_pruned() {
 async fn the_namespace_of_a_listed_object_is_not_pruned() {
     let api = cluster(&[TWO, B]).await;
     let error = prune(&api, &[B]).await.unwrap_err();
-    assert_eq!(error.kind, engine::ErrorKind::Refused);
+    assert_eq!(error.kind, system::ErrorKind::Refused);
 }
 
 #[tokio::test(start_paused = true)]
@@ -173,7 +173,7 @@ fn diffs_hide_passwords() {
     ]
     .map(|rest| format!("{{apiVersion: v1, metadata: {{name: a}}, {rest}}}"));
     let mut all = objects(&documents.each_ref().map(String::as_str));
-    all.extend(cluster::parse_manifest(&A.replace("red", "hunter2"), true).unwrap());
+    all.extend(config::parse_manifest(&A.replace("red", "hunter2"), true).unwrap());
 
     let shown = format!("{all:?} {:?}", ManifestDrift::of_new_cluster(&all).unwrap());
     assert!(

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::json::status_of;
-use engine::{Error, Host, ProbeResult, Result, RetryPolicy};
+use config::json::status_of;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionStatus;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIGroupList;
@@ -13,8 +12,9 @@ use kube::discovery::{self, ApiGroup, Scope, pinned_kind, verbs};
 use kube::error::DiscoveryError;
 use kube::{Client, ResourceExt as _};
 use serde_json::Value;
+use system::{Error, Host, ProbeResult, Result, RetryPolicy};
 use tokio::time::Instant;
-use updates::names;
+use updates_api::names;
 
 use super::manifest::ManifestObject;
 use super::ownership::{NamespaceContents, is_foreign};
@@ -575,11 +575,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn group_discovery_is_retried_for_a_limited_time() {
-        let fake = fake_api::FakeApi::default();
+        let fake = k3s_fake_api::FakeApi::default();
         let mut failures = 0..2_u32;
         fake.on(move |_, _| {
             let list = json!({ "groupVersion": "apps/v1", "resources": [] });
-            let failure = failures.next().map(|_| fake_api::status(503, "starting"));
+            let failure = failures
+                .next()
+                .map(|_| k3s_fake_api::status(503, "starting"));
             failure.or(Some((200, list)))
         });
         let (client, version) = (fake.client(), GroupVersion::gv("apps", "v1"));
@@ -592,7 +594,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_unavailable_api_is_distinguished_from_a_deleted_api() {
-        let fake = fake_api::FakeApi::default();
+        let fake = k3s_fake_api::FakeApi::default();
         let resources = json!({ "groupVersion": "apps/v1", "resources": [] });
         fake.on(move |_, _| Some((200, resources.clone())));
         fake.fail("GET", "/apis/deleted.example.com/v1", 404);

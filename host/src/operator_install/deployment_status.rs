@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cluster::json::{lenient, lenient_list, status_of};
+use config::json::{lenient, lenient_list, status_of};
 use k3s::{MemberState, NodeInfo};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{ContainerStatus, Event, Pod, PodStatus};
@@ -339,14 +339,14 @@ pub fn unreported_nodes(manager: &Value, nodes: &[String]) -> Option<String> {
     Some(format!(
         "{} of {} reported, missing: {}",
         reported.len(),
-        cluster::pluralize(nodes.len(), "node"),
+        config::pluralize(nodes.len(), "node"),
         missing.join(", ")
     ))
 }
 
 #[cfg(test)]
 mod tests {
-    use cluster::Role;
+    use config::Role;
     use k3s::MemberId;
     use serde_json::json;
 

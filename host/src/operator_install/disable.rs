@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use engine::{Context as _, Error, Host, ProbeResult, Result};
 use k3s::K3sHost;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
@@ -10,11 +9,12 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::ResourceExt as _;
 use kube::api::{Api, DynamicObject, ListParams, Patch, PatchParams};
 use kube::core::GroupVersionKind;
-use maintenance::ManifestOptions;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+use system::{Context as _, Error, Host, ProbeResult, Result};
 use tokio::time::Instant;
-use updates::names;
+use updates_api::names;
+use updates_health::ManifestOptions;
 
 use super::api::ApiObjects;
 use super::has_admission_policies;
@@ -93,7 +93,7 @@ pub async fn disable_updates(
             };
             match objects.delete_all(&gvk).await? {
                 0 => {}
-                n => result.deleted.push(cluster::pluralize(n, &gvk.kind)),
+                n => result.deleted.push(config::pluralize(n, &gvk.kind)),
             }
         }
 
@@ -175,10 +175,10 @@ async fn installed_manifest(
 
 /// Returns a placeholder for the operator's image. The image does not affect which objects are
 /// deleted.
-fn placeholder_image() -> Result<maintenance::image::ImageReference> {
+fn placeholder_image() -> Result<updates_health::image::ImageReference> {
     "smartup.local/operator:any"
         .parse()
-        .map_err(|e: cluster::InvalidInput| Error::failed(e.to_string()))
+        .map_err(|e: config::InvalidInput| Error::failed(e.to_string()))
 }
 
 /// Deletes objects, waits until the objects no longer exist, and records each deletion in `result`.
@@ -359,7 +359,7 @@ async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) ->
             && taints.is_some_and(|all| all.iter().any(|t| t.key == names::PENDING_TAINT))
         {
             if !dry_run.is_active() {
-                maintenance::set_pending_taint(&objects.client, &name, uid, false).await?;
+                updates_health::set_pending_taint(&objects.client, &name, uid, false).await?;
             }
             result.deleted.push(format!("taint on node {name}"));
         }
@@ -397,7 +397,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_lease_of_a_node_reveals_its_update_in_progress() {
-        let fake = fake_api::FakeApi::default();
+        let fake = k3s_fake_api::FakeApi::default();
         let kind = GroupVersionKind::gvk(names::GROUP, names::VERSION, "NodeUpdate");
         let resource = kube::core::ApiResource::from_gvk(&kind);
         let leases = Api::<Lease>::namespaced(fake.client(), names::NAMESPACE);

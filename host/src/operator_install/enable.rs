@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use engine::{Context as _, Error, Host, ProbeResult, Result};
 use k3s::K3sHost;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::{Api, DeleteParams, DynamicObject, ListParams, LogParams};
 use kube::{Client, ResourceExt as _};
 use serde_json::json;
+use system::{Context as _, Error, Host, ProbeResult, Result};
 use tokio::time::Instant;
-use updates::names;
+use updates_api::names;
 
 use super::api::{ApiObjects, Applied};
 use super::deployment_status::{self, DeploymentStatus};

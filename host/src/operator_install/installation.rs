@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use cluster::json::{lenient, spec_of};
-use engine::{Error, Host, Machine, Result, StateChange};
+use config::json::{lenient, spec_of};
 use k3s::K3sHost;
 use kube::api::{Api, DynamicObject};
-use maintenance::ManifestOptions;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use updates::{MaintenanceWindow, PlanNamespace, names};
+use system::{Error, Host, Machine, Result, StateChange};
+use updates_api::{MaintenanceWindow, PlanNamespace, names};
+use updates_health::ManifestOptions;
 
 use super::api::{ApiObjects, DryRun};
 use super::installed_build::installed_build;
@@ -453,7 +453,7 @@ fn controller_permissions(managers: &[&Value]) -> ManifestOptions {
 
 #[cfg(test)]
 mod tests {
-    use engine::ErrorKind;
+    use system::ErrorKind;
 
     use super::*;
 

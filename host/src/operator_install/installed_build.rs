@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::apps::v1::DaemonSet;
 use kube::{Api, Client, ResourceExt as _};
-use updates::names;
+use updates_api::names;
 
 /// The label that the operator's manifest sets to the version of the operator.
 const VERSION_LABEL: &str = "app.kubernetes.io/version";
@@ -14,7 +14,7 @@ const VERSION_LABEL: &str = "app.kubernetes.io/version";
 /// Fails if the API request fails.
 pub(crate) async fn installed_build(client: &Client) -> kube::Result<Option<String>> {
     let api = Api::<DaemonSet>::namespaced(client.clone(), names::NAMESPACE);
-    let agents = api.get_opt(maintenance::AGENTS).await?;
+    let agents = api.get_opt(updates_health::AGENTS).await?;
 
     Ok(agents.and_then(|agents| agents.labels().get(VERSION_LABEL).cloned()))
 }

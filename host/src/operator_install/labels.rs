@@ -1,7 +1,7 @@
 //! Determines which smart update labels of a node were set by smartup. This module does no I/O.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use updates::names;
+use updates_api::names;
 
 /// The smart update labels of a node, grouped by field manager.
 #[derive(Debug, Default, PartialEq, Eq)]

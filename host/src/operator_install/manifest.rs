@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use cluster::json::{lenient, lenient_list, spec_of};
+use config::json::{lenient, lenient_list, spec_of};
 use derive_more::Display;
-use engine::{Context as _, Error, Result};
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use serde::Deserialize;
 use serde_json::Value;
-use updates::names;
+use system::{Context as _, Error, Result};
+use updates_api::names;
 
 /// The annotation on the objects of a manifest that the user passed. Server-side apply removes the
 /// annotation when the default manifest replaces an object.
@@ -257,7 +257,7 @@ mod tests {
     fn builtin_manifest() -> OperatorManifest {
         let image = "registry.example.com/operator:1".parse().unwrap();
         OperatorManifest::parse(
-            &maintenance::render_manifest(&image, &maintenance::ManifestOptions::default())
+            &updates_health::render_manifest(&image, &updates_health::ManifestOptions::default())
                 .unwrap(),
         )
         .unwrap()

@@ -1,7 +1,7 @@
 //! Decides which of the operator's objects belong to smartup. This module does no I/O.
 
 use kube::api::ObjectMeta;
-use updates::names;
+use updates_api::names;
 
 /// The findings that prevent the deletion of a namespace.
 #[derive(Debug, Default)]

@@ -1,12 +1,12 @@
 //! Installs and removes the objects that the operator needs to run upgrade Plans (the
 //! system-upgrade-controller API).
 
-use engine::Result;
 use k8s_openapi::api::rbac::v1::Role;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{Api, ListParams};
-use maintenance::ManifestOptions;
-use updates::{PlanNamespace, names};
+use system::Result;
+use updates_api::{PlanNamespace, names};
+use updates_health::ManifestOptions;
 
 use super::api::ApiObjects;
 use super::choose_manifest;
@@ -62,7 +62,7 @@ pub(super) async fn apply_plan_objects(
     namespace: &PlanNamespace,
     enabled: &mut EnableResult,
 ) -> Result<()> {
-    let manifest = OperatorManifest::parse(&maintenance::render_plans_manifest(namespace)?)?;
+    let manifest = OperatorManifest::parse(&updates_health::render_plans_manifest(namespace)?)?;
     for object in manifest.in_order() {
         if object.is_crd() && is_foreign_crd(objects, &object.name).await? {
             continue;

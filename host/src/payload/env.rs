@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use cluster::{ApiHost, EnvVariable, SecretText, k3s_keys};
-use engine::{Error, FileStep, Host, RestoreFileStep, Result, Step, StepPlan, StepState};
+use config::{ApiHost, EnvVariable, SecretText, k3s_keys};
 use ipnet::IpNet;
 use k3s::http_client::HttpProxy;
 use k3s::{DropIn, ENV_FILE, EffectiveSettings, EnvFile, Installation, SettingSource};
+use system::{Error, FileStep, Host, RestoreFileStep, Result, Step, StepPlan, StepState};
 
 use crate::Membership;
 
@@ -289,8 +289,8 @@ impl Step for LoadDropInStep {
 
 #[cfg(test)]
 mod tests {
-    use engine::ErrorKind;
     use k3s::SettingSources;
+    use system::ErrorKind;
 
     use super::*;
 

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster::HostFile;
-use engine::{Context as _, Error, FileStep, Host, Machine, RestoreFileStep, Result, StepPlan};
+use config::HostFile;
 use k3s::{DropIn, ENV_FILE, Installation, paths};
+use system::{Context as _, Error, FileStep, Host, Machine, RestoreFileStep, Result, StepPlan};
 
 use super::{MAX_DIFF_INPUT, env};
 
@@ -150,7 +150,7 @@ async fn resolve_id(
 
 #[cfg(test)]
 mod tests {
-    use cluster::Role;
+    use config::Role;
 
     use super::*;
 
@@ -181,7 +181,7 @@ mod tests {
         let k3s = k3s::K3sHost::at(root.path());
         let file = HostFile {
             path: "/link".into(),
-            content: cluster::SecretText("a".into()),
+            content: config::SecretText("a".into()),
             owner: "0:0".into(),
             mode: 0o644,
             secret: false,
@@ -199,6 +199,6 @@ mod tests {
         assert_eq!(user("root").await.unwrap(), 0);
         assert_eq!(user("54321").await.unwrap(), 54321);
         let error = user("no-such-user").await.unwrap_err();
-        assert_eq!(error.kind, engine::ErrorKind::Invalid);
+        assert_eq!(error.kind, system::ErrorKind::Invalid);
     }
 }

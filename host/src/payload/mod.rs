@@ -3,10 +3,10 @@
 mod env;
 mod files;
 
-use cluster::HostPayload;
-use engine::{Host, Result, StepPlan};
+use config::HostPayload;
 use k3s::K3sHost;
 use k3s::http_client::HttpProxy;
+use system::{Host, Result, StepPlan};
 
 use crate::Membership;
 

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use cluster::Role;
-use engine::{Error, ErrorReason, Host, ProbeResult, Result, RunEvent, UndoneChange};
-use fleet::protocol::WireFailure;
+use config::Role;
 use k3s::{DrainOptions, DrainRules, EtcdClient, K3sHost, Quorum};
+use k3s_safety::removal::Liveness;
 use kube::Client;
-use safety::removal::Liveness;
+use remote::protocol::WireFailure;
 use serde::{Deserialize, Serialize};
+use system::{Error, ErrorReason, Host, ProbeResult, Result, RunEvent, UndoneChange};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -600,7 +600,7 @@ async fn find_own_member(
 /// the refusal.
 async fn refuse_local_volumes(client: &Client, name: &str, force: bool) -> Result<()> {
     let volumes = k3s::volumes_on(client, name).await?;
-    safety::removal::check_volumes(name, &volumes, force)
+    k3s_safety::removal::check_volumes(name, &volumes, force)
 }
 
 /// Refuses the removal if the node has pods that a drain cannot evict. Otherwise, returns the
@@ -678,7 +678,7 @@ async fn drain_node(
 
     Ok(format!(
         "drained {name}: evicted {} in {}s",
-        cluster::pluralize(drained.evicted.len(), "pod"),
+        config::pluralize(drained.evicted.len(), "pod"),
         started.elapsed().as_secs()
     ))
 }

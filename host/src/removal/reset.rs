@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster::Role;
-use engine::{Context as _, Error, Host, HostLock, Result, UndoOptions, UndoRecord, UndoneChange};
+use config::Role;
 use k3s::{Handover, K3sHost, PodRoutes};
 use serde::{Deserialize, Serialize};
+use system::{Context as _, Error, Host, HostLock, Result, UndoOptions, UndoRecord, UndoneChange};
 use tokio::time::Instant;
 
 use crate::disruption::Disruption;
@@ -23,8 +23,8 @@ const COMPONENTS: [&str; 5] = [
     firewall::JOURNAL_COMPONENT,
     "k3s",
     k3s::ImagesStep::COMPONENT,
-    maintenance::image::JOURNAL_COMPONENT,
-    update_agent::auto_updates::JOURNAL_COMPONENT,
+    updates_health::image::JOURNAL_COMPONENT,
+    updates_agent::auto_updates::JOURNAL_COMPONENT,
 ];
 
 /// The mode of a host reset, which depends on whether the cluster keeps running, is deleted, or has
@@ -63,7 +63,7 @@ pub async fn reset_host(
     let undo = async || {
         let Some(lock) = &lock else {
             // In a dry run, this call only records the change.
-            boot::restore(host).await?;
+            updates_boot::restore(host).await?;
             host.dry_run
                 .record(plan_reverts(k3s, host, mode, packages)?);
             return Ok(Vec::new());
@@ -274,7 +274,7 @@ pub(crate) async fn undo_changes(
         k3s::stop_all_units(k3s, host).await?;
     }
 
-    update_agent::remove_recovery_files(host)?;
+    updates_agent::remove_recovery_files(host)?;
 
     // This directory holds the binaries that `smartup apply` uploaded. The current process keeps
     // running even if its own binary is deleted.
@@ -348,7 +348,7 @@ pub(crate) async fn roll_back_adoption(k3s: &K3sHost, host: &mut Host) -> Result
     });
 
     let options = undo_options(false, existing.as_ref());
-    engine::undo_all(host, options, async |host, component, data| {
+    system::undo_all(host, options, async |host, component, data| {
         if is_operator_component(component) {
             Ok(UndoneChange::left_in_place(component))
         } else {
@@ -374,8 +374,8 @@ pub(crate) async fn roll_back_adoption(k3s: &K3sHost, host: &mut Host) -> Result
 
 /// True for the changes that `enable-updates` and the operator can make before an adoption.
 fn is_operator_component(component: &str) -> bool {
-    component == maintenance::image::JOURNAL_COMPONENT
-        || component == update_agent::auto_updates::JOURNAL_COMPONENT
+    component == updates_health::image::JOURNAL_COMPONENT
+        || component == updates_agent::auto_updates::JOURNAL_COMPONENT
 }
 
 /// Reloads a keepalived that ran before smartup. Otherwise, keepalived would keep running smartup's
@@ -409,9 +409,9 @@ async fn undo_journal(
     options: UndoOptions,
 ) -> Result<Vec<UndoneChange>> {
     k3s::restore::remove_rejoin_drop_in(k3s).await?;
-    let kept_kernel = boot::restore(host).await?;
+    let kept_kernel = updates_boot::restore(host).await?;
 
-    let mut undone = engine::undo_all(host, options, async |host, component, data| {
+    let mut undone = system::undo_all(host, options, async |host, component, data| {
         undo_other(k3s, host, component, data).await
     })
     .await?;
@@ -446,9 +446,11 @@ async fn undo_other(
         firewall::JOURNAL_COMPONENT => firewall::undo_change(host, data).await,
         "k3s" => k3s::undo_k3s(k3s, host, data).await,
         k3s::ImagesStep::COMPONENT => k3s::ImagesStep::remove_archives(k3s),
-        maintenance::image::JOURNAL_COMPONENT => maintenance::image::undo_image(k3s, data).await,
-        update_agent::auto_updates::JOURNAL_COMPONENT => {
-            update_agent::auto_updates::undo_hold(host, data)
+        updates_health::image::JOURNAL_COMPONENT => {
+            updates_health::image::undo_image(k3s, data).await
+        }
+        updates_agent::auto_updates::JOURNAL_COMPONENT => {
+            updates_agent::auto_updates::undo_hold(host, data)
         }
         other => Err(unknown_component_error(other)),
     }
@@ -474,12 +476,12 @@ pub fn describe_change(undo: &UndoRecord) -> String {
             "image archives".into()
         }
         UndoRecord::Other { component, .. }
-            if component == maintenance::image::JOURNAL_COMPONENT =>
+            if component == updates_health::image::JOURNAL_COMPONENT =>
         {
             "operator image".into()
         }
         UndoRecord::Other { component, data }
-            if component == update_agent::auto_updates::JOURNAL_COMPONENT =>
+            if component == updates_agent::auto_updates::JOURNAL_COMPONENT =>
         {
             format!(
                 "override that disables {}",

@@ -1,10 +1,10 @@
-//! Finds the Node and the etcd member of a removal. [`safety::removal`] makes the decision.
+//! Finds the Node and the etcd member of a removal. [`k3s_safety::removal`] makes the decision.
 
-use cluster::Role;
-use engine::Result;
+use config::Role;
 use k3s::{EtcdClient, K3sHost, MemberState, NodeInfo};
+use k3s_safety::removal::{self, Liveness};
 use kube::Client;
-use safety::removal::{self, Liveness};
+use system::Result;
 
 /// The Nodes and the etcd members of the cluster.
 pub(super) struct Inventory {

@@ -6,16 +6,16 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{HostOptions, HostSettings, JoinCredentials, JoinToken, NodeName, Role};
-use engine::{Error, ErrorReason, Host, HostLock, Machine, Result, StepPlan, run_plans};
-use fleet::protocol::WireFailure;
+use config::{HostOptions, HostSettings, JoinCredentials, JoinToken, NodeName, Role};
 use k3s::restore::{
     ArchiveDataStep, ClusterResetStep, RestoreMarker, RestoreStage, StopUnitStep, WriteMarkerStep,
     check_server_flag, old_data, remove_rejoin_drop_in, restore_env_step, write_rejoin_drop_in,
 };
 use k3s::{EtcdSnapshot, ImageSources, K3sHost, KeptSetting, SnapshotFile};
+use k3s_safety::restore::OtherMembers;
 use kube::Client;
-use safety::restore::OtherMembers;
+use remote::protocol::WireFailure;
+use system::{Error, ErrorReason, Host, HostLock, Machine, Result, StepPlan, run_plans};
 
 use crate::disruption::acquire_cluster_lease;
 use crate::lock::lock_for_changes;
@@ -82,7 +82,7 @@ pub async fn examine_restore(
         settings_error: settings_error.as_ref().map(WireFailure::from),
         found: match (role, EtcdSnapshot::find(k3s, snapshot)) {
             (Some(Role::Server), Ok(found)) => Some(examine_snapshot(k3s, found, token)?),
-            (_, Err(e)) if e.kind != engine::ErrorKind::Invalid => return Err(e),
+            (_, Err(e)) if e.kind != system::ErrorKind::Invalid => return Err(e),
             _ => None,
         },
     })
@@ -107,7 +107,7 @@ fn examine_snapshot(
             None,
             find_matching_token(file, provided, plain, own.as_ref()),
         ),
-        Err(e) if e.kind == engine::ErrorKind::Invalid => (Some(e.chain()), MatchingToken::None),
+        Err(e) if e.kind == system::ErrorKind::Invalid => (Some(e.chain()), MatchingToken::None),
         Err(e) => return Err(e.clone()),
     };
 
@@ -240,7 +240,7 @@ async fn check_no_other_operation(k3s: &K3sHost, host: &Host, client: &Client) -
             lease.release().await;
             Ok(())
         }
-        Ok(Err(e)) if e.kind == engine::ErrorKind::Refused => Err(e),
+        Ok(Err(e)) if e.kind == system::ErrorKind::Refused => Err(e),
         // A restore must also work if the damaged data makes the API deny the request.
         Ok(Err(e)) if !e.is(ErrorReason::ApiUnavailable) => {
             let description = format!(
@@ -284,7 +284,7 @@ fn rejoin_request(membership: &Membership, first: bool, token: Option<JoinToken>
         agent_token: None,
         images: ImageSources::default(),
         declarative: false,
-        payload: cluster::HostPayload::default(),
+        payload: config::HostPayload::default(),
         adds_vip_san: false,
     }
 }
@@ -512,7 +512,7 @@ pub async fn rejoin_cluster(
             run_plans(host, &[&plan]).await?;
         }
 
-        engine::mark_changed(k3s, &k3s::paths::unit(k3s, Role::Agent))?;
+        system::mark_changed(k3s, &k3s::paths::unit(k3s, Role::Agent))?;
         return match run_setup(host, &setup).await {
             Ok(()) => Ok(vec![format!("{name}: restarted k3s")]),
             Err(error) if error.is(ErrorReason::NodePasswordRejected) => Err(error.hint(format!(
@@ -623,7 +623,7 @@ async fn accepts_own_agent_token(k3s: &K3sHost, setup: &HostSetup) -> Result<boo
     target.token = JoinToken::parse(&text)?;
     match target.query_cluster(k3s, Role::Agent).await {
         Ok(_) => Ok(true),
-        Err(e) if e.kind == engine::ErrorKind::Invalid => Ok(false),
+        Err(e) if e.kind == system::ErrorKind::Invalid => Ok(false),
         Err(e) => Err(e),
     }
 }

@@ -5,10 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{ApiHost, Role};
-use engine::{Error, Host, HostFacts, Result, RetryPolicy};
+use config::{ApiHost, Role};
 use k3s::{K3sHost, Quorum};
-use safety::restore::{OtherMembers, Peer, running_servers_error};
+use k3s_safety::restore::{OtherMembers, Peer, running_servers_error};
+use system::{Error, Host, HostFacts, Result, RetryPolicy};
 
 use crate::membership::Membership;
 

@@ -3,10 +3,10 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::{Error, Host, Result, run_plans};
-use fleet::protocol::WireSecret;
 use k3s::{K3sHost, SecretsEncryption};
+use remote::protocol::WireSecret;
 use serde::{Deserialize, Serialize};
+use system::{Error, Host, Result, run_plans};
 
 /// The state of Secrets encryption and the prepared key, which a server reports before encryption
 /// is enabled.

@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use cluster::{JoinToken, K3sSource, Role};
-use engine::{Context as _, Error, Result};
-use fleet::protocol::JoinTokens;
+use config::{JoinToken, K3sSource, Role};
 use k3s::K3sHost;
+use remote::protocol::JoinTokens;
+use system::{Context as _, Error, Result};
 
 use crate::disruption::admin_client;
 use crate::membership::Membership;
@@ -49,7 +49,7 @@ pub async fn issue_join_token(
     k3s: &K3sHost,
     membership: &Membership,
     role: Role,
-) -> Result<cluster::JoinCredentials> {
+) -> Result<config::JoinCredentials> {
     let token = match role {
         Role::Server => read_token(k3s, &k3s::paths::node_token(k3s))?,
         Role::Agent => match k3s::create_bootstrap_token(k3s).await? {
@@ -96,7 +96,7 @@ pub async fn issue_join_token(
         None
     };
 
-    Ok(cluster::JoinCredentials {
+    Ok(config::JoinCredentials {
         role,
         api: membership.api.clone(),
         dns_name: membership.dns_name.clone(),

@@ -5,7 +5,7 @@ pub mod join_token;
 
 use std::path::{Path, PathBuf};
 
-use engine::Host;
+use system::Host;
 
 /// Returns the path of the file that stores the new tokens of an unfinished token rotation.
 pub(crate) fn pending_tokens_path() -> PathBuf {

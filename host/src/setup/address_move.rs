@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster::{PreflightCheck, Role};
-use engine::{
+use config::{PreflightCheck, Role};
+use k3s::K3sHost;
+use system::{
     Error, Host, PreflightFinding, ProbeResult, RestoreFileStep, Result, RetryPolicy, Step,
     StepPlan, StepState,
 };
-use k3s::K3sHost;
 
 use crate::health;
 use crate::membership::Membership;

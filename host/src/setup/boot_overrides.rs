@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::PreflightCheck;
-use engine::{Error, Machine, PreflightFinding, Result, is_built_in, swap_sysctl_separators};
+use config::PreflightCheck;
+use system::{Error, Machine, PreflightFinding, Result, is_built_in, swap_sysctl_separators};
 
 const SYSTEMD_SYSCTL: [&str; 2] = [
     "/usr/lib/systemd/systemd-sysctl",

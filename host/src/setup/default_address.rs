@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use cluster::{ApiAddress, InterfaceName, Role};
-use engine::{Error, HostFacts, Result};
+use config::{ApiAddress, InterfaceName, Role};
 use k3s::K3sHost;
+use system::{Error, HostFacts, Result};
 
 use crate::membership::Membership;
 

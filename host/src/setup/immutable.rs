@@ -1,8 +1,8 @@
 //! Detects changes to the k3s settings that are fixed for the life of a cluster.
 
-use cluster::{PreflightCheck, Role};
-use engine::{Error, HostOption, OptionSyntax, PreflightFinding, Result};
+use config::{PreflightCheck, Role};
 use k3s::{ClusterSettings, K3sHost, K3sSettings, SettingDifference, effective_settings};
+use system::{Error, HostOption, OptionSyntax, PreflightFinding, Result};
 
 use crate::membership::Membership;
 

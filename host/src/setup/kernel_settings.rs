@@ -1,7 +1,7 @@
 //! The kernel modules and sysctls that a node needs.
 
-use cluster::InterfaceName;
-use engine::{
+use config::InterfaceName;
+use system::{
     FileStep, Host, Machine, ModulesStep, PreflightFinding, Result, Route, StateChange, Step as _,
     StepPlan, StepState, SysctlStep, read_sysctl, swap_sysctl_separators,
 };

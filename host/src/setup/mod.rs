@@ -17,18 +17,18 @@ mod writable;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use cluster::{
+use config::{
     ApiAddress, AuthPass, Cni, EtcdTiming, HostOptions, HostPayload, JoinCredentials, JoinToken,
     K3sSource, K3sVersion, PreflightCheck, Role, Vip, VrrpSettings,
 };
-use engine::{
+use firewall::{FirewallRules, NodeFilter};
+use k3s::{ClusterNetwork, ClusterPreflight, ImageSources, K3sFlags, K3sHost};
+use remote::snapshot::ScheduleWire;
+use system::{
     CheckVerdict, Error, ErrorReason, Host, PackageStep, PreflightFinding, PreflightReport, Result,
     Step, StepPlan, check_network_overlap, host_checks,
 };
-use firewall::{FirewallRules, NodeFilter};
-use fleet::snapshot::ScheduleWire;
-use k3s::{ClusterNetwork, ClusterPreflight, ImageSources, K3sFlags, K3sHost};
-use maintenance::image::ImageStep;
+use updates_health::image::ImageStep;
 
 use crate::availability::settings::{SettingsRequest, SettingsStep};
 use crate::binary_copy::BinaryCopyStep;
@@ -133,7 +133,7 @@ impl VrrpChoice {
                     unicast
                 };
                 Ok(VrrpSettings {
-                    version: auth.map_or(existing.version, cluster::VrrpVersion::V2),
+                    version: auth.map_or(existing.version, config::VrrpVersion::V2),
                     unicast,
                     ..existing
                 })
@@ -306,7 +306,7 @@ impl HostSetup {
             .extend(check_cluster_settings(host.syntax, &self.changed_settings));
         checks.0.extend(self.check_vrrp_mode(host).await?);
 
-        let mount_points = boot::check::boot_mount_points(host)?;
+        let mount_points = updates_boot::check::boot_mount_points(host)?;
         checks
             .0
             .extend(k3s::check_data_mounts(&self.planned, host, &mount_points)?);
@@ -820,7 +820,7 @@ fn check_token_unchanged(k3s: &K3sHost, settings: &k3s::K3sSettings) -> Result<P
                 )
                 .hint(format!(
                     "omit {} to keep the current token",
-                    engine::HostOption::TokenFile.name(k3s.syntax)
+                    system::HostOption::TokenFile.name(k3s.syntax)
                 )),
             )
         }

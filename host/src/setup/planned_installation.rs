@@ -3,9 +3,9 @@
 
 use std::net::IpAddr;
 
-use cluster::{HostOptions, HostPayload, JoinToken, NodeName, Role, TcpPort};
-use engine::{Error, ErrorReason, HostFacts, HostOption, OptionSyntax, Result};
+use config::{HostOptions, HostPayload, JoinToken, NodeName, Role, TcpPort};
 use k3s::{EnvFile, Installation, K3sHost, Origin, paths};
+use system::{Error, ErrorReason, HostFacts, HostOption, OptionSyntax, Result};
 
 use crate::membership::Membership;
 use crate::setup::has_joined;

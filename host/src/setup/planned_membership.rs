@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use cluster::{
+use config::{
     ApiAddress, ContainerRuntime, Endpoint, HEALTH_PORT, HostOptions, HostSettings, InterfaceName,
     Merge as _, NodeName, Role, Subnet, TcpPort, VrrpSettings,
 };
-use engine::{Error, ErrorReason, HostOption, Result};
-use fleet::protocol::VrrpWire;
+use remote::protocol::VrrpWire;
+use system::{Error, ErrorReason, HostOption, Result};
 
 use crate::membership::Membership;
 
@@ -157,7 +157,7 @@ impl PlannedMembership<'_> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use cluster::{AllowedFrom, AllowedPort, FirewallMode};
+    use config::{AllowedFrom, AllowedPort, FirewallMode};
     use serde_json::to_value;
 
     use super::*;

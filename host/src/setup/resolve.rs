@@ -1,14 +1,14 @@
 //! Resolves the settings of a host from a setup request and the current state of the host.
 
-use cluster::{
+use config::{
     ApiAddress, ContainerRuntime, HostOptions, InterfaceName, JoinToken, K3sConfig, Role, Subnet,
     TcpPort, VrrpSettings,
 };
-use engine::{Error, ErrorReason, Host, Result};
 use ipnet::IpNet;
 use k3s::restore::RestoreMarker;
 use k3s::{AGENT_TOKEN, EnvFile, Installation, K3sHost, K3sSettings, Origin};
 use keepalived::KeepalivedSettings;
+use system::{Error, ErrorReason, Host, Result};
 
 use super::address_move::AddressMove;
 use super::immutable::settings_differences;

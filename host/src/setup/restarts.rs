@@ -1,8 +1,8 @@
 //! Determines whether a setup restarts k3s or keepalived, and guards such a restart.
 
-use cluster::Role;
-use engine::{ActiveState, Host, Result, StepState};
+use config::Role;
 use k3s::K3sHost;
+use system::{ActiveState, Host, Result, StepState};
 
 use super::SetupParts;
 use crate::disruption::{Disruption, full_etcd_error};

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use engine::{
+use k3s::K3sHost;
+use system::{
     Error, ErrorReason, Host, HostOption, ProbeResult, ReloadUnitStep, Result, Step as _,
     StepState, restore_checkpoint, run_plans,
 };
-use k3s::K3sHost;
 use tokio::time::Instant;
 
 use crate::disruption::Disruption;

@@ -6,11 +6,11 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use cluster::PreflightCheck;
-use engine::{Error, HostFacts, PreflightFinding, Result};
+use config::PreflightCheck;
 use firewall::NodeFilter;
 use ipnet::IpNet;
 use k3s::K3sHost;
+use system::{Error, HostFacts, PreflightFinding, Result};
 
 use crate::membership::Membership;
 
@@ -133,7 +133,7 @@ fn blocked_finding(
 
 #[cfg(test)]
 mod tests {
-    use engine::{CheckVerdict, ErrorKind};
+    use system::{CheckVerdict, ErrorKind};
 
     use super::*;
 
@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn the_kernel_selects_the_source() {
         assert_eq!(
-            engine::Machine::local()
+            system::Machine::local()
                 .source_address(ip("127.0.0.2"))
                 .ok(),
             Some(ip("127.0.0.1"))

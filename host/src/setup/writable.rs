@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use cluster::PreflightCheck;
-use engine::{Context as _, Error, Host, PreflightFinding, Result, Step, StepState};
+use config::PreflightCheck;
+use system::{Context as _, Error, Host, PreflightFinding, Result, Step, StepState};
 
 /// Checks that `step` can install `file`. A read-only file that needs no change only causes a
 /// warning. Returns `None` if the file system is writable.

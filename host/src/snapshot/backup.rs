@@ -5,10 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{BackupTarget, BackupUrl, JoinToken, Role, SnapshotSchedule};
-use engine::{
-    Context as _, Error, ErrorReason, Host, HostFacts, HostLock, Machine, Result, RetryPolicy,
-};
+use config::{BackupTarget, BackupUrl, JoinToken, Role, SnapshotSchedule};
 use jiff::{SignedDuration, Timestamp};
 use k3s::restore::RestoreMarker;
 use k3s::{EtcdSnapshot, K3sHost, NodeInfo};
@@ -17,6 +14,9 @@ use kube::Api;
 use kube::api::{DeleteParams, ObjectMeta, PostParams};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use system::{
+    Context as _, Error, ErrorReason, Host, HostFacts, HostLock, Machine, Result, RetryPolicy,
+};
 
 use super::schedule::{DIRECTORY, load_schedule};
 use super::sealed_archive::seal_snapshot;
@@ -211,7 +211,7 @@ fn record_newest(machine: &Machine, schedule: &SnapshotSchedule, newest: &[Times
 /// because the snapshot is deleted from the server after the upload.
 async fn take_snapshot(k3s: &K3sHost, membership: &Membership) -> Result<EtcdSnapshot> {
     let _lock = lock_for_changes(k3s, HostLock::PATH)?;
-    engine::audit_changes(k3s);
+    system::audit_changes(k3s);
     let prefix = PREFIX.parse().map_err(Error::failed)?;
     k3s::save_snapshot(k3s, &prefix, membership.port).await
 }
@@ -226,7 +226,7 @@ pub fn cluster_id(k3s: &K3sHost) -> Result<String> {
         .fs
         .read(k3s::paths::server_ca(k3s))
         .context("cannot read the cluster CA certificate")?;
-    let mut digits = engine::encode_hex(&Sha256::digest(ca));
+    let mut digits = system::encode_hex(&Sha256::digest(ca));
     digits.truncate(8);
     Ok(digits)
 }
@@ -552,9 +552,9 @@ fn join_failures(failures: &[Error]) -> Result<()> {
 mod tests {
     use std::fs;
 
-    use engine::ErrorKind;
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
     use serde_json::json;
+    use system::ErrorKind;
 
     use super::*;
     use crate::snapshot::store::fake_s3::FakeS3;
@@ -646,7 +646,11 @@ mod tests {
         }
 
         let mut failures = 0..3_u32;
-        fake.on(move |_, _| failures.next().map(|_| fake_api::status(503, "starting")));
+        fake.on(move |_, _| {
+            failures
+                .next()
+                .map(|_| k3s_fake_api::status(503, "starting"))
+        });
         for _ in 0..2 {
             delete_lineage(&api).await.unwrap();
         }

@@ -3,13 +3,13 @@
 
 use std::path::{Path, PathBuf};
 
-use cluster::{NodeName, Role};
-use engine::{Error, Result};
-use fleet::protocol::{JoinTokens, WireFailure};
+use config::{NodeName, Role};
 use k3s::restore::RestoreMarker;
 use k3s::{EtcdSnapshot, KeptSetting, Quorum};
-use safety::restore::OtherMembers;
+use k3s_safety::restore::OtherMembers;
+use remote::protocol::{JoinTokens, WireFailure};
 use serde::{Deserialize, Serialize};
+use system::{Error, Result};
 
 /// An etcd snapshot on a server, with the way in which the snapshot's server token is stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

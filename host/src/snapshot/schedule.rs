@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use cluster::{Role, SnapshotSchedule};
-use engine::{
+use config::{Role, SnapshotSchedule};
+use k3s::K3sHost;
+use remote::snapshot::ScheduleWire;
+use system::{
     Context as _, Error, FileStep, Machine, OnChange, RestoreFileStep, Result, StepPlan, UnitStep,
 };
-use fleet::snapshot::ScheduleWire;
-use k3s::K3sHost;
 use templates::snapshot::{BackupService, BackupTimer};
 
 use crate::binary_copy::BinaryCopyStep;

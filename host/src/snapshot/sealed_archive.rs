@@ -11,8 +11,8 @@ use std::io::{self, BufReader, BufWriter, Cursor, Read};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-use cluster::{AgeRecipient, JoinToken};
-use engine::{Context as _, Error, Result};
+use config::{AgeRecipient, JoinToken};
+use system::{Context as _, Error, Result};
 use tar::{Archive, Header};
 use tempfile::TempDir;
 

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use async_trait::async_trait;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use cluster::{AgeRecipient, JoinToken, pluralize};
-use engine::{Context as _, Host, Machine, Result, Step, StepState};
+use config::{AgeRecipient, JoinToken, pluralize};
 use k3s::K3sHost;
+use system::{Context as _, Host, Machine, Result, Step, StepState};
 
 use super::report::TokenStorage;
 use crate::age;

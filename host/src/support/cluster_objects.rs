@@ -3,13 +3,13 @@
 
 use std::path::Path;
 
-use engine::{Context as _, Error, Result};
 use futures::future::join_all;
 use k3s::K3sHost;
 use k3s::paths::KUBECONFIG;
 use kube::Client;
 use serde_json::{Value, json};
-use updates::names::{GROUP, NAMESPACE, VERSION};
+use system::{Context as _, Error, Result};
+use updates_api::names::{GROUP, NAMESPACE, VERSION};
 
 use super::{CollectedFile, collect_file, pretty_json};
 

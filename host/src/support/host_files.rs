@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use cluster::{Role, SnapshotSchedule};
-use engine::{Error, Result, UnitCommand};
+use config::{Role, SnapshotSchedule};
 use k3s::{ENV_FILE, EnvFile, K3sHost, Origin, paths};
 use serde_json::Value;
+use system::{Error, Result, UnitCommand};
 
 use super::{CollectedFile, Redactor, pretty_json};
 use crate::membership::Membership;

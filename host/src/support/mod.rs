@@ -12,10 +12,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result};
 use futures::future::join_all;
 use k3s::K3sHost;
 use serde::Serialize;
+use system::{Context as _, Error, Result};
 use tokio_util::sync::CancellationToken;
 
 pub use self::host_files::yaml_as_json;

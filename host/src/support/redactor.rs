@@ -6,8 +6,8 @@ use std::ops::Range;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
-use engine::{Context as _, Result};
 use regex::Regex;
+use system::{Context as _, Result};
 
 /// The placeholder that replaces a secret.
 const REDACTED: &str = "(redacted)";

@@ -6,10 +6,10 @@
 use std::cell::Cell;
 
 use async_trait::async_trait;
-use cluster::{Role, shorten_list};
-use engine::{Error, Host, Result, Step, StepState};
+use config::{Role, shorten_list};
 use k3s::{DrainOptions, DrainRules, K3sHost};
 use kube::Client;
+use system::{Error, Host, Result, Step, StepState};
 use tokio::time::Instant;
 
 use crate::membership::Membership;

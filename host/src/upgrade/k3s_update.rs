@@ -5,12 +5,12 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{K3sSource, K3sVersion, ReleaseReference};
-use engine::{Error, ErrorKind, EventReporter, Host, Machine, Result, RetryPolicy, RunEvent};
+use config::{K3sSource, K3sVersion, ReleaseReference};
 use k3s::K3sHost;
+use system::{Error, ErrorKind, EventReporter, Host, Machine, Result, RetryPolicy, RunEvent};
 use tokio_util::sync::CancellationToken;
-use update_agent::K3sTask;
-use updates::K3sUpdate;
+use updates_agent::K3sTask;
+use updates_api::K3sUpdate;
 
 use crate::lock::lock_host;
 use crate::restart::RestartK3s;

@@ -7,12 +7,12 @@ pub(crate) mod snapshot;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{K3sSource, K3sVersion, Role};
-use engine::{
+use config::{K3sSource, K3sVersion, Role};
+use k3s::K3sHost;
+use system::{
     Context as _, Error, ErrorReason, Host, OnChange, Result, RunMode, RunSummary, StepPlan,
     StepRun, UnitStep, run_plans,
 };
-use k3s::K3sHost;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 

@@ -1,10 +1,10 @@
 //! Saves an etcd snapshot before k3s is upgraded on a server, so that the cluster can be restored.
 
 use async_trait::async_trait;
-use cluster::{K3sVersion, Role};
-use engine::{Error, Host, Result, Step, StepState};
+use config::{K3sVersion, Role};
 use jiff::{SignedDuration, Timestamp};
 use k3s::{EtcdSnapshot, K3sHost, SnapshotName};
+use system::{Error, Host, Result, Step, StepState};
 
 use crate::membership::Membership;
 use crate::snapshot::save_with_token;

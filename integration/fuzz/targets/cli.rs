@@ -3,12 +3,12 @@
 
 use std::sync::LazyLock;
 
-use cluster::ApiHost;
-use control::drill::outage::{
+use config::ApiHost;
+use cluster::drill::outage::{
     ApiProbe, HolderChange, is_api_stable, measure_outage, split_brain_time,
 };
-use control::hosts::clock::ClockOffset;
-use control::kubeconfig::{AdminAccess, EntryName, MergeChange, merge_kubeconfig};
+use cluster::hosts::clock::ClockOffset;
+use cluster::kubeconfig::{AdminAccess, EntryName, MergeChange, merge_kubeconfig};
 use fuzz::split_input;
 use libfuzzer_sys::{Corpus, fuzz_target};
 

@@ -3,7 +3,7 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use cluster::{
+use config::{
     ApiHost, AuthPass, BackupUrl, ClusterSpec, ContainerRuntime, DnsName, Endpoint, FirewallMode,
     HostKeyFingerprint, ImageArchive, InterfaceName, JoinCredentials, JoinToken, K3sArg, K3sMirror,
     K3sVersion, LabelKey, LabelValue, NodeName, PortSpec, PreflightCheck, RegistriesConfig,
@@ -23,7 +23,7 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         Some((b'd', text)) => secrets(text),
         Some((b'e', text)) => scalar_values(text),
         Some((b'f', text)) => {
-            let _ = cluster::parse_manifest(text, false);
+            let _ = config::parse_manifest(text, false);
         }
         _ => return Corpus::Reject,
     }
@@ -54,7 +54,7 @@ fn registries(text: &str) {
 
 /// Asserts that each problem refers to an existing line, and that the message contains no control
 /// characters except newlines.
-fn check_problems(problems: &cluster::file::FileProblems, text: &str) {
+fn check_problems(problems: &config::file::FileProblems, text: &str) {
     assert!(!problems.0.is_empty());
     let lines = 1 + text.matches(['\n', '\r']).count();
     for problem in &problems.0 {

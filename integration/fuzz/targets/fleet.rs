@@ -4,11 +4,11 @@
 
 use std::fmt::Debug;
 
-use cluster::Role;
-use engine::Error;
-use fleet::orchestrator::{HostOrder, ListedHost, Orchestrator};
-use fleet::protocol::{FromNode, ToNode, WireSecret};
-use fleet::ssh::fuzzing::{read_config, read_known_hosts};
+use config::Role;
+use system::Error;
+use remote::orchestrator::{HostOrder, ListedHost, Orchestrator};
+use remote::protocol::{FromNode, ToNode, WireSecret};
+use remote::ssh::fuzzing::{read_config, read_known_hosts};
 use fuzz::split_input;
 use libfuzzer_sys::{Corpus, fuzz_target};
 use serde::{Serialize, de::DeserializeOwned};

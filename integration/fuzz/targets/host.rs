@@ -4,14 +4,14 @@
 
 use std::fmt::Debug;
 
-use cluster::{AgeRecipient, JoinToken, Role};
-use engine::JournalEntry;
+use config::{AgeRecipient, JoinToken, Role};
+use system::JournalEntry;
 use fuzz::split_input;
 use k3s::restore::RestoreMarker;
 use libfuzzer_sys::{Corpus, fuzz_target};
-use lifecycle::Membership;
-use lifecycle::age::{self, AgeIdentity};
-use lifecycle::operator_install::OperatorManifest;
+use host::Membership;
+use host::age::{self, AgeIdentity};
+use host::operator_install::OperatorManifest;
 use serde::{Serialize, de::DeserializeOwned};
 
 fuzz_target!(|data: &[u8]| -> Corpus {
@@ -26,13 +26,13 @@ fuzz_target!(|data: &[u8]| -> Corpus {
         (_, Some((b'h', text))) => {
             keepalived::fuzzing::read_config(text);
             firewall::fuzzing::read_output(text);
-            engine::fuzzing::read_network(text);
+            system::fuzzing::read_network(text);
         }
         (_, Some((b'i', text))) => state_files(text),
         (_, Some((b'j', text))) => manifest(text),
         (_, Some((b'k', text))) => {
-            boot::fuzzing::read_menu(text);
-            boot::check::fuzzing::read_output(text);
+            updates_boot::fuzzing::read_menu(text);
+            updates_boot::check::fuzzing::read_output(text);
         }
         _ => return Corpus::Reject,
     }
@@ -68,7 +68,7 @@ fn state_files(json: &str) {
     json_round_trip::<RestoreMarker>(json);
     if let Some(membership) = json_round_trip::<Membership>(json) {
         let token = JoinToken::parse("s3cret").expect("a token");
-        let settings = membership.k3s_settings(token, cluster::K3sConfig::default(), false);
+        let settings = membership.k3s_settings(token, config::K3sConfig::default(), false);
         assert_eq!(
             settings.role == Role::Server,
             membership.role == Role::Server

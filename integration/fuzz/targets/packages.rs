@@ -8,15 +8,15 @@ use std::pin::pin;
 use std::sync::LazyLock;
 use std::task::{Context, Waker};
 
-use engine::CommandOutput;
+use system::CommandOutput;
 use fuzz::{round_trip, split_input};
 use libfuzzer_sys::{Corpus, fuzz_target};
-use packages::{
+use updates_packages::{
     HostAccess, PackageManager, ReadyKernel, ReplacedFiles, needs_reboot, rollback,
     updates_not_running,
 };
 use serde_json::json;
-use updates::{BannedPackages, FoundUpdate, PackageName};
+use updates_api::{BannedPackages, FoundUpdate, PackageName};
 
 fuzz_target!(|data: &[u8]| -> Corpus {
     let Some((parser, text)) = split_input(data) else {

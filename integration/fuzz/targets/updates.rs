@@ -11,17 +11,17 @@ use std::fmt::Debug;
 use fuzz::{round_trip, split_input};
 use jiff::{SignedDuration, Timestamp};
 use libfuzzer_sys::{Corpus, fuzz_target};
-use planner::node_status::StatusInput;
-use planner::{AlertState, EtcdState, NodeInput, OperationState, PlanInput, plan_updates};
+use updates_planner::node_status::StatusInput;
+use updates_planner::{AlertState, EtcdState, NodeInput, OperationState, PlanInput, plan_updates};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
-use updates::api::{
+use updates_api::api::{
     NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, RolloutStatuses, UpdateManagerSpec,
     UpdateManagerStatus,
 };
-use updates::edit::{ManagerEdit, apply_edits};
-use updates::health::ProbeResults;
-use updates::{
+use updates_api::edit::{ManagerEdit, apply_edits};
+use updates_api::health::ProbeResults;
+use updates_api::{
     AlertPattern, BootId, CronSchedule, HealthExpression, HostCommand, HostPath, IntOrPercent,
     LabelValue, MaintenanceWindow, MetadataKey, NamePattern, NodeCordon, NodePolicy, NodeRequest,
     NotifyTemplate, PackageName, PatchName, PodSelector, PublicationDates, ServiceName,

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use fake_api::ApiRequest;
 use http::{Method, Request, Response, Uri};
 use k3s::{ApiUsage, Connector, Destination, EtcdCredentials, EtcdEndpoint, ProbeClient};
+use k3s_fake_api::ApiRequest;
 use kube::client::Body;
 use serde_json::Value;
 use tower::BoxError;
@@ -81,7 +81,7 @@ impl Connector for Network {
 
         let mut state = self.world.state();
         let address = socket_address(request.uri()).map_err(|_| state.unmodeled(operation))?;
-        if address.port() == cluster::HEALTH_PORT {
+        if address.port() == config::HEALTH_PORT {
             let host = state.host_at(self.host, address.ip());
             let code = host
                 .and_then(|host| state.health_status(host))

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use control::console::{Changes, Console, HostProgress, ProgressOptions};
-use engine::{Error, Result, RunEvent};
-use fleet::apply::HostActivity;
-use fleet::orchestrator::HostId;
+use cluster::console::{Changes, Console, HostProgress, ProgressOptions};
+use remote::apply::HostActivity;
+use remote::orchestrator::HostId;
+use system::{Error, Result, RunEvent};
 use tokio_util::sync::CancellationToken;
 
 use crate::World;

@@ -1,7 +1,7 @@
 //! Executes the commands that an error recommends.
 
-use engine::{Error, Result};
-use lifecycle::job::snapshot::{RejoinCluster, StopForRestore};
+use host::job::snapshot::{RejoinCluster, StopForRestore};
+use system::{Error, Result};
 
 use crate::{HostId, World};
 

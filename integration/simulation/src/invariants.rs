@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use cluster::Role;
+use config::Role;
 
 use crate::k3s_model::DATA;
 use crate::{HostId, NAMES, State, World};

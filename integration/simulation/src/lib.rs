@@ -142,7 +142,7 @@ pub struct Cluster {
     /// The state of etcd apart from its members.
     pub etcd: etcd::EtcdState,
     /// The Kubernetes objects.
-    pub objects: fake_api::Objects,
+    pub objects: k3s_fake_api::Objects,
     /// The certificate of the server CA, in PEM format.
     pub ca: String,
     /// The private key of the server CA, in PEM format.

@@ -1,13 +1,13 @@
 //! The commands that remove nodes and reset hosts.
 
-use control::hosts::set::HostSet;
-use control::removal::departing_host::find_departing_host;
-use control::removal::host_removal::remove_host;
-use control::removal::local_reset::reset_this_host;
-use control::removal::prune::REMOVAL_OPTIONS;
-use engine::{EventReporter, Result};
-use lifecycle::job::removal::{LeaveCluster, ResetHost};
-use lifecycle::removal::reset::ResetMode;
+use cluster::hosts::set::HostSet;
+use cluster::removal::departing_host::find_departing_host;
+use cluster::removal::host_removal::remove_host;
+use cluster::removal::local_reset::reset_this_host;
+use cluster::removal::prune::REMOVAL_OPTIONS;
+use host::job::removal::{LeaveCluster, ResetHost};
+use host::removal::reset::ResetMode;
+use system::{EventReporter, Result};
 
 use crate::{HostId, World};
 

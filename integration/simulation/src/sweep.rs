@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use engine::{Error, Result};
+use system::{Error, Result};
 
 use crate::faults::{Effect, Injector, Layer, Position, Trigger};
 use crate::world::Image;
@@ -291,7 +291,7 @@ fn report(violations: &BTreeMap<String, Vec<String>>) -> String {
         writeln!(
             text,
             "* {problem} ({})",
-            cluster::pluralize(faults.len(), "fault")
+            config::pluralize(faults.len(), "fault")
         )
         .unwrap();
         for fault in faults.iter().take(3) {

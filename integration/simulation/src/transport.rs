@@ -2,21 +2,21 @@
 
 use std::sync::Arc;
 
-use control::apply::report::{describe_causes, exit_code};
-use control::apply::setup::run_apply;
-use control::console::ProgressOptions;
-use control::hosts::deployment::{Deployment, Goal};
-use control::hosts::local::LocalHost;
-use control::hosts::remote::{ConnectOptions, RemoteHosts};
-use engine::{Context, Error, Result, RunMode};
-use fleet::orchestrator::HostOutcome;
-use fleet::protocol::FromNode;
-use fleet::ssh::{SshOptions, SshTarget};
-use fleet::transport::{JobTransport, Session, SessionInput};
-use fleet::upload::LocalFile;
+use cluster::apply::report::{describe_causes, exit_code};
+use cluster::apply::setup::run_apply;
+use cluster::console::ProgressOptions;
+use cluster::hosts::deployment::{Deployment, Goal};
+use cluster::hosts::local::LocalHost;
+use cluster::hosts::remote::{ConnectOptions, RemoteHosts};
 use futures::future::BoxFuture;
+use host::job::{InProcess, InProcessHost};
 use k3s::K3sHost;
-use lifecycle::job::{InProcess, InProcessHost};
+use remote::orchestrator::HostOutcome;
+use remote::protocol::FromNode;
+use remote::ssh::{SshOptions, SshTarget};
+use remote::transport::{JobTransport, Session, SessionInput};
+use remote::upload::LocalFile;
+use system::{Context, Error, Result, RunMode};
 
 use crate::faults::Layer;
 use crate::{HostId, WORKSTATION, World};

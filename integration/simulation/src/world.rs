@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use engine::{Error, Result};
 use jiff::Timestamp;
+use system::{Error, Result};
 use tempfile::TempDir;
 
 use crate::console::RecordingConsole;

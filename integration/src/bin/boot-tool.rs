@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use engine::Machine;
+use system::Machine;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
@@ -14,15 +14,15 @@ async fn main() -> Result<()> {
 
     let mut message = None;
     match arguments[..] {
-        ["state"] => message = Some(format!("{:?}", boot::state(machine)?)),
-        ["no-fallback"] => message = boot::inspect(machine).await?.no_fallback(false),
-        ["protect"] => boot::protect(machine).await?,
+        ["state"] => message = Some(format!("{:?}", updates_boot::state(machine)?)),
+        ["no-fallback"] => message = updates_boot::inspect(machine).await?.no_fallback(false),
+        ["protect"] => updates_boot::protect(machine).await?,
         ["arm", kernel, seconds] => {
-            boot::arm(machine, kernel, Duration::from_secs(seconds.parse()?)).await?;
+            updates_boot::arm(machine, kernel, Duration::from_secs(seconds.parse()?)).await?;
         }
-        ["confirm"] => boot::confirm(machine).await?,
-        ["release"] => boot::release(machine).await?,
-        ["restore"] => message = boot::restore(machine).await?,
+        ["confirm"] => updates_boot::confirm(machine).await?,
+        ["release"] => updates_boot::release(machine).await?,
+        ["restore"] => message = updates_boot::restore(machine).await?,
         _ => bail!("unknown operation: {arguments:?}"),
     }
     Ok(write!(

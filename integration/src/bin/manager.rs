@@ -8,14 +8,14 @@ use std::io::Read as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use engine::{Error, ErrorKind, Result};
-use packages::{
-    HostAccess, PackageManager, PackageTransaction, RebootSentinel, needs_reboot, rollback,
-};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use updates::PackageName;
-use updates::api::RollbackTrigger;
+use system::{Error, ErrorKind, Result};
+use updates_api::PackageName;
+use updates_api::api::RollbackTrigger;
+use updates_packages::{
+    HostAccess, PackageManager, PackageTransaction, RebootSentinel, needs_reboot, rollback,
+};
 
 /// Returns how long an installation may make no progress: `$MANAGER_HANG_SECONDS`, or 20 s. The
 /// default tolerates a slow disk. A test that expects a hang sets a shorter time.
@@ -73,7 +73,7 @@ async fn run() -> Result<String> {
         }
         "look-up-fixes" => {
             let available = manager.available(&host, &parse("{}")?, &[]).await?;
-            let found = |upgrade: packages::PackageUpgrade| updates::FoundUpdate {
+            let found = |upgrade: updates_packages::PackageUpgrade| updates_api::FoundUpdate {
                 installed: upgrade.installed,
                 requires: upgrade.requires,
                 ..upgrade.package.into()
@@ -123,7 +123,7 @@ async fn run() -> Result<String> {
             json(&())
         }
         "installed" => json(&manager.installed(&host).await?),
-        "reboot-blocker" => json(&packages::reboot_blocker(&host, Some(manager)).await?),
+        "reboot-blocker" => json(&updates_packages::reboot_blocker(&host, Some(manager)).await?),
         "needs-reboot" => {
             let sentinel = RebootSentinel::File("/var/run/reboot-required".into());
             json(&needs_reboot(&host, Some(manager), Some(&sentinel)).await?)
@@ -136,7 +136,7 @@ async fn run() -> Result<String> {
 async fn update(
     host: &HostAccess,
     manager: PackageManager,
-    id: &updates::TransactionId,
+    id: &updates_api::TransactionId,
 ) -> Result<PackageTransaction> {
     let available = manager.available(host, &parse("{}")?, &[]).await?;
     let builds = available

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result};
 use jiff::Timestamp;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
-use updates::api::{MAX_HISTORY_LEN, Phase, UpdateRun, UpdateTransaction};
+use updates_api::api::{MAX_HISTORY_LEN, Phase, UpdateRun, UpdateTransaction};
 
 use super::package;
 
@@ -125,7 +125,7 @@ fn first_report(check: &Value, is_outdated: bool, now: Timestamp) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use updates::api::{NodeUpdateStatus, Outcome};
+    use updates_api::api::{NodeUpdateStatus, Outcome};
 
     use super::*;
 

@@ -5,8 +5,8 @@ use jiff::Timestamp;
 use kube::Client;
 use kube::api::{Patch, PatchParams, PostParams, Request};
 use serde_json::{Value, json};
-use updates::health::{Probe, ProbeResult, ProbeResults};
-use updates::names;
+use updates_api::health::{Probe, ProbeResult, ProbeResults};
+use updates_api::names;
 
 use super::{name, with_retries};
 

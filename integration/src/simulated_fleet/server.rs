@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
-use updates::names::{GROUP, NAMESPACE, PROBE_NAMESPACE};
+use updates_api::names::{GROUP, NAMESPACE, PROBE_NAMESPACE};
 
 use super::objects::IMAGE;
 use crate::{Host, uses_stand_in, wait_for_readyz};

@@ -15,8 +15,8 @@ use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Client, Resource as _, ResourceExt as _};
 use serde_json::Value;
-use updates::api::NodeUpdate;
-use updates::names;
+use updates_api::api::NodeUpdate;
+use updates_api::names;
 
 use super::agent::{Agent, PROGRESS_ANNOTATION};
 use super::objects::{self, APP_LABEL, NODE_LABEL, Write};

@@ -262,7 +262,7 @@ pub fn wait_for_api(lab: &Lab) -> Result<()> {
 
 /// Returns the HTTP status of a server's health endpoint, or `000` if the request fails.
 pub fn health_status(server: &Host) -> Result<String> {
-    let url = format!("http://{}:{}/readyz", server.ipv4(), ::cluster::HEALTH_PORT);
+    let url = format!("http://{}:{}/readyz", server.ipv4(), ::config::HEALTH_PORT);
     http_status(server, &url)
 }
 

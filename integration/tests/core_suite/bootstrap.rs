@@ -125,7 +125,7 @@ pub fn apply(lab: &Lab, control: &Control<'_>, nodes: &Nodes<'_>) -> Result<()> 
 fn check_debug_log(log: &str, server: &Host) -> Result<()> {
     let parts = [
         "host{name=",
-        "fleet::remote:",
+        "remote::log:",
         "job{name=setup}",
         "running a command",
     ];

@@ -125,7 +125,7 @@ pub fn disable(admin: &Admin<'_>) -> Result<()> {
     )?;
     let report = admin.control.run("disable", &["--yes"])?.checked()?;
     let namespaces = admin.kubectl("get namespaces -o name")?;
-    for namespace in [NAMESPACE, updates::names::PROBE_NAMESPACE] {
+    for namespace in [NAMESPACE, updates_api::names::PROBE_NAMESPACE] {
         ensure!(!namespaces.contains(namespace), "{report}");
     }
     until("the application has three ready pods", WAIT_TIMEOUT, || {

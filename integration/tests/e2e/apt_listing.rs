@@ -2,8 +2,8 @@
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, Variant};
-use packages::{AvailableUpgrades, PackageUpgrade};
 use serde_json::json;
+use updates_packages::{AvailableUpgrades, PackageUpgrade};
 
 use crate::common::manager::{ManagerClient, manager_lab};
 use crate::common::{Control, FILE, smartup, yaml};

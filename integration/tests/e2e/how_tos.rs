@@ -62,8 +62,9 @@ fn from_one_file() -> Result<()> {
     control.write_config(&yaml(&schedule, &CLUSTER[..1]))?;
     reader.run_page(&apply)?;
 
-    let [from_server, from_store] =
-        steps(include_str!("../../../docs/guides/operations/disaster-recovery.md"))?;
+    let [from_server, from_store] = steps(include_str!(
+        "../../../docs/guides/operations/disaster-recovery.md"
+    ))?;
     laptop.write("/root/key.txt", 0o600, IDENTITY)?;
     common::create_secret(server, "kept")?;
     smartup_ok(server, &["snapshot", "save", "--upload"])?;
@@ -145,8 +146,9 @@ fn manage_updates_guides() -> Result<()> {
     let admin = Admin::enable(control)?;
     let reader = PageReader::on(&lab, laptop);
 
-    let [plan, approve, rest @ ..] =
-        steps::<9>(include_str!("../../../docs/guides/updates/manage-updates.md"))?;
+    let [plan, approve, rest @ ..] = steps::<9>(include_str!(
+        "../../../docs/guides/updates/manage-updates.md"
+    ))?;
     reader.run_page(&plan)?;
     repository(h2)?;
     release(h2, "other", 2, "true")?;
@@ -162,7 +164,9 @@ fn manage_updates_guides() -> Result<()> {
     for host in [h1, h2] {
         install_command(host, "clean-images", "true")?;
     }
-    reader.run_page(include_str!("../../../docs/guides/operations/node-maintenance.md"))?;
+    reader.run_page(include_str!(
+        "../../../docs/guides/operations/node-maintenance.md"
+    ))?;
     reader.run_page(include_str!("../../../docs/guides/migration/from-kured.md"))?;
     admin.kubectl("delete secret smartup-notify")?;
     let non_interactive = [
@@ -170,7 +174,9 @@ fn manage_updates_guides() -> Result<()> {
         ("$ cat >", "$ echo http://127.0.0.1:9/ >"),
     ];
     reader.run_page_with(&rest.concat(), &non_interactive)?;
-    reader.run_page(include_str!("../../../docs/guides/updates/enable-updates.md"))?;
+    reader.run_page(include_str!(
+        "../../../docs/guides/updates/enable-updates.md"
+    ))?;
     reader.run_page_with(
         include_str!("../../../docs/guides/updates/update-groups.md"),
         &[("dev.yaml", "cluster.yaml")],

@@ -20,7 +20,7 @@ use crate::common::{
 /// of the running k3s.
 const FILES_DIFFER: &str = "changed after k3s started";
 /// A fragment of the error hint that links to the guide for migrating from another VIP setup.
-const MIGRATION_GUIDE: &str = "guides/adopt";
+const MIGRATION_GUIDE: &str = "guides/setup/adopt";
 
 /// The fixture files that the test concatenates into one k3s `config.yaml`. k3s accepts duplicate
 /// keys and uses the last value. The last `disable` list must contain `local-storage`, so that only

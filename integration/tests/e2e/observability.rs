@@ -256,7 +256,9 @@ fn wait_for_alerts(node: &Host, expected: &[&str]) -> Result<()> {
 
 #[test]
 fn rollout_shows_in_status_page_and_alerts() -> Result<()> {
-    let [open, grant] = steps(include_str!("../../../docs/guides/operations/status-page.md"))?;
+    let [open, grant] = steps(include_str!(
+        "../../../docs/guides/operations/status-page.md"
+    ))?;
     let scratch = tempfile::tempdir()?;
     let lab = cluster()?;
     let [h1, h2, h3, h4, laptop] = lab.hosts() else {

@@ -10,7 +10,7 @@ use integration::simulated_fleet::{
 use integration::{Lab, LabSpec, Outcome, until};
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use updates::names;
+use updates_api::names;
 
 use crate::common::updating::{Admin, KUBECONFIG, name, text};
 use crate::common::{Control, WAIT_TIMEOUT, smartup};

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
 use integration::Variant;
-use packages::{AvailableUpgrades, PackageUpgrade};
 use serde_json::{Value, json};
-use updates::PackageName;
+use updates_api::PackageName;
+use updates_packages::{AvailableUpgrades, PackageUpgrade};
 
 use crate::common::manager::{ManagerClient, manager_lab};
 use crate::common::repository::packages;
@@ -225,7 +225,7 @@ fn compare_with_dry_runs(tried: &ManagerClient<'_>, found: &AvailableUpgrades) -
         }
 
         let resolved = tried.run_json("resolve", &json!({ "wanted": wanted, "banned": [] }))?;
-        let resolved: packages::ResolvedUpdate = serde_json::from_value(resolved)?;
+        let resolved: updates_packages::ResolvedUpdate = serde_json::from_value(resolved)?;
         let installs: BTreeSet<&PackageName> = resolved.transaction.packages().collect();
         ensure!(installs == closure, "{}: {resolved:?}", upgrade.package);
     }

@@ -343,6 +343,6 @@ fn prints_each_new_key_in_a_terminal() -> Result<()> {
     let notices =
         lines.filter(|line| line.contains("key SHA256:") && !line.contains("hosts finished"));
     ensure!(notices.count() == 2, "{shown:?}");
-    ensure!(!shown.contains("fleet::ssh"), "a raw log line: {shown:?}");
+    ensure!(!shown.contains("remote::ssh"), "a raw log line: {shown:?}");
     Ok(())
 }

@@ -132,8 +132,9 @@ fn bundle_has_diagnostics_but_no_secrets() -> Result<()> {
     secrets.push(h1.sh("printf XYZZY-aws | base64 -w 0")?);
     leak(h1, &secrets)?;
 
-    PageReader::on(&lab, laptop)
-        .run_page(include_str!("../../../docs/guides/operations/support-bundle.md"))?;
+    PageReader::on(&lab, laptop).run_page(include_str!(
+        "../../../docs/guides/operations/support-bundle.md"
+    ))?;
     let all = unpack_without(laptop, "/root/outage.tar.gz", &secrets)?;
     ensure!(all.matches("careless (redacted)\n").count() == secrets.len());
     for (file, expected) in [

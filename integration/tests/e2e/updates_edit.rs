@@ -143,7 +143,7 @@ fn metadata(name: &str) -> Value {
 fn check_not_enabled(host: &Host) -> Result<()> {
     let mut transcript = Transcript::new(host);
     transcript.run("status")?;
-    for crd in updates::api::crds() {
+    for crd in updates_api::api::crds() {
         apply(host, &serde_json::to_value(crd)?)?;
     }
     host.sh("kubectl wait --for=condition=Established --timeout=60s crd/updatemanagers.maintenance.virtuozzo.io crd/nodeupdates.maintenance.virtuozzo.io; kubectl create namespace vz-maintenance-operator")?;
@@ -282,10 +282,10 @@ fn check_stages(host: &Host) -> Result<()> {
     let mut transcript = Transcript::new(host);
     transcript.run("set-stage h1 fast")?;
     transcript.run("set-stage h1 fast")?;
-    assert_eq!(label(host, updates::names::POLICY_LABEL)?, "fast");
+    assert_eq!(label(host, updates_api::names::POLICY_LABEL)?, "fast");
     host.sh("kubectl label node h1 maintenance.virtuozzo.io/auto-updates-policy=slow --overwrite")?;
     transcript.run("set-stage h1 h11 stable")?;
-    assert_eq!(label(host, updates::names::POLICY_LABEL)?, "slow");
+    assert_eq!(label(host, updates_api::names::POLICY_LABEL)?, "slow");
     transcript.run("set-stage h1 quick")?;
     transcript.run("set-stage h1 auto")?;
     insta::assert_snapshot!(transcript.text(), @r"
@@ -346,13 +346,13 @@ fn check_calendar(host: &Host) -> Result<()> {
 fn check_suspend_and_requests(host: &Host) -> Result<()> {
     let mut transcript = Transcript::new(host);
     transcript.run("suspend h1")?;
-    assert_eq!(label(host, updates::names::SUSPEND_LABEL)?, "");
+    assert_eq!(label(host, updates_api::names::SUSPEND_LABEL)?, "");
     host.sh("kubectl label nodes h1 maintenance.virtuozzo.io/suspend-")?;
     transcript.run("resume h1")?;
     host.sh("kubectl label nodes h1 maintenance.virtuozzo.io/suspend=\"\"")?;
     transcript.run("suspend h1")?;
     transcript.run("resume h1")?;
-    assert_eq!(label(host, updates::names::SUSPEND_LABEL)?, Value::Null);
+    assert_eq!(label(host, updates_api::names::SUSPEND_LABEL)?, Value::Null);
     transcript.run("suspend")?;
     assert_eq!(spec(host)?["suspend"], true);
     host.sh(r#"kubectl -n vz-maintenance-operator patch updatemanagers default --type=merge -p '{"spec":{"suspend":false}}'"#)?;

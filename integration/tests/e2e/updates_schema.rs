@@ -51,7 +51,7 @@ fn window(schedule: &str, duration: &str) -> Value {
 fn api_server_accepts_crds_and_rejects_invalid_specs() -> Result<()> {
     let lab = Lab::up(&LabSpec::hosts(1).without_smartup())?;
     let host = start_server(&lab)?;
-    for crd in updates::api::crds() {
+    for crd in updates_api::api::crds() {
         let crd = serde_json::to_value(crd)?;
         kubectl(host, &["apply", "-f", "-"], &crd)?.map_err(anyhow::Error::msg)?;
         kubectl(
@@ -84,7 +84,7 @@ fn api_server_accepts_crds_and_rejects_invalid_specs() -> Result<()> {
     }
     let stored =
         host.sh("k3s kubectl -n vz-maintenance-operator get updatemanager default -o json")?;
-    let stored: updates::api::UpdateManager = serde_json::from_str(&stored)?;
+    let stored: updates_api::api::UpdateManager = serde_json::from_str(&stored)?;
     assert_eq!(
         serde_json::to_value(&stored.spec)?["bannedPackages"],
         full["bannedPackages"]

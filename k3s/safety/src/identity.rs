@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use cluster::{NodeName, Role};
-use engine::{Error, Result};
+use config::{NodeName, Role};
+use system::{Error, Result};
 
 /// Checks that a member still has the `recorded` node name. After a change, k3s would register a
 /// second Node at its next start.
@@ -117,7 +117,7 @@ impl Datastore {
 
 #[cfg(test)]
 mod tests {
-    use engine::ErrorKind;
+    use system::ErrorKind;
 
     use super::*;
 

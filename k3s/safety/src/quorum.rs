@@ -3,8 +3,8 @@
 
 use std::fmt;
 
-use engine::{Error, Result};
 use serde::{Deserialize, Serialize};
+use system::{Error, Result};
 
 use crate::member::{MemberId, MemberState};
 
@@ -13,7 +13,7 @@ use crate::member::{MemberId, MemberState};
 ///
 /// # Examples
 /// ```
-/// use safety::quorum::Quorum;
+/// use k3s_safety::quorum::Quorum;
 ///
 /// let quorum = Quorum { voters: 3, healthy: 2 };
 /// assert_eq!(quorum.needed(), 2);
@@ -222,7 +222,7 @@ impl fmt::Display for Quorum {
         write!(
             f,
             "{}, {} healthy, {} required",
-            cluster::pluralize(self.voters, "member"),
+            config::pluralize(self.voters, "member"),
             self.healthy,
             self.needed()
         )
@@ -231,7 +231,7 @@ impl fmt::Display for Quorum {
 
 #[cfg(test)]
 mod tests {
-    use engine::ErrorKind;
+    use system::ErrorKind;
 
     use super::StopPurpose::{Repair, Routine};
     use super::*;

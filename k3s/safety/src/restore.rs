@@ -1,8 +1,8 @@
 //! Decides whether a server may restore a snapshot, which creates a second etcd cluster if other
 //! members are still running.
 
-use engine::{Error, Result};
 use serde::{Deserialize, Serialize};
+use system::{Error, Result};
 
 /// A voting etcd member on another server.
 #[derive(Debug, Clone)]
@@ -147,7 +147,7 @@ mod tests {
         let check =
             |is_started| OtherMembers::without_list(is_started, "timeout".into()).may_restore();
 
-        assert_eq!(check(true).unwrap_err().kind, engine::ErrorKind::Refused);
+        assert_eq!(check(true).unwrap_err().kind, system::ErrorKind::Refused);
         assert!(check(false).is_ok());
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::Role;
+use config::Role;
 
 /// Expands variables as systemd does in `ExecStart` (`systemd.service(5)`, "Command lines").
 ///

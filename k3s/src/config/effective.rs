@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use cluster::{K3sConfig, K3sValue, k3s_keys};
+use config::{K3sConfig, K3sValue, k3s_keys};
 use derive_more::Display;
-use engine::{Context as _, Error, Machine, Result};
+use system::{Context as _, Error, Machine, Result};
 
 use super::arguments;
 use crate::K3sFlags;

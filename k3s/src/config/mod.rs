@@ -14,10 +14,10 @@ mod yaml;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use cluster::{K3sConfig, K3sValue};
-use engine::{Machine, Result, UnitCommand};
+use config::{K3sConfig, K3sValue};
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
+use system::{Machine, Result, UnitCommand};
 
 pub(crate) use self::effective::parse_bool;
 pub use self::effective::{EffectiveSettings, SettingSource};

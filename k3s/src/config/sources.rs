@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use cluster::Role;
-use engine::Result;
+use config::Role;
+use system::Result;
 
 use super::arguments;
 use super::effective::{CONFIG_VARIABLE, EffectiveSettings, Flag, SettingSource};

@@ -2,8 +2,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use cluster::{K3sConfig, K3sValue};
-use engine::{ErrorKind, Machine};
+use config::{K3sConfig, K3sValue};
+use system::{ErrorKind, Machine};
 
 use super::{EffectiveSettings, SettingSource, SettingSources, read_config_files, read_drop_in};
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use engine::{Context as _, Error, Result};
 use serde_saphyr::granit_parser::{self, Event, Parser, ScalarStyle, StrInput};
+use system::{Context as _, Error, Result};
 
 use super::scalar;
 

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-use cluster::{EtcdTiming, K3sConfig, K3sValue, Role, k3s_keys};
-use engine::{Error, HostOption, Result};
+use config::{EtcdTiming, K3sConfig, K3sValue, Role, k3s_keys};
+use system::{Error, HostOption, Result};
 
 use crate::settings::desired::{ENCRYPTION, NETWORK_POLICY, items_of};
 use crate::settings::own_flags::{OwnFlags, render_environment};

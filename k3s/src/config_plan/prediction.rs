@@ -1,7 +1,7 @@
 //! Predicts the settings that k3s will use after a setup, and warns about ineffective settings.
 
-use cluster::Role;
-use engine::{Host, Result};
+use config::Role;
+use system::{Host, Result};
 
 use super::HostConfig;
 use crate::settings::desired::{ENCRYPTION, NETWORK_POLICY};

@@ -1,8 +1,8 @@
 use std::fs;
 use std::path::PathBuf;
 
-use cluster::{ApiAddress, JoinToken, NodeService};
-use engine::ErrorKind;
+use ::config::{ApiAddress, JoinToken, NodeService};
+use system::ErrorKind;
 
 use super::*;
 use crate::ClusterNetwork;

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::{Machine, RetryPolicy};
-use safety::member::host_of;
-pub use safety::member::{Member, MemberHealth, MemberId, MemberState};
+use k3s_safety::member::host_of;
+pub use k3s_safety::member::{Member, MemberHealth, MemberId, MemberState};
+use system::{Machine, RetryPolicy};
 
 use crate::connector::Connector;
 pub use crate::etcd::endpoint::EtcdError;
@@ -366,7 +366,7 @@ impl EtcdClient {
 ///
 /// # Errors
 /// Fails if this host has not joined a cluster as a server, or if the member list is unavailable.
-pub async fn etcd_members(k3s: &K3sHost) -> engine::Result<Vec<MemberState>> {
+pub async fn etcd_members(k3s: &K3sHost) -> system::Result<Vec<MemberState>> {
     Ok(EtcdClient::connect_local(k3s)?.members_health().await?)
 }
 
@@ -376,7 +376,7 @@ pub async fn etcd_members(k3s: &K3sHost) -> engine::Result<Vec<MemberState>> {
 ///
 /// # Errors
 /// Fails if this host has not joined a cluster as a server, or if the member list is unavailable.
-pub async fn etcd_members_for_display(k3s: &K3sHost) -> engine::Result<Vec<MemberState>> {
+pub async fn etcd_members_for_display(k3s: &K3sHost) -> system::Result<Vec<MemberState>> {
     let client = EtcdClient::connect_local(k3s)?;
     Ok(client.members_health_within(DISPLAY_TIMEOUT).await?)
 }

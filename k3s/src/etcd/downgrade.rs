@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster::Role;
-use engine::{Context as _, Error, Host, Machine, Result, Step, StepState, backup_path};
+use config::Role;
+use system::{Context as _, Error, Host, Machine, Result, Step, StepState, backup_path};
 
 use crate::etcd::client::{EtcdClient, EtcdError, MemberState};
 use crate::etcd::endpoint::EtcdStatus;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use safety::member::{Member, MemberHealth, MemberId};
+use k3s_safety::member::{Member, MemberHealth, MemberId};
 
 use crate::etcd::proto;
 
@@ -144,7 +144,7 @@ pub enum EtcdError {
     },
 }
 
-impl From<EtcdError> for engine::Error {
+impl From<EtcdError> for system::Error {
     fn from(e: EtcdError) -> Self {
         let hint = match &e {
             EtcdError::NoCertificate { .. } => {

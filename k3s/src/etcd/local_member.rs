@@ -1,13 +1,13 @@
 //! Checks whether etcd keeps quorum if the member on this host stops or leaves the cluster.
 //!
-//! This module collects the evidence, and [`safety::quorum::may_stop`] decides.
+//! This module collects the evidence, and [`k3s_safety::quorum::may_stop`] decides.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
-use cluster::Role;
-use engine::{ActiveState, Error, Host, Result, RetryPolicy};
-use safety::quorum::{EtcdView, StopPurpose, StopRefusal, may_stop};
+use config::Role;
+use k3s_safety::quorum::{EtcdView, StopPurpose, StopRefusal, may_stop};
+use system::{ActiveState, Error, Host, Result, RetryPolicy};
 
 use crate::etcd::client::{MemberState, etcd_members};
 use crate::etcd::quota::quota_error;

@@ -1,9 +1,9 @@
 //! The error and the repair procedure for an etcd database that has reached its quota.
 
-use cluster::Role;
-use engine::{Error, HostOption};
-use safety::member::MemberState;
-use safety::quorum::has_no_space_alarm;
+use config::Role;
+use k3s_safety::member::MemberState;
+use k3s_safety::quorum::has_no_space_alarm;
+use system::{Error, HostOption};
 
 use crate::{K3sHost, paths};
 

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use cluster::{Role, TcpPort};
-use engine::{Context as _, Error, Machine, Result};
+use config::{Role, TcpPort};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use system::{Context as _, Error, Machine, Result};
 
 use crate::{K3sHost, effective_settings, host_binary, paths};
 

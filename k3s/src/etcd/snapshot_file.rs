@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
 
-use cluster::JoinToken;
-use engine::{Context as _, Error, Machine, Result, encode_hex};
+use config::JoinToken;
 use memchr::memmem::Finder;
 use prost::encoding::decode_varint;
 use sha2::{Digest as _, Sha256};
+use system::{Context as _, Error, Machine, Result, encode_hex};
 
 use crate::secrets::shared_files::{SharedFiles, parse_secrets};
 use crate::{K3sHost, paths};

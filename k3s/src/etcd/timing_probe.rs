@@ -6,9 +6,9 @@ use std::num::NonZero;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{EtcdTiming, ServerLatency};
-use engine::{Context as _, Machine, Result};
+use config::{EtcdTiming, ServerLatency};
 use futures::future::join_all;
+use system::{Context as _, Machine, Result};
 use tokio::time::Instant;
 
 /// The port for traffic between etcd members.

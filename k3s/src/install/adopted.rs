@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use cluster::{EtcdTiming, K3sConfig, K3sValue, PreflightCheck, Role};
-use engine::{
+use config::{EtcdTiming, K3sConfig, K3sValue, PreflightCheck, Role};
+use system::{
     Context as _, Error, FileStep, Host, Machine, PreflightFinding, Result, Step, StepPlan,
     StepState, if_found,
 };

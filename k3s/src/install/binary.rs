@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster::{K3sSource, K3sVersion, ReleaseReference};
-use engine::{
+use config::{K3sSource, K3sVersion, ReleaseReference};
+use reqwest::{Certificate, Response, Url};
+use sha2::{Digest as _, Sha256};
+use system::{
     Context as _, Error, ErrorKind, Host, HostOption, Machine, OptionSyntax, Result, Step,
     StepState, install_file,
 };
-use reqwest::{Certificate, Response, Url};
-use sha2::{Digest as _, Sha256};
 
 use crate::http_client::{Destination, HttpError, HttpProxy, HttpRequest};
 use crate::{K3sHost, host_binary, paths};
@@ -367,7 +367,7 @@ async fn download_release(
         }
     }
 
-    let sum = engine::encode_hex(&sum.finalize());
+    let sum = system::encode_hex(&sum.finalize());
     if sum != expected {
         return Err(Error::failed(format!(
             "checksum mismatch for k3s {version}: the download has the SHA-256 {sum}, but \
@@ -584,7 +584,7 @@ mod tests {
         fs::create_dir_all(&directory).unwrap();
         let variables = format!("HTTP_PROXY=\nhttp_proxy={proxy}\n");
         fs::write(directory.join("k3s-agent.env"), variables).unwrap();
-        let installation = crate::Installation::managed(cluster::Role::Agent);
+        let installation = crate::Installation::managed(config::Role::Agent);
         let k3s = K3sHost::at(root.path()).with_installation(installation);
 
         for (base, status) in [("http://mirror.invalid", 202), (local.as_str(), 200)] {

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use async_trait::async_trait;
-use cluster::{ApiAddress, Role, TcpPort};
-use engine::{Host, ProbeResult, Result, Step, StepState, mark_changed};
+use config::{ApiAddress, Role, TcpPort};
+use system::{Host, ProbeResult, Result, Step, StepState, mark_changed};
 
 use crate::kubernetes::api_certificate::serves_address;
 use crate::service::start::StartStep;

@@ -1,7 +1,7 @@
 //! Checks for cgroup v1, which newer kubelets reject by default.
 
-use cluster::{K3sSource, K3sVersion, PreflightCheck};
-use engine::{Error, Machine, OptionSyntax, PreflightFinding, Result};
+use config::{K3sSource, K3sVersion, PreflightCheck};
+use system::{Error, Machine, OptionSyntax, PreflightFinding, Result};
 
 use crate::settings::cgroup_v1::{allows_v1, cgroup_v1_hint};
 use crate::{K3sFlags, K3sHost, K3sSettings, source_binary, source_version};

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use cluster::Role;
-use engine::{Context as _, FileStep, Host, Result, Step, StepState, UndoRecord, last_lines};
-use safety::identity::{Datastore, LastStart};
+use config::Role;
+use k3s_safety::identity::{Datastore, LastStart};
+use system::{Context as _, FileStep, Host, Result, Step, StepState, UndoRecord, last_lines};
 
 use crate::service::crash_loop::NO_BOOTSTRAP_DATA;
 use crate::{K3sHost, paths};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use cluster::Role;
-use engine::{Context as _, Error, Machine, Result, UnitCommand, UnitFileState};
+use config::Role;
+use system::{Context as _, Error, Machine, Result, UnitCommand, UnitFileState};
 
 use crate::config::read_sources;
 use crate::install::installation::record_path;
@@ -249,7 +249,7 @@ mod tests {
     use std::os::unix::fs::symlink;
     use std::path::PathBuf;
 
-    use engine::ErrorKind;
+    use system::ErrorKind;
     use tempfile::TempDir;
 
     use super::*;

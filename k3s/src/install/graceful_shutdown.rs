@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use engine::{Context as _, FileStep, FileSystem, Host, RestoreFileStep, Result, Step, StepState};
+use system::{Context as _, FileStep, FileSystem, Host, RestoreFileStep, Result, Step, StepState};
 
 use crate::{K3sHost, paths};
 

@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use cluster::RegistriesConfig;
-use engine::{
+use config::RegistriesConfig;
+use system::{
     Context as _, Host, Machine, Result, StateChange, Step, StepState, UndoRecord, UndoneChange,
     mark_changed,
 };

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use cluster::{K3sConfig, NodeName, Role};
-use engine::{Context as _, Error, FileStep, Host, Machine, Result, UnitCommand};
+use config::{K3sConfig, NodeName, Role};
 use serde::{Deserialize, Serialize};
+use system::{Context as _, Error, FileStep, Host, Machine, Result, UnitCommand};
 
 use crate::config::{drop_in_directory, read_drop_in, read_sources};
 use crate::fixed_paths::{self, ENV_FILE};
@@ -202,8 +202,8 @@ pub(crate) fn record_path() -> PathBuf {
 mod tests {
     use std::fs;
 
-    use cluster::K3sValue;
-    use engine::FileContent;
+    use config::K3sValue;
+    use system::FileContent;
 
     use super::*;
 

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster::{ApiHost, HEALTH_PORT, JoinToken, PortProtocol, PreflightCheck, Role, k3s_keys};
-use engine::{
+use config::{ApiHost, HEALTH_PORT, JoinToken, PortProtocol, PreflightCheck, Role, k3s_keys};
+use futures::future::select_ok;
+use system::{
     Error, Host, HostOption, Machine, OptionSyntax, PreflightFinding, Result, RetryPolicy,
 };
-use futures::future::select_ok;
 
 use crate::config_plan::{ConfigPlan, HostConfig};
 use crate::etcd::timing_probe::fsync_times;
@@ -188,7 +188,7 @@ async fn query_with_retries(k3s: &K3sHost, settings: &K3sSettings) -> Result<Joi
         .with_timeout(QUERY_RETRY_TIMEOUT)
         .run(
             || target.query_cluster(k3s, settings.role),
-            |e: &Error| e.kind == engine::ErrorKind::Failed,
+            |e: &Error| e.kind == system::ErrorKind::Failed,
         )
         .await
 }
@@ -619,7 +619,7 @@ fn required_ports(settings: &K3sSettings) -> Vec<(u16, &'static str)> {
 }
 
 fn check_ports(machine: &Machine, settings: &K3sSettings) -> Result<PreflightFinding> {
-    let listeners = engine::listeners(machine)?;
+    let listeners = system::listeners(machine)?;
     let busy: Vec<String> = required_ports(settings)
         .into_iter()
         .filter_map(|(port, owner)| {
@@ -726,7 +726,7 @@ mod tests {
         };
         let mut settings = crate::settings::desired::tests::settings(Role::Server, true);
         assert!(!needs(&settings));
-        settings.api = cluster::ApiAddress::Endpoint("lb".parse().unwrap());
+        settings.api = config::ApiAddress::Endpoint("lb".parse().unwrap());
         assert!(needs(&settings));
         settings.witness = true;
         assert!(!needs(&settings));
@@ -744,7 +744,7 @@ mod tests {
 
     #[test]
     fn warns_about_a_clock_offset_above_five_seconds() {
-        use engine::CheckVerdict;
+        use system::CheckVerdict;
         assert_eq!(clock_offset(Some(-5)).verdict, CheckVerdict::Ok);
         let f = clock_offset(Some(6));
         assert!(f.verdict == CheckVerdict::Warn && f.message.contains("6s behind"));

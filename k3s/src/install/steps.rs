@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use async_trait::async_trait;
-use cluster::{K3sConfig, K3sSource, K3sValue, NodeService, Role};
+use config::{K3sConfig, K3sSource, K3sValue, NodeService, Role};
 
-use engine::{
+use system::{
     FileStep, Host, OnChange, ReloadUnitStep, RestoreFileStep, Result, Step, StepPlan, StepState,
     SymlinkStep, UndoRecord, UnitStep,
 };
@@ -368,7 +368,7 @@ impl Step for DataStep {
 
 #[cfg(test)]
 mod tests {
-    use engine::FileContent;
+    use system::FileContent;
 
     use super::*;
     use crate::settings::desired::tests::settings;

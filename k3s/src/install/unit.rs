@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use cluster::Role;
-use engine::{Context as _, Host, Result};
+use config::Role;
+use system::{Context as _, Host, Result};
 
 use crate::paths;
 use crate::{K3sFlags, K3sHost};

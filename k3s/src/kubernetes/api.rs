@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use cluster::{ApiAddress, JoinToken, Role, TcpPort};
-use engine::{Context as _, Error, Result};
+use config::{ApiAddress, JoinToken, Role, TcpPort};
 use reqwest::{Certificate, StatusCode};
 use serde::Deserialize;
+use system::{Context as _, Error, Result};
 
 use crate::ClusterNetwork;
 use crate::K3sHost;

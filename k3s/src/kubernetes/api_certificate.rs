@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use cluster::{ApiHost, TcpPort};
-use engine::{Context as _, Error, Result};
+use config::{ApiHost, TcpPort};
+use system::{Context as _, Error, Result};
 use x509_parser::extensions::GeneralName;
 
 use crate::http_client::{Destination, HttpRequest, ServerTrust};

@@ -1,7 +1,7 @@
 //! Describes errors of the Kubernetes API, and classifies each error as transient or permanent.
 //! This module performs no I/O.
 
-use engine::{Error, ErrorReason};
+use system::{Error, ErrorReason};
 
 /// The readiness check that a post-start hook of the API server completes.
 const AUTOREGISTER_CHECK: &str = "autoregister-completion";

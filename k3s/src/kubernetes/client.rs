@@ -3,9 +3,9 @@
 
 use std::path::Path;
 
-use cluster::{ApiAddress, K3sVersion, Role, TcpPort};
-use engine::{Context as _, Error, Result};
+use config::{ApiAddress, K3sVersion, Role, TcpPort};
 use kube::Client;
+use system::{Context as _, Error, Result};
 
 use crate::kubernetes::api_error::describe_api_error;
 use crate::{ApiUsage, K3sHost, paths};

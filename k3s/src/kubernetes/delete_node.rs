@@ -1,10 +1,10 @@
 //! Deletes a Node from the Kubernetes API after k3s has permanently stopped on the host.
 
-use engine::{Error, Host, ProbeResult, Result};
 use k8s_openapi::api::core::v1::{Node, Secret};
 use kube::api::{Api, DeleteParams};
 use kube::{Client, ResourceExt as _};
 use serde_json::json;
+use system::{Error, Host, ProbeResult, Result};
 
 use crate::kubernetes::api_error::describe_api_error;
 use crate::kubernetes::node_patch::patch_node;
@@ -122,7 +122,7 @@ fn deletion_error(description: &str, e: &kube::Error) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
 
     use super::*;
 

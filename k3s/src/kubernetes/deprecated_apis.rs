@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use cluster::K3sVersion;
-use engine::{Error, Result};
+use config::K3sVersion;
+use system::{Error, Result};
 
 use crate::kubernetes::api_error::describe_api_error;
 use crate::kubernetes::client::api_client;

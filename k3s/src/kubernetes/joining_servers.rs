@@ -9,7 +9,6 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use engine::{Result, RetryPolicy};
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
@@ -18,6 +17,7 @@ use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt as _, reflector};
 use kube::{Api, Client};
 use serde_json::Value;
+use system::{Result, RetryPolicy};
 
 use crate::K3sHost;
 use crate::kubernetes::api_error::{api_failure, is_transient};
@@ -148,7 +148,7 @@ fn watch_admissions(client: Client) -> impl Stream<Item = Admissions> {
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;
@@ -198,7 +198,7 @@ mod tests {
         let mut codes = [404, 409, 503].into_iter();
         fake.on(move |_, request| {
             let code = (request.method == "POST").then(|| codes.next())??;
-            Some(fake_api::status(code, "try again"))
+            Some(k3s_fake_api::status(code, "try again"))
         });
         admit_servers(&fake.client(), &[address(2)]).await.unwrap();
         assert!(stored(&fake).contains_key(&address(2)));

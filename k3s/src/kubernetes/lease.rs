@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use derive_more::Display;
-use engine::{Error, Result};
 use futures::StreamExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
@@ -20,6 +19,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use kube::Client;
 use kube::api::{Api, DeleteParams, PostParams, Preconditions};
 use kube::runtime::watcher::watch_object;
+use system::{Error, Result};
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -600,10 +600,10 @@ impl HeldLease {
 mod tests {
     use std::cell::RefCell;
 
-    use engine::ErrorKind;
-    use fake_api::{FakeApi, status};
+    use k3s_fake_api::{FakeApi, status};
     use proptest::prelude::*;
     use serde_json::{Value, json};
+    use system::ErrorKind;
 
     use super::*;
 

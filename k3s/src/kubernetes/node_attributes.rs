@@ -3,11 +3,11 @@
 
 use std::cell::RefCell;
 
-use cluster::{NodeAttributes, Taint};
-use engine::{Error, Result};
+use config::{NodeAttributes, Taint};
 use k8s_openapi::api::core::v1::{Node, Taint as NodeTaint};
 use kube::{Client, ResourceExt as _};
 use serde_json::{Map, Value, json};
+use system::{Error, Result};
 
 use crate::kubernetes::node_patch::patch_node;
 
@@ -207,7 +207,7 @@ fn has_taint(node: &Node, taint: &Taint) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
 
     use super::*;
 

@@ -1,11 +1,11 @@
 //! Lists the Nodes of a cluster, and summarizes the state of each Node.
 
-use cluster::Role;
-use engine::Result;
+use config::Role;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::{Api, ListParams};
 use serde::{Deserialize, Serialize};
+use system::Result;
 
 use crate::kubernetes::api_error::api_failure;
 use crate::kubernetes::node_attributes::MANAGED_ATTRIBUTES_ANNOTATION;

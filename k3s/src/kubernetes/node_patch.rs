@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use engine::{Error, Result, RetryPolicy};
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
 use serde_json::{Value, json};
+use system::{Error, Result, RetryPolicy};
 
 use crate::kubernetes::api_error::{describe_api_error, is_transient};
 

@@ -4,12 +4,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::{Context as _, Result};
 use http::header::CONTENT_TYPE;
 use http::{Request, StatusCode};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use serde_json::json;
+use system::{Context as _, Result};
 
 use crate::K3sHost;
 use crate::connector::ProbeClient;

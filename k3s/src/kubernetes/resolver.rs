@@ -4,11 +4,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use engine::{Context as _, Error, Result};
 use hickory_resolver::TokioResolver;
 use hickory_resolver::config::ResolverConfig;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use system::{Context as _, Error, Result};
 use tokio::sync::OnceCell;
 
 const HOSTS: &str = "/etc/hosts";

@@ -1,11 +1,11 @@
 //! Volumes that exist on one node only.
 
-use engine::{Error, Result};
 use k8s_openapi::api::core::v1::{
     Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PersistentVolume,
 };
 use kube::Client;
 use kube::api::{Api, ListParams};
+use system::{Error, Result};
 
 use crate::kubernetes::api_error::describe_api_error;
 

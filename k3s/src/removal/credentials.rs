@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use cluster::{JoinToken, Role};
-use engine::{ActiveState, Context as _, FileSystem, Host, Result, UndoneChange, UnitFileState};
+use config::{JoinToken, Role};
+use system::{ActiveState, Context as _, FileSystem, Host, Result, UndoneChange, UnitFileState};
 
 use crate::config::drop_in_directory;
 use crate::removal::mounts::external_storage;
@@ -248,7 +248,7 @@ mod tests {
         );
         assert_eq!(
             report_kept(&kept).unwrap().outcome,
-            engine::UndoOutcome::Kept
+            system::UndoOutcome::Kept
         );
     }
 

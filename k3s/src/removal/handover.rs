@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use cluster::{JoinToken, NodeName, Role};
-use engine::{ActiveState, Host, Machine, ProbeResult, Result, Step as _, StepState, UndoneChange};
+use config::{JoinToken, NodeName, Role};
+use system::{ActiveState, Host, Machine, ProbeResult, Result, Step as _, StepState, UndoneChange};
 
 use crate::etcd::local_member::may_stop_unit;
 use crate::service::ready::ApiStep;

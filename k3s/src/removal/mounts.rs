@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use engine::{Context as _, FileSystem, Result};
+use system::{Context as _, FileSystem, Result};
 
 use crate::K3sHost;
 use crate::paths::KUBELET;
@@ -305,7 +305,7 @@ pub(crate) mod tests {
     #[test]
     fn the_volumes_of_a_custom_kubelet_directory_are_detached() {
         let root = tempfile::tempdir().unwrap();
-        let installation = crate::Installation::managed(cluster::Role::Server);
+        let installation = crate::Installation::managed(config::Role::Server);
         let k3s = K3sHost::at(root.path()).with_installation(installation);
         let fs = &k3s.fs;
         for directory in ["/etc/rancher/k3s", "/disk/pods"] {

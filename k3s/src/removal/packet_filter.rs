@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use engine::{CommandOutput, Context as _, Error, Machine, Result};
+use system::{CommandOutput, Context as _, Error, Machine, Result};
 
 use crate::{K3sHost, paths};
 

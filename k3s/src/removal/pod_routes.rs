@@ -6,12 +6,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use cluster::NodeService;
-use cluster::json::lenient;
-use engine::{Machine, Result, UndoneChange};
+use config::NodeService;
+use config::json::lenient;
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::Value;
+use system::{Machine, Result, UndoneChange};
 
 use crate::{ClusterNetwork, K3sHost, paths};
 

@@ -6,8 +6,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use engine::{Context as _, Error, FileSystem, Host, Machine, Result, UndoRecord, UndoneChange};
 use serde::{Deserialize, Serialize};
+use system::{Context as _, Error, FileSystem, Host, Machine, Result, UndoRecord, UndoneChange};
 use tokio::time::Instant;
 
 use crate::K3sHost;
@@ -804,7 +804,7 @@ mod tests {
 
         let (mount, link) = (data.join("storage"), data.join("server"));
         let failing = fs.clone().with_interceptor(std::sync::Arc::new(
-            move |_: engine::Access, path: &Path| {
+            move |_: system::Access, path: &Path| {
                 if path.starts_with(&mount) || (path.starts_with(&link) && path != link.as_path()) {
                     return Err(std::io::Error::other("stale file handle"));
                 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use engine::{Context as _, Error, Host, Machine, Result, Step, StepState};
+use system::{Context as _, Error, Host, Machine, Result, Step, StepState};
 
 use crate::restore::{RestoreMarker, RestoreStage};
 use crate::secrets::encryption::SECRETS_KEY;

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use cluster::Role;
-use engine::{ActiveState, Error, Host, ProbeResult, Result, Step, StepState, last_lines};
+use config::Role;
 use jiff::Timestamp;
+use system::{ActiveState, Error, Host, ProbeResult, Result, Step, StepState, last_lines};
 
 use crate::restore::{RestoreMarker, RestoreStage};
 use crate::secrets::encryption::SECRETS_KEY;

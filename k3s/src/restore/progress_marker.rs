@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use engine::{Context as _, Error, Host, Machine, Result, Step, StepState};
 use serde::{Deserialize, Serialize};
+use system::{Context as _, Error, Host, Machine, Result, Step, StepState};
 
 /// The progress of a snapshot restore on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

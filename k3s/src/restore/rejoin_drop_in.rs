@@ -5,8 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
-use cluster::Role;
-use engine::{Context as _, Result, UnitCommand};
+use config::Role;
+use system::{Context as _, Result, UnitCommand};
 
 use crate::{K3sHost, Origin};
 

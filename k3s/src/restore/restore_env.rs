@@ -1,7 +1,7 @@
 //! Updates the k3s environment file of a server for the restored cluster.
 
-use cluster::{JoinToken, Role};
-use engine::StepPlan;
+use config::{JoinToken, Role};
+use system::StepPlan;
 
 use crate::settings::env_file::AGENT_TOKEN;
 use crate::settings::kept_settings::KeptValues;

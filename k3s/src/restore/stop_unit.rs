@@ -1,7 +1,7 @@
 //! The step that stops and disables a systemd unit during a restore.
 
 use async_trait::async_trait;
-use engine::{Host, Result, StateChange, Step, StepState};
+use system::{Host, Result, StateChange, Step, StepState};
 
 /// The step that stops and disables a systemd unit during a restore. Without this step, a server
 /// that reboots during the restore would start the old cluster again.

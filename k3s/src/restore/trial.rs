@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{JoinToken, Role};
-use engine::{Context as _, Error, Host, Machine, Result};
+use config::{JoinToken, Role};
+use system::{Context as _, Error, Host, Machine, Result};
 
 use super::cluster_reset::cluster_reset_flags;
 use crate::settings::role_flags::unknown_flags;
@@ -137,7 +137,7 @@ async fn restore_into(
         return Ok(());
     }
 
-    let log = engine::last_lines(k3s, UNIT, LOG_LINES, Some(since)).await;
+    let log = system::last_lines(k3s, UNIT, LOG_LINES, Some(since)).await;
     Err(Error::failed(format!(
         "the test restore of {} failed: {}",
         snapshot.display(),

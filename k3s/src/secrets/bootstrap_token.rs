@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use cluster::JoinToken;
-use engine::{Error, Result};
+use config::JoinToken;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt as _;
 use kube::api::{Api, DeleteParams, ListParams};
+use system::{Error, Result};
 
 use crate::{K3sHost, describe_api_error, host_binary};
 
@@ -99,7 +99,7 @@ fn lacks_token_command(output: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
     use k8s_openapi::ByteString;
     use serde_json::json;
 

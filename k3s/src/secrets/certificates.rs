@@ -4,8 +4,8 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use engine::{Context as _, Error, Host, Result};
 use jiff::{SignedDuration, Timestamp};
+use system::{Context as _, Error, Host, Result};
 use x509_parser::pem::Pem;
 
 use crate::{K3sHost, paths};

@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cluster::{K3sSource, K3sVersion, Role, TcpPort};
-use engine::{Context as _, Error, ErrorKind, Host, ProbeResult, Result, StepPlan, encode_hex};
+use config::{K3sSource, K3sVersion, Role, TcpPort};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, DeleteParams, ObjectMeta, PostParams};
 use kube::{Client, ResourceExt as _};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
+use system::{Context as _, Error, ErrorKind, Host, ProbeResult, Result, StepPlan, encode_hex};
 
 use crate::etcd::client::proto;
 use crate::paths;

@@ -3,10 +3,10 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use cluster::{JoinToken, TcpPort};
-use engine::{Context as _, Error, Result};
+use config::{JoinToken, TcpPort};
 use reqwest::{Certificate, StatusCode};
 use serde_json::Value;
+use system::{Context as _, Error, Result};
 
 use crate::http_client::{Destination, HttpRequest};
 use crate::{K3sHost, paths};

@@ -4,9 +4,9 @@ use std::io::Write as _;
 use std::net::IpAddr;
 use std::time::{Duration, UNIX_EPOCH};
 
-use cluster::{JoinToken, Role, TcpPort};
-use engine::{Context as _, ErrorKind, Host, ProbeResult, Result, StepPlan, run_plans};
+use config::{JoinToken, Role, TcpPort};
 use serde_json::json;
+use system::{Context as _, ErrorKind, Host, ProbeResult, Result, StepPlan, run_plans};
 
 use crate::paths;
 use crate::secrets::server_api::ServerApi;
@@ -105,7 +105,7 @@ pub async fn starts_with_token(k3s: &K3sHost, host: &Host, token: &JoinToken) ->
             return Ok(ProbeResult::Done(true));
         }
 
-        let log = engine::last_lines(k3s, &unit, LOG_LINES, Some(since)).await;
+        let log = system::last_lines(k3s, &unit, LOG_LINES, Some(since)).await;
         Ok(if log.iter().any(|line| line.contains(WRONG_TOKEN)) {
             ProbeResult::Done(false)
         } else {

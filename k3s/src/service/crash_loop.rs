@@ -1,7 +1,7 @@
 //! Detects a crash loop, in which systemd keeps restarting k3s and k3s exits with the same error
 //! each time.
 
-use engine::OptionSyntax;
+use system::OptionSyntax;
 
 use crate::diagnose_log;
 

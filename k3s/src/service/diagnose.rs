@@ -5,7 +5,7 @@
 //! permanently rejected node password at the info level. A fatal cause therefore specifies the
 //! kinds of lines in which it counts. The tables were checked against the source of k3s 1.36.3.
 
-use engine::{Error, ErrorReason, HostOption, OptionSyntax};
+use system::{Error, ErrorReason, HostOption, OptionSyntax};
 
 use crate::settings::cgroup_v1::cgroup_v1_hint;
 

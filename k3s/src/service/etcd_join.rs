@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster::Role;
-use engine::{Error, ErrorKind, Host, ProbeResult, Result, Step, StepState, last_lines};
+use config::Role;
+use system::{Error, ErrorKind, Host, ProbeResult, Result, Step, StepState, last_lines};
 use tokio::time::Instant;
 
 use crate::JoinTarget;

@@ -6,8 +6,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use cluster::{JoinToken, Role};
-use engine::{Context as _, Error, Host, Machine, Result, StateChange, Step, StepState, if_found};
+use config::{JoinToken, Role};
+use system::{Context as _, Error, Host, Machine, Result, StateChange, Step, StepState, if_found};
 
 use crate::etcd::local_member::may_stop_here;
 use crate::{K3sHost, paths};

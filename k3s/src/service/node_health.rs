@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use cluster::Role;
-use engine::{Result, UnitUptime};
+use config::Role;
 use jiff::SignedDuration;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
+use system::{Result, UnitUptime};
 use tokio::time::Instant;
 
 use crate::kubernetes::api_error::api_failure;

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster::{HEALTH_PORT, K3sVersion, Role};
-use engine::{Host, ProbeResult, Result, RetryPolicy, Step, StepState};
+use config::{HEALTH_PORT, K3sVersion, Role};
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client};
+use system::{Host, ProbeResult, Result, RetryPolicy, Step, StepState};
 use tokio::time::Instant;
 
 use crate::kubernetes::api_error::describe_api_error;
@@ -321,7 +321,7 @@ impl Step for NodeStep {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{ApiAddress, TcpPort};
+    use config::{ApiAddress, TcpPort};
 
     use super::*;
 

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use cluster::{K3sVersion, Role};
-use engine::{Host, OnChange, ProbeResult, Result, Step, StepPlan, StepState, UnitStep};
+use config::{K3sVersion, Role};
+use system::{Host, OnChange, ProbeResult, Result, Step, StepPlan, StepState, UnitStep};
 use tokio::time::Instant;
 
 use crate::etcd::client as etcd;

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use cluster::Role;
-use engine::{Host, OnChange, Result, Step, StepState, UnitStep};
+use config::Role;
+use system::{Host, OnChange, Result, Step, StepState, UnitStep};
 
 use crate::etcd::local_member::{may_stop_failed, may_stop_here};
 use crate::service::etcd_join::wait_for_other_learners;

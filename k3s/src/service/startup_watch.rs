@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::Instant;
 
-use cluster::Role;
-use engine::{ActiveState, Error, Host, ProbeResult, Result, last_lines};
+use config::Role;
+use system::{ActiveState, Error, Host, ProbeResult, Result, last_lines};
 
 use crate::etcd::quota::quota_error;
 use crate::service::crash_loop;
@@ -133,7 +133,7 @@ impl<'a> StartupWatch<'a> {
                 " ({} {}, {})",
                 self.unit,
                 state.sub,
-                cluster::pluralize(state.restarts, "restart")
+                config::pluralize(state.restarts, "restart")
             )),
         }
     }

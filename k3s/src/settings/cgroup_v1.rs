@@ -1,6 +1,6 @@
 //! The kubelet argument that allows cgroup v1.
 
-use engine::{HostOption, OptionSyntax};
+use system::{HostOption, OptionSyntax};
 
 use crate::K3sFlags;
 

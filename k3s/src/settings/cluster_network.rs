@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cluster::NodeService;
+use config::NodeService;
 use ipnet::IpNet;
 use serde::Deserialize;
 

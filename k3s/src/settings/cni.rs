@@ -3,9 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use cluster::{Cni, Role};
-use engine::Machine;
+use config::{Cni, Role};
 use k8s_openapi::api::core::v1::Node;
+use system::Machine;
 
 use crate::{K3sHost, effective_settings};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use cluster::{
+use config::{
     ApiAddress, EtcdTiming, HostSettings, InterfaceName, JoinToken, K3sConfig, NodeService, Role,
     TcpPort, k3s_keys,
 };
@@ -230,7 +230,7 @@ pub(crate) mod tests {
     /// Converts space-separated k3s flags to a config.
     pub(crate) fn config(flags: &str) -> K3sConfig {
         let words = flags.split_whitespace();
-        let args: Vec<cluster::K3sArg> = words.map(|flag| flag.parse().unwrap()).collect();
+        let args: Vec<config::K3sArg> = words.map(|flag| flag.parse().unwrap()).collect();
         K3sConfig::from_args(&args)
     }
 

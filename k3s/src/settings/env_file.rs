@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use cluster::Role;
-use engine::{FileContent, FileStep, Machine, Result};
+use config::Role;
+use system::{FileContent, FileStep, Machine, Result};
 
 use crate::{K3sFlags, fixed_paths};
 

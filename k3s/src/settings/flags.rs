@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use cluster::EtcdTiming;
+use config::EtcdTiming;
 
 /// The command-line flags of k3s, as stored in `K3S_EXTRA_FLAGS`. systemd splits that variable at
 /// unquoted whitespace.

@@ -7,13 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use cluster::{JoinToken, K3sConfig, K3sValue, Role};
-use engine::{
+use config::{JoinToken, K3sConfig, K3sValue, Role};
+use serde::{Deserialize, Serialize};
+use strum::{Display, IntoStaticStr};
+use system::{
     Context as _, Error, FileStep, Host, Machine, Result, StateChange, Step, StepPlan, StepState,
     mark_changed,
 };
-use serde::{Deserialize, Serialize};
-use strum::{Display, IntoStaticStr};
 
 use crate::{
     DropIn, EffectiveSettings, Installation, K3sHost, Origin, SettingSource, SettingSources,
@@ -248,7 +248,7 @@ impl Step for KeptSettingsStep {
 mod tests {
     use std::collections::BTreeMap;
 
-    use engine::ErrorKind;
+    use system::ErrorKind;
 
     use super::*;
 

@@ -5,9 +5,9 @@
 
 use std::net::IpAddr;
 
-use cluster::{K3sConfig, NodeService, Role};
-use engine::{Error, Result};
+use config::{K3sConfig, NodeService, Role};
 use ipnet::IpNet;
+use system::{Error, Result};
 
 use crate::settings::desired::{CIDR_KEYS, default_cidrs, items_of, parse_items};
 use crate::settings::flags::flag_name;

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{Role, nearest_word};
-use engine::{Error, Machine, Result};
+use config::{Role, nearest_word};
+use system::{Error, Machine, Result};
 
 use crate::config_plan::HostConfig;
 use crate::{K3sFlags, K3sHost};

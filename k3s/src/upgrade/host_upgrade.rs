@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster::{K3sSource, K3sVersion, PreflightCheck, Role, shorten_list};
-use engine::{
+use config::{K3sSource, K3sVersion, PreflightCheck, Role, shorten_list};
+use system::{
     Context as _, Error, Host, HostOption, Machine, OptionSyntax, PreflightFinding, Result,
     RetryPolicy, Step, StepPlan, StepState, backup_path, install_file, last_lines,
 };
@@ -415,7 +415,7 @@ impl K3sUpgrade {
         let mut baseline = u32::MAX;
         loop {
             // A failed query is no evidence of a crash, and must not cause a rollback.
-            let Ok(engine::UnitState { restarts, .. }) = host.systemd.unit_state(&unit).await
+            let Ok(system::UnitState { restarts, .. }) = host.systemd.unit_state(&unit).await
             else {
                 tokio::time::sleep(CRASH_POLL_INTERVAL).await;
                 continue;

@@ -1,8 +1,8 @@
 //! Plans the intermediate releases of a cluster upgrade. All servers run each release in the path.
 //! No minor version is skipped, and etcd requires certain patch releases. This module does no I/O.
 
-use cluster::{K3sVersion, Role, shorten_list};
-use engine::{Error, Result};
+use config::{K3sVersion, Role, shorten_list};
+use system::{Error, Result};
 
 use crate::upgrade::skew::{RunningNode, may_keep_agent, needed_before};
 

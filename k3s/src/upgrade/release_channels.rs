@@ -1,9 +1,9 @@
 //! The k3s release channels, which name the recommended release and the newest release of each
 //! minor version.
 
-use cluster::ReleaseReference;
-use engine::{Context as _, Error, Result};
+use config::ReleaseReference;
 use serde::Deserialize;
+use system::{Context as _, Error, Result};
 
 use crate::http_client;
 

@@ -2,7 +2,7 @@
 //! these arguments through without validation, so k3s cannot be queried for them. k3s exits if a
 //! component rejects an argument.
 
-use cluster::K3sVersion;
+use config::K3sVersion;
 
 use crate::K3sFlags;
 

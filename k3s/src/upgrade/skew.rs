@@ -7,8 +7,8 @@
 //! (docs.k3s.io/upgrades/manual) requires upgrading the servers first, one at a time, and then the
 //! agent nodes, without skipping a minor version.
 
-use cluster::{K3sVersion, Role};
-use engine::{Error, HostOption, OptionSyntax, Result};
+use config::{K3sVersion, Role};
+use system::{Error, HostOption, OptionSyntax, Result};
 
 use crate::NodeInfo;
 use crate::etcd::client::MemberState;
@@ -305,7 +305,7 @@ mod tests {
         ];
         let error_message = |name: &str, to: &str| {
             let e = may_change_server(name, &v(to), &nodes).unwrap_err();
-            assert_eq!(e.kind, engine::ErrorKind::Refused);
+            assert_eq!(e.kind, system::ErrorKind::Refused);
             e.message
         };
         insta::assert_snapshot!(error_message("h1", "v1.30.1+k3s1"), @"cannot downgrade h1 from k3s v1.30.2+k3s1 to v1.30.1+k3s1: k3s does not support downgrades");

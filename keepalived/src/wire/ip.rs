@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use engine::platform::BpfInstruction;
+use system::platform::BpfInstruction;
 
 /// The Ethernet protocol number of IPv4. The next constant is the number of IPv6.
 pub(super) const PROTOCOL_V4: u16 = 0x0800;

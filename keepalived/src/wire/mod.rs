@@ -14,9 +14,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use cluster::InterfaceName;
-use engine::platform::{PacketFilter, PacketSocket};
-use engine::{Context as _, Error, Machine, Result};
+use config::InterfaceName;
+use system::platform::{PacketFilter, PacketSocket};
+use system::{Context as _, Error, Machine, Result};
 use tokio::time::Instant;
 
 pub use siblings::without_sibling_nics;

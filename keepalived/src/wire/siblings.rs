@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use cluster::InterfaceName;
-use engine::{Machine, Result};
+use config::InterfaceName;
+use system::{Machine, Result};
 
 use super::{AddressClaim, ClaimKind, MacAddress, ObservedRouter, ProbePace, who_has};
 

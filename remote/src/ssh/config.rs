@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::{Error, Result};
+use system::{Error, Result};
 
 /// The SSH destination that `ssh -G` resolves. `user` and `port` take precedence over the
 /// configuration files.
@@ -266,7 +266,7 @@ mod tests {
     fn rejects_an_invalid_port() {
         for output in ["port 0", "port x", "port 65536"] {
             let error = SshSettings::parse(output).unwrap_err();
-            assert_eq!(error.kind, engine::ErrorKind::Invalid, "{output}");
+            assert_eq!(error.kind, system::ErrorKind::Invalid, "{output}");
         }
     }
 

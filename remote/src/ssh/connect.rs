@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result};
 use russh::Disconnect;
+use system::{Context as _, Error, Result};
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 

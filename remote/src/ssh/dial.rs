@@ -3,11 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result};
 use futures::future::select_ok;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::config::ResolverConfig;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use system::{Context as _, Error, Result};
 use tokio::net::TcpStream;
 
 /// The delay before a connection attempt to the next address starts in parallel (RFC 8305, section

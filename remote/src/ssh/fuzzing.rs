@@ -16,7 +16,7 @@ use super::trust::known_hosts::{KeyVerdict, KnownKeys, KnownName};
 pub fn read_config(text: &str) {
     let env = |name: &str| (name == "HOME").then(|| "/home/u".to_owned());
     let query =
-        |_: &ConfigRequest<'_>, _: Option<&str>| -> engine::Result<String> { Ok(text.to_owned()) };
+        |_: &ConfigRequest<'_>, _: Option<&str>| -> system::Result<String> { Ok(text.to_owned()) };
     let target = SshTarget {
         name: "h1".into(),
         ..SshTarget::default()

@@ -6,7 +6,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use engine::{Error, Result};
+use system::{Error, Result};
 use tokio::sync::OnceCell;
 
 use super::SshOptions;

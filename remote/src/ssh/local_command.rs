@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::process::Stdio;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result, SUDO_PASSWORD_VARIABLE};
+use system::{Context as _, Error, Result, SUDO_PASSWORD_VARIABLE};
 use tokio::io::{AsyncReadExt as _, Join};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio::task::JoinHandle;

@@ -25,7 +25,7 @@ mod tunnel_stream;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cluster::HostKeyFingerprint;
+use ::config::HostKeyFingerprint;
 
 pub use auth::passphrase::{PassphraseStore, prompt_passphrase};
 pub use auth::sudo_password::{SudoPasswords, prompt_sudo_password};

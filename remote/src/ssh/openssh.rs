@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result, SUDO_PASSWORD_VARIABLE};
+use system::{Context as _, Error, Result, SUDO_PASSWORD_VARIABLE};
 use tokio::process::Command;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
@@ -97,7 +97,7 @@ async fn run(binary: &Path, arguments: &[OsString], alias: &str) -> Result<Optio
     let message = format!("cannot read the SSH configuration for {alias}");
     let cannot_run = format!("cannot run {}", binary.display());
 
-    engine::log_command(&binary.to_string_lossy(), arguments);
+    system::log_command(&binary.to_string_lossy(), arguments);
     let spawned = Command::new(binary)
         .args(arguments)
         .env_remove(SUDO_PASSWORD_VARIABLE)

@@ -7,7 +7,7 @@
 use std::io;
 use std::time::Duration;
 
-use engine::exponential_delay;
+use system::exponential_delay;
 
 /// The maximum number of SSH connection attempts per host, including the first attempt.
 pub(super) const MAX_ATTEMPTS: u32 = 5;

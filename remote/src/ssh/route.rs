@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use cluster::HostKeyFingerprint;
-use engine::{Error, Result};
+use config::HostKeyFingerprint;
+use system::{Error, Result};
 
 use super::SshTarget;
 use super::config::{ConfigQuery, ConfigRequest, HostConfig, ProxySetting, SshSettings};
@@ -507,7 +507,7 @@ mod tests {
     fn a_proxy_command_that_passes_a_descriptor_is_refused() {
         let config = "* proxycommand connect\n* proxyusefdpass yes";
         let error = resolve(&named("h1"), config).unwrap_err();
-        assert_eq!(error.kind, engine::ErrorKind::Invalid);
+        assert_eq!(error.kind, system::ErrorKind::Invalid);
     }
 
     #[test]

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::{Error, Result, RetryPolicy};
 use russh::{ChannelOpenFailure, client};
+use system::{Error, Result, RetryPolicy};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 

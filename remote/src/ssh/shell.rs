@@ -1,7 +1,7 @@
 //! Starts commands in the login shell of an SSH user.
 
-use engine::{Context as _, Error, Result};
 use russh::ChannelMsg;
+use system::{Context as _, Error, Result};
 
 use super::process::RemoteProcess;
 use super::session::SshSession;
@@ -23,7 +23,7 @@ impl RemoteShell {
     pub(super) async fn exec(&self, command: &str) -> Result<RemoteProcess> {
         tracing::debug!(
             host = self.host,
-            command = engine::redact_script(command),
+            command = system::redact_script(command),
             "running a command over SSH"
         );
         let message = format!("cannot start a command on {}", self.host);

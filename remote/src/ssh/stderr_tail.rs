@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use engine::OutputTail;
+use system::OutputTail;
 
 /// The maximum number of bytes that are kept from the end of the stderr of a command.
 const MAX_BYTES: usize = 8 * 1024;

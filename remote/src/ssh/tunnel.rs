@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::{Error, Result};
+use system::{Error, Result};
 use tokio::sync::Mutex;
 
 use super::connect::{SshConnection, connect};

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use fleet::ssh::{CommandExit, SshConnection, SshOptions, SshTarget, connect};
+use remote::ssh::{CommandExit, SshConnection, SshOptions, SshTarget, connect};
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
 
@@ -96,7 +96,7 @@ impl Sshd {
 
     /// Returns the fingerprint of the public key `NAME.pub`, as `ssh-keygen -l` shows the
     /// fingerprint to a user.
-    pub fn fingerprint(&self, name: &str) -> cluster::HostKeyFingerprint {
+    pub fn fingerprint(&self, name: &str) -> config::HostKeyFingerprint {
         let stdout = run(Command::new("ssh-keygen")
             .arg("-lf")
             .arg(self.path(&format!("{name}.pub"))));
@@ -182,7 +182,7 @@ impl Sshd {
     }
 
     /// Connects to this sshd with [`Self::target`] and [`Self::options`].
-    pub async fn connect(&self) -> engine::Result<SshConnection> {
+    pub async fn connect(&self) -> system::Result<SshConnection> {
         connect(&self.target(), &self.options()).await
     }
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use std::{fmt, io};
 
-use cluster::PortProtocol;
+use config::PortProtocol;
 
 use crate::command::LocalCommands;
 use crate::network::port_test::PortServer;
@@ -219,7 +219,7 @@ impl Machine {
     /// Fails without root privileges, if the interface has no MAC address, or if `work` fails.
     pub async fn with_packet_socket<T: Send + 'static>(
         &self,
-        interface: &cluster::InterfaceName,
+        interface: &config::InterfaceName,
         filter: PacketFilter,
         work: impl FnOnce(&dyn PacketSocket) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use cluster::PortProtocol;
+use config::PortProtocol;
 use rustix::process::{Pid, Signal};
 use rustix::system::uname;
 

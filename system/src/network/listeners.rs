@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use cluster::PortProtocol;
+use config::PortProtocol;
 
 use crate::{FileSystem, Machine, Result};
 

@@ -1,6 +1,6 @@
 //! Detects pod and service networks that overlap the networks of the host.
 
-use cluster::{InterfaceName, PreflightCheck, Subnet};
+use config::{InterfaceName, PreflightCheck, Subnet};
 
 use crate::{Error, HostFacts, HostOption, OptionSyntax, PreflightFinding};
 

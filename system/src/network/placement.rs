@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
-use cluster::{HostOptions, InterfaceName, Subnet, Vip};
+use config::{HostOptions, InterfaceName, Subnet, Vip};
 
 use crate::{Error, HostFacts, HostOption, NetworkLink, OptionSyntax, Result, Route};
 
@@ -308,7 +308,7 @@ fn is_container_or_tunnel(link: &NetworkLink) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{ApiAddress, Role};
+    use config::{ApiAddress, Role};
 
     use super::*;
     use crate::ErrorKind;

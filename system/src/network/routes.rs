@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use cluster::{InterfaceName, Subnet};
+use config::{InterfaceName, Subnet};
 use serde::Deserialize;
 
 use crate::{Context as _, Result};

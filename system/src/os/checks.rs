@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use cluster::PreflightCheck;
+use config::PreflightCheck;
 
 use crate::{Error, FileSystem, Host, PreflightFinding, Result, os::selinux};
 
@@ -14,7 +14,7 @@ const MIB: u64 = 1024 * 1024;
 pub fn host_checks(
     host: &Host,
     family: IpAddr,
-    node_name: Result<cluster::NodeName>,
+    node_name: Result<config::NodeName>,
 ) -> Vec<PreflightFinding> {
     let facts = &host.facts;
 

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use cluster::{InterfaceName, NodeName, Subnet};
+use config::{InterfaceName, NodeName, Subnet};
 use serde::Deserialize;
 
 use crate::network::routes::{Family, Route, default_interface, parse_routes};

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::PreflightCheck;
+use config::PreflightCheck;
 
 use crate::{Error, Host, PreflightFinding, Result, SeLinux};
 

@@ -8,12 +8,12 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::{
+use serde::{Deserialize, Serialize};
+use system::{
     Context as _, Host, HostLock, Journal, Machine, Result, UndoRecord, UndoneChange, if_found,
 };
-use packages::{HostAccess, PackageManager, UpdaterPolicy};
-use serde::{Deserialize, Serialize};
-use updates::api::{HostRules, Installer, PackageSelection};
+use updates_api::api::{HostRules, Installer, PackageSelection};
+use updates_packages::{HostAccess, PackageManager, UpdaterPolicy};
 
 /// The component name of the journal entries that [`undo_hold`] reverts.
 pub const JOURNAL_COMPONENT: &str = "automatic updates";
@@ -321,7 +321,7 @@ mod tests {
             HostLock::acquire(&Machine::local(), &root.path().join("run/smartup.lock")).unwrap();
         assert_eq!(
             hold_services(&Machine::at(root.path())).unwrap_err().kind,
-            engine::ErrorKind::Refused
+            system::ErrorKind::Refused
         );
         drop(other);
         assert_eq!(

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use engine::{
-    ActiveState, Context as _, ErrorKind, FileSystem, ImageTool, Machine, Result, Systemd,
-};
 use jiff::{SignedDuration, Timestamp};
 use k3s::K3sHost;
-use updates::api::HostRules;
-use updates::{BootId, ServiceName, TransactionId};
+use system::{
+    ActiveState, Context as _, ErrorKind, FileSystem, ImageTool, Machine, Result, Systemd,
+};
+use updates_api::api::HostRules;
+use updates_api::{BootId, ServiceName, TransactionId};
 
 use super::next_step::{TaskState, TaskUnitSnapshot, TaskUnitState};
 use super::services::{ServiceState, stopped_services};
@@ -168,11 +168,13 @@ impl HostHandle {
     /// delete` run no other cleanup on the host.
     async fn restore_boot(&self) -> Result<()> {
         let machine = self.k3s();
-        boot::disarm(&machine).await?;
+        updates_boot::disarm(&machine).await?;
 
         let ([update, check], _) = self.observe_tasks(&[]).await?;
-        if matches!(boot::state(&machine)?, boot::State::Unprotected)
-            || update.as_snapshot().is_running()
+        if matches!(
+            updates_boot::state(&machine)?,
+            updates_boot::State::Unprotected
+        ) || update.as_snapshot().is_running()
         {
             return Ok(());
         }

@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use engine::{Context as _, Error, Machine, Result};
-use updates::HostCommand;
+use system::{Context as _, Error, Machine, Result};
+use updates_api::HostCommand;
 
 /// The timeout for a reboot command. A successful reboot stops the caller before the timeout.
 pub(super) const REBOOT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -108,7 +108,7 @@ mod tests {
         mode(directory.path(), 0o755);
         let gate: HostCommand = "gate".parse().unwrap();
         let find = || find_in(&top, directory.path(), &gate, owner).map_err(|e| e.kind);
-        assert_eq!(find(), Err(engine::ErrorKind::Failed));
+        assert_eq!(find(), Err(system::ErrorKind::Failed));
 
         let file = directory.path().join("gate");
         fs::write(&file, "").unwrap();
@@ -116,15 +116,15 @@ mod tests {
         assert_eq!(find().unwrap(), fs::canonicalize(&file).unwrap());
         assert!(find_in(&top, directory.path(), &gate, owner + 1).is_err());
         mode(&top, 0o777);
-        assert_eq!(find(), Err(engine::ErrorKind::Refused));
+        assert_eq!(find(), Err(system::ErrorKind::Refused));
         mode(&top, 0o755);
         mode(&file, 0o775);
-        assert_eq!(find(), Err(engine::ErrorKind::Refused));
+        assert_eq!(find(), Err(system::ErrorKind::Refused));
 
         fs::remove_file(&file).unwrap();
         fs::write(untrusted.path().join("theirs"), "").unwrap();
         mode(untrusted.path(), 0o777);
         symlink(untrusted.path().join("theirs"), &file).unwrap();
-        assert_eq!(find(), Err(engine::ErrorKind::Refused));
+        assert_eq!(find(), Err(system::ErrorKind::Refused));
     }
 }

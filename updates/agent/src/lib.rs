@@ -25,26 +25,26 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use engine::{Context as _, ErrorKind, Result, exponential_delay};
 use futures::{Stream, StreamExt as _};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
 use kube::runtime::{WatchStreamExt as _, watcher};
-use maintenance::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry, time_metric};
-use maintenance::{AGENT_VERSION_FILE, AGENTS, ClusterClients, PodContext};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
+use system::{Context as _, ErrorKind, Result, exponential_delay};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
-use updates::api::{
+use updates_api::api::{
     DownloadProgress, Installer, NodeUpdate, NodeUpdateStatus, Phase, RebootNeed, UpdateListing,
     UpdateTransaction,
 };
-use updates::{BootId, TransactionId, diff_patch, names};
+use updates_api::{BootId, TransactionId, diff_patch, names};
+use updates_health::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry, time_metric};
+use updates_health::{AGENT_VERSION_FILE, AGENTS, ClusterClients, PodContext};
 
 use self::auto_updates::AutoUpdateHold;
 use self::host::{HostHandle, OwnedUnitSnapshot, storage_services};
@@ -158,7 +158,7 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
                 }
                 None => {
                     let message = "the watch on the NodeUpdate of this node closed unexpectedly";
-                    return Err(engine::Error::failed(message));
+                    return Err(system::Error::failed(message));
                 }
             },
             () = agent.wait(pause) => {}
@@ -286,7 +286,7 @@ async fn hold_auto_updates(hold: &mut AutoUpdateHold<'_>) {
 
 /// Re-enables the host's automatic updates if smartup disabled them. Errors are logged.
 async fn release_auto_updates(root: &Path) {
-    match auto_updates::release_services(&engine::Machine::at(root)).await {
+    match auto_updates::release_services(&system::Machine::at(root)).await {
         Ok(released) if released.is_empty() => {}
         Ok(released) => tracing::info!(
             "re-enabled the host's automatic updates: {}",
@@ -301,12 +301,12 @@ async fn release_auto_updates(root: &Path) {
 
 /// Cleans up the host and re-enables its automatic updates after smart updates were disabled.
 async fn release_host(root: &Path) -> Result<()> {
-    let unguarded = remove_recovery_files(&engine::Machine::at(root));
+    let unguarded = remove_recovery_files(&system::Machine::at(root));
     let cleanup = match HostHandle::connect().await {
         Ok(host) => host.clean_up().await,
         Err(e) => Err(e),
     };
-    let released = auto_updates::release_services(&engine::Machine::at(root)).await?;
+    let released = auto_updates::release_services(&system::Machine::at(root)).await?;
     tracing::info!(
         "re-enabled the host's automatic updates, because smart updates are disabled: [{}]",
         released.join(", ")
@@ -761,7 +761,7 @@ impl NodeAgent {
 
     /// Returns the progress report for work that is stuck because the host cannot be queried or
     /// changed. Records the time of the first error for that work.
-    fn report_stuck(&mut self, work: WorkId, error: &engine::Error) -> ProgressReport {
+    fn report_stuck(&mut self, work: WorkId, error: &system::Error) -> ProgressReport {
         let earlier = self.stuck.take().filter(|(stuck, _)| *stuck == work);
         let since = earlier.map_or_else(Instant::now, |(_, since)| since);
         self.stuck = Some((work, since));
@@ -774,7 +774,7 @@ impl NodeAgent {
     fn report_reconcile_error(
         &mut self,
         object: &NodeUpdate,
-        error: &engine::Error,
+        error: &system::Error,
     ) -> Option<NodeUpdateStatus> {
         let transaction = object.spec.transaction.as_ref()?;
         let task = match StateDir::in_root(&HostHandle::root_path()).read_task(TaskUnit::Update) {
@@ -1084,7 +1084,7 @@ impl NodeAgent {
                 .await
             }
             HostAction::Stop(unit) => host.stop_task(unit).await,
-            HostAction::StopTrialTimer => boot::disarm(&host.k3s()).await,
+            HostAction::StopTrialTimer => updates_boot::disarm(&host.k3s()).await,
             HostAction::ReleaseVip => host.stop_keepalived().await,
             HostAction::RejoinVrrp => host.start_keepalived().await,
         }

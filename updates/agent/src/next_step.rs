@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use updates::api::{
+use updates_api::api::{
     DownloadRequest, HostRules, Outcome, Part, Phase, TrialState, UpdateTransaction,
 };
-use updates::{BootId, HostCommand, K3sUpdate, TransactionId};
+use updates_api::{BootId, HostCommand, K3sUpdate, TransactionId};
 
 use self::download::{DownloadState, download_ahead, download_state, has_abandoned_download};
 use super::task::{HostTask, InstallItems, TaskKind, TaskLog, TaskOutput, TaskResult, TaskUnit};
@@ -132,7 +132,7 @@ pub(super) struct Observed<'a> {
     /// True if the list of available updates may predate the last installation.
     pub listing_stale: bool,
     /// The packages that the transaction has skipped, according to the stored progress.
-    pub skipped: &'a [updates::PackageName],
+    pub skipped: &'a [updates_api::PackageName],
     /// The state of the trial boot, or `None` if the host has no trial.
     pub trial: Option<TrialState>,
     /// True if smartup overrides the default kernel of the boot loader.
@@ -412,7 +412,7 @@ fn other_work(observed: &Observed<'_>) -> Option<OtherWork> {
 fn start_failure() -> String {
     format!(
         "{} (see `journalctl -u {}` on the node)",
-        updates::TASK_START_FAILURE,
+        updates_api::TASK_START_FAILURE,
         TaskUnit::Update.unit_name()
     )
 }
@@ -673,7 +673,7 @@ impl<'a> TransactionView<'a> {
                     self.observed.uptime.saturating_sub(last_progress)
                 }),
         );
-        let reason = updates::DAMAGED_STATE;
+        let reason = updates_api::DAMAGED_STATE;
         let outcome = if self.observed.update.is_running() {
             Outcome::Running
         } else {

@@ -6,10 +6,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use engine::{ActiveState, Error, Machine, Result, Systemd};
-use packages::{RebootStatus, ReplacedFiles};
-use updates::ServiceName;
-use updates::api::HostRules;
+use system::{ActiveState, Error, Machine, Result, Systemd};
+use updates_api::ServiceName;
+use updates_api::api::HostRules;
+use updates_packages::{RebootStatus, ReplacedFiles};
 
 use super::processes::process_ids;
 use super::restart_policy::{RestartContext, RestartPolicy, restart_policy};

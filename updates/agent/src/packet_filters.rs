@@ -3,8 +3,8 @@
 //! The package scripts restart the filter, which deletes the rules of k3s. k3s restores some rules,
 //! such as the rules for host ports, only after several minutes.
 
-use engine::{Machine, Result};
-use packages::{HostAccess, PackageTransaction, request_reboot};
+use system::{Machine, Result};
+use updates_packages::{HostAccess, PackageTransaction, request_reboot};
 
 /// The packages that contain a packet filter, each with the unit that the package restarts.
 const PACKET_FILTERS: [(&str, &str); 5] = [
@@ -41,7 +41,7 @@ fn installed_filters(transaction: &PackageTransaction) -> Vec<(&'static str, &'s
 
 #[cfg(test)]
 mod tests {
-    use packages::PackageChange;
+    use updates_packages::PackageChange;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use engine::{Context as _, Result};
+use system::{Context as _, Result};
 
 /// Returns the IDs of all processes in a procfs directory such as `/proc`.
 ///

@@ -3,12 +3,12 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
-use updates::api::{
+use updates_api::api::{
     AgentProgress, BootStatus, DownloadProgress, FixLookup, MAX_HISTORY_LEN, NodeUpdate,
     NodeUpdateStatus, Outcome, Part, Phase, RebootNeed, RollbackRecord, StoredSnapshots, Trial,
     UpdateListing, UpdateRun, UpdateTransaction,
 };
-use updates::{BootId, PackageName, PatchName, ServiceName};
+use updates_api::{BootId, PackageName, PatchName, ServiceName};
 
 use super::next_step::ProgressReport;
 use super::task::{RecoveryOutlook, TaskOutput, shorten_text};
@@ -301,8 +301,8 @@ fn record_run(transaction: &UpdateTransaction, status: &mut NodeUpdateStatus, no
 mod tests {
     use std::collections::BTreeSet;
 
-    use updates::api::{NodeUpdateSpec, Reboots, Tristate};
-    use updates::{NodePolicy, UpdateStage};
+    use updates_api::api::{NodeUpdateSpec, Reboots, Tristate};
+    use updates_api::{NodePolicy, UpdateStage};
 
     use super::*;
 
@@ -497,8 +497,8 @@ mod tests {
         let mut transaction = transaction(Phase::Finalizing);
         record_run(&transaction, &mut status, at);
 
-        transaction.failure = Some(updates::api::UpdateFailure {
-            reason: updates::api::Reason::RebootFailed,
+        transaction.failure = Some(updates_api::api::UpdateFailure {
+            reason: updates_api::api::Reason::RebootFailed,
             message: "old kernel".into(),
             at: Time(at),
         });
@@ -719,8 +719,8 @@ mod tests {
         for number in 0..20_u8 {
             let mut next = transaction(Phase::Finalizing);
             next.id = format!("{number:016x}").parse().unwrap();
-            let failure = updates::api::UpdateFailure {
-                reason: updates::api::Reason::CheckFailed,
+            let failure = updates_api::api::UpdateFailure {
+                reason: updates_api::api::Reason::CheckFailed,
                 message: "no".into(),
                 at: Time(at(6)),
             };

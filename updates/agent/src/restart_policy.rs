@@ -1,7 +1,7 @@
 //! Decides how to handle a service that still uses replaced binaries or libraries.
 
-use updates::ServiceName;
-use updates::api::{HostRules, ServiceRestarts};
+use updates_api::ServiceName;
+use updates_api::api::{HostRules, ServiceRestarts};
 
 /// The name prefixes of the services that are never restarted or reported as outdated: login
 /// sessions, and services that smartup updates by other means.

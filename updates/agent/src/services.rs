@@ -1,10 +1,10 @@
 //! The critical host services, which must run after an update if they ran before the update.
 
 use derive_more::Display;
-use engine::ActiveState;
 use k3s::K3sHost;
-use updates::ServiceName;
-use updates::api::HostRules;
+use system::ActiveState;
+use updates_api::ServiceName;
+use updates_api::api::HostRules;
 
 /// The critical services in addition to k3s: container runtimes, keepalived, the health endpoint,
 /// SSH, firewalls, time synchronization and D-Bus.

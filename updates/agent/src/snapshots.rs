@@ -3,11 +3,11 @@
 use std::fs;
 use std::path::Path;
 
-use cluster::SnapshotSchedule;
-use engine::resolve_in;
+use config::SnapshotSchedule;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates::api::StoredSnapshots;
+use system::resolve_in;
+use updates_api::api::StoredSnapshots;
 
 /// Returns the snapshot interval and the time of the newest stored snapshot for the host mounted at
 /// `root`. Returns `None` if the host has no snapshot schedule.

@@ -3,11 +3,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use engine::{Context as _, Error, ErrorKind, FileSystem, Host, Result, resolve_in};
 use jiff::SignedDuration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use updates::{SeenUpdates, ServiceName, TransactionId};
+use system::{Context as _, Error, ErrorKind, FileSystem, Host, Result, resolve_in};
+use updates_api::{SeenUpdates, ServiceName, TransactionId};
 
 use super::task::{HostTask, TaskLog, TaskUnit};
 
@@ -275,8 +275,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     use jiff::Timestamp;
-    use updates::FoundUpdate;
-    use updates::api::{HostRules, Phase, RebootNeed, SecurityFix, Tristate};
+    use updates_api::FoundUpdate;
+    use updates_api::api::{HostRules, Phase, RebootNeed, SecurityFix, Tristate};
 
     use super::super::task::{
         BootTarget, CheckResult, InstallItems, TaskKind, TaskOutput, TaskResult,
@@ -324,20 +324,20 @@ mod tests {
             ),
             (None, None)
         );
-        let packages: BTreeSet<updates::PackageName> = ["bash=5", "vim-2:9-1.noarch"]
+        let packages: BTreeSet<updates_api::PackageName> = ["bash=5", "vim-2:9-1.noarch"]
             .map(|p| p.parse().unwrap())
             .into();
-        let patches: BTreeSet<updates::PatchName> = ["1-2-r3".parse().unwrap()].into();
-        let change = packages::PackageChange {
+        let patches: BTreeSet<updates_api::PatchName> = ["1-2-r3".parse().unwrap()].into();
+        let change = updates_packages::PackageChange {
             from: packages.first().cloned(),
             to: packages.last().cloned().unwrap(),
         };
-        let transaction = packages::PackageTransaction {
+        let transaction = updates_packages::PackageTransaction {
             wanted: packages.clone(),
             changes: [change].into(),
             removed: packages.clone(),
         };
-        let command: updates::HostCommand = "gate".parse().unwrap();
+        let command: updates_api::HostCommand = "gate".parse().unwrap();
         for action in [
             TaskKind::Check {
                 listing: true,
@@ -357,7 +357,9 @@ mod tests {
             },
             TaskKind::Recover {
                 interrupted: Some(transaction.clone()),
-                k3s: Some(updates::K3sUpdate::Release("v1.37.3+k3s1".parse().unwrap())),
+                k3s: Some(updates_api::K3sUpdate::Release(
+                    "v1.37.3+k3s1".parse().unwrap(),
+                )),
             },
             TaskKind::Reboot {
                 command: Some(command),
@@ -446,7 +448,7 @@ mod tests {
         ] {
             fs::write(state_dir.persistent_directory().join(name), r#"{"at":"#).unwrap();
         }
-        let kind = |e: engine::Error| e.kind;
+        let kind = |e: system::Error| e.kind;
         assert_eq!(
             state_dir.read_task(TaskUnit::Update).map_err(kind),
             Err(ErrorKind::Invalid)

@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
-use updates::HostCommand;
-use updates::api::{
+use updates_api::HostCommand;
+use updates_api::api::{
     FixBuilds, FixLookup, FixRequest, HostRules, NodeUpdateSpec, Part, Phase, RebootNeed,
     RollbackForecast, RollbackTarget, Tristate,
 };
-use updates::{BootId, FoundUpdate, K3sUpdate, PackageName, PatchName, TransactionId};
+use updates_api::{BootId, FoundUpdate, K3sUpdate, PackageName, PatchName, TransactionId};
 
 use super::outdated_services::OutdatedServices;
 
@@ -70,7 +70,7 @@ pub(super) enum TaskKind {
     Install { items: InstallItems },
     /// A task that repairs the host after an interrupted installation.
     Recover {
-        interrupted: Option<packages::PackageTransaction>,
+        interrupted: Option<updates_packages::PackageTransaction>,
         /// The k3s update that was in progress during the interruption, if any.
         #[serde(default)]
         k3s: Option<K3sUpdate>,
@@ -229,7 +229,7 @@ pub(super) struct TaskLog {
     pub task: Timestamp,
     /// The exact package transaction that the task started to install or repair, or `None` if the
     /// task has no package transaction.
-    pub transaction: Option<packages::PackageTransaction>,
+    pub transaction: Option<updates_packages::PackageTransaction>,
     /// The result of the task. `None` if the task has started but not finished.
     pub result: Option<TaskResult>,
 }
@@ -336,15 +336,15 @@ impl CheckResult {
 
 /// Converts the host's reboot status, outdated services and reboot blocker to the API type.
 pub(super) fn reboot_need(
-    reboot: packages::RebootStatus,
+    reboot: updates_packages::RebootStatus,
     outdated: &OutdatedServices,
     blocker: Option<String>,
     kernel: Option<String>,
 ) -> RebootNeed {
     let (needed, message) = match reboot {
-        packages::RebootStatus::Yes(reason) => (Tristate::Yes, Some(reason)),
-        packages::RebootStatus::No => (Tristate::No, None),
-        packages::RebootStatus::Unknown(reason) => (Tristate::Unknown, Some(reason)),
+        updates_packages::RebootStatus::Yes(reason) => (Tristate::Yes, Some(reason)),
+        updates_packages::RebootStatus::No => (Tristate::No, None),
+        updates_packages::RebootStatus::Unknown(reason) => (Tristate::Unknown, Some(reason)),
     };
     RebootNeed {
         needed,

@@ -8,17 +8,17 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cluster::K3sVersion;
-use engine::{Context as _, Error, ErrorKind, Machine, Result, Systemd};
+use config::K3sVersion;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use k3s::K3sHost;
-use packages::{
+use system::{Context as _, Error, ErrorKind, Machine, Result, Systemd};
+use updates_api::api::{HostRules, Phase, RebootNeed, RollbackTrigger};
+use updates_api::{FoundUpdate, HostCommand, K3sUpdate, PackageName, PatchName, TransactionId};
+use updates_packages::{
     HostAccess, PackageManager, ReadyKernel, RebootSentinel, RebootStatus, ResolvedUpdate,
     needs_reboot, reboot_blocker,
 };
-use updates::api::{HostRules, Phase, RebootNeed, RollbackTrigger};
-use updates::{FoundUpdate, HostCommand, K3sUpdate, PackageName, PatchName, TransactionId};
 
 use super::history;
 use super::host_command::{REBOOT_TIMEOUT, find_host_command, run_host_command};
@@ -222,7 +222,10 @@ struct TaskRunner<K> {
 
 impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
     /// Records in the task log that the task has started.
-    fn record_start(&self, transaction: Option<packages::PackageTransaction>) -> Result<()> {
+    fn record_start(
+        &self,
+        transaction: Option<updates_packages::PackageTransaction>,
+    ) -> Result<()> {
         self.state_dir.write_log(
             self.unit,
             &TaskLog {
@@ -338,13 +341,13 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             }
             TaskKind::SettleBoot => {
                 self.record_start(None)?;
-                boot::confirm(&self.k3s).await?;
+                updates_boot::confirm(&self.k3s).await?;
                 rollback::release_kernels(&self.k3s, &self.host).await?;
                 Ok(TaskOutput::Nothing {})
             }
             TaskKind::RestoreBoot => {
                 self.record_start(None)?;
-                if let Some(notice) = boot::restore(&self.k3s).await? {
+                if let Some(notice) = updates_boot::restore(&self.k3s).await? {
                     tracing::warn!("{notice}");
                 }
                 Ok(TaskOutput::Nothing {})
@@ -437,7 +440,8 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                 Ok(manager) => match query_upgrades(&self.host, manager, &rules.packages).await {
                     Ok(available) => {
                         forecast = Some(
-                            packages::rollback::forecast(&self.host, manager, &available).await,
+                            updates_packages::rollback::forecast(&self.host, manager, &available)
+                                .await,
                         );
                         Some(Ok(find_packages(
                             &self.host,
@@ -527,7 +531,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         let reboot = with_outdated_services(reboot, &outdated);
 
         let blocker = self.find_reboot_blocker().await;
-        let (kernel, blocker) = match packages::intended_kernel(&self.host, manager) {
+        let (kernel, blocker) = match updates_packages::intended_kernel(&self.host, manager) {
             Ok(kernel) => (kernel, blocker),
             Err(e) => (None, blocker.or(Some(e.chain()))),
         };
@@ -560,7 +564,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                     transaction,
                     excluded,
                 }) => {
-                    packages::rollback::fetch(&self.host, manager, &transaction).await;
+                    updates_packages::rollback::fetch(&self.host, manager, &transaction).await;
 
                     let installed = manager.installed(&self.host).await?;
                     skipped = left_out(&packages, &transaction.packages().collect(), &installed);
@@ -630,7 +634,8 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
 
         kernel::protect(&self.k3s, rules).await?;
         if let Some(id) = id
-            && let Err(e) = packages::rollback::prepare(&self.host, manager, id, &transaction).await
+            && let Err(e) =
+                updates_packages::rollback::prepare(&self.host, manager, id, &transaction).await
         {
             tracing::warn!("cannot prepare a rollback: {}", e.chain());
         }

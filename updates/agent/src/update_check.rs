@@ -3,13 +3,15 @@
 use std::path::Path;
 use std::time::SystemTime;
 
-use engine::resolve_in;
 use jiff::{SignedDuration, Timestamp};
-use packages::{AvailableUpgrades, HostAccess, PackageManager, PackageUpgrade, REBOOT_SENTINELS};
-use updates::api::{
+use system::resolve_in;
+use updates_api::api::{
     HostRules, K3sRequest, PackageSelection, Phase, UpdateListing, UpdateTransaction,
 };
-use updates::{FoundUpdate, HostPath, K3sUpdate, PackageName, TransactionId};
+use updates_api::{FoundUpdate, HostPath, K3sUpdate, PackageName, TransactionId};
+use updates_packages::{
+    AvailableUpgrades, HostAccess, PackageManager, PackageUpgrade, REBOOT_SENTINELS,
+};
 
 use super::outdated_services::replaced_files;
 use super::state_dir::StateDir;
@@ -243,7 +245,7 @@ pub(super) async fn query_upgrades(
     host: &HostAccess,
     manager: PackageManager,
     selection: &PackageSelection,
-) -> engine::Result<AvailableUpgrades> {
+) -> system::Result<AvailableUpgrades> {
     let seen = StateDir::in_root(Path::new("/")).first_seen()?;
     manager
         .available(host, selection, &seen.known_fixes())
@@ -271,8 +273,9 @@ pub(super) async fn find_packages(
     }));
 
     // A failure leaves the listing incomplete, but must not stop the installation of updates.
-    let not_running =
-        async { packages::updates_not_running(host, manager, &replaced_files().await?).await };
+    let not_running = async {
+        updates_packages::updates_not_running(host, manager, &replaced_files().await?).await
+    };
     match not_running.await {
         Ok(builds) => found.extend(builds),
         Err(e) => {
@@ -310,7 +313,7 @@ fn require_each_other(found: &mut [FoundUpdate<PackageName>]) {
 pub async fn check_packages(
     host: &HostAccess,
     selection: &PackageSelection,
-) -> engine::Result<UpdateListing<PackageName>> {
+) -> system::Result<UpdateListing<PackageName>> {
     let manager = PackageManager::detect(host)?;
     let mut unreachable = Vec::new();
     let available = query_upgrades(host, manager, selection).await?;
@@ -619,7 +622,7 @@ mod tests {
     #[test]
     fn a_failed_check_keeps_the_known_updates() {
         let found = vec!["bash=2".parse::<PackageName>().unwrap().into()];
-        let before = updates::SeenUpdates::default().list_packages(found, at(0));
+        let before = updates_api::SeenUpdates::default().list_packages(found, at(0));
 
         let mut failed = failed_listing(Some(&before), "no network".into());
         assert_eq!(failed.error.take().as_deref(), Some("no network"));

@@ -4,11 +4,11 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{ApiAddress, Role, TcpPort};
-use engine::{Context as _, FileSystem, Host, Machine, Result};
+use config::{ApiAddress, Role, TcpPort};
 use http::Request;
 use kube::Config;
 use serde::Deserialize;
+use system::{Context as _, FileSystem, Host, Machine, Result};
 
 /// The timeout for a response from the Kubernetes API at the VIP.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,7 +39,7 @@ impl ServerAddress {
     /// # Errors
     /// Fails if `membership.json` cannot be read or parsed.
     pub(super) fn of_host(root: &Path) -> Result<Option<Self>> {
-        let path = engine::resolve_in(root, Path::new(Host::STATE)).join("membership.json");
+        let path = system::resolve_in(root, Path::new(Host::STATE)).join("membership.json");
         let Some(file) = FileSystem::local().read_optional(&path)? else {
             return Ok(None);
         };
@@ -88,7 +88,7 @@ impl VipProbe {
     /// # Errors
     /// Fails if the host's addresses cannot be read.
     pub(super) fn is_here(&self, net: &Path) -> Result<bool> {
-        engine::has_address_at(&Machine::local(), net, self.address)
+        system::has_address_at(&Machine::local(), net, self.address)
             .context("cannot read the host's addresses")
     }
 

@@ -1,6 +1,6 @@
 //! Reads the bans of an `UpdateManager`, and the notes on its automatic bans.
 
-use cluster::json::{lenient, lenient_list, metadata_of, spec_of};
+use config::json::{lenient, lenient_list, metadata_of, spec_of};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 

@@ -6,7 +6,7 @@
 //! caller then repeats the edit on the current object. Unrecognized entries and the fields of a
 //! vendor's operator are preserved.
 
-use cluster::json::spec_of;
+use config::json::spec_of;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::InvalidInput;
+use config::InvalidInput;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,7 @@
 //! The durable record of smartup's override, and the state that follows from the record.
 
-use engine::{Context as _, Machine, Result};
 use serde::{Deserialize, Serialize};
+use system::{Context as _, Machine, Result};
 
 const DIRECTORY: &str = "/var/lib/smartup/boot";
 pub(crate) const RECORD: &str = "/var/lib/smartup/boot/state.json";

@@ -1,6 +1,6 @@
 //! Describes the boot configuration of a host. Changes nothing.
 
-use engine::{Machine, Result};
+use system::{Machine, Result};
 
 use crate::loader::{Loader, Menu};
 use crate::record::Record;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Machine, Result};
+use system::{Context as _, Error, Machine, Result};
 use templates::boot::KernelHook;
 
 use crate::kernel::{flavor, supersedes};

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use engine::{Context as _, Machine, Result};
+use system::{Context as _, Machine, Result};
 use templates::boot::TrialUnits;
 
 use crate::record::{DISARMED, STARTED, Trial};

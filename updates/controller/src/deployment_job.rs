@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use engine::{Error, Result};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::Resource as _;
 use kube::api::{Api, ListParams, ObjectList, ObjectMeta, Request};
-use maintenance::{ClusterClients, LEASE};
 use serde::Deserialize;
+use system::{Error, Result};
 use tokio_util::sync::CancellationToken;
-use updates::api::{NodeUpdate, crds};
-use updates::names;
+use updates_api::api::{NodeUpdate, crds};
+use updates_api::names;
+use updates_health::{ClusterClients, LEASE};
 
 /// The minimum interval between two checks of the operator's readiness by the deployment Job.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,7 +77,7 @@ fn missing_part(found: &OperatorState) -> Option<String> {
         return Some(format!(
             "no report from the update agent on {} of {}: {names}{ellipsis}",
             unreported.len(),
-            cluster::pluralize(found.nodes.len(), "node")
+            config::pluralize(found.nodes.len(), "node")
         ));
     }
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use engine::{Context as _, Result};
 use kube::{Client, Config};
+use system::{Context as _, Result};
 
 /// The timeout for connecting to the API. The timeout is short because a failed server remains an
 /// endpoint of the `kubernetes` Service for several seconds.

@@ -5,9 +5,9 @@ use k3s::{DrainProgress, DrainRules, PodName};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
-use updates::api::{DrainSettings, UpdateManagerSpec, UpdateTransaction};
-use updates::health::is_pod_ready;
-use updates::{DrainObservation, PodBlocker, WindowDuration, names};
+use updates_api::api::{DrainSettings, UpdateManagerSpec, UpdateTransaction};
+use updates_api::health::is_pod_ready;
+use updates_api::{DrainObservation, PodBlocker, WindowDuration, names};
 
 /// Converts the drain settings, which mirror the options of `kubectl drain`, to the rules of the
 /// `k3s` crate.
@@ -152,7 +152,7 @@ fn is_finished(pod: &Pod) -> bool {
 }
 
 /// Converts the result of one drain round to an observation for the planner.
-pub fn observation_after(round: engine::Result<DrainProgress>, at: Timestamp) -> DrainObservation {
+pub fn observation_after(round: system::Result<DrainProgress>, at: Timestamp) -> DrainObservation {
     match round {
         Ok(progress) => DrainObservation {
             at,
@@ -175,7 +175,7 @@ pub fn observation_after(round: engine::Result<DrainProgress>, at: Timestamp) ->
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;
@@ -306,7 +306,7 @@ mod tests {
             )
         );
         assert_eq!(
-            observation_after(Err(engine::Error::refused("no")), at).left,
+            observation_after(Err(system::Error::refused("no")), at).left,
             1,
             "a failed drain round must not report the node as empty"
         );

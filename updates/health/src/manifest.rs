@@ -1,8 +1,8 @@
 //! Renders the operator's Kubernetes manifest and Helm chart.
 
-use engine::{Context as _, Error, Result};
+use system::{Context as _, Error, Result};
 use templates::operator::OptionalPart;
-use updates::{PlanNamespace, api, names, upgrade_plan};
+use updates_api::{PlanNamespace, api, names, upgrade_plan};
 
 use crate::image::ImageReference;
 use crate::{LEASE, PORT};
@@ -617,7 +617,7 @@ mod tests {
         });
         let is_admitted = |patch: &Value| {
             let mut after = before.clone();
-            fake_api::apply_merge_patch(&mut after, patch);
+            k3s_fake_api::apply_merge_patch(&mut after, patch);
             policy.admits(&request, [&before, &after]).unwrap()
         };
 

@@ -1,11 +1,11 @@
 //! The `PreferNoSchedule` taint for nodes that are waiting to be drained. The taint keeps evicted
 //! pods from moving to a node where the pods would soon be evicted again.
 
-use engine::Result;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use kube::Client;
 use serde_json::{Value, json};
-use updates::names;
+use system::Result;
+use updates_api::names;
 
 /// Adds the `PreferNoSchedule` taint for a pending drain to the node with the given name and UID if
 /// `pending` is true, and otherwise removes that taint. Other taints are preserved.

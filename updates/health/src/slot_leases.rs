@@ -6,7 +6,7 @@ use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, OwnerReference};
 use kube::api::{Api, DeleteParams, ListParams, ObjectMeta, PostParams, Preconditions};
 use kube::{Client, ResourceExt as _};
-use updates::{UpdateSlot, names};
+use updates_api::{UpdateSlot, names};
 
 /// The label of the Leases that represent update slots. Selecting by this label excludes the leader
 /// election Lease, whose constant renewals are irrelevant.
@@ -123,7 +123,7 @@ pub async fn free_slot(
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

@@ -1,7 +1,7 @@
 //! Checks that the package cache has room for a download.
 
-use engine::{Context as _, Error, Result};
 use rustix::fs::statvfs;
+use system::{Context as _, Error, Result};
 
 use crate::HostAccess;
 
@@ -51,7 +51,7 @@ pub(crate) fn whole_mebibytes(bytes: u64) -> u64 {
 mod tests {
     use std::fs;
 
-    use engine::ErrorKind;
+    use system::ErrorKind;
 
     use super::*;
     use crate::host_access::tests::scripted;

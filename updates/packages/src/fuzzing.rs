@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use engine::CommandOutput;
+use system::CommandOutput;
 
 /// A queue of outputs that are returned instead of running commands. The last output repeats
 /// indefinitely. If the queue is empty, commands run normally.

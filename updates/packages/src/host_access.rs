@@ -7,11 +7,11 @@ use std::pin::pin;
 use std::process::Stdio;
 use std::time::Duration;
 
-use engine::{CommandOutput, Context as _, MAX_OUTPUT, OutputTail, PACKAGE_ENVIRONMENT, Result};
 use rustix::process::{Pid, Signal, kill_process_group};
+use system::{CommandOutput, Context as _, MAX_OUTPUT, OutputTail, PACKAGE_ENVIRONMENT, Result};
 use tokio::io::AsyncRead;
 use tokio::process::Command;
-use updates::api::BootCheck;
+use updates_api::api::BootCheck;
 
 use crate::progress::{CommandProgress, ProgressMark};
 
@@ -125,7 +125,7 @@ impl HostAccess {
 
         let name = argv.first().map_or("", AsRef::as_ref);
         let arguments: Vec<&str> = argv.iter().skip(1).map(AsRef::as_ref).collect();
-        engine::log_command(name, &arguments);
+        system::log_command(name, &arguments);
 
         let mut child = Command::new(words.next().unwrap_or_default())
             .args(words)

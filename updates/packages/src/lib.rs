@@ -2,13 +2,13 @@
 //! installs exact transactions, and detects whether the host requires a reboot.
 //!
 //! ```no_run
-//! # async fn update() -> engine::Result<()> {
-//! use packages::{HostAccess, PackageManager};
+//! # async fn update() -> system::Result<()> {
+//! use updates_packages::{HostAccess, PackageManager};
 //! let host = HostAccess::this_host();
 //! let manager = PackageManager::detect(&host)?;
 //! let available = manager.available(&host, &Default::default(), &[]).await?;
 //! let requested = available.upgrades.into_iter().take(1).map(|u| u.package).collect();
-//! let resolved = manager.resolve(&host, &requested, &updates::BannedPackages::default()).await?;
+//! let resolved = manager.resolve(&host, &requested, &updates_api::BannedPackages::default()).await?;
 //! manager.download(&host, &resolved.transaction).await?;
 //! manager.install(&host, &resolved.transaction).await
 //! # }

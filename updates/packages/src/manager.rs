@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use engine::{Error, ImageTool, Machine, PackageInstaller, Result};
 use serde::{Deserialize, Serialize};
+use system::{Error, ImageTool, Machine, PackageInstaller, Result};
 
 use crate::HostAccess;
 

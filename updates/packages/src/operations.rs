@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::{Error, Result};
-use updates::api::{PackageSelection, SecurityFix};
-use updates::{BannedPackages, PackageName};
+use system::{Error, Result};
+use updates_api::api::{PackageSelection, SecurityFix};
+use updates_api::{BannedPackages, PackageName};
 
 use crate::apt::kernels::{OldKernelPackage, old_kernels, remove_kernels};
 use crate::dnf::automatic::AutomaticPolicy;

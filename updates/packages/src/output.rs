@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::{CommandOutput, Error, Result};
-use updates::PackageName;
+use system::{CommandOutput, Error, Result};
+use updates_api::PackageName;
 
 use crate::prepare::first_cause::{first_cause, script_failure};
 

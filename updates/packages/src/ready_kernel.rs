@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use engine::{Error, Result};
-use updates::PatchName;
+use system::{Error, Result};
+use updates_api::PatchName;
 
 use crate::HostAccess;
 use crate::output::{check_output, command_error};
@@ -161,7 +161,7 @@ mod tests {
         assert_eq!(
             (other.kind, other.message.as_str()),
             (
-                engine::ErrorKind::Refused,
+                system::ErrorKind::Refused,
                 "cannot install live patch 123-4-r4: ReadyKernel installs only the latest patch, \
                  which is now 123-4-r5"
             )

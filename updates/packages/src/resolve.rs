@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use engine::Result;
 use serde::{Deserialize, Serialize};
-use updates::{BannedPackages, PackageName};
+use system::Result;
+use updates_api::{BannedPackages, PackageName};
 
 use crate::PackageTransaction;
 

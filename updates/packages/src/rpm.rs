@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use engine::{Error, Result};
-use updates::PackageName;
+use system::{Error, Result};
+use updates_api::PackageName;
 
 use crate::output::{by_name, check_output};
 use crate::{HostAccess, PackageChange, PackageTransaction};

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use derive_more::Display;
-use engine::Error;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
-use updates::api::{BlockCause, SecurityFix};
-use updates::{BannedPackages, PackageName, UpdateImpact};
+use system::Error;
+use updates_api::api::{BlockCause, SecurityFix};
+use updates_api::{BannedPackages, PackageName, UpdateImpact};
 
 /// An available build of a package that is newer than the installed build.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::{CommandOutput, Error, Result};
 use roxmltree::{Document, Node};
-use updates::PackageName;
+use system::{CommandOutput, Error, Result};
+use updates_api::PackageName;
 
 use crate::output::{check_output, check_scriptlets, command_error, unexpected_output};
 use crate::resolve::DryRun;

@@ -5,10 +5,10 @@ use std::cmp::Reverse;
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use updates::api::NodeUpdateSpec;
-use updates::edit::{EditRefusal, ManagerEdit, apply_edits};
-use updates::names::BANS_ANNOTATION;
-use updates::{UpdateItem, ban_notes, diff_patch};
+use updates_api::api::NodeUpdateSpec;
+use updates_api::edit::{EditRefusal, ManagerEdit, apply_edits};
+use updates_api::names::BANS_ANNOTATION;
+use updates_api::{UpdateItem, ban_notes, diff_patch};
 
 use super::plan::CrashAttribution;
 
@@ -141,8 +141,8 @@ fn newest_notes(notes: Map<String, Value>, max_bytes: usize) -> Map<String, Valu
 
 #[cfg(test)]
 mod tests {
-    use fake_api::apply_merge_patch;
-    use updates::{NodePolicy, UpdateItem, UpdateStage};
+    use k3s_fake_api::apply_merge_patch;
+    use updates_api::{NodePolicy, UpdateItem, UpdateStage};
 
     use super::*;
 

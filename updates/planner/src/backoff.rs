@@ -2,8 +2,8 @@
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates::api::{PhaseTimeouts, Reason, UpdateBackoff, UpdateFailure, UpdateRun};
-use updates::{WindowGate, is_lock_conflict};
+use updates_api::api::{PhaseTimeouts, Reason, UpdateBackoff, UpdateFailure, UpdateRun};
+use updates_api::{WindowGate, is_lock_conflict};
 
 /// Minimum delay before a failed update is retried (Virtuozzo's manual, section 7.4).
 const MIN_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(4);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
-use updates::api::{CanaryStatus, Reason, UpdateManagerSpec};
+use updates_api::api::{CanaryStatus, Reason, UpdateManagerSpec};
 
 use super::filter::UpdateFilter;
 use super::input::{AlertState, NodeInput, OperationState, PlanInput};

@@ -5,10 +5,10 @@
 
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates::api::{
+use updates_api::api::{
     DownloadProgress, DownloadRequest, NodeUpdateStatus, Outcome, Reason, UpdateFailure,
 };
-use updates::{K3sUpdate, WaitReason, WindowGate};
+use updates_api::{K3sUpdate, WaitReason, WindowGate};
 
 use super::context::PlanContext;
 use super::input::NodeInput;

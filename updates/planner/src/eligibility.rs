@@ -5,12 +5,12 @@ use std::collections::HashMap;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sha2::{Digest as _, Sha256};
-use updates::api::{
+use updates_api::api::{
     AvailableUpdate, NodeUpdateStatus, Phase, Reason, Reboots, Rollback, Tristate, UpdateBackoff,
     UpdateListing, UpdateTransaction,
 };
-use updates::upgrade_plan::PlanRun;
-use updates::{NodeRequest, PackageName, PatchName, TransactionId, UpdateImpact, WaitReason};
+use updates_api::upgrade_plan::PlanRun;
+use updates_api::{NodeRequest, PackageName, PatchName, TransactionId, UpdateImpact, WaitReason};
 
 use super::backoff;
 use super::canary::versions;

@@ -1,8 +1,8 @@
 //! Estimates the duration of an update from the duration of previous updates.
 
 use jiff::SignedDuration;
-use updates::MaintenanceWindow;
-use updates::api::UpdateRun;
+use updates_api::MaintenanceWindow;
+use updates_api::api::UpdateRun;
 
 use super::input::NodeInput;
 

@@ -6,10 +6,10 @@ use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
-use updates::api::{
+use updates_api::api::{
     Approval, AvailableUpdate, CanaryStatus, Installer, StageDelays, UpdateManagerSpec, Version,
 };
-use updates::{BannedPackages, BootId, CrashHold, PackageName, PatchName, UpdateStage};
+use updates_api::{BannedPackages, BootId, CrashHold, PackageName, PatchName, UpdateStage};
 
 use self::requested_fix::RequestedFix;
 use super::canary::reboots;

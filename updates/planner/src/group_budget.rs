@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use updates::api::{Phase, Reason};
+use updates_api::api::{Phase, Reason};
 
 use super::context::PlanContext;
 use super::input::NodeInput;

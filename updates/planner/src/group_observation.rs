@@ -7,10 +7,10 @@ use std::hash::Hash;
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates::api::{
+use updates_api::api::{
     GroupReboots, GroupStatus, GroupUpdates, Phase, Reason, RolloutStatuses, UpdateListing, Version,
 };
-use updates::{
+use updates_api::{
     AGENT_REPORT_TIMEOUT, GroupName, PackageName, PatchName, UpstreamCluster, WindowDuration,
 };
 
@@ -459,7 +459,7 @@ impl<'a> GroupObservation<'a> {
 
 /// Returns the available updates that the last successful check on a node found, even if a later
 /// check failed.
-fn last_known<T>(listing: Option<&UpdateListing<T>>) -> &[updates::api::AvailableUpdate<T>] {
+fn last_known<T>(listing: Option<&UpdateListing<T>>) -> &[updates_api::api::AvailableUpdate<T>] {
     listing.map(|l| l.available.as_slice()).unwrap_or_default()
 }
 

@@ -5,10 +5,10 @@ pub(super) mod overtaking;
 use std::collections::HashMap;
 
 use jiff::{SignedDuration, Timestamp};
-use updates::api::{
+use updates_api::api::{
     Approval, GroupStatus, GroupUpdates, Reboots, RolloutStatuses, UpdateManagerSpec,
 };
-use updates::{
+use updates_api::{
     AGENT_REPORT_TIMEOUT, GroupName, MaintenanceWindow, NodeGroup, PackageName, PatchName,
     WindowDuration, WindowGate, window_gate,
 };

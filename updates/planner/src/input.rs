@@ -1,14 +1,14 @@
 //! Input of the planner.
 
-use cluster::Role;
+use config::Role;
 use jiff::Timestamp;
-use updates::api::{
+use updates_api::api::{
     ClusterReport, NodeUpdateSpec, NodeUpdateStatus, RolloutStatuses, UpdateManagerSpec,
     UpdateTransaction,
 };
-use updates::health::{Baseline, Verdict};
-use updates::upgrade_plan::DuePlan;
-use updates::{CrashHold, DrainObservation, NodeCordon, NodeRequest, SlotLease, UpdateStage};
+use updates_api::health::{Baseline, Verdict};
+use updates_api::upgrade_plan::DuePlan;
+use updates_api::{CrashHold, DrainObservation, NodeCordon, NodeRequest, SlotLease, UpdateStage};
 
 use super::quorum_hold::EtcdState;
 use crate::node_status;
@@ -29,7 +29,7 @@ pub struct PlanInput<'a> {
     pub cluster_reports: &'a [ClusterReport],
     /// The planner's view of every node in the cluster.
     pub nodes: &'a [NodeInput<'a>],
-    /// All Leases that reserve update slots. Their names start with [`updates::names::LOCK_PREFIX`].
+    /// All Leases that reserve update slots. Their names start with [`updates_api::names::LOCK_PREFIX`].
     pub locks: &'a [SlotLease<'a>],
     /// State of the etcd members. Must be current if a server may be updated next.
     pub etcd: &'a EtcdState,
@@ -55,7 +55,7 @@ pub struct NodeInput<'a> {
     /// Whether the node is cordoned, and whether smartup or someone else owns the cordon.
     pub cordon: NodeCordon,
     /// Time when a user requested an immediate update of the node, from
-    /// [`updates::names::RUN_ANNOTATION`]. `None` if there is no request.
+    /// [`updates_api::names::RUN_ANNOTATION`]. `None` if there is no request.
     pub run_requested: Option<Timestamp>,
     /// The controller's latest observation of the node's pods.
     pub drain_observation: Option<&'a DrainObservation>,
@@ -65,7 +65,7 @@ pub struct NodeInput<'a> {
     pub health: Option<&'a Verdict>,
     /// Latest observation of the Job that the node's current phase waits for.
     pub job: Option<&'a JobObservation>,
-    /// An administrator's request for the node, from [`updates::names::REQUEST_ANNOTATION`]. `None`
+    /// An administrator's request for the node, from [`updates_api::names::REQUEST_ANNOTATION`]. `None`
     /// if there is no request.
     pub request: Option<&'a NodeRequest>,
     /// Upgrade Plan that is due on the node, or `None` if no Plan is due.

@@ -28,8 +28,8 @@ pub mod simulation;
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use updates::api::{Phase, Reason, UpdateManagerSpec};
-use updates::{NodeCordon, WaitReason};
+use updates_api::api::{Phase, Reason, UpdateManagerSpec};
+use updates_api::{NodeCordon, WaitReason};
 
 pub use self::api_patch::{bans_patch, oldest_ban, spec_patch, unban_patch};
 pub use self::assessment::assess_nodes;

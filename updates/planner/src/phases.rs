@@ -5,12 +5,12 @@ mod recovery;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates::api::{
+use updates_api::api::{
     AgentProgress, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots, RollbackOutcome,
     Tristate, UpdateFailure, UpdateTransaction,
 };
-use updates::crash_hold::{self, HoldVerdict, ObservedCrash};
-use updates::{
+use updates_api::crash_hold::{self, HoldVerdict, ObservedCrash};
+use updates_api::{
     CronJobName, DrainObservation, NodeCordon, NodeRequest, PackageName, PatchName, PodBlocker,
     SlotLease, UpdateImpact, UpdateItem, WaitReason, WindowDuration,
 };
@@ -795,7 +795,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
     /// Returns the digest of the updates that must wait after this failed update, or `None` if the
     /// failure would also affect other updates.
-    fn delayed_updates(&self) -> Option<updates::TransactionId> {
+    fn delayed_updates(&self) -> Option<updates_api::TransactionId> {
         let t = self.transaction;
         let is_stopped = self.ctx.canary.stopped.iter().any(|stop| {
             stop.transaction == t.id && stop.versions.iter().any(|v| v.to_item().is_some())
@@ -1043,7 +1043,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// Returns true if the installation failed for a reason that is unrelated to its versions.
     fn has_host_problem(&self) -> bool {
         matches!(self.agent_outcome(), Outcome::Failed | Outcome::Crashed)
-            && updates::is_host_problem(&self.agent_message(""))
+            && updates_api::is_host_problem(&self.agent_message(""))
     }
 
     fn agent_outcome(&self) -> Outcome {
@@ -1287,5 +1287,5 @@ fn blocked_by<'b>(blockers: impl Iterator<Item = &'b PodBlocker>) -> Option<(Rea
         PodBlocker::Unevictable(_) | PodBlocker::Transient(_) => Reason::DrainFailed,
     };
     let texts: Vec<_> = all.into_iter().map(PodBlocker::as_str).collect();
-    Some((reason, cluster::shorten_list(&texts, MAX_LISTED_PODS, "; ")))
+    Some((reason, config::shorten_list(&texts, MAX_LISTED_PODS, "; ")))
 }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use updates::api::{
+use updates_api::api::{
     DownloadRequest, RolloutStatuses, UpdateBackoff, UpdateFailure, UpdateTransaction,
 };
-use updates::{CrashHold, CronJobName, UpdateItem, WaitReason};
+use updates_api::{CrashHold, CronJobName, UpdateItem, WaitReason};
 
 /// Result of one pass of the planner: the next action of each node, or the reason why the node
 /// waits.

@@ -1,6 +1,6 @@
 //! Blocks the update of a server if etcd would lose quorum without that server.
 
-use updates::api::Reason;
+use updates_api::api::Reason;
 
 /// Health of the etcd members, which determines whether a server may be taken down for an update.
 #[derive(Debug, Clone, PartialEq, Eq)]

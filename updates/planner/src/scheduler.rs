@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
-use updates::api::{
+use updates_api::api::{
     NodeUpdateSpec, NodeUpdateStatus, Phase, Reason, RolloutStatuses, UpdateFailure, Version,
 };
-use updates::upgrade_plan::DuePlan;
-use updates::{NodeRequest, WaitReason, WindowGate};
+use updates_api::upgrade_plan::DuePlan;
+use updates_api::{NodeRequest, WaitReason, WindowGate};
 
 use super::canary::gate::CanaryGate;
 use super::canary::versions;

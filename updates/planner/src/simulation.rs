@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates::api::{
+use updates_api::api::{
     AgentProgress, AvailableUpdate, DownloadProgress, NodeUpdate, Outcome, Phase, Reason, Reboots,
     RolloutStatuses, Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun,
     UpdateTransaction,
 };
-use updates::forecast::{PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast};
-use updates::health::{Baseline, Verdict};
-use updates::{
+use updates_api::forecast::{PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast};
+use updates_api::health::{Baseline, Verdict};
+use updates_api::{
     CrashHold, DrainObservation, FixReport, MaintenanceWindow, NodeCordon, PackageName, UpdateSlot,
     WaitReason,
 };

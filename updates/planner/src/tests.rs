@@ -7,7 +7,7 @@ mod fleet;
 mod groups;
 
 use proptest::prelude::*;
-use updates::api::CrashBans;
+use updates_api::api::CrashBans;
 
 pub(super) use self::fleet::Dice;
 use self::fleet::{Fleet, Scenario};
@@ -72,7 +72,7 @@ fn a_stop_survives_a_lost_write_while_its_node_recovers() {
 
 /// Simulates every combination of features with the seeds in `SEEDS` (default `1..2`). To search
 /// for rare failures, run
-/// `SEEDS=0..250 cargo test --config profile.dev.package.planner.opt-level=2 -p planner --lib -- fleet_converges_in_all_scenarios --nocapture`.
+/// `SEEDS=0..250 cargo test --config profile.dev.package.updates-planner.opt-level=2 -p updates-planner --lib -- fleet_converges_in_all_scenarios --nocapture`.
 #[test]
 fn fleet_converges_in_all_scenarios() {
     let range = std::env::var("SEEDS").unwrap_or_else(|_| "1..2".into());
@@ -141,7 +141,7 @@ fn reports_which_nodes_start_and_why_the_others_wait() {
 fn max_unavailable_applies_after_the_canary() {
     let mut fleet = large_fleet();
     fleet.skip_canaries();
-    fleet.edit(|spec| spec.max_unavailable = updates::IntOrPercent::Percent(3));
+    fleet.edit(|spec| spec.max_unavailable = updates_api::IntOrPercent::Percent(3));
     assert_eq!(
         fleet.decided(),
         "a10 starts in 0, a100 starts in 1, a101 starts in 2, 102 Queued"
@@ -178,7 +178,7 @@ fn another_server_starts_instead_of_the_server_with_the_vip() {
 
 /// Prints the duration of a planner pass. The test asserts nothing, because the duration depends on
 /// the machine and its load. The shortest duration is the best measure of the cost. Run `cargo test
-/// --release -p planner --lib -- benchmark_planner_pass --ignored --nocapture`.
+/// --release -p updates-planner --lib -- benchmark_planner_pass --ignored --nocapture`.
 #[test]
 #[ignore = "prints the duration of a planner pass"]
 fn benchmark_planner_pass() {

@@ -128,18 +128,21 @@ fn each_page_with_commands_has_a_lab_test() {
 }
 
 /// Returns the names of the tests in a module of `comparison.md`: `apply` is a lab test module, and
-/// `updates/schedule` is a module of a crate.
+/// `updates-api/schedule` is a module of the crate `updates-api`.
 fn tests_in(module: &str) -> Vec<String> {
     let paths = match module.split_once('/') {
         None => vec![
             format!("integration/tests/e2e/{module}.rs"),
             format!("integration/tests/{module}/main.rs"),
         ],
-        Some((name, rest)) => vec![
-            format!("{name}/src/{rest}.rs"),
-            format!("{name}/src/{rest}/mod.rs"),
-            format!("{name}/tests/{rest}.rs"),
-        ],
+        Some((name, rest)) => {
+            let directory = name.replace('-', "/");
+            vec![
+                format!("{directory}/src/{rest}.rs"),
+                format!("{directory}/src/{rest}/mod.rs"),
+                format!("{directory}/tests/{rest}.rs"),
+            ]
+        }
     };
     let sources: String = paths
         .iter()

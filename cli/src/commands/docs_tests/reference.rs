@@ -3,8 +3,8 @@
 use std::fs;
 
 use clap::{Arg, Command};
-use cluster::PreflightCheck;
-use lifecycle::doctor::{CHECKS, CheckScope};
+use config::PreflightCheck;
+use host::doctor::{CHECKS, CheckScope};
 use serde_json::{Value, json};
 
 use super::{command_line, in_repository};
@@ -237,7 +237,7 @@ fn cluster_page() -> Vec<String> {
          [cluster config guide](../guides/setup/cluster-config.md).\n"
             .into(),
     ];
-    let schema = cluster::file::json_schema(control::config::updates_config::updates_rules());
+    let schema = config::file::json_schema(cluster::config::updates_config::updates_rules());
     describe_object("", &schema, &mut lines);
     lines
 }
@@ -250,7 +250,7 @@ fn api_page() -> Vec<String> {
          [guide to managing updates](../guides/updates/manage-updates.md).\n"
             .into(),
     ];
-    for crd in updates::api::crds() {
+    for crd in updates_api::api::crds() {
         let schema = json!(crd.spec.versions[0].schema);
         describe_object(&crd.spec.names.kind, &schema["openAPIV3Schema"], &mut lines);
     }

@@ -1,10 +1,10 @@
 //! `smartup updates ban`, `unban` and `bans`.
 
 use clap::Args;
-use control::updates::bans::{ban, describe_bans, list_bans, unban};
-use control::updates::client::REQUEST_TIMEOUT;
-use engine::Result;
+use cluster::updates::bans::{ban, describe_bans, list_bans, unban};
+use cluster::updates::client::REQUEST_TIMEOUT;
 use jiff::Zoned;
+use system::Result;
 
 use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;

@@ -1,9 +1,9 @@
 //! `smartup updates check`: requests an immediate check for updates on all nodes.
 
 use clap::Args;
-use control::updates::client::REQUEST_TIMEOUT;
-use control::updates::immediate::request_check;
-use engine::Result;
+use cluster::updates::client::REQUEST_TIMEOUT;
+use cluster::updates::immediate::request_check;
+use system::Result;
 
 use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;

@@ -19,8 +19,8 @@ use std::process::ExitCode;
 use std::str::FromStr;
 
 use clap::{Args, Subcommand};
-use cluster::InvalidInput;
-use engine::{Machine, Result};
+use config::InvalidInput;
+use system::{Machine, Result};
 
 use super::api_target::ApiTargetArgs;
 use super::args::DryRunArgs;

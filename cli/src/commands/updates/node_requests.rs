@@ -2,11 +2,11 @@
 
 use std::process::ExitCode;
 
-use control::updates::client::REQUEST_TIMEOUT;
-use control::updates::node_requests::{format_results, preview_request, run_request, select_nodes};
-use engine::Result;
+use cluster::updates::client::REQUEST_TIMEOUT;
+use cluster::updates::node_requests::{format_results, preview_request, run_request, select_nodes};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates::NodeRequest;
+use system::Result;
+use updates_api::NodeRequest;
 
 use crate::commands::api_target::ApiTargetArgs;
 use crate::exit;

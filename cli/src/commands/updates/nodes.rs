@@ -1,13 +1,13 @@
 //! `smartup updates set-stage`, `suspend` and `resume`.
 
 use clap::Args;
-use control::updates::client::REQUEST_TIMEOUT;
-use control::updates::edits::{patch_manager, patch_node_labels};
-use engine::{Error, Result};
+use cluster::updates::client::REQUEST_TIMEOUT;
+use cluster::updates::edits::{patch_manager, patch_node_labels};
 use jiff::civil::DateTime;
 use jiff::{Span, Timestamp, Unit, Zoned};
-use updates::NodePolicy;
-use updates::edit::{ManagerEdit, NodeEdit};
+use system::{Error, Result};
+use updates_api::NodePolicy;
+use updates_api::edit::{ManagerEdit, NodeEdit};
 
 use super::{parse_argument, print_line};
 use crate::commands::api_target::ApiTargetArgs;

@@ -1,11 +1,11 @@
 //! `smartup updates plan` and `approve`: show and approve the planned updates.
 
 use clap::Args;
-use control::updates::client::REQUEST_TIMEOUT;
-use control::updates::plan::{approve_plan, compute_plan, format_plan};
-use engine::Result;
+use cluster::updates::client::REQUEST_TIMEOUT;
+use cluster::updates::plan::{approve_plan, compute_plan, format_plan};
 use jiff::Zoned;
-use planner::simulation::simulate_updates;
+use system::Result;
+use updates_planner::simulation::simulate_updates;
 
 use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;

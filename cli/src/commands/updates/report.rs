@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
-use control::updates::audit::{NodeReport, format_csv, format_report, read_report};
-use engine::{Error, Result};
-use planner::simulation::current_fixes;
+use cluster::updates::audit::{NodeReport, format_csv, format_report, read_report};
+use system::{Error, Result};
+use updates_planner::simulation::current_fixes;
 
 use crate::commands::api_target::ApiTargetArgs;
 use crate::exit::success_code;

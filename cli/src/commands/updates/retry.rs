@@ -1,9 +1,9 @@
 //! `smartup updates retry`: releases the versions that a failed update has stopped.
 
 use clap::Args;
-use control::updates::client::REQUEST_TIMEOUT;
-use control::updates::retry::retry_stopped;
-use engine::Result;
+use cluster::updates::client::REQUEST_TIMEOUT;
+use cluster::updates::retry::retry_stopped;
+use system::Result;
 
 use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;

@@ -3,16 +3,16 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use control::console::Console as _;
-use control::hosts::prompt_target;
-use control::updates::client::REQUEST_TIMEOUT;
-use control::updates::node_requests::format_results;
-use control::updates::rollback::RollbackPlan;
-use engine::platform::require_linux;
-use engine::{Machine, Result};
+use cluster::console::Console as _;
+use cluster::hosts::prompt_target;
+use cluster::updates::client::REQUEST_TIMEOUT;
+use cluster::updates::node_requests::format_results;
+use cluster::updates::rollback::RollbackPlan;
 use serde::Serialize;
-use update_agent::LocalRollback;
-use updates::PackageName;
+use system::platform::require_linux;
+use system::{Machine, Result};
+use updates_agent::LocalRollback;
+use updates_api::PackageName;
 
 use super::{EditArgs, parse_argument};
 use crate::commands::args::ConfirmArgs;

@@ -1,15 +1,15 @@
 //! `smartup updates run`: updates nodes now.
 
 use clap::{ArgGroup, Args};
-use control::updates::client::{REQUEST_TIMEOUT, UpdateObjects};
-use control::updates::fix::{check_outcomes, run_fix};
-use control::updates::immediate::request_update;
-use control::updates::node_requests::select_nodes;
-use engine::Result;
+use cluster::updates::client::{REQUEST_TIMEOUT, UpdateObjects};
+use cluster::updates::fix::{check_outcomes, run_fix};
+use cluster::updates::immediate::request_update;
+use cluster::updates::node_requests::select_nodes;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use planner::simulation::simulate_updates;
-use updates::api::{FixRequest, FixRollout, NodeUpdate};
-use updates::{CveId, NamePattern};
+use system::Result;
+use updates_api::api::{FixRequest, FixRollout, NodeUpdate};
+use updates_api::{CveId, NamePattern};
+use updates_planner::simulation::simulate_updates;
 
 use super::{parse_argument, print_line};
 use crate::commands::api_target::ApiTargetArgs;

@@ -1,9 +1,9 @@
 //! `smartup updates share`: prints a kubeconfig that can read only the rollout status.
 
 use clap::Args;
-use control::updates::client::REQUEST_TIMEOUT;
-use control::updates::share::share_rollout_status;
-use engine::Result;
+use cluster::updates::client::REQUEST_TIMEOUT;
+use cluster::updates::share::share_rollout_status;
+use system::Result;
 
 use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;

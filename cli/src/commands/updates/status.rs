@@ -3,13 +3,13 @@
 use std::io::IsTerminal as _;
 
 use clap::Args;
-use control::updates::client::{REQUEST_TIMEOUT, WATCH_TIMEOUT};
-use control::updates::reports::Reports;
-use control::updates::status::{read_status, watch_status};
-use control::updates::view::format_status;
-use engine::Result;
+use cluster::updates::client::{REQUEST_TIMEOUT, WATCH_TIMEOUT};
+use cluster::updates::reports::Reports;
+use cluster::updates::status::{read_status, watch_status};
+use cluster::updates::view::format_status;
 use jiff::Zoned;
 use serde_json::Value;
+use system::Result;
 
 use crate::commands::api_target::ApiTargetArgs;
 use crate::output::{self, OutputFormat, Terminal};

@@ -1,9 +1,9 @@
 //! `smartup updates test-notification`: sends a test notification through the operator.
 
 use clap::Args;
-use control::updates::client::REQUEST_TIMEOUT;
-use control::updates::status::test_notification;
-use engine::Result;
+use cluster::updates::client::REQUEST_TIMEOUT;
+use cluster::updates::status::test_notification;
+use system::Result;
 
 use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;

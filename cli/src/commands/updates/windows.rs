@@ -1,14 +1,14 @@
 //! `smartup updates window`: maintenance windows.
 
 use clap::{Args, Subcommand};
-use control::console::Console as _;
-use control::updates::client::REQUEST_TIMEOUT;
-use control::updates::edits::patch_manager;
-use control::updates::windows::{format_windows, list_windows};
-use engine::Result;
+use cluster::console::Console as _;
+use cluster::updates::client::REQUEST_TIMEOUT;
+use cluster::updates::edits::patch_manager;
+use cluster::updates::windows::{format_windows, list_windows};
 use jiff::Zoned;
-use updates::edit::{ManagerEdit, WindowSelector};
-use updates::{CronSchedule, MaintenanceWindow, TimeZoneName, WindowDuration};
+use system::Result;
+use updates_api::edit::{ManagerEdit, WindowSelector};
+use updates_api::{CronSchedule, MaintenanceWindow, TimeZoneName, WindowDuration};
 
 use super::{WithDryRun, WithTarget, parse_argument, print_line};
 use crate::output;

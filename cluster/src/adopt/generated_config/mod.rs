@@ -10,11 +10,11 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use cluster::file::API_VERSION;
-use cluster::{
+use config::file::API_VERSION;
+use config::{
     ApiAddress, ClusterName, EnvVariable, K3sConfig, Role, SecretText, SshDestination, SshHost,
 };
-use fleet::protocol::{ClusterDescription, DescribedNode};
+use remote::protocol::{ClusterDescription, DescribedNode};
 
 use self::settings::{
     Entry, entries, has_credentials, input_file, is_appended, listed_settings, shared_settings,

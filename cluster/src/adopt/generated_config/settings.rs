@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use cluster::k3s_keys::{is_address_list, is_list, is_per_host};
-use cluster::{K3sConfig, K3sValue, check_setting};
-use fleet::protocol::DescribedNode;
+use config::k3s_keys::{is_address_list, is_list, is_per_host};
+use config::{K3sConfig, K3sValue, check_setting};
+use remote::protocol::DescribedNode;
 
 /// An entry of `k3s.config` in the cluster.yaml that `smartup adopt` generates.
 #[derive(Debug, PartialEq, Eq)]

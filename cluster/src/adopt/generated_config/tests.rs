@@ -1,4 +1,4 @@
-use cluster::{ClusterSpec, EnvValue, K3sValue};
+use config::{ClusterSpec, EnvValue, K3sValue};
 use k3s::EffectiveSettings;
 
 use super::*;
@@ -58,7 +58,7 @@ fn generate(cluster: &ClusterDescription) -> (GeneratedConfig, ClusterSpec) {
     for (host, node) in spec.hosts.iter().zip(&cluster.nodes) {
         let mut merged = host.k3s_config.clone();
         if node.role == Role::Agent {
-            for key in cluster::k3s_keys::NETWORK {
+            for key in config::k3s_keys::NETWORK {
                 merged.remove(key);
             }
         }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use derive_more::Display;
-use engine::{CommandOutput, Context as _, Error, Machine, Result};
+use system::{CommandOutput, Context as _, Error, Machine, Result};
 use tokio_util::sync::CancellationToken;
 
 use super::FileRevision;
@@ -107,7 +107,7 @@ impl GitBranch {
         Err(Error::refused(format!(
             "{} has uncommitted changes: {}",
             self.directory.display(),
-            cluster::shorten_list(&files, 6, ", ")
+            config::shorten_list(&files, 6, ", ")
         ))
         .hint(format!(
             "commit the changes and push to {}, or discard the changes with `git restore \

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use derive_more::Display;
-use engine::{Context as _, Result};
+use system::{Context as _, Result};
 
 use super::FileRevision;
 
@@ -44,7 +44,7 @@ impl LocalFiles {
         }
         self.seen = BTreeMap::from([(self.file.clone(), file_stamp(&self.file))]);
         let name = self.file.display();
-        let id = engine::FileSystem::local()
+        let id = system::FileSystem::local()
             .hash(&self.file)
             .context(format!("cannot read {name}"))?;
         let subject = self.file.file_name().unwrap_or_default().to_string_lossy();

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use derive_more::Display;
-use engine::{Result, exponential_delay};
+use system::{Result, exponential_delay};
 use tokio_util::sync::CancellationToken;
 
 use git_branch::GitBranch;

@@ -1,10 +1,10 @@
 //! Formats the report as tables or as CSV. All times are in UTC.
 
+use host::format_table;
 use jiff::Timestamp;
-use lifecycle::format_table;
-use updates::PackageName;
-use updates::api::State;
-use updates::time_format::in_utc;
+use updates_api::PackageName;
+use updates_api::api::State;
+use updates_api::time_format::in_utc;
 
 use super::report::{Fix, NodeReport, ShownStatus};
 

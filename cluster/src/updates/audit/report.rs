@@ -3,14 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use engine::Result;
+use host::job::audit::ListMissingUpdates;
 use jiff::Timestamp;
-use lifecycle::job::audit::ListMissingUpdates;
 use serde::Serialize;
-use update_agent::UpdateRecord;
-use updates::api::{ChangeOutcome, Reason, State, UpdateListing};
-use updates::forecast::CurrentFixes;
-use updates::{FixReport, PackageName, PatchStatus};
+use system::Result;
+use updates_agent::UpdateRecord;
+use updates_api::api::{ChangeOutcome, Reason, State, UpdateListing};
+use updates_api::forecast::CurrentFixes;
+use updates_api::{FixReport, PackageName, PatchStatus};
 
 use super::sources::{AuditSources, NodeRecords};
 use crate::updates::plan::read_fix_reports;

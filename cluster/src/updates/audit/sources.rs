@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use cluster::HostSpec;
-use engine::{Error, ErrorReason, Result};
+use config::HostSpec;
+use host::job::Job;
+use host::job::audit::GetUpdateHistory;
 use kube::api::ObjectMeta;
-use lifecycle::job::Job;
-use lifecycle::job::audit::GetUpdateHistory;
 use serde::Deserialize;
-use update_agent::{StoredHistory, UpdateRecord};
-use updates::api::UpdateRun;
+use system::{Error, ErrorReason, Result};
+use updates_agent::{StoredHistory, UpdateRecord};
+use updates_api::api::UpdateRun;
 
 use crate::console::Console;
 use crate::hosts::set::HostSet;

@@ -1,6 +1,6 @@
-use engine::Error;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use system::Error;
 
 use super::sources::{merge, select};
 use super::*;

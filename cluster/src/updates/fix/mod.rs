@@ -8,13 +8,13 @@ mod outcome;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use engine::{Error, Result};
 use kube::ResourceExt as _;
 use kube::api::ListParams;
 use serde_json::json;
+use system::{Error, Result};
 use tokio_util::sync::CancellationToken;
-use updates::api::{FixRollout, NodeUpdate, Outcome, Phase};
-use updates::names::{FIX_ANNOTATION, INSTANCE, NAMESPACE};
+use updates_api::api::{FixRollout, NodeUpdate, Outcome, Phase};
+use updates_api::names::{FIX_ANNOTATION, INSTANCE, NAMESPACE};
 
 use self::outcome::NodeProgress;
 pub use self::outcome::{FixOutcome, FixState, check_outcomes};

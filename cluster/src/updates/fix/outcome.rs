@@ -2,13 +2,13 @@
 
 use std::fmt;
 
-use engine::{Error, Result};
 use jiff::{SignedDuration, Timestamp};
-use updates::api::{
+use system::{Error, Result};
+use updates_api::api::{
     AvailableUpdate, BlockCause, FixBuilds, FixRequest, NodeUpdate, NodeUpdateStatus, Phase,
     Reason, Tristate, UpdateFailure, UpdateListing,
 };
-use updates::{PackageName, UpdateImpact};
+use updates_api::{PackageName, UpdateImpact};
 
 use crate::console::shorten_names;
 use crate::updates::node_requests::describe_phase;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use engine::{Error, Result};
 use futures::{StreamExt as _, TryStreamExt as _};
 use kube::ResourceExt as _;
 use serde::{Deserialize as _, Serialize};
 use serde_json::Value;
-use updates::PodBlocker;
-use updates::api::{NodeUpdate, NodeUpdateStatus, UpdateManagerSpec};
+use system::{Error, Result};
+use updates_api::PodBlocker;
+use updates_api::api::{NodeUpdate, NodeUpdateStatus, UpdateManagerSpec};
 
 use crate::updates::client::{UpdateObjects, api_error};
 
@@ -87,7 +87,7 @@ pub(crate) async fn find_blockers(
 
     let check_node = async |(node, disruption): (&str, Disruption)| {
         let drain = (disruption >= Disruption::Drain).then_some(&spec.drain);
-        let pods = maintenance::drain_check::observe_pods(&client, node, spec, drain)
+        let pods = updates_health::drain_check::observe_pods(&client, node, spec, drain)
             .await
             .map_err(|e| api_error(format!("cannot check the pods on node {node}"), e))?;
         let rebooted = statuses

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
-use updates::PackageName;
-use updates::api::{NodeUpdateStatus, RollbackForecast, Rollbacks};
-use updates::forecast::{PlannedUpdate, SimulatedNode};
+use updates_api::PackageName;
+use updates_api::api::{NodeUpdateStatus, RollbackForecast, Rollbacks};
+use updates_api::forecast::{PlannedUpdate, SimulatedNode};
 
 use crate::console::shorten_names;
 

@@ -4,12 +4,12 @@ mod selection;
 
 use std::collections::BTreeSet;
 
-use engine::{Error, Result};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use system::{Error, Result};
 use tokio_util::sync::CancellationToken;
-use updates::api::RollbackTarget;
-use updates::edit::ManagerEdit;
-use updates::{NodeRequest, PackageName, UpdateItem};
+use updates_api::api::RollbackTarget;
+use updates_api::edit::ManagerEdit;
+use updates_api::{NodeRequest, PackageName, UpdateItem};
 
 use self::selection::{NodeRollback, Selection};
 use super::client::UpdateObjects;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use kube::ResourceExt as _;
-use updates::api::{ChangeOutcome, NodeUpdate, NodeUpdateStatus, RecordState, RollbackRecord};
-use updates::{BannedPackages, PackageName};
+use updates_api::api::{ChangeOutcome, NodeUpdate, NodeUpdateStatus, RecordState, RollbackRecord};
+use updates_api::{BannedPackages, PackageName};
 
 /// The rollback of one update on one node.
 pub(super) struct NodeRollback {

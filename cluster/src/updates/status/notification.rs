@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use cluster::json::status_of;
-use engine::{Error, Result};
+use config::json::status_of;
 use jiff::Timestamp;
 use serde_json::json;
-use updates::names::{INSTANCE, NAMESPACE, TEST_NOTIFICATION_ANNOTATION};
+use system::{Error, Result};
+use updates_api::names::{INSTANCE, NAMESPACE, TEST_NOTIFICATION_ANNOTATION};
 
 use super::super::client::{UpdateObjects, missing_manager};
 use super::super::status_fields::StatusFields;

@@ -1,4 +1,4 @@
-use fake_api::FakeApi;
+use k3s_fake_api::FakeApi;
 use serde_json::json;
 
 use super::*;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cluster::Role;
+use config::Role;
 use k3s::NodeInfo;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;

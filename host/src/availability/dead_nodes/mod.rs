@@ -15,13 +15,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use cluster::Role;
-use engine::{Context as _, Result};
+use config::Role;
 use k3s::{K3sHost, NodeInfo, api_failure};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
+use system::{Context as _, Result};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -226,7 +226,7 @@ impl Observer<'_> {
             withdrawn.api_server = endpoints
                 .withdraw(self.k3s, client, &dead, &doubtful)
                 .await?;
-            Ok::<_, engine::Error>(withdrawn.api_server)
+            Ok::<_, system::Error>(withdrawn.api_server)
         };
 
         let (pods, api_server) = tokio::join!(withdrawal.run(&mut withdrawn.pods), api_server);

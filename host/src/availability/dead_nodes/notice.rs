@@ -10,12 +10,12 @@
 
 use std::time::Duration;
 
-use engine::{Context as _, Result};
 use k3s::api_failure;
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
+use system::{Context as _, Result};
 use tokio::time::{Instant, timeout};
 
 use super::withdrawal::Withdrawal;
@@ -74,8 +74,8 @@ async fn annotate(withdrawal: &Withdrawal<'_>) -> Result<()> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use fake_api::FakeApi;
     use jiff::Timestamp;
+    use k3s_fake_api::FakeApi;
 
     use super::*;
 

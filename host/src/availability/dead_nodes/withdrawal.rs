@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::Result;
 use futures::future::{join_all, try_join_all};
 use jiff::Timestamp;
 use k3s::api_failure;
@@ -14,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
+use system::Result;
 
 use super::selection::NamespaceServices;
 
@@ -117,7 +117,7 @@ async fn mark_not_ready(api: &Api<Pod>, pod: &Pod, now: Timestamp) -> Result<()>
 
 #[cfg(test)]
 mod tests {
-    use fake_api::{FakeApi, status};
+    use k3s_fake_api::{FakeApi, status};
 
     use super::super::selection::tests::slice;
     use super::*;

@@ -10,7 +10,6 @@ mod tests;
 
 use std::sync::Arc;
 
-use engine::{Error, Result};
 use k3s::api_failure;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::autoscaling::v1::HorizontalPodAutoscaler;
@@ -19,6 +18,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::Client;
 use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
 use serde_json::json;
+use system::{Error, Result};
 
 use desired::{BUDGET, BudgetChange, ClusterDns};
 pub(crate) use desired::{eligible_nodes, is_scalable};

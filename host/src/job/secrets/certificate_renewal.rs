@@ -1,11 +1,11 @@
 //! The jobs that check and renew the k3s certificates of a host. `smartup certificates renew` or
 //! the operator decides when to renew the certificates of each host.
 
-use cluster::{NodeName, Role};
-use engine::{Context as _, Error, Result};
+use config::{NodeName, Role};
 use jiff::Timestamp;
 use k3s::{K3sHost, RenewableCertificates};
 use serde::{Deserialize, Serialize};
+use system::{Context as _, Error, Result};
 
 use crate::job::{Job, JobContext};
 use crate::membership::Membership;

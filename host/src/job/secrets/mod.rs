@@ -6,10 +6,10 @@ mod token_rotation;
 use std::net::IpAddr;
 use std::path::Path;
 
-use cluster::Role;
-use engine::{HostLock, Result};
-use fleet::protocol::WireSecret;
+use config::Role;
+use remote::protocol::WireSecret;
 use serde::{Deserialize, Serialize};
+use system::{HostLock, Result};
 
 pub use self::certificate_renewal::{
     CertificateState, CertificateSurvey, RenewCertificates, SurveyCertificates,

@@ -6,11 +6,11 @@
 //! the file until all hosts have the tokens. Running the command again completes a rotation that
 //! was interrupted at any point.
 
-use cluster::{AgeRecipient, JoinCredentials, JoinToken, Role};
-use engine::{Context as _, Error, Host, HostLock, Result, run_plans};
-use fleet::protocol::WireSecret;
+use config::{AgeRecipient, JoinCredentials, JoinToken, Role};
 use k3s::{K3sHost, KeptSetting};
+use remote::protocol::WireSecret;
 use serde::{Deserialize, Serialize};
+use system::{Context as _, Error, Host, HostLock, Result, run_plans};
 
 use crate::job::{DEFAULT_TIMEOUT, Job, JobContext};
 use crate::lock::lock_for_changes;

@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-use cluster::{BackupTarget, BackupUrl};
+use config::{BackupTarget, BackupUrl};
 use k3s::http_client::HttpProxy;
 
 use super::{OpenStore, StoredName};
@@ -51,7 +51,7 @@ impl FakeS3 {
             region: None,
         };
         OpenStore::new(
-            &engine::Machine::at("/"),
+            &system::Machine::at("/"),
             &store,
             directory.path(),
             &HttpProxy::default(),

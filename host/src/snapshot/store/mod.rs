@@ -8,10 +8,10 @@ mod stored_name;
 
 use std::path::Path;
 
-use cluster::{BackupTarget, BackupUrl};
-use engine::{Context as _, Error, Machine, Result};
+use config::{BackupTarget, BackupUrl};
 use k3s::http_client::HttpProxy;
 use sha2::{Digest as _, Sha256};
+use system::{Context as _, Error, Machine, Result};
 use tempfile::NamedTempFile;
 use tokio::io::AsyncWrite;
 use tokio_util::io::InspectWriter;
@@ -101,7 +101,7 @@ impl OpenStore {
         let mut sink = InspectWriter::new(tokio::io::sink(), |bytes: &[u8]| hash.update(bytes));
         let read_back = self.get(name, &mut sink).await;
         read_back.map_err(|e| e.within(format!("cannot verify the upload of {name}")))?;
-        if engine::encode_hex(&hash.finalize()) == expected {
+        if system::encode_hex(&hash.finalize()) == expected {
             return Ok(());
         }
         let description = format!("the copy of {name} in {} has a wrong checksum", self.url());

@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{BackupTarget, BackupUrl};
-use engine::{Context as _, Error, Machine, Result};
+use config::{BackupTarget, BackupUrl};
 use k3s::http_client::{HttpProxy, for_object_storage};
 use reqwest::{Method, Response, Url};
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
+use system::{Context as _, Error, Machine, Result};
 use tokio::fs::File;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio_util::io::ReaderStream;

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use cluster::{BackupTarget, BackupUrl};
-use engine::{Context as _, Error, Result};
-use fleet::ssh::{self, CommandExit, SshConnection, SshOptions, SshTarget};
+use config::{BackupTarget, BackupUrl};
+use remote::ssh::{self, CommandExit, SshConnection, SshOptions, SshTarget};
+use system::{Context as _, Error, Result};
 use tokio::fs::File;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
@@ -32,7 +32,7 @@ impl SshStore {
             url: store.url.clone(),
             target: SshTarget {
                 name: host.to_string(),
-                port: port.map(cluster::TcpPort::get),
+                port: port.map(config::TcpPort::get),
                 user: Some(user.to_string()),
                 identity_files: vec![key_file],
                 host_key: store.host_key.clone(),

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use cluster::Role;
+use config::Role;
 use jiff::Timestamp;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use sha2::{Digest, Sha256};
@@ -46,7 +46,7 @@ impl Cluster {
     pub fn full_token(&self, credentials: &str) -> String {
         format!(
             "K10{}::{credentials}\n",
-            engine::encode_hex(&Sha256::digest(&self.ca))
+            system::encode_hex(&Sha256::digest(&self.ca))
         )
     }
 

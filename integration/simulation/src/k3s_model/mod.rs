@@ -10,7 +10,7 @@ mod supervisor;
 
 use std::sync::Arc;
 
-use cluster::Role;
+use config::Role;
 use jiff::Timestamp;
 use k3s::EffectiveSettings;
 

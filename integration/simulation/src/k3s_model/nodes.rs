@@ -1,8 +1,8 @@
 //! The Nodes: registration, heartbeats, and the removal of the etcd member of a deleted Node.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use fake_api::apply_merge_patch;
 use jiff::Timestamp;
+use k3s_fake_api::apply_merge_patch;
 use serde_json::{Value, json};
 
 use super::K3sProcess;

@@ -133,7 +133,7 @@ fn bootstrap_entry(cluster: &Cluster) -> Vec<u8> {
     );
 
     // The value is field 5 of etcd's `KeyValue` message.
-    let hash = engine::encode_hex(&Sha256::digest(server_token));
+    let hash = system::encode_hex(&Sha256::digest(server_token));
     let mut entry = format!("/bootstrap/{}", &hash[..12]).into_bytes();
     prost::encoding::string::encode(5, &value, &mut entry);
     entry

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use cluster::Role;
+use config::Role;
 use k3s::{EffectiveSettings, SettingSources};
 
 use super::command_line::{check_component_flags, check_flags};

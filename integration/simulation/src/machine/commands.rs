@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use engine::{CommandOutput, Commands, Context as _, Result};
 use serde_json::json;
+use system::{CommandOutput, Commands, Context as _, Result};
 
 use super::{Process, addresses};
 use crate::{HostId, Layer, State};

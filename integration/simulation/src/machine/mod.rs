@@ -12,8 +12,8 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
-use cluster::PortProtocol;
-use engine::{Access, FileSystem, Machine};
+use config::PortProtocol;
+use system::{Access, FileSystem, Machine};
 
 use crate::{HostId, Layer, State, VIP, World};
 pub(crate) use units::tick;

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use cluster::PortProtocol;
-use engine::platform::{PacketFilter, PacketWork};
-use engine::{Os, PortServer};
+use config::PortProtocol;
+use system::platform::{PacketFilter, PacketWork};
+use system::{Os, PortServer};
 
 use super::{Process, SMARTUP};
 use crate::{API_PORT, Layer};

@@ -3,7 +3,7 @@
 use std::sync::{Arc, MutexGuard};
 
 use async_trait::async_trait;
-use engine::{
+use system::{
     ActiveState, Context as _, Error, LoadState, Result, ServiceManager, UnitAction, UnitCommand,
     UnitFileState, UnitState, UnitUptime,
 };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use engine::UnitCommand;
+use system::UnitCommand;
 
 use crate::Disk;
 
@@ -65,7 +65,7 @@ impl UnitFile {
         self.values(key).last().map(String::as_str)
     }
 
-    /// Returns the unit that [`engine::ServiceManager::run_transient_copy`] creates.
+    /// Returns the unit that [`system::ServiceManager::run_transient_copy`] creates.
     pub fn transient_copy(&self, extra_args: &[String], unset: &[&str]) -> Option<Self> {
         let mut copy = Self {
             settings: self.settings.clone(),

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::ActiveState;
 use jiff::Timestamp;
+use system::ActiveState;
 
 use super::next_pid;
 use super::unit_file::UnitFile;

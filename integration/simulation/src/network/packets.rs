@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::io;
 use std::net::IpAddr;
 
-use engine::platform::{PacketFilter, PacketSocket, PacketWork, ReceivedPacket};
+use system::platform::{PacketFilter, PacketSocket, PacketWork, ReceivedPacket};
 use tokio::time::Instant;
 
 use crate::{HostId, Layer, SimHost, VIP, World};

@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 
-use control::hosts::deployment::Goal;
-use engine::{ErrorKind, Result, RunMode};
-use lifecycle::setup::default_api_address;
-use simulation::{
+use cluster::hosts::deployment::Goal;
+use host::setup::default_api_address;
+use integration_simulation::{
     API_PORT, LOAD_BALANCER, Layer, NAMES, NODES, OTHER_VIP, S1, S2, S3, SERVERS, State, Sweep,
     VIP, World,
 };
+use system::{ErrorKind, Result, RunMode};
 
 use crate::identity::set_up;
 

@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use control::hosts::deployment::Goal;
-use engine::RunMode;
-use simulation::{A1, A2, HostId, NAMES, NODES, S1, S2, S3, SPARE, State, Sweep, World};
+use cluster::hosts::deployment::Goal;
+use integration_simulation::{
+    A1, A2, HostId, NAMES, NODES, S1, S2, S3, SPARE, State, Sweep, World,
+};
+use system::RunMode;
 
 use crate::diagnosis::failure;
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use cluster::Role;
-use lifecycle::job::secrets::CreateJoinToken;
-use lifecycle::job::snapshot::{BackUp, RejoinCluster};
-use simulation::{A1, A2, Layer, S1, S2, S3, SERVERS, World};
+use config::Role;
+use host::job::secrets::CreateJoinToken;
+use host::job::snapshot::{BackUp, RejoinCluster};
+use integration_simulation::{A1, A2, Layer, S1, S2, S3, SERVERS, World};
 
 use crate::restore::{assert_restored, damaged_cluster, restore, restore_on};
 

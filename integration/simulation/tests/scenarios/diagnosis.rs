@@ -1,15 +1,15 @@
 //! Executes the hints of preflight checks, failed starts, quorum checks and `smartup doctor`.
 
-use cluster::Role;
-use control::doctor::examination::{examine_cluster, examine_this_host};
-use control::secrets::join_tokens::create_join_token;
-use engine::{OptionSyntax, Result};
-use lifecycle::doctor::DoctorVerdict;
-use lifecycle::setup::VrrpChoice;
-use simulation::{
+use cluster::doctor::examination::{examine_cluster, examine_this_host};
+use cluster::secrets::join_tokens::create_join_token;
+use config::Role;
+use host::doctor::DoctorVerdict;
+use host::setup::VrrpChoice;
+use integration_simulation::{
     A1, A2, DATA, HostId, K3S_VERSION, LOAD_BALANCER, Layer, NODES, S1, S2, S3, SERVERS, SPARE,
     VIP, World, k3s_binary,
 };
+use system::{OptionSyntax, Result};
 use tokio_util::sync::CancellationToken;
 
 use crate::identity::{set_up, single_server};
@@ -299,7 +299,7 @@ fn a_server_that_cannot_be_rolled_back_is_upgraded_or_replaced() {
         .workstation()
         .write_executable("k3s", k3s_binary(version));
     failed.state().crashing_version = Some(version.into());
-    let saved = engine::backup_path("etcd-before-upgrade");
+    let saved = system::backup_path("etcd-before-upgrade");
     for server in SERVERS {
         failed.disk(server).write(&saved, "3.5.21");
     }
@@ -517,7 +517,7 @@ fn doctor_reports_a_failed_port_probe_between_new_hosts() {
 fn the_api_probe_detects_a_stopped_server() {
     let world = World::cluster();
     let probe = async |w: &World| {
-        let url = format!("https://10.79.0.12:{}", simulation::API_PORT);
+        let url = format!("https://10.79.0.12:{}", integration_simulation::API_PORT);
         let timeout = std::time::Duration::from_secs(1);
         let probe = k3s::ApiProbe::new(
             &w.k3s(S1).await?,

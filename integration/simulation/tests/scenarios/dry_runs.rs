@@ -4,26 +4,26 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::Role;
-use control::drill::conductor::run_drill;
-use control::hosts::deployment::Deployment;
-use control::hosts::deployment::Goal;
-use control::hosts::set::HostSet;
-use control::removal::prune::REMOVAL_OPTIONS;
-use control::removal::replacement::ReplacementPlan;
-use control::upgrade::upgrade_releases::OfferedReleases;
-use engine::{EventReporter, Result, RunMode};
-use fleet::ssh::{SshOptions, SshTarget};
-use fleet::transport::{JobTransport, Session, SessionInput};
-use fleet::upload::LocalFile;
+use cluster::drill::conductor::run_drill;
+use cluster::hosts::deployment::Deployment;
+use cluster::hosts::deployment::Goal;
+use cluster::hosts::set::HostSet;
+use cluster::removal::prune::REMOVAL_OPTIONS;
+use cluster::removal::replacement::ReplacementPlan;
+use cluster::upgrade::upgrade_releases::OfferedReleases;
+use config::Role;
 use futures::future::BoxFuture;
-use lifecycle::job::{CHANGES, Change, operator, removal, secrets, snapshot};
-use lifecycle::operator_install::{EnableRequest, PlansRequest};
-use lifecycle::removal::node::RemovalPart;
-use lifecycle::removal::reset::ResetMode;
-use lifecycle::restart::RestartK3s;
+use host::job::{CHANGES, Change, operator, removal, secrets, snapshot};
+use host::operator_install::{EnableRequest, PlansRequest};
+use host::removal::node::RemovalPart;
+use host::removal::reset::ResetMode;
+use host::restart::RestartK3s;
+use integration_simulation::{A1, HostId, Layer, PROGRESS, S1, S2, S3, SERVERS, World};
+use remote::ssh::{SshOptions, SshTarget};
+use remote::transport::{JobTransport, Session, SessionInput};
+use remote::upload::LocalFile;
 use serde_json::json;
-use simulation::{A1, HostId, Layer, PROGRESS, S1, S2, S3, SERVERS, World};
+use system::{EventReporter, Result, RunMode};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -123,7 +123,7 @@ impl Jobs {
         let schedule = json!({ "every": "1h", "keep": 1, "recipients": [], "targets": [] });
         self.world
             .disk(S2)
-            .write(cluster::SnapshotSchedule::PATH, schedule.to_string());
+            .write(config::SnapshotSchedule::PATH, schedule.to_string());
         self.assert_skips(S2, &snapshot::BackUp { if_due: false }, "");
 
         let restore = snapshot::RestoreSnapshot {
@@ -168,10 +168,10 @@ impl Jobs {
     fn test_operator(&mut self) {
         self.world
             .disk(A1)
-            .remove(format!("{}/agent/images", simulation::DATA));
+            .remove(format!("{}/agent/images", integration_simulation::DATA));
         self.assert_skips(
             A1,
-            &operator::InstallImage::new(None),
+            &updates_controller::InstallImage::new(None),
             "install the operator image",
         );
 
@@ -183,7 +183,7 @@ impl Jobs {
         };
         self.assert_skips(
             S1,
-            &operator::EnableUpdates {
+            &updates_controller::EnableUpdates {
                 request,
                 timeout: TIMEOUT,
                 resumed: false,
@@ -199,7 +199,7 @@ impl Jobs {
             .put("/api/v1/namespaces/vz-maintenance-operator", json!({}));
         self.assert_skips(
             S1,
-            &operator::DisableUpdates {
+            &updates_controller::DisableUpdates {
                 manifest: None,
                 now: false,
             },
@@ -207,8 +207,12 @@ impl Jobs {
         );
 
         self.world.disk(A1).write(HOLD, "");
-        self.assert_skips(A1, &operator::ReleaseHost, "re-enable apt-daily-upgrade");
-        self.run(A1, &operator::ReleaseHost);
+        self.assert_skips(
+            A1,
+            &updates_controller::ReleaseHost,
+            "re-enable apt-daily-upgrade",
+        );
+        self.run(A1, &updates_controller::ReleaseHost);
         assert!(!self.world.disk(A1).exists(HOLD));
     }
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use integration_simulation::{DATA, Layer, S1, S2, S3, SERVERS, World};
 use k3s::SecretsEncryption;
-use simulation::{DATA, Layer, S1, S2, S3, SERVERS, World};
 
 use crate::diagnosis::{assert_apply_repairs, failure, follow};
 
@@ -50,7 +50,7 @@ fn a_manual_encryption_is_finished_manually() {
     let report = failure(world.run(World::apply), "add --secrets-encryption");
 
     for server in SERVERS {
-        let (disk, env) = (world.disk(server), k3s::paths::env(cluster::Role::Server));
+        let (disk, env) = (world.disk(server), k3s::paths::env(config::Role::Server));
         let text = disk.read(&env).unwrap();
         disk.write(
             env,
@@ -86,7 +86,10 @@ fn a_server_with_another_key_is_removed_and_joins_again() {
     follow(&world, S1, &report, "smartup apply");
 
     assert_encrypts(&world);
-    world.state().check_healthy(&simulation::NODES).unwrap();
+    world
+        .state()
+        .check_healthy(&integration_simulation::NODES)
+        .unwrap();
 }
 
 #[test]

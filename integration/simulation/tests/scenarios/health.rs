@@ -1,6 +1,6 @@
 //! Tests the setup of the health checks and the firewall.
 
-use simulation::{A1, DATA, LOAD_BALANCER, Layer, S1, SERVERS, VIP, World};
+use integration_simulation::{A1, DATA, LOAD_BALANCER, Layer, S1, SERVERS, VIP, World};
 
 const RECORDED_CA: &str = "/var/lib/smartup/server-ca.crt";
 const OTHER_CA: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";

@@ -3,7 +3,7 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 
-use simulation::{A1, A2, API_PORT, DATA, HostId, Layer, S1, SERVERS, VIP, World};
+use integration_simulation::{A1, A2, API_PORT, DATA, HostId, Layer, S1, SERVERS, VIP, World};
 
 use crate::diagnosis::{
     assert_apply_repairs, assert_contains, assert_healthy, assert_passes, cluster_hints, doctor,
@@ -118,7 +118,7 @@ fn init_succeeds_after_the_deletion_of_a_foreign_unit() {
     disk.write(format!("/etc/systemd/system/{unit}"), OTHER_UNIT);
 
     // The hint appears only with a file of the other role, which a separate check refuses.
-    let env = k3s::paths::env(cluster::Role::Agent);
+    let env = k3s::paths::env(config::Role::Agent);
     disk.write(&env, "");
     let report = failure(init(&world), "was not written by smartup");
     disk.remove(env);

@@ -1,21 +1,21 @@
 //! Accidents that threaten the identity of a node or of the cluster.
 
-use cluster::{ApiAddress, HostOptions, HostPayload, K3sConfig, K3sSource, Role};
-use control::hosts::deployment::Goal;
-use control::removal::cluster_reset::survey_for_reset;
-use control::removal::prune::REMOVAL_OPTIONS;
-use control::removal::replacement::ReplacementPlan;
-use control::restore::snapshots::{run_backup, save_snapshots};
-use control::updates::{disable, enable};
-use engine::{Error, ErrorKind, EventReporter, Result, RunMode};
-use lifecycle::job::operator::DisableUpdates;
-use lifecycle::job::single_host::SetUpHost;
-use lifecycle::job::snapshot::{BackUp, SaveSnapshot};
-use lifecycle::operator_install::{EnableRequest, PlansRequest};
-use lifecycle::setup::{SetupRequest, VrrpChoice};
-use simulation::{
+use cluster::hosts::deployment::Goal;
+use cluster::removal::cluster_reset::survey_for_reset;
+use cluster::removal::prune::REMOVAL_OPTIONS;
+use cluster::removal::replacement::ReplacementPlan;
+use cluster::restore::snapshots::{run_backup, save_snapshots};
+use cluster::updates::{disable, enable};
+use config::{ApiAddress, HostOptions, HostPayload, K3sConfig, K3sSource, Role};
+use host::job::operator::DisableUpdates;
+use host::job::single_host::SetUpHost;
+use host::job::snapshot::{BackUp, SaveSnapshot};
+use host::operator_install::{EnableRequest, PlansRequest};
+use host::setup::{SetupRequest, VrrpChoice};
+use integration_simulation::{
     A1, DATA, HostId, K3S_VERSION, Layer, NODES, S1, S2, S3, State, Sweep, VIP, World, k3s_binary,
 };
+use system::{Error, ErrorKind, EventReporter, Result, RunMode};
 
 use crate::restore::restore;
 use crate::secrets::{renew_on, rotate};

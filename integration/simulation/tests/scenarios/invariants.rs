@@ -1,7 +1,7 @@
 //! Shows that a sweep detects a violation of each invariant.
 
-use engine::{Error, Result};
-use simulation::{A1, DATA, NODES, S1, S3, Sweep, World};
+use integration_simulation::{A1, DATA, NODES, S1, S3, Sweep, World};
+use system::{Error, Result};
 
 fn sweep(world: &World, operation: impl AsyncFn(&World) -> Result<()> + Sync) {
     Sweep::new("faulty operation", world, operation)

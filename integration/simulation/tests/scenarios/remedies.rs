@@ -2,16 +2,18 @@
 
 use std::time::Duration;
 
-use control::hosts::deployment::Goal;
-use control::removal::cluster_reset::{reset_hosts, survey_for_reset};
-use control::removal::departing_host::find_departing_host;
-use control::removal::host_removal::remove_host;
-use control::removal::prune::REMOVAL_OPTIONS;
-use control::removal::replacement::ReplacementPlan;
-use control::restore::snapshot_restore::SnapshotRestore;
-use engine::{EventReporter, Result, RunMode};
+use cluster::hosts::deployment::Goal;
+use cluster::removal::cluster_reset::{reset_hosts, survey_for_reset};
+use cluster::removal::departing_host::find_departing_host;
+use cluster::removal::host_removal::remove_host;
+use cluster::removal::prune::REMOVAL_OPTIONS;
+use cluster::removal::replacement::ReplacementPlan;
+use cluster::restore::snapshot_restore::SnapshotRestore;
+use integration_simulation::{
+    A1, A2, DATA, HostId, Layer, NODES, PROGRESS, S1, S2, S3, SPARE, World, remove,
+};
 use serde_json::json;
-use simulation::{A1, A2, DATA, HostId, Layer, NODES, PROGRESS, S1, S2, S3, SPARE, World, remove};
+use system::{EventReporter, Result, RunMode};
 
 use crate::identity::{PINNED_NAME, adopt, installed_server, rename, set_up};
 use crate::removal::{address, cluster_without_power, follow, is_removed, unlist};
@@ -185,7 +187,7 @@ fn a_node_is_pruned_or_upgraded_after_the_deletion_of_its_unmanaged_pod() {
     let upgraded = world.fork();
     upgraded
         .workstation()
-        .write_executable("k3s", simulation::k3s_binary(NEXT_MINOR));
+        .write_executable("k3s", integration_simulation::k3s_binary(NEXT_MINOR));
     hint(upgraded.run(upgrade), "delete these pods");
     upgraded.state().cluster_mut().objects.remove(path);
     upgraded.run(upgrade).unwrap();

@@ -1,19 +1,19 @@
 //! `smartup remove`, `leave`, `reset`, `replace` and `apply --prune`, and the rejoin of a
 //! reinstalled host.
 
-use control::apply::setup::set_up_hosts;
-use control::hosts::deployment::Goal;
-use control::removal::cluster_reset::survey_for_reset;
-use control::removal::prune::REMOVAL_OPTIONS;
-use control::removal::replacement::ReplacementPlan;
-use engine::{Error, ErrorKind, Result, RunMode};
-use lifecycle::job::host::GetStatus;
-use lifecycle::removal::reset::ResetMode;
-use serde_json::json;
-use simulation::{
+use cluster::apply::setup::set_up_hosts;
+use cluster::hosts::deployment::Goal;
+use cluster::removal::cluster_reset::survey_for_reset;
+use cluster::removal::prune::REMOVAL_OPTIONS;
+use cluster::removal::replacement::ReplacementPlan;
+use host::job::host::GetStatus;
+use host::removal::reset::ResetMode;
+use integration_simulation::{
     A1, A2, DATA, HostId, Layer, NAMES, NODES, PROGRESS, S1, S2, S3, SPARE, State, Sweep, World,
     remove,
 };
+use serde_json::json;
+use system::{Error, ErrorKind, Result, RunMode};
 
 use crate::identity::{adopt, installed_server, single_server};
 
@@ -601,7 +601,7 @@ fn a_reset_fails_until_the_pods_and_the_iptables_rules_are_gone() {
 #[test]
 fn a_reset_never_discards_the_backup_of_a_binary() {
     let binary = k3s::paths::DEFAULT_BINARY;
-    let original = simulation::k3s_binary("v1.35.0+k3s1");
+    let original = integration_simulation::k3s_binary("v1.35.0+k3s1");
     let replaced = World::cluster();
     replaced.reinstall(A1);
     replaced.disk(A1).write_executable(binary, &original);

@@ -1,10 +1,12 @@
 //! Restarts of k3s, the quorum check, and the repair of a full etcd.
 
-use engine::{Error, ErrorKind, Result};
-use fleet::rolling::{Outcome, Strategy};
+use host::restart::RestartK3s;
+use integration_simulation::{
+    A1, A2, HostId, Layer, NAMES, NODES, S1, S2, S3, SERVERS, State, Sweep, World,
+};
 use jiff::Timestamp;
-use lifecycle::restart::RestartK3s;
-use simulation::{A1, A2, HostId, Layer, NAMES, NODES, S1, S2, S3, SERVERS, State, Sweep, World};
+use remote::rolling::{Outcome, Strategy};
+use system::{Error, ErrorKind, Result};
 
 const UNIT: &str = "k3s-server.service";
 

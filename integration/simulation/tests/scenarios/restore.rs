@@ -3,17 +3,17 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cluster::JoinToken;
-use control::hosts::set::HostSet;
-use control::restore::snapshot_restore::{FetchedSnapshot, SnapshotRestore};
-use control::secrets::token_rotation::rotate_tokens;
-use engine::{ErrorKind, Result, RunMode};
-use k3s::restore::RestoreMarker;
-use lifecycle::job::snapshot::SaveSnapshot;
-use serde_json::json;
-use simulation::{
+use cluster::hosts::set::HostSet;
+use cluster::restore::snapshot_restore::{FetchedSnapshot, SnapshotRestore};
+use cluster::secrets::token_rotation::rotate_tokens;
+use config::JoinToken;
+use host::job::snapshot::SaveSnapshot;
+use integration_simulation::{
     A1, A2, DATA, HostId, Layer, NAMES, NODES, PROGRESS, S1, S2, S3, SERVERS, State, Sweep, World,
 };
+use k3s::restore::RestoreMarker;
+use serde_json::json;
+use system::{ErrorKind, Result, RunMode};
 
 const SHOP: &str = "/api/v1/namespaces/default/configmaps/shop";
 pub(crate) const SNAPSHOT: &str = "/home/user/snapshot";

@@ -2,10 +2,12 @@
 
 use std::path::Path;
 
-use cluster::K3sConfig;
-use control::secrets::token_rotation::rotate_tokens;
-use engine::{ErrorReason, Result};
-use simulation::{A1, A2, HostId, Layer, NAMES, NODES, S1, S2, S3, State, Sweep, World};
+use cluster::secrets::token_rotation::rotate_tokens;
+use config::K3sConfig;
+use integration_simulation::{
+    A1, A2, HostId, Layer, NAMES, NODES, S1, S2, S3, State, Sweep, World,
+};
+use system::{ErrorReason, Result};
 
 use crate::identity::init_with;
 

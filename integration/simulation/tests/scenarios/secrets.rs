@@ -1,14 +1,16 @@
 //! Token rotation and certificate renewal.
 
-use cluster::Role;
-use control::hosts::rollout::HostResult;
-use control::hosts::set::HostSet;
-use control::secrets::certificate_renewal::renew_certificates;
-use control::secrets::join_tokens::create_join_token;
-use control::secrets::token_rotation::rotate_tokens;
-use engine::{Error, ErrorKind, Result, RunMode};
-use lifecycle::restart::RestartK3s;
-use simulation::{A1, DATA, Layer, NAMES, NODES, S1, S2, S3, SERVERS, State, Sweep, World};
+use cluster::hosts::rollout::HostResult;
+use cluster::hosts::set::HostSet;
+use cluster::secrets::certificate_renewal::renew_certificates;
+use cluster::secrets::join_tokens::create_join_token;
+use cluster::secrets::token_rotation::rotate_tokens;
+use config::Role;
+use host::restart::RestartK3s;
+use integration_simulation::{
+    A1, DATA, Layer, NAMES, NODES, S1, S2, S3, SERVERS, State, Sweep, World,
+};
+use system::{Error, ErrorKind, Result, RunMode};
 
 const PENDING_TOKENS: &str = "/var/lib/smartup/token-rotation";
 const LIST_NODES: &str = "GET /api/v1/nodes at";

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use engine::{
+use integration_simulation::{S1, World};
+use k3s::{ImageArchive, ImagesStep, K3sHost};
+use system::{
     Error, ErrorKind, ErrorReason, EventReporter, FileContent, FileStep, Host, Machine, Result,
     Step as _, StepPlan, StepState, log_run, run_plans,
 };
-use k3s::{ImageArchive, ImagesStep, K3sHost};
-use simulation::{S1, World};
 use tokio_util::sync::CancellationToken;
 
 async fn run_step(machine: &Machine, step: FileStep) -> Result<()> {

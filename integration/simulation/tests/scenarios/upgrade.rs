@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use control::hosts::deployment::Goal;
-use control::hosts::set::HostSet;
-use control::restore::snapshot_restore::SnapshotRestore;
-use control::upgrade::cluster_upgrade::ClusterUpgrade;
-use control::upgrade::upgrade_releases::OfferedReleases;
-use engine::{ErrorKind, ErrorReason, Result, RunMode};
-use k3s::paths::DEFAULT_BINARY;
-use simulation::{
+use cluster::hosts::deployment::Goal;
+use cluster::hosts::set::HostSet;
+use cluster::restore::snapshot_restore::SnapshotRestore;
+use cluster::upgrade::cluster_upgrade::ClusterUpgrade;
+use cluster::upgrade::upgrade_releases::OfferedReleases;
+use integration_simulation::{
     A1, DATA, K3S_VERSION, Layer, NAMES, NODES, PROGRESS, S1, S2, S3, SERVERS, State, Sweep,
     WORKSTATION, World, k3s_binary,
 };
+use k3s::paths::DEFAULT_BINARY;
+use system::{ErrorKind, ErrorReason, Result, RunMode};
 
 pub(crate) const NEXT_MINOR: &str = "v1.37.1+k3s1";
 
@@ -56,7 +56,7 @@ pub(crate) fn check_version(state: &State, version: &str) -> Result<(), String> 
         }
         if state.hosts[host]
             .disk
-            .exists(engine::backup_path("k3s-before-upgrade"))
+            .exists(system::backup_path("k3s-before-upgrade"))
         {
             return Err(format!("the upgrade of {name} is unfinished"));
         }

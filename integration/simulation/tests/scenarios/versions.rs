@@ -1,11 +1,11 @@
 //! Hosts that another version of smartup has set up. The tests edit the stored state as that
 //! version would.
 
-use engine::{ErrorKind, ErrorReason};
-use lifecycle::job::operator::PreviewUpdates;
-use lifecycle::operator_install::{EnableRequest, PlansRequest};
+use host::job::operator::PreviewUpdates;
+use host::operator_install::{EnableRequest, PlansRequest};
+use integration_simulation::{A1, HostId, NODES, S1, S2, World};
 use serde_json::{Value, json};
-use simulation::{A1, HostId, NODES, S1, S2, World};
+use system::{ErrorKind, ErrorReason};
 
 use crate::restore::{damaged_cluster, restore};
 use crate::upgrade::{NEXT_MINOR, cluster_with, upgrade};

@@ -20,7 +20,7 @@ use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Client, Config, ResourceExt as _};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use updates::names;
+use updates_api::names;
 
 /// The number of package updates that each simulated node reports as available.
 const UPDATES_PER_NODE: usize = 80;
@@ -438,8 +438,8 @@ mod tests {
 
     #[test]
     fn generated_package_names_and_boot_ids_are_valid() {
-        assert!((0..5000).all(|n| boot_id(n).parse::<updates::BootId>().is_ok()));
-        let names: BTreeSet<updates::PackageName> = (0..TOTAL_UPDATES)
+        assert!((0..5000).all(|n| boot_id(n).parse::<updates_api::BootId>().is_ok()));
+        let names: BTreeSet<updates_api::PackageName> = (0..TOTAL_UPDATES)
             .map(|n| package(n).parse().unwrap())
             .collect();
         assert_eq!(names.len(), TOTAL_UPDATES);

@@ -1,7 +1,7 @@
 //! Decides which Node and which etcd member a removal may delete.
 
-use cluster::Role;
-use engine::{Error, Result};
+use config::Role;
+use system::{Error, Result};
 
 /// The properties of a Node that a removal depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

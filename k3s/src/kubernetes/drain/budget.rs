@@ -159,7 +159,7 @@ async fn list_in_version(
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
     use proptest::prelude::*;
     use serde_json::{Value, json};
 

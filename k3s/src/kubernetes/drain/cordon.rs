@@ -1,10 +1,10 @@
 //! Cordons and uncordons nodes. An annotation distinguishes smartup's cordons from cordons that
 //! other clients have set.
 
-use engine::{Error, Result};
 use k8s_openapi::api::core::v1::Node;
 use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
+use system::{Error, Result};
 
 use super::surge::restore_pods;
 use crate::kubernetes::node_patch::patch_node;
@@ -179,7 +179,7 @@ async fn uncordon_if(
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
 
     use super::*;
 
@@ -355,7 +355,7 @@ mod tests {
         let mut failures_left = 3;
         api.on(move |_, _| {
             failures_left -= 1;
-            (failures_left >= 0).then(|| fake_api::status(503, "etcd has no leader"))
+            (failures_left >= 0).then(|| k3s_fake_api::status(503, "etcd has no leader"))
         });
         assert_eq!(
             cordon_node(&api.client(), "h1", None, "leave")

@@ -9,8 +9,7 @@ mod surge;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cluster::shorten_list;
-use engine::{Error, Result, exponential_delay};
+use config::shorten_list;
 use futures::StreamExt as _;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -18,6 +17,7 @@ use kube::api::{Api, DeleteParams, ListParams, Preconditions};
 use kube::core::Status;
 use kube::{Client, ResourceExt};
 use serde_json::json;
+use system::{Error, Result, exponential_delay};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 

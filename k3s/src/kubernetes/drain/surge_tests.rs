@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fake_api::{ApiRequest, FakeApi, status};
+use k3s_fake_api::{ApiRequest, FakeApi, status};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 

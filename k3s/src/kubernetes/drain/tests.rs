@@ -1,8 +1,8 @@
 use std::sync::{Arc, Mutex};
 
-use engine::ErrorKind;
-use fake_api::{FakeApi, status};
+use k3s_fake_api::{FakeApi, status};
 use serde_json::Value;
+use system::ErrorKind;
 
 use super::*;
 

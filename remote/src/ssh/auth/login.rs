@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::Error;
 use russh::client::{self, AuthResult};
 use russh::keys::agent::AgentIdentity;
 use russh::keys::agent::client::AgentClient;
@@ -16,6 +15,7 @@ use russh::keys::ssh_key::private::KeypairData;
 use russh::keys::ssh_key::public::KeyData;
 use russh::keys::{Certificate, HashAlg, PrivateKey, PublicKey, decode_secret_key};
 use russh::{MethodKind, Signer};
+use system::Error;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
@@ -76,7 +76,7 @@ pub(in crate::ssh) async fn log_in<H: client::Handler>(
     hop: &RouteHop,
     passphrases: &PassphraseStore,
     login_timeout: &PausableTimeout,
-) -> engine::Result<()> {
+) -> system::Result<()> {
     let mut tried = TriedLogins::default();
     let (mut agent, loaded) = agent_keys(&hop.identities, &mut tried).await;
     let files = key_files(&hop.identities, passphrases, login_timeout, &mut tried).await;
@@ -375,7 +375,7 @@ async fn key_file(
     text: String,
     passphrases: &PassphraseStore,
     login_timeout: &PausableTimeout,
-) -> engine::Result<(PublicKey, Option<KeyFile>)> {
+) -> system::Result<(PublicKey, Option<KeyFile>)> {
     let file = |secret| {
         Some(KeyFile {
             path: path.to_owned(),

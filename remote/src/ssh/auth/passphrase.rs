@@ -7,9 +7,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use engine::{Error, Result};
 use russh::keys::{PrivateKey, decode_secret_key};
 use secrecy::{ExposeSecret as _, SecretString};
+use system::{Error, Result};
 use tokio::sync::Mutex;
 
 /// The maximum number of passphrase prompts per key file, like `NumberOfPasswordPrompts` in

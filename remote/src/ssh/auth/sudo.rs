@@ -7,8 +7,8 @@
 
 use std::path::Path;
 
-use engine::{Error, Result, SUDO_PASSWORD_VARIABLE};
 use secrecy::{ExposeSecret as _, SecretString};
+use system::{Error, Result, SUDO_PASSWORD_VARIABLE};
 use tokio::io::AsyncWriteExt as _;
 
 use crate::ssh::auth::sudo_failure::{SudoFailure, classify};

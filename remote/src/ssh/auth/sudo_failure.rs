@@ -1,6 +1,6 @@
 //! Classifies the failures of sudo and sudo-rs, and converts the failures to errors.
 
-use engine::{Error, SUDO_PASSWORD_VARIABLE};
+use system::{Error, SUDO_PASSWORD_VARIABLE};
 
 use crate::printable::printable;
 use crate::ssh::process::CommandExit;

@@ -7,8 +7,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use engine::{Context as _, Error, Result, SUDO_PASSWORD_VARIABLE};
 use secrecy::{ExposeSecret as _, SecretString};
+use system::{Context as _, Error, Result, SUDO_PASSWORD_VARIABLE};
 use tokio::sync::Mutex;
 
 use crate::ssh::auth::sudo_failure::SudoFailure;
@@ -211,8 +211,8 @@ fn single_line(text: &SecretString, source: &str) -> Result<SecretString> {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use engine::ErrorKind;
     use futures::future::join_all;
+    use system::ErrorKind;
 
     use super::*;
 

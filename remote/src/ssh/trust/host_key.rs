@@ -8,11 +8,11 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use engine::{Context as _, Error, ErrorReason, Result};
 use russh::keys::ssh_key::EcdsaCurve;
 use russh::keys::ssh_key::public::KeyData;
 use russh::keys::{Algorithm, Certificate, HashAlg, PublicKeyOrCertificate};
 use russh::{Preferred, client};
+use system::{Context as _, Error, ErrorReason, Result};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::ssh::route::RouteHop;

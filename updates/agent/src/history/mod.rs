@@ -12,10 +12,10 @@ mod tests;
 use std::path::Path;
 use std::time::Duration;
 
-use engine::{Context as _, Result};
-use packages::{HostAccess, PackageManager};
-use updates::api::{NodeUpdate, Phase, RecordState, RollbackRecord, UpdateRun};
-use updates::{K3sUpdate, PackageName, TransactionId};
+use system::{Context as _, Result};
+use updates_api::api::{NodeUpdate, Phase, RecordState, RollbackRecord, UpdateRun};
+use updates_api::{K3sUpdate, PackageName, TransactionId};
+use updates_packages::{HostAccess, PackageManager};
 
 pub use self::record::UpdateRecord;
 use self::record::{limit_changes, mark_rolled_back, settle};

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use packages::PackageTransaction;
 use serde::{Deserialize, Serialize};
-use updates::api::{AvailableUpdate, ChangeOutcome, SecurityFix, UpdateRun, VersionChange};
-use updates::{PackageName, TransactionId};
+use updates_api::api::{AvailableUpdate, ChangeOutcome, SecurityFix, UpdateRun, VersionChange};
+use updates_api::{PackageName, TransactionId};
+use updates_packages::PackageTransaction;
 
 /// Maximum number of changes in all history entries of a `NodeUpdate`. At about 200 bytes per
 /// change, a thousand nodes take 20 MB in etcd.

@@ -4,11 +4,11 @@ use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use engine::{Context as _, FileSystem, Result, resolve_in};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::{Deserialize, Serialize};
-use updates::TransactionId;
+use system::{Context as _, FileSystem, Result, resolve_in};
+use updates_api::TransactionId;
 
 use super::record::UpdateRecord;
 

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use updates::api::ChangeOutcome;
+use updates_api::api::ChangeOutcome;
 
 use super::*;
 use crate::state_dir::StateDir;
@@ -21,7 +21,7 @@ fn request(root: &Path, packages: &Value) -> (NodeUpdate, UpdateRun) {
     let object: NodeUpdate = parse(json!({
         "metadata": {},
         "spec": { "stage": "fast", "requestedStage": "auto", "check": "", "transaction": {
-            "id": ID, "packages": packages, "patches": [], "reboot": updates::api::Reboots::default(),
+            "id": ID, "packages": packages, "patches": [], "reboot": updates_api::api::Reboots::default(),
             "drainFirst": false, "startedAt": AT, "phase": "Finalizing", "since": AT,
         }},
         "status": { "agentVersion": "1", "reportedAt": AT, "kernel": "6", "check": "", "packages": {

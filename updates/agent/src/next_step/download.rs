@@ -1,7 +1,7 @@
 //! Decisions about downloads, both ahead of an update and in the phase `Downloading`.
 
-use updates::api::{DownloadProgress, DownloadRequest, Outcome};
-use updates::{PackageName, TransactionId};
+use updates_api::api::{DownloadProgress, DownloadRequest, Outcome};
+use updates_api::{PackageName, TransactionId};
 
 use super::{
     HostAction, Observed, TaskState, TaskUnitSnapshot, TaskUnitState, other_work, start_failure,

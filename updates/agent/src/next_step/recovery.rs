@@ -1,6 +1,6 @@
 //! Decisions about boot checks, trial boots and rollbacks.
 
-use updates::api::{Outcome, Phase, Reboots, TrialState, UpdateTransaction};
+use updates_api::api::{Outcome, Phase, Reboots, TrialState, UpdateTransaction};
 
 use super::{
     AgentStep, HostAction, Observed, TaskState, TaskUnitState, TransactionView, other_work,

@@ -2,8 +2,8 @@ mod recovery;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use proptest::prelude::*;
-use updates::api::{RebootNeed, Reboots};
-use updates::{HostCommand, PackageName};
+use updates_api::api::{RebootNeed, Reboots};
+use updates_api::{HostCommand, PackageName};
 
 use super::*;
 use crate::task::BootTarget;

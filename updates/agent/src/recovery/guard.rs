@@ -6,15 +6,15 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cluster::Role;
-use engine::{Error, Result};
+use config::Role;
 use jiff::SignedDuration;
 use k3s::K3sHost;
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
-use packages::{HostAccess, PackageManager, reboot_blocker};
-use updates::TransactionId;
-use updates::api::{RecordState, RollbackTrigger, TrialState};
+use system::{Error, Result};
+use updates_api::TransactionId;
+use updates_api::api::{RecordState, RollbackTrigger, TrialState};
+use updates_packages::{HostAccess, PackageManager, reboot_blocker};
 
 use super::guard_link::{CONTACT_INTERVAL, Contact, GuardOrders};
 use super::{kernel, rollback};
@@ -184,7 +184,7 @@ impl Guard {
                 tracing::warn!(
                     "stopping the timer of the trial boot, because the node is schedulable"
                 );
-                boot::disarm(&self.k3s).await
+                updates_boot::disarm(&self.k3s).await
             }
             (Some(GuardAction::RecordApiFailure(has_failed)), _) => {
                 return kernel::record_api_failure(&self.k3s, has_failed);
@@ -284,7 +284,7 @@ impl Guard {
 
 #[cfg(test)]
 mod tests {
-    use updates::api::{HostLimits, HostRules};
+    use updates_api::api::{HostLimits, HostRules};
 
     use super::GuardAction::{Reboot, RecordApiFailure, RollBack, StopTrialTimer};
     use super::*;

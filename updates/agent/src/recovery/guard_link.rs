@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use engine::{ActiveState, Context as _, Host, Machine, Result};
 use jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
 use serde::{Deserialize, Serialize};
+use system::{ActiveState, Context as _, Host, Machine, Result};
 use templates::operator::GuardService;
-use updates::TransactionId;
-use updates::api::{
+use updates_api::TransactionId;
+use updates_api::api::{
     HostLimits, HostRules, NodeUpdate, Outcome, Phase, Reboots, Rollbacks, TrialState,
     UpdateTransaction,
 };

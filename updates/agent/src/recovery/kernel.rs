@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use boot::{Stage, State};
-use engine::{Machine, Result};
-use packages::PackageTransaction;
-use updates::api::{HostRules, Trial, TrialBoots, TrialState};
+use system::{Machine, Result};
+use updates_api::api::{HostRules, Trial, TrialBoots, TrialState};
+use updates_boot::{Stage, State};
+use updates_packages::PackageTransaction;
 
 use crate::state_dir::StateDir;
 use crate::task::{BootTarget, shorten_text};
@@ -15,7 +15,7 @@ const API_FAILURE_FILE: &str = "trial-api-failed.json";
 
 /// Returns the trial boot that is in progress or has failed.
 pub(super) fn trial(machine: &Machine) -> Result<Option<Trial>> {
-    let State::Trial { kernel, stage } = boot::state(machine)? else {
+    let State::Trial { kernel, stage } = updates_boot::state(machine)? else {
         return Ok(None);
     };
 
@@ -48,7 +48,7 @@ pub(crate) async fn no_fallback(machine: &Machine, rules: &HostRules) -> Option<
         return Some("trialBoot is set to never".into());
     }
 
-    let reason = match boot::inspect(machine).await {
+    let reason = match updates_boot::inspect(machine).await {
         Ok(setup) => setup.no_fallback(rules.trial_boot == TrialBoots::Always)?,
         Err(e) => format!("cannot inspect the boot loader: {}", e.chain()),
     };
@@ -62,7 +62,7 @@ pub(crate) async fn requires_drain(
     rules: &HostRules,
     transaction: &PackageTransaction,
 ) -> bool {
-    if packages::rollback::only_adds_kernel(transaction, &machine.kernel_release()) {
+    if updates_packages::rollback::only_adds_kernel(transaction, &machine.kernel_release()) {
         no_fallback(machine, rules).await.is_some()
     } else {
         !transaction.impact().is_empty()
@@ -72,7 +72,7 @@ pub(crate) async fn requires_drain(
 /// Keeps the running kernel as the default during an installation.
 pub(crate) async fn protect(machine: &Machine, rules: &HostRules) -> Result<()> {
     match no_fallback(machine, rules).await {
-        None => boot::protect(machine).await,
+        None => updates_boot::protect(machine).await,
         Some(_) => Ok(()),
     }
 }
@@ -94,11 +94,11 @@ pub(crate) async fn select(
     if let Some(reason) = no_fallback(machine, rules).await {
         tracing::info!("booting kernel {kernel} without a trial: {reason}");
         // The setting may have changed since the installation.
-        return boot::restore(machine).await.map(drop);
+        return updates_boot::restore(machine).await.map(drop);
     }
 
     record_api_failure(machine, false)?;
-    boot::arm(
+    updates_boot::arm(
         machine,
         kernel,
         Duration::from_secs((*trial_seconds).into()),

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use engine::{Error, Machine, Result};
-use packages::{HostAccess, PackageManager, RebootStatus, needs_reboot};
-use updates::api::{RecordState, RollbackRecord, RollbackTrigger};
-use updates::{BannedPackages, PackageName};
+use system::{Error, Machine, Result};
+use updates_api::api::{RecordState, RollbackRecord, RollbackTrigger};
+use updates_api::{BannedPackages, PackageName};
+use updates_packages::{HostAccess, PackageManager, RebootStatus, needs_reboot};
 
 use super::rollback;
 use crate::outdated_services::{OutdatedServices, with_outdated_services};
@@ -34,7 +34,7 @@ impl LocalRollback {
 
         let host = HostAccess::this_host();
         let manager = PackageManager::detect(&host)?;
-        let plan = Box::pin(packages::rollback::plan(
+        let plan = Box::pin(updates_packages::rollback::plan(
             &host,
             manager,
             &record.transaction,

@@ -6,8 +6,8 @@ pub(super) mod kernel;
 mod local;
 pub(super) mod rollback;
 
-use engine::{Machine, Result};
-use updates::api::{RollbackRecord, Trial};
+use system::{Machine, Result};
+use updates_api::api::{RollbackRecord, Trial};
 
 pub use self::guard::run_guard;
 
@@ -28,7 +28,10 @@ impl RecoveryState {
     pub(super) fn read(machine: &Machine) -> Result<Self> {
         Ok(Self {
             trial: kernel::trial(machine)?,
-            holds_kernel: !matches!(boot::state(machine)?, boot::State::Unprotected),
+            holds_kernel: !matches!(
+                updates_boot::state(machine)?,
+                updates_boot::State::Unprotected
+            ),
             rollbacks: rollback::records(machine.fs.root()).unwrap_or_else(|e| {
                 // An impossible rollback must not block an update.
                 tracing::warn!("cannot offer a rollback: {}", e.chain());
@@ -45,7 +48,7 @@ impl RecoveryState {
 /// Fails if a file cannot be removed.
 pub fn remove_recovery_files(machine: &Machine) -> Result<()> {
     let mut has_files = machine.fs.exists(guard_link::UNIT_FILE)?;
-    for directory in packages::rollback::DIRECTORIES {
+    for directory in updates_packages::rollback::DIRECTORIES {
         has_files |= machine.fs.exists(directory)?;
     }
     if !has_files || machine.dry_run.skips("delete the packages for rollbacks") {
@@ -55,7 +58,7 @@ pub fn remove_recovery_files(machine: &Machine) -> Result<()> {
     guard_link::remove_guard(machine)?;
 
     if let Some(_lock) = rollback::try_lock(machine)? {
-        for directory in packages::rollback::DIRECTORIES {
+        for directory in updates_packages::rollback::DIRECTORIES {
             machine.fs.remove_tree(directory)?;
         }
         machine.fs.remove_empty_directory(CACHE_DIRECTORY)?;

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use engine::{Context as _, ErrorKind, HostLock, Machine, Result};
-use packages::{HostAccess, PackageManager};
-use updates::TransactionId;
-use updates::api::{HostRules, RollbackRecord, RollbackTrigger};
+use system::{Context as _, ErrorKind, HostLock, Machine, Result};
+use updates_api::TransactionId;
+use updates_api::api::{HostRules, RollbackRecord, RollbackTrigger};
+use updates_packages::{HostAccess, PackageManager};
 
 use crate::history;
 use crate::outdated_services::restart_outdated_services;
@@ -41,7 +41,7 @@ pub(crate) async fn wait_for_lock(machine: &Machine) -> Result<HostLock> {
 
 /// Returns the rollback records of the host at `root`, newest first.
 pub(super) fn records(root: &Path) -> Result<Vec<RollbackRecord>> {
-    let mut records = packages::rollback::records(&HostAccess::through_prefix([], root))?;
+    let mut records = updates_packages::rollback::records(&HostAccess::through_prefix([], root))?;
     records.reverse();
     Ok(records)
 }
@@ -58,9 +58,9 @@ pub(crate) async fn roll_back(
     let machine = Machine::local();
     let manager = PackageManager::detect(host)?;
     // The timer of a trial boot must not interrupt the package manager.
-    boot::disarm(&machine).await?;
+    updates_boot::disarm(&machine).await?;
 
-    let undone = Box::pin(packages::rollback::execute(
+    let undone = Box::pin(updates_packages::rollback::execute(
         host, manager, update, trigger, is_manual,
     ))
     .await?;
@@ -106,7 +106,7 @@ async fn start_stopped_services(machine: &Machine, update: &TransactionId) -> Re
 /// kernel. The caller must hold the lock of [`try_lock`].
 pub(crate) async fn release_kernels(machine: &Machine, host: &HostAccess) -> Result<()> {
     if let Ok(manager) = PackageManager::detect(host) {
-        Box::pin(packages::rollback::finish(host, manager)).await;
+        Box::pin(updates_packages::rollback::finish(host, manager)).await;
     }
-    boot::release(machine).await
+    updates_boot::release(machine).await
 }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use engine::{Error, Result};
-use packages::{HostAccess, PackageManager};
-use updates::api::FixLookup;
+use system::{Error, Result};
+use updates_api::api::FixLookup;
+use updates_packages::{HostAccess, PackageManager};
 
 use crate::task::{CheckResult, FixTask};
 

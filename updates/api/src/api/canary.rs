@@ -166,7 +166,7 @@ impl StoppedUpdate {
     /// Returns the first five versions and the number of further versions.
     pub fn describe_versions(&self) -> String {
         let versions: Vec<_> = self.versions.iter().map(ToString::to_string).collect();
-        cluster::shorten_list(&versions, MAX_LISTED_VERSIONS, ", ")
+        config::shorten_list(&versions, MAX_LISTED_VERSIONS, ", ")
     }
 
     /// Returns the name of the first failed health check, or `None` if no named check failed.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::K3sVersion;
+use config::K3sVersion;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::CustomResource;

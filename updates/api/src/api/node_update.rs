@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cluster::{K3sVersion, SnapshotSchedule};
+use config::{K3sVersion, SnapshotSchedule};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::CustomResource;

@@ -467,7 +467,7 @@ impl UpdateRun {
     pub fn set_package_names<'a>(&mut self, packages: impl Iterator<Item = &'a PackageName>) {
         let names: Vec<&str> = packages.map(PackageName::name).collect();
         self.package_names = (1..=names.len())
-            .map(|shown| cluster::shorten_list(&names, shown, ", "))
+            .map(|shown| config::shorten_list(&names, shown, ", "))
             .take_while(|text| text.len() <= MAX_NAMES_LENGTH)
             .last();
     }

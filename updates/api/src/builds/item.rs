@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use cluster::{InvalidInput, nearest_word};
+use config::{InvalidInput, nearest_word};
 use derive_more::Display;
 
 use crate::{PackageName, PatchName};

@@ -1,6 +1,6 @@
 //! Represents k3s upgrades and certificate renewals as pseudo-packages of a host.
 
-use cluster::{InvalidInput, K3sVersion};
+use config::{InvalidInput, K3sVersion};
 use jiff::civil::Date;
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use cluster::InvalidInput;
+use config::InvalidInput;
 
 use crate::NamePattern;
 use crate::values::string_type::text_type;

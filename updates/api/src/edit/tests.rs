@@ -1,6 +1,6 @@
 use std::collections::BTreeMap;
 
-use fake_api::apply_merge_patch;
+use k3s_fake_api::apply_merge_patch;
 use proptest::prelude::*;
 
 use super::*;

@@ -74,5 +74,5 @@ impl Finding {
 /// Returns a message that lists the first findings.
 pub(super) fn describe(findings: &[Finding]) -> String {
     let texts: Vec<_> = findings.iter().map(ToString::to_string).collect();
-    cluster::shorten_list(&texts, MAX_LISTED_CHECKS, "; ")
+    config::shorten_list(&texts, MAX_LISTED_CHECKS, "; ")
 }

@@ -188,7 +188,7 @@ fn shortfall(
         Some(pod) => describe(pod),
         None => format!(
             "no replacement was created for {}",
-            cluster::pluralize(required - recovered, "pod")
+            config::pluralize(required - recovered, "pod")
         ),
     })
 }

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use cluster::InvalidInput;
+use config::InvalidInput;
 use croner::Cron;
 use croner::parser::{CronParser, Seconds, Year};
 use derive_more::Display;
@@ -27,7 +27,7 @@ use crate::values::string_type::text_type;
 ///
 /// # Examples
 /// ```
-/// use updates::CronSchedule;
+/// use updates_api::CronSchedule;
 ///
 /// assert!("0 1 * * MON-FRI".parse::<CronSchedule>().is_ok());
 ///

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use cluster::InvalidInput;
+use config::InvalidInput;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 use crate::values::string_type::text_type;
@@ -36,7 +36,7 @@ impl FromStr for TimeZoneName {
             Ok(zone) if zone.iana_name().is_some() => Ok(Self(zone)),
             _ => {
                 let names: Vec<_> = database.available().map(|n| n.to_string()).collect();
-                let near = cluster::nearest_word(s, names.iter().map(String::as_str));
+                let near = config::nearest_word(s, names.iter().map(String::as_str));
                 let hint = near.map_or_else(
                     || "e.g. Europe/Berlin or UTC".into(),
                     |near| format!("did you mean {near}?"),

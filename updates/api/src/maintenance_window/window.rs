@@ -44,7 +44,7 @@ impl MaintenanceWindow {
     /// # Examples
     /// ```
     /// use jiff::Timestamp;
-    /// use updates::MaintenanceWindow;
+    /// use updates_api::MaintenanceWindow;
     ///
     /// let window = MaintenanceWindow {
     ///     schedule: "0 1 * * *".parse()?,

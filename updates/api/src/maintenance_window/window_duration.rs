@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use cluster::InvalidInput;
+use config::InvalidInput;
 use jiff::SignedDuration;
 
 use crate::values::string_type::text_type;
@@ -16,7 +16,7 @@ use crate::values::string_type::text_type;
 ///
 /// # Examples
 /// ```
-/// use updates::WindowDuration;
+/// use updates_api::WindowDuration;
 ///
 /// let duration: WindowDuration = "90m".parse()?;
 /// assert_eq!(duration.to_string(), "1h30m");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::json::{metadata_of, spec_of, status_of};
+use config::json::{metadata_of, spec_of, status_of};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -254,7 +254,7 @@ fn validate(spec: &UpgradePlanSpec) -> Result<(), String> {
             version: "v1".into(),
             hash: "a".into(),
         };
-        let to_message = |e: cluster::InvalidInput| format!("postCompleteLabels: {e}");
+        let to_message = |e: config::InvalidInput| format!("postCompleteLabels: {e}");
         name.parse::<MetadataKey>().map_err(to_message)?;
         release
             .expand(value)

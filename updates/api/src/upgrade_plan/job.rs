@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::json::metadata_of;
+use config::json::metadata_of;
 use k8s_openapi::api::batch::v1::{Job, JobSpec};
 use k8s_openapi::api::core::v1::{
     Affinity, Capabilities, Container, DownwardAPIVolumeFile, DownwardAPIVolumeSource, EnvVar,

@@ -18,7 +18,7 @@ impl PlanWindow {
             "" | "Local" => TimeZoneName::default(),
             name => name
                 .parse()
-                .map_err(|e: cluster::InvalidInput| e.to_string())?,
+                .map_err(|e: config::InvalidInput| e.to_string())?,
         };
         let days = self.days.iter().map(|day| parse_day(day));
         let days: Vec<Weekday> = days.collect::<Result<_, _>>()?;

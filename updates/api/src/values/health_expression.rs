@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use cel::common::ast::{EntryExpr, Expr, IdedEntryExpr};
 use cel::{Context, Env, IdedExpr};
-use cluster::InvalidInput;
+use config::InvalidInput;
 use derive_more::Display;
 use serde_json::Value;
 

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::str::FromStr;
 
-use cluster::InvalidInput;
+use config::InvalidInput;
 use derive_more::Display;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 ///
 /// # Examples
 /// ```
-/// use updates::IntOrPercent;
+/// use updates_api::IntOrPercent;
 ///
 /// assert_eq!("3".parse::<IntOrPercent>()?.count_of(25), 3);
 ///

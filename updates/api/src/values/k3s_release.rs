@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use cluster::{InvalidInput, K3sVersion};
+use config::{InvalidInput, K3sVersion};
 use regex::Regex;
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::de::Error as _;

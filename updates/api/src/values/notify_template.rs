@@ -1,6 +1,6 @@
 //! User-defined templates for notifications, with a fixed set of placeholders.
 
-use cluster::InvalidInput;
+use config::InvalidInput;
 
 use crate::values::string_type::text_type;
 

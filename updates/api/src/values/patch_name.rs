@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use cluster::InvalidInput;
+use config::InvalidInput;
 
 use crate::values::string_type::text_type;
 

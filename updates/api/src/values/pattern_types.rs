@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use cluster::InvalidInput;
+use config::InvalidInput;
 use derive_more::Display;
 use regex::Regex;
 

@@ -31,11 +31,11 @@ macro_rules! choice {
         }
 
         impl std::str::FromStr for $t {
-            type Err = cluster::InvalidInput;
-            fn from_str(s: &str) -> Result<Self, cluster::InvalidInput> {
+            type Err = config::InvalidInput;
+            fn from_str(s: &str) -> Result<Self, config::InvalidInput> {
                 match s {
                     $($word => Ok(Self::$variant),)+
-                    _ => Err(cluster::InvalidInput::new(
+                    _ => Err(config::InvalidInput::new(
                         $kind,
                         s,
                         format!("must be one of {}", [$($word),+].join(", ")),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use engine::{Error, Machine, Result};
+use system::{Error, Machine, Result};
 
 use super::Finding;
 use super::device::{device_path, is_optional, option, read_lossy, rows};

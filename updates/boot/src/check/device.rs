@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use engine::{Machine, Result};
+use system::{Machine, Result};
 
 /// Reads a file whose comments can have any encoding. A missing file is empty.
 pub(super) fn read_lossy(machine: &Machine, path: &str) -> Result<String> {

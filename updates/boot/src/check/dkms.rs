@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use engine::{Error, Machine, Result};
+use system::{Error, Machine, Result};
 
 use super::Finding;
 

@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use engine::{Machine, Result};
+use system::{Machine, Result};
 
 use super::Finding;
 use super::device::{device_path, is_optional, option, read_lossy, rows};

@@ -1,7 +1,7 @@
 //! Finds disks that Debian's `grub-pc` package installs GRUB to, but that no longer exist. This is
 //! common after a disk was replaced or a VM was cloned.
 
-use engine::{Context as _, Machine, Result, if_found};
+use system::{Context as _, Machine, Result, if_found};
 
 use super::Finding;
 

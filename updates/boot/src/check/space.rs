@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use engine::{Context as _, Machine, Result};
+use system::{Context as _, Machine, Result};
 
 use super::Finding;
 

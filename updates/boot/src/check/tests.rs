@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use engine::Machine;
+use system::Machine;
 use tempfile::TempDir;
 
 use super::*;

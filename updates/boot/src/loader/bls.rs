@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use engine::{Machine, Result};
+use system::{Machine, Result};
 use uapi_version::strverscmp;
 
 use super::entry::{

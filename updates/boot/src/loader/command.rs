@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use engine::{Error, Machine, Result};
+use system::{Error, Machine, Result};
 
 /// A sync of the root file system after a large installation can take minutes.
 const TIMEOUT: Duration = Duration::from_secs(300);

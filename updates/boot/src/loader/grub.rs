@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::{Context as _, Machine, Result, if_found};
+use system::{Context as _, Machine, Result, if_found};
 use templates::boot::GrubOverride;
 
 use super::command::{flush, quote, run};

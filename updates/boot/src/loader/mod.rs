@@ -11,7 +11,7 @@ mod systemd_boot;
 
 use std::fmt;
 
-use engine::{Error, Machine, Result};
+use system::{Error, Machine, Result};
 use uapi_version::strverscmp;
 
 use crate::kernel::{image_release, supersedes};

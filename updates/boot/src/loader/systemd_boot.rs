@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use engine::{Machine, Result};
 use serde::{Deserialize, Serialize};
+use system::{Machine, Result};
 
 use super::bls;
 use super::command::{quote, run};

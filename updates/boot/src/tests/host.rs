@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster::PortProtocol;
-use engine::platform::{PacketFilter, PacketWork};
-use engine::{CommandOutput, Commands, FileSystem, Machine, Os, PortServer, Result};
+use config::PortProtocol;
+use system::platform::{PacketFilter, PacketWork};
+use system::{CommandOutput, Commands, FileSystem, Machine, Os, PortServer, Result};
 
 use crate::Loader;
 

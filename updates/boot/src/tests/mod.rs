@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use engine::{Access, Machine};
+use system::{Access, Machine};
 
 use crate::record::STARTED;
 use crate::*;

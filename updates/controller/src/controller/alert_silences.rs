@@ -10,8 +10,8 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use updates::CaBundle;
-use updates::api::{AlertSilences, Phase};
+use updates_api::CaBundle;
+use updates_api::api::{AlertSilences, Phase};
 
 use super::http_client::{error_causes, http_client};
 use super::observed::ObservedCluster;

@@ -3,10 +3,10 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use engine::Result;
 use k3s::ReleaseChannels;
+use system::Result;
 use tokio::sync::Notify;
-use updates::CaBundle;
+use updates_api::CaBundle;
 
 use super::http_client::http_client;
 use super::k3s_rollout::KnownChannels;

@@ -1,9 +1,9 @@
 //! The controller's HTTP client for services outside Kubernetes: Prometheus, Alertmanager,
 //! notification webhooks and the k3s release channels.
 
-use engine::{Context as _, Result};
 use reqwest::{Certificate, Client};
-use updates::CaBundle;
+use system::{Context as _, Result};
+use updates_api::CaBundle;
 
 /// Builds an HTTP client that trusts Mozilla's root CAs and the CAs in `ca_bundle`. The roots are
 /// compiled in, because the container image contains no CA certificates. The client does not follow

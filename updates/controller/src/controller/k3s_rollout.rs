@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use cluster::{K3sVersion, ReleaseReference, Role};
-use engine::{Error, Result};
+use config::{K3sVersion, ReleaseReference, Role};
 use jiff::Timestamp;
 use k3s::{ReleaseChannels, RunningNode, plan_upgrade_path};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates::api::{K3sRequest, K3sRollout};
-use updates::{K3sTarget, check_k3s_release};
+use system::{Error, Result};
+use updates_api::api::{K3sRequest, K3sRollout};
+use updates_api::{K3sTarget, check_k3s_release};
 
 use super::observed::{NodeView, ObservedCluster};
 

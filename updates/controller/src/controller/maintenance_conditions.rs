@@ -1,14 +1,14 @@
 //! The node conditions that report a node's maintenance to other tools (Kubernetes 1.37).
 
-use cluster::K3sVersion;
-use engine::{Error, Result};
+use config::K3sVersion;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
 use serde_json::{Value, json};
-use updates::NodeCordon;
-use updates::api::Phase;
+use system::{Error, Result};
+use updates_api::NodeCordon;
+use updates_api::api::Phase;
 
 /// The first Kubernetes version that defines the maintenance conditions (core/v1,
 /// `NodeConditionType`).

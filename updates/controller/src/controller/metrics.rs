@@ -3,8 +3,6 @@
 use std::sync::{Arc, OnceLock};
 
 use jiff::Timestamp;
-use maintenance::health_server::time_metric;
-use planner::node_status::summarize_nodes;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
@@ -12,9 +10,11 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
-use updates::api::{
+use updates_api::api::{
     NodeStatus, NodeUpdate, StoppedUpdate, Tristate, UpdateManagerSpec, UpdateManagerStatus,
 };
+use updates_health::health_server::time_metric;
+use updates_planner::node_status::summarize_nodes;
 
 use super::executor::NodeDecisions;
 use super::observed::ObservedCluster;

@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cluster::Role;
+use config::Role;
 use jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube::api::{DynamicObject, ObjectMeta};
 use kube::core::Object;
-use planner::oldest_ban;
 use serde::Deserialize;
 use serde_json::json;
-use updates::api::{
+use updates_api::api::{
     ClusterReport, FixRollout, NodeUpdate, NodeUpdateStatus, Phase, StoredSnapshots,
     UpdateManagerSpec, UpdateManagerStatus,
 };
-use updates::{NodeCordon, NodeRequest, PublicationDates, names};
+use updates_api::{NodeCordon, NodeRequest, PublicationDates, names};
+use updates_planner::oldest_ban;
 
 use super::maintenance_conditions::MaintenanceConditions;
 use super::plan_watch::ReleasedPlan;

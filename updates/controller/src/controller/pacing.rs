@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use maintenance::health_server::HEARTBEAT_INTERVAL;
-use planner::{NextStep, PlanAction};
-use updates::api::{Phase, Reason};
+use updates_api::api::{Phase, Reason};
+use updates_health::health_server::HEARTBEAT_INTERVAL;
+use updates_planner::{NextStep, PlanAction};
 
 /// The debounce time per node before a reconcile pass. A pass plans for all nodes, so a larger
 /// cluster collects more changes for one pass.
@@ -127,7 +127,7 @@ fn remaining_wait(next: &NextStep, pass: &PassSummary) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use jiff::SignedDuration;
-    use updates::WaitReason;
+    use updates_api::WaitReason;
 
     use super::*;
 

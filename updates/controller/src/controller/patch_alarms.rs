@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::shorten_list;
+use config::shorten_list;
 use jiff::{SignedDuration, Timestamp};
-use planner::node_status::NodeAssessment;
-use updates::api::{Notice, NotifySettings, Reason};
-use updates::{FIX_OVERDUE_AGE, PatchStatus};
+use updates_api::api::{Notice, NotifySettings, Reason};
+use updates_api::{FIX_OVERDUE_AGE, PatchStatus};
+use updates_planner::node_status::NodeAssessment;
 
 use super::executor::UpdateEvent;
 

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use engine::Result;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
@@ -13,11 +12,12 @@ use kube::api::{Api, ApiResource, DynamicObject};
 use kube::runtime::{WatchStreamExt as _, watcher};
 use percent_encoding::percent_decode_str;
 use serde_json::json;
+use system::Result;
 use tokio::sync::Notify;
-use updates::upgrade_plan::{
+use updates_api::upgrade_plan::{
     FOREIGN_CONTROLLER, ObservedPlan, PlanProblem, PlanRelease, UpgradePlan, secret_digest,
 };
-use updates::{CaBundle, PlanNamespace};
+use updates_api::{CaBundle, PlanNamespace};
 
 use super::http_client::{error_causes, http_client};
 use super::store::ObjectStore;

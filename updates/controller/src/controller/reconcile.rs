@@ -6,14 +6,14 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::ObjectMeta;
-use planner::node_status::{self, desired_specs, manager_conditions, summarize_nodes};
-use updates::api::{
+use updates_api::api::{
     ALL_NODES_LISTED, BUDGETS_RESPECTED, NOTIFICATIONS_DELIVERED, NodeStatus, NodeUpdate,
     NodeUpdateSpec, Reason, RolloutStatuses, State, StoppedUpdate, UPDATES_ALLOWED,
     UpdateManagerSpec, UpdateManagerStatus, make_condition,
 };
-use updates::names;
-use updates::upgrade_plan::{ObservedPlan, PlanProgress, UpgradePlanStatus, plan_status};
+use updates_api::names;
+use updates_api::upgrade_plan::{ObservedPlan, PlanProgress, UpgradePlanStatus, plan_status};
+use updates_planner::node_status::{self, desired_specs, manager_conditions, summarize_nodes};
 
 use super::executor::{NodeDecisions, UpdateEvent, rollout_stopped};
 use super::k3s_rollout::RolloutPlan;
@@ -303,7 +303,7 @@ fn blocked_reason(
     if !stops.is_empty() {
         return Some((
             "VersionStopped",
-            cluster::shorten_list(&stops, MAX_LISTED_STOPS, "; "),
+            config::shorten_list(&stops, MAX_LISTED_STOPS, "; "),
         ));
     }
 
@@ -435,8 +435,8 @@ fn has_unreachable_repository(node: &NodeStatus) -> bool {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-    use updates::api::{AvailableUpdate, NodeUpdateStatus, UpdateListing};
-    use updates::{NodeCordon, NodePolicy, UpdateStage};
+    use updates_api::api::{AvailableUpdate, NodeUpdateStatus, UpdateListing};
+    use updates_api::{NodeCordon, NodePolicy, UpdateStage};
 
     use super::*;
     use crate::controller::maintenance_conditions::MaintenanceConditions;
@@ -506,7 +506,7 @@ mod tests {
             serde_json::from_value(serde_json::json!({ "canary": { "stopped": [stop] } })).unwrap();
 
         let events = new_stops(&UpdateManagerStatus::default(), &manager.status);
-        assert_eq!(events[0].notice, Some(updates::api::Notice::Failed));
+        assert_eq!(events[0].notice, Some(updates_api::api::Notice::Failed));
         assert_eq!(new_stops(&manager.status, &manager.status), []);
         assert_eq!(
             blocked_reason(&manager, &manager.status.standings, Timestamp::UNIX_EPOCH),

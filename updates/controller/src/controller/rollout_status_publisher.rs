@@ -8,8 +8,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
 use serde_json::json;
-use updates::api::{GroupStatus, PublishedRolloutStatus};
-use updates::names;
+use updates_api::api::{GroupStatus, PublishedRolloutStatus};
+use updates_api::names;
 
 /// The `ConfigMap` key that contains the rollout status as JSON.
 pub(super) const STATUS_KEY: &str = "status";

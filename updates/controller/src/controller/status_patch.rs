@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 use serde_json::Value;
-use updates::api::{NodeStatus, UpdateManagerStatus};
-use updates::diff_patch;
+use updates_api::api::{NodeStatus, UpdateManagerStatus};
+use updates_api::diff_patch;
 
 /// A JSON merge patch for the status of the `UpdateManager`.
 #[derive(Debug, Serialize)]

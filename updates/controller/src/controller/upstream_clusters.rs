@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use engine::{Context as _, Error, Result};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::config::{AuthInfo, KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client, Config};
+use system::{Context as _, Error, Result};
 use tokio::sync::Notify;
-use updates::api::{ClusterReport, GroupStatus, PublishedRolloutStatus};
-use updates::{GroupName, UpstreamCluster, names};
+use updates_api::api::{ClusterReport, GroupStatus, PublishedRolloutStatus};
+use updates_api::{GroupName, UpstreamCluster, names};
 
 use super::rollout_status_publisher::STATUS_KEY;
 

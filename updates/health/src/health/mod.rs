@@ -1,5 +1,5 @@
 //! The health gate, which every disruption of a node must pass. This module collects the
-//! observations, and `updates::health` decides.
+//! observations, and `updates_api::health` decides.
 
 mod network_probe;
 mod probe_pods;
@@ -16,8 +16,8 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::CSINode;
 use kube::{Api, Client};
 use tokio::time::Instant;
-use updates::api::UpdateManagerSpec;
-use updates::health::{
+use updates_api::api::UpdateManagerSpec;
+use updates_api::health::{
     Baseline, Comparison, Probe, ProbeResults, Scope, Snapshot, Verdict, node_state,
 };
 

@@ -6,14 +6,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::time::Duration;
 
-use engine::{Context as _, Result};
 use futures::future::select_ok;
 use hickory_resolver::TokioResolver;
 use serde::{Deserialize, Serialize};
+use system::{Context as _, Result};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
-use updates::health::{Probe, ProbeResult, ProbeResults};
+use updates_api::health::{Probe, ProbeResult, ProbeResults};
 
 use crate::PORT;
 use crate::health_server::{PAYLOAD_BYTES, PAYLOAD_PATH};

@@ -7,8 +7,8 @@ use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use updates::health::{Probe, ProbeResult, ProbeResults};
-use updates::names;
+use updates_api::health::{Probe, ProbeResult, ProbeResults};
+use updates_api::names;
 
 use super::network_probe::ProbeRequest;
 use super::probe_targets::{self, AgentPod};

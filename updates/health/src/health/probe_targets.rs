@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::{LocalObjectReference, Pod};
 use kube::Client;
 use kube::api::{Api, ListParams};
-use updates::health::is_pod_ready;
-use updates::names;
+use updates_api::health::is_pod_ready;
+use updates_api::names;
 
 /// The number of other nodes that a probe tries.
 const MAX_PEERS: usize = 3;

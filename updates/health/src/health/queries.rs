@@ -14,10 +14,10 @@ use kube::{Client, ResourceExt as _};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use updates::health::{
+use updates_api::health::{
     Baseline, PodState, Workload, WorkloadName, WorkloadSpec, pod_state, workload_of,
 };
-use updates::names;
+use updates_api::names;
 
 /// The number of pods per response. The controller has little memory.
 const PAGE_SIZE: u32 = 200;

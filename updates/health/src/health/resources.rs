@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{DynamicObject, ListParams, ObjectList, Request};
 use kube::{Api, Client, ResourceExt as _};
-use updates::api::ResourceCheck;
-use updates::health::ResourceFinding;
-use updates::names::NAMESPACE;
+use updates_api::api::ResourceCheck;
+use updates_api::health::ResourceFinding;
+use updates_api::names::NAMESPACE;
 
 /// The number of objects per request. Only one page is in memory at a time.
 const PAGE_SIZE: u32 = 100;

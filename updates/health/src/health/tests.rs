@@ -1,6 +1,6 @@
 //! Tests of the health gate against the fake API.
 
-use fake_api::FakeApi;
+use k3s_fake_api::FakeApi;
 use serde_json::{Value, json};
 
 use super::*;

@@ -3,10 +3,10 @@
 use std::fs::File;
 use std::io::{self, Read, Write};
 
-use engine::FileSystem;
 use ring::digest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use system::FileSystem;
 use tar::{Builder, EntryType, Header};
 
 use super::{ImageReference, StaticBinary};
@@ -256,7 +256,7 @@ struct ImageBlob {
 impl ImageBlob {
     fn of(bytes: &[u8]) -> Self {
         Self {
-            sha256: engine::sha256_hex(bytes),
+            sha256: system::sha256_hex(bytes),
             size: bytes.len() as u64,
         }
     }
@@ -297,7 +297,7 @@ impl<R: Read> HashingReader<R> {
 
     fn blob(self) -> ImageBlob {
         ImageBlob {
-            sha256: engine::encode_hex(self.hasher.finish().as_ref()),
+            sha256: system::encode_hex(self.hasher.finish().as_ref()),
             size: self.size,
         }
     }

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use engine::{Context as _, Error, FileSystem, Host, Machine, Result};
+use system::{Context as _, Error, FileSystem, Host, Machine, Result};
 
 /// A statically linked Linux binary, which can run in an otherwise empty image.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -180,7 +180,7 @@ pub(crate) mod tests {
         assert_eq!(read(&elf(62, &[1, 1, 2])).unwrap().arch, "amd64");
         assert_eq!(read(&elf(183, &[1])).unwrap().arch, "arm64");
         let e = read(&elf(62, &[6, PT_INTERP, 1])).unwrap_err();
-        assert_eq!(e.kind, engine::ErrorKind::Refused);
+        assert_eq!(e.kind, system::ErrorKind::Refused);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use engine::{Error, Machine, Result};
+use system::{Error, Machine, Result};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use cluster::InvalidInput;
+use config::InvalidInput;
 use derive_more::Display;
 
 use crate::VERSION;

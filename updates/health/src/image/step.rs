@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cluster::ContainerRuntime;
-use engine::{
+use config::ContainerRuntime;
+use k3s::{K3sHost, host_binary, paths};
+use serde::{Deserialize, Serialize};
+use system::{
     CommandOutput, Context as _, Error, Host, Machine, Result, RetryPolicy, Step, StepState,
     UndoRecord, UndoneChange,
 };
-use k3s::{K3sHost, host_binary, paths};
-use serde::{Deserialize, Serialize};
 
 use super::archive::archived_digest;
 use super::containerd::{self, ContainerdImage};

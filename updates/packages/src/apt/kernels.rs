@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use engine::{Machine, Result};
+use system::{Machine, Result};
 
 use crate::HostAccess;
 use crate::apt::removal_command;
@@ -53,7 +53,7 @@ pub(crate) async fn old_kernels(
     check_output("list unused kernels", &out)?;
 
     let mut old = parse_old_kernels(&out.stdout, running);
-    for kept in boot::kept_kernels(&Machine::at(host.host_path("/")))? {
+    for kept in updates_boot::kept_kernels(&Machine::at(host.host_path("/")))? {
         old.retain(|package| !package.belongs_to(&kept));
     }
     Ok(old)

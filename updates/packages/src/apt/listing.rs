@@ -3,9 +3,9 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::{Error, Result};
-use updates::api::{PackageSelection, SecurityFix};
-use updates::{PackageName, UpdateImpact};
+use system::{Error, Result};
+use updates_api::api::{PackageSelection, SecurityFix};
+use updates_api::{PackageName, UpdateImpact};
 
 use crate::apt::control::Build;
 use crate::apt::offer::{Block, Offer, Restrictions};

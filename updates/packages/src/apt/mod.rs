@@ -11,8 +11,8 @@ mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::{CommandOutput, Error, Result};
-use updates::PackageName;
+use system::{CommandOutput, Error, Result};
+use updates_api::PackageName;
 
 use crate::host_access::list_directory;
 use crate::output::{check_output, command_error, unexpected_output};

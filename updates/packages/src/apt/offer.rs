@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use updates::api::BlockCause;
+use updates_api::api::BlockCause;
 
 use crate::apt::control::Build;
 use crate::apt::policy::{Exclusions, Policy};

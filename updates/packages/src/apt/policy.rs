@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use engine::{Error, Result};
 use regex::Regex;
-use updates::NamePattern;
-use updates::api::PackageSelection;
+use system::{Error, Result};
+use updates_api::NamePattern;
+use updates_api::api::PackageSelection;
 
 use crate::apt::query;
 use crate::apt::versions::Source;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use engine::Result;
+use system::Result;
 
 use crate::apt::apt_command;
 use crate::output::command_error;

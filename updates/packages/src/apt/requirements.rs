@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use updates::api::BlockCause;
+use updates_api::api::BlockCause;
 
 use crate::apt::control::{Build, Relation};
 use crate::apt::offer::{Block, Offer};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use engine::Result;
+use system::Result;
 
 use crate::output::unexpected_output;
 

@@ -1,6 +1,6 @@
 //! Reads the policy of dnf-automatic(8).
 
-use engine::{Error, Result};
+use system::{Error, Result};
 
 use crate::dnf::config::{Sections, list_items, read_config};
 use crate::host_access::list_directory;

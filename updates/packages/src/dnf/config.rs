@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use engine::{Context as _, Result};
+use system::{Context as _, Result};
 
 use crate::HostAccess;
 use crate::host_access::list_directory;

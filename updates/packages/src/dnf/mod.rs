@@ -7,8 +7,8 @@ pub(crate) mod version_locks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::{CommandOutput, Result};
-use updates::PackageName;
+use system::{CommandOutput, Result};
+use updates_api::PackageName;
 
 use crate::dnf::config::local_key_options;
 use crate::dnf::table::TransactionTable;
@@ -86,9 +86,10 @@ fn upgrade_command(
 /// Returns true if the confirmed or the pinned kernel may differ from the running kernel. dnf
 /// spares only the running kernel when it removes the oldest kernels.
 fn needs_idle_kernel(host: &HostAccess) -> bool {
-    let machine = engine::Machine::at(host.host_path("/"));
+    let machine = system::Machine::at(host.host_path("/"));
     let running = machine.kernel_release();
-    !boot::kept_kernels(&machine).is_ok_and(|kept| kept.iter().all(|kernel| *kernel == running))
+    !updates_boot::kept_kernels(&machine)
+        .is_ok_and(|kept| kept.iter().all(|kernel| *kernel == running))
 }
 
 /// Formats a build as a command line argument for dnf or yum.

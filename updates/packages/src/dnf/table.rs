@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::Result;
-use updates::PackageName;
+use system::Result;
+use updates_api::PackageName;
 
 use crate::output::unexpected_output;
 use crate::rpm::{package_name, replaced_build};

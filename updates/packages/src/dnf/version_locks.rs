@@ -2,8 +2,8 @@
 //! installation of other builds, but `repoquery` still lists such builds. In dnf 5, the locks also
 //! apply to `repoquery`.
 
-use engine::{FileSystem, Result};
-use updates::{PackageName, matches_wildcard};
+use system::{FileSystem, Result};
+use updates_api::{PackageName, matches_wildcard};
 
 use crate::HostAccess;
 use crate::rpm::with_epoch;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use engine::Result;
-use updates::api::FixBuilds;
-use updates::{CveId, PackageName};
+use system::Result;
+use updates_api::api::FixBuilds;
+use updates_api::{CveId, PackageName};
 
 use crate::output::{check_output, command_error};
 use crate::rpm::{arch_of, package_name};

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::{Error, Result};
-use updates::api::FixBuilds;
-use updates::{CveId, FoundUpdate, PackageName, UpdateImpact};
+use system::{Error, Result};
+use updates_api::api::FixBuilds;
+use updates_api::{CveId, FoundUpdate, PackageName, UpdateImpact};
 
 use crate::HostAccess;
 use crate::download_space::check_cache_space;

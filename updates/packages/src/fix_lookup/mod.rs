@@ -5,9 +5,9 @@ mod changelogs;
 
 use std::collections::BTreeSet;
 
-use engine::{Error, Result};
-use updates::api::{BlockCause, FixBuilds, FixLookup, FixRequest};
-use updates::{FoundUpdate, NamePattern, PackageName, UpdateImpact, matches_wildcard};
+use system::{Error, Result};
+use updates_api::api::{BlockCause, FixBuilds, FixLookup, FixRequest};
+use updates_api::{FoundUpdate, NamePattern, PackageName, UpdateImpact, matches_wildcard};
 
 use crate::{HostAccess, PackageManager};
 
@@ -182,7 +182,7 @@ mod tests {
         };
         let pinned = FoundUpdate {
             name: build("linux-image-amd64=3"),
-            security: Some(updates::api::SecurityFix::default()),
+            security: Some(updates_api::api::SecurityFix::default()),
             blocked: Some((BlockCause::Pinned, String::new())),
             ..installable.clone()
         };

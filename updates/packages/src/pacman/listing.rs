@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use engine::Result;
-use updates::api::{BlockCause, PackageSelection};
+use system::Result;
+use updates_api::api::{BlockCause, PackageSelection};
 
 use super::{
     PackageInfo, build_from_info, dry_run, find_successors, installed_build, parse_infos,

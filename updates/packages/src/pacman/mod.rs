@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use engine::{Context as _, Error, Result};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
-use updates::{PackageName, UpdateImpact};
+use system::{Context as _, Error, Result};
+use updates_api::{PackageName, UpdateImpact};
 
 use crate::host_access::list_directory;
 use crate::output::{by_name, check_output, command_error, unexpected_output};

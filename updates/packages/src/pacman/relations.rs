@@ -3,7 +3,7 @@
 
 use std::cmp::Ordering;
 
-use engine::{Context as _, Result};
+use system::{Context as _, Result};
 
 use crate::HostAccess;
 use crate::output::check_output;

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use engine::{FileSystem, Result};
-use updates::PackageName;
+use system::{FileSystem, Result};
+use updates_api::PackageName;
 
 use super::store;
 use crate::host_access::list_directory;

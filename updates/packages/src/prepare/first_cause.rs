@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use engine::{CommandOutput, Error};
-use updates::is_host_problem;
+use system::{CommandOutput, Error};
+use updates_api::is_host_problem;
 
 /// Output of up to this many lines is shown completely.
 const SHORT_OUTPUT_LINES: usize = 6;

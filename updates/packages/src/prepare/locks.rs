@@ -5,8 +5,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result};
 use rustix::process::{FlockType, fcntl_getlk};
+use system::{Context as _, Error, Result};
 use tokio::time::{Instant, sleep};
 
 use crate::host_access::list_directory;
@@ -121,7 +121,7 @@ mod tests {
         let before = host.progress_mark();
         let waited = wait_for_locks(&host, &[PACMAN_LOCK], Duration::ZERO).await;
         let error = waited.unwrap_err();
-        assert!(error.left_host_unchanged() && updates::is_host_problem(&error.message));
+        assert!(error.left_host_unchanged() && updates_api::is_host_problem(&error.message));
         assert!(host.progress_mark().has_advanced_since(&before));
     }
 }

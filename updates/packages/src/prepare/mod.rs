@@ -9,8 +9,8 @@ pub(crate) mod store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use engine::{Error, ErrorKind, Result};
-use updates::{BannedPackages, PackageName, is_host_problem};
+use system::{Error, ErrorKind, Result};
+use updates_api::{BannedPackages, PackageName, is_host_problem};
 
 use self::cache::{CACHE_LIMIT, TransactionState, trim_cache};
 use crate::resolve::{DryRun, ExcludedPackage, ResolvedUpdate, resolve_requested};

@@ -6,8 +6,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use engine::{Context as _, FileSystem, Result, if_found};
-use updates::PackageName;
+use system::{Context as _, FileSystem, Result, if_found};
+use updates_api::PackageName;
 
 use crate::host_access::list_directory;
 use crate::{HostAccess, rpm};

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use engine::Result;
+use system::Result;
 
 use crate::host_access::list_directory;
 use crate::manager::is_image_based;

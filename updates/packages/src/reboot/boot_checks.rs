@@ -1,11 +1,11 @@
-//! Selects the [boot checks](boot::check) that apply to an installation or to a reboot.
+//! Selects the [boot checks](updates_boot::check) that apply to an installation or to a reboot.
 
 use std::collections::BTreeSet;
 
-use boot::check::{self, BootFiles, Finding};
-use engine::{Error, Machine, Result};
-use updates::api::BootCheck;
-use updates::{PackageName, UpdateImpact};
+use system::{Error, Machine, Result};
+use updates_api::api::BootCheck;
+use updates_api::{PackageName, UpdateImpact};
+use updates_boot::check::{self, BootFiles, Finding};
 
 use crate::{HostAccess, PackageTransaction};
 

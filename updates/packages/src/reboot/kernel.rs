@@ -6,10 +6,10 @@ use std::fs;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 
-use boot::{Kernels, flavor, supersedes};
-use engine::{Context as _, Machine, Result};
 use jiff::{SignedDuration, Timestamp};
+use system::{Context as _, Machine, Result};
 use uapi_version::strverscmp;
+use updates_boot::{Kernels, flavor, supersedes};
 
 use crate::{HostAccess, PackageManager};
 
@@ -32,7 +32,7 @@ pub(crate) struct RunningKernel {
 impl RunningKernel {
     pub(crate) fn detect() -> Result<Self> {
         let uname = rustix::system::uname();
-        let uptime = engine::platform::uptime().context("cannot determine the boot time")?;
+        let uptime = system::platform::uptime().context("cannot determine the boot time")?;
         Ok(Self {
             release: uname.release().to_string_lossy().into_owned(),
             build: uname.version().to_string_lossy().into_owned(),
@@ -141,7 +141,7 @@ fn boot_candidates(host: &HostAccess, running: &RunningKernel) -> impl Iterator<
         confirmed,
         rejected,
         pinned,
-    } = boot::kernels(&Machine::at(host.host_path("/"))).unwrap_or_else(|e| {
+    } = updates_boot::kernels(&Machine::at(host.host_path("/"))).unwrap_or_else(|e| {
         tracing::warn!("{}", e.chain());
         Kernels::default()
     });
@@ -317,7 +317,7 @@ mod tests {
         write("/boot/grub2/grub.cfg", "set default=6.1.0-9-amd64\nblscfg");
         assert_eq!(kernel_status(&host, &kernel), KernelStatus::Current);
         assert_eq!(
-            boot::kept_kernels(&Machine::at(root.path())).unwrap(),
+            updates_boot::kept_kernels(&Machine::at(root.path())).unwrap(),
             ["6.1.0-9-amd64"]
         );
         assert!(unused_kernel(&host, &kernel).is_some());

@@ -9,8 +9,8 @@ use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use engine::{CommandOutput, Context as _, Result};
 use serde::{Deserialize, Serialize};
+use system::{CommandOutput, Context as _, Result};
 
 use crate::dnf::{SKIP_UNREACHABLE, binary_name, run_query};
 use crate::manager::is_image_based;

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use engine::Result;
 use jiff::Timestamp;
-use updates::api::{BlockCause, SecurityFix};
-use updates::{FoundUpdate, PackageName, ServiceName};
+use system::Result;
+use updates_api::api::{BlockCause, SecurityFix};
+use updates_api::{FoundUpdate, PackageName, ServiceName};
 
 use super::REBOOT_REQUIRED;
 use super::kernel::{RunningKernel, unused_kernel};
@@ -80,7 +80,7 @@ impl InstalledPackages<'_> {
             let message = format!(
                 "the update is installed, but the old version is still running. Reboot the host, \
                  or restart {} and check for updates again",
-                cluster::shorten_list(&services, MAX_LISTED_SERVICES, ", ")
+                config::shorten_list(&services, MAX_LISTED_SERVICES, ", ")
             );
             waiting(build, message)
         }));
@@ -107,7 +107,7 @@ impl InstalledPackages<'_> {
             None => format!("kernel={}", release.replace('_', ".")).parse()?,
         };
 
-        let kernels = boot::kernels(&engine::Machine::at(self.host.host_path("/")));
+        let kernels = updates_boot::kernels(&system::Machine::at(self.host.host_path("/")));
         let kernels = kernels.unwrap_or_default();
         let remedy = if kernels.rejected.as_deref() == Some(release) {
             "The new kernel did not pass its trial boot or was rolled back, so smartup does not \

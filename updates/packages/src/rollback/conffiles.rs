@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::{Context as _, FileSystem, Result};
-use updates::PackageName;
+use system::{Context as _, FileSystem, Result};
+use updates_api::PackageName;
 
 use crate::HostAccess;
 use crate::apt::query;

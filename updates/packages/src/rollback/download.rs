@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use engine::{Context as _, Error, FileSystem, Result};
-use updates::PackageName;
+use system::{Context as _, Error, FileSystem, Result};
+use updates_api::PackageName;
 
 use crate::download_space::check_cache_space;
 use crate::output::check_output;

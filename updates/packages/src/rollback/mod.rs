@@ -16,9 +16,9 @@ mod with_rpm;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Machine, Result};
-use updates::api::{RecordState, RollbackForecast, RollbackRecord, RollbackTrigger};
-use updates::{PackageName, TransactionId};
+use system::{Context as _, Error, Machine, Result};
+use updates_api::api::{RecordState, RollbackForecast, RollbackRecord, RollbackTrigger};
+use updates_api::{PackageName, TransactionId};
 
 use self::record::{Record, Records};
 use self::rules::{is_part_of_kernel, migrates_data, previous_builds};
@@ -339,7 +339,7 @@ fn kernels_in_use(
     host: &HostAccess,
     packages: &BTreeSet<PackageName>,
 ) -> Result<BTreeSet<PackageName>> {
-    let mut releases = boot::kept_kernels(&Machine::at(host.host_path("/")))?;
+    let mut releases = updates_boot::kept_kernels(&Machine::at(host.host_path("/")))?;
     releases.push(RunningKernel::detect()?.release);
 
     let in_use = |p: &&PackageName| releases.iter().any(|release| is_part_of_kernel(p, release));
@@ -354,7 +354,7 @@ async fn leave_kernel(host: &HostAccess, plan: &Plan, previous: &str) -> Result<
         .iter()
         .find(|p| is_part_of_kernel(p, &running));
     if let Some(kernel) = kernel.filter(|_| running != previous) {
-        boot::revert(&Machine::at(host.host_path("/")), previous).await?;
+        updates_boot::revert(&Machine::at(host.host_path("/")), previous).await?;
         request_reboot(host, kernel.name())?;
     }
     Ok(())
@@ -412,7 +412,7 @@ async fn apply(
     )))
 }
 
-fn boot_id(host: &HostAccess) -> Result<updates::BootId> {
+fn boot_id(host: &HostAccess) -> Result<updates_api::BootId> {
     let path = host.host_path("/proc/sys/kernel/random/boot_id");
     let text = std::fs::read_to_string(path).context("cannot read the boot ID")?;
     text.trim().parse().context("cannot parse the boot ID")

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use engine::{Context as _, Error, FileSystem, Result};
 use serde::{Deserialize, Serialize};
-use updates::api::{RecordState, RollbackRecord, RollbackTrigger};
-use updates::{BootId, PackageName, TransactionId};
+use system::{Context as _, Error, FileSystem, Result};
+use updates_api::api::{RecordState, RollbackRecord, RollbackTrigger};
+use updates_api::{BootId, PackageName, TransactionId};
 
 use super::conffiles::Owners;
 use super::rules::{manual_only, outgoing_builds, previous_builds, reverse};

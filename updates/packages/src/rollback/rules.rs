@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use updates::{PackageName, UpdateImpact, matches_wildcard};
+use updates_api::{PackageName, UpdateImpact, matches_wildcard};
 
 use crate::{PackageChange, PackageTransaction};
 

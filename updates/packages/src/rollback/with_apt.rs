@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::{Error, Result};
-use updates::PackageName;
+use system::{Error, Result};
+use updates_api::PackageName;
 
 use super::conffiles;
 use super::record::Record;

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use engine::{CommandOutput, Error, Result};
-use updates::PackageName;
+use system::{CommandOutput, Error, Result};
+use updates_api::PackageName;
 
 use super::rules::outgoing_builds;
 use crate::output::{check_output, check_scriptlets, command_error};

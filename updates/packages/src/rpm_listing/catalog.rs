@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::Result;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
-use updates::PackageName;
-use updates::api::BlockCause;
+use system::Result;
+use updates_api::PackageName;
+use updates_api::api::BlockCause;
 
 use super::capability::{Dependency, name_of, satisfies};
 use crate::output::unexpected_output;

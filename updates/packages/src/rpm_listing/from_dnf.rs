@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::Result;
-use updates::PackageName;
-use updates::api::BlockCause;
+use system::Result;
+use updates_api::PackageName;
+use updates_api::api::BlockCause;
 
 use super::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
 use crate::dnf::automatic::AutomaticPolicy;
@@ -78,7 +78,7 @@ async fn add_blocks(
         let mut locked = dnf5_locks
             .lines()
             .filter_map(|line| line.strip_prefix("Package name: "));
-        let is_locked = (is_hidden && locked.any(|lock| updates::matches_wildcard(lock, name)))
+        let is_locked = (is_hidden && locked.any(|lock| updates_api::matches_wildcard(lock, name)))
             || (manager == PackageManager::Dnf4 && dnf4_locks.refuse(build));
 
         let block = if is_locked {

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::Result;
-use updates::PackageName;
-use updates::api::BlockCause;
+use system::Result;
+use updates_api::PackageName;
+use updates_api::api::BlockCause;
 
 use super::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
 use crate::output::check_output;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use updates::PackageName;
+use updates_api::PackageName;
 
 use super::capability::{Dependency, name_of};
 use super::catalog::{Builds, Catalog, Metadata};

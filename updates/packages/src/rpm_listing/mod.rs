@@ -12,9 +12,9 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::Result;
-use updates::api::{PackageSelection, SecurityFix};
-use updates::{BannedPackages, PackageName};
+use system::Result;
+use updates_api::api::{PackageSelection, SecurityFix};
+use updates_api::{BannedPackages, PackageName};
 
 use self::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
 use self::graph::Graph;

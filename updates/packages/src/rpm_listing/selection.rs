@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use updates::api::{BlockCause, SecurityFix};
-use updates::{NamePattern, PackageName, UpdateImpact};
+use updates_api::api::{BlockCause, SecurityFix};
+use updates_api::{NamePattern, PackageName, UpdateImpact};
 
 use super::catalog::{Block, Catalog, Metadata};
 use super::graph::{Graph, Need};

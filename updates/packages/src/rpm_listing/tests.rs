@@ -1,6 +1,6 @@
 //! Tests the selection with dependency patterns of RHEL and SUSE. The lab tests use the real tools.
 
-use updates::api::BlockCause;
+use updates_api::api::BlockCause;
 
 use super::catalog::{Catalog, Metadata};
 use super::selection::{newest_allowed, select_updates};
@@ -175,7 +175,7 @@ fn a_fix_outlives_its_advisory_until_it_is_installed() {
     ]);
     let known = ["fixed", "lacking", "withdrawn"].map(|name| {
         let build = package_name(name, "2-1", "noarch").unwrap();
-        (build, updates::api::SecurityFix::default())
+        (build, updates_api::api::SecurityFix::default())
     });
 
     super::restore_fixes(&mut catalog, &known);

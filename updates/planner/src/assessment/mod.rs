@@ -1,10 +1,10 @@
 //! Derives the [`PatchStatus`] of each node and fix from the planner's own permissions and steps.
 
 use jiff::Timestamp;
-use updates::api::{
+use updates_api::api::{
     AvailableUpdate, BlockCause, NodeUpdateStatus, Phase, Reason, UpdateListing, UpdateManagerSpec,
 };
-use updates::{FixReport, MissingFix, PackageName, PatchStatus};
+use updates_api::{FixReport, MissingFix, PackageName, PatchStatus};
 
 use super::canary::results::with_failures;
 use super::eligibility::wants_reboot;

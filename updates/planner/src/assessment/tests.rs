@@ -1,8 +1,8 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, from_value, json};
-use updates::NodeCordon;
-use updates::forecast::SimulatedNode;
+use updates_api::NodeCordon;
+use updates_api::forecast::SimulatedNode;
 
 use super::super::simulation::current_fixes;
 use super::*;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use updates::api::{Phase, Reason, Version};
-use updates::{NodePolicy, UpdateStage};
+use updates_api::api::{Phase, Reason, Version};
+use updates_api::{NodePolicy, UpdateStage};
 
 use super::versions;
 use crate::context::PlanContext;

@@ -1,7 +1,7 @@
 //! Finds the pending reboots that must not happen, or that other nodes must not wait for.
 
-use updates::BannedPackages;
-use updates::api::{CanaryStatus, DeferredReboot, RecordState, StoppedUpdate, Version};
+use updates_api::BannedPackages;
+use updates_api::api::{CanaryStatus, DeferredReboot, RecordState, StoppedUpdate, Version};
 
 use super::versions;
 use crate::input::NodeInput;

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates::WaitReason;
-use updates::api::{
+use updates_api::WaitReason;
+use updates_api::api::{
     CanaryStatus, DeferredReboot, Phase, Reason, Reboots, RollbackRecord, RollbackTrigger,
     StoppedUpdate, Tristate, UpdateFailure, UpdateTransaction, Version,
 };

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use updates::api::{UpdateTransaction, Version};
-use updates::{BannedPackages, K3sUpdate, PackageName, UpdateImpact};
+use updates_api::api::{UpdateTransaction, Version};
+use updates_api::{BannedPackages, K3sUpdate, PackageName, UpdateImpact};
 
 use crate::input::NodeInput;
 

@@ -1,8 +1,8 @@
 //! The effect of `smartup updates run --package` and `--cve` on one node.
 
 use jiff::Timestamp;
-use updates::PackageName;
-use updates::api::{AvailableUpdate, FixLookup};
+use updates_api::PackageName;
+use updates_api::api::{AvailableUpdate, FixLookup};
 
 use crate::input::NodeInput;
 

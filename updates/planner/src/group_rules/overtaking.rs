@@ -4,8 +4,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use updates::PackageName;
-use updates::api::GroupUpdates;
+use updates_api::PackageName;
+use updates_api::api::GroupUpdates;
 
 /// Name and architecture of a package.
 type Package<'a> = (&'a str, Option<&'a str>);

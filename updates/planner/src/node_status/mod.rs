@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use sha2::{Digest as _, Sha256};
-use updates::api::{
+use updates_api::api::{
     AGENTS_REPORTING, Installer, ItemsStatus, K3sRequest, NodeStatus, NodeSummary, NodeUpdate,
     NodeUpdateSpec, NodeUpdateStatus, Reason, SPEC_VALID, State, UpdateManagerSpec, make_condition,
 };
-use updates::names::{POLICY_LABEL, SUSPEND_LABEL};
-use updates::suspension::label_end;
-use updates::{
+use updates_api::names::{POLICY_LABEL, SUSPEND_LABEL};
+use updates_api::suspension::label_end;
+use updates_api::{
     AGENT_REPORT_TIMEOUT, NodePolicy, PatchStatus, StageRequest, UpdateStage, assign_stages,
 };
 
@@ -70,7 +70,7 @@ impl<'a> StatusInput<'a> {
 
 /// Returns the desired `NodeUpdate` spec of each node, keyed by node name.
 ///
-/// `check_requested` is the value of [`updates::names::CHECK_ANNOTATION`] on the `UpdateManager`. If
+/// `check_requested` is the value of [`updates_api::names::CHECK_ANNOTATION`] on the `UpdateManager`. If
 /// `spec` is `None` (missing or invalid), no new check for updates is triggered. `k3s` maps node
 /// names to the next k3s release. If `k3s` is `None`, each node keeps the current k3s request.
 pub fn desired_specs<'a>(
@@ -340,7 +340,7 @@ pub fn manager_conditions(
         let message = "the update agents on all nodes are reporting";
         ("AllAgentsReporting", message.to_owned())
     } else {
-        let names = cluster::shorten_list(&silent, MAX_LISTED_NODES, ", ");
+        let names = config::shorten_list(&silent, MAX_LISTED_NODES, ", ");
         (
             "AgentsNotReporting",
             format!("no recent report from the update agent on {names}"),

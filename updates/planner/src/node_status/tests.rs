@@ -1,8 +1,8 @@
 use jiff::SignedDuration;
 use serde_json::json;
-use updates::NodeCordon;
-use updates::api::RolloutStatuses;
-use updates::forecast::SimulatedNode;
+use updates_api::NodeCordon;
+use updates_api::api::RolloutStatuses;
+use updates_api::forecast::SimulatedNode;
 
 use super::*;
 use crate::{

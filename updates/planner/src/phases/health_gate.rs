@@ -1,9 +1,9 @@
 //! The steps of an update that record the baseline and compare the node with the baseline.
 
 use jiff::SignedDuration;
-use updates::NodeCordon;
-use updates::api::{Outcome, Phase, Reason, RollbackOutcome, UpdateTransaction};
-use updates::health::Verdict;
+use updates_api::NodeCordon;
+use updates_api::api::{Outcome, Phase, Reason, RollbackOutcome, UpdateTransaction};
+use updates_api::health::Verdict;
 
 use super::{ActiveUpdate, HISTORY_TIMEOUT, recovery, settle_time, truncate_message, wait_until};
 use crate::input::{AlertState, JobState};

@@ -4,12 +4,12 @@
 //! a drain: `RollingBack` if the outcome is `Pending`, and `Rebooting` if it is `Restored`.
 
 use jiff::{SignedDuration, Timestamp};
-use updates::api::{
+use updates_api::api::{
     Outcome, Phase, Reason, Reboots, RecordState, Rollback, RollbackOutcome, RollbackRecord,
     RollbackTrigger, Rollbacks, TrialState, UpdateTransaction, Version,
 };
-use updates::health::Verdict;
-use updates::{NodeCordon, PackageName, UpdateImpact, UpdateItem};
+use updates_api::health::Verdict;
+use updates_api::{NodeCordon, PackageName, UpdateImpact, UpdateItem};
 
 use super::{ActiveUpdate, truncate_message};
 use crate::plan::{BanCause, CrashAttribution, NextStep};

@@ -5,8 +5,8 @@ mod graph;
 
 use std::collections::HashMap;
 
-use updates::api::AvailableUpdate;
-use updates::{PackageName, WindowGate};
+use updates_api::api::AvailableUpdate;
+use updates_api::{PackageName, WindowGate};
 
 use self::graph::Graph;
 use super::filter::{NodeScope, UpdateFilter};

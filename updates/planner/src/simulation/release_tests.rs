@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use updates::api::{NodeUpdateStatus, Reason, SecurityFix};
-use updates::{FoundUpdate, PatchStatus, SeenUpdates};
+use updates_api::api::{NodeUpdateStatus, Reason, SecurityFix};
+use updates_api::{FoundUpdate, PatchStatus, SeenUpdates};
 
 use super::*;
 use crate::assess_nodes;

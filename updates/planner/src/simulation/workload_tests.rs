@@ -6,7 +6,7 @@ mod apps;
 use std::collections::BTreeSet;
 
 use serde_json::json;
-use updates::health::{Comparison, NodeState, Probe, ProbeResult, Scope, Snapshot};
+use updates_api::health::{Comparison, NodeState, Probe, ProbeResult, Scope, Snapshot};
 
 use self::apps::{App, Behavior, Kind};
 use super::*;

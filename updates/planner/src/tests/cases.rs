@@ -12,10 +12,10 @@ use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
-use updates::api::{NodeUpdate, RolloutStatuses, UpdateManagerSpec};
-use updates::health::{Baseline, Verdict};
-use updates::upgrade_plan::{DuePlan, PlanRun};
-use updates::{CrashHold, DrainObservation, NodeCordon, NodeRequest, PodBlocker, SlotLease};
+use updates_api::api::{NodeUpdate, RolloutStatuses, UpdateManagerSpec};
+use updates_api::health::{Baseline, Verdict};
+use updates_api::upgrade_plan::{DuePlan, PlanRun};
+use updates_api::{CrashHold, DrainObservation, NodeCordon, NodeRequest, PodBlocker, SlotLease};
 
 use super::fleet::describe_action;
 use crate::simulation::finish_download;
@@ -208,7 +208,7 @@ fn with_plan<T>(
 }
 
 /// Returns the backoff with which the planner ends the update or the download of `host`.
-fn resulting_backoff(host: Host) -> Option<updates::api::UpdateBackoff> {
+fn resulting_backoff(host: Host) -> Option<updates_api::api::UpdateBackoff> {
     let spec = UpdateManagerSpec::default();
     with_plan(
         &AlertState::Quiet,
@@ -629,7 +629,7 @@ fn security_updates_have_a_shorter_delay() {
         ];
         let listing = json!({ "checkedAt": "2026-11-21T11:00:00Z", "available": available });
         let mut slow = host("h1", &json!({ "packages": listing }));
-        slow.update.spec.stage = updates::UpdateStage::Slow;
+        slow.update.spec.stage = updates_api::UpdateStage::Slow;
         decided(&spec, &[slow])
     };
     let specs = [

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use updates::api::{
+use updates_api::api::{
     AgentProgress, Approval, AvailableUpdate, DownloadProgress, DownloadRequest, DrainSettings,
     MAX_HISTORY_LEN, NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots,
     RolloutStatuses, Tristate, UpdateListing, UpdateManagerSpec, UpdateRun, UpdateTransaction,
 };
-use updates::health::{Baseline, Verdict};
-use updates::upgrade_plan::{DuePlan, PlanRun};
-use updates::{
+use updates_api::health::{Baseline, Verdict};
+use updates_api::upgrade_plan::{DuePlan, PlanRun};
+use updates_api::{
     DrainObservation, IntOrPercent, MaintenanceWindow, NodeCordon, NodeRequest, PackageName,
     PodBlocker, PublicationDates, SlotLease, TransactionId, WaitReason, WindowGate, window_gate,
 };
@@ -178,7 +178,7 @@ fn package_name(package: &str, version: u32) -> PackageName {
     format!("{package}-{version}-1.noarch").parse().unwrap()
 }
 
-fn boot_id(host: &Host) -> updates::BootId {
+fn boot_id(host: &Host) -> updates_api::BootId {
     let uid = u64::from_str_radix(&host.uid, 16).unwrap();
     format!("{:08x}-0000-0000-0000-{:012x}", uid, host.boot)
         .parse()
@@ -483,7 +483,7 @@ impl Fleet {
             10 => self.spec.suspend = self.dice.one_in(2),
             11 => self.spec.abort_on_suspend = self.dice.one_in(2),
             12 => {
-                let label = updates::names::SUSPEND_LABEL.to_owned();
+                let label = updates_api::names::SUSPEND_LABEL.to_owned();
                 let labels = &mut self.hosts.get_mut(&name).unwrap().labels;
                 if labels.remove(&label).is_none() {
                     labels.insert(label, String::new());
@@ -495,7 +495,7 @@ impl Fleet {
                     .get_mut(&name)
                     .unwrap()
                     .labels
-                    .insert(updates::names::POLICY_LABEL.into(), policy.into());
+                    .insert(updates_api::names::POLICY_LABEL.into(), policy.into());
             }
             14 => {
                 // A user adds or removes a ban manually.
@@ -631,7 +631,7 @@ impl Fleet {
             ..UpdateManagerSpec::default()
         };
         for host in self.hosts.values_mut() {
-            host.labels.remove(updates::names::SUSPEND_LABEL);
+            host.labels.remove(updates_api::names::SUSPEND_LABEL);
             host.ready = true;
             host.always_needs_reboot = false;
             host.reboot_blocked = false;
@@ -1488,7 +1488,7 @@ impl Fleet {
                 self.debug_dump()
             );
             for group in &self.standings.groups {
-                let (tier, soak) = match group.name.as_ref().map(updates::GroupName::as_str) {
+                let (tier, soak) = match group.name.as_ref().map(updates_api::GroupName::as_str) {
                     Some("dev") => ("dev", 12),
                     Some("lab") => ("lab", 2),
                     Some(tier) => (tier, 0),
@@ -1529,7 +1529,7 @@ impl Fleet {
         );
         assert!(
             !self.spec.suspend
-                && !host.labels.contains_key(updates::names::SUSPEND_LABEL)
+                && !host.labels.contains_key(updates_api::names::SUSPEND_LABEL)
                 && host.ready
         );
         assert!(self.spec.blocking_alerts.is_none() || self.alerts == AlertState::Quiet);
@@ -1549,9 +1549,9 @@ impl Fleet {
         );
         let delay = 24
             * match update.spec.stage {
-                updates::UpdateStage::Fast => 0,
-                updates::UpdateStage::Slow => 14,
-                updates::UpdateStage::Stable => 42,
+                updates_api::UpdateStage::Fast => 0,
+                updates_api::UpdateStage::Slow => 14,
+                updates_api::UpdateStage::Stable => 42,
             };
         let listed = &update
             .status

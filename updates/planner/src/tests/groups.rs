@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
-use updates::NodeCordon;
-use updates::api::{ClusterReport, RolloutStatuses, UpdateManagerSpec, UpdateManagerStatus};
-use updates::forecast::SimulatedNode;
+use updates_api::NodeCordon;
+use updates_api::api::{ClusterReport, RolloutStatuses, UpdateManagerSpec, UpdateManagerStatus};
+use updates_api::forecast::SimulatedNode;
 
 use crate::simulation::simulate_updates;
 use crate::{AlertState, EtcdState, NextStep, NodeInput, OperationState, PlanInput, plan_updates};

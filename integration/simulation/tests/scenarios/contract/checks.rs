@@ -9,11 +9,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use cluster::{JoinToken, Role};
-use engine::{ActiveState, Context, Result};
+use config::{JoinToken, Role};
 use k3s::{EtcdClient, K3sFlags, K3sHost, MemberId, MemberRemoval, MemberState, paths};
 use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, GroupVersionKind, PostParams};
 use serde_json::json;
+use system::{ActiveState, Context, Result};
 
 const UNIT: &str = "contract.service";
 const UNIT_FILE: &str = "/etc/systemd/system/contract.service";

@@ -2,7 +2,7 @@
 
 mod checks;
 
-use simulation::{S2, World};
+use integration_simulation::{S2, World};
 
 #[test]
 fn a_simulated_server_meets_the_contract() {

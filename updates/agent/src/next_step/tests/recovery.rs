@@ -1,7 +1,7 @@
 //! Tests of trial boots, rollbacks and the orders for the host guard.
 
-use updates::api::{HostLimits, NodeUpdate, NodeUpdateSpec, Rollback, Rollbacks};
-use updates::{NodePolicy, UpdateStage};
+use updates_api::api::{HostLimits, NodeUpdate, NodeUpdateSpec, Rollback, Rollbacks};
+use updates_api::{NodePolicy, UpdateStage};
 
 use super::*;
 use crate::recovery::guard_link::{Contact, GuardOrders};

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use planner::AlertState;
 use serde::Deserialize;
-use updates::CaBundle;
-use updates::api::BlockingAlerts;
+use updates_api::CaBundle;
+use updates_api::api::BlockingAlerts;
+use updates_planner::AlertState;
 
 use crate::controller::http_client::{error_causes, http_client};
 

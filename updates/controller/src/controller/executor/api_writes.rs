@@ -1,17 +1,17 @@
 //! The API writes for one step of a node's update. Each write is conditional on the state that the
 //! planner saw. If the state has changed, nothing is written and the planner decides again.
 
-use engine::{Error, Result};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
-use maintenance::slot_leases;
-use planner::spec_patch;
 use serde_json::json;
-use updates::UpdateSlot;
-use updates::api::{NodeUpdate, NodeUpdateSpec};
-use updates::names;
+use system::{Error, Result};
+use updates_api::UpdateSlot;
+use updates_api::api::{NodeUpdate, NodeUpdateSpec};
+use updates_api::names;
+use updates_health::slot_leases;
+use updates_planner::spec_patch;
 
 use super::metadata_changes::MetadataChanges;
 
@@ -187,10 +187,10 @@ pub(super) async fn patch_node_metadata(
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
     use serde_json::Value;
-    use updates::api::NodeMetadata;
-    use updates::{NodePolicy, UpdateStage};
+    use updates_api::api::NodeMetadata;
+    use updates_api::{NodePolicy, UpdateStage};
 
     use super::*;
 

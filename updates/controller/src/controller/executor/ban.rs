@@ -1,15 +1,15 @@
 //! Records the consequences of crashes in the `UpdateManager`. Bans are added to the spec like a
 //! user's edit, and holds are written to the status. Expired bans are removed.
 
-use engine::{Context as _, Error, Result};
 use jiff::{SignedDuration, Timestamp};
 use kube::Client;
 use kube::api::{Api, ApiResource, DynamicObject, Patch, PatchParams};
-use planner::{CrashAttribution, bans_patch, unban_patch};
 use serde_json::json;
-use updates::UpdateItem;
-use updates::api::{CrashBans, UpdateManager};
-use updates::names::{CONTROLLER_MANAGER, INSTANCE, NAMESPACE};
+use system::{Context as _, Error, Result};
+use updates_api::UpdateItem;
+use updates_api::api::{CrashBans, UpdateManager};
+use updates_api::names::{CONTROLLER_MANAGER, INSTANCE, NAMESPACE};
+use updates_planner::{CrashAttribution, bans_patch, unban_patch};
 
 /// The maximum number of attempts to write crash bans to the `UpdateManager` if the write conflicts
 /// with concurrent writes.
@@ -109,7 +109,7 @@ pub(super) async fn remove_expired_bans(
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
 
     use super::*;
 
@@ -120,7 +120,7 @@ mod tests {
             .map(|i| i.parse::<UpdateItem>().unwrap())
             .to_vec();
         CrashAttribution {
-            cause: planner::BanCause::Crash,
+            cause: updates_planner::BanCause::Crash,
             bans,
             holds: Vec::new(),
             node: "h1".into(),
@@ -170,7 +170,7 @@ mod tests {
             (&banned, &json!(true))
         );
         assert_eq!(manager["spec"]["bannedPatches"], json!(["123-4-r5"]));
-        let note = manager["metadata"]["annotations"][updates::names::BANS_ANNOTATION]
+        let note = manager["metadata"]["annotations"][updates_api::names::BANS_ANNOTATION]
             .as_str()
             .unwrap();
         let words = [

@@ -9,8 +9,8 @@ use futures::StreamExt as _;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Endpoints;
 use kube::api::Api;
-use maintenance::ClusterClients;
-use planner::{EtcdState, EtcdVoter};
+use updates_health::ClusterClients;
+use updates_planner::{EtcdState, EtcdVoter};
 
 use super::super::observed::NodeView;
 
@@ -135,7 +135,7 @@ async fn is_ready(clients: &ClusterClients, address: &str, port: u16) -> Result<
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

@@ -1,11 +1,11 @@
 //! Builds the Events that report the progress of a node's update.
 
 use jiff::{SignedDuration, Timestamp};
-use planner::{BanCause, CrashAttribution, JobState};
-use updates::api::{
+use updates_api::api::{
     NodeUpdateSpec, Notice, Phase, Reason, RollbackOutcome, StoppedUpdate, UpdateFailure,
     UpdateTransaction,
 };
+use updates_planner::{BanCause, CrashAttribution, JobState};
 
 /// An event in the update of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,7 +56,7 @@ fn update_event(
 }
 
 fn count_of(count: usize, noun: &str) -> Option<String> {
-    (count > 0).then(|| cluster::pluralize(count, noun))
+    (count > 0).then(|| config::pluralize(count, noun))
 }
 
 /// Describes the contents of a transaction for an Event message.
@@ -216,7 +216,7 @@ pub(super) fn download_failed(
         reason: "UpdateDeferred",
         note: format!(
             "update deferred ({}): {}: {}",
-            cluster::pluralize(request.packages.len(), "package"),
+            config::pluralize(request.packages.len(), "package"),
             failure.reason,
             failure.message
         ),

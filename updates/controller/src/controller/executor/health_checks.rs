@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use kube::Client;
-use maintenance::health::HealthGate;
-use updates::api::{UpdateManagerSpec, UpdateTransaction};
-use updates::health::{Baseline, Scope, Verdict};
+use updates_api::api::{UpdateManagerSpec, UpdateTransaction};
+use updates_api::health::{Baseline, Scope, Verdict};
+use updates_health::health::HealthGate;
 
 /// The time for which the planner may use a result.
 const RESULT_TTL: Duration = Duration::from_secs(20);
@@ -112,8 +112,8 @@ async fn observe_node(
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
     use jiff::Timestamp;
+    use k3s_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

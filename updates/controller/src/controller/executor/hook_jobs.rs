@@ -6,9 +6,9 @@ use k8s_openapi::api::core::v1::{Container, EnvVar};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{Api, ObjectMeta, PostParams};
 use kube::{Client, ResourceExt as _};
-use planner::{JobObservation, JobState};
-use updates::api::{Phase, UpdateTransaction};
-use updates::{CronJobName, TransactionId, names};
+use updates_api::api::{Phase, UpdateTransaction};
+use updates_api::{CronJobName, TransactionId, names};
+use updates_planner::{JobObservation, JobState};
 
 /// The environment variable that passes the node name to the containers of a hook Job.
 const NODE_NAME: &str = "NODE_NAME";

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::Node;
 use kube::Client;
 use kube::api::{Api, ObjectMeta};
-use updates::api::{MetadataKind, NodeMetadata, OverwrittenMetadata};
+use updates_api::api::{MetadataKind, NodeMetadata, OverwrittenMetadata};
 
 /// The labels and annotations to change on a node. A value of `None` removes the key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -23,24 +23,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use engine::{Error, Result};
 use futures::{FutureExt as _, StreamExt as _};
 use jiff::{SignedDuration, Timestamp};
 use k3s::{DrainSession, OperationWatch};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use maintenance::{ClusterClients, drain_check};
-use planner::{
-    AlertState, CrashAttribution, EtcdState, JobObservation, NextStep, OperationState, PlanAction,
-    PlanInput, UpdatePlan, assess_nodes, node_status, plan_updates,
-};
-use updates::api::{
+use system::{Error, Result};
+use updates_api::api::{
     DownloadRequest, DrainSettings, NodeUpdateSpec, Phase, Reason, RolloutStatuses, UpdateBackoff,
     UpdateFailure, UpdateManagerSpec, UpdateTransaction,
 };
-use updates::names::UPDATE_CORDON_REASON;
-use updates::upgrade_plan::{DuePlan, ObservedPlan, PlanRelease, PlanRun, due_plan, node_label};
-use updates::{DrainObservation, NodeRequest, TransactionId, UpdateItem, UpdateSlot, names};
+use updates_api::names::UPDATE_CORDON_REASON;
+use updates_api::upgrade_plan::{
+    DuePlan, ObservedPlan, PlanRelease, PlanRun, due_plan, node_label,
+};
+use updates_api::{DrainObservation, NodeRequest, TransactionId, UpdateItem, UpdateSlot, names};
+use updates_health::{ClusterClients, drain_check};
+use updates_planner::{
+    AlertState, CrashAttribution, EtcdState, JobObservation, NextStep, OperationState, PlanAction,
+    PlanInput, UpdatePlan, assess_nodes, node_status, plan_updates,
+};
 
 use self::api_writes::WriteResult;
 pub(super) use self::etcd::etcd_state;
@@ -285,9 +287,9 @@ fn input_nodes<'c>(
     executor: &'c Executor,
     plans: &'c BTreeMap<&str, DuePlan>,
     now: Timestamp,
-) -> Vec<planner::NodeInput<'c>> {
+) -> Vec<updates_planner::NodeInput<'c>> {
     let instant = Instant::now();
-    let node = |(name, node): (&'c String, &'c Arc<NodeView>)| planner::NodeInput {
+    let node = |(name, node): (&'c String, &'c Arc<NodeView>)| updates_planner::NodeInput {
         node: node_status::StatusInput {
             name,
             labels: &node.labels,
@@ -555,7 +557,7 @@ impl Executor {
 
         let taints = decided.taints.iter().filter_map(|(name, pending)| {
             let node = cluster.nodes.get(name)?;
-            Some(maintenance::set_pending_taint(client, name, &node.uid, *pending).left_future())
+            Some(updates_health::set_pending_taint(client, name, &node.uid, *pending).left_future())
         });
         let conditions = decided.conditions.iter().filter_map(|(name, desired)| {
             let node = cluster.nodes.get(name)?;

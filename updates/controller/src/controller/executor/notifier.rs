@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::Client;
 use tokio::task::JoinSet;
-use updates::api::{NOTIFICATIONS_DELIVERED, NotificationTest};
+use updates_api::api::{NOTIFICATIONS_DELIVERED, NotificationTest};
 
 use super::super::observed::ManagerView;
 use super::events::UpdateEvent;

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::json::lenient;
-use engine::RetryPolicy;
+use config::json::lenient;
 use http::{HeaderName, HeaderValue};
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
@@ -11,8 +10,9 @@ use kube::api::Api;
 use reqwest::Url;
 use serde::Deserialize;
 use serde_json::json;
-use updates::api::{Notice, NotifySettings, UpdateManagerSpec};
-use updates::{CaBundle, NotifyValues, WebUrl, names};
+use system::RetryPolicy;
+use updates_api::api::{Notice, NotifySettings, UpdateManagerSpec};
+use updates_api::{CaBundle, NotifyValues, WebUrl, names};
 
 use super::notify_url::parse_service_url;
 use crate::controller::http_client::http_client;
@@ -302,7 +302,7 @@ impl Webhook {
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
 
     use super::*;
     use crate::controller::http_client::tests::{install_provider, serve_responses};

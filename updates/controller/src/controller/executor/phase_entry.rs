@@ -1,14 +1,14 @@
 //! The observations that the controller adds to a transaction at the start of a phase.
 
-use engine::Result;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use kube::api::{Api, PostParams};
-use maintenance::health::{container_security_context, pod_security_context};
 use serde_json::json;
-use updates::api::{Phase, UpdateTransaction};
-use updates::names;
+use system::Result;
+use updates_api::api::{Phase, UpdateTransaction};
+use updates_api::names;
+use updates_health::health::{container_security_context, pod_security_context};
 
 /// The age from which a baseline can lack the workloads that a drain evicts, for example after the
 /// installation of a kernel.
@@ -33,7 +33,7 @@ pub(super) async fn observe(
         && let Some(baseline) = &mut transaction.baseline
         && now.duration_since(baseline.at.0) > MAX_BASELINE_AGE
     {
-        let workloads = maintenance::health::workloads(client, node, None).await;
+        let workloads = updates_health::health::workloads(client, node, None).await;
         let message = format!("cannot query the workloads on {node}");
         baseline.add_workloads(&workloads.map_err(|e| k3s::api_failure(&message, &e))?);
     }
@@ -70,8 +70,8 @@ async fn admits_pods(client: &Client) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
-    use updates::health::Baseline;
+    use k3s_fake_api::FakeApi;
+    use updates_api::health::Baseline;
 
     use super::*;
 

@@ -4,9 +4,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
 use kube::Client;
 use kube::api::Api;
-use planner::{JobObservation, JobState};
-use updates::api::{Phase, UpdateTransaction};
-use updates::upgrade_plan::{ObservedPlan, PlanRun, PlanStage, plan_job};
+use updates_api::api::{Phase, UpdateTransaction};
+use updates_api::upgrade_plan::{ObservedPlan, PlanRun, PlanStage, plan_job};
+use updates_planner::{JobObservation, JobState};
 
 use super::hook_jobs::{ensure_job, job_state};
 
@@ -71,7 +71,7 @@ fn job_name(
 
 #[cfg(test)]
 mod tests {
-    use fake_api::FakeApi;
+    use k3s_fake_api::FakeApi;
     use serde_json::json;
 
     use super::*;

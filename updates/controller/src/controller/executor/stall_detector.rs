@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use jiff::{SignedDuration, Timestamp};
-use updates::api::AgentProgress;
+use updates_api::api::AgentProgress;
 
 use super::super::observed::ObservedCluster;
 
@@ -86,7 +86,7 @@ mod tests {
     use std::time::Duration;
 
     use serde_json::{Value, json};
-    use updates::api::NodeUpdate;
+    use updates_api::api::NodeUpdate;
 
     use super::super::super::observed::{NodeView, PartialNode};
     use super::*;

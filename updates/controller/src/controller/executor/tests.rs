@@ -1,11 +1,11 @@
 use std::cell::Cell;
 
-use fake_api::{FakeApi, status};
-use maintenance::slot_leases::{self, LABEL};
-use planner::{EtcdVoter, JobState};
+use k3s_fake_api::{FakeApi, status};
 use serde_json::{Value, json};
-use updates::api::Notice;
-use updates::{NodeCordon, names};
+use updates_api::api::Notice;
+use updates_api::{NodeCordon, names};
+use updates_health::slot_leases::{self, LABEL};
+use updates_planner::{EtcdVoter, JobState};
 
 use super::super::observed::NodeView;
 use super::*;
@@ -146,7 +146,7 @@ async fn a_rejected_ban_does_not_block_other_nodes() {
         node["spec"]["unschedulable"] = json!(true);
         node["metadata"]["annotations"] = json!({ k3s::CORDON: UPDATE_CORDON_REASON });
     });
-    let is_rejected = |request: &fake_api::ApiRequest| {
+    let is_rejected = |request: &k3s_fake_api::ApiRequest| {
         request.method == "PATCH" && request.path.ends_with("/updatemanagers/default")
     };
     api.on(move |_, request| {
@@ -155,7 +155,7 @@ async fn a_rejected_ban_does_not_block_other_nodes() {
     let mut decisions = decisions([("h2".to_owned(), PlanAction::Uncordon)]);
     let bans = vec!["bash-5-1.noarch".parse().unwrap()];
     decisions.attribution = Some(CrashAttribution {
-        cause: planner::BanCause::Crash,
+        cause: updates_planner::BanCause::Crash,
         bans,
         holds: vec![],
         node: "h1".into(),
@@ -184,7 +184,7 @@ async fn a_crash_attribution_is_written_before_any_other_action() {
     let mut decisions = decisions([("h2".to_owned(), start(0))]);
     let bans = vec!["bash-5-1.noarch".parse().unwrap()];
     decisions.attribution = Some(CrashAttribution {
-        cause: planner::BanCause::Crash,
+        cause: updates_planner::BanCause::Crash,
         bans,
         holds: vec![],
         node: "h1".into(),
@@ -432,7 +432,7 @@ async fn a_failing_webhook_is_in_the_status_until_a_test_succeeds() {
         manager.status = writes.status_write.unwrap().status;
         let mut conditions = manager.status.conditions.iter();
         conditions
-            .find(|c| c.type_ == updates::api::NOTIFICATIONS_DELIVERED)
+            .find(|c| c.type_ == updates_api::api::NOTIFICATIONS_DELIVERED)
             .map(|c| c.reason.clone())
     };
     assert_eq!(

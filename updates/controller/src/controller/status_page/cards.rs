@@ -1,14 +1,14 @@
 //! Builds the overview of the status page, with one health card per cluster component. This module
 //! does no I/O.
 
-use cluster::shorten_list;
+use config::shorten_list;
 use jiff::{SignedDuration, Timestamp};
 use k3s::Quorum;
-use planner::EtcdState;
 use templates::status_page::{HealthCard, Severity};
-use updates::FIX_OVERDUE_AGE;
-use updates::api::{Phase, StoppedUpdate};
-use updates::time_format::{in_utc, time_ago};
+use updates_api::FIX_OVERDUE_AGE;
+use updates_api::api::{Phase, StoppedUpdate};
+use updates_api::time_format::{in_utc, time_ago};
+use updates_planner::EtcdState;
 
 use super::super::observed::ObservedCluster;
 
@@ -205,7 +205,7 @@ fn etcd_card(etcd: &EtcdState) -> CardState {
     let headline = format!(
         "{} of {} healthy",
         quorum.healthy,
-        cluster::pluralize(quorum.voters, "member")
+        config::pluralize(quorum.voters, "member")
     );
 
     let (severity, tolerance) = match quorum.healthy.checked_sub(quorum.needed()) {
@@ -218,7 +218,7 @@ fn etcd_card(etcd: &EtcdState) -> CardState {
             Severity::Ok,
             format!(
                 "etcd can tolerate {}.",
-                cluster::pluralize(spare, "member failure")
+                config::pluralize(spare, "member failure")
             ),
         ),
     };
@@ -289,7 +289,7 @@ fn certificates_card(cluster: &ObservedCluster, now: Timestamp) -> CardState {
 
     let days = expiry.duration_since(now).as_hours() / 24;
     let headline = if expiry > now {
-        format!("Valid for {}", cluster::pluralize(days, "day"))
+        format!("Valid for {}", config::pluralize(days, "day"))
     } else {
         "Expired".into()
     };

@@ -13,17 +13,17 @@ use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use engine::{Context as _, Error, Result};
 use futures::StreamExt as _;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use jiff::Timestamp;
-use maintenance::{ClusterClients, STATUS_PAGE_PORT};
-use planner::EtcdState;
+use system::{Context as _, Error, Result};
 use templates::status_page::{SCRIPT, STYLE, StatusPage};
 use tokio::net::{TcpListener, TcpStream};
+use updates_health::{ClusterClients, STATUS_PAGE_PORT};
+use updates_planner::EtcdState;
 
 use super::executor::etcd_state;
 use super::observed::ObservedCluster;

@@ -4,12 +4,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::shorten_list;
+use config::shorten_list;
 use jiff::Timestamp;
 use templates::status_page::PageTable;
-use updates::PatchStatus;
-use updates::api::{ItemsStatus, NodeStatus, NodeUpdate, State, UpdateListing, UpdateRun};
-use updates::time_format::{duration_text, in_utc};
+use updates_api::PatchStatus;
+use updates_api::api::{ItemsStatus, NodeStatus, NodeUpdate, State, UpdateListing, UpdateRun};
+use updates_api::time_format::{duration_text, in_utc};
 
 use super::super::observed::ObservedCluster;
 
@@ -309,7 +309,7 @@ fn fleet_table(cluster: &ObservedCluster) -> PageTable {
     .with_rows(groups.into_iter().map(|((stage, version, kernel), nodes)| {
         vec![
             stage
-                .map_or("not assigned", updates::UpdateStage::as_str)
+                .map_or("not assigned", updates_api::UpdateStage::as_str)
                 .into(),
             version.clone(),
             kernel.unwrap_or("unknown").into(),

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use planner::EtcdVoter;
 use serde_json::{Value, from_value, json};
 use templates::status_page::Severity;
+use updates_planner::EtcdVoter;
 
 use super::super::observed::{ManagerView, NodeView};
 use super::super::{ControllerMetrics, NodeDecisions, plan_writes};
@@ -189,7 +189,7 @@ fn cards_and_metrics_are_green_only_after_a_clean_check() {
         assert_eq!(page.activity[1].rows.is_empty(), is_clean, "{field}");
 
         let (mut registry, mut text) = (
-            maintenance::health_server::metrics_registry(),
+            updates_health::health_server::metrics_registry(),
             String::new(),
         );
         ControllerMetrics::new(&mut registry).record_patching(&decided);

@@ -4,8 +4,8 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ToSpan as _};
 use templates::status_page::{WindowBar, WindowLane, WindowTimeline};
-use updates::api::UpdateManagerSpec;
-use updates::{
+use updates_api::api::UpdateManagerSpec;
+use updates_api::{
     Blackout, MaintenanceWindow, WindowGate, WindowOpening, describe_blackouts, window_at,
     window_gate,
 };

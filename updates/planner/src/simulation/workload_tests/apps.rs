@@ -1,7 +1,7 @@
 //! A model of workload controllers, the scheduler and the kubelet. Times are in seconds.
 
 use jiff::Timestamp;
-use updates::health::{Placement, PodState, Stability, Workload, WorkloadName, WorkloadSpec};
+use updates_api::health::{Placement, PodState, Stability, Workload, WorkloadName, WorkloadSpec};
 
 use crate::tests::Dice;
 

@@ -1,7 +1,7 @@
 //! Canaries, the order of the stages, and stops after a failure.
 
-use updates::UpdateStage;
-use updates::api::{Reason, Version};
+use updates_api::UpdateStage;
+use updates_api::api::{Reason, Version};
 
 use super::*;
 
@@ -85,7 +85,7 @@ fn server(host: Host) -> Host {
 
 fn suspended(mut host: Host) -> Host {
     host.labels
-        .insert(updates::names::SUSPEND_LABEL.into(), String::new());
+        .insert(updates_api::names::SUSPEND_LABEL.into(), String::new());
     host
 }
 
@@ -162,7 +162,7 @@ fn the_server_with_the_vip_goes_first_only_in_a_chosen_stage() {
         "starts, WaitingForEarlierStage"
     );
 
-    hosts[0].update.spec.requested_stage = updates::NodePolicy::Auto;
+    hosts[0].update.spec.requested_stage = updates_api::NodePolicy::Auto;
     assert_eq!(Cluster::new().pass(&hosts), "HoldsVirtualIP, starts");
 }
 
@@ -654,11 +654,11 @@ fn locks_and_damaged_state_are_host_problems() {
         "E: Could not get lock /var/lib/dpkg/lock-frontend",
         "error: can't create transaction lock on /var/lib/rpm/.rpm.lock",
         "E: dpkg was interrupted",
-        updates::DAMAGED_STATE,
+        updates_api::DAMAGED_STATE,
     ] {
-        assert!(updates::is_host_problem(error), "{error}");
+        assert!(updates_api::is_host_problem(error), "{error}");
     }
-    assert!(!updates::is_host_problem(
+    assert!(!updates_api::is_host_problem(
         "Waiting for cache lock: Could not get lock"
     ));
 }

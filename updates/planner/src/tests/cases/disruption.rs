@@ -1,6 +1,6 @@
 //! The steps before an installation or a reboot: the VIP, the hooks and reboot blockers.
 
-use updates::api::{Phase, UpdateTransaction};
+use updates_api::api::{Phase, UpdateTransaction};
 
 use super::*;
 
@@ -232,7 +232,7 @@ fn an_inhibitor_defers_a_reboot_before_the_drain_and_after_it() {
         "h1 Cordon"
     );
     assert!(!crate::backoff::is_failure(
-        &updates::api::Reason::RebootInhibited
+        &updates_api::api::Reason::RebootInhibited
     ));
 }
 

@@ -2,7 +2,7 @@
 
 use jiff::SignedDuration;
 use serde_json::{Value, json};
-use updates::api::UpdateManagerSpec;
+use updates_api::api::UpdateManagerSpec;
 
 use super::{Host, host, lacks, now, with_finished_downloads, with_plan};
 use crate::{AlertState, OperationState};

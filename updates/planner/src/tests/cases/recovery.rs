@@ -1,6 +1,6 @@
 //! Trial boots and rollbacks. Each test runs a bad update against a model of the host.
 
-use updates::api::{
+use updates_api::api::{
     NodeUpdateStatus, Phase, RecordState, RollbackOutcome, RollbackTrigger, Rollbacks, TrialState,
     UpdateTransaction,
 };
@@ -204,7 +204,7 @@ impl Model {
             .spec
             .banned_packages
             .iter()
-            .map(updates::PackageName::name)
+            .map(updates_api::PackageName::name)
             .collect();
         format!("{}; {outcome:?}; [{}]", phases.join(" "), bans.join(" "))
     }
@@ -335,7 +335,7 @@ fn the_optional_reboot_respects_budgets_and_the_reboot_policy() {
     let mut budget = Model::installed("Verifying", Remedy::Reboot);
     budget.blocker = Some(PodBlocker::Budget("web".into()));
     let mut never = Model::installed("Verifying", Remedy::Reboot);
-    never.transaction().reboot = updates::api::Reboots::Never;
+    never.transaction().reboot = updates_api::api::Reboots::Never;
 
     for model in [&mut budget, &mut never] {
         assert!(!model.run().contains("Rebooting"));
@@ -486,7 +486,7 @@ fn a_local_rollback_stops_its_versions_until_a_retry() {
     model.restore(RollbackTrigger::Local);
     model.status().packages = serde_json::from_value(lacks(&["a"])["packages"].clone()).unwrap();
     assert!(
-        matches!(model.plan(), NextStep::Wait(wait) if wait.reason == updates::api::Reason::VersionStopped)
+        matches!(model.plan(), NextStep::Wait(wait) if wait.reason == updates_api::api::Reason::VersionStopped)
     );
 
     let retry = model.stored.canary.retry_annotation();

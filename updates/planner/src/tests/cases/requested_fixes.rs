@@ -1,6 +1,6 @@
 //! Requests for specific fixes.
 
-use updates::UpdateStage;
+use updates_api::UpdateStage;
 
 use super::*;
 
@@ -36,7 +36,10 @@ fn steps(mut spec: Value, hosts: &[Host]) -> Vec<String> {
 
     let describe = |(_, step): &(&str, NextStep)| match step {
         NextStep::Act(PlanAction::Start { transaction, .. }) => {
-            let names = transaction.packages.iter().map(updates::PackageName::name);
+            let names = transaction
+                .packages
+                .iter()
+                .map(updates_api::PackageName::name);
             names.collect::<Vec<_>>().join("+")
         }
         NextStep::Act(action) => describe_action(action),

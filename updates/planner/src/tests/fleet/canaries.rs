@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use updates::api::{Phase, Reason, UpdateTransaction, Version};
-use updates::{PackageName, TransactionId, UpdateStage};
+use updates_api::api::{Phase, Reason, UpdateTransaction, Version};
+use updates_api::{PackageName, TransactionId, UpdateStage};
 
 use super::{Fleet, Host, package_name};
 
