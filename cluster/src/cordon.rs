@@ -35,7 +35,7 @@ pub async fn uncordon(client: &Client, node: &str, dry_run: bool) -> Result<bool
 /// Returns `Refused` if the operator is updating `node`, because the operator sets and removes the
 /// cordon of that node.
 pub async fn refuse_while_updating(client: &Client, node: &str) -> Result<()> {
-    let updating = updates_health::slot_leases::updating_nodes(client)
+    let updating = updates_runtime::slot_leases::updating_nodes(client)
         .await
         .map_err(|e| {
             Error::failed(format!(

@@ -154,7 +154,7 @@ pub(crate) async fn full_etcd_error(k3s: &K3sHost) -> Option<Error> {
 
 /// Refuses if smart updates are in progress on a server other than `except`.
 async fn refuse_during_updates(client: &Client, except: Option<&str>) -> Result<()> {
-    let updating = updates_health::slot_leases::updating_nodes(client)
+    let updating = updates_runtime::slot_leases::updating_nodes(client)
         .await
         .map_err(|e| unknown_updates_error(&e))?;
     if updating.iter().all(|node| Some(node.as_str()) == except) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use remote::upload::BinarySet;
 use system::{Error, ErrorKind, Machine, Result};
-use updates_health::image::{OperatorImage, StaticBinary};
+use updates_installer::image::{OperatorImage, StaticBinary};
 
 use crate::version::Build;
 

@@ -8,8 +8,9 @@ use clap::{Args, Subcommand, ValueEnum};
 use host::operator_image::operator_image;
 use system::{Context as _, Machine, Result};
 use updates_api::PlanNamespace;
-use updates_health::image::ImageReference;
-use updates_health::{ManifestOptions, PodContext};
+use updates_installer::ManifestOptions;
+use updates_installer::image::ImageReference;
+use updates_runtime::PodContext;
 
 use crate::signals::stop_on_signal;
 
@@ -93,7 +94,7 @@ Examples:
     #[command(hide = true)]
     Probe {
         /// Probes to run, as JSON
-        request: updates_health::health::ProbeRequest,
+        request: updates_health::ProbeRequest,
     },
     /// Watch an unverified update (inside a systemd unit on the host)
     #[command(hide = true)]
@@ -147,7 +148,7 @@ fn image_or_default(requested: Option<ImageReference>) -> Result<ImageReference>
 /// Creates `directory` and writes the operator's Helm chart into the new directory. Fails if the
 /// directory already exists.
 fn write_chart(directory: &Path, image: &ImageReference) -> Result<()> {
-    let files = updates_health::render_chart(image)?;
+    let files = updates_installer::render_chart(image)?;
     let message = format!("cannot write the chart to {}", directory.display());
     std::fs::create_dir(directory).context(&message)?;
     for name in ["crds", "templates"] {
@@ -186,9 +187,12 @@ impl OperatorCommand {
                     plans,
                 };
                 if let Some(namespace) = &options.plans {
-                    anstream::println!("{}---", updates_health::render_plans_manifest(namespace)?);
+                    anstream::println!(
+                        "{}---",
+                        updates_installer::render_plans_manifest(namespace)?
+                    );
                 }
-                anstream::print!("{}", updates_health::render_manifest(&image, &options)?);
+                anstream::print!("{}", updates_installer::render_manifest(&image, &options)?);
             }
             OperatorAction::Chart { directory, image } => {
                 write_chart(&directory, &image_or_default(image)?)?;
@@ -201,9 +205,7 @@ impl OperatorCommand {
                 Box::pin(updates_agent::run_agent(&pod.into(), &stop_on_signal()?)).await?;
             }
             OperatorAction::Guard => Box::pin(updates_agent::run_guard()).await?,
-            OperatorAction::Probe { request } => {
-                updates_health::health::run_probe(&request).await?
-            }
+            OperatorAction::Probe { request } => updates_health::run_probe(&request).await?,
             OperatorAction::WaitReady { operator_version } => {
                 updates_controller::run_job(&operator_version, &stop_on_signal()?).await?;
             }

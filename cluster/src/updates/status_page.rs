@@ -17,7 +17,7 @@ use system::{Context as _, Error, Result};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use updates_api::names::NAMESPACE;
-use updates_health::{LEASE, STATUS_PAGE_PORT};
+use updates_api::names::{CONTROLLER_LEASE, STATUS_PAGE_PORT};
 
 use super::client::api_error;
 
@@ -138,7 +138,7 @@ impl PageProxy {
     }
 
     async fn leader_pod(&self) -> Result<String> {
-        let lease = self.leases.get_opt(LEASE).await;
+        let lease = self.leases.get_opt(CONTROLLER_LEASE).await;
         let lease =
             lease.map_err(|e| api_error("cannot read the operator's leader election Lease", e))?;
         let holder = lease.and_then(|lease| lease.spec?.holder_identity);

@@ -17,10 +17,12 @@ use kube::{Api, Client, CustomResourceExt as _, Resource as _, ResourceExt as _}
 use system::{Context as _, Error, Result, RetryPolicy, RunEvent};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+use updates_api::Verdict;
+use updates_api::api::Baseline;
 use updates_api::api::{UpdateManager, UpdateManagerSpec};
-use updates_api::health::{Baseline, Scope, Verdict};
 use updates_api::names::{INSTANCE, NAMESPACE};
-use updates_health::health::HealthGate;
+use updates_health::HealthGate;
+use updates_health::compare::Scope;
 
 use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::RESUME_HINT;

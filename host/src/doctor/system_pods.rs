@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
 use system::{Error, Result};
-use updates_api::health::is_pod_ready;
+use updates_health::compare::is_pod_ready;
 
 use super::finding::DoctorFinding;
 

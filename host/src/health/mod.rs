@@ -21,7 +21,7 @@ use config::{ApiHost, HEALTH_PORT};
 use http::StatusCode;
 use k3s::K3sHost;
 use system::Result;
-use updates_health::probe_server::{self, ProbeResponse};
+use updates_runtime::probe_server::{self, ProbeResponse};
 
 use self::monitor::ApiMonitor;
 use self::paths::stop_marker;

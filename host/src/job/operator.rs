@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use system::{Context as _, Error, Result, RunMode, StepPlan, StepRun};
 use updates_agent::auto_updates::{describe_takeover, held_services, release_services};
 use updates_api::api::HostRules;
-use updates_health::image::ImageStep;
+use updates_installer::image::ImageStep;
 
 use super::{Job, JobContext};
 use crate::disruption::admin_client;

@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 use system::{Context as _, Error, Host, ProbeResult, Result};
 use tokio::time::Instant;
 use updates_api::names;
-use updates_health::ManifestOptions;
+use updates_installer::ManifestOptions;
 
 use super::api::ApiObjects;
 use super::has_admission_policies;
@@ -175,7 +175,7 @@ async fn installed_manifest(
 
 /// Returns a placeholder for the operator's image. The image does not affect which objects are
 /// deleted.
-fn placeholder_image() -> Result<updates_health::image::ImageReference> {
+fn placeholder_image() -> Result<updates_installer::image::ImageReference> {
     "smartup.local/operator:any"
         .parse()
         .map_err(|e: config::InvalidInput| Error::failed(e.to_string()))
@@ -359,7 +359,7 @@ async fn clean_up_nodes(objects: &ApiObjects<'_>, result: &mut DisableResult) ->
             && taints.is_some_and(|all| all.iter().any(|t| t.key == names::PENDING_TAINT))
         {
             if !dry_run.is_active() {
-                updates_health::set_pending_taint(&objects.client, &name, uid, false).await?;
+                updates_runtime::set_pending_taint(&objects.client, &name, uid, false).await?;
             }
             result.deleted.push(format!("taint on node {name}"));
         }

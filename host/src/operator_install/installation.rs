@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use system::{Error, Host, Machine, Result, StateChange};
 use updates_api::{MaintenanceWindow, PlanNamespace, names};
-use updates_health::ManifestOptions;
+use updates_installer::ManifestOptions;
 
 use super::api::{ApiObjects, DryRun};
 use super::installed_build::installed_build;

@@ -14,7 +14,7 @@ const VERSION_LABEL: &str = "app.kubernetes.io/version";
 /// Fails if the API request fails.
 pub(crate) async fn installed_build(client: &Client) -> kube::Result<Option<String>> {
     let api = Api::<DaemonSet>::namespaced(client.clone(), names::NAMESPACE);
-    let agents = api.get_opt(updates_health::AGENTS).await?;
+    let agents = api.get_opt(updates_api::names::AGENT_DAEMON_SET).await?;
 
     Ok(agents.and_then(|agents| agents.labels().get(VERSION_LABEL).cloned()))
 }

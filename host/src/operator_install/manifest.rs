@@ -257,8 +257,11 @@ mod tests {
     fn builtin_manifest() -> OperatorManifest {
         let image = "registry.example.com/operator:1".parse().unwrap();
         OperatorManifest::parse(
-            &updates_health::render_manifest(&image, &updates_health::ManifestOptions::default())
-                .unwrap(),
+            &updates_installer::render_manifest(
+                &image,
+                &updates_installer::ManifestOptions::default(),
+            )
+            .unwrap(),
         )
         .unwrap()
     }

@@ -23,7 +23,7 @@ pub use plans::PlansRequest;
 use kube::core::GroupVersionKind;
 use system::{Context as _, Machine, Result};
 use updates_api::names;
-use updates_health::ManifestOptions;
+use updates_installer::ManifestOptions;
 
 /// The start of the manifests that smartup's own packages install at the vendor's paths. These
 /// files exist for `kubectl apply`, and must not replace the defaults of this binary.
@@ -51,11 +51,11 @@ fn choose_manifest(
     machine: &Machine,
     custom: Option<&str>,
     options: &ManifestOptions,
-    image: impl FnOnce() -> Result<updates_health::image::ImageReference>,
+    image: impl FnOnce() -> Result<updates_installer::image::ImageReference>,
 ) -> Result<OperatorManifest> {
     match read_custom_manifest(machine, custom, names::OPERATOR_MANIFEST)? {
         Some(text) => OperatorManifest::parse(&text),
-        None => OperatorManifest::parse(&updates_health::render_manifest(&image()?, options)?),
+        None => OperatorManifest::parse(&updates_installer::render_manifest(&image()?, options)?),
     }
 }
 

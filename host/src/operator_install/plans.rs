@@ -6,7 +6,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use kube::api::{Api, ListParams};
 use system::Result;
 use updates_api::{PlanNamespace, names};
-use updates_health::ManifestOptions;
+use updates_installer::ManifestOptions;
 
 use super::api::ApiObjects;
 use super::choose_manifest;
@@ -62,7 +62,7 @@ pub(super) async fn apply_plan_objects(
     namespace: &PlanNamespace,
     enabled: &mut EnableResult,
 ) -> Result<()> {
-    let manifest = OperatorManifest::parse(&updates_health::render_plans_manifest(namespace)?)?;
+    let manifest = OperatorManifest::parse(&updates_installer::render_plans_manifest(namespace)?)?;
     for object in manifest.in_order() {
         if object.is_crd() && is_foreign_crd(objects, &object.name).await? {
             continue;

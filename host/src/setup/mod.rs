@@ -28,7 +28,7 @@ use system::{
     CheckVerdict, Error, ErrorReason, Host, PackageStep, PreflightFinding, PreflightReport, Result,
     Step, StepPlan, check_network_overlap, host_checks,
 };
-use updates_health::image::ImageStep;
+use updates_installer::image::ImageStep;
 
 use crate::availability::settings::{SettingsRequest, SettingsStep};
 use crate::binary_copy::BinaryCopyStep;

@@ -20,7 +20,7 @@ use updates_api::api::{
     UpdateManagerStatus,
 };
 use updates_api::edit::{ManagerEdit, apply_edits};
-use updates_api::health::ProbeResults;
+use updates_health::compare::ProbeResults;
 use updates_api::{
     AlertPattern, BootId, CronSchedule, HealthExpression, HostCommand, HostPath, IntOrPercent,
     LabelValue, MaintenanceWindow, MetadataKey, NamePattern, NodeCordon, NodePolicy, NodeRequest,

@@ -5,8 +5,9 @@ use jiff::Timestamp;
 use kube::Client;
 use kube::api::{Patch, PatchParams, PostParams, Request};
 use serde_json::{Value, json};
-use updates_api::health::{Probe, ProbeResult, ProbeResults};
+use updates_api::api::Probe;
 use updates_api::names;
+use updates_health::compare::{ProbeResult, ProbeResults};
 
 use super::{name, with_retries};
 

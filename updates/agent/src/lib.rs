@@ -42,9 +42,12 @@ use updates_api::api::{
     DownloadProgress, Installer, NodeUpdate, NodeUpdateStatus, Phase, RebootNeed, UpdateListing,
     UpdateTransaction,
 };
+use updates_api::names::{AGENT_DAEMON_SET, AGENT_VERSION_FILE};
 use updates_api::{BootId, TransactionId, diff_patch, names};
-use updates_health::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry, time_metric};
-use updates_health::{AGENT_VERSION_FILE, AGENTS, ClusterClients, PodContext};
+use updates_runtime::health_server::{
+    HEARTBEAT_INTERVAL, Heartbeat, metrics_registry, time_metric,
+};
+use updates_runtime::{ClusterClients, PodContext};
 
 use self::auto_updates::AutoUpdateHold;
 use self::host::{HostHandle, OwnedUnitSnapshot, storage_services};
@@ -323,7 +326,7 @@ async fn updates_disabled<E>(
 ) -> bool {
     for _ in 0..DISABLED_CHECK_ATTEMPTS {
         match Api::<DaemonSet>::namespaced(client.clone(), names::NAMESPACE)
-            .get_metadata(AGENTS)
+            .get_metadata(AGENT_DAEMON_SET)
             .await
         {
             Ok(agents) => return agents.metadata.deletion_timestamp.is_some(),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use updates_api::api::{Outcome, Phase};
-use updates_health::health_server::HEARTBEAT_INTERVAL;
+use updates_runtime::health_server::HEARTBEAT_INTERVAL;
 
 /// The longest pause between two reconciliations of the update agent while work is in progress.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);

@@ -7,7 +7,6 @@ mod builds;
 mod drain;
 pub mod edit;
 pub mod forecast;
-pub mod health;
 mod maintenance_window;
 mod merge_patch;
 pub mod names;
@@ -20,6 +19,7 @@ mod stage_assignment;
 pub mod time_format;
 pub mod upgrade_plan;
 mod values;
+mod verdict;
 mod wait_reason;
 
 pub use bans::{BanLists, ban_notes};
@@ -60,4 +60,5 @@ pub use values::pattern_types::{
     ObjectName, PlanNamespace, PodSelector, ServiceName, TransactionId, WebUrl,
 };
 pub use values::wildcard::matches_wildcard;
+pub use verdict::Verdict;
 pub use wait_reason::WaitReason;

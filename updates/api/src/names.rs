@@ -58,6 +58,18 @@ pub const OPERATOR_MANIFEST: &str = "/usr/share/smart-updates/maintenance-operat
 /// Path of a vendor's `UpdateManager` manifest (Virtuozzo's manual, section 7.4.1, step 5).
 pub const UPDATE_MANAGER_MANIFEST: &str = "/usr/share/smart-updates/update-manager.yaml";
 
+/// Name of the controller's leader election Lease in the operator's namespace.
+pub const CONTROLLER_LEASE: &str = "smartup-controller";
+/// Name of the `DaemonSet` of the update agents.
+pub const AGENT_DAEMON_SET: &str = "smartup-agent";
+/// File in the update agent's state directory that names the operator version on this host, as a
+/// JSON string. For smartup's own image, the version is the image tag.
+pub const AGENT_VERSION_FILE: &str = "agent-version.json";
+/// Port on which the operator's pods serve probes and metrics.
+pub const METRICS_PORT: u16 = 8080;
+/// Port of the status page, on the loopback address of the controller pod that is the leader.
+pub const STATUS_PAGE_PORT: u16 = 8081;
+
 /// Field manager in `managedFields` for applying manifests and editing specs.
 pub const FIELD_MANAGER: &str = "smartup";
 /// Field manager of the controller, which writes status and `NodeUpdate` specs.

@@ -12,7 +12,8 @@ use system::{Error, Result};
 use tokio_util::sync::CancellationToken;
 use updates_api::api::{NodeUpdate, crds};
 use updates_api::names;
-use updates_health::{ClusterClients, LEASE};
+use updates_api::names::CONTROLLER_LEASE;
+use updates_runtime::ClusterClients;
 
 /// The minimum interval between two checks of the operator's readiness by the deployment Job.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -157,7 +158,7 @@ async fn observe_operator(
     }
 
     let lease = Api::<Lease>::namespaced(client.clone(), names::NAMESPACE)
-        .get_opt(LEASE)
+        .get_opt(CONTROLLER_LEASE)
         .await?
         .and_then(|l| l.spec);
     let held = lease

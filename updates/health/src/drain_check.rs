@@ -1,12 +1,12 @@
 //! Finds the pods that block the update of a node.
 
+use crate::compare::is_pod_ready;
 use jiff::{SignedDuration, Timestamp};
 use k3s::{DrainProgress, DrainRules, PodName};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
 use updates_api::api::{DrainSettings, UpdateManagerSpec, UpdateTransaction};
-use updates_api::health::is_pod_ready;
 use updates_api::{DrainObservation, PodBlocker, WindowDuration, names};
 
 /// Converts the drain settings, which mirror the options of `kubectl drain`, to the rules of the

@@ -1,42 +1,202 @@
-//! The parts of node maintenance that the controller, the update agent and the commands share: the
-//! operator's image and manifest, the health gate, update slots, drain checks, and the API clients
-//! and HTTP server of a pod.
+//! The health gate, which every disruption of a node must pass. [`HealthGate`] collects the
+//! observations, and [`compare`] decides. [`drain_check`] finds the pods that block a drain.
 
-mod client;
+pub mod compare;
 pub mod drain_check;
-pub mod health;
-pub mod health_server;
-pub mod image;
-mod manifest;
-mod pending_taint;
-pub mod probe_server;
-pub mod slot_leases;
+mod network_probe;
+mod probe_pods;
+mod probe_targets;
+mod queries;
+mod resources;
+#[cfg(test)]
+mod tests;
 
-pub use client::ClusterClients;
-pub use manifest::{ManifestOptions, render_chart, render_manifest, render_plans_manifest};
-pub use pending_taint::set_pending_taint;
+use std::time::Duration;
 
-/// The smartup version, which is the prefix of the operator version.
-const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The name of the controller's leader election Lease in the operator's namespace.
-pub const LEASE: &str = "smartup-controller";
-/// The name of the `DaemonSet` of the update agents.
-pub const AGENTS: &str = "smartup-agent";
-/// The file in the update agent's state directory that names the operator version on this host, as a
-/// JSON string. For smartup's own image, the version is the image tag.
-pub const AGENT_VERSION_FILE: &str = "agent-version.json";
-/// The port on which the operator's pods serve probes and metrics.
-const PORT: u16 = 8080;
-/// The port of the status page, on the loopback address of the controller pod that is the leader.
-pub const STATUS_PAGE_PORT: u16 = 8081;
+use crate::compare::{Comparison, ProbeResults, Scope, Snapshot, node_state};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::storage::v1::CSINode;
+use kube::{Api, Client};
+use tokio::time::Instant;
+use updates_api::Verdict;
+use updates_api::api::UpdateManagerSpec;
+use updates_api::api::{Baseline, Probe};
 
-/// The identity of the pod in which this process runs.
-#[derive(Debug, Clone)]
-pub struct PodContext {
-    /// The name of the operator pod in which this process runs.
-    pub name: String,
-    /// The name of the node on which this operator pod runs.
-    pub node: String,
-    /// The operator version, which is the same for all pods of a manifest.
-    pub version: String,
+pub use self::network_probe::{ProbeRequest, run_probe};
+use self::probe_pods::Prober;
+pub use self::probe_pods::{container_security_context, pod_security_context};
+pub use self::queries::workloads;
+
+/// The timeout for all queries of one snapshot.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The minimum interval between two snapshots. The interval grows with the duration of the
+/// comparison, up to [`MAX_INTERVAL`], because a node can stay broken for days.
+const MIN_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_INTERVAL: Duration = Duration::from_secs(5);
+/// The minimum interval between two snapshots after the uncordon, per workload. A workload costs up
+/// to two requests, so the workloads of a node cause about 20 requests per second.
+const INTERVAL_PER_WORKLOAD: Duration = Duration::from_millis(100);
+/// The gap between two snapshots after which a comparison starts again.
+const MAX_GAP: Duration = Duration::from_secs(60);
+
+/// Observes a node and its workloads before and after a disruption. No method waits for the
+/// cluster to change, so call the methods repeatedly. Call [`HealthGate::close`] at the end.
+pub struct HealthGate {
+    client: Client,
+    node: String,
+    prober: Prober,
+    /// The scope of the last call, or `None` for the baseline.
+    scope: Option<Scope>,
+    progress: Option<ComparisonProgress>,
+}
+
+struct ComparisonProgress {
+    comparison: Comparison,
+    started_at: Instant,
+    observed_at: Instant,
+    verdict: Verdict,
+}
+
+impl HealthGate {
+    /// Creates the gate for a node. Probe pods use the image of the node's update agent. If the
+    /// operator is not installed, they run `image` in `kube-system`. Without either image, the
+    /// probes are skipped.
+    pub fn new(client: Client, node: &str, image: Option<String>) -> Self {
+        Self {
+            prober: Prober::new(client.clone(), image),
+            client,
+            node: node.to_owned(),
+            scope: None,
+            progress: None,
+        }
+    }
+
+    /// Returns the current state of the node and its workloads as a baseline.
+    ///
+    /// # Errors
+    /// Returns a description of the missing result while a probe runs or a query fails.
+    pub async fn record_baseline(&mut self, spec: &UpdateManagerSpec) -> Result<Baseline, String> {
+        self.enter(None);
+
+        let now = Timestamp::now();
+        let snapshot = self.snapshot(spec, None).await?;
+        snapshot.to_baseline(&spec.excluded_checks, now)
+    }
+
+    /// Compares the current state with `baseline`. A failed query gives [`Verdict::Unknown`].
+    pub async fn compare(
+        &mut self,
+        spec: &UpdateManagerSpec,
+        baseline: &Baseline,
+        scope: Scope,
+    ) -> Verdict {
+        self.enter(Some(scope));
+        if let Some(last) = &self.progress {
+            let workloads = match scope {
+                Scope::Node => 0,
+                Scope::Workloads => u32::try_from(baseline.workloads.len()).unwrap_or(u32::MAX),
+            };
+            let interval = (last.started_at.elapsed() / 120)
+                .max(INTERVAL_PER_WORKLOAD.saturating_mul(workloads))
+                .clamp(MIN_INTERVAL, MAX_INTERVAL);
+            if last.observed_at.elapsed() < interval {
+                return last.verdict.clone();
+            }
+        }
+
+        let snapshot = match self.snapshot(spec, Some(baseline)).await {
+            Ok(snapshot) => snapshot,
+            Err(message) => return Verdict::Unknown(message),
+        };
+
+        let now = Instant::now();
+        let (mut comparison, started_at) = match self.progress.take() {
+            Some(last) if now - last.observed_at < MAX_GAP => (last.comparison, last.started_at),
+            _ => (Comparison::new(scope), now),
+        };
+        let elapsed = now - started_at;
+        let verdict = comparison.observe(baseline, &snapshot, &spec.excluded_checks, elapsed);
+        self.progress = Some(ComparisonProgress {
+            comparison,
+            started_at,
+            observed_at: now,
+            verdict: verdict.clone(),
+        });
+        verdict
+    }
+
+    /// Deletes the probe pods that still exist. Errors are only logged.
+    pub async fn close(mut self) {
+        self.prober.delete_pods().await;
+    }
+
+    /// Discards all evidence if the scope changes.
+    fn enter(&mut self, scope: Option<Scope>) {
+        if std::mem::replace(&mut self.scope, scope) != scope {
+            self.progress = None;
+            self.prober.reset();
+        }
+    }
+
+    async fn snapshot(
+        &mut self,
+        spec: &UpdateManagerSpec,
+        baseline: Option<&Baseline>,
+    ) -> Result<Snapshot, String> {
+        let query = Box::pin(self.query(spec, baseline));
+        let error = match tokio::time::timeout(SNAPSHOT_TIMEOUT, query).await {
+            Ok(Ok(snapshot)) => return Ok(snapshot),
+            Ok(Err(error)) => k3s::describe_api_error(&error),
+            Err(timeout) => timeout.to_string(),
+        };
+        Err(format!("cannot query the node and its workloads: {error}"))
+    }
+
+    async fn query(
+        &mut self,
+        spec: &UpdateManagerSpec,
+        baseline: Option<&Baseline>,
+    ) -> kube::Result<Snapshot> {
+        let client = &self.client;
+        let node = Api::<Node>::all(client.clone()).get(&self.node).await?;
+
+        let mut excluded = spec.excluded_checks.iter();
+        let skips_probes = excluded.any(|pattern| pattern.matches(Probe::PodStart.as_str()))
+            || baseline.is_some_and(|baseline| baseline.probes.is_empty());
+        let probes = match baseline {
+            _ if skips_probes => Some(ProbeResults::new()),
+            Some(_) => self.prober.latest_results(&node).await?,
+            None => self.prober.baseline_results(&node).await?,
+        };
+
+        // No baseline is recorded while the probes run, so the other results would be discarded.
+        if baseline.is_none() && probes.is_none() {
+            return Ok(Snapshot::default());
+        }
+
+        let csi = Api::<CSINode>::all(client.clone())
+            .get_opt(&self.node)
+            .await?;
+        let (network_policies, workloads) = tokio::try_join!(
+            queries::network_policies(client),
+            queries::workloads(client, &self.node, baseline),
+        )?;
+        let resources = if self.scope == Some(Scope::Node) {
+            Vec::new()
+        } else {
+            resources::unhealthy_resources(client, &spec.health_checks).await
+        };
+
+        Ok(Snapshot {
+            node: node_state(&node, csi.as_ref()),
+            probes,
+            has_hooks: spec.post_update_job.is_some()
+                || spec.host.post_update_command.is_some()
+                || !spec.node_metadata_during.is_empty(),
+            network_policies,
+            workloads,
+            resources,
+        })
+    }
 }

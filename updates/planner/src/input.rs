@@ -2,11 +2,12 @@
 
 use config::Role;
 use jiff::Timestamp;
+use updates_api::Verdict;
+use updates_api::api::Baseline;
 use updates_api::api::{
     ClusterReport, NodeUpdateSpec, NodeUpdateStatus, RolloutStatuses, UpdateManagerSpec,
     UpdateTransaction,
 };
-use updates_api::health::{Baseline, Verdict};
 use updates_api::upgrade_plan::DuePlan;
 use updates_api::{CrashHold, DrainObservation, NodeCordon, NodeRequest, SlotLease, UpdateStage};
 

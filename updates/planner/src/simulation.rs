@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates_api::Verdict;
+use updates_api::api::Baseline;
 use updates_api::api::{
     AgentProgress, AvailableUpdate, DownloadProgress, NodeUpdate, Outcome, Phase, Reason, Reboots,
     RolloutStatuses, Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun,
     UpdateTransaction,
 };
 use updates_api::forecast::{PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast};
-use updates_api::health::{Baseline, Verdict};
 use updates_api::{
     CrashHold, DrainObservation, FixReport, MaintenanceWindow, NodeCordon, PackageName, UpdateSlot,
     WaitReason,

@@ -1,5 +1,6 @@
 //! Custom resources of smart updates: `UpdateManager` and `NodeUpdate`.
 
+mod baseline;
 mod canary;
 mod change;
 mod condition;
@@ -20,6 +21,7 @@ mod tests;
 mod transaction;
 
 pub use crate::node_request::RollbackTarget;
+pub use baseline::{Baseline, Probe, WorkloadBaseline, WorkloadName};
 pub use canary::{CanaryStatus, DeferredReboot, StoppedUpdate, Version};
 pub use change::{ChangeOutcome, VersionChange};
 pub use condition::{

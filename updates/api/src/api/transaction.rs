@@ -7,11 +7,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Reason;
+use super::baseline::Baseline;
 use super::change::VersionChange;
 use super::recovery::{HostLimits, Rollback, RollbackOutcome};
 use super::schema;
 use super::settings::Reboots;
-use crate::health::Baseline;
 use crate::node_request::RollbackTarget;
 use crate::upgrade_plan::PlanRun;
 use crate::values::string_enum::choice;

@@ -13,8 +13,8 @@ use prometheus_client::registry::{Registry, Unit};
 use updates_api::api::{
     NodeStatus, NodeUpdate, StoppedUpdate, Tristate, UpdateManagerSpec, UpdateManagerStatus,
 };
-use updates_health::health_server::time_metric;
 use updates_planner::node_status::summarize_nodes;
+use updates_runtime::health_server::time_metric;
 
 use super::executor::NodeDecisions;
 use super::observed::ObservedCluster;

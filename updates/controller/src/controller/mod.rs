@@ -46,11 +46,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use updates_api::api::{NodeUpdate, UpdateManager, UpdateManagerStatus};
 use updates_api::names;
+use updates_api::names::CONTROLLER_LEASE;
 use updates_api::upgrade_plan::UpgradePlan;
 use updates_api::{PlanNamespace, UpdateSlot};
-use updates_health::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry};
-use updates_health::{ClusterClients, LEASE, PodContext, slot_leases};
 use updates_planner::spec_patch;
+use updates_runtime::health_server::{HEARTBEAT_INTERVAL, Heartbeat, metrics_registry};
+use updates_runtime::{ClusterClients, PodContext, slot_leases};
 
 use self::alert_silences::SilenceKeeper;
 use self::channel_watch::ChannelWatch;
@@ -106,7 +107,7 @@ pub async fn run_controller(
         &clients.request_client,
         &clients.watch_client,
         names::NAMESPACE,
-        LEASE,
+        CONTROLLER_LEASE,
         &pod.name
     ));
     let lease = loop {

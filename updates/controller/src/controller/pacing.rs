@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use updates_api::api::{Phase, Reason};
-use updates_health::health_server::HEARTBEAT_INTERVAL;
 use updates_planner::{NextStep, PlanAction};
+use updates_runtime::health_server::HEARTBEAT_INTERVAL;
 
 /// The debounce time per node before a reconcile pass. A pass plans for all nodes, so a larger
 /// cluster collects more changes for one pass.

@@ -2,8 +2,8 @@
 
 use jiff::SignedDuration;
 use updates_api::NodeCordon;
+use updates_api::Verdict;
 use updates_api::api::{Outcome, Phase, Reason, RollbackOutcome, UpdateTransaction};
-use updates_api::health::Verdict;
 
 use super::{ActiveUpdate, HISTORY_TIMEOUT, recovery, settle_time, truncate_message, wait_until};
 use crate::input::{AlertState, JobState};

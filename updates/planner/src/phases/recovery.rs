@@ -4,11 +4,11 @@
 //! a drain: `RollingBack` if the outcome is `Pending`, and `Rebooting` if it is `Restored`.
 
 use jiff::{SignedDuration, Timestamp};
+use updates_api::Verdict;
 use updates_api::api::{
     Outcome, Phase, Reason, Reboots, RecordState, Rollback, RollbackOutcome, RollbackRecord,
     RollbackTrigger, Rollbacks, TrialState, UpdateTransaction, Version,
 };
-use updates_api::health::Verdict;
 use updates_api::{NodeCordon, PackageName, UpdateImpact, UpdateItem};
 
 use super::{ActiveUpdate, truncate_message};

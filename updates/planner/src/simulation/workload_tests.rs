@@ -6,7 +6,8 @@ mod apps;
 use std::collections::BTreeSet;
 
 use serde_json::json;
-use updates_api::health::{Comparison, NodeState, Probe, ProbeResult, Scope, Snapshot};
+use updates_api::api::Probe;
+use updates_health::compare::{Comparison, NodeState, ProbeResult, Scope, Snapshot};
 
 use self::apps::{App, Behavior, Kind};
 use super::*;
@@ -159,7 +160,7 @@ impl<'a> Rollout<'a> {
 
         let snapshot = self.snapshot(node);
         let Some(baseline) = &t.baseline else {
-            return (Some(Baseline::record(&snapshot, &[], now).unwrap()), None);
+            return (Some(snapshot.to_baseline(&[], now).unwrap()), None);
         };
         let scope = if t.recovering {
             Scope::Workloads

@@ -12,8 +12,9 @@ use std::collections::BTreeMap;
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
+use updates_api::Verdict;
+use updates_api::api::Baseline;
 use updates_api::api::{NodeUpdate, RolloutStatuses, UpdateManagerSpec};
-use updates_api::health::{Baseline, Verdict};
 use updates_api::upgrade_plan::{DuePlan, PlanRun};
 use updates_api::{CrashHold, DrainObservation, NodeCordon, NodeRequest, PodBlocker, SlotLease};
 

@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates_api::Verdict;
+use updates_api::api::Baseline;
 use updates_api::api::{
     AgentProgress, Approval, AvailableUpdate, DownloadProgress, DownloadRequest, DrainSettings,
     MAX_HISTORY_LEN, NodeUpdate, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots,
     RolloutStatuses, Tristate, UpdateListing, UpdateManagerSpec, UpdateRun, UpdateTransaction,
 };
-use updates_api::health::{Baseline, Verdict};
 use updates_api::upgrade_plan::{DuePlan, PlanRun};
 use updates_api::{
     DrainObservation, IntOrPercent, MaintenanceWindow, NodeCordon, NodeRequest, PackageName,

@@ -10,8 +10,8 @@ use system::{Error, Result};
 use updates_api::UpdateSlot;
 use updates_api::api::{NodeUpdate, NodeUpdateSpec};
 use updates_api::names;
-use updates_health::slot_leases;
 use updates_planner::spec_patch;
+use updates_runtime::slot_leases;
 
 use super::metadata_changes::MetadataChanges;
 

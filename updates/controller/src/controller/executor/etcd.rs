@@ -9,8 +9,8 @@ use futures::StreamExt as _;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Endpoints;
 use kube::api::Api;
-use updates_health::ClusterClients;
 use updates_planner::{EtcdState, EtcdVoter};
+use updates_runtime::ClusterClients;
 
 use super::super::observed::NodeView;
 

@@ -5,9 +5,11 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use kube::Client;
+use updates_api::Verdict;
+use updates_api::api::Baseline;
 use updates_api::api::{UpdateManagerSpec, UpdateTransaction};
-use updates_api::health::{Baseline, Scope, Verdict};
-use updates_health::health::HealthGate;
+use updates_health::HealthGate;
+use updates_health::compare::Scope;
 
 /// The time for which the planner may use a result.
 const RESULT_TTL: Duration = Duration::from_secs(20);

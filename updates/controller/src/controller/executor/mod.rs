@@ -38,11 +38,12 @@ use updates_api::upgrade_plan::{
     DuePlan, ObservedPlan, PlanRelease, PlanRun, due_plan, node_label,
 };
 use updates_api::{DrainObservation, NodeRequest, TransactionId, UpdateItem, UpdateSlot, names};
-use updates_health::{ClusterClients, drain_check};
+use updates_health::drain_check;
 use updates_planner::{
     AlertState, CrashAttribution, EtcdState, JobObservation, NextStep, OperationState, PlanAction,
     PlanInput, UpdatePlan, assess_nodes, node_status, plan_updates,
 };
+use updates_runtime::ClusterClients;
 
 use self::api_writes::WriteResult;
 pub(super) use self::etcd::etcd_state;
@@ -557,7 +558,9 @@ impl Executor {
 
         let taints = decided.taints.iter().filter_map(|(name, pending)| {
             let node = cluster.nodes.get(name)?;
-            Some(updates_health::set_pending_taint(client, name, &node.uid, *pending).left_future())
+            Some(
+                updates_runtime::set_pending_taint(client, name, &node.uid, *pending).left_future(),
+            )
         });
         let conditions = decided.conditions.iter().filter_map(|(name, desired)| {
             let node = cluster.nodes.get(name)?;

@@ -8,7 +8,7 @@ use serde_json::json;
 use system::Result;
 use updates_api::api::{Phase, UpdateTransaction};
 use updates_api::names;
-use updates_health::health::{container_security_context, pod_security_context};
+use updates_health::{container_security_context, pod_security_context};
 
 /// The age from which a baseline can lack the workloads that a drain evicts, for example after the
 /// installation of a kernel.
@@ -33,9 +33,12 @@ pub(super) async fn observe(
         && let Some(baseline) = &mut transaction.baseline
         && now.duration_since(baseline.at.0) > MAX_BASELINE_AGE
     {
-        let workloads = updates_health::health::workloads(client, node, None).await;
+        let workloads = updates_health::workloads(client, node, None).await;
         let message = format!("cannot query the workloads on {node}");
-        baseline.add_workloads(&workloads.map_err(|e| k3s::api_failure(&message, &e))?);
+        updates_health::compare::add_workloads(
+            baseline,
+            &workloads.map_err(|e| k3s::api_failure(&message, &e))?,
+        );
     }
     Ok(())
 }
@@ -71,7 +74,7 @@ async fn admits_pods(client: &Client) -> bool {
 #[cfg(test)]
 mod tests {
     use k3s_fake_api::FakeApi;
-    use updates_api::health::Baseline;
+    use updates_api::api::Baseline;
 
     use super::*;
 

@@ -4,8 +4,8 @@ use k3s_fake_api::{FakeApi, status};
 use serde_json::{Value, json};
 use updates_api::api::Notice;
 use updates_api::{NodeCordon, names};
-use updates_health::slot_leases::{self, LABEL};
 use updates_planner::{EtcdVoter, JobState};
+use updates_runtime::slot_leases::{self, LABEL};
 
 use super::super::observed::NodeView;
 use super::*;

@@ -22,8 +22,9 @@ use jiff::Timestamp;
 use system::{Context as _, Error, Result};
 use templates::status_page::{SCRIPT, STYLE, StatusPage};
 use tokio::net::{TcpListener, TcpStream};
-use updates_health::{ClusterClients, STATUS_PAGE_PORT};
+use updates_api::names::STATUS_PAGE_PORT;
 use updates_planner::EtcdState;
+use updates_runtime::ClusterClients;
 
 use super::executor::etcd_state;
 use super::observed::ObservedCluster;

@@ -189,7 +189,7 @@ fn cards_and_metrics_are_green_only_after_a_clean_check() {
         assert_eq!(page.activity[1].rows.is_empty(), is_clean, "{field}");
 
         let (mut registry, mut text) = (
-            updates_health::health_server::metrics_registry(),
+            updates_runtime::health_server::metrics_registry(),
             String::new(),
         );
         ControllerMetrics::new(&mut registry).record_patching(&decided);

@@ -1,7 +1,8 @@
 //! A model of workload controllers, the scheduler and the kubelet. Times are in seconds.
 
 use jiff::Timestamp;
-use updates_api::health::{Placement, PodState, Stability, Workload, WorkloadName, WorkloadSpec};
+use updates_api::api::WorkloadName;
+use updates_health::compare::{Placement, PodState, Stability, Workload, WorkloadSpec};
 
 use crate::tests::Dice;
 

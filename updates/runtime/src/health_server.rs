@@ -11,7 +11,8 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 use system::Result;
 
-use crate::PORT;
+use updates_api::names::METRICS_PORT;
+
 use crate::probe_server::{self, ProbeResponse};
 
 /// The time without a heartbeat from the main loop after which `/healthz` fails, so that the
@@ -20,9 +21,9 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum interval between two heartbeats of an idle main loop.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// The path at which probe pods download [`PAYLOAD_BYTES`] bytes.
-pub(crate) const PAYLOAD_PATH: &str = "/payload";
+pub const PAYLOAD_PATH: &str = "/payload";
 /// The size of a probe's request and response. The size exceeds a jumbo frame of 9000 bytes.
-pub(crate) const PAYLOAD_BYTES: usize = 10_000;
+pub const PAYLOAD_BYTES: usize = 10_000;
 
 /// The liveness, readiness and metrics that an operator pod serves over HTTP.
 pub struct Heartbeat {
@@ -106,7 +107,7 @@ impl Heartbeat {
     /// # Errors
     /// Fails if the port is in use.
     pub async fn serve(self: &Arc<Self>) -> Result<()> {
-        let listener = probe_server::listen(PORT).await?;
+        let listener = probe_server::listen(METRICS_PORT).await?;
         let heartbeat = Arc::clone(self);
         tokio::spawn(probe_server::serve(listener, move |path: &str| {
             let (status, body) = heartbeat.respond(path, Instant::now());

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::compare::{PodState, Workload, WorkloadSpec, pod_state, workload_of};
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
 use jiff::Timestamp;
@@ -14,9 +15,7 @@ use kube::{Client, ResourceExt as _};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use updates_api::health::{
-    Baseline, PodState, Workload, WorkloadName, WorkloadSpec, pod_state, workload_of,
-};
+use updates_api::api::{Baseline, WorkloadName};
 use updates_api::names;
 
 /// The number of pods per response. The controller has little memory.

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::time::Duration;
 
+use crate::compare::{ProbeResult, ProbeResults};
 use futures::future::select_ok;
 use hickory_resolver::TokioResolver;
 use serde::{Deserialize, Serialize};
@@ -13,10 +14,10 @@ use system::{Context as _, Result};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
-use updates_api::health::{Probe, ProbeResult, ProbeResults};
+use updates_api::api::Probe;
 
-use crate::PORT;
-use crate::health_server::{PAYLOAD_BYTES, PAYLOAD_PATH};
+use updates_api::names::METRICS_PORT;
+use updates_runtime::health_server::{PAYLOAD_BYTES, PAYLOAD_PATH};
 
 /// The timeout of a single connection or lookup.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -102,7 +103,7 @@ async fn reach_any(agents: &[IpAddr], message: &str) -> ProbeResult {
         return ProbeResult::Unknown("no other node is ready".into());
     }
 
-    let reach = |agent: IpAddr| Box::pin(repeat(move || exchange((agent, PORT).into())));
+    let reach = |agent: IpAddr| Box::pin(repeat(move || exchange((agent, METRICS_PORT).into())));
     let first = select_ok(agents.iter().copied().map(reach)).await;
     result_of(first.map(drop), message)
 }

@@ -17,7 +17,7 @@ use system::{
 use super::archive::archived_digest;
 use super::containerd::{self, ContainerdImage};
 use super::{ImageReference, OperatorImage};
-use crate::AGENT_VERSION_FILE;
+use updates_api::names::AGENT_VERSION_FILE;
 
 /// The component name of the journal entries that [`undo_image`] reverts.
 pub const JOURNAL_COMPONENT: &str = "operator image";

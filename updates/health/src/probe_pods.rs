@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use crate::compare::{ProbeResult, ProbeResults};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use updates_api::health::{Probe, ProbeResult, ProbeResults};
+use updates_api::api::Probe;
 use updates_api::names;
 
 use super::network_probe::ProbeRequest;

@@ -5,7 +5,6 @@ use templates::operator::OptionalPart;
 use updates_api::{PlanNamespace, api, names, upgrade_plan};
 
 use crate::image::ImageReference;
-use crate::{LEASE, PORT};
 
 /// The optional parts of the operator manifest, which not every cluster supports or needs.
 #[derive(Debug, Clone, Default)]
@@ -155,8 +154,8 @@ fn render_documents(parts: &VariableParts<'_>) -> Result<String> {
             .map(kube::ResourceExt::name_any)
             .collect::<Vec<_>>(),
         job: &format!("{}{}", names::JOB_PREFIX, parts.version),
-        lease: LEASE,
-        port: PORT,
+        lease: names::CONTROLLER_LEASE,
+        port: names::METRICS_PORT,
         image: parts.image,
         pull_policy: parts.pull_policy,
         is_chart: parts.is_chart,

@@ -5,11 +5,11 @@ mod tests;
 
 use std::collections::BTreeMap;
 
+use crate::compare::ResourceFinding;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{DynamicObject, ListParams, ObjectList, Request};
 use kube::{Api, Client, ResourceExt as _};
 use updates_api::api::ResourceCheck;
-use updates_api::health::ResourceFinding;
 use updates_api::names::NAMESPACE;
 
 /// The number of objects per request. Only one page is in memory at a time.

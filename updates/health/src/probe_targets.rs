@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
+use crate::compare::is_pod_ready;
 use k8s_openapi::api::core::v1::{LocalObjectReference, Pod};
 use kube::Client;
 use kube::api::{Api, ListParams};
-use updates_api::health::is_pod_ready;
 use updates_api::names;
 
 /// The number of other nodes that a probe tries.

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use super::baseline::{Baseline, WorkloadBaseline};
-use super::finding::{self, Finding, Severity, Verdict};
-use super::snapshot::{Probe, ProbeResult, ResourceFinding, Snapshot, Workload};
+use updates_api::api::{Baseline, Probe, WorkloadBaseline};
+use updates_api::{CheckPattern, Verdict};
+
+use super::finding::{self, Finding, Severity};
+use super::snapshot::{ProbeResult, ResourceFinding, Snapshot, Workload};
 use super::workloads::{self, PodHistory};
-use crate::CheckPattern;
 
 /// Time for which checks must fail before the verdict is a failure. The caller's timeout can expire
 /// during an API outage or a long wait, and a single bad sample must not fail the update then.

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::baseline::WorkloadBaseline;
+use updates_api::api::WorkloadBaseline;
+
 use super::finding::Finding;
 use super::snapshot::{Placement, PodState, Workload};
 

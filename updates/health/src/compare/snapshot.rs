@@ -2,12 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use derive_more::Display;
 use jiff::Timestamp;
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::values::string_enum::choice;
+use updates_api::api::{Probe, WorkloadName};
 
 /// One observation of a node and of the workloads that use the node.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -38,23 +35,6 @@ pub struct NodeState {
     pub capacities: BTreeMap<String, u64>,
     /// True if the node is unschedulable.
     pub cordoned: bool,
-}
-
-choice! {
-    /// A check that a probe pod performs.
-    Probe, "probe", "Check that a probe pod performs." {
-        /// A new pod starts on the node.
-        #[default]
-        PodStart = "pod-start",
-        /// A pod on the node exchanges full-size packets with a pod on another node.
-        Pods = "network/pods",
-        /// A pod on another node connects to a pod on the node.
-        Inbound = "network/inbound",
-        /// A pod on the node connects to the cluster IP of a Service.
-        Services = "network/services",
-        /// A pod on the node resolves the name of a Service.
-        Dns = "network/dns",
-    }
 }
 
 /// Result of a probe.
@@ -90,28 +70,6 @@ pub enum ResourceFinding {
         /// Description of the error.
         message: String,
     },
-}
-
-/// Identity of the object that owns a group of pods.
-#[derive(
-    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Display,
-)]
-#[display("{kind}/{namespace}/{name}")]
-pub struct WorkloadName {
-    /// Kind of the owner, or `Pod` for a pod without a controller. A custom kind includes its API
-    /// group, e.g. `Cluster.postgresql.cnpg.io`.
-    pub kind: String,
-    /// Namespace of the workload.
-    pub namespace: String,
-    /// Name of the workload.
-    pub name: String,
-}
-
-impl WorkloadName {
-    /// Returns true if the workload is a `DaemonSet`.
-    pub fn is_daemon_set(&self) -> bool {
-        self.kind == "DaemonSet"
-    }
 }
 
 /// A workload with its pods. For a `DaemonSet`, only the observed node counts.

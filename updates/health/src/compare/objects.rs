@@ -6,8 +6,9 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::storage::v1::CSINode;
 use kube::ResourceExt as _;
+use updates_api::api::WorkloadName;
 
-use super::snapshot::{NodeState, Placement, PodState, Stability, WorkloadName};
+use super::snapshot::{NodeState, Placement, PodState, Stability};
 
 /// Time for which a restart or a change of readiness marks a pod as flapping. The kubelet resets
 /// its restart backoff after the same time.

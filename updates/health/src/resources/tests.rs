@@ -8,7 +8,7 @@ const CRD: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/volum
 
 /// Returns the health check from a section of the recipes, with `changes` applied.
 fn recipe(heading: &str, changes: &Value) -> ResourceCheck {
-    let page = include_str!("../../../../../docs/guides/setup/recipes.md");
+    let page = include_str!("../../../../docs/guides/setup/recipes.md");
     let section = page.split_once(&format!("\n## {heading}\n")).unwrap().1;
     let block = section.split("```").nth(1).unwrap();
     let config: Value = serde_saphyr::from_str(block.strip_prefix("yaml").unwrap()).unwrap();

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use updates_api::Verdict;
+use updates_api::api::{Probe, WorkloadName};
 
 use super::*;
 
@@ -81,7 +83,7 @@ fn healthy() -> Snapshot {
 /// state from before the update and the current second.
 fn outcome(before: &Snapshot, scope: Scope, change: impl Fn(&mut Snapshot, u64)) -> String {
     let excluded = ["taint/excluded-*".parse().unwrap()];
-    let baseline = Baseline::record(before, &excluded, at(10)).unwrap();
+    let baseline = before.to_baseline(&excluded, at(10)).unwrap();
     let baseline = serde_json::from_value(json!(baseline)).unwrap();
 
     let (mut comparison, mut verdict) = (Comparison::new(scope), Verdict::Passed);
@@ -245,7 +247,7 @@ fn an_unknown_result_neither_passes_nor_fails() {
     let mut before = healthy();
     forbid(&mut before, 0);
     assert_eq!(
-        Baseline::record(&before, &[], at(0)),
+        before.to_baseline(&[], at(0)),
         Err("ceph: forbidden".into())
     );
 

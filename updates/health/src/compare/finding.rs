@@ -1,30 +1,15 @@
-//! The results of single checks, and the verdict that combines them.
+//! The results of single checks.
 
 use std::fmt;
 
 use derive_more::Display;
-
-use super::snapshot::Probe;
-use crate::CheckPattern;
+use updates_api::CheckPattern;
+use updates_api::api::Probe;
 
 /// Maximum number of checks that a message lists.
 const MAX_LISTED_CHECKS: usize = 4;
 
-/// Result of a comparison with the baseline. Each message lists checks as `CHECK: detail`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
-    /// Everything that worked before works again.
-    Passed,
-    /// The observation needs more time. This state ends by itself.
-    Waiting(String),
-    /// There is no evidence for or against the update, for example because a query failed.
-    Unknown(String),
-    /// Something that worked before does not work now. The caller decides how long to wait for a
-    /// recovery.
-    Failed(String),
-}
-
-/// Severity of a finding, from highest to lowest. See [`Verdict`] for the meanings.
+/// Severity of a finding, from highest to lowest. See [`updates_api::Verdict`] for the meanings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Severity {
     Failed,

@@ -1,0 +1,112 @@
+//! The record of what worked before a node was disrupted.
+
+use std::collections::BTreeMap;
+
+use derive_more::Display;
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::schema;
+use crate::values::string_enum::choice;
+
+/// State of a node and its workloads before an update.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Baseline {
+    /// Time when the baseline was recorded.
+    #[schemars(schema_with = "schema::time_schema")]
+    pub at: Time,
+    /// Probes that passed.
+    pub probes: Vec<Probe>,
+    /// Probes that already failed, with their errors. These probes do not verify the update.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skipped_probes: Option<String>,
+    /// Digest of the `NetworkPolicies` that can affect the probes.
+    pub network_policies: String,
+    /// Taints, bad node conditions and unhealthy resources that already existed.
+    pub faults: Vec<String>,
+    /// CSI drivers and allocatable extended resources of the node.
+    pub capacities: BTreeMap<String, u64>,
+    /// Workloads that had ready pods on the node.
+    pub workloads: Vec<WorkloadBaseline>,
+}
+
+/// State of a workload before an update.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct WorkloadBaseline {
+    /// Owner of the pods.
+    pub owner: WorkloadName,
+    /// Digest of the pod template. Unset if the owner is a custom resource.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<String>,
+    /// Names of the ready pods on the node.
+    pub pods: Vec<String>,
+    /// Desired number of pods.
+    pub replicas: usize,
+    /// Number of pods on any node that were not ready.
+    pub unready: usize,
+    /// Creation time of the newest pod. Newer pods count as replacements.
+    #[schemars(schema_with = "schema::time_schema")]
+    pub newest_pod: Time,
+    /// True if a pod had recently restarted or changed its readiness.
+    pub flapping: bool,
+    /// True if a pod uses a `PersistentVolumeClaim`.
+    pub stateful: bool,
+}
+
+impl Baseline {
+    /// Returns a baseline in which nothing is known to work or to be broken.
+    pub fn empty(now: Timestamp) -> Self {
+        Self {
+            at: Time(now),
+            probes: Vec::new(),
+            skipped_probes: None,
+            network_policies: String::new(),
+            faults: Vec::new(),
+            capacities: BTreeMap::new(),
+            workloads: Vec::new(),
+        }
+    }
+}
+
+choice! {
+    /// A check that a probe pod performs.
+    Probe, "probe", "Check that a probe pod performs." {
+        /// A new pod starts on the node.
+        #[default]
+        PodStart = "pod-start",
+        /// A pod on the node exchanges full-size packets with a pod on another node.
+        Pods = "network/pods",
+        /// A pod on another node connects to a pod on the node.
+        Inbound = "network/inbound",
+        /// A pod on the node connects to the cluster IP of a Service.
+        Services = "network/services",
+        /// A pod on the node resolves the name of a Service.
+        Dns = "network/dns",
+    }
+}
+
+/// Identity of the object that owns a group of pods.
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Display,
+)]
+#[display("{kind}/{namespace}/{name}")]
+pub struct WorkloadName {
+    /// Kind of the owner, or `Pod` for a pod without a controller. A custom kind includes its API
+    /// group, e.g. `Cluster.postgresql.cnpg.io`.
+    pub kind: String,
+    /// Namespace of the workload.
+    pub namespace: String,
+    /// Name of the workload.
+    pub name: String,
+}
+
+impl WorkloadName {
+    /// Returns true if the workload is a `DaemonSet`.
+    pub fn is_daemon_set(&self) -> bool {
+        self.kind == "DaemonSet"
+    }
+}

@@ -1,0 +1,21 @@
+//! Decides whether everything that worked before the disruption of a node still works.
+//!
+//! A [`Snapshot`] from before the disruption becomes the baseline. A [`Comparison`] then turns
+//! later snapshots into a verdict. This module does no I/O and reads no clock.
+
+mod baseline;
+mod comparison;
+mod finding;
+mod objects;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+mod workloads;
+
+pub use baseline::add_workloads;
+pub use comparison::{Comparison, Scope};
+pub use objects::{is_pod_ready, node_state, pod_state, workload_of};
+pub use snapshot::{
+    NodeState, Placement, PodState, ProbeResult, ProbeResults, ResourceFinding, Snapshot,
+    Stability, Workload, WorkloadSpec,
+};

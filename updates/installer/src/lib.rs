@@ -1,0 +1,9 @@
+//! The operator's container image, manifest and Helm chart.
+
+pub mod image;
+mod manifest;
+
+pub use manifest::{ManifestOptions, render_chart, render_manifest, render_plans_manifest};
+
+/// The smartup version, which is the prefix of the operator version.
+const VERSION: &str = env!("CARGO_PKG_VERSION");
