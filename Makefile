@@ -6,7 +6,7 @@ export PATH := $(CURDIR)/$(TOOLS):$(PATH)
 # The tests poll with fallible probes, and a backtrace for each error would be slow and long.
 export RUST_LIB_BACKTRACE = 0
 
-.PHONY: all small test lint lint-fuzz unit faults core e2e e2e-list e2e-setup e2e-durations vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+.PHONY: all test lint lint-fuzz unit faults core e2e e2e-list e2e-setup e2e-durations vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
@@ -14,13 +14,9 @@ export RUST_LIB_BACKTRACE = 0
 # A panic aborts the process, so the binary needs no unwind tables.
 BUILD = RUSTFLAGS="-C target-feature=+crt-static -C force-unwind-tables=no" cargo build --target "$$(rustc --print host-tuple)" -p smartup
 
-# Builds target/TRIPLE/release/smartup for this machine, with a profile that compiles quickly.
+# Builds target/TRIPLE/release/smartup for this machine.
 all:
 	$(BUILD) --release
-
-# Builds target/TRIPLE/small/smartup, which is optimized for size like the binaries of `make dist`.
-small:
-	$(BUILD) --profile small
 
 test: lab-setup lint unit core
 
@@ -116,7 +112,7 @@ site: $(TOOLS)/mdbook $(TOOLS)/lychee
 
 # ARGS="--only idle,crowd --markdown" passes flags to the benchmarks. A complete run takes several hours.
 # The benchmarks `applications` and `false-alarms` run only if selected, and need a real k3s in SMARTUP_LAB_K3S.
-bench: root lab small
+bench: root lab all
 	integration/scripts/prepare-lab debian12 debian13 images coredns kubernetes kine
 	cargo build --workspace --bin bench
 	target/debug/bench $(ARGS)

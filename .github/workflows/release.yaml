@@ -47,8 +47,8 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: ./.github/actions/rust
-      - run: cargo build --locked --profile small --target aarch64-apple-darwin -p smartup
-      - run: cp target/aarch64-apple-darwin/small/smartup .
+      - run: cargo build --locked --release --target aarch64-apple-darwin -p smartup
+      - run: cp target/aarch64-apple-darwin/release/smartup .
       - run: ./smartup config example > cluster.yaml && ./smartup config validate -f cluster.yaml
       - uses: actions/upload-artifact@v5
         with: {name: macos-client, path: smartup, if-no-files-found: error}

@@ -8,8 +8,8 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 
-/// The path of the binary that `make small` builds, relative to the Cargo directory `target`.
-const SMALL_BINARY: &str = "x86_64-unknown-linux-gnu/small/smartup";
+/// The path of the binary that `make` builds, relative to the Cargo directory `target`.
+const RELEASE_BINARY: &str = "x86_64-unknown-linux-gnu/release/smartup";
 
 fn target_directory() -> Result<PathBuf> {
     let executable = std::env::current_exe().context("cannot determine the path of this binary")?;
@@ -30,14 +30,14 @@ pub struct Binary {
 }
 
 impl Binary {
-    /// Reads the smartup binary in `$SMARTUP_LAB_BIN`, or by default the result of `make small`.
+    /// Reads the smartup binary in `$SMARTUP_LAB_BIN`, or by default the result of `make`.
     pub fn find() -> Result<Self> {
         if let Some(path) = std::env::var_os("SMARTUP_LAB_BIN").filter(|path| !path.is_empty()) {
             return Self::read(Path::new(&path));
         }
 
-        Self::read(&target_directory()?.join(SMALL_BINARY))
-            .context("the binary is missing; hint: run `make small`")
+        Self::read(&target_directory()?.join(RELEASE_BINARY))
+            .context("the binary is missing; hint: run `make`")
     }
 
     /// Reads the binary at `path`.
