@@ -171,7 +171,7 @@ impl Jobs {
             .remove(format!("{}/agent/images", integration_simulation::DATA));
         self.assert_skips(
             A1,
-            &updates_controller::InstallImage::new(None),
+            &operator::InstallImage::new(None),
             "install the operator image",
         );
 
@@ -183,7 +183,7 @@ impl Jobs {
         };
         self.assert_skips(
             S1,
-            &updates_controller::EnableUpdates {
+            &operator::EnableUpdates {
                 request,
                 timeout: TIMEOUT,
                 resumed: false,
@@ -199,7 +199,7 @@ impl Jobs {
             .put("/api/v1/namespaces/vz-maintenance-operator", json!({}));
         self.assert_skips(
             S1,
-            &updates_controller::DisableUpdates {
+            &operator::DisableUpdates {
                 manifest: None,
                 now: false,
             },
@@ -207,12 +207,8 @@ impl Jobs {
         );
 
         self.world.disk(A1).write(HOLD, "");
-        self.assert_skips(
-            A1,
-            &updates_controller::ReleaseHost,
-            "re-enable apt-daily-upgrade",
-        );
-        self.run(A1, &updates_controller::ReleaseHost);
+        self.assert_skips(A1, &operator::ReleaseHost, "re-enable apt-daily-upgrade");
+        self.run(A1, &operator::ReleaseHost);
         assert!(!self.world.disk(A1).exists(HOLD));
     }
 }
