@@ -176,9 +176,8 @@ async fn read_pipe(
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
     use super::*;
+    use crate::FileSystem;
 
     #[test]
     fn a_child_does_not_inherit_the_sudo_password() {
@@ -202,8 +201,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("hook");
         let script = "#!/bin/sh\nhead -c 3000000 /dev/zero\necho; echo last\nexit 3\n";
-        std::fs::write(&path, script).unwrap();
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
+        FileSystem::local()
+            .write_atomically(&path, script.as_bytes(), 0o755)
+            .unwrap();
         let out = LocalCommands
             .run_hook(path.to_str().unwrap(), Duration::from_secs(60))
             .await

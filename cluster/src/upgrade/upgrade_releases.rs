@@ -274,10 +274,8 @@ fn is_channel(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
     use config::Role;
-    use system::ErrorKind;
+    use system::{ErrorKind, FileSystem};
 
     use super::*;
 
@@ -295,8 +293,9 @@ mod tests {
     fn write_fake_k3s(directory: &Path, name: &str, version: &str) {
         let path = directory.join(name);
         let script = format!("#!/bin/sh\necho 'k3s version {version} (00000000)'\n");
-        std::fs::write(&path, script).unwrap();
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
+        FileSystem::local()
+            .write_atomically(path, script.as_bytes(), 0o755)
+            .unwrap();
     }
 
     #[tokio::test]

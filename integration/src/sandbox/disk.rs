@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
+use system::FileSystem;
 
 use crate::layout::{HostPlan, LabLayout, MAX_HOSTS, Segment};
 use crate::util::random;
@@ -239,8 +240,11 @@ pub(crate) fn create_layer(
         // own the binaries of a host.
         let belongs_to_root = fs::metadata(binary).is_ok_and(|meta| meta.uid() == 0);
         if !belongs_to_root || fs::hard_link(binary, &target).is_err() {
-            fs::copy(binary, &target)
-                .and_then(|_| fs::set_permissions(&target, fs::Permissions::from_mode(0o755)))
+            let copy =
+                |to: &mut fs::File| std::io::copy(&mut fs::File::open(binary)?, to).map(drop);
+            FileSystem::local()
+                .without_sync()
+                .replace_file(&target, 0o755, copy)
                 .with_context(|| format!("cannot copy {}", binary.display()))?;
         }
     }
@@ -287,7 +291,6 @@ fn write_file(tree: &Path, path: &str, mode: u32, content: &str) -> Result<()> {
     if let Some(directory) = file.parent() {
         fs::create_dir_all(directory)?;
     }
-    fs::write(&file, content).with_context(|| format!("cannot write {}", file.display()))?;
-    fs::set_permissions(&file, fs::Permissions::from_mode(mode))?;
-    Ok(())
+    let files = FileSystem::local().without_sync();
+    Ok(files.write_atomically(&file, content.as_bytes(), mode)?)
 }

@@ -550,8 +550,8 @@ fn hosts_use_the_configured_binaries() -> Result<()> {
         .tempdir_in("/var/tmp")?;
     let write_binary = |name: &str, message: &str| {
         let file = given.path().join(name);
-        std::fs::write(&file, format!("#!/bin/sh\necho {message}\n"))?;
-        std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o755))
+        let script = format!("#!/bin/sh\necho {message}\n");
+        system::FileSystem::local().write_atomically(file, script.as_bytes(), 0o755)
     };
     let run_in_lab = |line: &str| {
         let output = Command::new(env!("CARGO_BIN_EXE_lab"))

@@ -378,7 +378,7 @@ async fn download_release(
 
     let mut magic = [0_u8; 4];
     k3s.fs
-        .open(target)
+        .reopen_read_only(target, file)
         .and_then(|mut f| f.read_exact(&mut magic))
         .context("cannot read the downloaded k3s binary")?;
     if magic != *b"\x7fELF" {

@@ -159,8 +159,6 @@ pub(crate) fn parse_usage_error(output: &str) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
 
     /// A script that imitates the usage errors of k3s. The agent role rejects `--disable`, and both
@@ -184,22 +182,10 @@ echo '   --disable value   (components)'
     async fn queries_k3s_for_the_role_of_a_flag() {
         let machine = &Machine::local();
         let directory = tempfile::tempdir().unwrap();
-        let (text, binary) = (directory.path().join("text"), directory.path().join("k3s"));
-        fs::write(&text, K3S).unwrap();
-        // Let another process write the executable. A file cannot be executed while this process,
-        // or a child of a concurrent test, has the file open for writing.
+        let binary = directory.path().join("k3s");
         machine
-            .run(
-                "install",
-                &[
-                    "-m",
-                    "755",
-                    &text.to_string_lossy(),
-                    &binary.to_string_lossy(),
-                ],
-                HELP_TIMEOUT,
-            )
-            .await
+            .fs
+            .write_atomically(&binary, K3S.as_bytes(), 0o755)
             .unwrap();
         let other_role_flags = async |role, words: &str| {
             flags_of_the_other_role(machine, &binary, role, &K3sFlags::parse(words)).await

@@ -122,7 +122,8 @@ impl FileSystem {
     /// and after a crash. The owner becomes the user of this process, normally root.
     ///
     /// Writes and syncs a temporary file in the same directory, renames the temporary file to `path`,
-    /// and syncs the directory.
+    /// and syncs the directory. If `mode` has an execute bit, the file can be executed immediately
+    /// (see [`Self::reopen_read_only`]). Tests must also write their scripts with this method.
     ///
     /// # Errors
     /// Fails if any of these operations fails. A failure before the rename leaves the old file
@@ -196,6 +197,9 @@ impl FileSystem {
                 .mode(0o600)
                 .open(&tmp)?;
             content(&mut file)?;
+            if mode & 0o111 != 0 {
+                file = close_writer(file, File::open(&tmp)?)?;
+            }
             file.set_permissions(fs::Permissions::from_mode(mode))?;
             self.sync(&file)?;
             fs::rename(&tmp, &real)
@@ -206,6 +210,20 @@ impl FileSystem {
         }
         written?;
         self.sync_parent(path)
+    }
+
+    /// Closes `writer`, which is open for writing to `path`, and returns the file opened for reading.
+    /// Call this method before executing a file that [`Self::replace_file`] did not write.
+    ///
+    /// Executing a file fails with `ETXTBSY` while any process has the file open for writing. A child
+    /// that another thread has forked holds a copy of `writer` until the child calls execve(2). This
+    /// method waits until all copies are closed. Other users must not be able to open the file,
+    /// because their locks would prolong the wait.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened or locked.
+    pub fn reopen_read_only(&self, path: impl AsRef<Path>, writer: File) -> std::io::Result<File> {
+        close_writer(writer, self.open(path)?)
     }
 
     /// Removes a file if the file exists, and syncs the directory to make the removal durable.
@@ -242,6 +260,17 @@ impl FileSystem {
     }
 }
 
+/// Closes `writer`, waits until its inherited copies are closed, and returns `reader`. Both must refer
+/// to the same file. A lock lasts until the last copy of its descriptor is closed (flock(2)).
+fn close_writer(writer: File, reader: File) -> std::io::Result<File> {
+    writer.lock()?;
+    drop(writer);
+
+    reader.lock_shared()?;
+    reader.unlock()?;
+    Ok(reader)
+}
+
 /// Converts the errors that prove the absence of a file to `None`, and keeps all other errors.
 pub fn if_found<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
     match result {
@@ -261,7 +290,30 @@ pub(crate) fn temporary_path(path: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use std::process::Command;
+
     use super::*;
+
+    #[test]
+    fn a_new_script_runs_although_a_child_inherited_its_descriptor() {
+        let directory = tempfile::tempdir().unwrap();
+        let script = directory.path().join("script");
+        let mut child = None;
+
+        // The child holds the descriptor like a child that is slow to call execve(2).
+        let write = |file: &mut File| {
+            let inherited = file.try_clone()?;
+            child = Some(Command::new("sleep").arg("0.3").stdin(inherited).spawn()?);
+            file.write_all(b"#!/bin/sh\n")
+        };
+        FileSystem::local()
+            .replace_file(&script, 0o755, write)
+            .unwrap();
+        let status = Command::new(&script).status();
+
+        child.unwrap().wait().unwrap();
+        assert!(status.unwrap().success());
+    }
 
     #[test]
     fn syncs_the_working_directory_for_a_bare_file_name() {

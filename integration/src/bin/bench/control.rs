@@ -2,14 +2,13 @@
 //! probe, with an SSH key, a `known_hosts` file and a separate home directory.
 
 use std::ffi::OsStr;
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
 use integration::{Lab, yaml_host};
+use system::FileSystem;
 
 use crate::binary::Binary;
 use crate::cluster::{ClusterHosts, vip};
@@ -47,8 +46,9 @@ impl<'a> Control<'a> {
              exec /usr/bin/ssh \"$@\"\n",
             known_hosts.display()
         );
-        let wrapper = control.write("bin/ssh", &wrapper)?;
-        std::fs::set_permissions(wrapper, Permissions::from_mode(0o755))?;
+        let bin = control.home().join("bin");
+        std::fs::create_dir(&bin)?;
+        FileSystem::local().write_atomically(bin.join("ssh"), wrapper.as_bytes(), 0o755)?;
         Ok(control)
     }
 

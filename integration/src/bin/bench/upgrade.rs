@@ -1,8 +1,6 @@
 //! Compares the write downtime of `smartup upgrade` on three servers with a manual
 //! `systemctl restart` of each server. The manual restart uses the default etcd timing of k3s.
 
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -40,8 +38,7 @@ pub fn measure(binary: &Binary) -> Result<UpgradeResults> {
         let k3s = control.home().join("k3s");
         let mut content = std::fs::read(integration::k3s()?).context("cannot read k3s")?;
         content.extend(format!("\nlab-k3s-release={RELEASE}\n").into_bytes());
-        std::fs::write(&k3s, content).context("cannot write k3s")?;
-        std::fs::set_permissions(&k3s, Permissions::from_mode(0o755))?;
+        system::FileSystem::local().write_atomically(&k3s, &content, 0o755)?;
         control.run(binary.command(&["upgrade", "--yes", "--k3s-binary", "./k3s"], file))
     })?;
     eprintln!("smartup upgrade: no writes for {smartup:.2?}");

@@ -318,8 +318,6 @@ fn docker_removal_error(output: &CommandOutput) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
     use super::*;
     use crate::image::archive::tests::image;
 
@@ -396,8 +394,9 @@ mod tests {
                 directory.path().join("k3s"),
                 directory.path().join("k3s.log"),
             );
-            fs::write(&k3s, script).unwrap();
-            fs::set_permissions(&k3s, fs::Permissions::from_mode(0o755)).unwrap();
+            system::FileSystem::local()
+                .write_atomically(&k3s, script.as_bytes(), 0o755)
+                .unwrap();
             let running_k3s = async || {
                 let is_running = is_running_again || !log.exists();
                 Ok(is_running.then(|| k3s.to_string_lossy().into_owned()))
@@ -424,8 +423,9 @@ mod tests {
             let k3s = directory.path().join("k3s");
             let failure = format!("echo 'ctr: {message}' >&2; exit 1");
             let script = format!("#!/bin/sh\n[ $4 = --local ] || exit 0\n{failure}\n");
-            fs::write(&k3s, script).unwrap();
-            fs::set_permissions(&k3s, fs::Permissions::from_mode(0o755)).unwrap();
+            system::FileSystem::local()
+                .write_atomically(&k3s, script.as_bytes(), 0o755)
+                .unwrap();
             let result = import_into_containerd(
                 &Machine::local(),
                 k3s.to_str().unwrap(),
