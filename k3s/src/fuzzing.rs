@@ -11,7 +11,7 @@ use crate::upgrade::skew::{
 };
 use crate::{ClusterNetwork, EnvFile, K3sFlags, Member, MemberHealth, MemberState, diagnose_log};
 use crate::{
-    install::binary, install::unit, removal::mounts, removal::packet_filter, secrets::shared_files,
+    install::binary, install::unit, removal::packet_filter, secrets::shared_files,
     service::crash_loop, settings::role_flags,
 };
 
@@ -96,7 +96,7 @@ pub fn read_output(text: &str) {
     unit::exec_flags(text);
     role_flags::parse_usage_error(text);
     binary::checksum_of(text, "k3s");
-    mounts::unescape_mount(text);
+    system::unescape_mount_field(text);
     packet_filter::removal_of_k3s(text);
     let lines: Vec<String> = text.lines().map(str::to_owned).collect();
     diagnose_log(OptionSyntax::Flag, &lines);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use system::{Context as _, FileSystem, Result};
+use system::{Context as _, FileSystem, Result, unescape_mount_field};
 
 use crate::K3sHost;
 use crate::paths::KUBELET;
@@ -130,7 +130,7 @@ fn list_mounts(fs: &FileSystem) -> Result<Vec<String>> {
     Ok(table
         .lines()
         .filter_map(|l| l.split_whitespace().nth(4))
-        .map(unescape_mount)
+        .map(unescape_mount_field)
         .collect())
 }
 
@@ -258,14 +258,6 @@ fn is_below(mount: &str, directories: &[PathBuf]) -> bool {
     directories
         .iter()
         .any(|directory| mount != directory && mount.starts_with(directory))
-}
-
-/// Decodes the octal escapes that mountinfo uses for whitespace and backslashes (proc(5)).
-pub(crate) fn unescape_mount(path: &str) -> String {
-    path.replace("\\040", " ")
-        .replace("\\011", "\t")
-        .replace("\\012", "\n")
-        .replace("\\134", "\\")
 }
 
 #[cfg(test)]

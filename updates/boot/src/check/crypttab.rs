@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use system::{Error, Machine, Result};
+use system::{Error, Machine, Result, unescape_mount_field};
 
 use super::Finding;
 use super::device::{device_path, is_optional, option, read_lossy, rows};
+use super::fstab::FstabEntry;
 
 const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -21,7 +22,7 @@ struct Volume<'a> {
 /// person can unlock. The check does not try the keys.
 pub async fn locked_volumes(machine: &Machine) -> Result<Vec<Finding>> {
     let crypttab = read_lossy(machine, "/etc/crypttab")?;
-    let fstab = read_lossy(machine, "/etc/fstab")?;
+    let fstab = FstabEntry::read_all(machine)?;
 
     let mut findings = Vec::new();
     for volume in rows(&crypttab).filter_map(|row| Volume::parse(&row)) {
@@ -46,19 +47,21 @@ impl<'a> Volume<'a> {
     }
 
     /// A required file system pulls in its volume, regardless of the volume's options.
-    fn is_required(&self, fstab: &str) -> bool {
-        let blocks_boot = |options| !is_optional(options) && option(options, "_netdev").is_none();
+    fn is_required(&self, fstab: &[FstabEntry]) -> bool {
+        let blocks_boot =
+            |options: &str| !is_optional(options) && option(options, "_netdev").is_none();
         let mapped = format!("/dev/mapper/{}", self.name);
 
         blocks_boot(self.options)
-            || rows(fstab)
-                .filter(|row| row.first() == Some(&mapped.as_str()))
-                .any(|row| blocks_boot(row.get(3).copied().unwrap_or("")))
+            || fstab
+                .iter()
+                .any(|entry| entry.source == mapped && blocks_boot(&entry.options))
     }
 
     async fn examine(&self, machine: &Machine) -> Result<Option<Finding>> {
         let Self { name, source, .. } = self;
-        let device = device_path(source).unwrap_or_else(|| (*source).to_owned());
+        let device =
+            device_path(&unescape_mount_field(source)).unwrap_or_else(|| (*source).to_owned());
         if !machine.fs.exists(&device)? {
             return Ok(Some(Finding {
                 problem: format!("/etc/crypttab requires the missing device {source} for {name}"),

@@ -26,19 +26,24 @@ pub(super) fn option<'a>(options: &'a str, name: &str) -> Option<&'a str> {
     })
 }
 
-/// Returns true if the boot continues without an entry that has these options. The last of two
-/// opposite options applies.
+/// Returns true if the boot continues without an entry that has these options.
 pub(super) fn is_optional(options: &str) -> bool {
-    [["nofail", "fail"], ["noauto", "auto"]]
-        .iter()
-        .any(|pair| options.rsplit(',').find(|option| pair.contains(option)) == Some(pair[0]))
+    selects(options, "nofail", "fail") || selects(options, "noauto", "auto")
+}
+
+/// Returns true if `options` contains `flag`, and no later `opposite` overrides the flag.
+pub(super) fn selects(options: &str, flag: &str, opposite: &str) -> bool {
+    options
+        .rsplit(',')
+        .find(|option| [flag, opposite].contains(option))
+        == Some(flag)
 }
 
 /// Returns the path that systemd waits for, or `None` if `source` is neither a tag nor a path.
+/// The escapes in `source` must already be decoded.
 pub(super) fn device_path(source: &str) -> Option<String> {
-    let source = source.replace("\\040", " ");
     if source.starts_with('/') {
-        return Some(source);
+        return Some(source.to_owned());
     }
 
     let (tag, value) = source.split_once('=')?;

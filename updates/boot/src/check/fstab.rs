@@ -5,21 +5,75 @@
 
 use std::path::PathBuf;
 
-use system::{Machine, Result};
+use system::{Machine, Result, unescape_mount_field};
 
 use super::Finding;
-use super::device::{device_path, is_optional, option, read_lossy, rows};
+use super::device::{device_path, is_optional, option, read_lossy, rows, selects};
+
+/// An entry of fstab(5).
+pub(super) struct FstabEntry {
+    /// The device, tag or share, with its escapes decoded.
+    pub(super) source: String,
+    /// The mount point, with its escapes decoded.
+    target: String,
+    is_swap: bool,
+    /// The comma-separated mount options.
+    pub(super) options: String,
+}
+
+impl FstabEntry {
+    /// Returns the entries of `/etc/fstab`. A missing file has no entries.
+    pub(super) fn read_all(machine: &Machine) -> Result<Vec<Self>> {
+        let fstab = read_lossy(machine, "/etc/fstab")?;
+        Ok(rows(&fstab).filter_map(|row| Self::parse(&row)).collect())
+    }
+
+    /// Returns `None` if `row` has no mount point.
+    pub(super) fn parse(row: &[&str]) -> Option<Self> {
+        Some(Self {
+            source: unescape_mount_field(row.first()?),
+            target: unescape_mount_field(row.get(1)?),
+            is_swap: row.get(2) == Some(&"swap"),
+            options: row.get(3).copied().unwrap_or("defaults").to_owned(),
+        })
+    }
+
+    fn has_option(&self, name: &str) -> bool {
+        option(&self.options, name).is_some()
+    }
+
+    /// Returns true if the boot mounts the file system, or sets up an automount point.
+    fn is_activated_at_boot(&self) -> bool {
+        self.target.starts_with('/')
+            && (!selects(&self.options, "noauto", "auto") || self.has_option("x-systemd.automount"))
+    }
+
+    /// Returns the device if `local-fs.target` requires the entry (systemd.mount(5)).
+    pub(super) fn required_device(&self) -> Option<String> {
+        // The kernel command line names the root device. Missing swap only delays the boot.
+        if self.target == "/"
+            || self.is_swap
+            || is_optional(&self.options)
+            || self.has_option("_netdev")
+            || self.has_option("x-systemd.automount")
+        {
+            return None;
+        }
+
+        // Another path can be the name of a share, or a directory that systemd creates.
+        device_path(&self.source)
+            .filter(|path| path.starts_with("/dev/") || self.has_option("loop"))
+    }
+}
 
 /// Returns a finding for each required file system in `/etc/fstab` whose device does not exist.
 pub fn missing_devices(machine: &Machine) -> Result<Vec<Finding>> {
-    let fstab = read_lossy(machine, "/etc/fstab")?;
-
     let mut findings = Vec::new();
-    for row in rows(&fstab) {
-        if let [source, target, ..] = row[..]
-            && let Some(device) = required_device(&row)
+    for entry in FstabEntry::read_all(machine)? {
+        if let Some(device) = entry.required_device()
             && !machine.fs.exists(device)?
         {
+            let FstabEntry { source, target, .. } = entry;
             findings.push(Finding {
                 problem: format!("/etc/fstab requires the missing device {source} for {target}"),
                 remedy: "attach the device, or add the option nofail to the entry".into(),
@@ -34,33 +88,9 @@ pub fn missing_devices(machine: &Machine) -> Result<Vec<Finding>> {
 /// # Errors
 /// Fails if `/etc/fstab` exists but is unreadable.
 pub fn boot_mount_points(machine: &Machine) -> Result<Vec<PathBuf>> {
-    let fstab = read_lossy(machine, "/etc/fstab")?;
-
-    let mut targets = Vec::new();
-    for row in rows(&fstab) {
-        let options = row.get(3).copied().unwrap_or("defaults");
-        let has = |name| option(options, name).is_some();
-        if let [_, target, ..] = row[..]
-            && target.starts_with('/')
-            && (!has("noauto") || has("x-systemd.automount"))
-        {
-            targets.push(PathBuf::from(target.replace("\\040", " ")));
-        }
-    }
-    Ok(targets)
-}
-
-/// Returns the device of an entry that `local-fs.target` requires (systemd.mount(5)).
-pub(super) fn required_device(row: &[&str]) -> Option<String> {
-    let options = row.get(3).copied().unwrap_or("defaults");
-    let has = |name| option(options, name).is_some();
-
-    // The kernel command line names the root device. Missing swap only delays the boot.
-    let is_exempt = row.get(1) == Some(&"/") || row.get(2) == Some(&"swap");
-    if is_exempt || is_optional(options) || has("_netdev") || has("x-systemd.automount") {
-        return None;
-    }
-
-    // Another path can be the name of a share, or a directory that systemd creates.
-    device_path(row.first()?).filter(|path| path.starts_with("/dev/") || has("loop"))
+    Ok(FstabEntry::read_all(machine)?
+        .into_iter()
+        .filter(FstabEntry::is_activated_at_boot)
+        .map(|entry| PathBuf::from(entry.target))
+        .collect())
 }

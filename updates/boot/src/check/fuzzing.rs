@@ -5,7 +5,7 @@ use super::{crypttab, device, dkms, fstab};
 /// Parses `text` as fstab(5), and as the output of `cryptsetup luksDump` and `dkms status`.
 pub fn read_output(text: &str) {
     for row in device::rows(text) {
-        fstab::required_device(&row);
+        fstab::FstabEntry::parse(&row).and_then(|entry| entry.required_device());
     }
     crypttab::unlocks_unattended(text);
     dkms::installed_modules(text, "6.1.0-9");

@@ -47,6 +47,38 @@ fn only_a_required_device_in_fstab_must_exist() {
 }
 
 #[test]
+fn the_escapes_of_fstab_are_decoded_once() {
+    let (escaped, decoded) = (r"a\040b\011c\012d\134040", "a b\tc\nd\\040");
+    let (_root, machine) = host(&[
+        ("etc/fstab", &format!("/dev/{escaped} /{escaped} ext4")),
+        (&format!("dev/{decoded}"), ""),
+    ]);
+
+    assert!(missing_devices(&machine).unwrap().is_empty());
+    assert_eq!(
+        boot_mount_points(&machine).unwrap(),
+        [std::path::Path::new("/").join(decoded)]
+    );
+}
+
+#[test]
+fn the_last_of_auto_and_noauto_decides_about_a_mount_at_boot() {
+    for (options, count) in [
+        ("noauto,auto", 1),
+        ("auto,noauto", 0),
+        ("noauto,x-systemd.automount", 1),
+    ] {
+        let (_root, machine) = host(&[("etc/fstab", &format!("/dev/vdz /data ext4 {options}"))]);
+
+        assert_eq!(
+            boot_mount_points(&machine).unwrap().len(),
+            count,
+            "{options}"
+        );
+    }
+}
+
+#[test]
 fn an_unreadable_fstab_is_an_error() {
     let (_root, machine) = host(&[("etc/fstab/file", "")]);
 
