@@ -10,8 +10,8 @@ use config::{JoinToken, Role};
 use system::{ActiveState, Context as _, FileSystem, Host, Result, UndoneChange, UnitFileState};
 
 use crate::config::drop_in_directory;
-use crate::removal::mounts::external_storage;
-use crate::removal::remove::{report_kept, stop_workloads};
+use crate::removal::mounts::{MountTable, external_storage, link_destination};
+use crate::removal::remove::{remove_mounts_and_network, report_kept, stop_pods};
 use crate::{AGENT_TOKEN, DropIn, EnvFile, Installation, K3sHost, effective_settings, paths};
 
 /// The locations of config files that can contain a k3s token, as pairs of a directory and a name
@@ -97,8 +97,10 @@ pub async fn erase_credentials(
     tokens: &BTreeSet<String>,
 ) -> Result<UndoneChange> {
     let data_dir = paths::data(k3s);
-    let mut kept = external_storage(&host.fs, &data_dir)?;
-    stop_workloads(k3s, &data_dir, false).await?;
+    stop_pods(k3s).await?;
+    let table = MountTable::read(&host.fs, &data_dir, false)?;
+    let mut kept = external_storage(&host.fs, &table)?;
+    remove_mounts_and_network(k3s, &table).await?;
 
     let mut linked = Vec::new();
     if let Some(installation) = k3s.installation() {
@@ -178,10 +180,10 @@ async fn erase_from_installation(
 /// stay unchanged because other hosts can share them.
 fn redact_tree(fs: &FileSystem, path: &Path, tokens: &BTreeSet<String>) -> Result<Vec<PathBuf>> {
     let mut linked = Vec::new();
-    if let Some(target) = fs.link_target(path)? {
+    if let Some(target) = link_destination(fs, path)? {
         // A masked unit is a link to /dev/null.
         if target != Path::new("/dev/null") {
-            linked.push(path.parent().unwrap_or(path).join(target));
+            linked.push(target);
         }
         return Ok(linked);
     }
@@ -241,7 +243,7 @@ mod tests {
             [data.join("server/db"), data.join("agent")]
         );
 
-        let kept = external_storage(fs, data).unwrap();
+        let kept = external_storage(fs, &MountTable::read(fs, data, false).unwrap()).unwrap();
         assert_eq!(
             kept,
             BTreeSet::from([data.join("server/db"), PathBuf::from("/shared")])

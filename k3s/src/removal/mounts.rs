@@ -59,6 +59,23 @@ impl MountTable {
         })
     }
 
+    /// Returns the mount points below `directory`, including bind mounts. Each path starts with
+    /// `directory`, even if `directory` contains a symlink.
+    pub(crate) fn below(&self, fs: &FileSystem, directory: &Path) -> Result<BTreeSet<PathBuf>> {
+        if !fs.exists(directory)? {
+            return Ok(BTreeSet::new());
+        }
+
+        let resolved = resolve(fs, directory)?;
+        Ok(self
+            .mounts
+            .iter()
+            .filter_map(|mount| Path::new(mount).strip_prefix(&resolved).ok())
+            .filter(|name| !name.as_os_str().is_empty())
+            .map(|name| directory.join(name))
+            .collect())
+    }
+
     /// Returns true if `mount` is in a part of the data directory that k3s owns.
     fn is_data_mount(&self, mount: &str) -> bool {
         if self.is_exclusive {
@@ -69,11 +86,9 @@ impl MountTable {
     }
 }
 
-/// Returns the mounted or linked storage in a `data_dir` for which the journal has no record. Call
-/// this function before [`unmount_all`].
-pub(crate) fn external_storage(fs: &FileSystem, data_dir: &Path) -> Result<BTreeSet<PathBuf>> {
-    let table = MountTable::read(fs, data_dir, false)?;
-    let external = find_mounts_and_links(fs, &table, &movable_directories())?;
+/// Returns the mounted or linked storage in a data directory for which the journal has no record.
+pub(crate) fn external_storage(fs: &FileSystem, table: &MountTable) -> Result<BTreeSet<PathBuf>> {
+    let external = find_mounts_and_links(fs, table, &movable_directories())?;
     Ok(external.into_values().collect())
 }
 
@@ -105,13 +120,19 @@ pub(crate) fn find_mounts_and_links(
     for name in names {
         let path = data_dir.join(name);
         if !found.keys().any(|entry| path.starts_with(entry))
-            && let Some(target) = fs.link_target(&path)?
+            && let Some(target) = link_destination(fs, &path)?
         {
-            let target = path.parent().unwrap_or(data_dir).join(target);
             found.insert(path, target);
         }
     }
     Ok(found)
+}
+
+/// Returns the absolute path to which the symlink `path` points, or `None` if `path` is not a symlink.
+/// The destination is not accessed, because the storage can be unreachable.
+pub(crate) fn link_destination(fs: &FileSystem, path: &Path) -> Result<Option<PathBuf>> {
+    let directory = path.parent().unwrap_or(path);
+    Ok(fs.link_target(path)?.map(|target| directory.join(target)))
 }
 
 /// Returns true if `path` is one of the [`DIRECTORIES`] of k3s, or is inside such a directory. The
@@ -131,22 +152,6 @@ fn list_mounts(fs: &FileSystem) -> Result<Vec<String>> {
         .lines()
         .filter_map(|l| l.split_whitespace().nth(4))
         .map(unescape_mount_field)
-        .collect())
-}
-
-/// Returns the mount points below `directory`, including bind mounts. Each path starts with
-/// `directory`, even if `directory` contains a symlink.
-pub(crate) fn mounts_below(fs: &FileSystem, directory: &Path) -> Result<BTreeSet<PathBuf>> {
-    if !fs.exists(directory)? {
-        return Ok(BTreeSet::new());
-    }
-
-    let resolved = resolve(fs, directory)?;
-    Ok(list_mounts(fs)?
-        .iter()
-        .filter_map(|mount| Path::new(mount).strip_prefix(&resolved).ok())
-        .filter(|name| !name.as_os_str().is_empty())
-        .map(|name| directory.join(name))
         .collect())
 }
 
@@ -211,9 +216,7 @@ pub(crate) struct K3sMounts {
 }
 
 /// Returns the mount points that a reset detaches.
-pub(crate) fn k3s_mounts(k3s: &K3sHost, data_dir: &Path, is_exclusive: bool) -> Result<K3sMounts> {
-    let table = MountTable::read(&k3s.fs, data_dir, is_exclusive)?;
-
+pub(crate) fn k3s_mounts(k3s: &K3sHost, table: &MountTable) -> Result<K3sMounts> {
     // The mount table lists canonical paths, so resolve symlinks before comparing.
     let mut directories = Vec::new();
     for directory in MOUNTS
@@ -309,9 +312,7 @@ pub(crate) mod tests {
         let volume = "/disk/pods/1/volumes/kubernetes.io~secret/keys";
         write_mounts(fs, &["/disk", "/disk/postgres", volume].map(PathBuf::from));
 
-        assert_eq!(
-            k3s_mounts(&k3s, &paths::data(&k3s), false).unwrap().pods,
-            [volume]
-        );
+        let table = MountTable::read(fs, &paths::data(&k3s), false).unwrap();
+        assert_eq!(k3s_mounts(&k3s, &table).unwrap().pods, [volume]);
     }
 }

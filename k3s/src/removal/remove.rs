@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::K3sHost;
 use crate::paths::{self, KUBELET};
 use crate::removal::mounts::{
-    DIRECTORIES, MountTable, belongs_to_k3s, find_mounts_and_links, k3s_mounts, mounts_below,
+    DIRECTORIES, MountTable, belongs_to_k3s, find_mounts_and_links, k3s_mounts,
     movable_directories, resolve, unmount_all,
 };
 use crate::removal::packet_filter::remove_rules;
@@ -62,8 +62,9 @@ impl SetupRecord {
         }
 
         // A reset detaches these mounts, and must keep the files that the mounts hide.
-        let mut mounts = mounts_below(&k3s.fs, &data_dir)?;
-        mounts.extend(mounts_below(&k3s.fs, Path::new(KUBELET))?);
+        let table = MountTable::read(&k3s.fs, &data_dir, false)?;
+        let mut mounts = table.below(&k3s.fs, &data_dir)?;
+        mounts.extend(table.below(&k3s.fs, Path::new(KUBELET))?);
 
         let kubelet = k3s.fs.entries(KUBELET)?;
         let mut present = directory_leaves(&k3s.fs, &data_dir, &mounts)?;
@@ -114,17 +115,18 @@ impl SetupRecord {
         })
     }
 
-    /// Returns true if a reset deletes the whole data directory. A symlink that has replaced the
-    /// directory can lead to a disk that other software also uses.
-    fn is_exclusive(&self, fs: &FileSystem) -> Result<bool> {
-        Ok(self.absent.contains(&self.data_dir) && fs.link_target(&self.data_dir)?.is_none())
+    /// Reads the current mount table for the recorded data directory.
+    fn mount_table(&self, fs: &FileSystem) -> Result<MountTable> {
+        // A symlink that has replaced the directory can lead to a disk that other software also uses.
+        let is_exclusive =
+            self.absent.contains(&self.data_dir) && fs.link_target(&self.data_dir)?.is_none();
+        MountTable::read(fs, &self.data_dir, is_exclusive)
     }
 
     /// Returns the paths of the directories whose contents a reset keeps, because a mount
     /// point or a symlink in the data directory leads there, or because an earlier kubelet used the
     /// directory. Call this method before [`unmount_all`].
-    fn kept_storage(&self, fs: &FileSystem) -> Result<BTreeSet<PathBuf>> {
-        let table = MountTable::read(fs, &self.data_dir, self.is_exclusive(fs)?)?;
+    fn kept_storage(&self, fs: &FileSystem, table: &MountTable) -> Result<BTreeSet<PathBuf>> {
         let data_dir = &table.data_dir;
 
         let leaves: Vec<&Path> = self
@@ -140,7 +142,7 @@ impl SetupRecord {
         let mut names: Vec<&Path> = movable_directories();
         names.extend(children);
 
-        let external = find_mounts_and_links(fs, &table, &names)?;
+        let external = find_mounts_and_links(fs, table, &names)?;
         let is_local = |path: &Path| !external.keys().any(|entry| path.starts_with(entry));
         let mut kept: BTreeSet<PathBuf> = external.values().cloned().collect();
 
@@ -216,10 +218,12 @@ pub async fn undo_k3s(
     data: &serde_json::Value,
 ) -> Result<UndoneChange> {
     let record = SetupRecord::parse(data)?;
-    let kept = record.kept_storage(&host.fs)?;
 
     host.report_waiting("undo", "stopping the pods and deleting the k3s data");
-    stop_workloads(k3s, &record.data_dir, record.is_exclusive(&host.fs)?).await?;
+    stop_pods(k3s).await?;
+    let table = record.mount_table(&host.fs)?;
+    let kept = record.kept_storage(&host.fs, &table)?;
+    remove_mounts_and_network(k3s, &table).await?;
 
     let mut removed = 0;
     for path in record.added_paths(&host.fs)? {
@@ -250,18 +254,17 @@ pub(crate) fn report_kept(kept: &BTreeSet<PathBuf>) -> Option<UndoneChange> {
     })
 }
 
-/// Kills all k3s pods on this host, and removes their mounts, network interfaces and iptables
-/// rules. `is_exclusive` is true if k3s owns everything in `data_dir`.
-pub(crate) async fn stop_workloads(
-    k3s: &K3sHost,
-    data_dir: &Path,
-    is_exclusive: bool,
-) -> Result<()> {
-    kill_pods(k3s).await?;
-    remove_docker_pods(k3s).await?;
+/// Kills all k3s pods on this host. Read the [`MountTable`] afterwards, because a running shim can
+/// change the mounts.
+pub(crate) async fn stop_pods(machine: &Machine) -> Result<()> {
+    kill_pods(machine).await?;
+    remove_docker_pods(machine).await
+}
 
+/// Removes the mounts, network interfaces and iptables rules of k3s, after [`stop_pods`].
+pub(crate) async fn remove_mounts_and_network(k3s: &K3sHost, table: &MountTable) -> Result<()> {
     // A network volume can need the iptables rules of a Service until the volume is unmounted.
-    let mounts = k3s_mounts(k3s, data_dir, is_exclusive)?;
+    let mounts = k3s_mounts(k3s, table)?;
     unmount_all(k3s, &mounts.pods)?;
     remove_links(k3s).await?;
     remove_rules(k3s).await?;
@@ -543,10 +546,18 @@ mod tests {
     use super::*;
     use crate::removal::mounts::tests::write_mounts;
 
+    fn kept_storage(record: &SetupRecord, fs: &FileSystem) -> BTreeSet<PathBuf> {
+        record
+            .kept_storage(fs, &record.mount_table(fs).unwrap())
+            .unwrap()
+    }
+
     #[test]
     fn a_record_with_a_missing_or_invalid_field_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
-        let record = SetupRecord::observe(&K3sHost::at(directory.path()), &[KUBELET]).unwrap();
+        let k3s = K3sHost::at(directory.path());
+        write_mounts(&k3s.fs, &[]);
+        let record = SetupRecord::observe(&k3s, &[KUBELET]).unwrap();
         let complete = serde_json::to_value(record).unwrap();
         check_k3s_record(&complete).unwrap();
 
@@ -690,7 +701,7 @@ mod tests {
         fs.write("/proc/self/mountinfo", table.join("\n")).unwrap();
 
         assert_eq!(
-            record.kept_storage(fs).unwrap(),
+            kept_storage(&record, fs),
             BTreeSet::from([
                 PathBuf::from("/binaries"),
                 data.join("server"),
@@ -756,8 +767,8 @@ mod tests {
         fs.create_dir_all(pods.join("old")).unwrap();
         let used = SetupRecord::observe(&k3s, &[]).unwrap();
 
-        assert!(unused.kept_storage(fs).unwrap().is_empty());
-        assert_eq!(used.kept_storage(fs).unwrap(), BTreeSet::from([pods]));
+        assert!(kept_storage(&unused, fs).is_empty());
+        assert_eq!(kept_storage(&used, fs), BTreeSet::from([pods]));
     }
 
     #[test]
@@ -773,6 +784,7 @@ mod tests {
             let root = tempfile::tempdir().unwrap();
             let k3s = K3sHost::at(root.path());
             let (fs, data) = (&k3s.fs, paths::data(&k3s));
+            write_mounts(fs, &[]);
             let record = SetupRecord::observe(&k3s, &[paths::DEFAULT_DATA]).unwrap();
 
             let link = data.join(name);
@@ -782,7 +794,7 @@ mod tests {
             write_mounts(fs, &[]);
 
             assert_eq!(
-                record.kept_storage(fs).unwrap(),
+                kept_storage(&record, fs),
                 BTreeSet::from([PathBuf::from("/fast")]),
                 "{name}"
             );
@@ -813,7 +825,7 @@ mod tests {
         ));
 
         assert_eq!(
-            record.kept_storage(&failing).unwrap(),
+            kept_storage(&record, &failing),
             BTreeSet::from([PathBuf::from("/unreachable"), data.join("storage")])
         );
     }
@@ -833,7 +845,7 @@ mod tests {
         assert!(fs.is_dir(&link).is_err());
 
         assert_eq!(
-            record.kept_storage(fs).unwrap(),
+            kept_storage(&record, fs),
             BTreeSet::from([PathBuf::from("/unreachable")])
         );
         assert!(record.added_paths(fs).unwrap().is_empty());
@@ -860,7 +872,7 @@ mod tests {
         let record = SetupRecord::observe(&k3s, &[]).unwrap();
 
         assert_eq!(
-            record.kept_storage(fs).unwrap(),
+            kept_storage(&record, fs),
             BTreeSet::from(["/etcetera", "/images"].map(PathBuf::from))
         );
     }
@@ -897,17 +909,19 @@ mod tests {
             &[data.clone(), data.join("postgres"), data.join("storage")],
         );
 
-        for (record, is_exclusive, names) in [
-            (shared, false, vec!["storage"]),
-            (exclusive, true, vec!["postgres", "storage"]),
+        for (record, names) in [
+            (shared, vec!["storage"]),
+            (exclusive, vec!["postgres", "storage"]),
         ] {
             let expected: BTreeSet<PathBuf> =
                 names.into_iter().map(|name| data.join(name)).collect();
-            let mounts = k3s_mounts(&k3s, &data, is_exclusive).unwrap().data;
+            let mounts = k3s_mounts(&k3s, &record.mount_table(fs).unwrap())
+                .unwrap()
+                .data;
             let detached: BTreeSet<PathBuf> = mounts.into_iter().map(PathBuf::from).collect();
 
             assert_eq!(detached, expected);
-            assert_eq!(record.kept_storage(fs).unwrap(), expected);
+            assert_eq!(kept_storage(&record, fs), expected);
         }
     }
 
@@ -916,6 +930,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let k3s = K3sHost::at(root.path());
         let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        write_mounts(fs, &[]);
         let record = SetupRecord::observe(&k3s, &[paths::DEFAULT_DATA]).unwrap();
 
         fs.create_dir_all(data.parent().unwrap()).unwrap();
@@ -923,13 +938,14 @@ mod tests {
         fs.symlink("/disk", &data).unwrap();
         write_mounts(fs, &["/disk/postgres".into(), "/disk/storage".into()]);
 
-        let is_exclusive = record.is_exclusive(fs).unwrap();
         assert_eq!(
-            k3s_mounts(&k3s, &data, is_exclusive).unwrap().data,
+            k3s_mounts(&k3s, &record.mount_table(fs).unwrap())
+                .unwrap()
+                .data,
             ["/disk/storage"]
         );
         assert_eq!(
-            record.kept_storage(fs).unwrap(),
+            kept_storage(&record, fs),
             BTreeSet::from([PathBuf::from("/disk/storage")])
         );
     }
