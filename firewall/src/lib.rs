@@ -29,6 +29,7 @@ mod stale;
 mod state;
 mod steps;
 mod ufw;
+mod ufw_steps;
 mod undo;
 
 pub use backend::Backend;
@@ -42,5 +43,5 @@ pub use rule::{FirewallRule, RuleState};
 pub use ruleset_watch::RulesetWatch;
 pub use state::{FirewallState, firewall_state};
 pub use steps::plan;
-pub use ufw::vrrp_cleanup::vrrp_cleanup_plan;
+pub use ufw_steps::vrrp_cleanup::vrrp_cleanup_plan;
 pub use undo::undo_change;

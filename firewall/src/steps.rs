@@ -19,7 +19,7 @@ use crate::firewalld::{ConfigTarget, Firewalld, RuleAction, UNIT, kernel_rules, 
 use crate::hints::{mode_option, suggest_no_firewall};
 use crate::requirements::subtract;
 use crate::state::{node_subnets, required_states};
-use crate::ufw::step::UfwRulesStep;
+use crate::ufw_steps::rules::UfwRulesStep;
 use crate::{
     Backend, FirewallRule, FirewallRules, PortProtocol, PortRange, RuleState, firewalld::offline,
     firewalld::zone_file, mask, ssh, stale,

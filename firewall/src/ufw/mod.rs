@@ -4,8 +4,6 @@
 //! result is therefore read back from ufw's configuration and from the kernel.
 
 pub(crate) mod command;
-pub(crate) mod step;
-pub(crate) mod vrrp_cleanup;
 
 use std::time::Duration;
 
@@ -75,7 +73,7 @@ pub(crate) fn check_ipv6(machine: &Machine, rules: &FirewallRules) -> Result<()>
 }
 
 /// Runs ufw with the arguments in `line`, and returns its output.
-async fn run_ufw(machine: &Machine, line: &str) -> Result<String> {
+pub(crate) async fn run_ufw(machine: &Machine, line: &str) -> Result<String> {
     let binary = find_binary(machine, "ufw")?.unwrap_or_else(|| "ufw".to_owned());
     let args: Vec<&str> = line.split(' ').collect();
     let output = machine.run(&binary, &args, TIMEOUT).await?;
@@ -126,7 +124,7 @@ async fn is_loaded(machine: &Machine, ipv6: bool) -> Result<bool> {
 
 /// Refuses a reload after `iptables -F`. While its empty chains exist, ufw restores the policy
 /// DROP but not the jumps to the chains, which would also block SSH.
-async fn check_reload_is_safe(machine: &Machine) -> Result<()> {
+pub(crate) async fn check_reload_is_safe(machine: &Machine) -> Result<()> {
     for ipv6 in [false, true] {
         let chain = format!("{}-before-input", chain_prefix(ipv6));
         let listing = run_iptables(machine, ipv6, &["-w", "-S", &chain]).await?;
@@ -145,25 +143,25 @@ async fn check_reload_is_safe(machine: &Machine) -> Result<()> {
 
 /// A ufw command for a required firewall rule, and whether the command's rule is in the kernel and
 /// in ufw's configuration.
-struct CommandState {
-    rule: FirewallRule,
-    command: UfwCommand,
+pub(crate) struct CommandState {
+    pub rule: FirewallRule,
+    pub command: UfwCommand,
     runtime: bool,
     permanent: bool,
 }
 
 /// The state of ufw on a host: the configured rules, and the state of each required ufw command.
-struct UfwState {
+pub(crate) struct UfwState {
     /// True if incoming packets reach ufw's rules in the kernel. False if ufw's chains were
     /// flushed.
     loaded: bool,
     added: AddedRules,
     commands: Vec<CommandState>,
-    omitted: OmittedRules,
+    pub omitted: OmittedRules,
 }
 
 impl UfwState {
-    async fn read(machine: &Machine, rules: &FirewallRules) -> Result<Self> {
+    pub(crate) async fn read(machine: &Machine, rules: &FirewallRules) -> Result<Self> {
         let added = added_rules(machine).await?;
         let loaded = is_loaded(machine, rules.ipv6).await?;
         let mut commands = Vec::new();
@@ -199,7 +197,7 @@ impl UfwState {
     }
 
     /// Returns true if the kernel lacks a part of ufw's configuration.
-    fn needs_reload(&self) -> bool {
+    pub(crate) fn needs_reload(&self) -> bool {
         !self.loaded || self.commands.iter().any(|c| c.permanent && !c.runtime)
     }
 
@@ -207,7 +205,7 @@ impl UfwState {
     ///
     /// # Errors
     /// Refuses if a command would replace a rule of the administrator.
-    fn missing(&self) -> Result<Vec<&CommandState>> {
+    pub(crate) fn missing(&self) -> Result<Vec<&CommandState>> {
         let missing: Vec<_> = self.commands.iter().filter(|c| !c.permanent).collect();
         for state in &missing {
             if let Some(other) = self.added.conflict(&state.command.line) {

@@ -12,13 +12,13 @@ use system::{Context as _, Error, Result};
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 
-use super::auth::sudo::RootAccess;
-use super::auth::sudo_password::SudoPasswords;
 use super::config::ConfigRequest;
 use super::process::RemoteProcess;
 use super::route::{RouteContext, RouteHop, find_route};
 use super::session::{OpenJump, forwarding_error, open_session};
 use super::shell::RemoteShell;
+use super::sudo::RootAccess;
+use super::sudo::password::SudoPasswords;
 use super::tunnel_stream::{ForwardedStream, TunnelStream};
 use super::{SshOptions, SshTarget, jump, openssh};
 

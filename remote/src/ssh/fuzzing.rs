@@ -9,8 +9,9 @@ use russh::keys::ssh_key::public::KeyData;
 
 use super::SshTarget;
 use super::config::ConfigRequest;
+use super::known_name::KnownName;
 use super::route::{RouteContext, find_route};
-use super::trust::known_hosts::{KeyVerdict, KnownKeys, KnownName};
+use super::trust::known_hosts::{KeyVerdict, KnownKeys};
 
 /// Finds the route to a host, with `text` as the output of every `ssh -G` call.
 pub fn read_config(text: &str) {

@@ -10,9 +10,9 @@ use system::{Error, Result};
 use tokio::sync::OnceCell;
 
 use super::SshOptions;
+use super::known_name::KnownName;
 use super::route::RouteHop;
 use super::session::{OpenJump, open_session};
-use super::trust::known_hosts::KnownName;
 
 /// A cache of connections to jump hosts, shared by all clones. A connection stays open until the
 /// last clone and the last connection through the jump host are dropped.

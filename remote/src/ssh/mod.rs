@@ -8,6 +8,7 @@ mod dial;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod jump;
+mod known_name;
 mod local_command;
 mod openssh;
 mod pattern;
@@ -18,6 +19,7 @@ mod route;
 mod session;
 mod shell;
 mod stderr_tail;
+mod sudo;
 mod trust;
 mod tunnel;
 mod tunnel_stream;
@@ -28,11 +30,11 @@ use std::time::Duration;
 use ::config::HostKeyFingerprint;
 
 pub use auth::passphrase::{PassphraseStore, prompt_passphrase};
-pub use auth::sudo_password::{SudoPasswords, prompt_sudo_password};
 pub use connect::{SshConnection, connect, is_direct};
 pub use jump::JumpCache;
 pub use openssh::ConfigCache;
 pub use process::{CommandExit, RemoteProcess, RemoteStdin, Stdout};
+pub use sudo::password::{SudoPasswords, prompt_sudo_password};
 pub use trust::host_key::HostKeyState;
 pub use tunnel::SshTunnel;
 pub use tunnel_stream::ForwardedStream;

@@ -9,7 +9,7 @@ use system::{Error, Result};
 
 use super::SshTarget;
 use super::config::{ConfigQuery, ConfigRequest, HostConfig, ProxySetting, SshSettings};
-use super::trust::known_hosts::KnownName;
+use super::known_name::KnownName;
 
 /// The maximum number of hosts on a route. A longer route indicates a loop in the SSH
 /// configuration.

@@ -13,11 +13,11 @@ use updates_api::upgrade_plan::PlanRun;
 use updates_api::{NodeRequest, PackageName, PatchName, TransactionId, UpdateImpact, WaitReason};
 
 use super::backoff;
-use super::canary::versions;
 use super::filter::{NodeScope, UpdateFilter};
 use super::input::NodeInput;
 use super::permission::{Choice, Permission};
 use super::selection;
+use super::versions;
 
 /// Returns the available updates of a listing, or an empty slice if the last check for updates
 /// failed or has not run.

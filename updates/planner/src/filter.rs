@@ -1,5 +1,6 @@
 //! The rules of the `UpdateManager` spec, indexed for fast evaluation on thousands of nodes.
 
+mod reboots;
 mod requested_fix;
 
 use std::cell::OnceCell;
@@ -12,7 +13,6 @@ use updates_api::api::{
 use updates_api::{BannedPackages, BootId, CrashHold, PackageName, PatchName, UpdateStage};
 
 use self::requested_fix::RequestedFix;
-use super::canary::reboots;
 use super::group_rules::{GroupRules, later};
 use super::input::{NodeInput, PlanInput};
 use super::permission::{Choice, Permission};

@@ -24,6 +24,7 @@ mod quorum_hold;
 mod scheduler;
 mod selection;
 pub mod simulation;
+mod versions;
 
 use std::collections::BTreeMap;
 

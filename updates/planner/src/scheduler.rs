@@ -11,7 +11,6 @@ use updates_api::upgrade_plan::DuePlan;
 use updates_api::{NodeRequest, WaitReason, WindowGate};
 
 use super::canary::gate::CanaryGate;
-use super::canary::versions;
 use super::context::{FreeSlots, PlanContext};
 use super::download::{self, DownloadBudget};
 use super::eligibility::{self, Eligibility};
@@ -19,6 +18,7 @@ use super::group_budget::GroupBudget;
 use super::input::NodeInput;
 use super::permission::Choice;
 use super::plan::{NextStep, PlanAction};
+use super::versions;
 use super::{backoff, estimate, group_observation, phases};
 use crate::node_status::{hold_end, hold_reasons, is_agent_silent};
 

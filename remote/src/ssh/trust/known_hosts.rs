@@ -1,7 +1,6 @@
 //! Verifies a host key against the content of `known_hosts` files (sshd(8), `SSH_KNOWN_HOSTS` FILE
 //! FORMAT). This module performs no I/O.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -14,25 +13,10 @@ use russh::keys::ssh_key::certificate::CertType;
 use russh::keys::ssh_key::public::KeyData;
 use russh::keys::{Algorithm, Certificate, PublicKey};
 
+use crate::ssh::known_name::{DEFAULT_PORT, KnownName};
 use crate::ssh::pattern;
 
-/// The default SSH port, which `known_hosts` entries omit.
-const DEFAULT_PORT: u16 = 22;
-
-/// The name under which a host is looked up in `known_hosts`.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(in crate::ssh) enum KnownName {
-    /// A `known_hosts` lookup name that consists of a lowercase hostname or IP address, and a port.
-    Host(String, u16),
-    /// The value of `HostKeyAlias`, which is used verbatim regardless of the port.
-    Alias(String),
-}
-
 impl KnownName {
-    pub(in crate::ssh) fn of_host(name: &str, port: u16) -> Self {
-        Self::Host(name.to_ascii_lowercase(), port)
-    }
-
     /// Returns the principal that a host certificate must contain.
     fn principal(&self) -> &str {
         match self {
@@ -71,16 +55,6 @@ impl KnownName {
             "{name} {}",
             PublicKey::from(key.clone()).to_openssh()?.trim_end()
         ))
-    }
-}
-
-/// Formats the name as in `known_hosts`: `host` for port 22, and `[host]:port` for other ports.
-impl fmt::Display for KnownName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Host(name, port) if *port != DEFAULT_PORT => write!(f, "[{name}]:{port}"),
-            Self::Host(name, _) | Self::Alias(name) => f.write_str(name),
-        }
     }
 }
 

@@ -5,9 +5,9 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use updates_api::api::{Phase, Reason, Version};
 use updates_api::{NodePolicy, UpdateStage};
 
-use super::versions;
 use crate::context::PlanContext;
 use crate::input::NodeInput;
+use crate::versions;
 
 /// Position of a node in the rollout of a version. A node waits only for nodes with a lower rank,
 /// so nodes never wait for each other.

@@ -1,6 +1,4 @@
 //! Canaries: one node completes a version first, and the first failure stops the version.
 
 pub(super) mod gate;
-pub(super) mod reboots;
 pub(super) mod results;
-pub(super) mod versions;

@@ -13,11 +13,11 @@ use updates_api::api::{
     StoppedUpdate, Tristate, UpdateFailure, UpdateTransaction, Version,
 };
 
-use super::versions;
 use crate::backoff;
 use crate::context::PlanContext;
 use crate::input::{NodeInput, PlanInput};
 use crate::plan::{NextStep, PlanAction};
+use crate::versions;
 
 /// Maximum number of versions in each list, as for `bannedPackages`. The lists share the 1.5 MB
 /// that etcd allows for the `UpdateManager`.

@@ -5,16 +5,19 @@
 //! input of the command to PAM. Each connection therefore tests sudo and the password first. `-k`
 //! ignores cached credentials, so that later commands behave like the test.
 
+mod failure;
+pub(super) mod password;
+
 use std::path::Path;
 
 use secrecy::{ExposeSecret as _, SecretString};
 use system::{Error, Result, SUDO_PASSWORD_VARIABLE};
 use tokio::io::AsyncWriteExt as _;
 
-use crate::ssh::auth::sudo_failure::{SudoFailure, classify};
-use crate::ssh::auth::sudo_password::{SudoPasswords, configured_password};
 use crate::ssh::process::{CommandExit, RemoteProcess};
 use crate::ssh::shell::RemoteShell;
+use crate::ssh::sudo::failure::{SudoFailure, classify};
+use crate::ssh::sudo::password::{SudoPasswords, configured_password};
 
 // `LC_ALL=C` selects the messages that `classify` matches. The login shell can be fish or tcsh, so
 // the variable is set with `env`.

@@ -3,9 +3,9 @@
 use updates_api::BannedPackages;
 use updates_api::api::{CanaryStatus, DeferredReboot, RecordState, StoppedUpdate, Version};
 
-use super::versions;
 use crate::input::NodeInput;
 use crate::permission::Permission;
+use crate::versions;
 
 /// Returns the reason why `node` must not reboot with its installed versions. A ban takes precedence
 /// over a stop, because a retry does not lift the ban.

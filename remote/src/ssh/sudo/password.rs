@@ -11,7 +11,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use system::{Context as _, Error, Result, SUDO_PASSWORD_VARIABLE};
 use tokio::sync::Mutex;
 
-use crate::ssh::auth::sudo_failure::SudoFailure;
+use crate::ssh::sudo::failure::SudoFailure;
 
 /// The maximum number of sudo password prompts per user, like the default of `passwd_tries` in
 /// `sudoers(5)`.

@@ -25,7 +25,7 @@ pub(crate) fn of_transaction(t: &UpdateTransaction) -> impl Iterator<Item = Vers
 
 /// Returns the versions of a transaction that the node did not skip. The node's report can only
 /// remove versions.
-pub(super) fn attempted(node: &NodeInput<'_>, t: &UpdateTransaction) -> BTreeSet<Version> {
+pub(crate) fn attempted(node: &NodeInput<'_>, t: &UpdateTransaction) -> BTreeSet<Version> {
     let mut versions: BTreeSet<_> = of_transaction(t).collect();
 
     let progress = node.status().and_then(|status| status.progress.as_ref());
@@ -41,7 +41,7 @@ pub(super) fn attempted(node: &NodeInput<'_>, t: &UpdateTransaction) -> BTreeSet
 }
 
 /// Returns the versions that a node lacks or is installing, whether or not the versions are due.
-pub(super) fn outstanding<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = Version> + use<'a> {
+pub(crate) fn outstanding<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = Version> + use<'a> {
     let packages = node.status().and_then(|status| status.packages.as_ref());
     let packages = packages.into_iter().flat_map(|listing| &listing.available);
     let patches = node.status().and_then(|status| status.patches.as_ref());
@@ -56,16 +56,16 @@ pub(super) fn outstanding<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = Vers
 }
 
 /// Returns true if a version is a package that contains a kernel.
-pub(super) fn is_kernel(version: &Version) -> bool {
+pub(crate) fn is_kernel(version: &Version) -> bool {
     matches!(version, Version::Package(p) if UpdateImpact::of_package(p.name()) == Some(UpdateImpact::Kernel))
 }
 
 /// Returns true if a version is a kernel package that is banned or excluded.
-pub(super) fn is_banned_kernel(version: &Version, bans: &BannedPackages<'_>) -> bool {
+pub(crate) fn is_banned_kernel(version: &Version, bans: &BannedPackages<'_>) -> bool {
     is_kernel(version) && matches!(version, Version::Package(p) if bans.includes(p))
 }
 
 /// Returns the release of the new kernel that the next boot of a node starts.
-pub(super) fn pending_kernel<'a>(node: &NodeInput<'a>) -> Option<&'a str> {
+pub(crate) fn pending_kernel<'a>(node: &NodeInput<'a>) -> Option<&'a str> {
     node.status()?.reboot.kernel.as_deref()
 }
