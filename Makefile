@@ -111,7 +111,7 @@ site: $(TOOLS)/mdbook $(TOOLS)/lychee
 	.ci/site
 
 # ARGS="--only idle,crowd --markdown" passes flags to the benchmarks. A complete run takes several hours.
-# The benchmarks `applications` and `false-alarms` run only if selected, and need a real k3s in SMARTUP_LAB_K3S.
+# The benchmark `applications` runs only if selected, and needs a real k3s in SMARTUP_LAB_K3S.
 bench: root lab all
 	integration/scripts/prepare-lab debian12 debian13 images coredns kubernetes kine
 	cargo build --workspace --bin bench

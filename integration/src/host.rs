@@ -411,12 +411,6 @@ impl Host {
         net::cut(&self.layout, &self.name, &other.name, false)
     }
 
-    /// Starts or stops dropping the packets from this host to `other`, but not the packets in the
-    /// other direction. Has no effect if the router separates the hosts.
-    pub fn drop_packets_to(&self, other: &Host, dropped: bool) -> Result<()> {
-        net::cut_one_way(&self.layout, &self.name, &other.name, dropped)
-    }
-
     /// Drops `percent` percent of the host's packets in each direction. A value of 0 disables the
     /// packet loss.
     pub fn lose(&self, percent: u8) -> Result<()> {

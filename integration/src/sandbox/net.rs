@@ -278,11 +278,6 @@ pub(crate) fn cut(layout: &LabLayout, a: &str, b: &str, cut: bool) -> Result<()>
     )
 }
 
-/// Starts or stops silently dropping the packets from the host `from` to the host `to`.
-pub(crate) fn cut_one_way(layout: &LabLayout, from: &str, to: &str, cut: bool) -> Result<()> {
-    set(layout, "cuts", &format!("\"{from}\" . \"{to}\""), cut)
-}
-
 /// Drops `percent` percent of the host's packets in both directions.
 pub(crate) fn lose(layout: &LabLayout, host: &str, percent: u8) -> Result<()> {
     let rule = match percent {

@@ -12,12 +12,12 @@ use kube::api::{ApiResource, GroupVersionKind};
 
 pub use agent::PROGRESS_ANNOTATION;
 pub use objects::{NODE_LABEL, PODS_PER_NODE};
-pub use server::{AUDIT, Memory, Server};
+pub use server::{Memory, Server};
 pub use simulator::{Simulator, add_nodes};
 
 /// The maximum number of concurrent API requests. The limit keeps thousands of simulated update
 /// agents from overloading the small machine.
-pub const CONCURRENCY: usize = 48;
+const CONCURRENCY: usize = 48;
 /// The maximum number of attempts for a request that receives no response.
 const MAX_ATTEMPTS: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub fn name(n: usize) -> String {
 }
 
 /// Calls `request`, and retries if no response arrives. Does not retry if the API returns an error.
-pub async fn with_retries<T>(request: impl AsyncFn() -> kube::Result<T>) -> Result<T> {
+async fn with_retries<T>(request: impl AsyncFn() -> kube::Result<T>) -> Result<T> {
     let mut attempts = 1;
     loop {
         match request().await {
@@ -49,7 +49,7 @@ pub async fn with_retries<T>(request: impl AsyncFn() -> kube::Result<T>) -> Resu
 }
 
 /// Returns the name of the simulated package update `n`.
-pub fn package(n: usize) -> String {
+fn package(n: usize) -> String {
     format!(
         "library{n:03}-common-{}.{}.{}-{}.el9.x86_64",
         n % 7,

@@ -12,7 +12,7 @@ use super::objects::IMAGE;
 use crate::{Host, uses_stand_in, wait_for_readyz};
 
 /// An audit policy that logs each request of the operator once.
-pub const AUDIT: &str = "
+const AUDIT: &str = "
 apiVersion: audit.k8s.io/v1
 kind: Policy
 omitStages: [RequestReceived, ResponseStarted]

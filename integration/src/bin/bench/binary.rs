@@ -1,12 +1,9 @@
 //! The binaries that the benchmarks run.
 
 use std::ffi::OsStr;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::Instant;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 
 /// The path of the binary that `make` builds, relative to the Cargo directory `target`.
 const RELEASE_BINARY: &str = "x86_64-unknown-linux-gnu/release/smartup";
@@ -55,40 +52,5 @@ impl Binary {
         words.extend(arguments.iter().copied().map(OsStr::new));
         words.extend([OsStr::new("-f"), file.as_os_str()]);
         words
-    }
-
-    /// Returns the size of the binary in bytes after compression with `xz -9e`.
-    pub fn compressed_size(&self) -> Result<usize> {
-        let mut xz = Command::new("xz")
-            .args(["-9e", "-c"])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .context("cannot run xz")?;
-        let mut stdin = xz.stdin.take().context("no pipe to xz")?;
-        let output = std::thread::scope(|scope| {
-            scope.spawn(move || stdin.write_all(&self.content));
-            xz.wait_with_output()
-        })?;
-        ensure!(output.status.success(), "xz: {}", output.status);
-        Ok(output.stdout.len())
-    }
-
-    /// Runs the binary with `--version` 51 times, and returns the duration of each run in seconds.
-    pub fn startup_times(&self) -> Result<Vec<f64>> {
-        let start = || {
-            let start = Instant::now();
-            let status = Command::new(&self.path)
-                .arg("--version")
-                .stdout(Stdio::null())
-                .status()?;
-            ensure!(
-                status.success(),
-                "{} --version: {status}",
-                self.path.display()
-            );
-            Ok(start.elapsed().as_secs_f64())
-        };
-        (0..51).map(|_| start()).collect()
     }
 }

@@ -122,7 +122,7 @@ impl<'a> Control<'a> {
         let network = PathBuf::from(network.checked()?.trim());
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let peak = scope.spawn(|| memory::peak(&network, None, &stop));
+            let peak = scope.spawn(|| memory::peak(&network, &stop));
             let result = work();
             stop.store(true, Ordering::Relaxed);
             result.map(|()| peak.join().unwrap_or_default())

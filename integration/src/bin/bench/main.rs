@@ -1,5 +1,5 @@
 //! `bench` compares smartup with other tools on lab hosts. See
-//! `docs/development/performance.md` and `docs/development/reliability.md`.
+//! `docs/development/performance.md`.
 
 mod applications;
 mod apply;
@@ -10,16 +10,12 @@ mod crowd;
 mod election;
 mod fleet;
 mod idle;
-mod init;
 mod local;
-mod maintenance;
 mod measure;
 mod operator;
 mod peers;
 mod provision;
 mod run_all;
-mod simulate;
-mod stability;
 mod upgrade;
 mod vip;
 
@@ -35,7 +31,6 @@ use measure::reader::ProbeArgs;
 use peers::ansible::Playbook;
 use peers::unattended_upgrades;
 use run_all::run_all;
-use simulate::Simulate;
 use vip::fault::Fault;
 use vip::side::Side;
 
@@ -102,8 +97,6 @@ struct Cli {
 enum Cmd {
     #[command(hide = true)]
     Ask(ProbeArgs),
-    #[command(hide = true)]
-    Simulate(Simulate),
 }
 
 /// A benchmark. The benchmarks run in this order.
@@ -119,22 +112,14 @@ enum Part {
     Election,
     /// Check for 300 package updates, compared with `unattended-upgrade --dry-run`
     Check,
-    /// Duration of `init` and `join`
-    Init,
-    /// Number of etcd elections during one hour of writes on a busy machine
-    Stability,
     /// `apply` on four hosts, compared with a manual k3s installation and with Ansible
     Apply,
     /// `upgrade` of three servers, compared with a manual `systemctl restart`
     Upgrade,
-    /// The controller and `updates status` with 5,000 nodes
-    Updates,
     /// Complete rollout with health checks on 100 and 1,000 simulated nodes
     Fleet,
     /// Outages of DNS and Services after a power cut, a stop of k3s and a rolling reboot
     Applications,
-    /// Failed requests caused by wrong verdicts about dead nodes, on a busy machine
-    FalseAlarms,
 }
 
 /// The binaries that the benchmarks run. All binaries are read before the first benchmark, so that
@@ -154,21 +139,16 @@ struct Results {
     crowds: Vec<crowd::Crowd>,
     elections: election::WriteOutages,
     checks: Vec<unattended_upgrades::CheckTimes>,
-    inits: Vec<init::Timings>,
-    stability: Vec<stability::Stability>,
     applies: Vec<apply::ApplyResults>,
     upgrades: Vec<upgrade::UpgradeResults>,
-    updates: Vec<maintenance::Updates>,
     fleets: Vec<fleet::Rollout>,
     applications: applications::results::ApplicationResults,
-    false_alarms: applications::false_alarms::FalseAlarms,
 }
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let result = match cli.command {
         Some(Cmd::Ask(args)) => args.run(),
-        Some(Cmd::Simulate(simulate)) => simulate.run(),
         None => bench(&cli),
     };
     match result {
@@ -219,8 +199,6 @@ impl Results {
             Part::Crowd => self.crowds.push(crowd::measure(current)?),
             Part::Election => election::measure(current, &mut self.elections)?,
             Part::Check => self.checks.push(unattended_upgrades::measure(current)?),
-            Part::Init => self.inits.push(init::measure(current)?),
-            Part::Stability => self.stability.push(stability::measure(current)?),
             Part::Apply => {
                 let playbook = Playbook::find()
                     .inspect_err(|error| eprintln!("warning: skipping Ansible: {error:#}"))
@@ -229,11 +207,9 @@ impl Results {
                     .push(apply::measure(current, playbook.as_ref())?);
             }
             Part::Upgrade => self.upgrades.push(upgrade::measure(current)?),
-            Part::Updates => self.updates.push(maintenance::measure(current)?),
             Part::Applications => {
                 applications::measure(current, &cli.applications, &mut self.applications)?;
             }
-            Part::FalseAlarms => self.false_alarms.measure(current, &cli.applications)?,
             Part::Fleet => fleet::measure(current, &cli.fleet, &mut self.fleets)?,
         }
         Ok(())
@@ -258,15 +234,11 @@ impl Results {
             Part::Check => vec![unattended_upgrades::table(&self.checks)],
             Part::Fleet => vec![fleet::table(&self.fleets)],
             Part::Applications => self.applications.tables(),
-            Part::FalseAlarms => vec![self.false_alarms.table()],
-            Part::Stability => vec![stability::table(&self.stability)],
             Part::Election if !self.elections.iter().any(Vec::is_empty) => {
                 vec![election::table(&self.elections)]
             }
-            Part::Init if !self.inits.is_empty() => init::tables(&self.inits),
             Part::Apply if !self.applies.is_empty() => vec![apply::table(&self.applies)],
             Part::Upgrade if !self.upgrades.is_empty() => vec![upgrade::table(&self.upgrades)],
-            Part::Updates if !self.updates.is_empty() => vec![maintenance::table(&self.updates)],
             _ => Vec::new(),
         }
     }

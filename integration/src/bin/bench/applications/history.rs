@@ -82,11 +82,6 @@ pub fn periods<S: Ord + Clone>(
     periods
 }
 
-/// Returns true if two periods overlap or touch.
-pub fn overlap(a: &Range<Duration>, b: &Range<Duration>) -> bool {
-    a.start <= b.end && b.start <= a.end
-}
-
 /// Counts the pods of each Deployment that were evicted or otherwise deleted.
 pub fn evictions(pods: &[Event]) -> BTreeMap<String, usize> {
     // A surge removes the owner from a pod before the eviction.

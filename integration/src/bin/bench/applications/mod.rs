@@ -1,7 +1,6 @@
 //! Measures from client pods what applications notice when a node fails, stops or reboots.
 
 mod api;
-pub(crate) mod false_alarms;
 mod history;
 mod outages;
 pub(crate) mod results;
@@ -20,7 +19,7 @@ use crate::run_all::run_all;
 use results::ApplicationResults;
 use scene::{Scene, Side};
 
-/// The flags of the benchmarks `applications` and `false-alarms`.
+/// The flags of the benchmark `applications`.
 #[derive(Debug, Args)]
 pub struct Flags {
     /// Scenarios of the applications benchmark (comma-separated)
@@ -50,9 +49,6 @@ pub struct Flags {
         value_parser = value_parser!(u64).range(30..)
     )]
     max_outage: u64,
-    /// Duration of the false alarm test, in minutes
-    #[arg(long, value_name = "N", default_value_t = 60, value_parser = value_parser!(u64).range(1..))]
-    minutes: u64,
 }
 
 /// An event whose effect on applications is measured. The scenarios run in this order.
@@ -72,7 +68,7 @@ enum Scenario {
 /// # Errors
 /// Fails if the cluster cannot be created, or if a scenario fails. The other scenarios still run.
 pub fn measure(binary: &Binary, flags: &Flags, results: &mut ApplicationResults) -> Result<()> {
-    let scene = Scene::create(binary, 3)?;
+    let scene = Scene::create(binary)?;
     let max_outage = Duration::from_secs(flags.max_outage);
     let steps = Side::value_variants()
         .iter()

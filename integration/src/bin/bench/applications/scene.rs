@@ -29,7 +29,7 @@ pub const NODES: &str = "/api/v1/nodes";
 /// The API path of all pods.
 pub const PODS: &str = "/api/v1/pods";
 /// The API path of all `EndpointSlice` objects.
-pub const SLICES: &str = "/apis/discovery.k8s.io/v1/endpointslices";
+const SLICES: &str = "/apis/discovery.k8s.io/v1/endpointslices";
 /// The time for which the benchmarks wait for a state of the cluster.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -50,7 +50,7 @@ pub enum Side {
     Plain,
 }
 
-/// A running cluster of three servers and any number of agent nodes.
+/// A running cluster of three servers.
 #[derive(Debug)]
 pub struct Scene {
     /// The hosts of the cluster.
@@ -60,13 +60,13 @@ pub struct Scene {
 }
 
 impl Scene {
-    /// Creates a cluster of `hosts` nodes, and deploys the applications and the clients.
-    pub fn create(binary: &Binary, hosts: u8) -> Result<Self> {
+    /// Creates the cluster, and deploys the applications and the clients.
+    pub fn create(binary: &Binary) -> Result<Self> {
         if integration::uses_stand_in()? {
             eprintln!("warning: the lab runs the k3s stand-in; hint: set SMARTUP_LAB_K3S");
         }
-        let lab = Lab::up(&LabSpec::hosts(hosts).without_smartup())?;
-        eprintln!("creating a cluster of {hosts} nodes in lab {}", lab.id());
+        let lab = Lab::up(&LabSpec::hosts(3).without_smartup())?;
+        eprintln!("creating a cluster in lab {}", lab.id());
         run_smartup(&lab, binary, &["apply", "--yes"])?;
 
         let server = ClusterHosts::of(&lab).first()?;
@@ -78,7 +78,7 @@ impl Scene {
 
     /// Returns the hosts that run as servers.
     pub fn servers(&self) -> &[Host] {
-        ClusterHosts::of(&self.lab).servers
+        self.lab.hosts()
     }
 
     /// Starts recording the changes of the collection at the API path `path`.

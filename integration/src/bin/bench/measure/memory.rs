@@ -55,11 +55,11 @@ impl fmt::Display for Resident {
 }
 
 /// Samples the processes in the network namespace `network` (`net:[…]`) until `stop` is set, and
-/// returns the peak memory. If `name` is set, only processes with that name count.
-pub fn peak(network: &Path, name: Option<&str>, stop: &AtomicBool) -> Peak {
+/// returns the peak memory.
+pub fn peak(network: &Path, stop: &AtomicBool) -> Peak {
     let mut peak = Peak::default();
     while !stop.load(Ordering::Relaxed) {
-        let processes = processes(network, name);
+        let processes = processes(network);
         let largest = processes
             .iter()
             .filter_map(|process| kilobytes(process, "status", "VmHWM:"))
@@ -80,20 +80,14 @@ pub fn network(process: &Path) -> Option<PathBuf> {
     std::fs::read_link(process.join("ns/net")).ok()
 }
 
-fn processes(namespace: &Path, name: Option<&str>) -> Vec<PathBuf> {
+fn processes(namespace: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir("/proc") else {
         return Vec::new();
-    };
-    let has_name = |process: &PathBuf| {
-        name.is_none_or(|name| {
-            std::fs::read_to_string(process.join("comm")).is_ok_and(|comm| comm.trim_end() == name)
-        })
     };
     let in_namespace =
         |process: &PathBuf| network(process).is_some_and(|network| network == namespace);
     entries
         .filter_map(|entry| Some(entry.ok()?.path()))
-        .filter(has_name)
         .filter(in_namespace)
         .collect()
 }

@@ -11,7 +11,6 @@ use crate::cluster::{ClusterHosts, flags, vip};
 use crate::control::Control;
 use crate::local::run;
 use crate::peers::manual::TOKEN;
-use crate::vip::side::stock_state_and_priority;
 
 const FILES: [(&str, &str); 6] = [
     (
@@ -120,4 +119,14 @@ fn inventory(control: &Control<'_>, hosts: &ClusterHosts<'_>) -> Result<Value> {
         },
         "children": { "servers": { "hosts": servers }, "agents": { "hosts": agents } },
     }}))
+}
+
+/// Returns the initial VRRP state and the priority of a server in the sample keepalived
+/// configuration. `first` is true for the first server.
+pub fn stock_state_and_priority(first: bool) -> (&'static str, u8) {
+    if first {
+        ("MASTER", 101)
+    } else {
+        ("BACKUP", 100)
+    }
 }

@@ -6,6 +6,7 @@ use integration::{Host, Lab};
 
 use crate::binary::Binary;
 use crate::cluster::vip;
+use crate::peers::ansible::stock_state_and_priority;
 use crate::peers::kube_vip;
 use crate::provision;
 
@@ -139,16 +140,6 @@ fn stock_config(first: bool) -> String {
         .replace("{{ state }}", state)
         .replace("{{ priority }}", &priority.to_string())
         .replace("{{ vip }}", &vip().to_string())
-}
-
-/// Returns the initial VRRP state and the priority of a server in the sample keepalived
-/// configuration. `first` is true for the first server.
-pub fn stock_state_and_priority(first: bool) -> (&'static str, u8) {
-    if first {
-        ("MASTER", 101)
-    } else {
-        ("BACKUP", 100)
-    }
 }
 
 /// The sample health check script, which accepts any HTTP response of the API server, including 401
