@@ -94,12 +94,12 @@ root:
 
 # Checks the prerequisites before anything is compiled, and installs the lab's packages.
 lab-setup:
-	@integration/check-machine
-	@integration/setup go lab
+	@integration/scripts/check-machine
+	@integration/scripts/setup go lab
 
 # Builds the `lab` command.
 lab: lab-setup
-	@integration/progress "Compiling the lab" cargo build --workspace --bin lab
+	@integration/scripts/progress "Compiling the lab" cargo build --workspace --bin lab
 
 # Builds the binaries for the lab hosts. The features match the tests' build.
 lab-binaries:
@@ -147,5 +147,5 @@ dist: $(TOOLS)/nfpm
 
 # This target does not depend on `lab`, because a cleanup needs neither Go nor the lab's packages.
 clean-lab:
-	@integration/progress "Compiling the lab" cargo build --workspace --bin lab
+	@integration/scripts/progress "Compiling the lab" cargo build --workspace --bin lab
 	integration/scripts/as-root target/debug/lab gc
