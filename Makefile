@@ -6,7 +6,7 @@ export PATH := $(CURDIR)/$(TOOLS):$(PATH)
 # The tests poll with fallible probes, and a backtrace for each error would be slow and long.
 export RUST_LIB_BACKTRACE = 0
 
-.PHONY: all test lint lint-fuzz unit faults core e2e e2e-list e2e-setup e2e-durations vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+.PHONY: all help test lint lint-fuzz unit faults core e2e e2e-list e2e-setup e2e-durations vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
@@ -14,12 +14,20 @@ export RUST_LIB_BACKTRACE = 0
 # A panic aborts the process, so the binary needs no unwind tables.
 BUILD = RUSTFLAGS="-C target-feature=+crt-static -C force-unwind-tables=no" cargo build --target "$$(rustc --print host-tuple)" -p smartup
 
-# Builds target/TRIPLE/release/smartup for this machine.
+## Build: Build target/TRIPLE/release/smartup for this machine (default)
 all:
 	$(BUILD) --release
 
+# Lists each target that follows a comment of the form `## Group: Description`.
+help:
+	@awk -F ': ' '/^## / { group = substr($$1, 4); text = substr($$0, length($$1) + 3); getline; sub(/:.*/, ""); \
+		if (!(group in rows)) order[++count] = group; rows[group] = rows[group] sprintf("  %-14s %s\n", $$0, text) } \
+		END { print "Usage: make [TARGET]"; for (i = 1; i <= count; i++) printf "\n%s:\n%s", order[i], rows[order[i]] }' Makefile
+
+## Test: Run lint, unit and core
 test: lab-setup lint unit core
 
+## Check: Check the formatting, the features and the layout, and run clippy
 lint:
 	cargo fmt --all --check
 	.ci/check-features
@@ -28,18 +36,22 @@ lint:
 	cargo clippy --workspace --test '*' -- -D warnings
 
 # integration/fuzz is a separate workspace, so this target checks all dependencies again.
+## Check: Lint the fuzz targets
 lint-fuzz:
 	cp Cargo.lock integration/fuzz/
 	cargo fmt --manifest-path integration/fuzz/Cargo.toml --check
 	RUSTFLAGS='--cfg fuzzing' cargo clippy --manifest-path integration/fuzz/Cargo.toml -- -D warnings
 
+## Test: Run the unit tests and the simulation
 unit:
 	cargo test
 
-# Injects every fault at every position of the simulated operations. FILTER=WORD selects the tests whose names contain WORD.
+# FILTER=WORD selects the tests whose names contain WORD.
+## Test: Inject every fault at every position of the simulated operations
 faults:
 	SIM_ALL=1 cargo test --test scenarios -- --nocapture $(FILTER)
 
+## Test: Run the core suite in the lab (uses sudo)
 core: lab
 	integration/scripts/prepare-lab debian13 images coredns $(if $(SMARTUP_LAB_K3S),,fastest)
 	cargo test --config 'target."cfg(unix)".runner = "integration/scripts/as-root"' --test core_suite -- --nocapture
@@ -50,10 +62,12 @@ PROFILE ?= $(if $(SMARTUP_LAB_K3S),real-k3s,e2e)
 E2E_TESTS = --profile $(PROFILE) --run-ignored all --lib --bins --test e2e --test ssh --test core_suite
 # An unfiltered run ends with `make macos arm64`. Of several shards, only the first does.
 E2E_SUBSET = $(FILTER)$(EXPR)$(SMARTUP_LAB_K3S)$(filter-out 1/%,$(SHARD))
+## Test: Run the end-to-end tests in the lab (as root; FILTER=WORD selects tests)
 e2e: e2e-setup
 	cargo nextest run $(E2E_TESTS) $(if $(SHARD),--partition slice:$(SHARD)) $(if $(EXPR),--filterset '$(EXPR)') $(FILTER)
 	$(if $(E2E_SUBSET),,$(MAKE) macos arm64)
 
+## Test: List the end-to-end tests
 e2e-list: $(TOOLS)/cargo-nextest
 	cargo nextest list $(E2E_TESTS) --message-format oneline | cut -d ' ' -f 2
 
@@ -62,30 +76,34 @@ e2e-setup: root lab
 	$(MAKE) --silent $(addprefix $(TOOLS)/,cargo-nextest nfpm helm mdbook lychee)
 	integration/scripts/prepare-lab debian13 plain debian12 testing debs images coredns $(if $(SMARTUP_LAB_K3S),,kubernetes kine fastest)
 
-# Records how long the tests of the last `make e2e` took. CI plans its time budget with these durations.
+# CI plans its time budget with these durations.
+## Lab: Record how long the tests of the last `make e2e` took
 e2e-durations:
 	.ci/record-durations target/nextest/$(PROFILE)/junit.xml
 
-# Tests kernels, boot loaders and power cuts in a VM. FILTER=WORD selects the tests whose names contain WORD.
+# FILTER=WORD selects the tests whose names contain WORD.
 # SMARTUP_VM_IMAGE=FILE runs the tests for a cloud image instead.
+## Test: Test kernels, boot loaders and power cuts in a VM (as root)
 vm: root lab
 	integration/scripts/setup vm
 	integration/scripts/prepare-lab $(if $(SMARTUP_VM_IMAGE),,debian13 images coredns fastest) vm
 	cargo test --test vm -- --nocapture --test-threads 1 $(if $(SMARTUP_VM_IMAGE),--ignored) $(FILTER)
 
-# Builds the arm64 binary, and runs the unit tests and a few commands under emulation.
+## Test: Build for arm64, and run the unit tests and a few commands under emulation
 arm64: lab-binaries
 	integration/scripts/setup arm64
 	.ci/arm64
 
-# Type-checks the macOS client.
+## Check: Type-check the macOS client
 macos:
 	.ci/check-macos
 
+## Lab: Show a cluster in containers (uses sudo; KEEP=1 keeps the cluster)
 demo: lab
 	@integration/demo/run $(if $(KEEP),--keep)
 
-# K3S=PATH|VERSION UPGRADE=PATH|VERSION runs the core suite with a real k3s, and records the run in docs/development/verified.md.
+# The run is recorded in docs/development/verified.md.
+## Test: Run the core suite with a real k3s (K3S=PATH|VERSION UPGRADE=PATH|VERSION)
 verify:
 	integration/scripts/verify "$(K3S)" "$(UPGRADE)"
 
@@ -97,7 +115,7 @@ lab-setup:
 	@integration/scripts/check-machine
 	@integration/scripts/setup go lab
 
-# Builds the `lab` command.
+## Lab: Build the `lab` command
 lab: lab-setup
 	@integration/scripts/progress "Compiling the lab" cargo build --workspace --bin lab
 
@@ -106,32 +124,37 @@ lab-binaries:
 	cargo rustc -p smartup --bin smartup --features tokio/test-util,hyper-util/server-auto -- -C strip=symbols
 	$(if $(SMARTUP_LAB_K3S),,cargo build --workspace --bin k3s)
 
-# Builds the documentation in target/site. A broken link fails the build.
+## Build: Build the documentation in target/site, and check the links
 site: $(TOOLS)/mdbook $(TOOLS)/lychee
 	.ci/site
 
-# ARGS="--only idle,crowd --markdown" passes flags to the benchmarks. A complete run takes several hours.
+# ARGS="--only idle,crowd --markdown" passes flags to the benchmarks.
 # The benchmark `applications` runs only if selected, and needs a real k3s in SMARTUP_LAB_K3S.
+## Measure: Compare smartup with other tools (as root; takes hours)
 bench: root lab all
 	integration/scripts/prepare-lab debian12 debian13 images coredns kubernetes kine
 	cargo build --workspace --bin bench
 	target/debug/bench $(ARGS)
 
-# Runs the soak test. ARGS="--seed 7 --minutes 60 --faults power,cut" passes flags to the test.
+# ARGS="--seed 7 --minutes 60 --faults power,cut" passes flags to the test.
+## Measure: Inject random faults into a cluster (as root)
 soak: root lab
 	integration/scripts/prepare-lab debian13 images coredns kubernetes kine
 	cargo build --workspace --bin soak
 	target/debug/soak $(ARGS)
 
-# Fuzzes the parsers. MINUTES=10 sets the duration per target. TARGET=cluster selects a single target instead
+# MINUTES=10 sets the duration per target. TARGET=cluster selects a single target instead
 # of all targets.
+## Test: Fuzz the parsers
 fuzz:
 	integration/fuzz/run $(or $(MINUTES),10) $(TARGET)
 
+## Check: Check the licenses and the sources of the dependencies
 deny: $(TOOLS)/cargo-deny
 	$< check bans licenses sources
 
-# Checks the dependencies for known vulnerabilities, if the advisory database is reachable.
+# The check is skipped if the advisory database is unreachable.
+## Check: Check the dependencies for known vulnerabilities
 advisories: $(TOOLS)/cargo-deny
 	@if timeout 60 $< fetch db; then $< --offline check advisories; \
 	else echo "warning: vulnerability check skipped: cannot fetch the advisory database" >&2; fi
@@ -139,13 +162,14 @@ advisories: $(TOOLS)/cargo-deny
 $(TOOLS)/%:
 	.ci/install-tool $*
 
-# Builds the release artifacts in target/dist. Optional variables: SIGNING_KEY=FILE ARCHES="x86_64 aarch64"
-# IMAGE=REF
+# Optional variables: SIGNING_KEY=FILE ARCHES="x86_64 aarch64" IMAGE=REF
+## Build: Build the release artifacts in target/dist
 dist: $(TOOLS)/nfpm
 	cargo install --quiet --locked --root target/tools cargo-auditable@0.7.7 cargo-cyclonedx@0.5.10
 	.ci/dist
 
 # This target does not depend on `lab`, because a cleanup needs neither Go nor the lab's packages.
+## Lab: Remove the remains of interrupted labs (uses sudo)
 clean-lab:
 	@integration/scripts/progress "Compiling the lab" cargo build --workspace --bin lab
 	integration/scripts/as-root target/debug/lab gc
