@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use system::{CommandOutput, Error, Machine, Result};
 
-/// The path of `nft` on all supported distributions. The node filter's unit names this path, also
+/// The path of `nft` on all supported distributions. The node daemon's unit names this path, also
 /// before the package is installed.
-pub(crate) const NFT: &str = "/usr/sbin/nft";
+pub const NFT: &str = "/usr/sbin/nft";
 /// The directories that are searched for firewall binaries. A user's `PATH` may lack these
 /// directories.
 const DIRECTORIES: [&str; 4] = ["/usr/sbin", "/usr/bin", "/sbin", "/usr/local/sbin"];

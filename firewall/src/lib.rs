@@ -33,6 +33,7 @@ mod ufw_steps;
 mod undo;
 
 pub use backend::Backend;
+pub use binaries::NFT;
 pub use change::JOURNAL_COMPONENT;
 pub use config::{PortProtocol, PortRange};
 pub use firewalld::verified::VERIFIED_RECORD;

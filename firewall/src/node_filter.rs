@@ -9,18 +9,18 @@ use async_trait::async_trait;
 use config::PortSpec;
 use ipnet::IpNet;
 use system::{
-    Context as _, FileStep, Host, Machine, PackageStep, ProbeResult, Result, Step, StepState,
-    UndoneChange,
+    Context as _, FileStep, Host, Machine, PackageStep, ProbeResult, Result, Step, StepPlan,
+    StepState, UndoneChange,
 };
-use templates::firewall::{NodeFilterRules, NodeFilterUnit, RestrictedPorts, SourceNetwork};
+use templates::daemon::UNIT;
+use templates::firewall::{NodeFilterRules, RestrictedPorts, SourceNetwork};
 
 use crate::RulesetWatch;
-use crate::binaries::{NFT, has_nft, list_table, run_nft};
+use crate::binaries::{has_nft, list_table, run_nft};
 use crate::change::{ChangeHistory, FirewallChange};
 
-/// The path of the node filter's last ruleset that nft accepted. The node filter's unit loads this
-/// file at boot.
-const SAVED_RULES: &str = "/var/lib/smartup/nodes.nft";
+/// The path of the empty file that allows the node daemon to load the node filter.
+const ENABLED_MARKER: &str = "/var/lib/smartup/node-filter.enabled";
 /// The path of the temporary file for a new ruleset of the node filter, until nft accepts the
 /// ruleset.
 const NEW_RULES: &str = "/var/lib/smartup/nodes.nft.new";
@@ -43,16 +43,16 @@ pub struct NodeFilter {
 impl NodeFilter {
     /// The name of the node filter's nftables table.
     pub(crate) const TABLE: &'static str = "smartup_nodes";
-    /// The name of the systemd unit that maintains the node filter's nftables table.
-    pub const UNIT: &'static str = "smartup-node-filter.service";
+    /// The path of the last ruleset that nft accepted. The node daemon's unit loads this file at
+    /// boot.
+    pub const SAVED_RULES: &'static str = "/var/lib/smartup/nodes.nft";
 
-    fn unit_file() -> String {
-        format!("/etc/systemd/system/{}", Self::UNIT)
-    }
-
-    /// Returns true if the unit file of the node filter exists.
-    pub(crate) fn is_installed(machine: &Machine) -> Result<bool> {
-        machine.fs.exists(Self::unit_file())
+    /// Returns true if a setup has enabled the node filter. `smartup adopt` does not.
+    ///
+    /// # Errors
+    /// Fails if smartup's state directory cannot be read.
+    pub fn is_enabled(machine: &Machine) -> Result<bool> {
+        machine.fs.exists(ENABLED_MARKER)
     }
 
     /// Returns the step that installs `nft`. The step does not enable `nftables.service`.
@@ -64,30 +64,16 @@ impl NodeFilter {
         }
     }
 
-    /// Returns the step that records the node filter in the journal, so that `reset` deletes the
-    /// nftables table. The step must precede the steps of the filter's unit, so that `reset` stops
-    /// the unit first.
-    pub fn record_step() -> impl Step + 'static {
-        RecordStep
+    /// Returns the steps that enable the node filter. The first step records the filter in the
+    /// journal, so that `reset` deletes the nftables table.
+    pub fn enable_plan() -> StepPlan {
+        let mut plan = StepPlan::default();
+        plan.push(RecordStep);
+        plan.push(FileStep::new(ENABLED_MARKER, ""));
+        plan
     }
 
-    /// Returns the step that writes the unit of the node filter. The unit runs
-    /// `<binary> node-filter`, and starts before `k3s_unit`.
-    ///
-    /// # Errors
-    /// Fails if the template cannot be rendered.
-    pub fn unit_step(binary: &str, k3s_unit: &str) -> Result<FileStep> {
-        let unit = NodeFilterUnit {
-            binary,
-            nft: NFT,
-            saved_rules: SAVED_RULES,
-            k3s_unit,
-        };
-        let text = unit.render()?;
-        Ok(FileStep::new(Self::unit_file(), text).read_by(Self::UNIT))
-    }
-
-    /// Returns the step that waits until the node filter's unit has loaded the nftables table.
+    /// Returns the step that waits until the node daemon has loaded the nftables table.
     pub fn rules_step() -> impl Step + 'static {
         RulesStep
     }
@@ -107,10 +93,10 @@ impl NodeFilter {
         let rules = self.rules().render()?;
         if machine
             .fs
-            .read_to_string(SAVED_RULES)
+            .read_to_string(Self::SAVED_RULES)
             .is_ok_and(|saved| saved == rules)
         {
-            return run_nft(machine, &["-f", SAVED_RULES]).await.map(drop);
+            return run_nft(machine, &["-f", Self::SAVED_RULES]).await.map(drop);
         }
         machine
             .fs
@@ -118,8 +104,8 @@ impl NodeFilter {
         run_nft(machine, &["-f", NEW_RULES]).await?;
         machine
             .fs
-            .rename(NEW_RULES, SAVED_RULES)
-            .context(format!("cannot write {SAVED_RULES}"))
+            .rename(NEW_RULES, Self::SAVED_RULES)
+            .context(format!("cannot write {}", Self::SAVED_RULES))
     }
 
     fn rules(&self) -> NodeFilterRules<'static> {
@@ -220,8 +206,8 @@ impl NodeFilterLoader {
 
         match &desired {
             Some(filter) => filter.load(machine).await?,
-            None if machine.fs.exists(SAVED_RULES)? => {
-                run_nft(machine, &["-f", SAVED_RULES]).await?;
+            None if machine.fs.exists(NodeFilter::SAVED_RULES)? => {
+                run_nft(machine, &["-f", NodeFilter::SAVED_RULES]).await?;
             }
             None => return Ok(false),
         }
@@ -239,11 +225,16 @@ impl NodeFilterLoader {
     }
 }
 
-/// Deletes the node filter's nftables table and saved ruleset.
+/// Stops the node daemon, and deletes the node filter's nftables table and saved ruleset.
 pub(crate) async fn remove_filter(machine: &Machine) -> Result<UndoneChange> {
+    // A running daemon would load the table again.
+    if machine.systemd.is_running(UNIT).await? {
+        machine.systemd.stop_unit(UNIT).await?;
+    }
+
     let description = format!("nftables table {}", NodeFilter::TABLE);
     machine.fs.remove_file(NEW_RULES)?;
-    machine.fs.remove_file(SAVED_RULES)?;
+    machine.fs.remove_file(NodeFilter::SAVED_RULES)?;
 
     if !has_nft(machine)? || list_table(machine, NodeFilter::TABLE).await?.is_none() {
         return Ok(UndoneChange::already_gone(description));
@@ -304,8 +295,7 @@ impl Step for RulesStep {
         .await
         .map_err(|error| {
             error.hint(format!(
-                "check `journalctl -u {}`, then run the same command again",
-                NodeFilter::UNIT
+                "check `journalctl -u {UNIT}`, then run the same command again"
             ))
         })
     }

@@ -65,10 +65,10 @@ impl FirewallRules {
     /// nodes. Without the filter, another rule would open etcd, the kubelet and VXLAN to everyone.
     ///
     /// # Errors
-    /// Fails if the unit directory cannot be read.
+    /// Fails if smartup's state directory cannot be read.
     pub fn for_adopted_host(mut self, machine: &Machine) -> Result<Self> {
         self.omits_node_ports =
-            self.settings.mode() == FirewallMode::Auto && !NodeFilter::is_installed(machine)?;
+            self.settings.mode() == FirewallMode::Auto && !NodeFilter::is_enabled(machine)?;
         Ok(self.keeping_api_access())
     }
 

@@ -85,7 +85,7 @@ pub async fn acquire_cluster_lease(
     Ok(OperationLease(Some(lease)))
 }
 
-/// Stops keepalived or the health endpoint, and waits until the API responds through the VIP or the
+/// Stops keepalived or the node daemon, and waits until the API responds through the VIP or the
 /// endpoint. A load balancer gets [`health::WITHDRAWAL_DELAY`] to notice the change.
 ///
 /// # Errors

@@ -7,17 +7,16 @@
 pub mod age;
 mod apply_status;
 pub mod availability;
-mod binary_copy;
+pub mod daemon;
 pub mod disruption;
 pub mod doctor;
 pub mod drill;
 mod error_log;
-pub mod health;
+mod health;
 pub mod job;
 mod lock;
 pub mod manifests;
 mod membership;
-mod node_filter;
 pub mod operator_image;
 pub mod operator_install;
 pub mod payload;
@@ -39,7 +38,6 @@ use k8s_openapi::api::core::v1::Node;
 
 pub use lock::lock_host;
 pub use membership::Membership;
-pub use node_filter::follow_nodes;
 pub use table::format_table;
 pub use upgrade::k3s_update::change_k3s;
 

@@ -171,13 +171,13 @@ impl Membership {
         self.runs_api() && self.vip().is_none()
     }
 
-    /// Returns the unit that directs API clients to this server: keepalived, or the health endpoint
-    /// for the load balancer. Returns `None` on an agent node and on a witness.
+    /// Returns the unit that directs API clients to this server: keepalived, or the node daemon,
+    /// which serves the health endpoint. Returns `None` on an agent node and on a witness.
     pub fn api_unit(&self) -> Option<&'static str> {
         if self.vrrp.is_some() {
             Some(keepalived::paths::UNIT)
         } else {
-            self.serves_health().then_some(templates::health::UNIT)
+            self.serves_health().then_some(templates::daemon::UNIT)
         }
     }
 
@@ -410,10 +410,10 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_replaces_keepalived_with_the_health_unit() {
+    fn an_endpoint_replaces_keepalived_with_the_node_daemon() {
         let mut options = HostOptions::new(Role::Server, endpoint("lb:6443"));
         let server = planned(&options).decide().unwrap();
-        assert_eq!(server.api_unit(), Some(templates::health::UNIT));
+        assert_eq!(server.api_unit(), Some(templates::daemon::UNIT));
         assert_eq!(server.kubeconfig_url(), "https://lb:6443");
         let rules = server.firewall_rules(&Machine::local());
         assert!(rules.health && !rules.vrrp);

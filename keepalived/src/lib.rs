@@ -11,7 +11,7 @@
 //! - The API server was ready within the last 14 seconds. No server is ready during an etcd
 //!   election, which takes up to 10 seconds with the default timing of k3s.
 //!
-//! The node filter's daemon checks the last two conditions, and writes [`paths::VERDICT`]. If the
+//! The node daemon checks the last two conditions, and writes [`paths::VERDICT`]. If the
 //! daemon stops reporting, the script [`paths::CHECK`] takes over, with one check every 5 seconds.
 //! On the only API server of a cluster, only the first condition applies.
 //!

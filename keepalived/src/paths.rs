@@ -24,12 +24,12 @@ pub const STATE: &str = "/run/keepalived-smartup/api-down";
 /// The track file that contains 1 while the API server is not ready. See
 /// [`TrackFiles`](crate::TrackFiles).
 pub const UNREADY: &str = "/run/keepalived-smartup/api-unready";
-/// The track file that contains 1 while the server must not hold the VIP. The node filter's
+/// The track file that contains 1 while the server must not hold the VIP. The node
 /// daemon writes this file. Without a [`HEARTBEAT`], [`CHECK`] writes the file instead.
 pub const VERDICT: &str = "/run/keepalived-smartup/api-unhealthy";
-/// The heartbeat file. The node filter's daemon writes to this file every second, and [`CHECK`]
+/// The heartbeat file. The node daemon writes to this file every second, and [`CHECK`]
 /// empties the file every 5 s.
 pub const HEARTBEAT: &str = "/run/keepalived-smartup/heartbeat";
-/// The file that is not empty while no other server can take over the VIP. The node filter's daemon
+/// The file that is not empty while no other server can take over the VIP. The node daemon
 /// writes this file, and [`CHECK`] then reports no failure.
 pub const ONLY_SERVER: &str = "/run/keepalived-smartup/only-server";

@@ -40,7 +40,7 @@ pub use fs::file_state::FileState;
 pub use fs::file_step::{Edit, FileContent, FileStep};
 pub use fs::file_system::{Access, FileSystem, Interceptor};
 pub use fs::files::if_found;
-pub use fs::install::{backup_path, install_file};
+pub use fs::install::{backup_path, install_binary, install_file};
 pub use fs::mount_escapes::unescape_mount_field;
 pub use fs::restore_file::{RestoreFileStep, restore_checkpoint};
 pub use fs::symlink::SymlinkStep;

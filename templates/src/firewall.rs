@@ -1,4 +1,4 @@
-//! Templates of the node filter, which restricts cluster-internal ports to nodes and pods.
+//! The template of the node filter, which restricts cluster-internal ports to nodes and pods.
 
 use std::net::IpAddr;
 
@@ -58,30 +58,6 @@ impl NodeFilterRules<'_> {
     }
 }
 
-/// The template context of the systemd unit that keeps the node filter up to date.
-#[derive(Debug, Serialize)]
-pub struct NodeFilterUnit<'a> {
-    /// The path of the smartup binary that the node filter unit runs.
-    pub binary: &'a str,
-    /// The path of the `nft` binary.
-    pub nft: &'a str,
-    /// The path of the saved nftables ruleset that the node filter unit loads at its start.
-    pub saved_rules: &'a str,
-    /// The name of the k3s systemd unit, which starts after the node filter's ruleset is loaded.
-    pub k3s_unit: &'a str,
-}
-
-impl NodeFilterUnit<'_> {
-    /// Renders the systemd unit file of the node filter.
-    pub fn render(&self) -> Result<String, RenderError> {
-        render_template(
-            "firewall/node-filter.service",
-            include_str!("../firewall/node-filter.service.tera"),
-            self,
-        )
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -115,16 +91,5 @@ mod tests {
         };
         let text = without_ports.render().unwrap();
         assert!(text.contains("return") && !text.contains("drop"), "{text}");
-    }
-
-    #[test]
-    fn unit() {
-        let unit = NodeFilterUnit {
-            binary: "/usr/local/sbin/smartup-node-filter",
-            nft: "/usr/sbin/nft",
-            saved_rules: "/var/lib/smartup/nodes.nft",
-            k3s_unit: "k3s-server.service",
-        };
-        insta::assert_snapshot!("node_filter_unit", unit.render().unwrap());
     }
 }

@@ -19,7 +19,7 @@ pub struct KeepalivedConfig<'a> {
     /// The path of the keepalived track file that lowers the VRRP priority while the API server is
     /// not ready.
     pub unready_file: &'a str,
-    /// The path of the keepalived track file with which the node filter daemon or the health check
+    /// The path of the keepalived track file with which the node daemon or the health check
     /// script releases the VIP if the API server is unhealthy.
     pub verdict_file: &'a str,
     /// The path of the script that checks the health of the API server.
@@ -69,16 +69,16 @@ pub struct CheckScript<'a> {
     /// The path of the recorded CA of the cluster. If the file exists, the script fails on a
     /// server with an unrelated CA.
     pub cluster_ca_file: &'a str,
-    /// The path of the heartbeat file, which the node filter daemon writes and keepalived's health
+    /// The path of the heartbeat file, which the node daemon writes and keepalived's health
     /// check script truncates.
     pub heartbeat_file: &'a str,
     /// The path of the file that is not empty while this host is the only API server.
     pub only_server_file: &'a str,
     /// The path of the keepalived track file that lowers the VRRP priority. The health check script
-    /// writes 0 to the file if the node filter daemon has no heartbeat and the API server is live.
+    /// writes 0 to the file if the node daemon has no heartbeat and the API server is live.
     pub unready_file: &'a str,
     /// The path of the keepalived track file that releases the VIP. The health check script writes
-    /// the file if the node filter daemon has no heartbeat.
+    /// the file if the node daemon has no heartbeat.
     pub verdict_file: &'a str,
 }
 

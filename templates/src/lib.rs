@@ -7,6 +7,7 @@
 use serde::Serialize;
 
 pub mod boot;
+pub mod daemon;
 pub mod firewall;
 pub mod health;
 pub mod k3s;

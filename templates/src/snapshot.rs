@@ -43,7 +43,7 @@ mod tests {
     #[test]
     fn units() {
         let service = BackupService {
-            binary: "/usr/local/sbin/smartup-snapshot",
+            binary: "/usr/local/sbin/smartup-node",
             schedule: "/etc/smartup/snapshots.json",
             k3s_unit: "k3s-server.service",
         };

@@ -8,6 +8,7 @@ mod certificates;
 mod completion;
 mod config;
 mod connect;
+mod daemon;
 mod disable;
 #[cfg(test)]
 mod docs_tests;
@@ -16,7 +17,6 @@ mod drain;
 mod drill;
 mod enable_updates;
 mod handover;
-mod health;
 mod help;
 mod image;
 mod init;
@@ -26,7 +26,6 @@ mod leave;
 mod local_run;
 mod man;
 mod node;
-mod node_filter;
 mod operator;
 mod plan_markdown;
 mod reboot;
@@ -102,12 +101,12 @@ impl Cli {
         }
     }
 
-    /// Returns the number of worker threads for the async runtime: 1 for the host daemons
-    /// `smartup health` and `smartup node-filter`, and 2 otherwise. The daemons check the API
-    /// server every second, and a second worker would wake up for each check.
+    /// Returns the number of worker threads for the async runtime: 1 for `smartup daemon`, and 2
+    /// otherwise. The daemon checks the API server every second, and a second worker would wake up
+    /// for each check.
     pub fn worker_threads(&self) -> usize {
         match self.command {
-            Command::NodeFilter(_) | Command::Health(_) => 1,
+            Command::Daemon(_) => 1,
             _ => 2,
         }
     }
@@ -163,9 +162,7 @@ Examples:
     #[command(hide = true)]
     Node(node::NodeCommand),
     #[command(hide = true)]
-    NodeFilter(node_filter::NodeFilterCommand),
-    #[command(hide = true)]
-    Health(health::HealthCommand),
+    Daemon(daemon::DaemonCommand),
     #[command(hide = true)]
     Handover(handover::HandoverCommand),
     #[command(hide = true)]
@@ -181,8 +178,7 @@ impl Command {
             Self::Join(_) => Some("smartup join"),
             Self::Leave(_) => Some("smartup leave"),
             Self::Node(_) => Some("smartup node"),
-            Self::NodeFilter(_) => Some("smartup node-filter"),
-            Self::Health(_) => Some("smartup health"),
+            Self::Daemon(_) => Some("smartup daemon"),
             Self::Handover(_) => Some("smartup handover"),
             Self::Operator(c) if c.runs_operator() => Some("the operator"),
             _ => None,
@@ -237,8 +233,7 @@ pub async fn run_command(machine: &Machine, cli: Cli) -> Result<ExitCode> {
             return Ok(ExitCode::SUCCESS);
         }
         Command::Node(c) => c.run(machine).map(Ok).boxed_local(),
-        Command::NodeFilter(c) => c.run().boxed_local(),
-        Command::Health(c) => c.run().boxed_local(),
+        Command::Daemon(c) => c.run().boxed_local(),
         Command::Handover(c) => c.run().boxed_local(),
         Command::Man(c) => return c.run(),
     };

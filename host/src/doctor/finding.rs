@@ -139,8 +139,8 @@ pub const CHECKS: &[DoctorCheck] = &[
     DoctorCheck {
         name: "units",
         scope: CheckScope::Membership,
-        description: "Checks that the systemd units for k3s, keepalived or the health endpoint, \
-            the node filter and scheduled backups are active and enabled, and do not need \
+        description: "Checks that the systemd units for k3s, keepalived, the node daemon \
+            and scheduled backups are active and enabled, and do not need \
             `systemctl daemon-reload`.",
     },
     DoctorCheck {

@@ -4,11 +4,10 @@
 use std::fmt::Display;
 
 use config::{HEALTH_PORT, InterfaceName};
-use firewall::NodeFilter;
 use system::{OptionSyntax, Result, StateChange};
+use templates::daemon::UNIT;
 
 use super::finding::DoctorFinding;
-use crate::health;
 
 const KERNEL: &str = "kernel";
 const FILTER: &str = "node-filter";
@@ -33,16 +32,15 @@ pub(super) fn check_kernel(syntax: OptionSyntax, drift: &[StateChange]) -> Vec<D
 }
 
 /// Returns the doctor finding `node-filter`. `is_loaded` is true if the nftables rules of the node
-/// filter are loaded, and `None` if its systemd unit is not installed.
+/// filter are loaded, and `None` if the filter is not enabled.
 pub(super) fn check_node_filter(is_loaded: Option<bool>) -> DoctorFinding {
-    let unit = NodeFilter::UNIT;
     match is_loaded {
         Some(true) => DoctorFinding::ok(FILTER, "the node filter is loaded"),
         Some(false) => DoctorFinding::fail(
             FILTER,
             "the nftables rules of the node filter are missing, so the kubelet and etcd are not \
              restricted to cluster nodes",
-            format!("check `journalctl -u {unit}`, and run `systemctl restart {unit}`"),
+            format!("check `journalctl -u {UNIT}`, and run `systemctl restart {UNIT}`"),
         ),
         None => DoctorFinding::warn(
             FILTER,
@@ -74,7 +72,7 @@ pub(super) fn check_host_ports(syntax: OptionSyntax, lost: &[impl Display]) -> D
     )
 }
 
-/// Returns the finding `health-endpoint` for the result of [`health::probe`].
+/// Returns the finding `health-endpoint` for the result of [`crate::health::probe`].
 pub(super) fn check_health_endpoint(is_ready: Result<bool>) -> DoctorFinding {
     let endpoint = format!("the health endpoint on port {HEALTH_PORT}");
     match is_ready {
@@ -87,10 +85,7 @@ pub(super) fn check_health_endpoint(is_ready: Result<bool>) -> DoctorFinding {
         Err(error) => DoctorFinding::fail(
             HEALTH,
             format!("{endpoint} is unreachable: {}", error.chain()),
-            format!(
-                "check `journalctl -u {unit}`, and run `systemctl restart {unit}`",
-                unit = health::paths::UNIT
-            ),
+            format!("check `journalctl -u {UNIT}`, and run `systemctl restart {UNIT}`"),
         ),
     }
 }
@@ -130,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flushed_filter_fails_and_a_missing_unit_warns() {
+    fn a_flushed_filter_fails_and_a_missing_filter_warns() {
         let verdicts = [Some(true), Some(false), None].map(|s| check_node_filter(s).verdict);
         assert_eq!(verdicts, [DoctorVerdict::Ok, Fail, Warn]);
     }

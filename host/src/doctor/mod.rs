@@ -445,10 +445,11 @@ async fn find_unit_states(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>>
         states.push((unit, state));
     }
 
-    // `adopt` installs no node filter, and only servers with scheduled backups have the timer.
-    for unit in [NodeFilter::UNIT, snapshot::schedule::TIMER] {
+    // `adopt` installs the node daemon only for a health endpoint. Only servers with scheduled
+    // backups have the timer.
+    for unit in [templates::daemon::UNIT, snapshot::schedule::TIMER] {
         let state = examined.host.systemd.unit_state(unit).await?;
-        if state.exists() {
+        if state.exists() && member.api_unit() != Some(unit) {
             states.push((unit.to_owned(), state));
         }
     }
@@ -480,8 +481,7 @@ async fn firewall_rule_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFin
 
 /// Checks that the nftables table of the node filter is loaded.
 async fn node_filter_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
-    let unit = examined.host.systemd.unit_state(NodeFilter::UNIT).await?;
-    let is_loaded = if unit.exists() {
+    let is_loaded = if NodeFilter::is_enabled(&examined.k3s)? {
         Some(NodeFilter::is_loaded(&examined.k3s).await?)
     } else {
         None

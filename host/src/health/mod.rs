@@ -2,8 +2,9 @@
 //! a health endpoint in a cluster with a load balancer.
 //!
 //! k3s offers no check for load balancers: `/ping` succeeds without quorum, and `/readyz` requires a
-//! client certificate. A daemon therefore checks the local API server, and publishes the result over
-//! HTTP. The k3s unit fails the endpoint before k3s stops, whatever requested the stop.
+//! client certificate. The node daemon therefore checks the local API server, and publishes the
+//! result over HTTP. The k3s unit fails the endpoint before k3s stops, whatever requested the
+//! stop.
 
 mod cluster_ca;
 mod monitor;
@@ -13,48 +14,59 @@ mod state;
 mod steps;
 mod vip;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use config::{ApiHost, HEALTH_PORT};
+use config::{ApiHost, HEALTH_PORT, TcpPort};
 use http::StatusCode;
 use k3s::K3sHost;
 use system::Result;
+use tokio::net::TcpListener;
 use updates_runtime::probe_server::{self, ProbeResponse};
 
 use self::monitor::ApiMonitor;
-use self::paths::stop_marker;
+use self::paths::{k3s_drop_in, stop_marker};
 pub use self::probe::probe;
 use self::state::{ENDPOINT_UNREADY_TIMEOUT, Health};
-pub use self::steps::plan;
-pub(crate) use self::steps::{LoadDropInStep, verification_plan};
+pub(crate) use self::steps::{LoadDropInStep, drop_in_plan, verification_plan};
 pub(crate) use self::vip::report_to_keepalived;
+use crate::error_log::ErrorLog;
 use crate::membership::Membership;
 
 /// The time for which the health endpoint fails before k3s stops. A load balancer that checks every
 /// 2 s notices two failures in this time.
 pub const WITHDRAWAL_DELAY: Duration = Duration::from_secs(5);
+/// The delay between two attempts to listen on [`HEALTH_PORT`].
+const LISTEN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Serves `GET /readyz` on [`HEALTH_PORT`] until the process is terminated.
+/// Returns true if the node daemon must serve the health endpoint. During a move to a VIP, the load
+/// balancer remains in use until the setup removes the drop-in of the k3s unit.
 ///
 /// # Errors
-/// Refuses if smartup has not set up this host. Fails if the port is in use.
-pub async fn serve(k3s: &K3sHost) -> Result<()> {
-    let membership = Membership::require(k3s)?;
+/// Fails if the unit directory cannot be read.
+pub(crate) fn has_endpoint(k3s: &K3sHost, membership: &Membership) -> Result<bool> {
+    let drop_in = k3s_drop_in(&k3s::paths::unit(k3s, membership.role));
+    Ok(membership.serves_health() || k3s.fs.exists(drop_in)?)
+}
+
+/// Serves `GET /readyz` on [`HEALTH_PORT`], with the health of the API server at `node_ip` and
+/// `port`. Logs errors, and never returns.
+pub(crate) async fn serve_endpoint(k3s: K3sHost, node_ip: IpAddr, port: TcpPort) {
     // The load balancer also connects to the node's address.
     let mut monitor = ApiMonitor::new(
         k3s.clone(),
-        ApiHost::Ip(membership.node_ip).url(membership.port),
+        ApiHost::Ip(node_ip).url(port),
         ENDPOINT_UNREADY_TIMEOUT,
         Health::Unhealthy,
     );
 
-    // Check before listening, so that a restart of this daemon does not report a false failure.
+    // Check before listening, so that a restart of the daemon does not report a false failure.
     let health = monitor.next_check().await;
     let is_healthy = Arc::new(AtomicBool::new(health.accepts_traffic()));
 
-    let listener = probe_server::listen(HEALTH_PORT).await?;
+    let listener = listen().await;
     let files = k3s.fs.clone();
     let shared = Arc::clone(&is_healthy);
     let marker = stop_marker();
@@ -66,6 +78,19 @@ pub async fn serve(k3s: &K3sHost) -> Result<()> {
     loop {
         let health = monitor.next_check().await;
         is_healthy.store(health.accepts_traffic(), Ordering::Relaxed);
+    }
+}
+
+/// Listens on [`HEALTH_PORT`] as soon as the port is free. A port in use must not stop the other
+/// tasks of the daemon.
+async fn listen() -> TcpListener {
+    let mut errors = ErrorLog::default();
+    loop {
+        match probe_server::listen(HEALTH_PORT).await {
+            Ok(listener) => return listener,
+            Err(error) => errors.record(Some(error)),
+        }
+        tokio::time::sleep(LISTEN_RETRY_DELAY).await;
     }
 }
 
@@ -83,8 +108,6 @@ fn respond(path: &str, is_healthy: bool, is_stopping: bool) -> ProbeResponse {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
-
     use super::probe::probe_socket;
     use super::*;
 

@@ -1,12 +1,8 @@
-//! The systemd unit and the files of the health endpoint.
+//! The files of the health endpoint.
 
-pub(crate) use templates::health::UNIT;
-
-/// The path of the copy of the smartup binary that serves the health endpoint.
-pub(crate) const BINARY_PATH: &str = "/usr/local/sbin/smartup-health";
-/// The directory, relative to `/run`, of the marker file that makes the health endpoint fail when
-/// k3s stops.
-pub(super) const RUNTIME_DIRECTORY: &str = "smartup-health";
+/// The node daemon's runtime directory, relative to `/run`. The directory contains the marker file
+/// that makes the health endpoint fail when k3s stops.
+pub(crate) const RUNTIME_DIRECTORY: &str = "smartup-node";
 
 /// Returns the path of the file that exists from a regular stop of k3s until its next start.
 pub(super) fn stop_marker() -> String {

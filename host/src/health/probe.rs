@@ -8,8 +8,7 @@ use config::HEALTH_PORT;
 use k3s::K3sHost;
 use k3s::http_client::{Destination, HttpRequest};
 use system::{Context as _, Host, ProbeResult, Result, Step, StepState};
-
-use super::paths::UNIT;
+use templates::daemon::UNIT;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 

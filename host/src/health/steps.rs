@@ -4,56 +4,35 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 use k3s::K3sHost;
-use system::{
-    Context as _, FileStep, Host, Machine, OnChange, Result, Step, StepPlan, StepState, UnitStep,
-};
-use templates::health::{HealthService, WithdrawalDropIn};
+use system::{FileStep, Host, Result, Step, StepPlan, StepState};
+use templates::daemon::UNIT;
+use templates::health::WithdrawalDropIn;
 
 use super::WITHDRAWAL_DELAY;
 use super::cluster_ca::ClusterCaStep;
-use super::paths::{BINARY_PATH, RUNTIME_DIRECTORY, UNIT, k3s_drop_in, stop_marker};
+use super::paths::{k3s_drop_in, stop_marker};
 use super::probe::EndpointStep;
-use crate::binary_copy::BinaryCopyStep;
 use crate::membership::Membership;
 
-/// Returns the steps that write the files, and the steps that start the health endpoint. The files
-/// include a drop-in for `k3s_unit`. No step restarts k3s.
+/// Returns the steps that make `k3s_unit` fail the health endpoint before k3s stops. The drop-in also
+/// enables the endpoint, so a change restarts the node daemon. No step restarts k3s.
 ///
 /// # Errors
-/// Fails if the path of the running binary is unknown.
-pub fn plan(machine: &Machine, k3s_unit: &str) -> Result<(StepPlan, StepPlan)> {
-    let internal = "internal error: cannot render the health unit (please report this bug)";
-    let service = HealthService {
-        binary: BINARY_PATH,
-        runtime_directory: RUNTIME_DIRECTORY,
-    };
+/// Fails if the drop-in cannot be rendered.
+pub(crate) fn drop_in_plan(k3s_unit: &str) -> Result<StepPlan> {
     let drop_in = WithdrawalDropIn {
-        directory: &format!("/run/{RUNTIME_DIRECTORY}"),
         stop_marker: &stop_marker(),
         delay_seconds: WITHDRAWAL_DELAY.as_secs(),
     };
+    let path = k3s_drop_in(k3s_unit);
 
-    let service = service.render().context(internal)?;
-    let drop_in = drop_in.render().context(internal)?;
-    let drop_in_path = k3s_drop_in(k3s_unit);
-
-    let mut files = StepPlan::default();
-    let mut start = StepPlan::default();
-    files.push(BinaryCopyStep::new(machine, BINARY_PATH, UNIT)?);
-    files.push(FileStep::new(format!("/etc/systemd/system/{UNIT}"), service).read_by(UNIT));
-    files.push(FileStep::new(&drop_in_path, drop_in));
-    files.push(LoadDropInStep {
+    let mut plan = StepPlan::default();
+    plan.push(FileStep::new(&path, drop_in.render()?).read_by(UNIT));
+    plan.push(LoadDropInStep {
         unit: k3s_unit.to_owned(),
-        path: drop_in_path.into(),
+        path: path.into(),
     });
-
-    start.push(UnitStep {
-        unit: UNIT.into(),
-        on_change: OnChange::Restart,
-        wait: true,
-    });
-
-    Ok((files, start))
+    Ok(plan)
 }
 
 /// Returns the steps that bind the health checks to this cluster, and wait for the health endpoint.
@@ -107,10 +86,10 @@ mod tests {
 
     #[test]
     fn no_step_restarts_k3s() {
-        let (files, start) = plan(&Machine::local(), "k3s.service").unwrap();
+        let files = drop_in_plan("k3s.service").unwrap();
         let drop_in = "/etc/systemd/system/k3s.service.d/10-smartup-health.conf";
         assert!(files.0.iter().any(|step| step.name().ends_with(drop_in)));
-        for step in files.0.iter().chain(&start.0) {
+        for step in &files.0 {
             assert!(step.affected_unit().is_none_or(|unit| unit == UNIT));
         }
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use config::{PreflightCheck, Role};
 use k3s::K3sHost;
+use keepalived::paths::UNIT as KEEPALIVED;
 use system::{
     Error, Host, PreflightFinding, ProbeResult, RestoreFileStep, Result, RetryPolicy, Step,
     StepPlan, StepState,
@@ -133,54 +134,88 @@ impl Step for MoveStep {
     }
 }
 
-/// Returns the step that retires keepalived after a move to an endpoint, or the health endpoint
-/// after a move to a VIP. The plan is empty if smartup has never set up that service on this host.
-pub(crate) fn retirement_plan(k3s: &K3sHost, host: &Host, membership: &Membership) -> StepPlan {
-    let health_drop_in = health::paths::k3s_drop_in(&k3s::paths::unit(k3s, membership.role));
-    let (unit, paths) = if membership.vip().is_some() {
-        (health::paths::UNIT, vec![health_drop_in.as_str()])
-    } else {
-        // An edited config is never restored, but the drop-in still shows that smartup runs the unit.
-        let paths = vec![keepalived::paths::CONFIG, keepalived::paths::DROP_IN];
-        (keepalived::paths::UNIT, paths)
-    };
+/// Returns the step that retires the health endpoint after a move to a VIP. The plan is empty if this
+/// host has never had a health endpoint. The endpoint closes at the next restart of the node daemon.
+pub(crate) fn health_retirement_plan(host: &Host, k3s_unit: &str) -> StepPlan {
+    let path = PathBuf::from(health::paths::k3s_drop_in(k3s_unit));
 
-    let files: Vec<RestoreFileStep> = paths
+    let mut plan = StepPlan::default();
+    if host.journal.has_written(&path) {
+        let read_by = templates::daemon::UNIT.to_owned();
+        plan.push(RetireHealthStep(RestoreFileStep { path, read_by }));
+    }
+    plan
+}
+
+/// The step that removes the drop-in of the health endpoint from the k3s unit.
+struct RetireHealthStep(RestoreFileStep);
+
+#[async_trait(?Send)]
+impl Step for RetireHealthStep {
+    fn affected_unit(&self) -> Option<&str> {
+        self.0.affected_unit()
+    }
+
+    fn name(&self) -> String {
+        self.0.name()
+    }
+
+    async fn check(&self, host: &Host) -> Result<StepState> {
+        self.0.check(host).await
+    }
+
+    async fn apply(&self, host: &Host) -> Result<()> {
+        // The new address is verified, and the previous files would not work without the drop-in.
+        host.checkpoint.discard()?;
+
+        self.0.apply(host).await?;
+        host.systemd.daemon_reload().await
+    }
+}
+
+/// Returns the step that retires keepalived after a move to an endpoint. The plan is empty if smartup
+/// has never set up keepalived on this host.
+pub(crate) fn keepalived_retirement_plan(
+    k3s: &K3sHost,
+    host: &Host,
+    membership: &Membership,
+) -> StepPlan {
+    // An edited config is never restored, but the drop-in still shows that smartup runs the unit.
+    let files: Vec<RestoreFileStep> = [keepalived::paths::CONFIG, keepalived::paths::DROP_IN]
         .into_iter()
         .map(PathBuf::from)
         .filter(|path| host.journal.has_written(path))
         .map(|path| RestoreFileStep {
             path,
-            read_by: unit.to_owned(),
+            read_by: KEEPALIVED.to_owned(),
         })
         .collect();
 
     let mut plan = StepPlan::default();
-    if !files.is_empty() {
-        plan.push(RetireStep {
+    if membership.vip().is_none() && !files.is_empty() {
+        plan.push(RetireKeepalivedStep {
             k3s: k3s.clone(),
             planned: membership.clone(),
-            unit,
             files,
         });
     }
     plan
 }
 
-/// The step that stops and disables a unit, and then removes smartup's files for that unit. Without
-/// the files, the step does nothing, so the administrator can use keepalived for another purpose.
-struct RetireStep {
+/// The step that stops and disables keepalived, and then removes smartup's files for that unit.
+/// Without the files, the step does nothing, so the administrator can use keepalived for another
+/// purpose.
+struct RetireKeepalivedStep {
     k3s: K3sHost,
     planned: Membership,
-    unit: &'static str,
     files: Vec<RestoreFileStep>,
 }
 
-impl RetireStep {
+impl RetireKeepalivedStep {
     /// Stops the unit, and starts the unit again if the new address stops responding. A DNS name or
     /// a load balancer that leads to the old VIP passes all earlier checks.
     async fn stop_if_unused(&self, host: &Host) -> Result<()> {
-        host.systemd.stop_unit(self.unit).await?;
+        host.systemd.stop_unit(KEEPALIVED).await?;
         let response = RetryPolicy::every(RETRY_DELAY)
             .with_timeout(RETIREMENT_TIMEOUT)
             .run(|| check_api(&self.k3s, &self.planned), |_: &Error| true);
@@ -188,11 +223,10 @@ impl RetireStep {
             return Ok(());
         };
 
-        host.systemd.start_unit(self.unit).await?;
+        host.systemd.start_unit(KEEPALIVED).await?;
         let message = format!(
-            "the API at {} did not respond without {}, so smartup started that unit again",
-            self.planned.api_url(),
-            self.unit
+            "the API at {} did not respond without {KEEPALIVED}, so smartup started that unit again",
+            self.planned.api_url()
         );
         Err(Error::failed(message).because(cause).hint(
             "make sure that the new address leads to the servers, and not to the previous API \
@@ -202,17 +236,16 @@ impl RetireStep {
 }
 
 #[async_trait(?Send)]
-impl Step for RetireStep {
+impl Step for RetireKeepalivedStep {
     fn name(&self) -> String {
-        format!("unit {}", self.unit)
+        format!("unit {KEEPALIVED}")
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
         for file in &self.files {
             if file.check(host).await? != StepState::InSync {
                 return Ok(StepState::drifted(format!(
-                    "stop and disable {}, which served the previous API address",
-                    self.unit
+                    "stop and disable {KEEPALIVED}, which served the previous API address"
                 )));
             }
         }
@@ -223,12 +256,12 @@ impl Step for RetireStep {
         // The new address is verified, and the previous files would not work without the unit.
         host.checkpoint.discard()?;
 
-        let state = host.systemd.unit_state(self.unit).await?;
+        let state = host.systemd.unit_state(KEEPALIVED).await?;
         if state.is_running() {
             self.stop_if_unused(host).await?;
         }
         if state.is_enabled() {
-            host.systemd.disable_unit(self.unit).await?;
+            host.systemd.disable_unit(KEEPALIVED).await?;
         }
 
         for file in &self.files {

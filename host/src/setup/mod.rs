@@ -30,22 +30,23 @@ use system::{
 };
 use updates_installer::image::ImageStep;
 
+use crate::availability::handover;
 use crate::availability::settings::{SettingsRequest, SettingsStep};
-use crate::binary_copy::BinaryCopyStep;
-use crate::health;
 use crate::membership::Membership;
-use crate::node_filter::{self, node_filter_plan};
 use crate::operator_image::operator_image_if_possible;
 use crate::payload::payload_plan;
-use crate::setup::address_move::{AddressMove, MoveStep, retirement_plan};
+use crate::setup::address_move::{
+    AddressMove, MoveStep, health_retirement_plan, keepalived_retirement_plan,
+};
 pub use crate::setup::default_address::default_api_address;
 use crate::setup::immutable::check_cluster_settings;
 use crate::setup::kernel_settings::KernelSettings;
 pub use crate::setup::planned_installation::plan_installation;
 use crate::setup::source_address::check_source_address;
 use crate::setup::writable::check_writable;
-use crate::snapshot::{SnapshotTokensStep, schedule, schedule_plan};
+use crate::snapshot::{SnapshotTokensStep, schedule_plan};
 use crate::version::VersionRecord;
+use crate::{daemon, health};
 
 /// The requested configuration of a host, before defaults and existing settings are merged in.
 pub struct SetupRequest {
@@ -181,8 +182,8 @@ pub struct SetupParts {
     /// The setup steps that install the packages, kernel settings, files, firewall rules and
     /// images. No step in this phase needs the token or starts k3s.
     pub prepare: StepPlan,
-    /// The setup steps that start k3s and the health endpoint. The steps also start keepalived,
-    /// unless this host creates the cluster.
+    /// The setup steps that start k3s, and the node daemon for the health endpoint. The steps also
+    /// start keepalived, unless this host creates the cluster.
     pub start: StepPlan,
     /// The setup steps that wait until a joining server is a voting member of etcd.
     pub vote: StepPlan,
@@ -384,22 +385,9 @@ impl HostSetup {
             let step = settings.check_script_step()?;
             files.push((step.path.clone(), Box::new(step)));
         }
-
-        let uploads_snapshots =
-            self.snapshot_schedule.is_some() && self.k3s.declarative && membership.runs_api();
-        for (is_installed, path, unit) in [
-            (!self.k3s.adopts, node_filter::BINARY_PATH, NodeFilter::UNIT),
-            (
-                membership.serves_health(),
-                health::paths::BINARY_PATH,
-                health::paths::UNIT,
-            ),
-            (uploads_snapshots, schedule::BINARY, schedule::SERVICE),
-        ] {
-            if is_installed {
-                let step = BinaryCopyStep::new(k3s, path, unit)?;
-                files.push((path.into(), Box::new(step)));
-            }
+        if !self.k3s.adopts || membership.serves_health() {
+            let step = daemon::BinaryStep::new(k3s)?;
+            files.push((daemon::BINARY_PATH.into(), Box::new(step)));
         }
         Ok(files)
     }
@@ -562,16 +550,8 @@ impl HostSetup {
         let k3s = k3s::plan(&self.planned, host, &self.k3s, &self.source).await?;
 
         let mut prepare = self.vip_packages_plan();
-
-        // `adopt` leaves the packet filtering of a running cluster to the next `apply`.
-        let mut node_filter = StepPlan::default();
         if !self.k3s.adopts {
-            let (package, unit) = node_filter_plan(&self.planned, &self.membership)?;
-            prepare.append(package);
-            node_filter.append(unit);
-            node_filter.push(k3s::HostPortsStep {
-                k3s: self.planned.clone(),
-            });
+            prepare.push(NodeFilter::package_step());
         }
 
         let installation = self.planned.of_role(self.membership.role);
@@ -590,12 +570,10 @@ impl HostSetup {
         let (vip_files, vip_start) = self.vip_plans(host).await?;
         prepare.append(vip_files);
 
-        let (health_files, health_start) = if self.membership.serves_health() {
-            health::plan(&self.planned, &installation.unit)?
-        } else {
-            (StepPlan::default(), StepPlan::default())
-        };
-        prepare.append(health_files);
+        if self.membership.serves_health() {
+            prepare.append(daemon::files_plan(&self.planned, &installation.unit)?);
+            prepare.append(health::drop_in_plan(&installation.unit)?);
+        }
 
         let mut image = self.image_plan(adopted)?;
         prepare.append(k3s.data);
@@ -621,7 +599,9 @@ impl HostSetup {
         }
 
         // The load balancer can use this server as soon as its API is ready.
-        start.append(health_start);
+        if self.membership.serves_health() {
+            start.push(daemon::unit_step());
+        }
         if self.keepalived.is_some() && host.systemd.is_running(keepalived::paths::UNIT).await? {
             // keepalived must load its new checks before k3s restarts. Otherwise, this server keeps
             // the VIP while its API is unavailable.
@@ -647,11 +627,16 @@ impl HostSetup {
         api.append(health::verification_plan(&self.planned, &self.membership));
 
         let mut node = k3s.node;
-        node.append(self.snapshots_plan()?);
+        node.append(self.snapshot_tokens_plan()?);
         // These steps run last, so that they do not delay the setup of the next host.
-        node.append(node_filter);
+        node.append(self.daemon_plan(host, &installation.unit)?);
+        node.append(self.backup_schedule_plan()?);
         node.append(image);
-        node.append(retirement_plan(&self.planned, host, &self.membership));
+        node.append(keepalived_retirement_plan(
+            &self.planned,
+            host,
+            &self.membership,
+        ));
         node.append(firewall::vrrp_cleanup_plan(&rules));
 
         Ok(SetupParts {
@@ -662,6 +647,31 @@ impl HostSetup {
             cluster_api: k3s.cluster_api,
             node,
         })
+    }
+
+    /// Returns the steps that enable the node filter, start the node daemon, and install the
+    /// handover. The steps require a running API. For a health endpoint, the daemon already runs.
+    fn daemon_plan(&self, host: &Host, k3s_unit: &str) -> Result<StepPlan> {
+        // `adopt` leaves the packet filtering of a running cluster to the next `apply`.
+        if self.k3s.adopts {
+            return Ok(StepPlan::default());
+        }
+
+        let mut plan = NodeFilter::enable_plan();
+        if !self.membership.serves_health() {
+            plan.append(daemon::files_plan(&self.planned, k3s_unit)?);
+            plan.append(health_retirement_plan(host, k3s_unit));
+            plan.push(daemon::unit_step());
+        }
+        plan.push(NodeFilter::rules_step());
+
+        if self.membership.runs_api() {
+            plan.append(handover::plan(daemon::BINARY_PATH, k3s_unit)?);
+        }
+        plan.push(k3s::HostPortsStep {
+            k3s: self.planned.clone(),
+        });
+        Ok(plan)
     }
 
     /// Returns the step that writes the membership record.
@@ -735,9 +745,9 @@ impl HostSetup {
         Ok(plan)
     }
 
-    /// Returns the steps that store the server token for etcd snapshots, and that schedule the
-    /// uploads of the snapshots. The plan is empty if this host does not run etcd.
-    fn snapshots_plan(&self) -> Result<StepPlan> {
+    /// Returns the step that stores the server token for etcd snapshots. The plan is empty if this
+    /// host does not run etcd.
+    fn snapshot_tokens_plan(&self) -> Result<StepPlan> {
         let mut plan = StepPlan::default();
         // Every setup except `adopt` migrates SQLite to etcd, which the snapshots require.
         let stays_on_sqlite = self.k3s.adopts && self.planned.uses_sqlite()?;
@@ -746,15 +756,19 @@ impl HostSetup {
                 k3s: self.planned.clone(),
                 recipients: self.membership.snapshot_recipients.clone(),
             });
-            if self.k3s.declarative && !self.membership.witness {
-                plan.append(schedule_plan(
-                    &self.planned,
-                    self.snapshot_schedule.as_ref(),
-                )?);
-            }
         }
 
         Ok(plan)
+    }
+
+    /// Returns the steps that schedule the uploads of the snapshots. The plan is empty if this host
+    /// does not run the API, or if the setup does not apply cluster.yaml.
+    fn backup_schedule_plan(&self) -> Result<StepPlan> {
+        if self.k3s.declarative && self.membership.runs_api() {
+            schedule_plan(&self.planned, self.snapshot_schedule.as_ref())
+        } else {
+            Ok(StepPlan::default())
+        }
     }
 
     async fn payload_plan(&self, host: &Host) -> Result<StepPlan> {

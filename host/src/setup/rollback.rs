@@ -9,6 +9,7 @@ use system::{
 };
 use tokio::time::Instant;
 
+use crate::daemon;
 use crate::disruption::Disruption;
 use crate::membership::Membership;
 
@@ -153,8 +154,7 @@ impl<'a> Reconfiguration<'a> {
         Ok(Reverted::FilesAndProcess)
     }
 
-    /// Makes keepalived read its restored config. Stops keepalived or the health endpoint if the
-    /// failed setup had introduced the service.
+    /// Makes keepalived or the health endpoint match the restored files.
     async fn restore_api_unit(&self, host: &Host) -> Result<()> {
         let Some(unit) = self.membership.api_unit() else {
             return Ok(());
@@ -163,15 +163,21 @@ impl<'a> Reconfiguration<'a> {
         let state = host.systemd.unit_state(unit).await?;
         // A move between a VIP and an endpoint has replaced one service with the other.
         let is_unused = Membership::load(host)?.is_some_and(|old| old.api_unit() != Some(unit));
-        if is_unused && state.exists() && state.is_enabled() {
-            host.systemd.disable_unit(unit).await?;
+        let is_keepalived = unit == keepalived::paths::UNIT;
+        if is_unused && state.exists() {
+            if !is_keepalived {
+                // The daemon has other tasks, so a restart only closes the health endpoint.
+                return daemon::unit_step().apply(host).await;
+            }
+            if state.is_enabled() {
+                host.systemd.disable_unit(unit).await?;
+            }
         }
 
         if !state.is_running() {
             return Ok(());
         }
 
-        let is_keepalived = unit == keepalived::paths::UNIT;
         if is_unused
             || !state.exists()
             || (is_keepalived && !host.fs.exists(keepalived::paths::CONFIG)?)

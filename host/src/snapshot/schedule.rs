@@ -10,16 +10,14 @@ use system::{
 };
 use templates::snapshot::{BackupService, BackupTimer};
 
-use crate::binary_copy::BinaryCopyStep;
+use crate::daemon::BINARY_PATH;
 
 /// The directory that contains the backup schedule and the credentials of the backup targets.
 pub(crate) const DIRECTORY: &str = "/etc/smartup";
 /// The path of the backup schedule file.
 const SCHEDULE: &str = SnapshotSchedule::PATH;
-/// The path of the copy of smartup that uploads the snapshots.
-pub(crate) const BINARY: &str = "/usr/local/sbin/smartup-snapshot";
 /// The systemd service that uploads the snapshots.
-pub(crate) const SERVICE: &str = "smartup-snapshot.service";
+const SERVICE: &str = "smartup-snapshot.service";
 /// The systemd timer that starts scheduled backups.
 pub(crate) const TIMER: &str = "smartup-snapshot.timer";
 
@@ -45,7 +43,7 @@ fn key_file(store: usize) -> PathBuf {
 }
 
 /// Returns the steps that install the backup schedule from cluster.yaml on this server. If
-/// `desired` is `None`, the steps remove the existing schedule.
+/// `desired` is `None`, the steps remove the existing schedule. The timer requires [`BINARY_PATH`].
 ///
 /// # Errors
 /// Fails if the schedule or the systemd units cannot be generated.
@@ -83,13 +81,12 @@ pub fn schedule_plan(k3s: &K3sHost, desired: Option<&ScheduleWire>) -> Result<St
 fn timer_plan(k3s: &K3sHost) -> Result<StepPlan> {
     let k3s_unit = k3s::paths::unit(k3s, Role::Server);
     let service = BackupService {
-        binary: BINARY,
+        binary: BINARY_PATH,
         schedule: SCHEDULE,
         k3s_unit: &k3s_unit,
     };
 
     let mut plan = StepPlan::default();
-    plan.push(BinaryCopyStep::new(k3s, BINARY, SERVICE)?);
     for (unit, text) in [
         (SERVICE, service.render()?),
         (TIMER, BackupTimer {}.render()?),

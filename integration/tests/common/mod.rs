@@ -322,7 +322,7 @@ pub fn processes(host: &Host) -> Result<BTreeMap<String, String>> {
         "k3s-agent",
         "keepalived",
         "firewalld",
-        "smartup-health",
+        "smartup-node",
     ] {
         found.insert(
             unit.to_owned(),

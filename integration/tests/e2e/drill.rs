@@ -105,7 +105,7 @@ fn state(host: &Host) -> Result<String> {
 
 /// Fails if a unit or a process of a drill remains on the host.
 fn check_clean(host: &Host) -> Result<()> {
-    let left = host.sh("systemctl list-units --all --no-legend 'smartup*' | sed /node-filter/d; find /run/systemd/transient -name 'smartup*'; \
+    let left = host.sh("systemctl list-units --all --no-legend 'smartup*' | sed /smartup-node.service/d; find /run/systemd/transient -name 'smartup*'; \
          pgrep -af '[s]martup-.* node --' || true")?;
     ensure!(left.trim().is_empty(), "{}: {left}", host.name());
     Ok(())

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::common::installer::{case, kubectl};
 use crate::common::{Control, SMALL_CLUSTER, WAIT_TIMEOUT, small_cluster, yaml};
 
-/// The time within which the node filter daemon must restore its nftables table after a flush or a
+/// The time within which the node daemon must restore its nftables table after a flush or a
 /// reboot.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
 const KUBELET: u16 = 10250;
@@ -95,7 +95,7 @@ fn doctor_names_an_untrusted_pod_network(control: &Control<'_>, agent: &Host) ->
 }
 
 fn apply_repairs_a_flush(lab: &Lab, control: &Control<'_>, agent: &Host) -> Result<()> {
-    agent.run(["systemctl", "stop", "smartup-node-filter"])?;
+    agent.run(["systemctl", "stop", "smartup-node"])?;
     filter_rules(agent).context("stopping the unit removed the table")?;
     agent.sh("nft flush ruleset")?;
     ensure!(connects(control.host, agent, KUBELET)?);

@@ -11,12 +11,16 @@ const OLDER: &str = "smartup";
 const NEWER: &str = "/root/newer";
 const RECORD: &str = "/var/lib/smartup/version.json";
 const KUBECTL: &str = "k3s kubectl -n vz-maintenance-operator";
+/// A script that fails if the installed binary is a copy of an upload on the same mount.
+const IS_LINKED_IF_POSSIBLE: &str =
+    "set -- /usr/local/sbin/smartup-node /var/lib/smartup/bin/smartup-*
+    [ $1 -ef $2 ] || [ $(stat -c %m $1) != $(stat -c %m $2) ]";
 const APPLY: &[&str] = &["apply", "--yes"];
 const ENABLE: &[&str] = &["enable-updates", "--yes", "--any-time", "--timeout=5m"];
 
-/// Returns the version that the node filter's binary reports on `host`.
+/// Returns the version that the installed binary reports on `host`.
 fn service_version(host: &Host) -> Result<String> {
-    host.run(["/usr/local/sbin/smartup-node-filter", "version"])
+    host.run(["/usr/local/sbin/smartup-node", "version"])
 }
 
 /// Returns the operator version that each update agent reports.
@@ -62,6 +66,7 @@ fn a_newer_release_upgrades_and_an_older_release_is_refused() -> Result<()> {
     );
     for host in [h1, h2] {
         ensure!(service_version(host)? == newer && host.read(RECORD)?.contains(&version));
+        host.sh(IS_LINKED_IF_POSSIBLE)?;
         let archives = host.sh("ls /var/lib/rancher/k3s/agent/images/smartup-operator-*.tar")?;
         ensure!(archives.lines().count() == 2, "{archives}");
     }

@@ -6,19 +6,20 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use integration::{Host, Lab, LabSpec, Outcome, smartup_command, until};
 
+use crate::common::release::copy_as_other_build;
 use crate::common::{
     Before, VIP, WAIT_TIMEOUT, create_join_token, init, join, smartup, smartup_ok, status,
     vip_holders, wait_for_api, wait_for_healthy_cluster,
 };
 
 const CONFIG: &str = "/etc/keepalived/keepalived.conf";
-const DAEMON: &str = "smartup-node-filter";
+const DAEMON: &str = "smartup-node";
 const UNREADY: &str = "/run/keepalived-smartup/api-unready";
 const VERDICT: &str = "/run/keepalived-smartup/api-unhealthy";
 const HEARTBEAT: &str = "/run/keepalived-smartup/heartbeat";
 const ONLY_SERVER: &str = "/run/keepalived-smartup/only-server";
 /// The time within which keepalived's own check script must detect a change in the health of the
-/// API while the node filter daemon is stopped.
+/// API while the node daemon is stopped.
 const BACKSTOP_TIMEOUT: Duration = Duration::from_secs(20);
 const VRRP_RULE: &str = "rule protocol value=\"vrrp\" accept";
 
@@ -95,7 +96,7 @@ fn signal(host: &Host, unit: &str, name: &str) -> Result<()> {
     host.run(["systemctl", "kill", "-s", name, unit]).map(drop)
 }
 
-/// Waits until the node filter daemon has completed another check of the API and has written the
+/// Waits until the node daemon has completed another check of the API and has written the
 /// heartbeat file.
 fn wait_for_heartbeat(host: &Host) -> Result<()> {
     host.run(["truncate", "-s", "0", HEARTBEAT])?;
@@ -111,7 +112,7 @@ fn wait_for_healthy_verdict(host: &Host, timeout: Duration) -> Result<()> {
     })
 }
 
-/// Checks that the VIP does not depend on the node filter daemon of `holder`.
+/// Checks that the VIP does not depend on the node daemon of `holder`.
 fn fail_over_without_the_daemon(lab: &Lab, hosts: &[&Host], holder: &Host) -> Result<()> {
     for host in hosts {
         wait_for_healthy_verdict(host, WAIT_TIMEOUT)?;
@@ -146,6 +147,32 @@ fn fail_over_without_the_daemon(lab: &Lab, hosts: &[&Host], holder: &Host) -> Re
     wait_for_healthy_verdict(holder, BACKSTOP_TIMEOUT)?;
     signal(holder, DAEMON, "CONT")?;
     wait_for_heartbeat(holder)
+}
+
+/// Checks that an upgrade of smartup on the first server restarts the node daemon, and does not
+/// change the VRRP state of that server.
+fn upgrade_smartup(hosts: &[&Host], first: &Host) -> Result<()> {
+    const OTHER_BUILD: &str = "/root/other-build";
+    let state_changes = || first.sh("journalctl -u keepalived -o cat | grep STATE");
+    copy_as_other_build(first, OTHER_BUILD)?;
+    wait_for_healthy_verdict(first, WAIT_TIMEOUT)?;
+    let before = (vip_holders(hosts)?, state_changes()?);
+    let old_pid = pid(first, DAEMON)?;
+
+    first.run([OTHER_BUILD, "init", "--vip", VIP])?;
+    first.run(["cmp", OTHER_BUILD, "/usr/local/sbin/smartup-node"])?;
+    ensure!(pid(first, DAEMON)? != old_pid, "the daemon did not restart");
+    // A new daemon would report a false failure with its second check.
+    for _ in 0..2 {
+        wait_for_heartbeat(first)?;
+    }
+
+    ensure!(
+        (vip_holders(hosts)?, state_changes()?) == before,
+        "an upgrade of smartup changed the VRRP state:\n{}",
+        keepalived_logs(hosts)?
+    );
+    Ok(())
 }
 
 /// Checks that the only server keeps the VIP while its API server hangs.
@@ -237,6 +264,8 @@ fn one_server_holds_the_vip_after_failures() -> Result<()> {
         keepalived_logs(&hosts)?
     );
     holder = wait_for_holder(&lab, &hosts, None)?;
+
+    upgrade_smartup(&hosts, hosts[0])?;
 
     // If k3s dies, its unit reports the failure immediately. After the restart, the server does not
     // take the VIP back.

@@ -613,7 +613,7 @@ fn required_ports(settings: &K3sSettings) -> Vec<(u16, &'static str)> {
     let mut ports = vec![(settings.port.get(), "k3s")];
     ports.extend(PORTS_SERVER.map(|port| (port, "k3s")));
     if !settings.witness && settings.api.vip().is_none() {
-        ports.push((HEALTH_PORT, "smartup-health"));
+        ports.push((HEALTH_PORT, "smartup-node"));
     }
     ports
 }

@@ -7,8 +7,10 @@ use std::path::{Path, PathBuf};
 
 use ring::digest;
 
+use crate::fs::files::temporary_path;
 use crate::{
-    Context as _, FileSystem, Host, JournalEntry, Result, UndoRecord, mark_changed, os::selinux,
+    Context as _, FileSystem, Host, JournalEntry, Result, SeLinux, UndoRecord, mark_changed,
+    os::selinux,
 };
 
 /// Installs a large file atomically, and marks the systemd unit `read_by` for a restart or reload.
@@ -27,14 +29,54 @@ pub async fn install_file(
     mode: u32,
     read_by: &str,
 ) -> Result<()> {
-    let context = || {
-        format!(
-            "cannot install {} as {}",
-            source.display(),
-            target.display()
-        )
-    };
+    prepare_install(host, source, target, read_by)?;
+    host.fs
+        .copy_atomically(source, target, mode)
+        .context(install_context(source, target))?;
 
+    selinux::restore_context(host, target).await
+}
+
+/// Installs a binary like [`install_file`], with the mode 0755. To save disk space, a binary in
+/// [`Host::BIN_DIR`] is installed as a hard link if possible.
+///
+/// Any other binary is copied, because its owner can overwrite the file. With SELinux, the binary is
+/// also copied, because the two paths need different security contexts.
+///
+/// # Errors
+/// Fails for the same reasons as [`install_file`].
+pub async fn install_binary(
+    host: &Host,
+    source: &Path,
+    target: &Path,
+    read_by: &str,
+) -> Result<()> {
+    if can_link(source, host.selinux()) {
+        prepare_install(host, source, target, read_by)?;
+        match host.fs.link_atomically(source, target) {
+            Ok(()) => return Ok(()),
+            // For example, the paths are on different file systems.
+            Err(error) => tracing::debug!("cannot link {}: {error}", target.display()),
+        }
+    }
+    install_file(host, source, target, 0o755, read_by).await
+}
+
+fn can_link(source: &Path, selinux: SeLinux) -> bool {
+    source.parent() == Some(Path::new(Host::BIN_DIR)) && selinux == SeLinux::Disabled
+}
+
+fn install_context(source: &Path, target: &Path) -> String {
+    format!(
+        "cannot install {} as {}",
+        source.display(),
+        target.display()
+    )
+}
+
+/// Records the installation in the journal, backs up the original file, and marks `read_by`.
+fn prepare_install(host: &Host, source: &Path, target: &Path, read_by: &str) -> Result<()> {
+    let context = || install_context(source, target);
     let after = host.fs.hash(source).context(context())?;
     let before = match host.fs.hash(target) {
         Ok(sum) => Some(sum),
@@ -54,12 +96,7 @@ pub async fn install_file(
     {
         host.fs.back_up_file(target, &backup)?;
     }
-    mark_changed(host, read_by)?;
-    host.fs
-        .copy_atomically(source, target, mode)
-        .context(context())?;
-
-    selinux::restore_context(host, target).await
+    mark_changed(host, read_by)
 }
 
 /// Returns the path of a backup file in smartup's rollback directory. A reset removes the
@@ -178,6 +215,17 @@ impl FileSystem {
         }
     }
 
+    /// Atomically replaces `target` with a hard link to `source`.
+    fn link_atomically(&self, source: &Path, target: &Path) -> std::io::Result<()> {
+        let temporary = temporary_path(target);
+        self.remove_file(&temporary)
+            .map_err(std::io::Error::other)?;
+
+        self.hard_link(source, &temporary)?;
+        self.rename(&temporary, target)?;
+        self.sync_parent(target)
+    }
+
     /// Copies a file atomically.
     pub(crate) fn copy_atomically(
         &self,
@@ -254,6 +302,18 @@ mod tests {
             original_backup(&overwritten, Path::new("/other"), Some("one".into())),
             (Some(backup_path("one")), false)
         );
+    }
+
+    #[test]
+    fn only_an_upload_without_selinux_is_linked() {
+        let upload = Path::new(Host::BIN_DIR).join("smartup-0f");
+        assert!(can_link(&upload, SeLinux::Disabled));
+        assert!(!can_link(&upload, SeLinux::Permissive));
+        assert!(!can_link(&upload, SeLinux::Enforcing));
+        assert!(!can_link(
+            Path::new("/usr/local/bin/smartup"),
+            SeLinux::Disabled
+        ));
     }
 
     #[test]

@@ -6,13 +6,13 @@ use system::ActiveState;
 use updates_api::ServiceName;
 use updates_api::api::HostRules;
 
-/// The critical services in addition to k3s: container runtimes, keepalived, the health endpoint,
+/// The critical services in addition to k3s: container runtimes, keepalived, the node daemon,
 /// SSH, firewalls, time synchronization and D-Bus.
 const CRITICAL: [&str; 16] = [
     "containerd.service",
     "docker.service",
     "keepalived.service",
-    "smartup-health.service",
+    "smartup-node.service",
     "ssh.service",
     "sshd.service",
     "firewalld.service",

@@ -1,4 +1,4 @@
-//! Models of keepalived, the health endpoint and the node filter.
+//! Models of keepalived and the node daemon.
 
 mod packets;
 
@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use crate::{Disk, HostId, OTHER_VIP, State};
 
 const KEEPALIVED: &str = "keepalived.service";
-const HEALTH: &str = "smartup-health.service";
-const NODE_FILTER: &str = "smartup-node-filter.service";
+const DAEMON: &str = "smartup-node.service";
+const FILTER_MARKER: &str = "/var/lib/smartup/node-filter.enabled";
 const CLUSTER_CA: &str = "/var/lib/smartup/server-ca.crt";
 /// The time for which a server without quorum keeps the VIP, in seconds.
 const UNREADY_TIMEOUT: u32 = 14;
@@ -26,7 +26,9 @@ pub(crate) struct NetworkState {
     balances_to_vip: bool,
     /// The hosts that have loaded the table of the node filter.
     filtered: BTreeSet<HostId>,
-    /// The hosts that run a faulty health daemon. `None` while new daemons work.
+    /// The hosts whose daemon has started with the health endpoint.
+    with_endpoint: BTreeSet<HostId>,
+    /// The hosts that run a faulty daemon. `None` while new daemons work.
     faulty: Option<BTreeSet<HostId>>,
 }
 
@@ -77,7 +79,7 @@ impl State {
             .as_ref()
             .is_some_and(|all| all.contains(&host));
         let is_healthy = !is_faulty && self.is_live(host) && self.serves_api(host);
-        self.is_unit_active(host, HEALTH)
+        (self.is_unit_active(host, DAEMON) && self.network.with_endpoint.contains(&host))
             .then_some(if is_healthy { 200 } else { 503 })
     }
 
@@ -94,7 +96,7 @@ impl State {
         (0..self.hosts.len()).find(|host| self.health_status(*host) == Some(200))
     }
 
-    /// Makes every health daemon that starts from now on report an unhealthy server.
+    /// Makes every node daemon that starts from now on report an unhealthy server.
     pub fn break_health_daemon(&mut self) {
         self.network.faulty = Some(BTreeSet::new());
     }
@@ -111,8 +113,18 @@ impl State {
                 self.network.with_other_vip.remove(&host);
             }
         }
-        if let (HEALTH, Some(faulty)) = (unit, &mut self.network.faulty) {
-            faulty.insert(host);
+        if unit == DAEMON {
+            let disk = &self.hosts[host].disk;
+            let mut units = disk.list("/etc/systemd/system").into_iter();
+            if units.any(|drop_ins| disk.exists(drop_ins.join("10-smartup-health.conf"))) {
+                self.network.with_endpoint.insert(host);
+            } else {
+                self.network.with_endpoint.remove(&host);
+            }
+
+            if let Some(faulty) = &mut self.network.faulty {
+                faulty.insert(host);
+            }
         }
     }
 
@@ -150,7 +162,10 @@ impl State {
         for host in 0..self.hosts.len() {
             if !self.hosts[host].powered {
                 self.network.filtered.remove(&host);
-            } else if self.is_unit_active(host, NODE_FILTER) {
+            } else if !self.network.filtered.contains(&host)
+                && self.is_unit_active(host, DAEMON)
+                && self.hosts[host].disk.exists(FILTER_MARKER)
+            {
                 self.network.filtered.insert(host);
             }
         }

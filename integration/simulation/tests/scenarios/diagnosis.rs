@@ -424,20 +424,16 @@ fn doctor_repairs_units_and_files() {
     for (fault, check, command) in [
         (STOP, "units", "systemctl start"),
         (
-            "systemctl stop smartup-health",
+            "systemctl stop smartup-node",
             "health-endpoint",
             "systemctl restart",
         ),
         (
-            "systemctl stop smartup-node-filter",
+            "systemctl stop smartup-node",
             "node-filter",
             "systemctl restart",
         ),
-        (
-            "rm /usr/local/sbin/smartup-health",
-            "files",
-            "smartup apply",
-        ),
+        ("rm /usr/local/sbin/smartup-node", "files", "smartup apply"),
     ] {
         let world = healthy.fork();
         world.execute(S1, fault).unwrap();

@@ -37,7 +37,7 @@ fn apply_accepts_an_unrelated_ca_only_after_the_hint() {
 
 #[test]
 fn a_faulty_health_daemon_reaches_only_one_server() {
-    const DAEMON: &str = "/usr/local/sbin/smartup-health";
+    const DAEMON: &str = "/usr/local/sbin/smartup-node";
     let world = World::empty();
     world.edit_config(|yaml| {
         yaml.replace(
@@ -56,7 +56,7 @@ fn a_faulty_health_daemon_reaches_only_one_server() {
     assert_eq!(
         restarts
             .iter()
-            .filter(|change| change.contains("restart smartup-health"))
+            .filter(|change| change.contains("restart smartup-node"))
             .count(),
         3
     );

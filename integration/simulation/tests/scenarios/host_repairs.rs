@@ -240,7 +240,7 @@ fn agents_do_not_wait_for_an_external_cloud_controller() {
 
 #[test]
 fn a_read_only_usr_stops_only_a_setup_that_writes_there() {
-    const FILTER: &str = "/usr/local/sbin/smartup-node-filter";
+    const BINARY: &str = "/usr/local/sbin/smartup-node";
     let world = World::empty();
     let set_mode = |path: &str, mode| {
         fs::set_permissions(world.disk(S1).path(path), Permissions::from_mode(mode)).unwrap();
@@ -253,11 +253,11 @@ fn a_read_only_usr_stops_only_a_setup_that_writes_there() {
 
     set_mode("/usr/libexec", 0o755);
     init(&world).unwrap();
-    set_mode(FILTER, 0o555);
+    set_mode(BINARY, 0o555);
     init(&world).unwrap();
 
-    set_mode(FILTER, 0o755);
-    world.disk(S1).write(FILTER, "the previous version");
-    set_mode(FILTER, 0o555);
-    failure(init(&world), &format!("writable: cannot install {FILTER}"));
+    set_mode(BINARY, 0o755);
+    world.disk(S1).write(BINARY, "the previous version");
+    set_mode(BINARY, 0o555);
+    failure(init(&world), &format!("writable: cannot install {BINARY}"));
 }

@@ -5,6 +5,7 @@
 mod api_address;
 mod apply;
 mod contract;
+mod daemon;
 mod data_repairs;
 mod diagnosis;
 mod dry_runs;

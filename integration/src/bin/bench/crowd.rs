@@ -32,7 +32,7 @@ const LOGINS: &str = "cut -d ' ' -f 1 .ssh/known_hosts | xargs -P 32 -I HOST ssh
                       root@HOST true";
 /// A shell script that prints values that change if smartup modifies a host or restarts a unit.
 const HOST_STATE: &str = "sha256sum /var/lib/smartup/journal.jsonl
-    systemctl show -p Id,InvocationID k3s-server k3s-agent keepalived smartup-node-filter";
+    systemctl show -p Id,InvocationID k3s-server k3s-agent keepalived smartup-node";
 
 /// The measurements of one smartup binary on a cluster of 100 hosts.
 #[derive(Debug, Clone, Copy)]

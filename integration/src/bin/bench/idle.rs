@@ -94,7 +94,7 @@ impl ServerSample {
     fn take(host: &Host) -> Result<Self> {
         Ok(Self {
             keepalived: UnitSample::take(host, "keepalived.service")?,
-            daemon: UnitSample::take(host, "smartup-node-filter.service")?,
+            daemon: UnitSample::take(host, "smartup-node.service")?,
         })
     }
 

@@ -290,7 +290,7 @@ pub struct HostRules {
     pub post_update_command: Option<HostCommand>,
     /// Additional systemd services, e.g. `postgresql.service`, that must be running after an update
     /// if they were running before it. The services for k3s, the container runtime, the VIP, the
-    /// health endpoint, SSH, the firewall and time synchronization are always checked.
+    /// node daemon, SSH, the firewall and time synchronization are always checked.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
     pub critical_services: Vec<ServiceName>,

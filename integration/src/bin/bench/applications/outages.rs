@@ -146,7 +146,7 @@ fn outages<const N: usize>(
 fn print_daemon_logs(hosts: &[&Host], start: Duration) {
     eprintln!("  the fault started at [{:.3}]", start.as_secs_f64());
     let script = format!(
-        "journalctl --quiet --unit smartup-node-filter --output short-monotonic --since=-{}s |
+        "journalctl --quiet --unit smartup-node --output short-monotonic --since=-{}s |
          head -n 8",
         now().saturating_sub(start).as_secs() + 1
     );

@@ -203,10 +203,10 @@ impl Scene {
     /// Prints the state of the cluster and the latest logs of every host to stderr.
     pub fn print_diagnostics(&self) {
         let script = format!(
-            "systemctl is-active k3s-server k3s-agent keepalived smartup-node-filter | xargs
+            "systemctl is-active k3s-server k3s-agent keepalived smartup-node | xargs
              ip -brief -4 address show eth0
              grep false {POD_LOG} | tail -n 5
-             journalctl --no-pager --lines 15 --unit smartup-node-filter
+             journalctl --no-pager --lines 15 --unit smartup-node
              journalctl --no-pager --lines 10 --unit k3s-server --unit k3s-agent | cut -c -300"
         );
         let objects = "timeout 20 k3s kubectl get nodes,pods,endpointslices,leases -A -o wide

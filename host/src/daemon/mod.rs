@@ -1,4 +1,13 @@
-//! The steps that install the node filter, and the daemon that its unit runs.
+//! The node daemon, which `smartup-node.service` runs on every host.
+//!
+//! | Host | Tasks |
+//! |---|---|
+//! | Every host | Maintains the node filter, and restores lost hostPort rules. |
+//! | Server | Scales the cluster DNS, and withdraws dead nodes. |
+//! | API server | Reports the health of the API server to keepalived or to the load balancer. |
+
+mod binary;
+mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,52 +22,22 @@ use ipnet::IpNet;
 use jiff::Timestamp;
 use k3s::K3sHost;
 use k3s::restore::{RestoreMarker, RestoreStage};
-use system::{HostFacts, NetworkLink, OnChange, Result, StepPlan, UnitStep};
+use system::{HostFacts, NetworkLink, Result};
 use tokio::sync::watch;
 
-use crate::binary_copy::BinaryCopyStep;
+pub(crate) use self::binary::{BINARY_PATH, BinaryStep};
+pub(crate) use self::steps::{files_plan, unit_step};
 use crate::error_log::ErrorLog;
 use crate::membership::Membership;
 use crate::{Nodes, availability, health};
 
-/// The path of the copy of smartup that the systemd unit of the node filter runs.
-pub(crate) const BINARY_PATH: &str = "/usr/local/sbin/smartup-node-filter";
-/// The delay before the node filter's daemon restarts a Kubernetes watch that has failed or ended.
+/// The delay before the daemon restarts a Kubernetes watch that has failed or ended.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// The maximum time between two checks for changes to the desired node filter or to the nftables
 /// ruleset.
 const FILTER_INTERVAL: Duration = Duration::from_secs(2);
 /// The shortest time between two checks for lost hostPort rules.
 const HOST_PORT_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Returns the plan that installs nftables, and the plan that starts the node filter and installs
-/// the handover of a server. The second plan requires a running API. The plans are the same in
-/// every firewall mode.
-///
-/// # Errors
-/// Fails if the path of the running binary is unknown.
-pub fn node_filter_plan(k3s: &K3sHost, membership: &Membership) -> Result<(StepPlan, StepPlan)> {
-    let mut package = StepPlan::default();
-    let mut filter = StepPlan::default();
-    package.push(NodeFilter::package_step());
-
-    filter.push(NodeFilter::record_step());
-    filter.push(BinaryCopyStep::new(k3s, BINARY_PATH, NodeFilter::UNIT)?);
-    let k3s_unit = k3s::paths::unit(k3s, membership.role);
-    filter.push(NodeFilter::unit_step(BINARY_PATH, &k3s_unit)?);
-    filter.push(UnitStep {
-        unit: NodeFilter::UNIT.into(),
-        on_change: OnChange::Restart,
-        wait: true,
-    });
-    filter.push(NodeFilter::rules_step());
-
-    if membership.runs_api() {
-        filter.append(availability::handover::plan(BINARY_PATH, &k3s_unit)?);
-    }
-
-    Ok((package, filter))
-}
 
 /// The last known IP addresses from which the node filter is built. The values are kept while the
 /// API is unavailable.
@@ -110,20 +89,23 @@ impl ClusterAddresses {
     }
 }
 
-/// Maintains the node filter and the hostPort rules of this host. On a server with keepalived, also
-/// checks the API server. On a server, also scales the cluster DNS and withdraws dead nodes. Logs
-/// errors. Returns if the API address changes, so that systemd restarts the daemon.
+/// Runs the node daemon. Logs errors. Returns if the API address changes, so that systemd restarts
+/// the daemon. Until a setup enables the node filter, the daemon only reports the health of the API
+/// server.
 ///
 /// # Errors
 /// Refuses to start if smartup has not set up this host.
-pub async fn follow_nodes(k3s: &K3sHost) -> Result<()> {
+pub async fn run(k3s: &K3sHost) -> Result<()> {
     let membership = Membership::require(k3s)?;
     let (node_sender, nodes) = watch::channel(None);
 
+    // The health checks run as separate tasks. The other loops can block on the disk, which must not
+    // delay a failover.
+    let (node_ip, port) = (membership.node_ip, membership.port);
+    if health::has_endpoint(k3s, &membership)? {
+        tokio::spawn(health::serve_endpoint(k3s.clone(), node_ip, port));
+    }
     if membership.vrrp.is_some() {
-        // The other loops can block on the disk, which must not delay a failover.
-        let node_ip = membership.node_ip;
-        let port = membership.port;
         tokio::spawn(health::report_to_keepalived(
             k3s.clone(),
             node_ip,
@@ -131,6 +113,8 @@ pub async fn follow_nodes(k3s: &K3sHost) -> Result<()> {
             nodes.clone(),
         ));
     }
+
+    wait_until_filter_is_enabled(k3s).await;
 
     let (sender, receiver) = watch::channel(ClusterAddresses::default());
     let others = async {
@@ -147,6 +131,17 @@ pub async fn follow_nodes(k3s: &K3sHost) -> Result<()> {
         () = Box::pin(enforce_filter(k3s, &membership.api, receiver)) => {}
     }
     Ok(())
+}
+
+async fn wait_until_filter_is_enabled(k3s: &K3sHost) {
+    let mut errors = ErrorLog::default();
+    loop {
+        match NodeFilter::is_enabled(k3s) {
+            Ok(true) => return,
+            outcome => errors.record(outcome.err()),
+        }
+        tokio::time::sleep(FILTER_INTERVAL).await;
+    }
 }
 
 async fn watch_nodes(

@@ -1,5 +1,4 @@
-//! Copies the running binary to a fixed path for a systemd unit. The running binary can be in any
-//! location.
+//! Installs the running binary at the path from which all systemd units run smartup.
 
 use std::fs::Metadata;
 use std::io;
@@ -8,60 +7,74 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use system::{Context as _, Host, Machine, Result, Step, StepState, install_file};
+use system::{Context as _, Host, Machine, Result, Step, StepState, install_binary};
+use templates::daemon::UNIT;
 
-/// A step that copies the running binary to the path from which a systemd unit runs smartup.
-pub struct BinaryCopyStep {
+/// The path of the binary for the node daemon, the handover and the scheduled backups. The name
+/// `smartup` would hide the user's own binary in root's `PATH`.
+pub(crate) const BINARY_PATH: &str = "/usr/local/sbin/smartup-node";
+
+/// A step that installs the running binary as [`BINARY_PATH`]. Only the node daemon then needs a
+/// restart, because the other units start a new process for each task.
+pub(crate) struct BinaryStep {
     /// The path of the running binary.
     own: PathBuf,
-    /// The destination path to which the running smartup binary is copied.
-    copy: &'static str,
-    /// The systemd unit that runs the copy of the smartup binary.
-    unit: &'static str,
 }
 
-impl BinaryCopyStep {
-    /// Creates a step that copies the running binary to the path `copy` for the systemd unit
-    /// `unit`.
+impl BinaryStep {
+    /// Creates the step for the running binary.
     ///
     /// # Errors
     /// Fails if the path of the running binary is unknown.
-    pub fn new(machine: &Machine, copy: &'static str, unit: &'static str) -> Result<Self> {
+    pub(crate) fn new(machine: &Machine) -> Result<Self> {
         let own = machine
             .current_exe()
             .context("cannot determine the path of the smartup binary")?;
-        Ok(Self { own, copy, unit })
+        Ok(Self { own })
     }
 }
 
 #[async_trait(?Send)]
-impl Step for BinaryCopyStep {
+impl Step for BinaryStep {
     fn affected_unit(&self) -> Option<&str> {
-        Some(self.unit)
+        Some(UNIT)
     }
 
     fn name(&self) -> String {
-        format!("binary for {}", self.unit)
+        "smartup binary".into()
     }
 
     async fn check(&self, host: &Host) -> Result<StepState> {
-        let copy = Path::new(self.copy);
-        let is_same =
-            has_stamp_of(host, &self.own, copy) || host.fs.same_content(&self.own, copy)?;
+        let installed = Path::new(BINARY_PATH);
+        let is_same = is_same_file(host, &self.own, installed)
+            || has_stamp_of(host, &self.own, installed)
+            || host.fs.same_content(&self.own, installed)?;
         Ok(if is_same {
             StepState::InSync
         } else {
-            StepState::drifted(format!("install smartup as {}", self.copy))
+            StepState::drifted(format!("install smartup as {BINARY_PATH}"))
         })
     }
 
     async fn apply(&self, host: &Host) -> Result<()> {
-        let copy = Path::new(self.copy);
-        let error_context = format!("cannot install {}", self.copy);
+        let installed = Path::new(BINARY_PATH);
+        let error_context = format!("cannot install {BINARY_PATH}");
         let source = host.fs.metadata(&self.own).context(&error_context)?;
-        install_file(host, &self.own, copy, 0o755, self.unit).await?;
-        stamp_copy(host, &source, copy).context(error_context)
+        install_binary(host, &self.own, installed, UNIT).await?;
+
+        if is_same_file(host, &self.own, installed) {
+            return Ok(());
+        }
+        stamp_copy(host, &source, installed).context(error_context)
     }
+}
+
+/// Returns true if both paths are known to be hard links to one file.
+fn is_same_file(machine: &Machine, a: &Path, b: &Path) -> bool {
+    let (Ok(a), Ok(b)) = (machine.fs.metadata(a), machine.fs.metadata(b)) else {
+        return false;
+    };
+    (a.dev(), a.ino()) == (b.dev(), b.ino())
 }
 
 /// Sets the mtime of the copy to the ctime of the source, so that the files can be compared without
