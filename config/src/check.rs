@@ -108,7 +108,7 @@ impl PreflightCheck {
             ),
             Self::Writable => (
                 "Checks that the binaries and scripts that smartup installs in `/usr` are not on a \
-                 read-only file system",
+                 read-only file system. With a VIP, the check includes `/usr/libexec`",
                 "Fails. Warns if the installed files need no change",
             ),
             Self::Clock => (

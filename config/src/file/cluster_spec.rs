@@ -37,12 +37,13 @@ config_keys! {
         name: Option<ClusterName> = optional("name"),
         api: ApiKeys = Flatten,
         /// Path to a file that contains the k3s server token, relative to the config. By default, the
-        /// first server generates the token.
+        /// first server generates the token. If you remove this key, an existing cluster keeps its token.
         token_file: Option<PathBuf> = optional("tokenFile"),
         /// Settings for VRRP, which elects the server that holds the VIP. Requires `vip`.
         vrrp: VrrpKeys = optional("vrrp"),
         /// Encrypts Secrets at rest in etcd and in etcd snapshots. Enabled by default in new clusters.
         /// Set to true to enable encryption in an existing cluster.
+        /// If you remove this key, an existing cluster keeps its setting.
         secrets_encryption: Option<bool> = optional("secretsEncryption"),
         /// Settings that keep applications available when a node fails.
         availability: AvailabilityOptions = optional("availability"),
@@ -66,10 +67,12 @@ config_keys! {
     /// The keys of `vrrp`.
     struct VrrpKeys {
         /// Path to a file that contains a VRRP password of up to 8 characters. Selects VRRP version 2,
-        /// which does not support IPv6.
+        /// which does not support IPv6. If you remove this key, an existing cluster keeps its password and
+        /// its VRRP version until the VIP changes.
         auth_pass_file: Option<Located<PathBuf>> = optional("authPassFile"),
         /// VRRP router ID, from 1 to 255. Must be unique on the network, and cannot be changed later.
-        /// By default, the ID is derived from the VIP.
+        /// By default, the ID is derived from the VIP. If you remove this key, an existing cluster keeps
+        /// its ID until the VIP changes.
         router_id: Option<RouterId> = optional("routerId"),
         /// Sends VRRP advertisements to the address of each server, for networks without multicast.
         /// Defaults to false.

@@ -42,7 +42,8 @@ config_keys! {
              (etcd only)",
         ),
         /// IP address of the node. For a dual-stack node, one address per IP family, separated by a
-        /// comma. Defaults to the address of the network interface.
+        /// comma. Defaults to the address of the network interface. If you remove this key, an existing
+        /// node keeps its address. The second address of a dual-stack node returns to the default.
         node_ip: Option<Located<NodeIps>> = optional("nodeIp"),
         /// SHA256 fingerprint of the SSH host key. If set, smartup rejects any other host key.
         host_key: Option<HostKeyFingerprint> = optional("hostKey"),
