@@ -35,6 +35,7 @@ mod reboot;
 mod resolve;
 pub mod rollback;
 mod rpm;
+#[path = "rpm/listing/mod.rs"]
 mod rpm_listing;
 mod transaction;
 mod updater_policy;

@@ -4,13 +4,16 @@
 //! installation. [`plan`] and [`execute`] need no network. A rollback covers a whole update, except
 //! for the packages that have been changed again since.
 
+#[path = "../apt/conffiles.rs"]
 mod conffiles;
 mod download;
 mod record;
 mod rules;
 #[cfg(test)]
 mod tests;
+#[path = "../apt/rollback.rs"]
 mod with_apt;
+#[path = "../rpm/rollback.rs"]
 mod with_rpm;
 
 use std::collections::BTreeSet;

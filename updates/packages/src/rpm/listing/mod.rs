@@ -3,7 +3,9 @@
 
 mod capability;
 mod catalog;
+#[path = "../../dnf/listing.rs"]
 mod from_dnf;
+#[path = "../../zypper/listing.rs"]
 mod from_zypper;
 mod graph;
 mod selection;

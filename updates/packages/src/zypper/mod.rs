@@ -506,7 +506,7 @@ mod tests {
     #[test]
     fn parses_the_transaction_summary() {
         let all = parse_summary(
-            include_str!("../fixtures/zypper-install.xml"),
+            include_str!("../../fixtures/zypper-install.xml"),
             &BTreeSet::new(),
         )
         .unwrap();
@@ -528,9 +528,9 @@ mod tests {
             })
         };
         let all = [
-            include_str!("../fixtures/zypper-impossible.xml"),
-            include_str!("../fixtures/zypper-unknown.xml"),
-            include_str!("../fixtures/zypper-problems.xml"),
+            include_str!("../../fixtures/zypper-impossible.xml"),
+            include_str!("../../fixtures/zypper-unknown.xml"),
+            include_str!("../../fixtures/zypper-problems.xml"),
         ];
         insta::assert_snapshot!(all.map(|xml| problem(xml).unwrap()).join("\n"), @r"
         Problem: nothing provides lab-nowhere needed by lab-lost-2-1.noarch
@@ -546,8 +546,8 @@ mod tests {
     #[test]
     fn lists_missing_security_fixes() {
         let patches =
-            parse_security_patches(include_str!("../fixtures/zypper-patches.xml")).unwrap();
-        let info = include_str!("../fixtures/zypper-patch-info.txt");
+            parse_security_patches(include_str!("../../fixtures/zypper-patches.xml")).unwrap();
+        let info = include_str!("../../fixtures/zypper-patch-info.txt");
         let ids = BTreeSet::from(["CVE-2026-0001", "CVE-2026-0002"].map(str::to_owned));
         let fixed = ["lab-good-2-1.noarch", "lab-plain-2-1.noarch"];
         let expected = fixed.map(|name| (name.parse().unwrap(), ids.clone()));
@@ -561,7 +561,7 @@ mod tests {
 
     #[test]
     fn parses_the_unreachable_repository() {
-        let refresh = include_str!("../fixtures/zypper-refresh.xml");
+        let refresh = include_str!("../../fixtures/zypper-refresh.xml");
         let found: Vec<_> = parse_unreachable(refresh)
             .unwrap()
             .iter()

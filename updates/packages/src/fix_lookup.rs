@@ -1,6 +1,8 @@
 //! Finds the builds that update a named package or fix a vulnerability.
 
+#[path = "rpm/advisories.rs"]
 mod advisories;
+#[path = "apt/changelogs.rs"]
 mod changelogs;
 
 use std::collections::BTreeSet;

@@ -325,7 +325,7 @@ mod tests {
 
     #[test]
     fn parses_installed_packages() {
-        let all: Vec<_> = include_str!("../fixtures/rpm-installed.txt")
+        let all: Vec<_> = include_str!("../../fixtures/rpm-installed.txt")
             .lines()
             .filter_map(parse_line)
             .map(|p| p.to_string())
