@@ -11,7 +11,7 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use crate::command_log::log_command;
-use crate::{Context as _, Error, OutputTail, Result};
+use crate::{CommandProgress, Context as _, Error, OutputTail, Result};
 
 /// The environment variable that contains the sudo password for SSH hosts.
 pub const SUDO_PASSWORD_VARIABLE: &str = "SMARTUP_SUDO_PASSWORD";
@@ -71,7 +71,7 @@ impl CommandOutput {
 pub const MAX_OUTPUT: usize = 64 << 20;
 
 /// The number of trailing bytes that are kept from each output stream of a hook.
-const MAX_HOOK_OUTPUT: usize = 256 << 10;
+pub(crate) const MAX_HOOK_OUTPUT: usize = 256 << 10;
 
 /// The binaries of a host. The methods of [`crate::Machine`] with the same names give the details.
 #[async_trait]
@@ -84,40 +84,26 @@ pub trait Commands: Send + Sync {
         self.run(binary, &[], timeout).await
     }
 
+    /// Runs a command without a timeout, and reports the command's activity to `progress`.
+    async fn run_monitored(
+        &self,
+        argv: &[&str],
+        progress: &CommandProgress,
+    ) -> Result<CommandOutput> {
+        let binary = argv.first().copied().unwrap_or_default();
+        let args: Vec<&OsStr> = argv.iter().skip(1).map(OsStr::new).collect();
+
+        let output = self.run(binary, &args, Duration::MAX).await;
+        progress.line_read();
+        output
+    }
+
     /// Returns the path of a binary in `PATH`.
     fn which(&self, name: &OsStr) -> Option<PathBuf>;
 }
 
-/// Runs commands as children of this process.
-pub(crate) struct LocalCommands;
-
-#[async_trait]
-impl Commands for LocalCommands {
-    async fn run(&self, binary: &str, args: &[&OsStr], timeout: Duration) -> Result<CommandOutput> {
-        let (code, [mut stdout, mut stderr]) = run(binary, args, timeout, MAX_OUTPUT).await?;
-        Ok(CommandOutput {
-            code,
-            stdout: stdout.complete_text(binary)?,
-            stderr: stderr.complete_text(binary)?,
-        })
-    }
-
-    async fn run_hook(&self, binary: &str, timeout: Duration) -> Result<CommandOutput> {
-        let (code, [mut stdout, mut stderr]) = run(binary, &[], timeout, MAX_HOOK_OUTPUT).await?;
-        Ok(CommandOutput {
-            code,
-            stdout: stdout.text(),
-            stderr: stderr.text(),
-        })
-    }
-
-    fn which(&self, name: &OsStr) -> Option<PathBuf> {
-        which::which(name).ok()
-    }
-}
-
 /// Runs a command. Returns the exit code, and the last `limit` bytes of stdout and of stderr.
-async fn run(
+pub(crate) async fn run(
     binary: &str,
     args: &[&OsStr],
     timeout: Duration,
@@ -178,6 +164,7 @@ async fn read_pipe(
 mod tests {
     use super::*;
     use crate::FileSystem;
+    use crate::machine::local_commands::LocalCommands;
 
     #[test]
     fn a_child_does_not_inherit_the_sudo_password() {

@@ -56,6 +56,7 @@ pub use lock::HostLock;
 pub use machine::Machine;
 pub use machine::dry_run::DryRun;
 pub use machine::os::Os;
+pub use machine::progress::{CommandProgress, ProgressMark};
 pub use network::addresses::{has_address, has_address_at};
 pub use network::listeners::{Listener, listeners};
 pub use network::overlap::check_network_overlap;

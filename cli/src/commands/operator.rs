@@ -201,10 +201,11 @@ impl OperatorCommand {
                 updates_controller::run_controller(&pod.into(), plans.as_ref(), &stop_on_signal()?)
                     .await?;
             }
-            OperatorAction::Agent(pod) => {
-                Box::pin(updates_agent::run_agent(&pod.into(), &stop_on_signal()?)).await?;
+            OperatorAction::Agent(pod) => run_agent(&pod.into()).await?,
+            OperatorAction::Guard => {
+                let host = crate::local::undiscovered_host(machine);
+                Box::pin(updates_agent::run_guard(&host, &updates_packages::detect)).await?;
             }
-            OperatorAction::Guard => Box::pin(updates_agent::run_guard()).await?,
             OperatorAction::Probe { request } => updates_health::run_probe(&request).await?,
             OperatorAction::WaitReady { operator_version } => {
                 updates_controller::run_job(&operator_version, &stop_on_signal()?).await?;
@@ -221,6 +222,20 @@ impl OperatorCommand {
     }
 }
 
+async fn run_agent(pod: &PodContext) -> Result<()> {
+    let stop = stop_on_signal()?;
+    let clients = updates_runtime::ClusterClients::in_cluster()?;
+    let health = updates_agent::AgentHealth::new(&pod.version);
+    health.heartbeat.serve().await?;
+
+    // The pod shares the PID namespace of the host.
+    let host = k3s::K3sHost::at("/proc/1/root");
+    Box::pin(updates_agent::run_agent(
+        &host, clients, pod, &health, &stop,
+    ))
+    .await
+}
+
 async fn run_task(machine: &Machine, unit: updates_agent::TaskUnit) -> Result<()> {
     // Packages must be repairable while D-Bus is broken. Only a change of k3s requires the
     // installation.
@@ -228,5 +243,5 @@ async fn run_task(machine: &Machine, unit: updates_agent::TaskUnit) -> Result<()
     let host = host.rediscover().await.unwrap_or(host);
     let change_k3s = async |task| host::change_k3s(&host.rediscover().await?, task).await;
 
-    updates_agent::run_task(&host, unit, change_k3s).await
+    updates_agent::run_task(&host, &updates_packages::detect, unit, change_k3s).await
 }

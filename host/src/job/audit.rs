@@ -5,7 +5,6 @@ use system::{Error, Result};
 use updates_agent::StoredHistory;
 use updates_api::PackageName;
 use updates_api::api::{PackageSelection, UpdateListing};
-use updates_packages::HostAccess;
 
 use super::{Job, JobContext};
 
@@ -30,7 +29,7 @@ impl Job for GetUpdateHistory {
             Ok(name) => name.to_string(),
             Err(_) => context.k3s.hostname(),
         };
-        Ok((node, StoredHistory::read(context.k3s.fs.root())))
+        Ok((node, StoredHistory::read(&context.k3s)))
     }
 }
 
@@ -43,7 +42,8 @@ impl Job for ListMissingUpdates {
     type Output = UpdateListing<PackageName>;
     const RUNS_IN_ANY_CLUSTER: bool = true;
 
-    async fn run(self, _: &mut JobContext) -> Result<Self::Output> {
-        updates_agent::check_packages(&HostAccess::this_host(), &PackageSelection::default()).await
+    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
+        let manager = updates_packages::detect(&context.k3s)?;
+        updates_agent::check_packages(&context.k3s, &*manager, &PackageSelection::default()).await
     }
 }

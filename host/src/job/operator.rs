@@ -146,7 +146,10 @@ impl Job for PreviewTakeover {
         if !held_services(&context.k3s)?.is_empty() {
             return Ok(None);
         }
-        Ok(describe_takeover(&self.host).await)
+        let Ok(manager) = updates_packages::detect(&context.k3s) else {
+            return Ok(None);
+        };
+        Ok(describe_takeover(&context.k3s, &*manager, &self.host).await)
     }
 }
 

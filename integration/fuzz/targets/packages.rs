@@ -3,16 +3,19 @@
 #![no_main]
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::pin::pin;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock, Mutex};
 use std::task::{Context, Waker};
+use std::time::Duration;
 
-use system::CommandOutput;
+use async_trait::async_trait;
+use system::{CommandOutput, Commands, Machine};
 use fuzz::{round_trip, split_input};
 use libfuzzer_sys::{Corpus, fuzz_target};
 use updates_packages::{
-    HostAccess, PackageManager, ReadyKernel, ReplacedFiles, needs_reboot, rollback,
+    PackageManager, ReadyKernel, ReplacedFiles, needs_reboot, rollback, supported_managers,
     updates_not_running,
 };
 use serde_json::json;
@@ -22,18 +25,13 @@ fuzz_target!(|data: &[u8]| -> Corpus {
     let Some((parser, text)) = split_input(data) else {
         return Corpus::Reject;
     };
-    let manager = match parser {
-        b'a' => PackageManager::Apt,
-        b'b' => PackageManager::Dnf4,
-        b'c' => PackageManager::Dnf5,
-        b'd' => PackageManager::Yum,
-        b'e' => PackageManager::Zypper,
-        b'f' => PackageManager::Pacman,
-        _ => return Corpus::Reject,
+    let managers = supported_managers();
+    let Some(manager) = managers.get(usize::from(parser.wrapping_sub(b'a'))) else {
+        return Corpus::Reject;
     };
     // The fake host never blocks, so a single poll completes the future.
     let done =
-        pin!(run_all_operations(manager, text)).poll(&mut Context::from_waker(Waker::noop()));
+        pin!(run_all_operations(&**manager, text)).poll(&mut Context::from_waker(Waker::noop()));
     assert!(done.is_ready());
     Corpus::Keep
 });
@@ -45,10 +43,28 @@ static ROOT: LazyLock<PathBuf> = LazyLock::new(|| {
     root.keep()
 });
 
+/// The remaining command outputs in reverse order. The last output repeats indefinitely.
+struct Responses(Mutex<Vec<CommandOutput>>);
+
+#[async_trait]
+impl Commands for Responses {
+    async fn run(&self, _: &str, _: &[&OsStr], _: Duration) -> system::Result<CommandOutput> {
+        let mut remaining = self.0.lock().expect("no panic");
+        Ok(match remaining.as_slice() {
+            [last] => last.clone(),
+            _ => remaining.pop().expect("a response"),
+        })
+    }
+
+    fn which(&self, _: &OsStr) -> Option<PathBuf> {
+        None
+    }
+}
+
 /// Returns a fake host whose command outputs are the NUL-separated parts of `text`. In each part,
 /// the byte 1 separates stdout from stderr. A first byte from 2 to 9 selects an exit code from
 /// `CODES`. Otherwise, the exit code is 0.
-fn host(text: &str) -> HostAccess {
+fn host(text: &str) -> Machine {
     const CODES: [Option<i32>; 8] = [
         Some(1),
         Some(4),
@@ -70,11 +86,12 @@ fn host(text: &str) -> HostAccess {
             stderr: stderr.into(),
         }
     };
-    HostAccess::with_responses(&*ROOT, text.split('\0').map(response).collect())
+    let responses = text.rsplit('\0').map(response).collect();
+    Machine::at(&*ROOT).with_commands(Arc::new(Responses(Mutex::new(responses))))
 }
 
 /// Looks up the builds that contain a fix, and the builds that a service does not run yet.
-async fn look_up_builds(manager: PackageManager, text: &str) {
+async fn look_up_builds(manager: &dyn PackageManager, text: &str) {
     let build = |name: &str| name.parse::<PackageName>().expect("a package");
     let listed = [FoundUpdate {
         installed: Some(build("lab-good=1-1")),
@@ -89,7 +106,7 @@ async fn look_up_builds(manager: PackageManager, text: &str) {
     let _ = updates_not_running(&host(text), manager, &replaced).await;
 }
 
-async fn run_all_operations(manager: PackageManager, text: &str) {
+async fn run_all_operations(manager: &dyn PackageManager, text: &str) {
     look_up_builds(manager, text).await;
     let _ = manager.updater_policy(&host(text)).await;
     let _ = needs_reboot(&host(text), Some(manager), None).await;
@@ -126,6 +143,8 @@ async fn run_all_operations(manager: PackageManager, text: &str) {
     let _ = manager
         .check_download_space(&host(text), &resolved.transaction)
         .await;
-    let _ = manager.download(&host(text), &resolved.transaction).await;
+    let _ = manager
+        .download(&host(text), &resolved.transaction, &[])
+        .await;
     let _ = manager.install(&host(text), &resolved.transaction).await;
 }

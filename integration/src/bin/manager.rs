@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use system::{Error, ErrorKind, Result};
+use system::{Error, ErrorKind, Machine, Result};
 use updates_api::PackageName;
 use updates_api::api::RollbackTrigger;
 use updates_packages::{
-    HostAccess, PackageManager, PackageTransaction, RebootSentinel, needs_reboot, rollback,
+    PackageManager, PackageTransaction, RebootSentinel, needs_reboot, rollback,
 };
 
 /// Returns how long an installation may make no progress: `$MANAGER_HANG_SECONDS`, or 20 s. The
@@ -54,15 +54,20 @@ fn main() -> ExitCode {
 }
 
 async fn run() -> Result<String> {
-    let host = HostAccess::this_host();
+    let host = Machine::local();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [manager, command] = arguments.as_slice() else {
         return Err(Error::invalid("usage: manager MANAGER COMMAND"));
     };
     if command == "detect" {
-        return json(&PackageManager::detect(&host)?);
+        return json(&updates_packages::detect(&host)?.name());
     }
-    let manager: PackageManager = parse(&format!("\"{manager}\""))?;
+    let managers = updates_packages::supported_managers();
+    let known = managers.iter().find(|known| known.name() == manager);
+    let manager = known
+        .ok_or_else(|| Error::invalid(format!("unknown package manager {manager}")))?
+        .as_ref();
+
     match command.as_str() {
         "available" => {
             let selection = std::env::var("MANAGER_SELECTION");
@@ -92,7 +97,7 @@ async fn run() -> Result<String> {
         }
         "download" => json(
             &manager
-                .download(&host, &stdin::<PackageTransaction>()?)
+                .download(&host, &stdin::<PackageTransaction>()?, &[])
                 .await?,
         ),
         "install" => json(
@@ -123,7 +128,9 @@ async fn run() -> Result<String> {
             json(&())
         }
         "installed" => json(&manager.installed(&host).await?),
-        "reboot-blocker" => json(&updates_packages::reboot_blocker(&host, Some(manager)).await?),
+        "reboot-blocker" => {
+            json(&updates_packages::reboot_blocker(&host, Some(manager), &[]).await?)
+        }
         "needs-reboot" => {
             let sentinel = RebootSentinel::File("/var/run/reboot-required".into());
             json(&needs_reboot(&host, Some(manager), Some(&sentinel)).await?)
@@ -134,8 +141,8 @@ async fn run() -> Result<String> {
 
 /// Installs the newest version of every package like the update agent, with a rollback record.
 async fn update(
-    host: &HostAccess,
-    manager: PackageManager,
+    host: &Machine,
+    manager: &dyn PackageManager,
     id: &updates_api::TransactionId,
 ) -> Result<PackageTransaction> {
     let available = manager.available(host, &parse("{}")?, &[]).await?;
@@ -149,7 +156,7 @@ async fn update(
 
     let allowed = builds.into_iter().collect();
     let transaction = manager
-        .download_allowed(host, &allowed, false)
+        .download_allowed(host, &allowed, false, &[])
         .await?
         .transaction;
     rollback::fetch(host, manager, &transaction).await;
@@ -162,7 +169,7 @@ async fn update(
 
 /// Awaits `work`. Drops the future, which kills the running command, if the command makes no
 /// progress for [`hang_timeout`].
-async fn abort_on_hang(host: &HostAccess, work: impl Future<Output = Result<()>>) -> Result<()> {
+async fn abort_on_hang(host: &Machine, work: impl Future<Output = Result<()>>) -> Result<()> {
     let mut work = std::pin::pin!(work);
     let mut mark = host.progress_mark();
     loop {

@@ -173,6 +173,13 @@ impl FileSystem {
         }
     }
 
+    /// Returns true if the file at `path` exists, and has the content of the newly opened `file`.
+    pub fn has_content_of(&self, path: impl AsRef<Path>, file: File) -> std::io::Result<bool> {
+        let path = path.as_ref();
+        Ok(self.file_size(path)? == Some(file.metadata()?.len())
+            && same_bytes(self.open(path)?, file)?)
+    }
+
     /// Returns the size of a file in bytes, or `None` if the file does not exist.
     fn file_size(&self, path: &Path) -> std::io::Result<Option<u64>> {
         match self.metadata(path) {

@@ -1,9 +1,13 @@
 //! All access to a host: files, commands, systemd and the kernel.
 
 pub(crate) mod dry_run;
+pub(crate) mod local_commands;
+mod monitored;
 pub(crate) mod os;
+pub(crate) mod progress;
 
 use std::ffi::OsStr;
+use std::fs::{File, Metadata};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,13 +17,14 @@ use std::{fmt, io};
 
 use config::PortProtocol;
 
-use crate::command::LocalCommands;
 use crate::network::port_test::PortServer;
 use crate::platform::{PacketFilter, PacketSocket};
 use crate::systemd::dbus::SystemBus;
 use crate::{CommandOutput, Commands, FileSystem, OptionSyntax, Result, ServiceManager, Systemd};
 use dry_run::DryRun;
+use local_commands::LocalCommands;
 use os::{LocalOs, Os};
+use progress::{CommandProgress, ProgressMark};
 
 /// The access of one smartup run to a host. Clones are cheap, and belong to the same run.
 #[derive(Clone)]
@@ -33,6 +38,7 @@ pub struct Machine {
     /// Whether this run skips its changes. The default is a real run.
     pub dry_run: DryRun,
     commands: Arc<dyn Commands>,
+    progress: CommandProgress,
     pub(crate) os: Arc<dyn Os>,
     /// True from the first change of the run until the run is written to the audit log.
     pub(crate) has_unlogged_changes: Arc<AtomicBool>,
@@ -60,6 +66,7 @@ impl Machine {
             syntax: OptionSyntax::default(),
             dry_run: DryRun::default(),
             commands,
+            progress: CommandProgress::default(),
             os,
             has_unlogged_changes: Arc::default(),
         }
@@ -104,6 +111,21 @@ impl Machine {
         }
     }
 
+    /// Replaces only the binaries, for a test.
+    #[must_use]
+    pub fn with_commands(self, commands: Arc<dyn Commands>) -> Self {
+        Self { commands, ..self }
+    }
+
+    /// Returns this machine with a new connection to systemd. See [`Systemd::reconnected`].
+    #[must_use]
+    pub fn reconnected(&self) -> Self {
+        Self {
+            systemd: self.systemd.reconnected(),
+            ..self.clone()
+        }
+    }
+
     /// Runs a command to completion in the C locale, without standard input. A non-zero exit code
     /// is not an error.
     ///
@@ -129,6 +151,33 @@ impl Machine {
         self.commands.run_hook(binary, timeout).await
     }
 
+    /// Runs a command of unknown duration, such as a package manager, in a new process group. The
+    /// command has no standard input, and has a fixed `PATH`, locale and time zone. The first element
+    /// of `argv` is the binary. A non-zero exit code is not an error, and a missing binary has the
+    /// exit code 127.
+    ///
+    /// Instead of setting a timeout, the caller watches [`Self::progress_mark`]. Dropping the future
+    /// kills the process group. If the command exits by itself, its child processes keep running.
+    ///
+    /// # Errors
+    /// Fails if the command cannot be started, or writes more than [`crate::MAX_OUTPUT`] bytes to
+    /// one stream.
+    pub async fn run_monitored<S: AsRef<str>>(&self, argv: &[S]) -> Result<CommandOutput> {
+        let argv: Vec<&str> = argv.iter().map(AsRef::as_ref).collect();
+        self.commands.run_monitored(&argv, &self.progress).await
+    }
+
+    /// Returns a snapshot of the output and CPU counters of [`Self::run_monitored`], for detecting a
+    /// hung command.
+    pub fn progress_mark(&self) -> ProgressMark {
+        self.progress.current_mark()
+    }
+
+    /// Records progress while no command runs, so that a deliberate wait is not treated as a hang.
+    pub fn record_progress(&self) {
+        self.progress.line_read();
+    }
+
     /// Returns the path of a binary in `PATH`, or `None` if there is no such binary.
     pub fn which(&self, name: impl AsRef<OsStr>) -> Option<PathBuf> {
         self.commands.which(name.as_ref())
@@ -144,6 +193,11 @@ impl Machine {
         self.os.kernel_release()
     }
 
+    /// Returns the build string of the running kernel, like `uname -v`.
+    pub fn kernel_build(&self) -> String {
+        self.os.kernel_build()
+    }
+
     /// Returns true if the effective user of this process is root.
     pub fn is_root(&self) -> bool {
         self.os.is_root()
@@ -152,6 +206,28 @@ impl Machine {
     /// Returns the time of the host's wall clock.
     pub fn now(&self) -> jiff::Timestamp {
         self.os.now()
+    }
+
+    /// Returns the time since the boot without any time in suspend (`CLOCK_MONOTONIC`). Unlike an
+    /// `Instant`, the value can be compared between the processes of one boot.
+    pub fn uptime(&self) -> Duration {
+        self.os.uptime()
+    }
+
+    /// Returns the time of the boot according to the current wall clock.
+    pub fn boot_time(&self) -> io::Result<jiff::Timestamp> {
+        self.os.boot_time()
+    }
+
+    /// Returns the inode change time of a file on the scale of [`Self::now`], in whole seconds.
+    /// Returns `None` if the time is out of range.
+    pub fn changed_at(&self, file: &Metadata) -> Option<jiff::Timestamp> {
+        self.os.changed_at(file)
+    }
+
+    /// Writes all modified files to their disks, like sync(2).
+    pub fn sync_disks(&self) {
+        self.os.sync_disks();
     }
 
     /// Returns the ID of this process.
@@ -167,6 +243,16 @@ impl Machine {
     /// Returns the host path of the running smartup binary.
     pub fn current_exe(&self) -> io::Result<PathBuf> {
         self.os.current_exe()
+    }
+
+    /// Opens the running smartup binary. In a pod, the binary is not among the files of the host.
+    pub fn open_current_exe(&self) -> io::Result<File> {
+        self.os.open_current_exe()
+    }
+
+    /// Returns the size in bytes of the file system of `path`.
+    pub fn capacity(&self, path: impl AsRef<Path>) -> io::Result<u64> {
+        self.os.capacity(&self.fs.path_for_read(path)?)
     }
 
     /// Returns the bytes that unprivileged users can still write to the file system of `path`.

@@ -1,14 +1,18 @@
 //! The system calls that concern neither files nor commands.
 
+use std::fs::{File, Metadata};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use config::PortProtocol;
 use rustix::process::{Pid, Signal};
 use rustix::system::uname;
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::network::port_test::{self, PortServer};
 use crate::platform::{self, PacketFilter, PacketWork};
@@ -25,16 +29,30 @@ pub trait Os: Send + Sync {
     fn hostname(&self) -> String;
     /// Returns the release of the running kernel.
     fn kernel_release(&self) -> String;
+    /// Returns the build string of the running kernel.
+    fn kernel_build(&self) -> String;
     /// Returns true if this process runs as root.
     fn is_root(&self) -> bool;
     /// Returns the time of the wall clock.
     fn now(&self) -> jiff::Timestamp;
+    /// Returns the time of the monotonic clock.
+    fn uptime(&self) -> Duration;
+    /// Returns the time of the boot.
+    fn boot_time(&self) -> io::Result<jiff::Timestamp>;
+    /// Returns the inode change time of a file.
+    fn changed_at(&self, file: &Metadata) -> Option<jiff::Timestamp>;
+    /// Writes all modified files to their disks.
+    fn sync_disks(&self);
     /// Returns the ID of this process.
     fn process_id(&self) -> u32;
     /// Returns an environment variable of this process.
     fn env_var(&self, name: &str) -> Option<String>;
     /// Returns the host path of the running binary.
     fn current_exe(&self) -> io::Result<PathBuf>;
+    /// Opens the running binary.
+    fn open_current_exe(&self) -> io::Result<File>;
+    /// Returns the size in bytes of the file system of `real_path`.
+    fn capacity(&self, real_path: &Path) -> io::Result<u64>;
     /// Returns the size of the main memory in bytes.
     fn total_memory(&self) -> io::Result<u64>;
     /// Returns the available bytes at `real_path`, which includes the host's root directory.
@@ -87,12 +105,35 @@ impl Os for LocalOs {
         uname().release().to_string_lossy().into_owned()
     }
 
+    fn kernel_build(&self) -> String {
+        uname().version().to_string_lossy().into_owned()
+    }
+
     fn is_root(&self) -> bool {
         rustix::process::geteuid().is_root()
     }
 
     fn now(&self) -> jiff::Timestamp {
         jiff::Timestamp::now()
+    }
+
+    fn uptime(&self) -> Duration {
+        // The monotonic clock is never negative.
+        clock_gettime(ClockId::Monotonic)
+            .try_into()
+            .unwrap_or_default()
+    }
+
+    fn boot_time(&self) -> io::Result<jiff::Timestamp> {
+        Ok(self.now() - jiff::SignedDuration::from_secs(platform::uptime()?))
+    }
+
+    fn changed_at(&self, file: &Metadata) -> Option<jiff::Timestamp> {
+        jiff::Timestamp::from_second(file.ctime()).ok()
+    }
+
+    fn sync_disks(&self) {
+        rustix::fs::sync();
     }
 
     fn process_id(&self) -> u32 {
@@ -105,6 +146,15 @@ impl Os for LocalOs {
 
     fn current_exe(&self) -> io::Result<PathBuf> {
         std::env::current_exe()
+    }
+
+    fn open_current_exe(&self) -> io::Result<File> {
+        File::open(self.current_exe()?)
+    }
+
+    fn capacity(&self, real_path: &Path) -> io::Result<u64> {
+        let disk = rustix::fs::statvfs(real_path)?;
+        Ok(disk.f_blocks.saturating_mul(disk.f_frsize))
     }
 
     fn total_memory(&self) -> io::Result<u64> {

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -208,6 +209,82 @@ impl ServiceManager for SystemBus {
         self.connection
             .get_or_try_init(|| Box::pin(self.connect()))
             .await
+    }
+
+    async fn check_connection(&self) -> Result<()> {
+        self.bus().await.map(drop)
+    }
+
+    fn with_new_connection(&self) -> Option<Arc<dyn ServiceManager>> {
+        Some(Arc::new(Self::at(&self.root)))
+    }
+
+    async fn is_oneshot(&self, service: &str) -> Result<bool> {
+        let context = format!("cannot read the type of {service}");
+        let path = ObjectPath::try_from(unit_object_path(service)).context(&context)?;
+        let value = property(self.bus().await?, &path, "Service", "Type").await;
+        let kind: String = value.and_then(OwnedVariant::try_into).context(context)?;
+        Ok(kind == "oneshot")
+    }
+
+    async fn is_socket_listening(&self, service: &str) -> Result<bool> {
+        let context = || format!("cannot list the socket units of {service}");
+        let path = self
+            .manager()
+            .await?
+            .load_unit(service)
+            .await
+            .context(context())?;
+        let triggers = property(self.bus().await?, &path, "Unit", "TriggeredBy")
+            .await
+            .context(context())?;
+        let triggers: Vec<String> = triggers.try_into().context(context())?;
+
+        let sockets: Vec<&str> = triggers
+            .iter()
+            .map(String::as_str)
+            .filter(|unit| Path::new(unit).extension().is_some_and(|e| e == "socket"))
+            .collect();
+        let states = self.active_states(&sockets).await?;
+        Ok(states.contains(&ActiveState::Active))
+    }
+
+    async fn is_stopping(&self) -> Result<bool> {
+        let state = self
+            .manager()
+            .await?
+            .system_state()
+            .await
+            .context("cannot read the system state from systemd")?;
+        Ok(state == "stopping")
+    }
+
+    async fn run_transient(&self, unit: &str, description: &str, argv: &[&str]) -> Result<()> {
+        let binary = argv.first().copied().unwrap_or_default();
+        tracing::debug!(unit, "starting a transient unit");
+        crate::log_command(binary, argv.get(1..).unwrap_or_default());
+        let properties = [
+            ("Description", Variant::from(description)),
+            ("Type", Variant::from("oneshot")),
+            ("ExecStart", Variant::from(vec![(binary, argv, false)])),
+        ];
+        let started = self
+            .manager()
+            .await?
+            .start_transient_unit(unit, "fail", &properties, &[])
+            .await;
+        started.map(|_| ()).context(format!("cannot run {unit}"))
+    }
+
+    async fn reboot_without_logind(&self) -> Result<()> {
+        // `Manager.Reboot` is unsuitable, because that method does not stop any services
+        // (org.freedesktop.systemd1(5)).
+        self.manager()
+            .await?
+            .start_unit("reboot.target", "replace-irreversibly")
+            .await
+            .map(|_| ())
+            .context("cannot reboot the host")
     }
 
     async fn request(&self, unit: &str, action: UnitAction) -> Result<()> {

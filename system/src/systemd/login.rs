@@ -62,22 +62,6 @@ impl Systemd {
         self.reboot_without_logind().await
     }
 
-    /// Starts a reboot that stops all services in order, but ignores all inhibitor locks and does
-    /// not notify their holders. Does not wait for the reboot.
-    ///
-    /// # Errors
-    /// Fails if systemd rejects the request.
-    pub async fn reboot_without_logind(&self) -> Result<()> {
-        // `Manager.Reboot` is unsuitable, because that method does not stop any services
-        // (org.freedesktop.systemd1(5)).
-        self.manager()
-            .await?
-            .start_unit("reboot.target", "replace-irreversibly")
-            .await
-            .map(|_| ())
-            .context("cannot reboot the host")
-    }
-
     /// Returns a message that names the inhibitor locks that block a shutdown, or that explains why
     /// the locks are unknown. Returns `None` only if the host is known to have no such lock.
     pub async fn reboot_inhibitor(&self) -> Option<String> {

@@ -1,6 +1,7 @@
 //! The interface between [`crate::Systemd`] and the service manager of a host.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use zbus::Connection;
@@ -98,6 +99,38 @@ pub trait ServiceManager: Send + Sync {
         extra_args: &[String],
         unset: &[&str],
     ) -> Result<()>;
+
+    /// Returns true if the service has `Type=oneshot`.
+    async fn is_oneshot(&self, service: &str) -> Result<bool>;
+
+    /// Returns true if a socket unit that activates the service is listening. A socket-activated
+    /// service starts only on the first connection.
+    async fn is_socket_listening(&self, service: &str) -> Result<bool>;
+
+    /// Returns true if the host is shutting down or rebooting.
+    async fn is_stopping(&self) -> Result<bool>;
+
+    /// Runs a command as a transient oneshot service, without waiting for the result. The first
+    /// element of `argv` is the binary.
+    ///
+    /// The unit is `activating` while the command runs. systemd removes the unit after a success,
+    /// and marks the unit as `failed` otherwise. The unit outlives the caller, but does not survive
+    /// a reboot.
+    async fn run_transient(&self, unit: &str, description: &str, argv: &[&str]) -> Result<()>;
+
+    /// Starts a reboot that stops all services in order, but ignores all inhibitor locks and does
+    /// not notify their holders. Does not wait for the reboot.
+    async fn reboot_without_logind(&self) -> Result<()>;
+
+    /// Fails unless systemd is reachable.
+    async fn check_connection(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns a client with a connection of its own, or `None` if this client needs no connection.
+    fn with_new_connection(&self) -> Option<Arc<dyn ServiceManager>> {
+        None
+    }
 
     /// Returns [`UnitState::active`].
     async fn active_state(&self, name: &str) -> Result<ActiveState> {

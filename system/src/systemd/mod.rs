@@ -12,14 +12,12 @@ pub(crate) mod unit_log;
 
 use std::fmt;
 use std::ops::Deref;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use zbus::{ObjectPath, OwnedVariant};
-
-use crate::{Context as _, Error, Result, ServiceManager, UnitAction};
-use dbus::{ManagerProxy, manager_proxy, property, unit_object_path};
+use crate::{Error, Result, ServiceManager, UnitAction};
+use dbus::{ManagerProxy, manager_proxy};
 use state::{ActiveState, LoadState, UnitFileState};
 
 /// A client for the systemd of a host. Dereferences to the basic requests of [`ServiceManager`].
@@ -102,6 +100,14 @@ impl Systemd {
         Self(manager)
     }
 
+    /// Returns a client that opens a new connection on first use. A connection does not survive a
+    /// restart of D-Bus, which a package update can cause.
+    #[must_use]
+    pub fn reconnected(&self) -> Self {
+        self.with_new_connection()
+            .map_or_else(|| self.clone(), Self)
+    }
+
     pub(crate) async fn manager(&self) -> Result<ManagerProxy<'_>> {
         manager_proxy(self.bus().await?).await
     }
@@ -129,18 +135,6 @@ impl Systemd {
         Ok(self.active_state(name).await?.is_running())
     }
 
-    /// Returns true if the service has `Type=oneshot`.
-    ///
-    /// # Errors
-    /// Fails if systemd does not respond, or if the unit is not a service.
-    pub async fn is_oneshot(&self, service: &str) -> Result<bool> {
-        let context = format!("cannot read the type of {service}");
-        let path = ObjectPath::try_from(unit_object_path(service)).context(&context)?;
-        let value = property(self.bus().await?, &path, "Service", "Type").await;
-        let kind: String = value.and_then(OwnedVariant::try_into).context(context)?;
-        Ok(kind == "oneshot")
-    }
-
     /// Resets the failed state of a unit, like `systemctl reset-failed`.
     ///
     /// # Errors
@@ -148,47 +142,6 @@ impl Systemd {
     pub async fn reset_failed(&self, unit: &str) -> Result<()> {
         tracing::debug!(unit, "resetting the failed state of a unit");
         self.request(unit, UnitAction::ResetFailed).await
-    }
-
-    /// Returns true if a socket unit that activates the service is listening. A socket-activated
-    /// service starts only on the first connection.
-    ///
-    /// # Errors
-    /// Fails if systemd does not respond.
-    pub async fn is_socket_listening(&self, service: &str) -> Result<bool> {
-        let context = || format!("cannot list the socket units of {service}");
-        let path = self
-            .manager()
-            .await?
-            .load_unit(service)
-            .await
-            .context(context())?;
-        let triggers = property(self.bus().await?, &path, "Unit", "TriggeredBy")
-            .await
-            .context(context())?;
-        let triggers: Vec<String> = triggers.try_into().context(context())?;
-
-        let sockets: Vec<&str> = triggers
-            .iter()
-            .map(String::as_str)
-            .filter(|unit| Path::new(unit).extension().is_some_and(|e| e == "socket"))
-            .collect();
-        let states = self.active_states(&sockets).await?;
-        Ok(states.contains(&ActiveState::Active))
-    }
-
-    /// Returns true if the host is shutting down or rebooting.
-    ///
-    /// # Errors
-    /// Fails if systemd does not respond.
-    pub async fn is_stopping(&self) -> Result<bool> {
-        let state = self
-            .manager()
-            .await?
-            .system_state()
-            .await
-            .context("cannot read the system state from systemd")?;
-        Ok(state == "stopping")
     }
 
     /// Starts a unit without waiting for the result. For example, k3s can take indefinitely to join

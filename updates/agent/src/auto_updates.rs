@@ -13,7 +13,7 @@ use system::{
     Context as _, Host, HostLock, Journal, Machine, Result, UndoRecord, UndoneChange, if_found,
 };
 use updates_api::api::{HostRules, Installer, PackageSelection};
-use updates_packages::{HostAccess, PackageManager, UpdaterPolicy};
+use updates_packages::{PackageManager, UpdaterPolicy};
 
 /// The component name of the journal entries that [`undo_hold`] reverts.
 pub const JOURNAL_COMPONENT: &str = "automatic updates";
@@ -76,14 +76,16 @@ fn drop_in_directory(service: &str) -> PathBuf {
 
 /// Describes the enabled automatic updater that smartup replaces on this host, with its policy or
 /// the error that makes the policy unknown. Returns `None` if smartup replaces no updater.
-pub async fn describe_takeover(rules: &HostRules) -> Option<String> {
-    let host = HostAccess::this_host();
-    let manager = PackageManager::detect(&host).ok()?;
+pub async fn describe_takeover(
+    host: &Machine,
+    manager: &dyn PackageManager,
+    rules: &HostRules,
+) -> Option<String> {
     if rules.installer == Installer::Host {
         return None;
     }
 
-    match manager.updater_policy(&host).await {
+    match manager.updater_policy(host).await {
         Ok(policy) => Some(describe_policy(&policy?, &rules.packages)),
         Err(e) => Some(format!(
             "the host's automatic updates, whose policy is unreadable: {}",
@@ -112,20 +114,20 @@ fn describe_policy(policy: &UpdaterPolicy, selection: &PackageSelection) -> Stri
 
 /// The state with which the update agent keeps the host's own automatic update services disabled.
 pub(crate) struct AutoUpdateHold<'a> {
-    root: &'a Path,
+    host: &'a Machine,
     /// True if systemd has loaded all drop-ins that disable the automatic update services, so that
     /// no daemon reload is needed.
     reloaded: bool,
 }
 
 impl<'a> AutoUpdateHold<'a> {
-    /// Creates the hold on the automatic update services of the host mounted at `root`, without
+    /// Creates the hold on the automatic update services of a host, without
     /// disabling a service yet. Assumes that a daemon reload is needed if any such service is
     /// installed, because systemd may not have loaded the drop-ins of a previous update agent.
-    pub(crate) fn on_host(root: &'a Path) -> Self {
+    pub(crate) fn on_host(host: &'a Machine) -> Self {
         Self {
-            root,
-            reloaded: present_services(&Machine::at(root)).is_ok_and(|found| found.is_empty()),
+            host,
+            reloaded: present_services(host).is_ok_and(|found| found.is_empty()),
         }
     }
 
@@ -135,7 +137,7 @@ impl<'a> AutoUpdateHold<'a> {
     /// # Errors
     /// Fails if [`hold_services`] fails or if the systemd daemon reload fails.
     pub(crate) async fn hold_new(&mut self) -> Result<Vec<&'static str>> {
-        let machine = Machine::at(self.root);
+        let machine = self.host.reconnected();
         let new = hold_services(&machine)?;
         self.reloaded &= new.is_empty();
         if !self.reloaded {

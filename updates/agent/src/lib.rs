@@ -1,7 +1,10 @@
 //! The update agent. Reports the node's status in the `NodeUpdate`, applies the `NodeUpdate` spec
 //! to the host, and disables the host's own automatic updates.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod auto_updates;
+mod connection;
 mod history;
 mod host;
 mod host_command;
@@ -21,12 +24,14 @@ mod task_runner;
 mod update_check;
 mod vip;
 
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{Stream, StreamExt as _};
 use jiff::{SignedDuration, Timestamp};
+use k3s::K3sHost;
 use k8s_openapi::api::apps::v1::DaemonSet;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
@@ -35,7 +40,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde_json::{Value, json};
-use system::{Context as _, ErrorKind, Result, exponential_delay};
+use system::{Context as _, ErrorKind, ImageTool, Machine, Result, exponential_delay};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use updates_api::api::{
@@ -44,13 +50,15 @@ use updates_api::api::{
 };
 use updates_api::names::{AGENT_DAEMON_SET, AGENT_VERSION_FILE};
 use updates_api::{BootId, TransactionId, diff_patch, names};
+use updates_packages::rollback::boot_id;
 use updates_runtime::health_server::{
     HEARTBEAT_INTERVAL, Heartbeat, metrics_registry, time_metric,
 };
 use updates_runtime::{ClusterClients, PodContext};
 
 use self::auto_updates::AutoUpdateHold;
-use self::host::{HostHandle, OwnedUnitSnapshot, storage_services};
+use self::connection::{connect, discover_k3s};
+use self::host::{OwnedUnitSnapshot, storage_services};
 use self::next_step::{
     AgentStep, HostAction, Observed, ProgressReport, TaskState, TaskUnitSnapshot,
     download_progress, inhibited_reboot, last_download, listing_outdated_at, next, refused_part,
@@ -86,26 +94,50 @@ const QUICK_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The time after its start for which the update agent retries the API without a backoff.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The directory of the host's network namespace. `/proc/net` has the namespace of the pod.
+const HOST_NETWORK: &str = "/proc/1/net";
+
+/// The probes and the metrics of an update agent.
+pub struct AgentHealth {
+    /// The state that the caller serves over HTTP.
+    pub heartbeat: Arc<Heartbeat>,
+    metrics: ReportMetrics,
+}
+
+impl AgentHealth {
+    /// Creates the state of an update agent that has not started. `version` is the operator version.
+    pub fn new(version: &str) -> Self {
+        let mut registry = metrics_registry();
+        let metrics = ReportMetrics::register(&mut registry);
+        Self {
+            heartbeat: Heartbeat::new(registry, version),
+            metrics,
+        }
+    }
+}
+
 /// Runs the update agent, which reconciles the host with its `NodeUpdate` until `stop` is
-/// cancelled.
+/// cancelled. The update agent discovers the k3s installation of `host`.
 ///
 /// # Errors
-/// Fails if the process does not run in a pod, the health port is in use, the watch closes, or the
-/// final cleanup of the host fails. Errors during a reconciliation are retried.
-pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()> {
-    let clients = ClusterClients::in_cluster()?;
-    let mut registry = metrics_registry();
-    let metrics = ReportMetrics::register(&mut registry);
-    let heartbeat = Heartbeat::new(registry, &pod.version);
-    heartbeat.serve().await?;
+/// Fails if the watch closes, or if the final cleanup of the host fails. Errors during a
+/// reconciliation are retried.
+pub async fn run_agent(
+    host: &K3sHost,
+    clients: ClusterClients,
+    pod: &PodContext,
+    health: &AgentHealth,
+    stop: &CancellationToken,
+) -> Result<()> {
+    let AgentHealth { heartbeat, metrics } = health;
     tracing::info!(
         node = pod.node,
         version = pod.version,
         "update agent started"
     );
 
-    let watched = Api::<NodeUpdate>::namespaced(clients.watch_client, names::NAMESPACE);
-    let client = clients.request_client;
+    let watched = Api::<NodeUpdate>::namespaced(clients.watch_client.clone(), names::NAMESPACE);
+    let client = clients.request_client.clone();
     let api = Api::<NodeUpdate>::namespaced(client.clone(), names::NAMESPACE);
     stop.run_until_cancelled(wait_for_api(&api, &pod.node))
         .await;
@@ -114,8 +146,10 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
 
     let mut agent = NodeAgent {
         api: api.clone(),
+        clients,
         pod: pod.clone(),
-        host: None,
+        host: host.clone(),
+        connected: None,
         checks: CheckHistory::default(),
         found: None,
         reboot: None,
@@ -129,9 +163,8 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
     let mut pause = Pause::fixed(HEARTBEAT_INTERVAL);
     let mut failures = 0;
 
-    let root = HostHandle::root_path();
-    record_version(&StateDir::in_root(&root), &pod.version);
-    let mut hold = AutoUpdateHold::on_host(&root);
+    record_version(&StateDir::of(host), &pod.version);
+    let mut hold = AutoUpdateHold::on_host(host);
 
     loop {
         // The heartbeat continues while the API is unavailable.
@@ -145,10 +178,11 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
         {
             None => {}
             Some(Installer::Smartup) => hold_auto_updates(&mut hold).await,
-            Some(Installer::Host) => release_auto_updates(&root).await,
+            Some(Installer::Host) => release_auto_updates(host).await,
         }
 
         tokio::select! {
+            biased;
             () = stop.cancelled() => break,
             change = changes.next() => match change {
                 Some(Ok(latest)) => {
@@ -188,20 +222,20 @@ pub async fn run_agent(pod: &PodContext, stop: &CancellationToken) -> Result<()>
         };
 
         let Some(status) = status else { continue };
-        let report = agent.send_report(node_update, &status, &metrics);
+        let report = agent.send_report(node_update, &status, metrics);
         if let Some(latest) = report.instrument(span).await? {
             object = Some(latest);
             failures = 0;
             heartbeat.set_ready();
         } else {
             let is_updating = node_update.spec.transaction.is_some();
-            pause = Pause::fixed(retry_pause(failures, is_updating));
+            pause = Pause::fixed(retry_pause(&pod.node, failures, is_updating));
             failures += 1;
         }
     }
 
     if updates_disabled(&client, &mut changes, deleted).await {
-        release_host(&root).await
+        release_host(host).await
     } else {
         Ok(())
     }
@@ -228,15 +262,15 @@ async fn wait_for_api(api: &Api<NodeUpdate>, node: &str) {
 /// failures. The delay doubles up to 80 seconds, plus up to 100% of jitter. The jitter keeps
 /// thousands of update agents from overloading an API server that has just recovered.
 /// The few nodes that are being updated start with a shorter delay.
-fn retry_pause(failures: u32, is_updating: bool) -> Duration {
+fn retry_pause(node: &str, failures: u32, is_updating: bool) -> Duration {
     let first = if is_updating {
         QUICK_RETRY_DELAY
     } else {
         RETRY_DELAY
     };
     let pause = exponential_delay(first, RETRY_DELAY * 16, failures.saturating_add(1));
-    // The random seed of the standard library's hash maps is sufficient for jitter.
-    let jitter = RandomState::new().hash_one(failures) % 1000;
+    // The name of the node makes the jitter differ between nodes, but not between runs.
+    let jitter = BuildHasherDefault::<DefaultHasher>::default().hash_one((node, failures)) % 1000;
     pause + pause * u32::try_from(jitter).unwrap_or_default() / 1000
 }
 
@@ -288,8 +322,8 @@ async fn hold_auto_updates(hold: &mut AutoUpdateHold<'_>) {
 }
 
 /// Re-enables the host's automatic updates if smartup disabled them. Errors are logged.
-async fn release_auto_updates(root: &Path) {
-    match auto_updates::release_services(&system::Machine::at(root)).await {
+async fn release_auto_updates(host: &Machine) {
+    match auto_updates::release_services(&host.reconnected()).await {
         Ok(released) if released.is_empty() => {}
         Ok(released) => tracing::info!(
             "re-enabled the host's automatic updates: {}",
@@ -303,13 +337,13 @@ async fn release_auto_updates(root: &Path) {
 }
 
 /// Cleans up the host and re-enables its automatic updates after smart updates were disabled.
-async fn release_host(root: &Path) -> Result<()> {
-    let unguarded = remove_recovery_files(&system::Machine::at(root));
-    let cleanup = match HostHandle::connect().await {
-        Ok(host) => host.clean_up().await,
+async fn release_host(host: &K3sHost) -> Result<()> {
+    let unguarded = remove_recovery_files(host);
+    let cleanup = match connect(host).await {
+        Ok(host) => host::clean_up(&host).await,
         Err(e) => Err(e),
     };
-    let released = auto_updates::release_services(&system::Machine::at(root)).await?;
+    let released = auto_updates::release_services(&host.reconnected()).await?;
     tracing::info!(
         "re-enabled the host's automatic updates, because smart updates are disabled: [{}]",
         released.join(", ")
@@ -372,7 +406,7 @@ struct HostReading {
     before: Option<ServicesBefore>,
     /// The name and state of each service that ran before the transaction and is not running now.
     stopped: Vec<String>,
-    k3s: k3s::K3sHost,
+    k3s: K3sHost,
     vip: Option<VipProbe>,
     api_endpoint: Option<String>,
     vip_location: VipLocation,
@@ -383,51 +417,50 @@ struct HostReading {
 }
 
 impl HostReading {
-    async fn observe(host: &HostHandle, object: &NodeUpdate) -> Result<Self> {
-        let boot = HostHandle::boot_id()?;
-        let now = Timestamp::now();
+    async fn observe(
+        host: &K3sHost,
+        clients: &ClusterClients,
+        object: &NodeUpdate,
+    ) -> Result<Self> {
+        let boot = boot_id(host)?;
+        let now = host.now();
         let transaction = object.spec.transaction.as_ref();
 
-        let storage_services = storage_services(&HostHandle::root_path())?;
-        let (units, services) = host
-            .observe_tasks(&critical_services(
-                &host.k3s(),
-                &object.spec.host,
-                &storage_services,
-            ))
-            .await?;
+        let storage_services = storage_services(host)?;
+        let (units, services) = host::observe_tasks(
+            host,
+            &critical_services(host, &object.spec.host, &storage_services),
+        )
+        .await?;
 
-        let before = host
-            .state_dir
+        let before = StateDir::of(host)
             .services_before()?
             .filter(|b| transaction.is_some_and(|t| t.id == b.transaction));
         let stopped = match &before {
-            Some(before) => {
-                host.unrecovered_services(&before.services, &services)
-                    .await?
-            }
+            Some(before) => host::unrecovered_services(host, &before.services, &services).await?,
             None => Vec::new(),
         };
 
-        let (vip, api_endpoint) = match HostHandle::server_address()? {
+        let (vip, api_endpoint) = match ServerAddress::of_host(host)? {
             Some(ServerAddress::Vip(vip)) => (Some(vip), None),
             Some(ServerAddress::Endpoint(url)) => (None, Some(url)),
             None => (None, None),
         };
         let vip_location = match &vip {
             Some(vip) if transaction.is_some_and(|t| t.phase == Phase::ReleasingVip) => {
-                vip.locate_vip(&HostHandle::network_path()).await?
+                vip.locate_vip(host, Path::new(HOST_NETWORK), clients)
+                    .await?
             }
             _ => VipLocation::None,
         };
-        let vip_released = host.state_dir.is_vip_released();
+        let vip_released = StateDir::of(host).is_vip_released();
 
         // In `Rebooting`, the controller needs the lock that the reboot task found, even if that
         // lock has been released since.
         let reboot_inhibitor = if transaction.is_some_and(|t| t.phase == Phase::Rebooting) {
             inhibited_reboot(&units[0].as_snapshot())
         } else {
-            host.reboot_inhibitor().await
+            host.systemd.reboot_inhibitor().await
         };
 
         Ok(Self {
@@ -438,13 +471,13 @@ impl HostReading {
             storage_services,
             before,
             stopped,
-            k3s: host.k3s(),
+            k3s: host.clone(),
             vip,
             api_endpoint,
             vip_location,
             vip_released,
             reboot_inhibitor,
-            recovery: RecoveryState::read(&host.k3s())?,
+            recovery: RecoveryState::read(host)?,
         })
     }
 
@@ -462,7 +495,7 @@ impl HostReading {
         Observed {
             skipped: progress.map_or(&[], |p| &p.skipped_packages),
             now: self.now,
-            uptime: host_uptime(),
+            uptime: host_uptime(&self.k3s),
             boot: &self.boot,
             transaction: object.spec.transaction.as_ref(),
             download: object.spec.download.as_ref(),
@@ -488,7 +521,7 @@ impl HostReading {
             VipLocation::None => self
                 .vip
                 .as_ref()
-                .map(|v| v.is_here(&HostHandle::network_path()))
+                .map(|v| v.is_here(&self.k3s, Path::new(HOST_NETWORK)))
                 .transpose()?
                 .unwrap_or(false),
         })
@@ -518,8 +551,11 @@ fn requested_work(object: &NodeUpdate) -> Option<WorkId> {
 /// is stored in the API or on the host's disk.
 struct NodeAgent {
     api: Api<NodeUpdate>,
+    clients: ClusterClients,
     pod: PodContext,
-    host: Option<HostHandle>,
+    host: K3sHost,
+    /// The host with a working connection to systemd and with its k3s installation.
+    connected: Option<K3sHost>,
     checks: CheckHistory,
     found: Option<FoundListings>,
     /// The latest result of the check whether the host needs a reboot, with the boot ID and the
@@ -538,10 +574,11 @@ struct NodeAgent {
 impl NodeAgent {
     /// Waits until the pause times out or the set of running task units changes.
     async fn wait(&self, pause: Pause) {
-        match (&self.host, pause.running_tasks) {
+        match (&self.connected, pause.running_tasks) {
             (Some(host), Some(running)) => {
                 let _ =
-                    tokio::time::timeout(pause.timeout, host.wait_for_task_change(running)).await;
+                    tokio::time::timeout(pause.timeout, host::wait_for_task_change(host, running))
+                        .await;
             }
             _ => tokio::time::sleep(pause.timeout).await,
         }
@@ -552,13 +589,12 @@ impl NodeAgent {
         let is_due = self
             .contact_checked
             .is_none_or(|at| at.elapsed() >= guard_link::CONTACT_INTERVAL);
-        let root = HostHandle::root_path();
-        if !is_due || object.spec.transaction.is_none() || !guard_link::is_armed(&root) {
+        if !is_due || object.spec.transaction.is_none() || !guard_link::is_armed(&self.host) {
             return;
         }
 
         if let Ok(current) = self.api.get(&self.pod.node).await
-            && let Err(e) = guard_link::record_contact(&root, &current)
+            && let Err(e) = guard_link::record_contact(&self.host, &current)
         {
             tracing::warn!("cannot notify the host guard: {}", e.chain());
         }
@@ -567,12 +603,12 @@ impl NodeAgent {
 
     /// Observes the host, runs the next step, and returns the status to report.
     async fn reconcile(&mut self, object: &NodeUpdate) -> Result<ReconcileResult> {
-        // The handle is dropped after an error, so that the next reconciliation reconnects.
-        let host = match self.host.take() {
+        // The connection is dropped after an error, so that the next reconciliation reconnects.
+        let mut host = match self.connected.take() {
             Some(host) => host,
-            None => HostHandle::connect().await?,
+            None => connect(&self.host).await?,
         };
-        let reading = HostReading::observe(&host, object).await?;
+        let reading = HostReading::observe(&host, &self.clients, object).await?;
 
         let [update, check] = reading.tasks();
         self.record_check_result(&host, object, &check, &reading.boot, reading.now)?;
@@ -593,7 +629,7 @@ impl NodeAgent {
 
         let step = next(&reading.observed(object, &self.checks));
         let action = step.action.clone();
-        let (done, report) = self.run_step(&host, object, &reading, step).await;
+        let (done, report) = self.run_step(&mut host, object, &reading, step).await;
         match &done {
             Ok(_) => self.stuck = None,
             Err(e) => tracing::error!("{}", e.chain()),
@@ -601,11 +637,11 @@ impl NodeAgent {
 
         let mut status = self.due_report(object, &reading, report.as_ref())?;
         if let Some(status) = &mut status {
-            history::record_result(&HostHandle::root_path(), object, &mut status.history);
+            history::record_result(&host, object, &mut status.history);
             history::apply_rollbacks(&mut status.history, &status.rollbacks);
         }
 
-        self.host = done.is_ok().then_some(host);
+        self.connected = done.is_ok().then_some(host);
         let pause = Pause::after(ReconcileSummary {
             effect: self.record_action(action, matches!(done, Ok(true))),
             phase: object.spec.transaction.as_ref().map(|t| t.phase),
@@ -636,7 +672,7 @@ impl NodeAgent {
     /// whether anything was done, and the report for the controller.
     async fn run_step(
         &mut self,
-        host: &HostHandle,
+        host: &mut K3sHost,
         object: &NodeUpdate,
         reading: &HostReading,
         step: AgentStep,
@@ -678,13 +714,13 @@ impl NodeAgent {
         let observation = HostObservation {
             kernel: reading.k3s.kernel_release(),
             storage_services: reading.storage_services.clone(),
-            is_image_based: HostHandle::is_image_based()?,
+            is_image_based: ImageTool::detect(&self.host)?.is_some(),
             trial: reading.recovery.trial.clone(),
             rollbacks: reading.recovery.rollbacks.clone(),
             has_vip: reading.has_vip(object)?,
             api_endpoint: reading.api_endpoint.clone(),
             certificates_expire_at: k3s::vital_certificates_expiry(&reading.k3s),
-            snapshots: snapshots::stored_snapshots(&HostHandle::root_path()),
+            snapshots: snapshots::stored_snapshots(&self.host),
             failed_services: failed_services(&reading.services),
             reboot: self
                 .reboot
@@ -768,7 +804,7 @@ impl NodeAgent {
         let earlier = self.stuck.take().filter(|(stuck, _)| *stuck == work);
         let since = earlier.map_or_else(Instant::now, |(_, since)| since);
         self.stuck = Some((work, since));
-        report_stuck(&error.chain(), since.elapsed(), Timestamp::now())
+        report_stuck(&error.chain(), since.elapsed(), self.host.now())
     }
 
     /// Returns the `NodeUpdate` status that reports an error in reading the state of the host.
@@ -780,13 +816,13 @@ impl NodeAgent {
         error: &system::Error,
     ) -> Option<NodeUpdateStatus> {
         let transaction = object.spec.transaction.as_ref()?;
-        let task = match StateDir::in_root(&HostHandle::root_path()).read_task(TaskUnit::Update) {
+        let task = match StateDir::of(&self.host).read_task(TaskUnit::Update) {
             // The unreadable task can be a running installation.
             Err(_) if transaction.phase == Phase::Installing => return None,
             task => task.ok().flatten(),
         };
 
-        let now = Timestamp::now();
+        let now = self.host.now();
         if let Some(report) = task
             .as_ref()
             .and_then(|task| report_shutdown(transaction, task, now))
@@ -808,13 +844,13 @@ impl NodeAgent {
             }
         }
         let report = self.report_stuck(requested_work(object)?, error);
-        status_with_report(object, &report, Timestamp::now())
+        status_with_report(object, &report, self.host.now())
     }
 
     /// Records the result of the last update check after the check has finished.
     fn record_check_result(
         &mut self,
-        host: &HostHandle,
+        host: &Machine,
         object: &NodeUpdate,
         check_unit: &TaskUnitSnapshot<'_>,
         boot: &BootId,
@@ -863,7 +899,7 @@ impl NodeAgent {
     /// Merges the result of an update check into the listings for the next status report.
     fn report_check(
         &mut self,
-        host: &HostHandle,
+        host: &Machine,
         object: &NodeUpdate,
         check: String,
         result: CheckResult,
@@ -874,7 +910,7 @@ impl NodeAgent {
             || !result.unreachable.is_empty();
 
         let before = object.status.as_ref();
-        let mut seen = host.state_dir.first_seen()?;
+        let mut seen = StateDir::of(host).first_seen()?;
         let seen_before = seen.clone();
         let packages = with_k3s(
             result.packages,
@@ -910,7 +946,7 @@ impl NodeAgent {
         if seen == seen_before {
             Ok(())
         } else {
-            host.state_dir.record_first_seen(&seen)
+            StateDir::of(host).record_first_seen(&seen)
         }
     }
 
@@ -943,18 +979,18 @@ impl NodeAgent {
     /// was started.
     async fn start_check(
         &mut self,
-        host: &HostHandle,
+        host: &mut K3sHost,
         object: &NodeUpdate,
         check: &TaskUnitSnapshot<'_>,
         update: &TaskUnitSnapshot<'_>,
     ) -> Result<bool> {
         let spec = &object.spec;
-        let now = Timestamp::now();
+        let now = host.now();
 
         if let Some((task, TaskState::Running)) = check.state() {
-            if host_uptime().saturating_sub(task.uptime) > update_check::CHECK_TIMEOUT {
+            if host_uptime(host).saturating_sub(task.uptime) > update_check::CHECK_TIMEOUT {
                 tracing::warn!("the update check timed out, stopping it");
-                host.stop_task(TaskUnit::Check).await?;
+                host::stop_task(host, TaskUnit::Check).await?;
             }
             return Ok(false);
         }
@@ -969,13 +1005,13 @@ impl NodeAgent {
             return Ok(false);
         }
         if let Some(transaction) = &spec.transaction
-            && update_check::delays_uncordon(transaction, host_uptime())
+            && update_check::delays_uncordon(transaction, host_uptime(host))
         {
             return Ok(false);
         }
 
         let installed = listing_outdated_at(update);
-        let fingerprint = HostFingerprint::of_host(&HostHandle::root_path(), &spec.host);
+        let fingerprint = HostFingerprint::of_host(host, &spec.host);
         let phase = spec.transaction.as_ref().map(|t| t.phase);
         let request = CheckRequest {
             phase,
@@ -996,7 +1032,7 @@ impl NodeAgent {
             return Ok(false);
         };
 
-        host.discover_k3s().await;
+        discover_k3s(host).await;
         let started = StartedCheck {
             at: now,
             check: spec.check.clone(),
@@ -1013,8 +1049,8 @@ impl NodeAgent {
         tracing::info!(listing, "checking for updates");
         let task = HostTask {
             at: now,
-            boot: HostHandle::boot_id()?,
-            uptime: host_uptime(),
+            boot: boot_id(host)?,
+            uptime: host_uptime(host),
             transaction: None,
             phase,
             phase_since: None,
@@ -1022,7 +1058,7 @@ impl NodeAgent {
             progress_timeout: None,
             action,
         };
-        if let Err(e) = host.start_task(TaskUnit::Check, task).await {
+        if let Err(e) = host::start_task(host, TaskUnit::Check, task).await {
             // The next reconciliation retries the check. Keep the known listing, and report why the
             // listing could not be refreshed.
             if listing {
@@ -1043,7 +1079,7 @@ impl NodeAgent {
     /// API did not confirm the transaction and phase.
     async fn act_on_host(
         &self,
-        host: &HostHandle,
+        host: &Machine,
         object: &NodeUpdate,
         action: HostAction,
         services: &[ServiceState],
@@ -1060,22 +1096,23 @@ impl NodeAgent {
         );
         match action {
             HostAction::RecordServices => {
-                transaction.map_or(Ok(()), |t| host.record_services(&t.id, services))
+                transaction.map_or(Ok(()), |t| host::record_services(host, &t.id, services))
             }
             HostAction::StartTask {
                 unit,
                 action,
                 progress_timeout,
             } => {
-                history::record_request(&HostHandle::root_path(), object, &action);
+                history::record_request(host, object, &action);
                 let phase_since = transaction.map(|t| t.since.0);
                 let (transaction, phase) = requested_work(object).unzip();
-                host.start_task(
+                host::start_task(
+                    host,
                     unit,
                     HostTask {
-                        at: Timestamp::now(),
-                        boot: HostHandle::boot_id()?,
-                        uptime: host_uptime(),
+                        at: host.now(),
+                        boot: boot_id(host)?,
+                        uptime: host_uptime(host),
                         transaction,
                         phase: phase.flatten(),
                         phase_since,
@@ -1086,10 +1123,10 @@ impl NodeAgent {
                 )
                 .await
             }
-            HostAction::Stop(unit) => host.stop_task(unit).await,
-            HostAction::StopTrialTimer => updates_boot::disarm(&host.k3s()).await,
-            HostAction::ReleaseVip => host.stop_keepalived().await,
-            HostAction::RejoinVrrp => host.start_keepalived().await,
+            HostAction::Stop(unit) => host::stop_task(host, unit).await,
+            HostAction::StopTrialTimer => updates_boot::disarm(host).await,
+            HostAction::ReleaseVip => host::stop_keepalived(host).await,
+            HostAction::RejoinVrrp => host::start_keepalived(host).await,
         }
         .map(|()| true)
     }

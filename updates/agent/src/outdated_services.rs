@@ -1,16 +1,18 @@
 //! Finds host services that still use binaries or libraries that an update has replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use k3s::K3sHost;
 use system::{ActiveState, Error, Machine, Result, Systemd};
+use tokio::time::Instant;
 use updates_api::ServiceName;
 use updates_api::api::HostRules;
 use updates_packages::{RebootStatus, ReplacedFiles};
 
+use super::connection::reconnect;
 use super::processes::process_ids;
 use super::restart_policy::{RestartContext, RestartPolicy, restart_policy};
 use super::vip::ServerAddress;
@@ -45,9 +47,13 @@ impl OutdatedServices {
     ///
     /// # Errors
     /// Fails if the processes cannot be listed or systemd cannot map a process to its unit.
-    pub(super) async fn find(systemd: &Systemd, rules: &HostRules) -> Result<Self> {
+    pub(super) async fn find(host: &K3sHost, rules: &HostRules) -> Result<Self> {
+        // An update may have restarted D-Bus.
+        let host = &reconnect(host);
+        let systemd = &host.systemd;
+
         let mut files = ReplacedFiles::new();
-        for (process, replaced) in outdated_processes(Path::new("/proc"))? {
+        for (process, replaced) in outdated_processes(host)? {
             let unit = systemd.unit_of_process(process).await?;
             if let Some(service) = unit.and_then(|unit| unit.parse().ok()) {
                 files.entry(service).or_default().extend(replaced);
@@ -58,11 +64,11 @@ impl OutdatedServices {
             services.insert(service.clone(), systemd.is_oneshot(service.as_str()).await?);
         }
 
-        let k3s_units = k3s::paths::known_units(&k3s::K3sHost::local_or_recorded().await);
+        let k3s_units = k3s::paths::known_units(&host.discovered_or_recorded().await);
         let context = RestartContext {
             rules,
             k3s_units: &k3s_units,
-            is_vip_backup: is_vip_backup(),
+            is_vip_backup: is_vip_backup(host),
         };
         let outdated = Self::classify(services, &context);
 
@@ -100,24 +106,23 @@ impl OutdatedServices {
 ///
 /// # Errors
 /// Fails if the processes cannot be listed, or cannot be mapped to their units.
-pub(super) async fn replaced_files() -> Result<ReplacedFiles> {
+pub(super) async fn replaced_files(host: &K3sHost) -> Result<ReplacedFiles> {
     // The directory exists only if systemd is running (sd_booted(3)).
-    let has_services = Path::new("/run/systemd/system").exists();
-    if !has_services || outdated_processes(Path::new("/proc"))?.is_empty() {
+    let has_services = host.fs.exists("/run/systemd/system")?;
+    if !has_services || outdated_processes(host)?.is_empty() {
         return Ok(ReplacedFiles::new());
     }
 
-    let systemd = Machine::local().systemd;
-    Ok(OutdatedServices::find(&systemd, &HostRules::default())
+    Ok(OutdatedServices::find(host, &HostRules::default())
         .await?
         .files)
 }
 
 /// Returns true if this host is one of smartup's VIP servers, and certainly does not hold the VIP.
-fn is_vip_backup() -> bool {
-    match ServerAddress::of_host(Path::new("/")) {
+fn is_vip_backup(host: &Machine) -> bool {
+    match ServerAddress::of_host(host) {
         Ok(Some(ServerAddress::Vip(vip))) => {
-            matches!(vip.is_here(Path::new("/proc/net")), Ok(false))
+            matches!(vip.is_here(host, Path::new("/proc/net")), Ok(false))
         }
         _ => false,
     }
@@ -152,10 +157,9 @@ pub(super) fn with_outdated_services(
 }
 
 /// Restarts the services that still use files that an installation or a rollback replaced.
-pub(super) async fn restart_outdated_services(rules: &HostRules) -> Result<()> {
-    let systemd = Machine::local().systemd;
-    let outdated = OutdatedServices::find(&systemd, rules).await?;
-    restart_services(&systemd, &outdated.restartable).await
+pub(super) async fn restart_outdated_services(host: &K3sHost, rules: &HostRules) -> Result<()> {
+    let outdated = OutdatedServices::find(host, rules).await?;
+    restart_services(&host.systemd.reconnected(), &outdated.restartable).await
 }
 
 /// Restarts the given services if they are running, and waits for the restarts to finish.
@@ -200,28 +204,30 @@ async fn restart_services(systemd: &Systemd, services: &BTreeSet<ServiceName>) -
 
 /// Returns the replaced files that each process executes. Skips processes in containers,
 /// which have their own files.
-fn outdated_processes(proc: &Path) -> Result<Vec<(u32, Vec<String>)>> {
-    let host = root_inode(proc, "1").ok_or_else(|| {
+fn outdated_processes(host: &Machine) -> Result<Vec<(u32, Vec<String>)>> {
+    let root = root_inode(host, 1).ok_or_else(|| {
         Error::failed("cannot access the root directory of the host's init process (PID 1)")
     })?;
-    Ok(process_ids(proc)?
-        .filter_map(|process| Some((process, replaced_files_of(proc, process, host)?)))
+    Ok(process_ids(host)?
+        .filter_map(|process| Some((process, replaced_files_of(host, process, root)?)))
         .collect())
 }
 
 /// Returns the replaced files that a process executes. Returns `None` if there are none, or if the
-/// root directory of the process does not have the device and inode `host`.
-fn replaced_files_of(proc: &Path, process: u32, host: (u64, u64)) -> Option<Vec<String>> {
-    let process = process.to_string();
+/// root directory of the process does not have the device and inode `root`.
+fn replaced_files_of(host: &Machine, process: u32, root: (u64, u64)) -> Option<Vec<String>> {
     // A process that has exited in the meantime has no `maps` file.
-    let maps = fs::read_to_string(proc.join(&process).join("maps")).unwrap_or_default();
+    let maps = host
+        .fs
+        .read_to_string(format!("/proc/{process}/maps"))
+        .unwrap_or_default();
     let files: Vec<_> = maps.lines().filter_map(replaced_code).collect();
-    (!files.is_empty() && root_inode(proc, &process) == Some(host)).then_some(files)
+    (!files.is_empty() && root_inode(host, process) == Some(root)).then_some(files)
 }
 
 /// Returns the device and inode of a process's root directory.
-fn root_inode(proc: &Path, process: &str) -> Option<(u64, u64)> {
-    let root = fs::metadata(proc.join(process).join("root")).ok()?;
+fn root_inode(host: &Machine, process: u32) -> Option<(u64, u64)> {
+    let root = host.fs.metadata(format!("/proc/{process}/root")).ok()?;
     Some((root.dev(), root.ino()))
 }
 
@@ -242,6 +248,8 @@ fn replaced_code(line: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     const MAPS: &str = "55d0c0000000-55d0c0010000 r--p 00000000 fe:01 1234    /usr/sbin/cron\n";
@@ -291,15 +299,14 @@ mod tests {
             ("8", &replaced, "host"),
             ("9", &replaced, "container"),
         ] {
-            let entry = directory.path().join(process);
-            let root = directory.path().join(root);
+            let entry = directory.path().join("proc").join(process);
             fs::create_dir_all(&entry).unwrap();
-            fs::create_dir_all(&root).unwrap();
+            fs::create_dir_all(directory.path().join(root)).unwrap();
             fs::write(entry.join("maps"), maps).unwrap();
-            std::os::unix::fs::symlink(root, entry.join("root")).unwrap();
+            std::os::unix::fs::symlink(format!("/{root}"), entry.join("root")).unwrap();
         }
         assert_eq!(
-            outdated_processes(directory.path()).unwrap(),
+            outdated_processes(&Machine::at(directory.path())).unwrap(),
             [(8, vec!["/usr/lib/libc.so.6".to_owned()])]
         );
     }

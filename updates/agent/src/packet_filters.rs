@@ -4,7 +4,7 @@
 //! such as the rules for host ports, only after several minutes.
 
 use system::{Machine, Result};
-use updates_packages::{HostAccess, PackageTransaction, request_reboot};
+use updates_packages::{PackageTransaction, request_reboot};
 
 /// The packages that contain a packet filter, each with the unit that the package restarts.
 const PACKET_FILTERS: [(&str, &str); 5] = [
@@ -21,11 +21,11 @@ const PACKET_FILTERS: [(&str, &str); 5] = [
 /// # Errors
 /// Fails if systemd does not respond, or if the sentinel file cannot be written.
 pub(super) async fn request_reboot_for_filters(
-    host: &HostAccess,
+    host: &Machine,
     transaction: &PackageTransaction,
 ) -> Result<()> {
     for (package, unit) in installed_filters(transaction) {
-        if Machine::local().systemd.is_running(unit).await? {
+        if host.systemd.reconnected().is_running(unit).await? {
             request_reboot(host, package)?;
         }
     }

@@ -1,17 +1,12 @@
 //! Lists the host's processes.
 
-use std::fs;
-use std::path::Path;
+use system::{Machine, Result};
 
-use system::{Context as _, Result};
-
-/// Returns the IDs of all processes in a procfs directory such as `/proc`.
+/// Returns the IDs of all processes of a host.
 ///
 /// # Errors
-/// Fails if the directory cannot be read.
-pub(super) fn process_ids(proc: &Path) -> Result<impl Iterator<Item = u32>> {
-    let entries = fs::read_dir(proc).context("cannot list processes")?;
-    Ok(entries
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok()))
+/// Fails if `/proc` cannot be read.
+pub(super) fn process_ids(host: &Machine) -> Result<impl Iterator<Item = u32>> {
+    let entries = host.fs.entries("/proc")?.into_iter();
+    Ok(entries.filter_map(|entry| entry.file_name()?.to_str()?.parse().ok()))
 }

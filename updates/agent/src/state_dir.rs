@@ -1,12 +1,11 @@
 //! The update agent's state files on the host's disk.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use jiff::SignedDuration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use system::{Context as _, Error, ErrorKind, FileSystem, Host, Result, resolve_in};
+use system::{Context as _, Error, ErrorKind, FileSystem, Host, Machine, Result, if_found};
 use updates_api::{SeenUpdates, ServiceName, TransactionId};
 
 use super::task::{HostTask, TaskLog, TaskUnit};
@@ -18,6 +17,27 @@ pub(super) struct ServicesBefore {
     pub services: Vec<ServiceName>,
 }
 
+fn persistent_directory() -> PathBuf {
+    Path::new(Host::STATE).join(Host::UPDATES)
+}
+
+fn volatile_directory() -> PathBuf {
+    "/run/smartup".into()
+}
+
+/// Returns the path of the binary that runs host tasks.
+pub(super) fn binary_path() -> PathBuf {
+    persistent_directory().join("smartup")
+}
+
+fn progress_file(unit: TaskUnit) -> PathBuf {
+    volatile_directory().join(format!("{}-progress", unit.as_str()))
+}
+
+fn vip_released_file() -> PathBuf {
+    volatile_directory().join("vip-released")
+}
+
 fn journal_file(unit: TaskUnit) -> String {
     format!("{}-status.json", unit.as_str())
 }
@@ -26,32 +46,15 @@ fn journal_file(unit: TaskUnit) -> String {
 /// synced together with its directory.
 #[derive(Debug, Clone)]
 pub(super) struct StateDir {
-    root: PathBuf,
+    files: FileSystem,
 }
 
 impl StateDir {
-    /// Returns the state directories of the host mounted at `root`.
-    pub(super) fn in_root(root: &Path) -> Self {
+    /// Returns the state directories of a host.
+    pub(super) fn of(host: &Machine) -> Self {
         Self {
-            root: root.to_owned(),
+            files: host.fs.clone(),
         }
-    }
-
-    fn persistent_directory(&self) -> PathBuf {
-        resolve_in(&self.root, Path::new(Host::STATE)).join(Host::UPDATES)
-    }
-
-    fn volatile_directory(&self) -> PathBuf {
-        self.root.join("run/smartup")
-    }
-
-    /// Returns the path of the binary that runs host tasks, first as seen from this process and
-    /// then as seen from the host.
-    pub(super) fn binary_paths(&self) -> (PathBuf, PathBuf) {
-        (
-            self.persistent_directory().join("smartup"),
-            Path::new(Host::STATE).join(Host::UPDATES).join("smartup"),
-        )
     }
 
     /// Creates the persistent and the volatile state directory if they are missing.
@@ -59,8 +62,9 @@ impl StateDir {
     /// # Errors
     /// Fails if a directory cannot be created.
     pub(super) fn create_directories(&self) -> Result<()> {
-        for directory in [self.persistent_directory(), self.volatile_directory()] {
-            fs::create_dir_all(&directory)
+        for directory in [persistent_directory(), volatile_directory()] {
+            self.files
+                .create_dir_all(&directory)
                 .context(format!("cannot create directory {}", directory.display()))?;
         }
         Ok(())
@@ -71,17 +75,14 @@ impl StateDir {
     /// # Errors
     /// Fails if the directory cannot be removed.
     pub(super) fn clear(&self) -> Result<()> {
-        let directory = self.persistent_directory();
-        match fs::remove_dir_all(&directory) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                Err(e).context(format!("cannot remove {}", directory.display()))
-            }
-            _ => Ok(()),
-        }
+        let directory = persistent_directory();
+        if_found(self.files.remove_dir_all(&directory))
+            .map(drop)
+            .context(format!("cannot remove {}", directory.display()))
     }
 
     fn read_json<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
-        read_file(&self.persistent_directory().join(name))
+        self.read_file(&persistent_directory().join(name))
     }
 
     /// Reads a JSON state file. A file that cannot be parsed is renamed to `*.corrupt` and treated
@@ -90,11 +91,13 @@ impl StateDir {
         match self.read_json(name) {
             Err(e) if e.kind == ErrorKind::Invalid => {
                 tracing::warn!("ignoring a corrupt state file: {}", e.chain());
-                let path = self.persistent_directory().join(name);
-                fs::rename(&path, path.with_extension("corrupt")).context(format!(
-                    "cannot rename the corrupt state file {}",
-                    path.display()
-                ))?;
+                let path = persistent_directory().join(name);
+                self.files
+                    .rename(&path, path.with_extension("corrupt"))
+                    .context(format!(
+                        "cannot rename the corrupt state file {}",
+                        path.display()
+                    ))?;
                 Ok(None)
             }
             other => other,
@@ -104,18 +107,18 @@ impl StateDir {
     /// Replaces a JSON file in the persistent state directory.
     pub(super) fn write_json<T: Serialize>(&self, name: &str, value: &T) -> Result<()> {
         self.create_directories()?;
-        write_file(&self.persistent_directory().join(name), value)
+        self.write_file(&persistent_directory().join(name), value)
     }
 
     /// Reads a JSON file that lasts until the next boot.
     pub(super) fn read_volatile<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
-        read_file(&self.volatile_directory().join(name))
+        self.read_file(&volatile_directory().join(name))
     }
 
     /// Replaces a JSON file that lasts until the next boot.
     pub(super) fn write_volatile<T: Serialize>(&self, name: &str, value: &T) -> Result<()> {
         self.create_directories()?;
-        write_file(&self.volatile_directory().join(name), value)
+        self.write_file(&volatile_directory().join(name), value)
     }
 
     /// Returns the last task that was written for a task unit.
@@ -152,7 +155,8 @@ impl StateDir {
             return Ok(persistent);
         };
         // An unreadable or corrupt volatile log is ignored.
-        let volatile = read_file::<TaskLog>(&self.volatile_directory().join(journal_file(unit)))
+        let volatile = self
+            .read_file::<TaskLog>(&volatile_directory().join(journal_file(unit)))
             .ok()
             .flatten()
             .filter(|volatile| volatile.task == *task);
@@ -175,13 +179,8 @@ impl StateDir {
     pub(super) fn record_result(&self, unit: TaskUnit, journal: &TaskLog) -> Result<()> {
         self.write_log(unit, journal).or_else(|e| {
             tracing::warn!("{}", e.chain());
-            write_file(&self.volatile_directory().join(journal_file(unit)), journal)
+            self.write_file(&volatile_directory().join(journal_file(unit)), journal)
         })
-    }
-
-    fn progress_file(&self, unit: TaskUnit) -> PathBuf {
-        self.volatile_directory()
-            .join(format!("{}-progress", unit.as_str()))
     }
 
     /// Records that a unit's task made progress at the given host uptime.
@@ -189,12 +188,12 @@ impl StateDir {
     /// # Errors
     /// Fails if the file cannot be written.
     pub(super) fn record_progress(&self, unit: TaskUnit, uptime: SignedDuration) -> Result<()> {
-        write_file(&self.progress_file(unit), &uptime)
+        self.write_file(&progress_file(unit), &uptime)
     }
 
     /// Returns the host uptime at which a unit's task last made progress.
     pub(super) fn last_progress(&self, unit: TaskUnit) -> Option<SignedDuration> {
-        read_file(&self.progress_file(unit)).ok().flatten()
+        self.read_file(&progress_file(unit)).ok().flatten()
     }
 
     /// Returns the services that were running at the start of the last transaction.
@@ -231,14 +230,10 @@ impl StateDir {
         self.write_json("first-seen.json", seen)
     }
 
-    fn vip_released_file(&self) -> PathBuf {
-        self.volatile_directory().join("vip-released")
-    }
-
     /// Returns true if the update agent stopped keepalived to release the VIP. A reboot clears this
     /// marker and starts keepalived.
     pub(super) fn is_vip_released(&self) -> bool {
-        self.vip_released_file().exists()
+        self.files.metadata(vip_released_file()).is_ok()
     }
 
     /// Creates or removes the marker file that records the release of the VIP.
@@ -248,30 +243,32 @@ impl StateDir {
     pub(super) fn set_vip_released(&self, released: bool) -> Result<()> {
         self.create_directories()?;
         if released {
-            FileSystem::local().write_atomically(self.vip_released_file(), b"", 0o600)
+            self.files.write_atomically(vip_released_file(), b"", 0o600)
         } else {
-            FileSystem::local().remove_file(self.vip_released_file())
+            self.files.remove_file(vip_released_file())
         }
     }
-}
 
-fn read_file<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    let Some(file) = FileSystem::local().read_optional(path)? else {
-        return Ok(None);
-    };
-    serde_json::from_slice(&file.content)
-        .map(Some)
-        .map_err(|e| Error::invalid(format!("cannot parse {}", path.display())).because(e))
-}
+    fn read_file<T: DeserializeOwned>(&self, path: &Path) -> Result<Option<T>> {
+        let Some(file) = self.files.read_optional(path)? else {
+            return Ok(None);
+        };
+        serde_json::from_slice(&file.content)
+            .map(Some)
+            .map_err(|e| Error::invalid(format!("cannot parse {}", path.display())).because(e))
+    }
 
-fn write_file<T: Serialize>(path: &Path, value: &T) -> Result<()> {
-    let text =
-        serde_json::to_vec(value).context("cannot serialize the state of the update agent")?;
-    FileSystem::local().write_atomically(path, &text, 0o600)
+    fn write_file<T: Serialize>(&self, path: &Path, value: &T) -> Result<()> {
+        let text =
+            serde_json::to_vec(value).context("cannot serialize the state of the update agent")?;
+        self.files.write_atomically(path, &text, 0o600)
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use std::collections::BTreeSet;
 
     use jiff::Timestamp;
@@ -309,14 +306,16 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir_all(root.path().join("var/lib")).unwrap();
         std::os::unix::fs::symlink("/disk/smartup", root.path().join("var/lib/smartup")).unwrap();
-        let (from_pod, _) = StateDir::in_root(root.path()).binary_paths();
-        assert_eq!(from_pod, root.path().join("disk/smartup/updates/smartup"));
+        StateDir::of(&Machine::at(root.path()))
+            .write_json("file", &1)
+            .unwrap();
+        assert!(root.path().join("disk/smartup/updates/file").exists());
     }
 
     #[test]
     fn tasks_and_logs_round_trip() {
         let root = tempfile::tempdir().unwrap();
-        let state_dir = StateDir::in_root(root.path());
+        let state_dir = StateDir::of(&Machine::at(root.path()));
         assert_eq!(
             (
                 state_dir.read_task(TaskUnit::Update).unwrap(),
@@ -438,7 +437,7 @@ mod tests {
     #[test]
     fn corrupt_files_are_reported_and_do_not_block_the_next_task() {
         let root = tempfile::tempdir().unwrap();
-        let state_dir = StateDir::in_root(root.path());
+        let state_dir = StateDir::of(&Machine::at(root.path()));
         state_dir.create_directories().unwrap();
         for name in [
             "update-task.json",
@@ -446,7 +445,15 @@ mod tests {
             "services.json",
             "first-seen.json",
         ] {
-            fs::write(state_dir.persistent_directory().join(name), r#"{"at":"#).unwrap();
+            fs::write(
+                state_dir
+                    .files
+                    .path_for_read(persistent_directory())
+                    .unwrap()
+                    .join(name),
+                r#"{"at":"#,
+            )
+            .unwrap();
         }
         let kind = |e: system::Error| e.kind;
         assert_eq!(
@@ -463,7 +470,9 @@ mod tests {
         );
         assert!(
             state_dir
-                .persistent_directory()
+                .files
+                .path_for_read(persistent_directory())
+                .unwrap()
                 .join("services.corrupt")
                 .exists(),
             "the corrupt file is kept for inspection"
@@ -487,7 +496,7 @@ mod tests {
     #[test]
     fn a_task_result_is_kept_if_the_disk_is_full() {
         let root = tempfile::tempdir().unwrap();
-        let state_dir = StateDir::in_root(root.path());
+        let state_dir = StateDir::of(&Machine::at(root.path()));
         let journal = |seconds, result| TaskLog {
             task: Timestamp::from_second(seconds).unwrap(),
             transaction: None,
@@ -500,7 +509,9 @@ mod tests {
         // File permissions do not stop root, so block the write by occupying the temporary file
         // name.
         let taken = state_dir
-            .persistent_directory()
+            .files
+            .path_for_read(persistent_directory())
+            .unwrap()
             .join(".smartup-update-status.json.tmp");
         fs::create_dir(&taken).unwrap();
         assert!(
@@ -529,7 +540,7 @@ mod tests {
     #[test]
     fn progress_and_vip_markers_round_trip() {
         let root = tempfile::tempdir().unwrap();
-        let state_dir = StateDir::in_root(root.path());
+        let state_dir = StateDir::of(&Machine::at(root.path()));
         assert!(
             state_dir.last_progress(TaskUnit::Update).is_none() && !state_dir.is_vip_released()
         );
@@ -546,6 +557,12 @@ mod tests {
         assert!(!state_dir.is_vip_released());
         state_dir.clear().unwrap();
         state_dir.clear().unwrap();
-        assert!(!state_dir.persistent_directory().exists());
+        assert!(
+            !state_dir
+                .files
+                .path_for_read(persistent_directory())
+                .unwrap()
+                .exists()
+        );
     }
 }

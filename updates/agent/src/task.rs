@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
+use system::Machine;
 use updates_api::HostCommand;
 use updates_api::api::{
     FixBuilds, FixLookup, FixRequest, HostRules, NodeUpdateSpec, Part, Phase, RebootNeed,
@@ -185,11 +186,10 @@ impl InstallItems {
     }
 }
 
-/// Returns the uptime of the host from `CLOCK_MONOTONIC`, for measuring durations within one boot.
-/// The wall clock can jump, especially while the time synchronization service is being updated.
-pub(super) fn host_uptime() -> SignedDuration {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
-    SignedDuration::new(now.tv_sec, i32::try_from(now.tv_nsec).unwrap_or(0))
+/// Returns the uptime of the host, for measuring durations within one boot. The wall clock can jump,
+/// especially while the time synchronization service is being updated.
+pub(super) fn host_uptime(host: &Machine) -> SignedDuration {
+    host.uptime().try_into().unwrap_or(SignedDuration::MAX)
 }
 
 /// A task for the task runner. For an installation, the task is the intent record, which is written

@@ -4,19 +4,19 @@
 mod fix_lookup;
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::Path;
-use std::time::{Duration, Instant};
+
+use std::time::Duration;
 
 use config::K3sVersion;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use k3s::K3sHost;
 use system::{Context as _, Error, ErrorKind, Machine, Result, Systemd};
+use tokio::time::Instant;
 use updates_api::api::{HostRules, Phase, RebootNeed, RollbackTrigger};
 use updates_api::{FoundUpdate, HostCommand, K3sUpdate, PackageName, PatchName, TransactionId};
 use updates_packages::{
-    HostAccess, PackageManager, ReadyKernel, RebootSentinel, RebootStatus, ResolvedUpdate,
+    FindManager, PackageManager, ReadyKernel, RebootSentinel, RebootStatus, ResolvedUpdate,
     needs_reboot, reboot_blocker,
 };
 
@@ -70,11 +70,12 @@ pub enum K3sTask {
 /// or if the host shuts down during an installation. A failure of the task itself is only recorded
 /// in the task log.
 pub async fn run_task(
-    k3s: &K3sHost,
+    host: &K3sHost,
+    find_manager: FindManager<'_>,
     unit: TaskUnit,
     change_k3s: impl AsyncFn(K3sTask) -> Result<()>,
 ) -> Result<()> {
-    let state_dir = StateDir::in_root(Path::new("/"));
+    let state_dir = StateDir::of(host);
     state_dir.create_directories()?;
     let task = state_dir
         .read_task(unit)?
@@ -86,15 +87,16 @@ pub async fn run_task(
     }
 
     let runner = TaskRunner {
-        k3s: k3s.clone(),
-        host: HostAccess::this_host().skipping_boot_checks(&task.rules.skip_boot_checks),
+        host: host.clone(),
+        find_manager,
         state_dir: state_dir.clone(),
         unit,
         at: task.at,
         change_k3s,
     };
-    history::record_old_k3s(&task).await;
+    history::record_old_k3s(host, &task).await;
     let outcome = tokio::select! {
+        biased;
         outcome = Box::pin(runner.execute(&task)) => outcome,
         never = runner.signal_progress() => match never {},
     };
@@ -114,7 +116,7 @@ pub async fn run_task(
         }
     };
 
-    if installs && !matches!(result, TaskResult::Refused(_)) && is_shutting_down().await {
+    if installs && !matches!(result, TaskResult::Refused(_)) && is_shutting_down(host).await {
         // An installed package most likely requested the shutdown. Record no result, because the
         // installation did not finish during this boot.
         return Err(Error::failed("the host is shutting down"));
@@ -131,7 +133,7 @@ pub async fn run_task(
     } else {
         state_dir.write_log(unit, &log)?;
     }
-    history::record_outcomes(&runner.host, &task, &log).await;
+    history::record_outcomes(host, find_manager, &task, &log).await;
 
     if matches!(
         task.action,
@@ -139,7 +141,7 @@ pub async fn run_task(
             | TaskKind::Recover { .. }
             | TaskKind::Reboot { .. }
             | TaskKind::RollBack { .. }
-    ) && let Err(e) = keep_daemons().await
+    ) && let Err(e) = keep_daemons(host).await
     {
         tracing::warn!(
             "daemons started by package scripts will stop when the update task exits: cannot move \
@@ -152,14 +154,14 @@ pub async fn run_task(
 
 /// Moves daemons that package scripts started outside systemd to a separate scope, so that the
 /// daemons outlive the task runner's unit.
-async fn keep_daemons() -> Result<()> {
-    let own_pid = std::process::id();
+async fn keep_daemons(host: &Machine) -> Result<()> {
+    let own_pid = host.process_id();
     let started = Instant::now();
     let scope = format!("smartup-daemons-{own_pid}.scope");
     let mut moved = Ok(());
 
     loop {
-        let pids = other_processes(own_pid)?;
+        let pids = other_processes(host, own_pid)?;
         if pids.is_empty() {
             return Ok(());
         }
@@ -174,8 +176,9 @@ async fn keep_daemons() -> Result<()> {
             "package scripts started background processes (PIDs {pids:?}); moving them to their \
              own systemd scope so that they keep running after the update"
         );
-        moved = Machine::local()
+        moved = host
             .systemd
+            .reconnected()
             .move_to_scope(
                 &scope,
                 "Daemons started by package scripts during a smartup update",
@@ -187,40 +190,45 @@ async fn keep_daemons() -> Result<()> {
 }
 
 /// Returns the IDs of all other processes that are in the same cgroups as the given process.
-fn other_processes(own_pid: u32) -> Result<Vec<u32>> {
-    let own_cgroups = read_cgroups(own_pid).context("cannot read the cgroup of this process")?;
-    Ok(process_ids(Path::new("/proc"))?
+fn other_processes(host: &Machine, own_pid: u32) -> Result<Vec<u32>> {
+    let own_cgroups =
+        read_cgroups(host, own_pid).context("cannot read the cgroup of this process")?;
+    Ok(process_ids(host)?
         .filter(|id| {
-            *id != own_pid && read_cgroups(*id).is_ok_and(|cgroups| cgroups == own_cgroups)
+            *id != own_pid && read_cgroups(host, *id).is_ok_and(|cgroups| cgroups == own_cgroups)
         })
         .collect())
 }
 
 /// Returns the cgroups of a process, as listed in `/proc/<pid>/cgroup`.
-fn read_cgroups(id: u32) -> std::io::Result<Vec<u8>> {
-    fs::read(format!("/proc/{id}/cgroup"))
+fn read_cgroups(host: &Machine, id: u32) -> std::io::Result<Vec<u8>> {
+    host.fs.read(format!("/proc/{id}/cgroup"))
 }
 
 /// Returns true if the host is shutting down. Returns false if D-Bus is unreachable, because an
 /// installed package may have just restarted D-Bus.
-async fn is_shutting_down() -> bool {
-    Machine::local()
-        .systemd
+async fn is_shutting_down(host: &Machine) -> bool {
+    host.systemd
+        .reconnected()
         .is_stopping()
         .await
         .unwrap_or(false)
 }
 
-struct TaskRunner<K> {
-    k3s: K3sHost,
-    host: HostAccess,
+struct TaskRunner<'a, K> {
+    host: K3sHost,
+    find_manager: FindManager<'a>,
     state_dir: StateDir,
     unit: TaskUnit,
     at: Timestamp,
     change_k3s: K,
 }
 
-impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
+impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
+    fn manager(&self) -> Result<Box<dyn PackageManager>> {
+        (self.find_manager)(&self.host)
+    }
+
     /// Records in the task log that the task has started.
     fn record_start(
         &self,
@@ -243,7 +251,9 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         loop {
             let mark = self.host.progress_mark();
             if mark.has_advanced_since(&before)
-                && let Err(e) = self.state_dir.record_progress(self.unit, host_uptime())
+                && let Err(e) = self
+                    .state_dir
+                    .record_progress(self.unit, host_uptime(&self.host))
             {
                 tracing::warn!("{}", e.chain());
             }
@@ -256,7 +266,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         let rules = &task.rules;
         // The host guard and an administrator can roll back outside the update unit.
         let _lock = match self.unit {
-            TaskUnit::Update => Some(rollback::wait_for_lock(&self.k3s).await?),
+            TaskUnit::Update => Some(rollback::wait_for_lock(&self.host).await?),
             TaskUnit::Check => None,
         };
 
@@ -265,26 +275,27 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                 self.record_start(None)?;
                 // An administrator may have booted or removed the kernel that caused a protection.
                 if task.phase.is_none()
-                    && let Some(_lock) = rollback::try_lock(&self.k3s)?
-                    && let Err(e) = rollback::release_kernels(&self.k3s, &self.host).await
+                    && let Some(_lock) = rollback::try_lock(&self.host)?
+                    && let Err(e) = rollback::release_kernels(&self.host, self.find_manager).await
                 {
                     tracing::warn!("cannot restore the default kernel: {}", e.chain());
                 }
 
                 let mut result = self.check_updates(*listing, rules).await;
                 if let Some(fix) = fix {
-                    result.fix = Some(fix_lookup::run(&self.host, fix, &result).await);
+                    result.fix =
+                        Some(fix_lookup::run(&self.host, self.find_manager, fix, &result).await);
                 }
                 Ok(TaskOutput::Checked(Box::new(result)))
             }
             TaskKind::Gate { command } => {
                 self.record_start(None)?;
-                run_host_command(command, HOOK_TIMEOUT).await?;
+                run_host_command(&self.host, command, HOOK_TIMEOUT).await?;
                 Ok(TaskOutput::Nothing {})
             }
             TaskKind::Command { command } => {
                 self.record_start(None)?;
-                run_host_command(command, COMMAND_TIMEOUT).await?;
+                run_host_command(&self.host, command, COMMAND_TIMEOUT).await?;
                 Ok(TaskOutput::Nothing {})
             }
             TaskKind::Download { packages } => {
@@ -317,7 +328,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                 match k3s {
                     Some(update) => (self.change_k3s)(K3sTask::Update(update.clone())).await?,
                     None => {
-                        PackageManager::detect(&self.host)?
+                        self.manager()?
                             .recover(&self.host, interrupted.as_ref())
                             .await?;
                     }
@@ -333,21 +344,28 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             TaskKind::RollBack { target, is_manual } => {
                 self.record_start(None)?;
                 let trigger = RollbackTrigger::Controller;
-                rollback::roll_back(&self.host, rules, &target.transaction, trigger, *is_manual)
-                    .await?;
+                rollback::roll_back(
+                    &self.host,
+                    self.find_manager,
+                    rules,
+                    &target.transaction,
+                    trigger,
+                    *is_manual,
+                )
+                .await?;
                 Ok(TaskOutput::RebootChecked {
                     reboot: self.reboot_need(rules).await,
                 })
             }
             TaskKind::SettleBoot => {
                 self.record_start(None)?;
-                updates_boot::confirm(&self.k3s).await?;
-                rollback::release_kernels(&self.k3s, &self.host).await?;
+                updates_boot::confirm(&self.host).await?;
+                rollback::release_kernels(&self.host, self.find_manager).await?;
                 Ok(TaskOutput::Nothing {})
             }
             TaskKind::RestoreBoot => {
                 self.record_start(None)?;
-                if let Some(notice) = updates_boot::restore(&self.k3s).await? {
+                if let Some(notice) = updates_boot::restore(&self.host).await? {
                     tracing::warn!("{notice}");
                 }
                 Ok(TaskOutput::Nothing {})
@@ -376,7 +394,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         rules: &HostRules,
     ) -> Result<TaskResult> {
         let rolls_back = *target == BootTarget::Previous;
-        let systemd = Machine::local().systemd;
+        let systemd = self.host.systemd.reconnected();
         let inhibited = |reason: String| {
             let reason = shorten_text(&reason);
             Ok(if rolls_back {
@@ -390,21 +408,21 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             return inhibited(reason);
         }
 
-        if !rolls_back && let Some(blocker) = self.find_reboot_blocker().await {
+        if !rolls_back && let Some(blocker) = self.find_reboot_blocker(rules).await {
             tracing::error!("refusing to reboot the host: {blocker}");
             return Ok(TaskResult::Refused(shorten_text(&blocker)));
         }
-        if let Err(e) = kernel::select(&self.k3s, rules, target).await {
+        if let Err(e) = kernel::select(&self.host, rules, target).await {
             return Ok(TaskResult::Refused(shorten_text(&e.chain_with_hint())));
         }
-        rustix::fs::sync();
+        self.host.sync_disks();
 
         // The steps above can take minutes, and logind before systemd 257 lets root bypass locks.
         if let Some(reason) = systemd.reboot_inhibitor().await {
             return inhibited(reason);
         }
         if let Some(command) = command {
-            run_host_command(command, REBOOT_TIMEOUT).await?;
+            run_host_command(&self.host, command, REBOOT_TIMEOUT).await?;
         } else if keeps_pods {
             systemd.reboot_without_logind().await?;
         } else {
@@ -415,10 +433,10 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
 
     /// Returns the reason why the host must not reboot, or `None` if a reboot is safe. A failed
     /// check also blocks the reboot.
-    async fn find_reboot_blocker(&self) -> Option<String> {
-        let manager = PackageManager::detect(&self.host).ok();
-        match tokio::time::timeout(REBOOT_CHECK_TIMEOUT, reboot_blocker(&self.host, manager)).await
-        {
+    async fn find_reboot_blocker(&self, rules: &HostRules) -> Option<String> {
+        let manager = self.manager().ok();
+        let check = reboot_blocker(&self.host, manager.as_deref(), &rules.skip_boot_checks);
+        match tokio::time::timeout(REBOOT_CHECK_TIMEOUT, check).await {
             Ok(Ok(blocker)) => blocker,
             Ok(Err(e)) => Some(format!(
                 "cannot check whether a reboot is safe: {}",
@@ -434,10 +452,11 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
     async fn check_updates(&self, listing: bool, rules: &HostRules) -> CheckResult {
         let mut unreachable = Vec::new();
         let mut forecast = None;
+        let manager = self.manager().ok();
 
         let (packages, patches) = if listing {
-            let packages = match PackageManager::detect(&self.host) {
-                Ok(manager) => match query_upgrades(&self.host, manager, &rules.packages).await {
+            let packages = match manager.as_deref() {
+                Some(manager) => match query_upgrades(&self.host, manager, &rules.packages).await {
                     Ok(available) => {
                         forecast = Some(
                             updates_packages::rollback::forecast(&self.host, manager, &available)
@@ -453,7 +472,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                     }
                     Err(e) => Some(Err(shorten_text(&e.chain()))),
                 },
-                Err(_) => None,
+                None => None,
             };
             let patches = match ReadyKernel::detect(&self.host) {
                 Some(live) => Some(
@@ -468,14 +487,14 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             (None, None)
         };
 
-        let replaced_updater = if listing {
-            crate::auto_updates::describe_takeover(rules).await
+        let replaced_updater = if listing && let Some(manager) = manager.as_deref() {
+            crate::auto_updates::describe_takeover(&self.host, manager, rules).await
         } else {
             None
         };
         let recovery = if listing {
             Some(RecoveryOutlook {
-                no_fallback: kernel::no_fallback(&self.k3s, rules).await,
+                no_fallback: kernel::no_fallback(&self.host, rules).await,
                 forecast,
             })
         } else {
@@ -490,7 +509,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             patches,
             fix: None,
             certificates: if listing {
-                certificate_renewal(&self.k3s)
+                certificate_renewal(&self.host)
             } else {
                 None
             },
@@ -499,7 +518,10 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
     }
 
     async fn reboot_need(&self, rules: &HostRules) -> RebootNeed {
-        let command = rules.sentinel_command.as_ref().map(find_host_command);
+        let command = rules
+            .sentinel_command
+            .as_ref()
+            .map(|command| find_host_command(&self.host, command));
         let (sentinel, missing) = match (command, &rules.sentinel_file) {
             (Some(Err(e)), _) => (None, Some(e.chain())),
             (Some(Ok(path)), _) => {
@@ -510,8 +532,8 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             (None, None) => (None, None),
         };
 
-        let manager = PackageManager::detect(&self.host).ok();
-        let check = needs_reboot(&self.host, manager, sentinel.as_ref());
+        let manager = self.manager().ok();
+        let check = needs_reboot(&self.host, manager.as_deref(), sentinel.as_ref());
         let reboot = match tokio::time::timeout(REBOOT_CHECK_TIMEOUT, check).await {
             Ok(Ok(reboot)) => reboot,
             Ok(Err(e)) => RebootStatus::Unknown(e.chain()),
@@ -527,14 +549,15 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
             (reboot, _) => reboot,
         };
 
-        let outdated = find_outdated_services(rules).await;
+        let outdated = OutdatedServices::find(&self.host, rules).await;
         let reboot = with_outdated_services(reboot, &outdated);
 
-        let blocker = self.find_reboot_blocker().await;
-        let (kernel, blocker) = match updates_packages::intended_kernel(&self.host, manager) {
-            Ok(kernel) => (kernel, blocker),
-            Err(e) => (None, blocker.or(Some(e.chain()))),
-        };
+        let blocker = self.find_reboot_blocker(rules).await;
+        let (kernel, blocker) =
+            match updates_packages::intended_kernel(&self.host, manager.as_deref()) {
+                Ok(kernel) => (kernel, blocker),
+                Err(e) => (None, blocker.or(Some(e.chain()))),
+            };
         reboot_need(reboot, &outdated.unwrap_or_default(), blocker, kernel)
     }
 
@@ -555,16 +578,21 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         // The packages and k3s do not block each other. The task fails only if nothing remains.
         let mut failure = None;
         if !packages.is_empty() {
-            let manager = PackageManager::detect(&self.host)?;
+            let manager = self.manager()?;
             match manager
-                .download_allowed(&self.host, &packages, check_space)
+                .download_allowed(
+                    &self.host,
+                    &packages,
+                    check_space,
+                    &task.rules.skip_boot_checks,
+                )
                 .await
             {
                 Ok(ResolvedUpdate {
                     transaction,
                     excluded,
                 }) => {
-                    updates_packages::rollback::fetch(&self.host, manager, &transaction).await;
+                    updates_packages::rollback::fetch(&self.host, &*manager, &transaction).await;
 
                     let installed = manager.installed(&self.host).await?;
                     skipped = left_out(&packages, &transaction.packages().collect(), &installed);
@@ -574,7 +602,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                             .map(|e| format!("{}: {}", e.package, e.reason)),
                     );
                     drain_first =
-                        kernel::requires_drain(&self.k3s, &task.rules, &transaction).await;
+                        kernel::requires_drain(&self.host, &task.rules, &transaction).await;
                 }
                 Err(e) => {
                     skipped.extend(packages.iter().cloned());
@@ -625,17 +653,17 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
         allowed: &BTreeSet<PackageName>,
         rules: &HostRules,
     ) -> Result<TaskOutput> {
-        let manager = PackageManager::detect(&self.host)?;
+        let manager = self.manager()?;
         manager.wait_until_idle(&self.host).await?;
         let transaction = manager
             .resolve_allowed(&self.host, allowed)
             .await?
             .transaction;
 
-        kernel::protect(&self.k3s, rules).await?;
+        kernel::protect(&self.host, rules).await?;
         if let Some(id) = id
             && let Err(e) =
-                updates_packages::rollback::prepare(&self.host, manager, id, &transaction).await
+                updates_packages::rollback::prepare(&self.host, &*manager, id, &transaction).await
         {
             tracing::warn!("cannot prepare a rollback: {}", e.chain());
         }
@@ -657,7 +685,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<K> {
                 e.chain()
             );
         }
-        if let Err(e) = restart_outdated_services(rules).await {
+        if let Err(e) = restart_outdated_services(&self.host, rules).await {
             tracing::warn!("cannot restart all outdated services: {}", e.chain());
         }
         Ok(TaskOutput::RebootChecked {
@@ -721,10 +749,6 @@ fn certificate_renewal(k3s: &K3sHost) -> Option<FoundUpdate<PackageName>> {
         published: Some(first.issued),
         ..FoundUpdate::from(K3sUpdate::renewal_package(expiry).ok()?)
     })
-}
-
-async fn find_outdated_services(rules: &HostRules) -> Result<OutdatedServices> {
-    OutdatedServices::find(&Machine::local().systemd, rules).await
 }
 
 /// Returns the requested packages that are neither in `installs` nor already installed. A request

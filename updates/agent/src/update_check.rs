@@ -1,16 +1,16 @@
 //! Scheduling of update checks, and processing of the check results.
 
-use std::path::Path;
 use std::time::SystemTime;
 
 use jiff::{SignedDuration, Timestamp};
-use system::resolve_in;
+use k3s::K3sHost;
+use system::Machine;
 use updates_api::api::{
     HostRules, K3sRequest, PackageSelection, Phase, UpdateListing, UpdateTransaction,
 };
 use updates_api::{FoundUpdate, HostPath, K3sUpdate, PackageName, TransactionId};
 use updates_packages::{
-    AvailableUpgrades, HostAccess, PackageManager, PackageUpgrade, REBOOT_SENTINELS,
+    AvailableUpgrades, PackageManager, PackageUpgrade, REBOOT_SENTINELS, database_paths,
 };
 
 use super::outdated_services::replaced_files;
@@ -29,22 +29,8 @@ const DEBOUNCE_DELAY: SignedDuration = SignedDuration::from_mins(2);
 /// The time after which a running update check counts as hung.
 pub(super) const CHECK_TIMEOUT: SignedDuration = SignedDuration::from_mins(15);
 
-/// The paths of the package managers' databases, relative to the host's root. The modification
-/// times change when the installed packages change. The SQLite database of rpm writes to a
-/// write-ahead log first.
-const DATABASES: [&str; 11] = [
-    "var/lib/dpkg/status",
-    "var/lib/rpm/Packages",
-    "var/lib/rpm/Packages.db",
-    "var/lib/rpm/rpmdb.sqlite",
-    "var/lib/rpm/rpmdb.sqlite-wal",
-    "usr/lib/sysimage/rpm/Packages",
-    "usr/lib/sysimage/rpm/Packages.db",
-    "usr/lib/sysimage/rpm/rpmdb.sqlite",
-    "usr/lib/sysimage/rpm/rpmdb.sqlite-wal",
-    "var/lib/pacman/local",
-    "sys/kernel/livepatch",
-];
+/// The directory that has one entry for each loaded live patch.
+const LIVE_PATCHES: &str = "/sys/kernel/livepatch";
 
 /// The paths whose modification triggers a new reboot check, because the modification can block or
 /// unblock a reboot. For example, the modification time of `/boot` changes with a new initrd.
@@ -58,26 +44,26 @@ pub(super) struct HostFingerprint {
 }
 
 impl HostFingerprint {
-    pub(super) fn of_host(root: &Path, rules: &HostRules) -> Self {
+    pub(super) fn of_host(host: &Machine, rules: &HostRules) -> Self {
         let custom_sentinel = rules.sentinel_file.as_ref().map(HostPath::as_str);
         Self {
-            packages: DATABASES
-                .iter()
-                .map(|path| modified_at(&root.join(path)))
+            packages: database_paths()
+                .chain([LIVE_PATCHES])
+                .map(|path| modified_at(host, path))
                 .collect(),
             sentinels: REBOOT_SENTINELS
                 .into_iter()
                 .chain(BOOT_PATHS)
                 .chain(custom_sentinel)
-                .map(|path| modified_at(&resolve_in(root, Path::new(path))))
+                .map(|path| modified_at(host, path))
                 .collect(),
         }
     }
 }
 
 /// Returns the modification time of a file, or `None` if the file does not exist.
-fn modified_at(path: &Path) -> Option<SystemTime> {
-    std::fs::metadata(path).and_then(|m| m.modified()).ok()
+fn modified_at(host: &Machine, path: &str) -> Option<SystemTime> {
+    host.fs.metadata(path).and_then(|m| m.modified()).ok()
 }
 
 /// An update check that the update agent has started.
@@ -242,11 +228,11 @@ pub(super) fn failed_listing<T: Clone>(
 
 /// Refreshes the repository metadata, and returns the upgrades that the package manager offers.
 pub(super) async fn query_upgrades(
-    host: &HostAccess,
-    manager: PackageManager,
+    host: &Machine,
+    manager: &dyn PackageManager,
     selection: &PackageSelection,
 ) -> system::Result<AvailableUpgrades> {
-    let seen = StateDir::in_root(Path::new("/")).first_seen()?;
+    let seen = StateDir::of(host).first_seen()?;
     manager
         .available(host, selection, &seen.known_fixes())
         .await
@@ -254,8 +240,8 @@ pub(super) async fn query_upgrades(
 
 /// Returns the package builds that a host lacks. Adds unreachable repositories to `unreachable`.
 pub(super) async fn find_packages(
-    host: &HostAccess,
-    manager: PackageManager,
+    host: &K3sHost,
+    manager: &dyn PackageManager,
     available: AvailableUpgrades,
     unreachable: &mut Vec<String>,
 ) -> Vec<FoundUpdate<PackageName>> {
@@ -263,7 +249,7 @@ pub(super) async fn find_packages(
     unreachable.extend(failed.map(|repository| shorten_text(&repository.to_string())));
 
     let mut found: Vec<_> = available.upgrades.into_iter().map(found_update).collect();
-    if manager == PackageManager::Pacman {
+    if !manager.supports_partial_upgrades() {
         require_each_other(&mut found);
     }
 
@@ -274,7 +260,7 @@ pub(super) async fn find_packages(
 
     // A failure leaves the listing incomplete, but must not stop the installation of updates.
     let not_running = async {
-        updates_packages::updates_not_running(host, manager, &replaced_files().await?).await
+        updates_packages::updates_not_running(host, manager, &replaced_files(host).await?).await
     };
     match not_running.await {
         Ok(builds) => found.extend(builds),
@@ -296,7 +282,7 @@ fn found_update(upgrade: PackageUpgrade) -> FoundUpdate<PackageName> {
     }
 }
 
-/// Links all builds in one cycle, because Arch Linux does not support partial upgrades.
+/// Links all builds in one cycle, so that the builds are only installed together.
 fn require_each_other(found: &mut [FoundUpdate<PackageName>]) {
     let mut previous = found.last().map(|last| last.name.clone());
     for update in found {
@@ -308,21 +294,20 @@ fn require_each_other(found: &mut [FoundUpdate<PackageName>]) {
 /// the host, the updates have the dates that the update agent has recorded.
 ///
 /// # Errors
-/// Fails if the host has no supported package manager, if the package manager fails, or if the
-/// recorded dates cannot be read.
+/// Fails if the package manager fails, or if the recorded dates cannot be read.
 pub async fn check_packages(
-    host: &HostAccess,
+    host: &K3sHost,
+    manager: &dyn PackageManager,
     selection: &PackageSelection,
 ) -> system::Result<UpdateListing<PackageName>> {
-    let manager = PackageManager::detect(host)?;
     let mut unreachable = Vec::new();
     let available = query_upgrades(host, manager, selection).await?;
     let found = find_packages(host, manager, available, &mut unreachable).await;
 
-    let mut seen = StateDir::in_root(Path::new("/")).first_seen()?;
+    let mut seen = StateDir::of(host).first_seen()?;
     Ok(UpdateListing {
         unreachable,
-        ..seen.list_packages(found, Timestamp::now())
+        ..seen.list_packages(found, host.now())
     })
 }
 
@@ -519,7 +504,7 @@ mod tests {
                 sentinel_file: Some(path.parse().unwrap()),
                 ..HostRules::default()
             };
-            let before = HostFingerprint::of_host(root.path(), &rules);
+            let before = HostFingerprint::of_host(&Machine::at(root.path()), &rules);
             std::fs::write(
                 root.path()
                     .join(path.replace("/var/run", "/run").trim_start_matches('/')),
@@ -527,7 +512,7 @@ mod tests {
             )
             .unwrap();
             assert_ne!(
-                HostFingerprint::of_host(root.path(), &rules).sentinels,
+                HostFingerprint::of_host(&Machine::at(root.path()), &rules).sentinels,
                 before.sentinels,
                 "{path}"
             );
@@ -537,7 +522,8 @@ mod tests {
     #[test]
     fn a_change_in_boot_changes_the_fingerprint() {
         let root = tempfile::tempdir().unwrap();
-        let sentinels = || HostFingerprint::of_host(root.path(), &HostRules::default()).sentinels;
+        let sentinels =
+            || HostFingerprint::of_host(&Machine::at(root.path()), &HostRules::default()).sentinels;
         let boot = root.path().join("boot");
         std::fs::create_dir(&boot).unwrap();
         let directory = std::fs::File::open(&boot).unwrap();

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use config::{ApiAddress, Role, TcpPort};
 use http::Request;
-use kube::Config;
+
 use serde::Deserialize;
-use system::{Context as _, FileSystem, Host, Machine, Result};
+use system::{Context as _, Host, Machine, Result};
+use updates_runtime::ClusterClients;
 
 /// The timeout for a response from the Kubernetes API at the VIP.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,14 +34,14 @@ pub(super) enum ServerAddress {
 }
 
 impl ServerAddress {
-    /// Reads the cluster's API address from the host whose file system is at `root`. Returns `None`
-    /// unless smartup set up the host as a server.
+    /// Reads the cluster's API address from a host. Returns `None` unless smartup set up the host
+    ///  as a server.
     ///
     /// # Errors
     /// Fails if `membership.json` cannot be read or parsed.
-    pub(super) fn of_host(root: &Path) -> Result<Option<Self>> {
-        let path = system::resolve_in(root, Path::new(Host::STATE)).join("membership.json");
-        let Some(file) = FileSystem::local().read_optional(&path)? else {
+    pub(super) fn of_host(host: &Machine) -> Result<Option<Self>> {
+        let path = Path::new(Host::STATE).join("membership.json");
+        let Some(file) = host.fs.read_optional(&path)? else {
             return Ok(None);
         };
         let found: SavedMembership = serde_json::from_slice(&file.content)
@@ -49,13 +50,13 @@ impl ServerAddress {
         if found.role != Role::Server {
             return Ok(None);
         }
-        let url = found.api.url(found.port);
+
         Ok(Some(match found.api.vip() {
             Some(vip) => Self::Vip(VipProbe {
                 address: vip.addr(),
-                url,
+                port: found.port,
             }),
-            None => Self::Endpoint(url),
+            None => Self::Endpoint(found.api.url(found.port)),
         }))
     }
 }
@@ -78,7 +79,7 @@ pub(super) enum VipLocation {
 #[derive(Debug)]
 pub(super) struct VipProbe {
     address: IpAddr,
-    url: String,
+    port: TcpPort,
 }
 
 impl VipProbe {
@@ -87,9 +88,8 @@ impl VipProbe {
     ///
     /// # Errors
     /// Fails if the host's addresses cannot be read.
-    pub(super) fn is_here(&self, net: &Path) -> Result<bool> {
-        system::has_address_at(&Machine::local(), net, self.address)
-            .context("cannot read the host's addresses")
+    pub(super) fn is_here(&self, host: &Machine, net: &Path) -> Result<bool> {
+        system::has_address_at(host, net, self.address).context("cannot read the host's addresses")
     }
 
     /// Determines where the VIP is. If this host does not hold the VIP, queries the Kubernetes API
@@ -97,11 +97,16 @@ impl VipProbe {
     ///
     /// # Errors
     /// Fails if the host's addresses cannot be read, or if the API client cannot be created.
-    pub(super) async fn locate_vip(&self, net: &Path) -> Result<VipLocation> {
-        if self.is_here(net)? {
+    pub(super) async fn locate_vip(
+        &self,
+        host: &Machine,
+        net: &Path,
+        clients: &ClusterClients,
+    ) -> Result<VipLocation> {
+        if self.is_here(host, net)? {
             return Ok(VipLocation::Here);
         }
-        let is_reachable = tokio::time::timeout(PROBE_TIMEOUT, self.is_api_ready())
+        let is_reachable = tokio::time::timeout(PROBE_TIMEOUT, self.is_api_ready(clients))
             .await
             .unwrap_or(Ok(false))?;
         Ok(if is_reachable {
@@ -111,12 +116,9 @@ impl VipProbe {
         })
     }
 
-    async fn is_api_ready(&self) -> Result<bool> {
+    async fn is_api_ready(&self, clients: &ClusterClients) -> Result<bool> {
         let error_context = "cannot query the Kubernetes API at the VIP";
-        let mut config = Config::incluster().context(error_context)?;
-        config.cluster_url = self.url.parse().context(error_context)?;
-        config.default_retry = false;
-        let client = k3s::client_builder(config).context(error_context)?.build();
+        let client = clients.for_server(&self.address.to_string(), self.port.get())?;
         let request = Request::get("/readyz")
             .body(Vec::new())
             .context(error_context)?;
@@ -136,7 +138,7 @@ mod tests {
         std::fs::create_dir_all(&directory).unwrap();
         let membership = json!({ "role": role, "api": api, "port": 9443, "first": true });
         std::fs::write(directory.join("membership.json"), membership.to_string()).unwrap();
-        ServerAddress::of_host(root.path()).unwrap()
+        ServerAddress::of_host(&Machine::at(root.path())).unwrap()
     }
 
     #[test]
@@ -144,7 +146,7 @@ mod tests {
         let vip = json!({ "vip": "10.0.0.10/24" });
         assert!(matches!(
             read("server", &vip),
-            Some(ServerAddress::Vip(probe)) if probe.url == "https://10.0.0.10:9443"
+            Some(ServerAddress::Vip(probe)) if probe.address.to_string() == "10.0.0.10" && probe.port.get() == 9443
         ));
         assert!(matches!(
             read("server", &json!({ "endpoint": "lb.example.org:6443" })),

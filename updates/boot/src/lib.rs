@@ -11,6 +11,8 @@
 //!
 //! Synchronous functions only read files, so they also work from a pod.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod check;
 mod kernel;
 mod loader;

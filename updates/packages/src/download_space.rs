@@ -1,9 +1,6 @@
 //! Checks that the package cache has room for a download.
 
-use rustix::fs::statvfs;
-use system::{Context as _, Error, Result};
-
-use crate::HostAccess;
+use system::{Context as _, Error, Machine, Result};
 
 /// The directory below which all supported package managers store their downloads by default.
 const CACHE: &str = "/var/cache";
@@ -18,11 +15,14 @@ const RESERVE: u64 = 512 << 20;
 ///
 /// # Errors
 /// Returns `Refused` if the space is insufficient, and `Failed` if the free space is unknown.
-pub(crate) fn check_cache_space(host: &HostAccess, download: u64) -> Result<()> {
-    let space = statvfs(host.host_path(CACHE))
-        .context(format!("cannot determine the free space in {CACHE}"))?;
-    let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);
-    require_space(bytes(space.f_blocks), bytes(space.f_bavail), download)
+pub(crate) fn check_cache_space(host: &Machine, download: u64) -> Result<()> {
+    let context = format!("cannot determine the free space in {CACHE}");
+    let capacity = host.capacity(CACHE).context(&context)?;
+    require_space(
+        capacity,
+        host.free_space(CACHE).context(&context)?,
+        download,
+    )
 }
 
 fn require_space(capacity: u64, free: u64, download: u64) -> Result<()> {
@@ -54,7 +54,8 @@ mod tests {
     use system::ErrorKind;
 
     use super::*;
-    use crate::host_access::tests::scripted;
+    use crate::apt::Apt;
+    use crate::scripted::scripted;
     use crate::{PackageManager, PackageTransaction};
 
     #[test]
@@ -76,7 +77,7 @@ mod tests {
              echo \"'http://mirror/x.deb' libc6_2_$arch.deb 1152921504606846976 MD5Sum:0\"; done";
         let host = scripted(root.path(), &[("apt-get", script)]);
         let transaction = PackageTransaction::default();
-        let error = PackageManager::Apt
+        let error = (&Apt as &dyn PackageManager)
             .check_download_space(&host, &transaction)
             .await
             .unwrap_err();

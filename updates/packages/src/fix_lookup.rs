@@ -1,28 +1,23 @@
 //! Finds the builds that update a named package or fix a vulnerability.
 
-#[path = "rpm/advisories.rs"]
-mod advisories;
-#[path = "apt/changelogs.rs"]
-mod changelogs;
-
 use std::collections::BTreeSet;
 
-use system::{Error, Result};
+use system::{Machine, Result};
 use updates_api::api::{BlockCause, FixBuilds, FixLookup, FixRequest};
 use updates_api::{FoundUpdate, NamePattern, PackageName, UpdateImpact, matches_wildcard};
 
-use crate::{HostAccess, PackageManager};
+use crate::{PackageManager, SourcePackages};
 
-impl PackageManager {
+impl dyn PackageManager + '_ {
     /// Finds the builds for each target of `request`. `listed` contains the updates that the host
-    /// lacks. Uses the metadata of the last refresh, and installs nothing. With apt, a CVE lookup
-    /// downloads about one package of each pending source package.
+    /// lacks. Uses the metadata of the last refresh, and installs nothing. A CVE lookup can
+    /// download about one package of each pending source package.
     ///
     /// # Errors
     /// Fails if the package manager fails, or if it has no CVE data and the request has a CVE ID.
     pub async fn look_up_fixes(
-        self,
-        host: &HostAccess,
+        &self,
+        host: &Machine,
         request: &FixRequest,
         listed: &[FoundUpdate<PackageName>],
     ) -> Result<FixLookup> {
@@ -30,30 +25,20 @@ impl PackageManager {
             .iter()
             .filter(|update| !matches!(update.blocked, Some((BlockCause::NotRunning, _))))
             .collect();
-        let (installed, sources) = if self == Self::Apt {
-            let sources = changelogs::installed_sources(host).await?;
-            (sources.keys().cloned().collect(), sources)
+        let sources = self.source_packages(host).await?;
+        let installed = if sources.is_empty() {
+            self.installed(host).await?
         } else {
-            (self.installed(host).await?, changelogs::Sources::new())
+            sources.keys().cloned().collect()
         };
 
         let by_name = |name| named_builds(name, &listed, &installed, &sources);
         let mut targets: Vec<_> = request.packages.iter().map(by_name).collect();
-        match self {
-            _ if request.cves.is_empty() => {}
-            Self::Apt => {
-                targets.extend(changelogs::look_up(host, &request.cves, &listed, &sources).await?);
-            }
-            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => {
-                for cve in &request.cves {
-                    targets.push(advisories::look_up(self, host, cve, &installed).await?);
-                }
-            }
-            Self::Pacman => {
-                return Err(Error::failed(
-                    "the package manager of the host has no CVE data; use --package",
-                ));
-            }
+        if !request.cves.is_empty() {
+            targets.extend(
+                self.look_up_cves(host, &request.cves, &listed, &installed, &sources)
+                    .await?,
+            );
         }
 
         Ok(FixLookup {
@@ -69,13 +54,13 @@ fn named_builds(
     name: &NamePattern,
     listed: &[&FoundUpdate<PackageName>],
     installed: &BTreeSet<PackageName>,
-    sources: &changelogs::Sources,
+    sources: &SourcePackages,
 ) -> FixBuilds {
     let is_named = |build: &PackageName| {
         let source = sources.get(build);
         std::iter::once(build.name())
             .chain(source.map(PackageName::name))
-            .chain(source.map(changelogs::advisory_name))
+            .chain(source.map(advisory_name))
             .any(|other| matches_wildcard(name.as_str(), other))
     };
 
@@ -124,6 +109,15 @@ fn leaves_kernel_behind(builds: &FixBuilds) -> bool {
         is_kernel(new) || installed.any(|old| is_kernel(old) && old.cmp_version(new).is_ge())
     };
     !builds.missing.is_empty() && !builds.missing.iter().any(has_kernel)
+}
+
+/// Returns the name under which advisories list a source package. Signed kernels and Ubuntu's
+/// kernel metapackages have source packages of their own.
+pub(crate) fn advisory_name(source: &PackageName) -> &str {
+    match source.name() {
+        name if name.starts_with("linux-signed") || name.starts_with("linux-meta") => "linux",
+        name => name,
+    }
 }
 
 #[cfg(test)]

@@ -1,172 +1,222 @@
-//! The supported package managers, and the detection of the tool that updates a host.
+//! The interface that each package manager implements.
 
-use std::fs;
+use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-use system::{Error, ImageTool, Machine, PackageInstaller, Result};
+use async_trait::async_trait;
+use system::{Error, Machine, Result};
+use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
+use updates_api::{CveId, FoundUpdate, PackageName};
 
-use crate::HostAccess;
+use crate::{
+    AvailableUpgrades, Downgrader, DryRun, PackageTransaction, RebootStatus, UnreachableRepository,
+    UpdaterPolicy,
+};
 
-/// The directories on the host that are searched for the binaries of package managers and related
-/// tools.
-const BINARY_DIRECTORIES: [&str; 4] = ["/usr/bin", "/usr/sbin", "/bin", "/usr/local/bin"];
+/// The source package of each installed build, as `name=version`.
+pub type SourcePackages = BTreeMap<PackageName, PackageName>;
 
-/// The tool that installs updates on a host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum PackageManager {
-    /// apt, used by Debian and Ubuntu.
-    Apt,
-    /// dnf 4, used by RHEL 8 and later.
-    Dnf4,
-    /// dnf 5, used by Fedora 41 and later.
-    Dnf5,
-    /// yum, used by RHEL 7 and Virtuozzo 7. Requires yum-utils.
-    Yum,
-    /// zypper, used by SUSE distributions.
-    Zypper,
-    /// pacman, used by Arch Linux. The repositories offer only the newest build of each package,
-    /// and packages rarely declare versioned dependencies. All available upgrades must therefore be
-    /// installed together.
-    Pacman,
+/// A directory into which a package manager downloads.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CacheDirectory {
+    /// The absolute path on the host.
+    pub path: String,
+    /// The number of levels of subdirectories that can contain package files.
+    pub depth: u8,
 }
 
-impl PackageManager {
-    /// Detects the native package manager of the host.
-    ///
-    /// # Errors
-    /// Fails if the host has no supported package manager. An image-based host has none, even if the
-    /// image contains dnf or zypper.
-    pub fn detect(host: &HostAccess) -> Result<Self> {
-        let root = host.host_path("/");
-        if is_image_based(host)? {
-            return Err(
-                Error::failed("cannot manage packages on an image-based host")
-                    .hint("update the host with its own tool. smartup only reboots such hosts."),
-            );
-        }
+/// The starting point of the search for the packages that a failed download can still provide.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DownloadRetry {
+    /// The builds whose download is known to have failed.
+    pub missing: BTreeSet<PackageName>,
+    /// The builds to request again.
+    pub requested: BTreeSet<PackageName>,
+}
 
-        let installer =
-            PackageInstaller::detect_at(&root, |installer| has_installer(host, installer))
-                .ok_or_else(PackageInstaller::not_found_error)?;
-        Ok(match installer {
-            PackageInstaller::Apt => Self::Apt,
-            // `dnf` can be dnf 4 or dnf 5, and `yum` can be a link to either version.
-            PackageInstaller::Dnf if has_binary(host, "dnf5") => Self::Dnf5,
-            PackageInstaller::Dnf => Self::Dnf4,
-            PackageInstaller::Yum => Self::Yum,
-            PackageInstaller::Zypper => Self::Zypper,
-            PackageInstaller::Pacman => Self::Pacman,
+/// The queries and commands of a tool that installs updates, such as apt.
+///
+/// An implementation only translates between smartup and its tool. The operations on
+/// `dyn PackageManager`, such as `download_allowed` and `install`, add the checks that all tools
+/// share. Each provided method describes a tool without the feature.
+///
+/// Only [`Self::refresh`], [`Self::available`] and the downloads may contact a repository, so the
+/// result of a dry run remains valid until the next refresh. Every method fails if the tool fails,
+/// and no method has a timeout. A future can be dropped at any point, which kills the tool.
+#[async_trait(?Send)]
+pub trait PackageManager {
+    /// Returns the name of the tool, for example `apt` or `dnf5`.
+    fn name(&self) -> &'static str;
+
+    /// Refreshes the repository metadata, and returns the unreachable repositories. Fails if no
+    /// repository is reachable, or if the tool cannot continue without one of the repositories.
+    async fn refresh(&self, host: &Machine) -> Result<Vec<UnreachableRepository>>;
+
+    /// Refreshes the repository metadata, and lists the installable and the blocked builds that the
+    /// host lacks. `selection` overrides the [policy of the host's updater](Self::updater_policy).
+    ///
+    /// `known_fixes` has the security builds of earlier checks. A build that includes such a fix is
+    /// listed as a fix, even if no repository marks the fix anymore.
+    async fn available(
+        &self,
+        host: &Machine,
+        selection: &PackageSelection,
+        known_fixes: &[(PackageName, SecurityFix)],
+    ) -> Result<AvailableUpgrades>;
+
+    /// Returns all installed builds, except for builds whose names cannot be expressed as a ban.
+    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageName>>;
+
+    /// Returns the `installed` builds that contain any of the `paths`. Ignores a path without an
+    /// owner.
+    async fn owners(
+        &self,
+        host: &Machine,
+        paths: &BTreeSet<&str>,
+        installed: &BTreeSet<PackageName>,
+    ) -> Result<Vec<PackageName>>;
+
+    /// Simulates the installation of exactly the `requested` builds and of their dependencies.
+    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun>;
+
+    /// Returns the size in bytes of the download of a transaction. May omit the cached files.
+    async fn download_size(&self, host: &Machine, transaction: &PackageTransaction) -> Result<u64>;
+
+    /// Downloads the `requested` builds and their dependencies into the cache.
+    async fn download_packages(
+        &self,
+        host: &Machine,
+        requested: &BTreeSet<PackageName>,
+    ) -> Result<()>;
+
+    /// Installs a downloaded transaction that a dry run has just returned. Fails if a package script
+    /// fails, even if the tool ignores the failure.
+    async fn install_packages(
+        &self,
+        host: &Machine,
+        transaction: &PackageTransaction,
+    ) -> Result<()>;
+
+    /// Returns the sorted names of the partially installed packages. Changes nothing.
+    async fn audit(&self, host: &Machine) -> Result<Vec<String>>;
+
+    /// Repairs the package database after a killed tool or a host crash. The repair covers stale
+    /// locks and duplicate, missing or unconfigured packages. Does nothing if the database is
+    /// consistent.
+    ///
+    /// The remainder of the `interrupted` transaction is normally not installed, and can be
+    /// resolved again. If the database cannot become consistent without the remainder, the
+    /// remainder is installed from the downloaded packages.
+    async fn recover(&self, host: &Machine, interrupted: Option<&PackageTransaction>)
+    -> Result<()>;
+
+    /// Returns the path of a lock that another process holds while changing packages, if any.
+    fn held_lock(&self, host: &Machine) -> Result<Option<&'static str>>;
+
+    /// Returns the directories of the download cache.
+    async fn cache_directories(&self, host: &Machine) -> Result<Vec<CacheDirectory>>;
+
+    /// Returns the package name and the version in the name of a cached file. Signatures and failed
+    /// downloads also count. Returns `None` for any other file.
+    fn parse_file_name(&self, file: &str) -> Option<(String, String)>;
+
+    /// Returns the commands for rollbacks, or `None` if smartup cannot roll back with this tool.
+    fn downgrader(&self) -> Option<&dyn Downgrader> {
+        None
+    }
+
+    /// Returns the policy of the tool's automatic updater, or `None` if the administrator has not
+    /// enabled that updater. The result is the same after smartup has suspended the updater.
+    async fn updater_policy(&self, _host: &Machine) -> Result<Option<UpdaterPolicy>> {
+        Ok(None)
+    }
+
+    /// Returns a map from each obsoleting build to the replaced installed build, which has a
+    /// different name.
+    async fn successors(&self, _host: &Machine) -> Result<BTreeMap<PackageName, PackageName>> {
+        Ok(BTreeMap::new())
+    }
+
+    /// Returns false if all available upgrades must be installed together.
+    fn supports_partial_upgrades(&self) -> bool {
+        true
+    }
+
+    /// Returns the available upgrades that `requested` omits, but must not omit.
+    async fn omitted_upgrades(
+        &self,
+        _host: &Machine,
+        _requested: &BTreeSet<PackageName>,
+    ) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
+    /// Returns the builds among `new_packages` that `requested` needs, and that the tool selects only
+    /// if the request names them.
+    async fn new_dependencies(
+        &self,
+        _host: &Machine,
+        _requested: &BTreeSet<PackageName>,
+        _new_packages: &BTreeSet<PackageName>,
+    ) -> Result<BTreeSet<PackageName>> {
+        Ok(BTreeSet::new())
+    }
+
+    /// Ensures that an earlier interruption cannot make the installation of `requested` fail. Returns
+    /// `Refused` if the host needs a manual repair.
+    async fn ensure_consistent(
+        &self,
+        host: &Machine,
+        _requested: &BTreeSet<PackageName>,
+    ) -> Result<()> {
+        self.recover(host, None).await
+    }
+
+    /// Returns what is known after the download of a transaction has failed with `error`.
+    async fn download_retry(
+        &self,
+        _host: &Machine,
+        failed: &PackageTransaction,
+        _error: &Error,
+    ) -> Result<DownloadRetry> {
+        Ok(DownloadRetry {
+            missing: BTreeSet::new(),
+            requested: failed.wanted.clone(),
         })
     }
-}
 
-/// Returns true if rpm-ostree, bootc or transactional-update updates the host.
-pub(crate) fn is_image_based(host: &HostAccess) -> Result<bool> {
-    Ok(ImageTool::detect(&Machine::at(host.host_path("/")))?.is_some())
-}
-
-/// Returns true if the named binary exists on the host.
-pub(crate) fn has_binary(host: &HostAccess, binary: &str) -> bool {
-    // Symbolic links are not followed, because an absolute link would resolve against the root of
-    // this process instead of the root of the host.
-    BINARY_DIRECTORIES
-        .iter()
-        .any(|directory| fs::symlink_metadata(host.host_path(directory).join(binary)).is_ok())
-}
-
-/// Returns true if a binary of the given package manager exists on the host.
-fn has_installer(host: &HostAccess, installer: PackageInstaller) -> bool {
-    installer
-        .find_binary(|binary| has_binary(host, binary))
-        .is_some()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn detected(os_release: &str, binaries: &[&str]) -> Option<PackageManager> {
-        let root = tempfile::tempdir().unwrap();
-        fs::create_dir_all(root.path().join("etc")).unwrap();
-        fs::create_dir_all(root.path().join("usr/bin")).unwrap();
-        if !os_release.is_empty() {
-            fs::write(root.path().join("etc/os-release"), os_release).unwrap();
-        }
-        fs::create_dir_all(root.path().join("usr/lib")).unwrap();
-        fs::write(
-            root.path().join("usr/lib/os-release"),
-            "ID=opensuse-tumbleweed\nID_LIKE=\"opensuse suse\"\n",
-        )
-        .unwrap();
-        for binary in binaries {
-            std::os::unix::fs::symlink("/nowhere", root.path().join("usr/bin").join(binary))
-                .unwrap();
-        }
-        PackageManager::detect(&HostAccess::through_prefix([], root.path())).ok()
+    /// Returns the releases of the kernels that [`Self::install_packages`] removes first.
+    async fn removable_kernels(&self, _host: &Machine) -> BTreeSet<String> {
+        BTreeSet::new()
     }
 
-    #[test]
-    fn ignores_the_package_manager_in_an_image() {
-        let root = tempfile::tempdir().unwrap();
-        let host = HostAccess::through_prefix([], root.path());
-
-        fs::create_dir_all(root.path().join("usr/bin/dnf5")).unwrap();
-        assert_eq!(PackageManager::detect(&host).unwrap(), PackageManager::Dnf5);
-
-        fs::create_dir_all(root.path().join("run/ostree-booted")).unwrap();
-        assert!(PackageManager::detect(&host).is_err());
+    /// Returns true if a kernel update deletes the files of the running kernel.
+    fn replaces_running_kernel(&self) -> bool {
+        false
     }
 
-    #[test]
-    fn detects_the_native_package_manager() {
-        let all = ["apt-get", "dnf", "yum", "zypper", "pacman"];
-        for (os_release, binaries, manager) in [
-            ("ID=debian\n", &all[..], Some(PackageManager::Apt)),
-            (
-                "NAME=x\nID=linuxmint\nID_LIKE=\"ubuntu debian\"\n",
-                &all,
-                Some(PackageManager::Apt),
-            ),
-            (
-                "ID=\"rocky\"\nID_LIKE=\"rhel centos fedora\"\n",
-                &all,
-                Some(PackageManager::Dnf4),
-            ),
-            (
-                "ID=fedora\n",
-                &["dnf", "dnf5", "yum", "apt-get"],
-                Some(PackageManager::Dnf5),
-            ),
-            (
-                "ID=\"virtuozzo\"\nID_LIKE=\"rhel fedora\"\n",
-                &["yum"],
-                Some(PackageManager::Yum),
-            ),
-            (
-                "ID=\"opensuse-leap\"\nID_LIKE=\"suse opensuse\"\n",
-                &all,
-                Some(PackageManager::Zypper),
-            ),
-            ("ID=arch\n", &all, Some(PackageManager::Pacman)),
-            ("ID=mine\n", &["zypper"], Some(PackageManager::Zypper)),
-            ("ID=debian\n", &["zypper"], Some(PackageManager::Zypper)),
-            (
-                "ID=fedora\n",
-                &["apt-get", "dnf5"],
-                Some(PackageManager::Dnf5),
-            ),
-            ("ID=alpine\n", &[], None),
-            (
-                "ID=ol\nID_LIKE=fedora\n",
-                &["dnf-3", "yum"],
-                Some(PackageManager::Dnf4),
-            ),
-            // Without `/etc/os-release`, the vendor file `/usr/lib/os-release` applies
-            // (os-release(5)).
-            ("", &all, Some(PackageManager::Zypper)),
-        ] {
-            assert_eq!(detected(os_release, binaries), manager, "{os_release}");
-        }
+    /// Returns the tool's own verdict on whether the host requires a reboot, if the tool has one.
+    async fn reboot_status(&self, _host: &Machine) -> Result<Option<RebootStatus>> {
+        Ok(None)
+    }
+
+    /// Returns the source packages of all installed builds, or nothing if the distribution's
+    /// advisories do not name source packages.
+    async fn source_packages(&self, _host: &Machine) -> Result<SourcePackages> {
+        Ok(SourcePackages::new())
+    }
+
+    /// Returns the builds that fix each of the `cves`. `listed` has the updates that the host lacks.
+    /// `installed` and `sources` describe the installed builds.
+    async fn look_up_cves(
+        &self,
+        _host: &Machine,
+        _cves: &[CveId],
+        _listed: &[&FoundUpdate<PackageName>],
+        _installed: &BTreeSet<PackageName>,
+        _sources: &SourcePackages,
+    ) -> Result<Vec<FixBuilds>> {
+        Err(Error::failed(
+            "the package manager of the host has no CVE data; use --package",
+        ))
     }
 }

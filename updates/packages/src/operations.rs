@@ -1,96 +1,17 @@
-//! The operations of [`PackageManager`]. Each operation calls the module of the selected tool.
+//! Resolves, downloads and installs a transaction with any [`PackageManager`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use system::{Error, Result};
-use updates_api::api::{PackageSelection, SecurityFix};
+use system::{Error, Machine, Result};
+use updates_api::api::BootCheck;
 use updates_api::{BannedPackages, PackageName};
 
-use crate::apt::kernels::{OldKernelPackage, old_kernels, remove_kernels};
-use crate::dnf::automatic::AutomaticPolicy;
 use crate::download_space::check_cache_space;
 use crate::reboot::boot_checks;
-use crate::reboot::kernel::RunningKernel;
-use crate::resolve::{DryRun, ResolvedUpdate, resolve_requested};
-use crate::{
-    AvailableUpgrades, HostAccess, PackageManager, PackageTransaction, UpdaterPolicy, apt, dnf,
-    pacman, rpm, rpm_listing, zypper,
-};
+use crate::resolve::{ResolvedUpdate, resolve_requested};
+use crate::{PackageManager, PackageTransaction};
 
-impl PackageManager {
-    /// Refreshes the repository metadata, and lists the installable and the blocked builds that the
-    /// host lacks. `selection` overrides the [policy of the host's updater](Self::updater_policy).
-    /// An unreachable repository does not block the upgrades from other repositories.
-    ///
-    /// `known_fixes` has the security builds of earlier checks. A build that includes such a fix is
-    /// listed as a fix, even if no repository marks the fix anymore.
-    ///
-    /// # Errors
-    /// Fails if the package manager fails, or if no repository is reachable. With [`Self::Pacman`]
-    /// and [`Self::Yum`], a single unreachable repository is an error, because pacman does not
-    /// support partial upgrades and yum does not report which repository failed.
-    pub async fn available(
-        self,
-        host: &HostAccess,
-        selection: &PackageSelection,
-        known_fixes: &[(PackageName, SecurityFix)],
-    ) -> Result<AvailableUpgrades> {
-        match self {
-            Self::Apt => apt::listing::available(host, selection, known_fixes).await,
-            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => {
-                rpm_listing::available(self, host, selection, known_fixes).await
-            }
-            Self::Pacman => pacman::listing::available(host, selection).await,
-        }
-    }
-
-    /// Returns the policy of unattended-upgrades or dnf-automatic, or `None` if the administrator
-    /// has not enabled that tool. The result is the same after smartup has suspended the tool.
-    ///
-    /// # Errors
-    /// Fails if the configuration is unreadable or invalid.
-    pub async fn updater_policy(self, host: &HostAccess) -> Result<Option<UpdaterPolicy>> {
-        match self {
-            Self::Apt => apt::policy::updater_policy(host).await,
-            _ => Ok(AutomaticPolicy::of_host(self, host)?.map(AutomaticPolicy::describe)),
-        }
-    }
-
-    /// Returns a map from each obsoleting package to the replaced installed package, which has a
-    /// different name. Uses the metadata of the last refresh. The map is empty for [`Self::Apt`],
-    /// where the old package depends on the replacement instead.
-    ///
-    /// # Errors
-    /// Fails if the package manager fails.
-    pub async fn successors(self, host: &HostAccess) -> Result<BTreeMap<PackageName, PackageName>> {
-        match self {
-            Self::Apt => Ok(BTreeMap::new()),
-            Self::Dnf4 | Self::Dnf5 | Self::Yum => {
-                dnf::list_successors(self, host, &rpm::installed_packages(host).await?).await
-            }
-            Self::Zypper => zypper::list_successors(host).await,
-            Self::Pacman => pacman::list_successors(host).await,
-        }
-    }
-
-    /// Returns the available upgrades that `requested` omits, if the omission would cause an
-    /// unsupported partial upgrade. Uses the metadata of the last refresh. The list is always empty
-    /// for package managers other than pacman.
-    ///
-    /// # Errors
-    /// Fails if the package manager fails.
-    pub async fn omitted_upgrades(
-        self,
-        host: &HostAccess,
-        requested: &BTreeSet<PackageName>,
-    ) -> Result<Vec<String>> {
-        if self == Self::Pacman {
-            pacman::omitted_upgrades(host, requested).await
-        } else {
-            Ok(Vec::new())
-        }
-    }
-
+impl dyn PackageManager + '_ {
     /// Resolves the exact transaction for the largest part of `requested` that can be installed
     /// without any banned package. Does not change the host or contact a repository. Packages that
     /// cannot be installed are reported as excluded.
@@ -98,8 +19,8 @@ impl PackageManager {
     /// # Errors
     /// Fails if the package manager fails.
     pub async fn resolve(
-        self,
-        host: &HostAccess,
+        &self,
+        host: &Machine,
         requested: &BTreeSet<PackageName>,
         bans: &BannedPackages<'_>,
     ) -> Result<ResolvedUpdate> {
@@ -109,37 +30,18 @@ impl PackageManager {
         .await
     }
 
-    pub(crate) async fn dry_run(
-        self,
-        host: &HostAccess,
-        requested: &BTreeSet<PackageName>,
-    ) -> Result<DryRun> {
-        match self {
-            Self::Apt => apt::dry_run(host, requested).await,
-            Self::Dnf4 | Self::Dnf5 | Self::Yum => dnf::dry_run(self, host, requested).await,
-            Self::Zypper => zypper::dry_run(host, requested).await,
-            Self::Pacman => pacman::dry_run(host, requested).await,
-        }
-    }
-
     /// Refuses unless the file system of `/var/cache` has room for the download and a reserve of
-    /// 5% plus 512 MiB. Only apt omits cached files from the size.
+    /// 5% plus 512 MiB.
     ///
     /// # Errors
     /// Returns `Refused` if the space is insufficient, and `Failed` if the package manager fails or
     /// the free space is unknown.
     pub async fn check_download_space(
-        self,
-        host: &HostAccess,
+        &self,
+        host: &Machine,
         transaction: &PackageTransaction,
     ) -> Result<()> {
-        let size = match self {
-            Self::Apt => apt::download_size(host, &transaction.wanted).await?,
-            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => {
-                rpm_listing::download_size(self, host, transaction).await?
-            }
-            Self::Pacman => pacman::listing::download_size(host, transaction).await?,
-        };
+        let size = self.download_size(host, transaction).await?;
         check_cache_space(host, size)
     }
 
@@ -147,46 +49,26 @@ impl PackageManager {
     ///
     /// # Errors
     /// Fails if the package manager or a repository fails, or if the disk is full. Returns
-    /// `Refused` if a boot check fails, for example because `/boot` is too full.
-    pub async fn download(self, host: &HostAccess, transaction: &PackageTransaction) -> Result<()> {
-        let running = RunningKernel::detect()?.release;
-        let removed = async || {
-            let old = self.old_kernels(host, &running).await;
-            old.into_iter().map(|package| package.release).collect()
-        };
-        boot_checks::before_installation(host, transaction, removed).await?;
-        let requested = &transaction.wanted;
-        match self {
-            Self::Apt => apt::download_packages(host, requested).await,
-            Self::Dnf4 | Self::Dnf5 | Self::Yum => {
-                dnf::download_packages(self, host, requested).await
-            }
-            Self::Zypper => zypper::download_packages(host, requested).await,
-            Self::Pacman => pacman::download_packages(host, requested).await,
-        }
-    }
-
-    /// Returns the kernel packages that apt marks as no longer needed but does not remove
-    /// automatically. The set is empty for other package managers. If the query fails, logs a
-    /// warning and returns an empty set.
-    async fn old_kernels(self, host: &HostAccess, running: &str) -> BTreeSet<OldKernelPackage> {
-        if self != Self::Apt {
-            return BTreeSet::new();
-        }
-        old_kernels(host, running).await.unwrap_or_else(|e| {
-            tracing::warn!("{}", e.chain());
-            BTreeSet::new()
-        })
+    /// `Refused` if a boot check other than `skipped_checks` fails, for example because `/boot` is
+    /// too full.
+    pub async fn download(
+        &self,
+        host: &Machine,
+        transaction: &PackageTransaction,
+        skipped_checks: &[BootCheck],
+    ) -> Result<()> {
+        let removable = async || self.removable_kernels(host).await;
+        boot_checks::before_installation(host, transaction, skipped_checks, removable).await?;
+        self.download_packages(host, &transaction.wanted).await
     }
 
     /// Installs exactly the given transaction from the downloaded packages.
-    /// Kernels that apt marks as no longer needed are removed first.
     ///
     /// # Errors
     /// Returns `Refused` and changes nothing if a new dry run fails or yields a different
     /// transaction. Returns `Failed` if the package manager or a package script fails, if a new
     /// build is missing afterwards, or if a replaced build is still installed.
-    pub async fn install(self, host: &HostAccess, transaction: &PackageTransaction) -> Result<()> {
+    pub async fn install(&self, host: &Machine, transaction: &PackageTransaction) -> Result<()> {
         if transaction.is_empty() {
             return Ok(());
         }
@@ -210,21 +92,7 @@ impl PackageManager {
             }
         }
 
-        let old = self
-            .old_kernels(host, &RunningKernel::detect()?.release)
-            .await;
-        if let Err(e) = remove_kernels(host, &old).await {
-            tracing::warn!("{}", e.chain());
-        }
-
-        match self {
-            Self::Apt => apt::install_transaction(host, transaction).await,
-            Self::Dnf4 | Self::Dnf5 | Self::Yum => {
-                dnf::install_transaction(self, host, transaction).await
-            }
-            Self::Zypper => zypper::install_transaction(host, transaction).await,
-            Self::Pacman => pacman::install_transaction(host, transaction).await,
-        }?;
+        self.install_packages(host, transaction).await?;
 
         let installed = self.installed(host).await?;
         let missing: Vec<_> = transaction
@@ -254,65 +122,17 @@ impl PackageManager {
         )))
     }
 
-    /// Repairs the package database after a killed package manager or a host crash. The repair
-    /// covers stale locks and duplicate, missing or unconfigured packages. Does nothing if the
-    /// database is consistent.
-    ///
-    /// The remainder of the `interrupted` transaction is normally not installed, and can be
-    /// resolved again. If the database cannot become consistent without the remainder, the
-    /// remainder is installed from the downloaded packages.
-    ///
-    /// # Errors
-    /// Fails if the package database cannot be repaired.
-    pub async fn recover(
-        self,
-        host: &HostAccess,
-        interrupted: Option<&PackageTransaction>,
-    ) -> Result<()> {
-        match self {
-            Self::Apt => apt::recover_dpkg(host, interrupted).await,
-            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => {
-                zypper::restore_marks(host).await?;
-                rpm::recover_transaction(host, interrupted).await
-            }
-            Self::Pacman => pacman::recover_database(host, interrupted).await,
-        }
-    }
-
     /// Returns the sorted names of the packages that an interrupted or failed installation has left
     /// partially installed. Waits for an installation that is in progress. Changes nothing.
     ///
     /// # Errors
     /// Fails if the package database cannot be queried.
-    pub async fn unclean_packages(self, host: &HostAccess) -> Result<Vec<String>> {
-        if self.audit_packages(host).await?.is_empty() {
+    pub async fn unclean_packages(&self, host: &Machine) -> Result<Vec<String>> {
+        if self.audit(host).await?.is_empty() {
             return Ok(Vec::new());
         }
         self.wait_until_idle(host).await?;
-        self.audit_packages(host).await
-    }
-
-    async fn audit_packages(self, host: &HostAccess) -> Result<Vec<String>> {
-        match self {
-            Self::Apt => apt::unclean_packages(host).await,
-            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => rpm::unclean_packages(host).await,
-            Self::Pacman => pacman::unclean_packages(host),
-        }
-    }
-
-    /// Returns all installed packages, except for packages whose names cannot be expressed as a
-    /// ban.
-    ///
-    /// # Errors
-    /// Fails if the package manager fails.
-    pub async fn installed(self, host: &HostAccess) -> Result<BTreeSet<PackageName>> {
-        match self {
-            Self::Apt => apt::installed_packages(host).await,
-            Self::Dnf4 | Self::Dnf5 | Self::Yum | Self::Zypper => {
-                rpm::installed_packages(host).await
-            }
-            Self::Pacman => pacman::installed_packages(host).await,
-        }
+        self.audit(host).await
     }
 }
 

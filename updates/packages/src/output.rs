@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use system::{CommandOutput, Error, Result};
+use system::{CommandOutput, Error, Machine, Result};
 use updates_api::PackageName;
 
 use crate::prepare::first_cause::{first_cause, script_failure};
@@ -71,6 +71,38 @@ pub(crate) fn check_scriptlets(out: &CommandOutput) -> Result<()> {
 /// Returns true if the line reports a failed package scriptlet.
 fn is_scriptlet_failure(line: &str) -> bool {
     line.contains("scriptlet failed") || line.starts_with("Non-fatal POST")
+}
+
+/// Runs `command` with the `paths`, and returns the `installed` builds that the output names. An
+/// owner is `NAME` or `NAME=END_OF_THE_BUILD`. Commas separate owners, and a colon ends an owner.
+pub(crate) async fn query_owners(
+    host: &Machine,
+    command: &[&str],
+    paths: &BTreeSet<&str>,
+    installed: &BTreeSet<PackageName>,
+) -> Result<Vec<PackageName>> {
+    let argv: Vec<_> = command.iter().chain(paths).collect();
+    // The tools fail if any path has no owner, but still print the other owners.
+    let output = host.run_monitored(&argv).await?.stdout;
+
+    let owners: BTreeSet<_> = output
+        .lines()
+        .flat_map(|line| line.split(", "))
+        .filter_map(|owner| owner.split(':').next())
+        .map(|owner| owner.split_once('=').unwrap_or((owner, "")))
+        .collect();
+    let is_owner = |build: &&PackageName| {
+        let mut owners = owners.iter();
+        owners.any(|(name, end)| build.name() == *name && build.to_string().ends_with(end))
+    };
+    Ok(installed.iter().filter(is_owner).cloned().collect())
+}
+
+/// Splits `NAME-VERSION-RELEASE` into the name and the rest.
+pub(crate) fn split_build(build: &str) -> Option<(String, String)> {
+    let (rest, release) = build.rsplit_once('-')?;
+    let (name, version) = rest.rsplit_once('-')?;
+    Some((name.to_owned(), format!("{version}-{release}")))
 }
 
 #[cfg(test)]

@@ -4,12 +4,11 @@
 //! patch. [`PackageManager`](crate::PackageManager) lists and installs the RHEL patches.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::path::Path;
 
-use system::{Error, Result};
+use system::{Error, Machine, Result};
 use updates_api::PatchName;
 
-use crate::HostAccess;
 use crate::output::{check_output, command_error};
 
 /// The installer for Virtuozzo live patches. Patches are named X-Y-rZ, and each patch includes all
@@ -19,11 +18,13 @@ pub struct ReadyKernel;
 
 impl ReadyKernel {
     /// Returns `Some` if the `readykernel` binary is installed on the host.
-    pub fn detect(host: &HostAccess) -> Option<Self> {
+    pub fn detect(host: &Machine) -> Option<Self> {
         ["/usr/bin", "/usr/sbin"]
             .into_iter()
             .any(|directory| {
-                fs::symlink_metadata(host.host_path(directory).join("readykernel")).is_ok()
+                host.fs
+                    .symlink_metadata(Path::new(directory).join("readykernel"))
+                    .is_ok()
             })
             .then_some(Self)
     }
@@ -32,8 +33,8 @@ impl ReadyKernel {
     ///
     /// # Errors
     /// Fails if `readykernel` or the patch server fails.
-    pub async fn available(self, host: &HostAccess) -> Result<BTreeSet<PatchName>> {
-        let out = host.run_command(&["readykernel", "check-update"]).await?;
+    pub async fn available(self, host: &Machine) -> Result<BTreeSet<PatchName>> {
+        let out = host.run_monitored(&["readykernel", "check-update"]).await?;
         // Exit code 100 means that an update is available, as with `yum check-update`.
         if !matches!(out.code, Some(0 | 100)) {
             return Err(command_error("check for live patches", &out));
@@ -52,7 +53,7 @@ impl ReadyKernel {
     /// Returns `Refused` and changes nothing if `patch` is not the newest available patch, or if
     /// the check for patches fails. Returns `Failed` if the installation fails or the patch is not
     /// loaded afterwards.
-    pub async fn install(self, host: &HostAccess, patch: PatchName) -> Result<()> {
+    pub async fn install(self, host: &Machine, patch: PatchName) -> Result<()> {
         let available = self.available(host).await.map_err(|e| {
             Error::refused("cannot verify which live patch would be installed").because(e)
         })?;
@@ -68,7 +69,7 @@ impl ReadyKernel {
 
         check_output(
             "install a live patch",
-            &host.run_command(&["readykernel", "update"]).await?,
+            &host.run_monitored(&["readykernel", "update"]).await?,
         )?;
 
         if loaded_patches(host).await?.contains(&patch) {
@@ -81,20 +82,16 @@ impl ReadyKernel {
 }
 
 /// Returns the loaded ReadyKernel patches. The kernel modules are named `kpatch_cumulative_X_Y_rZ`.
-async fn loaded_patches(host: &HostAccess) -> Result<BTreeSet<PatchName>> {
-    let directory = host.host_path("/sys/kernel/livepatch");
-    let names = fs::read_dir(directory)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(|entry| entry.file_name().into_string().ok());
-    let list = host.run_command(&["kpatch", "list"]).await?;
+async fn loaded_patches(host: &Machine) -> Result<BTreeSet<PatchName>> {
+    let modules = host.fs.entries("/sys/kernel/livepatch").unwrap_or_default();
+    let names = modules.iter().filter_map(|path| path.file_name()?.to_str());
+    let list = host.run_monitored(&["kpatch", "list"]).await?;
     let (loaded, _) = list
         .stdout
         .split_once("Installed patch modules")
         .unwrap_or((&list.stdout, ""));
     Ok(names
-        .flat_map(|name| parse_patches(&name))
+        .flat_map(parse_patches)
         .chain(parse_patches(loaded))
         .collect())
 }
@@ -118,8 +115,10 @@ fn parse_patch_name(word: &str) -> Option<PatchName> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
-    use crate::host_access::tests::scripted;
+    use crate::scripted::scripted;
 
     #[test]
     fn finds_patch_names_in_text() {

@@ -11,7 +11,7 @@ use crate::PackageTransaction;
 
 /// The result of a package manager dry run: the exact transaction, or the reason why no transaction
 /// is possible.
-pub(crate) type DryRun = std::result::Result<PackageTransaction, String>;
+pub type DryRun = std::result::Result<PackageTransaction, String>;
 
 /// A requested package that is not part of the resolved transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

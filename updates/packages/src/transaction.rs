@@ -71,7 +71,7 @@ pub struct UnreachableRepository {
 
 impl UnreachableRepository {
     /// Returns the error for a host on which every repository is unreachable.
-    pub(crate) fn all(unreachable: &[Self]) -> Error {
+    pub fn all(unreachable: &[Self]) -> Error {
         let each: Vec<_> = unreachable.iter().map(ToString::to_string).collect();
         Error::failed(format!(
             "no package repository is reachable: {}",

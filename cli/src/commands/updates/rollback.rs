@@ -13,6 +13,7 @@ use system::platform::require_linux;
 use system::{Machine, Result};
 use updates_agent::LocalRollback;
 use updates_api::PackageName;
+use updates_packages::detect;
 
 use super::{EditArgs, parse_argument};
 use crate::commands::args::ConfirmArgs;
@@ -45,7 +46,7 @@ impl RollbackCommand {
         let dry_run = api.dry_run.enabled;
         let target = api.into_target();
         if self.offline {
-            return self.run_offline(dry_run).await;
+            return self.run_offline(machine, dry_run).await;
         }
 
         let objects = match target.open_objects(REQUEST_TIMEOUT).await {
@@ -55,7 +56,7 @@ impl RollbackCommand {
                     "continuing without the Kubernetes API: {}",
                     error.chain()
                 ));
-                return self.run_offline(dry_run).await;
+                return self.run_offline(machine, dry_run).await;
             }
             Err(error) => {
                 Terminal.notice(
@@ -91,9 +92,10 @@ impl RollbackCommand {
             .is_ok_and(|name| self.nodes == [name.to_string()])
     }
 
-    async fn run_offline(&self, dry_run: bool) -> Result<ExitCode> {
+    async fn run_offline(&self, machine: &Machine, dry_run: bool) -> Result<ExitCode> {
         require_linux("an offline rollback")?;
-        let rollback = LocalRollback::find(self.package.as_ref()).await?;
+        let host = crate::local::undiscovered_host(machine);
+        let rollback = LocalRollback::find(&host, &detect, self.package.as_ref()).await?;
         if dry_run {
             return print_dry_run(rollback.changes(), self.format.output);
         }
@@ -102,7 +104,7 @@ impl RollbackCommand {
         self.announce(&prompt_target::this_host(), effect, &rollback.changes())?;
         let result = OfflineResult {
             packages: rollback.packages(),
-            reboot_reason: rollback.execute().await?,
+            reboot_reason: rollback.execute(&host, &detect).await?,
         };
 
         print_data(&result, self.format.output, OfflineResult::describe)?;

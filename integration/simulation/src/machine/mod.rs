@@ -50,6 +50,7 @@ const BASE_FILES: [(&str, &str); 7] = [
 #[derive(Clone, Default)]
 pub struct MachineState {
     units: BTreeMap<String, units::Unit>,
+    booted_at: jiff::Timestamp,
     /// The password of each temporary listener, until the listener is dropped.
     listeners: BTreeMap<(PortProtocol, u16), Weak<str>>,
     /// The messages that smartup has sent to the systemd journal, oldest first.
@@ -134,6 +135,7 @@ pub(crate) fn install(state: &mut State, host: HostId) {
 /// Creates the runtime files and starts the enabled units.
 pub(crate) fn boot(state: &mut State, host: HostId) {
     let boot_id = state.next_id();
+    state.hosts[host].machine.booted_at = state.now;
     let disk = &state.hosts[host].disk;
     disk.write("/proc/sys/kernel/random/boot_id", format!("{boot_id}\n"));
     disk.write("/run/systemd/timesync/synchronized", "");

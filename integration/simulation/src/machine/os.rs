@@ -1,9 +1,11 @@
 //! The system calls of a simulated host.
 
+use std::fs::{File, Metadata};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use config::PortProtocol;
@@ -35,6 +37,35 @@ impl Os for Process {
 
     fn now(&self) -> jiff::Timestamp {
         self.world.state().now
+    }
+
+    fn uptime(&self) -> Duration {
+        let state = self.world.state();
+        let booted_at = state.hosts[self.host].machine.booted_at;
+        state.now.duration_since(booted_at).unsigned_abs()
+    }
+
+    fn boot_time(&self) -> io::Result<jiff::Timestamp> {
+        Ok(self.world.state().hosts[self.host].machine.booted_at)
+    }
+
+    /// The inode change time cannot be set, so the models store the virtual time in the mtime.
+    fn changed_at(&self, file: &Metadata) -> Option<jiff::Timestamp> {
+        file.modified().ok()?.try_into().ok()
+    }
+
+    fn sync_disks(&self) {}
+
+    fn kernel_build(&self) -> String {
+        "#1".into()
+    }
+
+    fn open_current_exe(&self) -> io::Result<File> {
+        File::open(self.world.disk(self.host).path(SMARTUP))
+    }
+
+    fn capacity(&self, real_path: &Path) -> io::Result<u64> {
+        real_path.metadata().map(|_| 200 * GIB)
     }
 
     fn process_id(&self) -> u32 {

@@ -150,6 +150,26 @@ impl ServiceManager for Process {
         Ok(())
     }
 
+    async fn is_oneshot(&self, service: &str) -> Result<bool> {
+        self.query(&format!("type {service}")).map(|_| false)
+    }
+
+    async fn is_socket_listening(&self, service: &str) -> Result<bool> {
+        self.query(&format!("sockets {service}")).map(|_| false)
+    }
+
+    async fn is_stopping(&self) -> Result<bool> {
+        self.query("system state").map(|_| false)
+    }
+
+    async fn run_transient(&self, unit: &str, _description: &str, _argv: &[&str]) -> Result<()> {
+        Err(Error::failed(format!("the model cannot run {unit}")))
+    }
+
+    async fn reboot_without_logind(&self) -> Result<()> {
+        Err(Error::failed("the model cannot reboot"))
+    }
+
     async fn daemon_reload(&self) -> Result<()> {
         self.change("daemon-reload")?.daemon_reload(self.host);
         Ok(())

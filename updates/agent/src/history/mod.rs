@@ -9,18 +9,19 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-use std::path::Path;
 use std::time::Duration;
 
-use system::{Context as _, Result};
+use k3s::K3sHost;
+use system::{Context as _, Machine, Result};
 use updates_api::api::{NodeUpdate, Phase, RecordState, RollbackRecord, UpdateRun};
 use updates_api::{K3sUpdate, PackageName, TransactionId};
-use updates_packages::{HostAccess, PackageManager};
+use updates_packages::FindManager;
 
 pub use self::record::UpdateRecord;
 use self::record::{limit_changes, mark_rolled_back, settle};
 pub use self::store::StoredHistory;
 use self::store::edit_record;
+use super::connection::reconnect;
 use super::task::{HostTask, InstallItems, TaskKind, TaskLog};
 
 /// The timeout for listing the installed packages, which normally takes less than a second.
@@ -33,14 +34,14 @@ fn log_failure(result: Result<()>) {
 }
 
 /// Records the requested builds if `action` installs packages.
-pub(super) fn record_request(root: &Path, object: &NodeUpdate, action: &TaskKind) {
+pub(super) fn record_request(host: &Machine, object: &NodeUpdate, action: &TaskKind) {
     if let TaskKind::Install { items, .. } = action
         && let InstallItems::Packages(requested) = items
         && let Some(transaction) = &object.spec.transaction
     {
         let listing = object.status.as_ref().and_then(|s| s.packages.as_ref());
         let listed = listing.map_or(&[][..], |listing| &listing.available);
-        log_failure(edit_record(root, &transaction.id, |record, now| {
+        log_failure(edit_record(host, &transaction.id, |record, now| {
             record.add_requested(requested, listed, now);
         }));
     }
@@ -48,14 +49,14 @@ pub(super) fn record_request(root: &Path, object: &NodeUpdate, action: &TaskKind
 
 /// Records the result of an update that is finishing, and copies the changes from the host to the
 /// update's entry in `history`.
-pub(super) fn record_result(root: &Path, object: &NodeUpdate, history: &mut [UpdateRun]) {
+pub(super) fn record_result(host: &Machine, object: &NodeUpdate, history: &mut [UpdateRun]) {
     if let Some(transaction) = &object.spec.transaction
         && transaction.phase == Phase::Finalizing
         && let Some(run) = history.iter_mut().find(|r| r.transaction == transaction.id)
     {
         // The flag remains set if the record is unreadable.
         run.changes_omitted = true;
-        log_failure(edit_record(root, &transaction.id, |record, _| {
+        log_failure(edit_record(host, &transaction.id, |record, _| {
             run.changes = std::mem::take(record.changes_mut());
             run.changes_omitted = false;
             *record = UpdateRecord::Finished(Box::new(run.clone()));
@@ -65,8 +66,8 @@ pub(super) fn record_result(root: &Path, object: &NodeUpdate, history: &mut [Upd
 }
 
 /// Records on this host that a rollback has undone the packages of an update.
-pub(super) fn record_rollback(id: &TransactionId) {
-    log_failure(edit_record(Path::new("/"), id, |record, _| {
+pub(super) fn record_rollback(host: &Machine, id: &TransactionId) {
+    log_failure(edit_record(host, id, |record, _| {
         mark_rolled_back(record.changes_mut());
     }));
 }
@@ -102,16 +103,16 @@ fn requested_k3s(action: &TaskKind) -> Option<PackageName> {
 }
 
 /// Returns the release of this host's k3s binary, or `None` if the release is unknown.
-async fn installed_k3s() -> Option<PackageName> {
-    let k3s = Box::pin(k3s::K3sHost::local()).await.ok()?;
+async fn installed_k3s(host: &K3sHost) -> Option<PackageName> {
+    let k3s = Box::pin(reconnect(host).rediscover()).await.ok()?;
     K3sUpdate::release_package(&k3s::version_of(&k3s, &k3s::paths::binary(&k3s)).await?).ok()
 }
 
 /// Records the current k3s release of this host if `task` replaces the release.
-pub(super) async fn record_old_k3s(task: &HostTask) {
+pub(super) async fn record_old_k3s(host: &K3sHost, task: &HostTask) {
     if let (Some(id), Some(release)) = (&task.transaction, requested_k3s(&task.action)) {
-        let installed = installed_k3s().await.filter(|old| *old != release);
-        log_failure(edit_record(Path::new("/"), id, |record, now| {
+        let installed = installed_k3s(host).await.filter(|old| *old != release);
+        log_failure(edit_record(host, id, |record, now| {
             let change = record.change_to(&release, now);
             change.from = change.from.take().or(installed);
         }));
@@ -120,7 +121,12 @@ pub(super) async fn record_old_k3s(task: &HostTask) {
 
 /// Records which builds this host has after an installation or a repair. If the host cannot be
 /// queried, the outcomes remain unknown.
-pub(super) async fn record_outcomes(host: &HostAccess, task: &HostTask, log: &TaskLog) {
+pub(super) async fn record_outcomes(
+    host: &K3sHost,
+    find_manager: FindManager<'_>,
+    task: &HostTask,
+    log: &TaskLog,
+) {
     let Some(id) = &task.transaction else { return };
     let changes_packages = match &task.action {
         TaskKind::Install { items, .. } => matches!(items, InstallItems::Packages(_)),
@@ -129,24 +135,29 @@ pub(super) async fn record_outcomes(host: &HostAccess, task: &HostTask, log: &Ta
     };
 
     if changes_packages {
-        log_failure(record_packages(host, id, log).await);
+        log_failure(record_packages(host, find_manager, id, log).await);
     } else if let Some(release) = requested_k3s(&task.action)
-        && let Some(installed) = installed_k3s().await
+        && let Some(installed) = installed_k3s(host).await
     {
-        log_failure(edit_record(Path::new("/"), id, |record, now| {
+        log_failure(edit_record(host, id, |record, now| {
             settle(record.change_to(&release, now), installed == release, now);
         }));
     }
 }
 
-async fn record_packages(host: &HostAccess, id: &TransactionId, log: &TaskLog) -> Result<()> {
-    let query = PackageManager::detect(host)?.installed(host);
-    let installed = tokio::time::timeout(QUERY_TIMEOUT, query)
+async fn record_packages(
+    host: &Machine,
+    find_manager: FindManager<'_>,
+    id: &TransactionId,
+    log: &TaskLog,
+) -> Result<()> {
+    let manager = find_manager(host)?;
+    let installed = tokio::time::timeout(QUERY_TIMEOUT, manager.installed(host))
         .await
         .context("cannot list the installed packages")??;
 
     let attempted = log.transaction.clone().unwrap_or_default();
-    edit_record(Path::new("/"), id, |record, now| {
+    edit_record(host, id, |record, now| {
         record.settle_packages(&attempted, &installed, now);
     })
 }

@@ -2,12 +2,11 @@
 
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::{Deserialize, Serialize};
-use system::{Context as _, FileSystem, Result, resolve_in};
+use system::{Context as _, Machine, Result};
 use updates_api::TransactionId;
 
 use super::record::UpdateRecord;
@@ -28,16 +27,16 @@ pub struct StoredHistory {
 }
 
 impl StoredHistory {
-    /// Reads the history of the host whose root directory is `root`.
-    pub fn read(root: &Path) -> Self {
+    /// Reads the history of a host.
+    pub fn read(host: &Machine) -> Self {
         let mut history = Self::default();
-        let files = list_files(root).unwrap_or_else(|e| {
+        let files = list_files(host).unwrap_or_else(|e| {
             history.errors.push(e.chain());
             Vec::new()
         });
 
         for (path, _) in files {
-            match read_record(&path) {
+            match read_record(host, &path) {
                 Ok(record) => history.records.extend(record),
                 Err(e) => history.errors.push(e.chain()),
             }
@@ -46,8 +45,8 @@ impl StoredHistory {
     }
 }
 
-fn read_record(path: &Path) -> Result<Option<UpdateRecord>> {
-    FileSystem::local()
+fn read_record(host: &Machine, path: &Path) -> Result<Option<UpdateRecord>> {
+    host.fs
         .read_optional(path)?
         .map(|file| serde_json::from_slice(&file.content))
         .transpose()
@@ -55,19 +54,13 @@ fn read_record(path: &Path) -> Result<Option<UpdateRecord>> {
 }
 
 /// Returns the path and the size in bytes of each record, newest first.
-fn list_files(root: &Path) -> Result<Vec<(PathBuf, u64)>> {
-    let directory = resolve_in(root, Path::new(DIRECTORY));
-    let context = || format!("cannot read directory {}", directory.display());
-    let entries = match fs::read_dir(&directory) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.context(context())?,
-    };
+fn list_files(host: &Machine) -> Result<Vec<(PathBuf, u64)>> {
+    let context = || format!("cannot read directory {DIRECTORY}");
 
     let mut files = Vec::new();
-    for entry in entries {
-        let path = entry.context(context())?.path();
+    for path in host.fs.entries(DIRECTORY)? {
         if path.extension().is_some_and(|suffix| suffix == "json") {
-            let metadata = fs::metadata(&path).context(context())?;
+            let metadata = host.fs.metadata(&path).context(context())?;
             let modified = metadata.modified().context(context())?;
             files.push((Reverse(modified), (path, metadata.len())));
         }
@@ -78,14 +71,13 @@ fn list_files(root: &Path) -> Result<Vec<(PathBuf, u64)>> {
 
 /// Creates or edits the record of an update, and deletes the oldest records beyond [`MAX_BYTES`].
 pub(super) fn edit_record(
-    root: &Path,
+    host: &Machine,
     id: &TransactionId,
     edit: impl FnOnce(&mut UpdateRecord, Timestamp),
 ) -> Result<()> {
-    let directory = resolve_in(root, Path::new(DIRECTORY));
-    let path = directory.join(format!("{id}.json"));
-    let now = Timestamp::now();
-    let mut record = read_record(&path)?.unwrap_or_else(|| UpdateRecord::Unfinished {
+    let path = Path::new(DIRECTORY).join(format!("{id}.json"));
+    let now = host.now();
+    let mut record = read_record(host, &path)?.unwrap_or_else(|| UpdateRecord::Unfinished {
         transaction: id.clone(),
         started_at: Time(now),
         changes: Vec::new(),
@@ -94,16 +86,17 @@ pub(super) fn edit_record(
 
     let mut line = serde_json::to_vec(&record).context("cannot serialize the record")?;
     line.push(b'\n');
-    fs::create_dir_all(&directory)
-        .context(format!("cannot create directory {}", directory.display()))?;
-    FileSystem::local().write_atomically(&path, &line, 0o600)?;
+    host.fs
+        .create_dir_all(DIRECTORY)
+        .context(format!("cannot create directory {DIRECTORY}"))?;
+    host.fs.write_atomically(&path, &line, 0o600)?;
 
     let mut total = 0;
-    for (file, size) in list_files(root)? {
+    for (file, size) in list_files(host)? {
         total += size;
         // After the clock was set back, the new record appears to be the oldest.
         if total > MAX_BYTES && file != path {
-            FileSystem::local().remove_file(&file)?;
+            host.fs.remove_file(&file)?;
         }
     }
     Ok(())

@@ -17,7 +17,7 @@ fn parse<T: DeserializeOwned>(value: Value) -> T {
 }
 
 /// Starts the installation of `packages`, and returns the `NodeUpdate` at the end of the update.
-fn request(root: &Path, packages: &Value) -> (NodeUpdate, UpdateRun) {
+fn request(host: &Machine, packages: &Value) -> (NodeUpdate, UpdateRun) {
     let object: NodeUpdate = parse(json!({
         "metadata": {},
         "spec": { "stage": "fast", "requestedStage": "auto", "check": "", "transaction": {
@@ -29,7 +29,7 @@ fn request(root: &Path, packages: &Value) -> (NodeUpdate, UpdateRun) {
         }},
     }));
     let action = json!({ "kind": "install", "items": { "packages": packages }, "rules": {} });
-    record_request(root, &object, &parse(action));
+    record_request(host, &object, &parse(action));
 
     let transaction = object.spec.transaction.as_ref().unwrap();
     let run = UpdateRun::of_transaction(transaction, AT.parse().unwrap());
@@ -39,8 +39,9 @@ fn request(root: &Path, packages: &Value) -> (NodeUpdate, UpdateRun) {
 #[test]
 fn outcomes_follow_the_package_database() {
     let root = tempfile::tempdir().unwrap();
-    request(root.path(), &json!(["bad=2", "skipped=2", "ssh=2"]));
-    let mut record = StoredHistory::read(root.path()).records.remove(0);
+    let host = &Machine::at(root.path());
+    request(host, &json!(["bad=2", "skipped=2", "ssh=2"]));
+    let mut record = StoredHistory::read(host).records.remove(0);
     assert_eq!(record.run(), None);
     assert_eq!(record.changes()[2].outcome, ChangeOutcome::Unknown);
 
@@ -64,22 +65,23 @@ fn outcomes_follow_the_package_database() {
 #[test]
 fn the_host_keeps_every_version_and_a_late_failure_after_disable() {
     let root = tempfile::tempdir().unwrap();
+    let host = &Machine::at(root.path());
     let libraries = (0..300).map(|number| format!("lib{number}=2"));
-    let (object, run) = request(root.path(), &libraries.chain(["ssh=2".into()]).collect());
+    let (object, run) = request(host, &libraries.chain(["ssh=2".into()]).collect());
     let mut history = vec![run];
-    record_result(root.path(), &object, &mut history);
+    record_result(host, &object, &mut history);
 
     history.push(UpdateRun {
         transaction: "fedcba9876543210".parse().unwrap(),
         ..history[0].clone()
     });
     history[0].failure = parse(json!({ "reason": "InstallFailed", "message": "no", "at": AT }));
-    record_result(root.path(), &object, &mut history);
+    record_result(host, &object, &mut history);
     assert_eq!([0, 1].map(|i| history[i].changes.len()), [100, 0]);
     assert!(history[0].changes_omitted && history[0].changes[0].security.is_some());
 
-    StateDir::in_root(root.path()).clear().unwrap();
-    let records = StoredHistory::read(root.path()).records;
+    StateDir::of(host).clear().unwrap();
+    let records = StoredHistory::read(host).records;
     let run = records[0].run().unwrap();
     assert_eq!((records.len(), run.changes.len()), (1, 301));
     assert!(run.failure.is_some() && !run.changes_omitted);
@@ -88,9 +90,10 @@ fn the_host_keeps_every_version_and_a_late_failure_after_disable() {
 #[test]
 fn a_damaged_record_is_reported_and_the_oldest_record_makes_room() {
     let root = tempfile::tempdir().unwrap();
+    let host = &Machine::at(root.path());
     let counts = || {
-        request(root.path(), &json!(["ssh=2"]));
-        let history = StoredHistory::read(root.path());
+        request(host, &json!(["ssh=2"]));
+        let history = StoredHistory::read(host);
         (history.records.len(), history.errors.len())
     };
     assert_eq!(counts(), (1, 0));

@@ -3,22 +3,24 @@
 //! The guard needs neither k3s nor the network. The rollback runs in the guard's own process,
 //! because the update may also have broken D-Bus.
 
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use config::Role;
 use jiff::SignedDuration;
 use k3s::K3sHost;
 use k8s_openapi::api::core::v1::Node;
 use kube::Api;
-use system::{Error, Result};
+use system::{Error, Machine, Result};
+use tokio::time::Instant;
 use updates_api::TransactionId;
 use updates_api::api::{RecordState, RollbackTrigger, TrialState};
-use updates_packages::{HostAccess, PackageManager, reboot_blocker};
+use updates_packages::rollback::boot_id;
+use updates_packages::{FindManager, reboot_blocker};
 
 use super::guard_link::{CONTACT_INTERVAL, Contact, GuardOrders};
 use super::{kernel, rollback};
-use crate::host::HostHandle;
+use crate::connection::reconnect;
+use crate::host::{observe_tasks, stop_task};
 use crate::host_command::{REBOOT_TIMEOUT, run_host_command};
 use crate::state_dir::StateDir;
 use crate::task::{TaskUnit, host_uptime};
@@ -108,15 +110,17 @@ fn next_action(orders: &GuardOrders, now: &Situation) -> Option<GuardAction> {
     }
 }
 
-/// Runs the host guard on this host, until the update agent removes the guard.
+/// Runs the host guard until the update agent removes the guard. The guard discovers the k3s
+/// installation of `host`.
 ///
 /// # Errors
 /// Fails if the instructions of the update agent cannot be read. Other errors are retried.
-pub async fn run_guard() -> Result<()> {
+pub async fn run_guard(host: &K3sHost, find_manager: FindManager<'_>) -> Result<()> {
     let mut guard = Guard {
-        k3s: K3sHost::local_or_recorded().await,
-        state_dir: StateDir::in_root(Path::new("/")),
-        idle_since: host_uptime(),
+        k3s: host.discovered_or_recorded().await,
+        find_manager,
+        state_dir: StateDir::of(host),
+        idle_since: host_uptime(host),
         last_known_node: NodeState::Unknown,
         has_requested_reboot: false,
         resumed: None,
@@ -132,7 +136,7 @@ pub async fn run_guard() -> Result<()> {
 }
 
 /// Returns when the commands of `host` have made no progress for `timeout`.
-async fn detect_hang(host: &HostAccess, timeout: Duration) -> Error {
+async fn detect_hang(host: &Machine, timeout: Duration) -> Error {
     let mut before = host.progress_mark();
     let mut advanced = Instant::now();
     while advanced.elapsed() < timeout {
@@ -148,8 +152,9 @@ async fn detect_hang(host: &HostAccess, timeout: Duration) -> Error {
         .hint("resume the rollback with `smartup updates rollback`")
 }
 
-struct Guard {
+struct Guard<'a> {
     k3s: K3sHost,
+    find_manager: FindManager<'a>,
     state_dir: StateDir,
     idle_since: SignedDuration,
     last_known_node: NodeState,
@@ -158,7 +163,7 @@ struct Guard {
     resumed: Option<TransactionId>,
 }
 
-impl Guard {
+impl Guard<'_> {
     /// Observes the host once, and acts if necessary.
     async fn watch(&mut self, orders: &GuardOrders) -> Result<()> {
         let query = tokio::time::timeout(CONTACT_INTERVAL, self.query_node(&orders.node));
@@ -168,15 +173,13 @@ impl Guard {
         }
 
         let Some(_lock) = rollback::try_lock(&self.k3s)? else {
-            self.idle_since = host_uptime();
+            self.idle_since = host_uptime(&self.k3s);
             return self.stop_hung_task().await;
         };
         // The query can take seconds.
         if GuardOrders::read(&self.state_dir)?.as_ref() != Some(orders) {
             return Ok(());
         }
-
-        let host = HostAccess::this_host().skipping_boot_checks(&orders.rules.skip_boot_checks);
 
         let now = self.observe(orders, node)?;
         let result = match (next_action(orders, &now), &orders.update) {
@@ -200,29 +203,30 @@ impl Guard {
 
                 let timeout = Duration::from_secs(orders.limits.trial_seconds.into());
                 tokio::select! {
-                    result = rollback::roll_back(&host, &orders.rules, update, trigger, false) => result,
-                    error = detect_hang(&host, timeout) => Err(error),
+                    biased;
+                    result = rollback::roll_back(&self.k3s, self.find_manager, &orders.rules, update, trigger, false) => result,
+                    error = detect_hang(&self.k3s, timeout) => Err(error),
                 }
             }
             (Some(GuardAction::Reboot), _) if !self.has_requested_reboot => {
-                self.reboot(&host, orders).await
+                self.reboot(orders).await
             }
             _ => return Ok(()),
         };
 
-        self.idle_since = host_uptime();
+        self.idle_since = host_uptime(&self.k3s);
         result
     }
 
     fn observe(&self, orders: &GuardOrders, node: NodeState) -> Result<Situation> {
-        let boot = HostHandle::boot_id()?;
-        let records = rollback::records(Path::new("/"))?;
+        let boot = boot_id(&self.k3s)?;
+        let records = rollback::records(&self.k3s)?;
         let record = records
             .iter()
             .find(|record| Some(&record.transaction) == orders.update.as_ref());
 
         Ok(Situation {
-            uptime: host_uptime(),
+            uptime: host_uptime(&self.k3s),
             idle_since: self.idle_since,
             contact: Contact::read(&self.state_dir)?,
             node,
@@ -250,22 +254,24 @@ impl Guard {
 
     /// Stops a hung installation, in case the installation has also stopped the update agent.
     async fn stop_hung_task(&self) -> Result<()> {
-        let host = HostHandle::connect().await?;
-        let ([update, _], _) = host.observe_tasks(&[]).await?;
+        let host = reconnect(&self.k3s);
+        let ([update, _], _) = observe_tasks(&host, &[]).await?;
         let update = update.as_snapshot();
 
         if update.is_running()
             && update
                 .task
-                .is_some_and(|task| update.is_hanging(task, host_uptime()))
+                .is_some_and(|task| update.is_hanging(task, host_uptime(&self.k3s)))
         {
-            host.stop_task(TaskUnit::Update).await?;
+            stop_task(&host, TaskUnit::Update).await?;
         }
         Ok(())
     }
 
-    async fn reboot(&mut self, host: &HostAccess, orders: &GuardOrders) -> Result<()> {
-        let blocker = reboot_blocker(host, PackageManager::detect(host).ok()).await?;
+    async fn reboot(&mut self, orders: &GuardOrders) -> Result<()> {
+        let manager = (self.find_manager)(&self.k3s).ok();
+        let skipped = &orders.rules.skip_boot_checks;
+        let blocker = reboot_blocker(&self.k3s, manager.as_deref(), skipped).await?;
         if let Some(reason) = blocker.or(self.k3s.systemd.reboot_inhibitor().await) {
             return Err(Error::refused(format!(
                 "cannot reboot the host after the rollback: {reason}"
@@ -274,7 +280,7 @@ impl Guard {
 
         tracing::warn!("rebooting, because the API is still unreachable after the rollback");
         match &orders.rules.reboot_command {
-            Some(command) => run_host_command(command, REBOOT_TIMEOUT).await?,
+            Some(command) => run_host_command(&self.k3s, command, REBOOT_TIMEOUT).await?,
             None => self.k3s.systemd.reboot().await?,
         }
         self.has_requested_reboot = true;

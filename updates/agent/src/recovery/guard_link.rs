@@ -14,7 +14,7 @@ use updates_api::api::{
     UpdateTransaction,
 };
 
-use crate::host::HostHandle;
+use crate::host::install_binary;
 use crate::state_dir::StateDir;
 use crate::task::host_uptime;
 
@@ -130,46 +130,50 @@ impl Contact {
     }
 }
 
-/// Returns true unless the host at `root` is known to have no guard.
-pub(crate) fn is_armed(root: &Path) -> bool {
-    !matches!(GuardOrders::read(&StateDir::in_root(root)), Ok(None))
+/// Returns true unless the host is known to have no guard.
+pub(crate) fn is_armed(machine: &Machine) -> bool {
+    !matches!(GuardOrders::read(&StateDir::of(machine)), Ok(None))
 }
 
 /// Records that the API has just returned `current`.
-pub(crate) fn record_contact(root: &Path, current: &NodeUpdate) -> Result<()> {
+pub(crate) fn record_contact(machine: &Machine, current: &NodeUpdate) -> Result<()> {
     let Some(transaction) = &current.spec.transaction else {
-        return remove_guard(&Machine::at(root));
+        return remove_guard(machine);
     };
 
-    let state_dir = StateDir::in_root(root);
-    let contact = Contact::renewed(Contact::read(&state_dir)?, transaction, host_uptime());
+    let state_dir = StateDir::of(machine);
+    let contact = Contact::renewed(
+        Contact::read(&state_dir)?,
+        transaction,
+        host_uptime(machine),
+    );
     state_dir.write_volatile(CONTACT_FILE, &contact)
 }
 
 /// Starts, updates or removes the host guard, as the transaction requires.
 pub(crate) async fn sync_guard(
-    host: &HostHandle,
+    machine: &Machine,
     object: &NodeUpdate,
     trial: Option<TrialState>,
 ) -> Result<()> {
-    let machine = host.k3s();
+    let state_dir = StateDir::of(machine);
     let Some(orders) = GuardOrders::of_node(object, trial) else {
-        return remove_guard(&machine);
+        return remove_guard(machine);
     };
 
-    let before = GuardOrders::read(&host.state_dir)?;
+    let before = GuardOrders::read(&state_dir)?;
     if before
         .as_ref()
         .is_none_or(|before| before.update != orders.update)
     {
         // New orders come from a working controller.
-        record_contact(machine.fs.root(), object)?;
+        record_contact(machine, object)?;
     }
     if before.is_none() {
-        write_unit(&machine, &host.install_binary()?)?;
+        write_unit(machine, &install_binary(machine)?)?;
     }
     if before.as_ref() != Some(&orders) {
-        host.state_dir.write_json(ORDERS_FILE, &orders)?;
+        state_dir.write_json(ORDERS_FILE, &orders)?;
     }
 
     let systemd = &machine.systemd;
@@ -246,6 +250,6 @@ mod tests {
             remove_guard(&machine).unwrap();
         }
         assert!(machine.fs.entries(WANTS_DIRECTORY).unwrap().is_empty());
-        assert!(!machine.fs.exists(UNIT_FILE).unwrap() && !is_armed(root.path()));
+        assert!(!machine.fs.exists(UNIT_FILE).unwrap() && !is_armed(&machine));
     }
 }

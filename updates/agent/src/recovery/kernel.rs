@@ -30,7 +30,7 @@ pub(super) fn trial(machine: &Machine) -> Result<Option<Trial>> {
 }
 
 fn has_api_failed(machine: &Machine) -> Result<bool> {
-    let state_dir = StateDir::in_root(machine.fs.root());
+    let state_dir = StateDir::of(machine);
     Ok(state_dir.read_or_quarantine(API_FAILURE_FILE)? == Some(true))
 }
 
@@ -39,7 +39,7 @@ pub(super) fn record_api_failure(machine: &Machine, has_failed: bool) -> Result<
     if has_api_failed(machine)? == has_failed {
         return Ok(());
     }
-    StateDir::in_root(machine.fs.root()).write_json(API_FAILURE_FILE, &has_failed)
+    StateDir::of(machine).write_json(API_FAILURE_FILE, &has_failed)
 }
 
 /// Returns the reason why a new kernel boots without a trial, or `None` if the host has a fallback.

@@ -1,12 +1,12 @@
 //! The rollback that an administrator runs on the host, without the Kubernetes API.
 
-use std::path::Path;
 use std::time::Duration;
 
+use k3s::K3sHost;
 use system::{Error, Machine, Result};
 use updates_api::api::{RecordState, RollbackRecord, RollbackTrigger};
 use updates_api::{BannedPackages, PackageName};
-use updates_packages::{HostAccess, PackageManager, RebootStatus, needs_reboot};
+use updates_packages::{FindManager, RebootStatus, needs_reboot};
 
 use super::rollback;
 use crate::outdated_services::{OutdatedServices, with_outdated_services};
@@ -29,14 +29,17 @@ impl LocalRollback {
     ///
     /// # Errors
     /// Returns `Refused` if the host has no such update, or cannot restore the previous packages.
-    pub async fn find(package: Option<&PackageName>) -> Result<Self> {
-        let record = select(rollback::records(Path::new("/"))?, package)?;
+    pub async fn find(
+        host: &Machine,
+        find_manager: FindManager<'_>,
+        package: Option<&PackageName>,
+    ) -> Result<Self> {
+        let record = select(rollback::records(host)?, package)?;
 
-        let host = HostAccess::this_host();
-        let manager = PackageManager::detect(&host)?;
+        let manager = find_manager(host)?;
         let plan = Box::pin(updates_packages::rollback::plan(
-            &host,
-            manager,
+            host,
+            &*manager,
             &record.transaction,
         ))
         .await?;
@@ -61,24 +64,34 @@ impl LocalRollback {
     /// # Errors
     /// Returns `Refused` while an update task or another rollback runs, and `Failed` if the package
     /// manager fails.
-    pub async fn execute(&self) -> Result<Option<String>> {
-        let machine = Machine::local();
-        let host = HostAccess::this_host();
-        let lock = tokio::time::timeout(LOCK_TIMEOUT, rollback::wait_for_lock(&machine));
+    pub async fn execute(
+        &self,
+        host: &K3sHost,
+        find_manager: FindManager<'_>,
+    ) -> Result<Option<String>> {
+        let lock = tokio::time::timeout(LOCK_TIMEOUT, rollback::wait_for_lock(host));
         let _lock = lock.await.map_err(|_| {
             Error::refused("an update task or a rollback is in progress on this host")
                 .hint("follow the progress with `journalctl -f -u smartup-update -u smartup-guard`")
         })??;
 
         // The last check has the latest settings that the host has received.
-        let last_check = StateDir::in_root(Path::new("/")).read_task(TaskUnit::Check)?;
+        let last_check = StateDir::of(host).read_task(TaskUnit::Check)?;
         let rules = last_check.map(|task| task.rules).unwrap_or_default();
         let update = &self.record.transaction;
-        rollback::roll_back(&host, &rules, update, RollbackTrigger::Local, true).await?;
+        rollback::roll_back(
+            host,
+            find_manager,
+            &rules,
+            update,
+            RollbackTrigger::Local,
+            true,
+        )
+        .await?;
 
-        let reboot = needs_reboot(&host, PackageManager::detect(&host).ok(), None).await;
+        let reboot = needs_reboot(host, find_manager(host).ok().as_deref(), None).await;
         let reboot = reboot.unwrap_or_else(|e| RebootStatus::Unknown(e.chain()));
-        let outdated = OutdatedServices::find(&machine.systemd, &rules).await;
+        let outdated = OutdatedServices::find(host, &rules).await;
         Ok(match with_outdated_services(reboot, &outdated) {
             RebootStatus::Yes(reason) => Some(reason),
             RebootStatus::No => None,

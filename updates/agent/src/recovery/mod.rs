@@ -32,7 +32,7 @@ impl RecoveryState {
                 updates_boot::state(machine)?,
                 updates_boot::State::Unprotected
             ),
-            rollbacks: rollback::records(machine.fs.root()).unwrap_or_else(|e| {
+            rollbacks: rollback::records(machine).unwrap_or_else(|e| {
                 // An impossible rollback must not block an update.
                 tracing::warn!("cannot offer a rollback: {}", e.chain());
                 Vec::new()

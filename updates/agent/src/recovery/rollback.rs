@@ -3,11 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use k3s::K3sHost;
 use system::{Context as _, ErrorKind, HostLock, Machine, Result};
 use updates_api::TransactionId;
 use updates_api::api::{HostRules, RollbackRecord, RollbackTrigger};
-use updates_packages::{HostAccess, PackageManager};
+use updates_packages::FindManager;
 
+use crate::connection::reconnect;
 use crate::history;
 use crate::outdated_services::restart_outdated_services;
 use crate::packet_filters::request_reboot_for_filters;
@@ -39,9 +41,9 @@ pub(crate) async fn wait_for_lock(machine: &Machine) -> Result<HostLock> {
     }
 }
 
-/// Returns the rollback records of the host at `root`, newest first.
-pub(super) fn records(root: &Path) -> Result<Vec<RollbackRecord>> {
-    let mut records = updates_packages::rollback::records(&HostAccess::through_prefix([], root))?;
+/// Returns the rollback records of a host, newest first.
+pub(super) fn records(host: &Machine) -> Result<Vec<RollbackRecord>> {
+    let mut records = updates_packages::rollback::records(host)?;
     records.reverse();
     Ok(records)
 }
@@ -49,28 +51,29 @@ pub(super) fn records(root: &Path) -> Result<Vec<RollbackRecord>> {
 /// Restores the packages from before `update` on this host, and restarts the affected services. The
 /// caller must hold the lock of [`try_lock`].
 pub(crate) async fn roll_back(
-    host: &HostAccess,
+    host: &K3sHost,
+    find_manager: FindManager<'_>,
     rules: &HostRules,
     update: &TransactionId,
     trigger: RollbackTrigger,
     is_manual: bool,
 ) -> Result<()> {
-    let machine = Machine::local();
-    let manager = PackageManager::detect(host)?;
+    let host = &reconnect(host);
+    let manager = find_manager(host)?;
     // The timer of a trial boot must not interrupt the package manager.
-    updates_boot::disarm(&machine).await?;
+    updates_boot::disarm(host).await?;
 
     let undone = Box::pin(updates_packages::rollback::execute(
-        host, manager, update, trigger, is_manual,
+        host, &*manager, update, trigger, is_manual,
     ))
     .await?;
-    history::record_rollback(update);
+    history::record_rollback(host, update);
 
     // The health checks decide whether these failures matter.
     for result in [
         request_reboot_for_filters(host, &undone).await,
-        restart_outdated_services(rules).await,
-        start_stopped_services(&machine, update).await,
+        restart_outdated_services(host, rules).await,
+        start_stopped_services(host, update).await,
     ] {
         if let Err(e) = result {
             tracing::warn!(
@@ -85,7 +88,7 @@ pub(crate) async fn roll_back(
 /// Starts the critical services that ran before `update`. Package scripts often restart only a
 /// running service, and systemd refuses to start a service that has reached its start limit.
 async fn start_stopped_services(machine: &Machine, update: &TransactionId) -> Result<()> {
-    let state_dir = StateDir::in_root(machine.fs.root());
+    let state_dir = StateDir::of(machine);
     let before = state_dir
         .services_before()?
         .filter(|before| before.transaction == *update);
@@ -104,9 +107,9 @@ async fn start_stopped_services(machine: &Machine, update: &TransactionId) -> Re
 
 /// Removes a rolled-back kernel that no longer runs, and ends an unneeded override of the default
 /// kernel. The caller must hold the lock of [`try_lock`].
-pub(crate) async fn release_kernels(machine: &Machine, host: &HostAccess) -> Result<()> {
-    if let Ok(manager) = PackageManager::detect(host) {
-        Box::pin(updates_packages::rollback::finish(host, manager)).await;
+pub(crate) async fn release_kernels(host: &Machine, find_manager: FindManager<'_>) -> Result<()> {
+    if let Ok(manager) = find_manager(host) {
+        Box::pin(updates_packages::rollback::finish(host, &*manager)).await;
     }
-    updates_boot::release(machine).await
+    updates_boot::release(host).await
 }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use system::{Error, Result};
+use system::{Error, Machine, Result};
 use updates_api::api::FixLookup;
-use updates_packages::{HostAccess, PackageManager};
+use updates_packages::FindManager;
 
 use crate::task::{CheckResult, FixTask};
 
@@ -12,8 +12,14 @@ use crate::task::{CheckResult, FixTask};
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Returns the builds for a request. `check` is the result of the listing that has just finished.
-pub(super) async fn run(host: &HostAccess, task: &FixTask, check: &CheckResult) -> FixLookup {
-    let result = tokio::time::timeout(LOOKUP_TIMEOUT, look_up(host, task, check)).await;
+pub(super) async fn run(
+    host: &Machine,
+    find_manager: FindManager<'_>,
+    task: &FixTask,
+    check: &CheckResult,
+) -> FixLookup {
+    let result =
+        tokio::time::timeout(LOOKUP_TIMEOUT, look_up(host, find_manager, task, check)).await;
     match result {
         Ok(Ok(lookup)) => lookup,
         Ok(Err(e)) => task.failed(&e.chain()),
@@ -21,8 +27,13 @@ pub(super) async fn run(host: &HostAccess, task: &FixTask, check: &CheckResult) 
     }
 }
 
-async fn look_up(host: &HostAccess, task: &FixTask, check: &CheckResult) -> Result<FixLookup> {
-    let manager = PackageManager::detect(host)?;
+async fn look_up(
+    host: &Machine,
+    find_manager: FindManager<'_>,
+    task: &FixTask,
+    check: &CheckResult,
+) -> Result<FixLookup> {
+    let manager = find_manager(host)?;
     match (task, &check.packages) {
         (FixTask::Confirm(lookup), _) => {
             let mut lookup = lookup.clone();

@@ -217,6 +217,25 @@ impl Os for TestHost {
     fn now(&self) -> jiff::Timestamp {
         jiff::Timestamp::UNIX_EPOCH
     }
+    fn uptime(&self) -> Duration {
+        Duration::ZERO
+    }
+    fn boot_time(&self) -> io::Result<jiff::Timestamp> {
+        Err(Unsupported.into())
+    }
+    fn changed_at(&self, _: &std::fs::Metadata) -> Option<jiff::Timestamp> {
+        None
+    }
+    fn sync_disks(&self) {}
+    fn kernel_build(&self) -> String {
+        "#1".into()
+    }
+    fn open_current_exe(&self) -> io::Result<std::fs::File> {
+        Err(Unsupported.into())
+    }
+    fn capacity(&self, _: &Path) -> io::Result<u64> {
+        Err(Unsupported.into())
+    }
     fn process_id(&self) -> u32 {
         1
     }

@@ -3,16 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use system::{Error, Result};
+use system::{Error, Machine, Result};
 use updates_api::api::FixBuilds;
 use updates_api::{CveId, FoundUpdate, PackageName, UpdateImpact};
 
-use crate::HostAccess;
+use crate::SourcePackages;
 use crate::download_space::check_cache_space;
+use crate::fix_lookup::advisory_name;
 use crate::output::check_output;
-
-/// The source package of each installed build, as `name=version`.
-pub(super) type Sources = BTreeMap<PackageName, PackageName>;
 
 /// Downloads the build `$1`, and prints its changelog, if any. A native package has only
 /// `changelog.gz` (Debian Policy, section 12.7). The directory has a fixed name, so that the next
@@ -38,10 +36,10 @@ done
 "#;
 
 /// Lists the installed builds with their source packages.
-pub(super) async fn installed_sources(host: &HostAccess) -> Result<Sources> {
+pub(super) async fn installed_sources(host: &Machine) -> Result<SourcePackages> {
     let format = "${db:Status-Status} ${Package}=${Version} ${source:Package}=${source:Version}\\n";
     let out = host
-        .run_command(&["dpkg-query", "-W", "-f", format])
+        .run_monitored(&["dpkg-query", "-W", "-f", format])
         .await?;
     check_output("list installed packages", &out)?;
 
@@ -55,10 +53,10 @@ pub(super) async fn installed_sources(host: &HostAccess) -> Result<Sources> {
 /// Returns the builds for each ID in `cves`. A package that cannot be downloaded makes the results
 /// incomplete, but does not hide the fixes in other packages.
 pub(super) async fn look_up(
-    host: &HostAccess,
+    host: &Machine,
     cves: &[CveId],
     listed: &[&FoundUpdate<PackageName>],
-    installed: &Sources,
+    installed: &SourcePackages,
 ) -> Result<Vec<FixBuilds>> {
     let mut results: Vec<_> = cves.iter().map(|id| FixBuilds::new(id.as_str())).collect();
     for builds in builds_by_source(host, listed).await?.values() {
@@ -73,7 +71,7 @@ pub(super) async fn look_up(
 
     for result in &mut results {
         let argv = ["sh", "-c", SEARCH_INSTALLED, "sh", &result.target];
-        let out = host.run_command(&argv).await?;
+        let out = host.run_monitored(&argv).await?;
         check_output("search the installed changelogs", &out)?;
 
         let missing = &mut result.missing;
@@ -94,18 +92,9 @@ pub(super) async fn look_up(
     Ok(results)
 }
 
-/// Returns the name under which advisories list a source package. Signed kernels and Ubuntu's
-/// kernel metapackages have source packages of their own.
-pub(super) fn advisory_name(source: &PackageName) -> &str {
-    match source.name() {
-        name if name.starts_with("linux-signed") || name.starts_with("linux-meta") => "linux",
-        name => name,
-    }
-}
-
 /// Marks the result for a kernel vulnerability as incomplete if the result has no kernel. Headers
 /// and tools such as `linux-libc-dev` contain the kernel's changelog, but not the fix.
-fn require_kernel(result: &mut FixBuilds, installed: &Sources) {
+fn require_kernel(result: &mut FixBuilds, installed: &SourcePackages) {
     let builds = result.missing.iter().chain(&result.installed);
     let names: BTreeSet<_> = builds.map(PackageName::name).collect();
     let affects_kernel = installed
@@ -128,7 +117,7 @@ type SourceBuilds<'a> = Vec<(u64, &'a FoundUpdate<PackageName>)>;
 
 /// Groups the listed builds by the name and version of their source package.
 async fn builds_by_source<'a>(
-    host: &HostAccess,
+    host: &Machine,
     listed: &[&'a FoundUpdate<PackageName>],
 ) -> Result<BTreeMap<String, SourceBuilds<'a>>> {
     let mut groups: BTreeMap<_, SourceBuilds<'_>> = BTreeMap::new();
@@ -138,7 +127,7 @@ async fn builds_by_source<'a>(
 
     let mut argv = vec!["apt-cache".to_owned(), "show".to_owned()];
     argv.extend(listed.iter().map(|update| update.name.to_string()));
-    let out = host.run_command(&argv).await?;
+    let out = host.run_monitored(&argv).await?;
     check_output("read package metadata", &out)?;
 
     let records: BTreeMap<_, _> = out.stdout.split("\n\n").filter_map(parse_record).collect();
@@ -171,13 +160,13 @@ fn parse_record(record: &str) -> Option<(String, (String, u64))> {
 
 /// Returns the changelog of a source package, or an empty text if no build contains a changelog.
 /// Many packages only link to the changelog of another package.
-async fn read_changelog(host: &HostAccess, builds: &SourceBuilds<'_>) -> Result<String> {
+async fn read_changelog(host: &Machine, builds: &SourceBuilds<'_>) -> Result<String> {
     for (size, update) in builds {
         check_cache_space(host, *size)?;
 
         let build = update.name.to_string();
         let argv = ["bash", "-c", READ_CHANGELOG, "bash", &build];
-        let out = host.run_command(&argv).await?;
+        let out = host.run_monitored(&argv).await?;
         check_output(&format!("read the changelog of {build}"), &out)?;
         if out.stdout.lines().any(|line| parse_heading(line).is_some()) {
             return Ok(out.stdout);
@@ -209,7 +198,7 @@ fn add_builds(
     changelog: &str,
     builds: &SourceBuilds<'_>,
     listed: &[&FoundUpdate<PackageName>],
-    installed: &Sources,
+    installed: &SourcePackages,
 ) {
     let Some(entry) = newest_entry(changelog, &result.target) else {
         return;
@@ -239,7 +228,7 @@ fn add_builds(
 /// package whose name differs from the previous name only in its numbers.
 fn predecessor<'a>(
     update: &FoundUpdate<PackageName>,
-    installed: &'a Sources,
+    installed: &'a SourcePackages,
 ) -> Option<(&'a PackageName, &'a PackageName)> {
     let letters = |build: &PackageName| build.name().replace(|c: char| !c.is_alphabetic(), "");
     installed
@@ -298,7 +287,7 @@ linux (6.1.8-1) stable-security; urgency=high
         };
         let current = build("linux-image-6.1.0-8=6.1.8-1");
         let previous = build("linux-image-6.1.0-7=6.1.7-1");
-        let installed = Sources::from([
+        let installed = SourcePackages::from([
             (current.clone(), build("linux-signed=6.1.8+1")),
             (previous, build("linux-signed=6.1.7+1")),
         ]);
@@ -318,7 +307,7 @@ linux (6.1.8-1) stable-security; urgency=high
     #[test]
     fn kernel_headers_are_no_evidence_of_a_kernel_fix() {
         let build = |text: &str| text.parse::<PackageName>().unwrap();
-        let installed = Sources::from([
+        let installed = SourcePackages::from([
             (build("linux-libc-dev=1"), build("linux=1")),
             (build("linux-firmware=1"), build("linux-firmware=1")),
         ]);

@@ -1,16 +1,13 @@
 //! Rolls back the set of dpkg's configuration files. A downgrade alone leaves the files that an
 //! update has added, and such a file can be the fault.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use system::{Context as _, FileSystem, Result};
+use system::{Context as _, Machine, Result};
 use updates_api::PackageName;
 
-use crate::HostAccess;
+use crate::ConfigFiles;
 use crate::apt::query;
-
-/// A map from the path of a configuration file to the name of its package.
-pub(super) type Owners = BTreeMap<String, String>;
 
 struct Conffile {
     package: String,
@@ -23,16 +20,16 @@ struct Conffile {
 
 impl Conffile {
     /// Returns true if the update has added the file, and if the file was not edited since.
-    async fn is_disposable(&self, host: &HostAccess, before: &Owners) -> Result<bool> {
+    async fn is_disposable(&self, host: &Machine, before: &ConfigFiles) -> Result<bool> {
         if before.contains_key(&self.path) {
             return Ok(false);
         }
-        let out = host.run_command(&["md5sum", &self.path]).await?;
+        let out = host.run_monitored(&["md5sum", &self.path]).await?;
         Ok(out.success() && out.stdout.starts_with(&self.digest))
     }
 }
 
-async fn list(host: &HostAccess) -> Result<Vec<Conffile>> {
+async fn list(host: &Machine) -> Result<Vec<Conffile>> {
     let format = ["${Package}\\n${Conffiles}\\n"];
     let output = query(
         host,
@@ -65,10 +62,10 @@ async fn list(host: &HostAccess) -> Result<Vec<Conffile>> {
 }
 
 /// Returns the configuration files that exist on the host.
-pub(super) async fn existing(host: &HostAccess) -> Result<Owners> {
-    let mut owners = Owners::new();
+pub(super) async fn existing(host: &Machine) -> Result<ConfigFiles> {
+    let mut owners = ConfigFiles::new();
     for file in list(host).await? {
-        if FileSystem::local().exists(host.host_path(&file.path))? {
+        if host.fs.exists(&file.path)? {
             owners.insert(file.path, file.package);
         }
     }
@@ -78,11 +75,11 @@ pub(super) async fn existing(host: &HostAccess) -> Result<Owners> {
 /// Restores the edited files of `packages` that the update has retired. dpkg-maintscript-helper(1)
 /// renames such a file to `.dpkg-bak`, and `remove-on-upgrade` renames the file to `.dpkg-old`.
 pub(super) fn restore_retired(
-    host: &HostAccess,
+    host: &Machine,
     packages: &BTreeSet<PackageName>,
-    before: &Owners,
+    before: &ConfigFiles,
 ) -> Result<()> {
-    let files = FileSystem::at(host.host_path("/"));
+    let files = &host.fs;
     let names: BTreeSet<_> = packages.iter().map(PackageName::name).collect();
 
     for (path, _) in before
@@ -103,9 +100,9 @@ pub(super) fn restore_retired(
 /// Deletes the unedited files that only the newer versions of `packages` had. Returns the packages
 /// that need a reinstallation. Without it, dpkg would respect the deletion in the next upgrade.
 pub(super) async fn delete_added(
-    host: &HostAccess,
+    host: &Machine,
     packages: &BTreeSet<PackageName>,
-    before: &Owners,
+    before: &ConfigFiles,
 ) -> Result<BTreeSet<PackageName>> {
     let mut affected = BTreeSet::new();
     for file in list(host).await?.iter().filter(|file| file.is_obsolete) {
@@ -114,7 +111,7 @@ pub(super) async fn delete_added(
             .filter(|p| p.name() == file.package)
             .collect();
         if !owners.is_empty() && file.is_disposable(host, before).await? {
-            FileSystem::local().remove_file(host.host_path(&file.path))?;
+            host.fs.remove_file(&file.path)?;
             affected.extend(owners.into_iter().cloned());
         }
     }
@@ -124,9 +121,9 @@ pub(super) async fn delete_added(
 /// Returns the names of the `packages` that have configuration files, all of them new and unedited.
 /// Omits a package whose purge may delete other files.
 pub(super) async fn purgeable(
-    host: &HostAccess,
+    host: &Machine,
     packages: &BTreeSet<PackageName>,
-    before: &Owners,
+    before: &ConfigFiles,
 ) -> Result<BTreeSet<String>> {
     let mut disposable = BTreeSet::new();
     let mut precious = BTreeSet::new();
@@ -152,16 +149,45 @@ pub(super) async fn purgeable(
 
 /// Returns true if the `postrm` script of `package` may delete files. A renamed or split package
 /// inherits data from before the update, and dpkg does not know of edits to the files of ucf(1).
-async fn script_deletes_files(host: &HostAccess, package: &str) -> Result<bool> {
+async fn script_deletes_files(host: &Machine, package: &str) -> Result<bool> {
     let argv = ["dpkg-query", "--control-path", package, "postrm"];
-    let out = host.run_command(&argv).await?;
+    let out = host.run_monitored(&argv).await?;
     let path = out.stdout.trim();
     if path.is_empty() {
         return Ok(!out.success());
     }
 
-    let script = std::fs::read(host.host_path(path)).context(format!("cannot read {path}"))?;
+    let script = host.fs.read(path).context(format!("cannot read {path}"))?;
     Ok(String::from_utf8_lossy(&script)
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .any(|word| matches!(word, "rm" | "delete" | "ucf" | "deluser" | "userdel")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scripted::scripted;
+
+    #[tokio::test]
+    async fn does_not_purge_a_package_whose_script_deletes_files() {
+        let query = r"case $2 in
+        -f) for p in data plain unit unknown; do printf '%s\n /etc/%s 00\n' $p $p; done ;;
+        data|unit) echo /$2.postrm ;;
+        unknown) exit 2 ;;
+        esac";
+        let scripts = [("dpkg-query", query), ("md5sum", "echo 00")];
+        let root = tempfile::tempdir().unwrap();
+        let host = scripted(root.path(), &scripts);
+
+        host.fs.write("/data.postrm", "rm -r lab-data").unwrap();
+        host.fs
+            .write("/unit.postrm", "dpkg-maintscript-helper rm_conffile lab")
+            .unwrap();
+
+        let added = ["data=1", "plain=1", "unit=1", "unknown=1"]
+            .map(|build| build.parse().unwrap())
+            .into();
+        let names = purgeable(&host, &added, &ConfigFiles::new()).await;
+        assert_eq!(Vec::from_iter(names.unwrap()), ["plain", "unit"]);
+    }
 }

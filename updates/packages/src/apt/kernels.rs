@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use system::{Machine, Result};
 
-use crate::HostAccess;
 use crate::apt::removal_command;
 use crate::output::check_output;
 
@@ -42,18 +41,23 @@ impl OldKernelPackage {
 }
 
 /// Returns the kernel packages that `apt-get autoremove` would remove, except for the packages of
-/// the running, the confirmed and the pinned kernel.
-pub(crate) async fn old_kernels(
-    host: &HostAccess,
-    running: &str,
-) -> Result<BTreeSet<OldKernelPackage>> {
+/// the running, the confirmed and the pinned kernel. If the query fails, logs a warning and returns
+/// no packages.
+pub(crate) async fn old_kernels(host: &Machine) -> BTreeSet<OldKernelPackage> {
+    query_old_kernels(host).await.unwrap_or_else(|e| {
+        tracing::warn!("{}", e.chain());
+        BTreeSet::new()
+    })
+}
+
+async fn query_old_kernels(host: &Machine) -> Result<BTreeSet<OldKernelPackage>> {
     let out = host
-        .run_command(&removal_command(&["-s", "autoremove"], []))
+        .run_monitored(&removal_command(&["-s", "autoremove"], []))
         .await?;
     check_output("list unused kernels", &out)?;
 
-    let mut old = parse_old_kernels(&out.stdout, running);
-    for kept in updates_boot::kept_kernels(&Machine::at(host.host_path("/")))? {
+    let mut old = parse_old_kernels(&out.stdout, &host.kernel_release());
+    for kept in updates_boot::kept_kernels(host)? {
         old.retain(|package| !package.belongs_to(&kept));
     }
     Ok(old)
@@ -91,17 +95,14 @@ fn parse_old_kernel(name: &str, running: &str) -> Option<OldKernelPackage> {
 
 /// Removes old kernel packages. Removes nothing and logs a warning if apt would also remove other
 /// packages.
-pub(crate) async fn remove_kernels(
-    host: &HostAccess,
-    old: &BTreeSet<OldKernelPackage>,
-) -> Result<()> {
+pub(crate) async fn remove_kernels(host: &Machine, old: &BTreeSet<OldKernelPackage>) -> Result<()> {
     let names = || old.iter().map(|package| package.name.as_str());
     if old.is_empty() {
         return Ok(());
     }
 
     let simulated = host
-        .run_command(&removal_command(&["-s", "remove"], names()))
+        .run_monitored(&removal_command(&["-s", "remove"], names()))
         .await?;
     check_output("simulate the removal of old kernels", &simulated)?;
 
@@ -121,7 +122,7 @@ pub(crate) async fn remove_kernels(
         names().collect::<Vec<_>>().join(", ")
     );
     let out = host
-        .run_command(&removal_command(&["remove"], names()))
+        .run_monitored(&removal_command(&["remove"], names()))
         .await?;
     check_output("remove old kernels", &out)
 }

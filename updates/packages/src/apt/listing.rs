@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use system::{Error, Result};
+use system::{Error, Machine, Result};
 use updates_api::api::{PackageSelection, SecurityFix};
 use updates_api::{PackageName, UpdateImpact};
 
@@ -14,13 +14,13 @@ use crate::apt::refresh::refresh_repositories;
 use crate::apt::requirements::{Installed, Requirements, requirements};
 use crate::apt::versions::{Source, Sources, VersionTable, parse_sources};
 use crate::apt::{query, simulated_changes};
-use crate::{AvailableUpgrades, BlockedUpgrade, HostAccess, PackageUpgrade, UnreachableRepository};
+use crate::{AvailableUpgrades, BlockedUpgrade, PackageUpgrade, UnreachableRepository};
 
 const ACTION: &str = "list available updates";
 
 /// Refreshes the repositories, and lists the installable and the blocked upgrades.
 pub(crate) async fn available(
-    host: &HostAccess,
+    host: &Machine,
     selection: &PackageSelection,
     known_fixes: &[(PackageName, SecurityFix)],
 ) -> Result<AvailableUpgrades> {
@@ -72,7 +72,7 @@ pub(crate) async fn available(
 
 /// The package cache of apt.
 struct Cache<'a> {
-    host: &'a HostAccess,
+    host: &'a Machine,
     native: &'a str,
     sources: Sources,
     policy: Policy,
@@ -204,7 +204,7 @@ fn restore_fixes(offers: &mut [Offer], known_fixes: &[(PackageName, SecurityFix)
 }
 
 /// Removes the upgrades whose phased rollout has not reached the host. Only apt can determine that.
-async fn defer_phased_updates(host: &HostAccess, offers: &mut Vec<Offer>) -> Result<()> {
+async fn defer_phased_updates(host: &Machine, offers: &mut Vec<Offer>) -> Result<()> {
     let is_phased = |o: &Offer| o.build.phased && o.installed.is_some() && !o.security;
     if !offers.iter().any(is_phased) {
         return Ok(());

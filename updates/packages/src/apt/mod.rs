@@ -1,24 +1,35 @@
 //! Package operations with apt-get(8) and dpkg(1).
 
+mod changelogs;
+mod conffiles;
 mod control;
-pub(crate) mod kernels;
-pub(crate) mod listing;
+mod kernels;
+mod listing;
+mod manager;
 mod offer;
-pub(crate) mod policy;
-pub(crate) mod refresh;
+mod policy;
+mod refresh;
 mod requirements;
+mod rollback;
 mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use system::{CommandOutput, Error, Result};
+use system::{CommandOutput, Error, Machine, Result};
 use updates_api::PackageName;
 
-use crate::host_access::list_directory;
 use crate::output::{check_output, command_error, unexpected_output};
 use crate::prepare::first_cause::first_cause;
 use crate::resolve::DryRun;
-use crate::{HostAccess, PackageChange, PackageTransaction};
+use crate::{PackageChange, PackageTransaction};
+
+/// apt, used by Debian and Ubuntu.
+pub(crate) struct Apt;
+
+/// The path of dpkg's database of installed packages.
+pub(crate) const DATABASE: &str = "/var/lib/dpkg/status";
+/// The lock of `apt-get update`. `DPkg::Lock::Timeout` does not apply to this lock.
+const LISTS_LOCK: &str = "/var/lib/apt/lists/lock";
 
 /// Options for every apt-get command. The options forbid package removals, keep locally modified
 /// configuration files, wait up to 120 seconds for the dpkg lock, and keep dpkg in the process
@@ -62,7 +73,7 @@ fn apt_command<'a>(
 }
 
 /// Builds an apt-get command line that is allowed to remove packages.
-pub(crate) fn removal_command<'a>(
+fn removal_command<'a>(
     command: &[&'a str],
     packages: impl IntoIterator<Item = &'a str>,
 ) -> Vec<String> {
@@ -76,15 +87,15 @@ fn version_arguments(requested: &BTreeSet<PackageName>) -> Vec<String> {
 }
 
 /// Runs `command` with `arguments`, and returns stdout. `action` completes the error "cannot …".
-pub(crate) async fn query(
-    host: &HostAccess,
+async fn query(
+    host: &Machine,
     action: &str,
     command: &[&str],
     arguments: impl IntoIterator<Item = impl AsRef<str>>,
 ) -> Result<String> {
     let mut argv: Vec<_> = command.iter().map(|word| (*word).to_owned()).collect();
     argv.extend(arguments.into_iter().map(|word| word.as_ref().to_owned()));
-    let out = host.run_command(&argv).await?;
+    let out = host.run_monitored(&argv).await?;
     check_output(action, &out)?;
     Ok(out.stdout)
 }
@@ -130,13 +141,10 @@ fn parse_download_size(line: &str) -> Option<(String, u64)> {
     Some((format!("{name}={version}"), size.parse().ok()?))
 }
 
-pub(crate) async fn dry_run(
-    host: &HostAccess,
-    requested: &BTreeSet<PackageName>,
-) -> Result<DryRun> {
+async fn dry_run(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
     let arguments = version_arguments(requested);
     let out = host
-        .run_command(&apt_command(
+        .run_monitored(&apt_command(
             &["-s", "install"],
             arguments.iter().map(String::as_str),
         ))
@@ -168,8 +176,8 @@ pub(crate) async fn dry_run(
 
 /// Returns the builds among `new_packages` that `requested` pulls in if apt prefers those builds to
 /// its candidates. The set is empty if apt rejects the request.
-pub(crate) async fn new_dependencies(
-    host: &HostAccess,
+async fn new_dependencies(
+    host: &Machine,
     requested: &BTreeSet<PackageName>,
     new_packages: &BTreeSet<PackageName>,
 ) -> Result<BTreeSet<PackageName>> {
@@ -179,14 +187,14 @@ pub(crate) async fn new_dependencies(
         &["-s", "--only-upgrade", "install"],
         arguments.iter().map(String::as_str),
     );
-    let changes = simulated_changes(&host.run_command(&argv).await?.stdout)?;
+    let changes = simulated_changes(&host.run_monitored(&argv).await?.stdout)?;
     let builds = changes.into_iter().map(|change| change.to);
     Ok(builds.filter(|b| new_packages.contains(b)).collect())
 }
 
 /// Summarizes why apt rejected a transaction: unmet dependencies, forbidden removals and error
 /// messages.
-pub(crate) fn rejection_reason(stdout: &str, stderr: &str) -> String {
+fn rejection_reason(stdout: &str, stderr: &str) -> String {
     let removed = stdout
         .lines()
         .skip_while(|line| !line.ends_with("will be REMOVED:"))
@@ -213,15 +221,12 @@ pub(crate) fn rejection_reason(stdout: &str, stderr: &str) -> String {
 
 /// Returns the number of bytes that the installation of `requested` must download. apt omits cached
 /// files, and includes new dependencies such as a kernel.
-pub(crate) async fn download_size(
-    host: &HostAccess,
-    requested: &BTreeSet<PackageName>,
-) -> Result<u64> {
+async fn download_size(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<u64> {
     let argv = apt_command(
         &["--print-uris", "install"],
         version_arguments(requested).iter().map(String::as_str),
     );
-    let out = host.run_command(&argv).await?;
+    let out = host.run_monitored(&argv).await?;
     check_output("determine the download size", &out)?;
     let files = out.stdout.lines().filter(|line| line.starts_with('\''));
     Ok(files
@@ -231,8 +236,8 @@ pub(crate) async fn download_size(
 }
 
 /// Returns the download size in bytes of each of the installed `builds` that a repository offers.
-pub(crate) async fn offered_sizes(
-    host: &HostAccess,
+async fn offered_sizes(
+    host: &Machine,
     builds: &BTreeSet<PackageName>,
 ) -> Result<BTreeMap<PackageName, u64>> {
     let action = "look up the installed versions";
@@ -252,7 +257,7 @@ pub(crate) async fn offered_sizes(
         .collect())
 }
 
-pub(crate) async fn native_architecture(host: &HostAccess) -> Result<String> {
+async fn native_architecture(host: &Machine) -> Result<String> {
     let output = query(
         host,
         "determine the architecture",
@@ -264,8 +269,8 @@ pub(crate) async fn native_architecture(host: &HostAccess) -> Result<String> {
 }
 
 /// Returns the builds of a transaction that apt must still fetch into its cache.
-pub(crate) async fn uncached_builds(
-    host: &HostAccess,
+async fn uncached_builds(
+    host: &Machine,
     transaction: &PackageTransaction,
 ) -> Result<BTreeSet<PackageName>> {
     let requested = version_arguments(&transaction.wanted);
@@ -273,7 +278,7 @@ pub(crate) async fn uncached_builds(
         &["--print-uris", "install"],
         requested.iter().map(String::as_str),
     );
-    let out = host.run_command(&argv).await?;
+    let out = host.run_monitored(&argv).await?;
     check_output("list the missing package files", &out)?;
 
     // apt does not cache the files of a local repository.
@@ -284,31 +289,25 @@ pub(crate) async fn uncached_builds(
     Ok(missing.cloned().collect())
 }
 
-pub(crate) async fn download_packages(
-    host: &HostAccess,
-    requested: &BTreeSet<PackageName>,
-) -> Result<()> {
+async fn download_packages(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<()> {
     let argv = apt_command(
         &["--download-only", "install"],
         version_arguments(requested).iter().map(String::as_str),
     );
-    check_output("download packages", &host.run_command(&argv).await?)
+    check_output("download packages", &host.run_monitored(&argv).await?)
 }
 
-pub(crate) async fn install_transaction(
-    host: &HostAccess,
-    transaction: &PackageTransaction,
-) -> Result<()> {
+async fn install_transaction(host: &Machine, transaction: &PackageTransaction) -> Result<()> {
     let requested = version_arguments(&transaction.wanted);
     let argv = apt_command(&["install"], requested.iter().map(String::as_str));
-    check_output("install packages", &host.run_command(&argv).await?)
+    check_output("install packages", &host.run_monitored(&argv).await?)
 }
 
 /// Runs the installation command `argv`, which names the builds in `requested`. Despite `Mark-Auto`,
 /// apt marks a named build as manually installed if the build is already unpacked. Afterwards, this
 /// function marks each package as automatic, unless the package was manual before.
-pub(crate) async fn run_keeping_marks(
-    host: &HostAccess,
+async fn run_keeping_marks(
+    host: &Machine,
     argv: &[String],
     requested: &[String],
 ) -> Result<CommandOutput> {
@@ -318,7 +317,7 @@ pub(crate) async fn run_keeping_marks(
     let names = requested.iter().map(|build| without_version(build));
     let automatic: Vec<_> = names.filter(|n| !manual.contains(n.as_str())).collect();
 
-    let out = host.run_command(argv).await?;
+    let out = host.run_monitored(argv).await?;
     // A wrong mark is no reason to report the installed versions as a failed update.
     if !automatic.is_empty()
         && let Err(error) = query(host, action, &["apt-mark", "auto"], automatic).await
@@ -329,15 +328,15 @@ pub(crate) async fn run_keeping_marks(
 }
 
 /// Returns the name part of `name=version`, including any `:ARCH` suffix.
-pub(crate) fn without_version(text: &str) -> String {
+fn without_version(text: &str) -> String {
     text.split_once('=')
         .map_or(text, |(name, _)| name)
         .to_owned()
 }
 
 /// Returns the names of the packages that `dpkg --audit` reports.
-pub(crate) async fn unclean_packages(host: &HostAccess) -> Result<Vec<String>> {
-    let out = host.run_command(&["dpkg", "--audit"]).await?;
+async fn unclean_packages(host: &Machine) -> Result<Vec<String>> {
+    let out = host.run_monitored(&["dpkg", "--audit"]).await?;
     let names: BTreeSet<_> = half_installed(&out.stdout).collect();
     if names.is_empty() {
         check_output("audit the package database", &out)?;
@@ -352,20 +351,17 @@ fn half_installed(audit: &str) -> impl Iterator<Item = &str> {
     lines.filter_map(|line| line.split_whitespace().next()?.split(':').next())
 }
 
-pub(crate) async fn recover_dpkg(
-    host: &HostAccess,
-    interrupted: Option<&PackageTransaction>,
-) -> Result<()> {
-    let audit = host.run_command(&["dpkg", "--audit"]).await?;
+async fn recover_dpkg(host: &Machine, interrupted: Option<&PackageTransaction>) -> Result<()> {
+    let audit = host.run_monitored(&["dpkg", "--audit"]).await?;
     // `dpkg --audit` does not report updates that a killed dpkg has not merged into the status
     // database. `apt-get check` detects such updates.
-    let check = host.run_command(&apt_command(&["check"], [])).await?;
+    let check = host.run_monitored(&apt_command(&["check"], [])).await?;
     if audit.success() && audit.stdout.trim().is_empty() && check.success() {
         return Ok(());
     }
 
     let configured = host
-        .run_command(&[
+        .run_monitored(&[
             "dpkg",
             "--force-confdef",
             "--force-confold",
@@ -377,7 +373,7 @@ pub(crate) async fn recover_dpkg(
     // `--fix-broken` downloads partially installed packages and their dependencies again, but must
     // not remove any package.
     let simulated = host
-        .run_command(&apt_command(&["-s", "--fix-broken", "install"], []))
+        .run_monitored(&apt_command(&["-s", "--fix-broken", "install"], []))
         .await?;
     let unapproved = if simulated.success() {
         unapproved_changes(&simulated_changes(&simulated.stdout)?, interrupted)
@@ -399,7 +395,7 @@ pub(crate) async fn recover_dpkg(
     }
 
     let fixed = if simulated.success() {
-        host.run_command(&apt_command(&["--fix-broken", "install"], []))
+        host.run_monitored(&apt_command(&["--fix-broken", "install"], []))
             .await?
     } else {
         simulated
@@ -419,7 +415,7 @@ pub(crate) async fn recover_dpkg(
 /// Installs the rest of an interrupted transaction from the apt cache, because the repositories may
 /// offer different builds by now. Returns false and changes nothing if the cached files are
 /// insufficient.
-async fn finish_from_cache(host: &HostAccess, transaction: &PackageTransaction) -> Result<bool> {
+async fn finish_from_cache(host: &Machine, transaction: &PackageTransaction) -> Result<bool> {
     let installed = installed_packages(host).await?;
     let remaining: Vec<String> = transaction
         .packages()
@@ -435,7 +431,7 @@ async fn finish_from_cache(host: &HostAccess, transaction: &PackageTransaction) 
     // aborts at that point. The package names prevent this.
     let arguments = files.iter().chain(&remaining).map(String::as_str);
     let simulation = apt_command(&["-s", "--fix-broken", "install"], arguments.clone());
-    let simulated = host.run_command(&simulation).await?;
+    let simulated = host.run_monitored(&simulation).await?;
     if !simulated.success()
         || !unapproved_changes(&simulated_changes(&simulated.stdout)?, Some(transaction)).is_empty()
     {
@@ -452,7 +448,7 @@ async fn finish_from_cache(host: &HostAccess, transaction: &PackageTransaction) 
 }
 
 /// Returns the paths of the files in the apt cache that contain the given builds.
-async fn cached_files(host: &HostAccess, builds: &[String]) -> Result<Vec<String>> {
+async fn cached_files(host: &Machine, builds: &[String]) -> Result<Vec<String>> {
     let query = [
         "apt-config",
         "shell",
@@ -461,16 +457,18 @@ async fn cached_files(host: &HostAccess, builds: &[String]) -> Result<Vec<String
         "ARCH",
         "APT::Architecture",
     ];
-    let out = host.run_command(&query).await?;
+    let out = host.run_monitored(&query).await?;
 
     let values: Vec<&str> = out.stdout.split('\'').collect();
     let [_, directory, _, native, _] = values.as_slice() else {
         return Err(command_error("locate the apt cache", &out));
     };
 
-    Ok(list_directory(&host.host_path(directory))?
-        .into_iter()
-        .filter_map(|entry| entry.file_name().into_string().ok())
+    Ok(host
+        .fs
+        .entries(directory)?
+        .iter()
+        .filter_map(|entry| entry.file_name()?.to_str())
         .filter(|file| build_of_file(file, native).is_some_and(|build| builds.contains(&build)))
         .map(|file| format!("{directory}{file}"))
         .collect())
@@ -478,7 +476,7 @@ async fn cached_files(host: &HostAccess, builds: &[String]) -> Result<Vec<String
 
 /// Converts a file name such as `vim_2%3a9.0-1_amd64.deb` to the name that apt uses for the build.
 /// `native` is the architecture of the host.
-pub(crate) fn build_of_file(file: &str, native: &str) -> Option<String> {
+fn build_of_file(file: &str, native: &str) -> Option<String> {
     let (name, rest) = file.strip_suffix(".deb")?.split_once('_')?;
     let (version, arch) = rest.split_once('_')?;
     let version = version.replace("%3a", ":");
@@ -516,9 +514,9 @@ fn unapproved_changes(
         .collect()
 }
 
-pub(crate) async fn installed_packages(host: &HostAccess) -> Result<BTreeSet<PackageName>> {
+async fn installed_packages(host: &Machine) -> Result<BTreeSet<PackageName>> {
     let out = host
-        .run_command(&[
+        .run_monitored(&[
             "dpkg-query",
             "-W",
             "-f",

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use regex::Regex;
-use system::{Error, Result};
+use system::{Error, Machine, Result};
 use updates_api::NamePattern;
 use updates_api::api::PackageSelection;
 
+use crate::UpdaterPolicy;
 use crate::apt::query;
 use crate::apt::versions::Source;
-use crate::{HostAccess, UpdaterPolicy};
 
 const INVALID_POLICY_HINT: &str = "correct the configuration of unattended-upgrades in \
                                    /etc/apt/apt.conf.d, or set host.packages.ignoreHostPolicy";
@@ -37,7 +37,7 @@ pub(super) struct Policy {
 
 impl Policy {
     /// Returns the host's policy with the overrides of `selection`.
-    pub(super) async fn effective(host: &HostAccess, selection: &PackageSelection) -> Result<Self> {
+    pub(super) async fn effective(host: &Machine, selection: &PackageSelection) -> Result<Self> {
         let policy = if selection.ignore_host_policy {
             None
         } else {
@@ -51,7 +51,7 @@ impl Policy {
 
     /// Returns `None` unless apt's configuration enables unattended-upgrades. The state of the
     /// service is irrelevant, because smartup disables the service.
-    async fn of_host(host: &HostAccess) -> Result<Option<Self>> {
+    async fn of_host(host: &Machine) -> Result<Option<Self>> {
         let dump = ["apt-config", "dump", "--format", "%f=%v%n"];
         let trees = ["APT::Periodic", "Unattended-Upgrade"];
         let mut config = query(host, "read the configuration of apt", &dump, trees).await?;
@@ -137,7 +137,7 @@ impl Policy {
     }
 
     /// Applies the blacklist and the whitelist to package names.
-    pub(super) async fn exclusions(&self, host: &HostAccess, names: &[&str]) -> Result<Exclusions> {
+    pub(super) async fn exclusions(&self, host: &Machine, names: &[&str]) -> Result<Exclusions> {
         let whitelisted = matching(host, &self.whitelist, names).await?;
         let names_off_list = names
             .iter()
@@ -158,11 +158,7 @@ pub(super) struct Exclusions {
 
 /// Returns the names that start with a match of one of the Python regular expressions `patterns`.
 /// The `regex` crate lacks their lookaheads. Perl has them, and is an essential Debian package.
-async fn matching(
-    host: &HostAccess,
-    patterns: &[String],
-    names: &[&str],
-) -> Result<BTreeSet<String>> {
+async fn matching(host: &Machine, patterns: &[String], names: &[&str]) -> Result<BTreeSet<String>> {
     if patterns.is_empty() {
         return Ok(BTreeSet::new());
     }
@@ -235,7 +231,7 @@ fn wildcard_regex(pattern: &str) -> Option<Regex> {
 }
 
 /// Describes the restrictions of unattended-upgrades, or returns `None` if the tool is not enabled.
-pub(crate) async fn updater_policy(host: &HostAccess) -> Result<Option<UpdaterPolicy>> {
+pub(crate) async fn updater_policy(host: &Machine) -> Result<Option<UpdaterPolicy>> {
     Ok(Policy::of_host(host).await?.map(|policy| {
         let origins = policy.origins.into_iter().map(|origin| origin.text);
         let lists = [

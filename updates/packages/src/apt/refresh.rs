@@ -2,21 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use system::Result;
+use system::{Machine, Result};
 
-use crate::apt::apt_command;
+use crate::UnreachableRepository;
+use crate::apt::{LISTS_LOCK, apt_command};
 use crate::output::command_error;
-use crate::prepare::locks::wait_for_apt_lists;
-use crate::{HostAccess, UnreachableRepository};
+use crate::prepare::locks::{LOCK_TIMEOUT, first_locked, wait_for_lock};
 
 /// Refreshes the metadata of all repositories, and returns the unreachable or rejected
 /// repositories. apt keeps the cached metadata of such a repository.
-pub(crate) async fn refresh_repositories(host: &HostAccess) -> Result<Vec<UnreachableRepository>> {
-    wait_for_apt_lists(host).await?;
+pub(crate) async fn refresh_repositories(host: &Machine) -> Result<Vec<UnreachableRepository>> {
+    wait_for_lock(host, || first_locked(host, &[LISTS_LOCK]), LOCK_TIMEOUT).await?;
     // Without `Error-Mode=any`, apt reports only some failures as errors. Older apt versions do not
     // support the option.
     let update = apt_command(&["-o", "APT::Update::Error-Mode=any", "update"], []);
-    let out = host.run_command(&update).await?;
+    let out = host.run_monitored(&update).await?;
     let mut unreachable = parse_unreachable(&out.stderr);
     let reached_any = reached_any_repository(&out.stdout);
 

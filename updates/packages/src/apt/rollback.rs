@@ -1,21 +1,22 @@
 //! Installs stored packages with apt-get(8) and dpkg(1), without any repository.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
-use system::{Error, Result};
+use async_trait::async_trait;
+use system::{Error, Machine, Result};
 use updates_api::PackageName;
 
 use super::conffiles;
-use super::record::Record;
-use super::rules::{migrates_data, outgoing_builds};
 use crate::apt::kernels::removed_names;
 use crate::apt::{
-    native_architecture, query, rejection_reason, removal_command, run_keeping_marks,
-    without_version,
+    Apt, build_of_file, native_architecture, offered_sizes, query, rejection_reason,
+    removal_command, run_keeping_marks, without_version,
 };
 use crate::output::check_output;
 use crate::prepare::store;
-use crate::{HostAccess, PackageTransaction};
+use crate::rollback::rules::{migrates_data, outgoing_builds};
+use crate::{ConfigFiles, Downgrade, Downgrader, PackageTransaction};
 
 const ACTION: &str = "roll back the packages";
 /// The arguments of apt-get that hide all repositories, and leave the cached metadata unchanged.
@@ -30,14 +31,78 @@ const OFFLINE_INSTALL: [&str; 8] = [
     "--fix-broken",
 ];
 
-pub(super) struct State {
+/// A script that succeeds if the deb file `$1` is complete. apt authenticates each download.
+const VERIFY_DEB: &str = r#"dpkg-deb --fsys-tarfile "$1" > /dev/null"#;
+
+#[async_trait(?Send)]
+impl Downgrader for Apt {
+    async fn offered_sizes(
+        &self,
+        host: &Machine,
+        builds: &BTreeSet<PackageName>,
+    ) -> Result<BTreeMap<PackageName, u64>> {
+        offered_sizes(host, builds).await
+    }
+
+    async fn download_installed(
+        &self,
+        host: &Machine,
+        builds: &BTreeSet<PackageName>,
+        directory: &str,
+    ) -> Result<()> {
+        let command = ["env", "-C", directory, "apt-get", "-q", "download"];
+        let arguments = builds.iter().map(ToString::to_string);
+        query(host, "download the installed packages", &command, arguments)
+            .await
+            .map(drop)
+    }
+
+    async fn match_files(
+        &self,
+        host: &Machine,
+        files: Vec<PathBuf>,
+        builds: &BTreeSet<PackageName>,
+    ) -> Result<BTreeMap<PackageName, PathBuf>> {
+        let native = native_architecture(host).await?;
+        let identify = |file: PathBuf| {
+            let build: PackageName = build_of_file(file.file_name()?.to_str()?, &native)?
+                .parse()
+                .ok()?;
+            builds.contains(&build).then_some((build, file))
+        };
+        Ok(files.into_iter().filter_map(identify).collect())
+    }
+
+    async fn is_original(&self, host: &Machine, _build: &PackageName, file: &Path) -> Result<bool> {
+        let argv = ["sh", "-c", VERIFY_DEB, "sh", &file.to_string_lossy()];
+        Ok(host.run_monitored(&argv).await?.success())
+    }
+
+    async fn present_builds(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
+        Ok(states(host).await?.into_keys().collect())
+    }
+
+    async fn check(&self, host: &Machine, changes: &PackageTransaction) -> Result<()> {
+        check(host, changes).await
+    }
+
+    async fn apply(&self, host: &Machine, downgrade: Downgrade<'_>) -> Result<()> {
+        apply(host, downgrade).await
+    }
+
+    async fn config_files(&self, host: &Machine) -> Result<ConfigFiles> {
+        conffiles::existing(host).await
+    }
+}
+
+struct State {
     is_held: bool,
     /// True if dpkg was interrupted while it changed the files. apt then refuses every command.
     is_torn: bool,
 }
 
 /// Returns the state of each build that has files on the host, by the name that apt uses.
-pub(super) async fn states(host: &HostAccess) -> Result<BTreeMap<PackageName, State>> {
+async fn states(host: &Machine) -> Result<BTreeMap<PackageName, State>> {
     let native = format!(":{}=", native_architecture(host).await?);
     let format = ["${binary:Package}=${Version} ${Status}\\n"];
     let output = query(
@@ -63,7 +128,7 @@ pub(super) async fn states(host: &HostAccess) -> Result<BTreeMap<PackageName, St
 }
 
 /// Refuses `changes` if they affect a held package, or if apt would change any other package.
-pub(super) async fn check(host: &HostAccess, changes: &PackageTransaction) -> Result<()> {
+async fn check(host: &Machine, changes: &PackageTransaction) -> Result<()> {
     let states = states(host).await?;
     for build in outgoing_builds(changes) {
         if states.get(&build).is_some_and(|state| state.is_held) {
@@ -81,9 +146,9 @@ pub(super) async fn check(host: &HostAccess, changes: &PackageTransaction) -> Re
     simulate(host, changes).await
 }
 
-async fn simulate(host: &HostAccess, changes: &PackageTransaction) -> Result<()> {
+async fn simulate(host: &Machine, changes: &PackageTransaction) -> Result<()> {
     let argv = install_command(&["-s", "install"], changes);
-    let out = host.run_command(&argv).await?;
+    let out = host.run_monitored(&argv).await?;
     if !out.success() {
         let reason = rejection_reason(&out.stdout, &out.stderr);
         return Err(Error::refused(format!(
@@ -104,14 +169,13 @@ async fn simulate(host: &HostAccess, changes: &PackageTransaction) -> Result<()>
     )))
 }
 
-/// Makes the `changes` that roll back the update in `record`.
-pub(super) async fn apply(
-    host: &HostAccess,
-    changes: &PackageTransaction,
-    record: &Record,
-    is_resumed: bool,
-) -> Result<()> {
-    let before = &record.conffiles;
+async fn apply(host: &Machine, downgrade: Downgrade<'_>) -> Result<()> {
+    let Downgrade {
+        changes,
+        update,
+        config_files: before,
+        is_resumed,
+    } = downgrade;
     conffiles::restore_retired(host, &changes.wanted, before)?;
     let changes = &repair_torn_packages(host, changes).await?;
     simulate(host, changes).await?;
@@ -121,7 +185,7 @@ pub(super) async fn apply(
     let out = run_keeping_marks(host, &argv, &builds).await?;
     check_output(ACTION, &out)?;
 
-    purge_added_packages(host, record).await?;
+    purge_added_packages(host, update, before).await?;
 
     // If the update has moved a file to another package, dpkg can skip the file in the old owner,
     // and then delete the file with the new owner. An interrupted attempt may have done the same.
@@ -142,18 +206,18 @@ pub(super) async fn apply(
 
 /// Deletes the configuration files of the packages that the update has added and the rollback has
 /// removed. Skips a package with an edited file, and a database, whose purge deletes the data.
-async fn purge_added_packages(host: &HostAccess, record: &Record) -> Result<()> {
+async fn purge_added_packages(
+    host: &Machine,
+    update: &PackageTransaction,
+    before: &ConfigFiles,
+) -> Result<()> {
     let present = states(host).await?;
-    let added = record
-        .transaction
-        .changes
-        .iter()
-        .filter(|c| c.from.is_none());
+    let added = update.changes.iter().filter(|c| c.from.is_none());
     let mut removed: BTreeSet<_> = added.map(|change| change.to.clone()).collect();
     removed
         .retain(|build| !migrates_data(build) && !present.keys().any(|p| p.name() == build.name()));
 
-    let names = conffiles::purgeable(host, &removed, &record.conffiles).await?;
+    let names = conffiles::purgeable(host, &removed, before).await?;
     if !names.is_empty() {
         query(host, ACTION, &["dpkg", "--purge"], names).await?;
     }
@@ -163,7 +227,7 @@ async fn purge_added_packages(host: &HostAccess, record: &Record) -> Result<()> 
 /// Makes apt usable after an interruption, and returns the remaining changes. `dpkg --configure -a`
 /// is unsuitable, because that command would run the scripts of the bad versions again.
 async fn repair_torn_packages(
-    host: &HostAccess,
+    host: &Machine,
     changes: &PackageTransaction,
 ) -> Result<PackageTransaction> {
     // Without input, this command only merges dpkg's journal into the database.

@@ -1,10 +1,10 @@
 //! Reads the policy of dnf-automatic(8).
 
-use system::{Error, Result};
+use system::{Error, Machine, Result};
 
+use crate::UpdaterPolicy;
+use crate::dnf::Dnf;
 use crate::dnf::config::{Sections, list_items, read_config};
-use crate::host_access::list_directory;
-use crate::{HostAccess, PackageManager, UpdaterPolicy};
 
 const CONFIG: &str = "/etc/dnf/automatic.conf";
 /// The files that dnf 5 reads before [`CONFIG`]. Only early versions document the second file.
@@ -29,19 +29,23 @@ pub(crate) struct AutomaticPolicy {
 
 impl AutomaticPolicy {
     /// Returns the policy of a host, or `None` if no timer of dnf-automatic is enabled.
-    pub(crate) fn of_host(manager: PackageManager, host: &HostAccess) -> Result<Option<Self>> {
+    pub(crate) fn of_host(manager: Dnf, host: &Machine) -> Result<Option<Self>> {
         let defaults: &[&str] = match manager {
-            PackageManager::Dnf4 => &[],
-            PackageManager::Dnf5 => &DNF5_CONFIGS,
-            _ => return Ok(None),
+            Dnf::V4 => &[],
+            Dnf::V5 => &DNF5_CONFIGS,
+            Dnf::Yum => return Ok(None),
         };
 
-        let is_enabled = list_directory(&host.host_path("/etc/systemd/system"))?
+        let is_enabled = host
+            .fs
+            .entries("/etc/systemd/system")?
             .into_iter()
             .any(|wants| {
-                TIMERS
-                    .iter()
-                    .any(|timer| wants.path().join(timer).is_symlink())
+                TIMERS.iter().any(|timer| {
+                    host.fs
+                        .symlink_metadata(wants.join(timer))
+                        .is_ok_and(|file| file.is_symlink())
+                })
             });
         if !is_enabled {
             return Ok(None);
@@ -49,7 +53,7 @@ impl AutomaticPolicy {
 
         let mut sections = Sections::new();
         for path in defaults.iter().chain(&[CONFIG]) {
-            read_config(&host.host_path(path), &mut sections)?;
+            read_config(host, path.as_ref(), &mut sections)?;
         }
         let get = |section: &str, key: &str| sections.get(section)?.get(key).map(String::as_str);
 

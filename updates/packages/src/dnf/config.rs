@@ -4,10 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use system::{Context as _, Result};
-
-use crate::HostAccess;
-use crate::host_access::list_directory;
+use system::{Context as _, Machine, Result};
 
 /// The default of `reposdir` that dnf 4 and dnf 5 share (dnf.conf(5)).
 const REPOSITORY_DIRECTORIES: &str = "/etc/yum.repos.d /etc/distro.repos.d";
@@ -16,8 +13,8 @@ const REPOSITORY_DIRECTORIES: &str = "/etc/yum.repos.d /etc/distro.repos.d";
 pub(crate) type Sections = BTreeMap<String, BTreeMap<String, String>>;
 
 /// Adds the settings of a file to `sections`. A missing file has no settings.
-pub(crate) fn read_config(path: &Path, sections: &mut Sections) -> Result<()> {
-    let bytes = match std::fs::read(path) {
+pub(crate) fn read_config(host: &Machine, path: &Path, sections: &mut Sections) -> Result<()> {
+    let bytes = match host.fs.read(path) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         read => read.context(format!("cannot read {}", path.display()))?,
     };
@@ -61,21 +58,18 @@ pub(crate) fn list_items(value: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns the settings of each repository.
-pub(crate) fn read_repositories(host: &HostAccess) -> Result<Sections> {
+pub(crate) fn read_repositories(host: &Machine) -> Result<Sections> {
     let mut sections = Sections::new();
-    read_config(&host.host_path("/etc/dnf/dnf.conf"), &mut sections)?;
+    read_config(host, Path::new("/etc/dnf/dnf.conf"), &mut sections)?;
     let main = sections.remove("main").unwrap_or_default();
 
     for directory in list_items(
         main.get("reposdir")
             .map_or(REPOSITORY_DIRECTORIES, String::as_str),
     ) {
-        for path in list_directory(&host.host_path(directory))?
-            .into_iter()
-            .map(|entry| entry.path())
-        {
-            if path.is_file() && path.extension().is_some_and(|end| end == "repo") {
-                read_config(&path, &mut sections)?;
+        for path in host.fs.entries(directory)? {
+            if path.extension().is_some_and(|end| end == "repo") && host.fs.is_file(&path)? {
+                read_config(host, &path, &mut sections)?;
             }
         }
     }
@@ -84,7 +78,7 @@ pub(crate) fn read_repositories(host: &HostAccess) -> Result<Sections> {
 
 /// Returns the options that keep `dnf -y` from importing a signing key from the network. Keys that
 /// are already imported or are stored on the host remain trusted.
-pub(crate) fn local_key_options(host: &HostAccess) -> Result<Vec<String>> {
+pub(crate) fn local_key_options(host: &Machine) -> Result<Vec<String>> {
     let repositories = read_repositories(host)?.into_iter();
     let options = repositories.filter_map(|(id, settings)| {
         let (local, remote): (Vec<_>, Vec<_>) =

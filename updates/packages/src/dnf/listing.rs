@@ -2,32 +2,32 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use system::Result;
-use updates_api::PackageName;
+use system::{Machine, Result};
 use updates_api::api::BlockCause;
+use updates_api::{CveId, PackageName};
 
-use super::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
-use crate::dnf::automatic::AutomaticPolicy;
+use crate::PackageTransaction;
 use crate::dnf::config::read_repositories;
 use crate::dnf::version_locks::VersionLocks;
-use crate::dnf::{SKIP_UNREACHABLE, binary_name, full_upgrade, run_wrapped_query};
+use crate::dnf::{Dnf, SKIP_UNREACHABLE, binary_name, full_upgrade, run_query, run_wrapped_query};
 use crate::output::check_output;
-use crate::{HostAccess, PackageManager, PackageTransaction};
+use crate::rpm::frontend::Policy;
+use crate::rpm::listing::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
 
 /// Adds the updates, blocks and fixes to a catalog of installed builds. Returns the transaction of
 /// a full upgrade, or `None` if dnf refuses a full upgrade.
 pub(super) async fn fill_catalog(
-    manager: PackageManager,
-    host: &HostAccess,
-    policy: &AutomaticPolicy,
+    manager: Dnf,
+    host: &Machine,
+    policy: &Policy,
     catalog: &mut Catalog,
 ) -> Result<Option<PackageTransaction>> {
     let newer: &[&str] = match manager {
-        PackageManager::Yum => &["--all", "--pkgnarrow=updates"],
+        Dnf::Yum => &["--all", "--pkgnarrow=updates"],
         _ => &["--upgrades"],
     };
     let unfiltered = match manager {
-        PackageManager::Dnf5 => ["--setopt=disable_excludes=*".to_owned()],
+        Dnf::V5 => ["--setopt=disable_excludes=*".to_owned()],
         _ => ["--setopt=disable_excludes=all".to_owned()],
     };
     catalog.offered = query_builds(manager, host, &unfiltered, newer).await?;
@@ -37,14 +37,14 @@ pub(super) async fn fill_catalog(
         .filter_map(|(id, settings)| Some((id, settings.get("priority")?.parse().ok()?)))
         .collect();
 
-    let options = policy.options();
+    let options = &policy.options;
     if !catalog.offered.is_empty() {
-        let visible = query_builds(manager, host, &options, newer).await?;
+        let visible = query_builds(manager, host, options, newer).await?;
         add_blocks(manager, host, policy, visible, catalog).await?;
     }
 
     let installed = catalog.installed.keys().cloned().collect();
-    let table = full_upgrade(manager, host, &installed, &options).await?;
+    let table = full_upgrade(manager, host, &installed, options).await?;
     Ok(table.map(|table| {
         catalog.successors = table.successors;
         table.transaction
@@ -53,20 +53,20 @@ pub(super) async fn fill_catalog(
 
 /// Records why builds are locked or are missing from the `visible` builds.
 async fn add_blocks(
-    manager: PackageManager,
-    host: &HostAccess,
-    policy: &AutomaticPolicy,
+    manager: Dnf,
+    host: &Machine,
+    policy: &Policy,
     visible: Builds,
     catalog: &mut Catalog,
 ) -> Result<()> {
     let dnf4_locks = VersionLocks::of_host(host)?;
-    let dnf5_locks = if manager == PackageManager::Dnf5 && visible.len() < catalog.offered.len() {
+    let dnf5_locks = if manager == Dnf::V5 && visible.len() < catalog.offered.len() {
         query(manager, host, &[], &["versionlock", "list"]).await?
     } else {
         String::new()
     };
 
-    let configuration = if policy.filters.is_empty() {
+    let configuration = if policy.options.is_empty() {
         "dnf"
     } else {
         "dnf-automatic or dnf"
@@ -79,7 +79,7 @@ async fn add_blocks(
             .lines()
             .filter_map(|line| line.strip_prefix("Package name: "));
         let is_locked = (is_hidden && locked.any(|lock| updates_api::matches_wildcard(lock, name)))
-            || (manager == PackageManager::Dnf4 && dnf4_locks.refuse(build));
+            || (manager == Dnf::V4 && dnf4_locks.refuse(build));
 
         let block = if is_locked {
             (
@@ -106,28 +106,28 @@ async fn add_blocks(
 
 /// Returns the builds that provide any of the capability names, without excluded builds.
 pub(super) async fn providers(
-    manager: PackageManager,
-    host: &HostAccess,
-    policy: &AutomaticPolicy,
+    manager: Dnf,
+    host: &Machine,
+    policy: &Policy,
     names: &BTreeSet<String>,
 ) -> Result<Builds> {
     let names: Vec<_> = names.iter().map(String::as_str).collect();
     let list = names.join(",");
     let arguments = match manager {
-        PackageManager::Yum => [&["--whatprovides"], &names[..]].concat(),
+        Dnf::Yum => [&["--whatprovides"], &names[..]].concat(),
         _ => vec!["--whatprovides", &list],
     };
-    query_builds(manager, host, &policy.options(), &arguments).await
+    query_builds(manager, host, &policy.options, &arguments).await
 }
 
 async fn query_builds(
-    manager: PackageManager,
-    host: &HostAccess,
+    manager: Dnf,
+    host: &Machine,
     options: &[String],
     selection: &[&str],
 ) -> Result<Builds> {
     let size = match manager {
-        PackageManager::Yum => "%{packagesize}",
+        Dnf::Yum => "%{packagesize}",
         _ => "%{downloadsize}",
     };
     // dnf 5 requires literal tab characters, but the escape sequence `\n` for a newline.
@@ -144,15 +144,15 @@ async fn query_builds(
 
 /// Runs a subcommand on the cached metadata, and returns stdout.
 async fn query(
-    manager: PackageManager,
-    host: &HostAccess,
+    manager: Dnf,
+    host: &Machine,
     options: &[String],
     arguments: &[&str],
 ) -> Result<String> {
     let binary = binary_name(manager, host);
     let (mut argv, arguments) = match (manager, arguments) {
-        (PackageManager::Yum, ["repoquery", rest @ ..]) => (vec!["repoquery", "-q"], rest),
-        (PackageManager::Yum, _) => (vec![binary, "-q"], arguments),
+        (Dnf::Yum, ["repoquery", rest @ ..]) => (vec!["repoquery", "-q"], rest),
+        (Dnf::Yum, _) => (vec![binary, "-q"], arguments),
         _ => (vec![binary, "-q", "-C", SKIP_UNREACHABLE], arguments),
     };
     argv.extend(options.iter().map(String::as_str));
@@ -166,14 +166,14 @@ async fn query(
 /// Lists the security versions that are newer than the installed builds, even if no repository
 /// offers them. A version has CVE IDs, or else advisory IDs.
 async fn list_fixes(
-    manager: PackageManager,
-    host: &HostAccess,
+    manager: Dnf,
+    host: &Machine,
     options: &[String],
 ) -> Result<BTreeMap<PackageName, BTreeSet<String>>> {
     let (command, filters) = match manager {
-        PackageManager::Yum => ("updateinfo", ["security", "cves"]),
-        PackageManager::Dnf5 => ("advisory", ["--security", "--with-cve"]),
-        _ => ("updateinfo", ["--security", "--with-cve"]),
+        Dnf::Yum => ("updateinfo", ["security", "cves"]),
+        Dnf::V5 => ("advisory", ["--security", "--with-cve"]),
+        Dnf::V4 => ("updateinfo", ["--security", "--with-cve"]),
     };
 
     let mut fixes = BTreeMap::new();
@@ -189,12 +189,8 @@ async fn list_fixes(
 }
 
 /// Returns true if any repository has an advisory, including one that is already installed.
-pub(super) async fn has_advisories(manager: PackageManager, host: &HostAccess) -> Result<bool> {
-    let all = if manager == PackageManager::Yum {
-        "all"
-    } else {
-        "--all"
-    };
+pub(super) async fn has_advisories(manager: Dnf, host: &Machine) -> Result<bool> {
+    let all = if manager == Dnf::Yum { "all" } else { "--all" };
     let output = query(manager, host, &[], &["updateinfo", "list", all]).await?;
     Ok(!parse_advisories(&output).is_empty())
 }
@@ -213,6 +209,29 @@ fn parse_advisory_line(line: &str) -> Option<(&str, PackageName)> {
     let name = words.next()?;
     let package = words.find_map(|word| word.parse::<PackageName>().ok())?;
     Some((name, package))
+}
+
+/// Lists the builds that fix `cve`. A line of the output starts with the advisory ID, and contains
+/// one build.
+pub(super) async fn fixed_builds(
+    manager: Dnf,
+    host: &Machine,
+    cve: &CveId,
+) -> Result<Vec<PackageName>> {
+    let filter = format!("--cves={cve}");
+    let mut argv = vec![binary_name(manager, host), "-q"];
+    if manager == Dnf::Yum {
+        argv.extend(["updateinfo", "list", "all", "--cve", cve.as_str()]);
+    } else {
+        argv.extend(["-C", SKIP_UNREACHABLE]);
+        argv.extend(["updateinfo", "list", "--all", &filter]);
+    }
+
+    let argv: Vec<_> = argv.into_iter().map(str::to_owned).collect();
+    let out = run_query(manager, host, &argv).await?;
+    check_output("list security advisories", &out)?;
+    let words = out.stdout.split_whitespace();
+    Ok(words.filter_map(|word| word.parse().ok()).collect())
 }
 
 #[cfg(test)]

@@ -1,47 +1,61 @@
 //! Package operations with dnf(8) versions 4 and 5, and with yum(8).
 
-pub(crate) mod automatic;
-pub(crate) mod config;
-pub(crate) mod table;
-pub(crate) mod version_locks;
+mod automatic;
+mod config;
+mod listing;
+mod manager;
+mod reboot;
+mod table;
+mod version_locks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use system::{CommandOutput, Result};
+use system::{CommandOutput, Machine, Result};
 use updates_api::PackageName;
 
+use crate::binaries::has_binary;
 use crate::dnf::config::local_key_options;
 use crate::dnf::table::TransactionTable;
-use crate::manager::has_binary;
 use crate::output::{check_output, check_scriptlets, command_error};
 use crate::resolve::DryRun;
 use crate::rpm::{changes_architecture, installed_packages, with_epoch};
-use crate::{HostAccess, PackageManager, PackageTransaction, UnreachableRepository};
+use crate::{PackageTransaction, UnreachableRepository};
+
+/// A generation of dnf.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Dnf {
+    /// yum, used by RHEL 7 and Virtuozzo 7. Requires yum-utils.
+    Yum,
+    /// dnf 4, used by RHEL 8 and later.
+    V4,
+    /// dnf 5, used by Fedora 41 and later.
+    V5,
+}
 
 /// The option that makes dnf skip an unreachable repository and use any cached metadata. Fedora
 /// configures its repositories as mandatory, so even a cache-only command can fail without this
 /// option.
-pub(crate) const SKIP_UNREACHABLE: &str = "--setopt=*.skip_if_unavailable=True";
+const SKIP_UNREACHABLE: &str = "--setopt=*.skip_if_unavailable=True";
 /// The option that makes dnf 5 skip the system repository lock. Without the option, dnf 5.4 and
 /// later wait for any other dnf 5 process before reading, even if that process is idle at a prompt.
 /// Earlier versions do not support the option.
 const SKIP_LOCK: &str = "--setopt=skip_system_repo_lock=True";
 
-/// Returns the dnf 5 option for commands that may fetch metadata, or `None` for other package
-/// managers. The option adds the file lists to the default metadata. `needs-restarting` skips a
+/// Returns the dnf 5 option for commands that may fetch metadata, or `None` for other
+/// generations. The option adds the file lists to the default metadata. `needs-restarting` skips a
 /// repository without cached file lists, and would miss the advisories that suggest a reboot.
-fn metadata_option(manager: PackageManager) -> Option<String> {
-    (manager == PackageManager::Dnf5)
+fn metadata_option(manager: Dnf) -> Option<String> {
+    (manager == Dnf::V5)
         .then(|| "--setopt=optional_metadata_types=comps,updateinfo,filelists".to_owned())
 }
 
 /// Returns the name of the dnf or yum binary on the host.
-pub(crate) fn binary_name(manager: PackageManager, host: &HostAccess) -> &'static str {
+fn binary_name(manager: Dnf, host: &Machine) -> &'static str {
     match manager {
-        PackageManager::Dnf5 => "dnf5",
-        PackageManager::Yum => "yum",
-        _ if !has_binary(host, "dnf") && has_binary(host, "dnf-3") => "dnf-3",
-        _ => "dnf",
+        Dnf::V5 => "dnf5",
+        Dnf::Yum => "yum",
+        Dnf::V4 if !has_binary(host, "dnf") && has_binary(host, "dnf-3") => "dnf-3",
+        Dnf::V4 => "dnf",
     }
 }
 
@@ -49,8 +63,8 @@ pub(crate) fn binary_name(manager: PackageManager, host: &HostAccess) -> &'stati
 /// everything if `packages` is empty. `installed` lists the installed builds. `options` are passed
 /// to the subcommand.
 fn upgrade_command(
-    manager: PackageManager,
-    host: &HostAccess,
+    manager: Dnf,
+    host: &Machine,
     options: &[&str],
     installed: &BTreeSet<PackageName>,
     packages: &BTreeSet<PackageName>,
@@ -60,7 +74,7 @@ fn upgrade_command(
         argv.push("--setopt=installonly_limit=0");
     }
 
-    if manager == PackageManager::Yum {
+    if manager == Dnf::Yum {
         argv.push("update");
     } else {
         argv.extend([SKIP_UNREACHABLE, "--setopt=install_weak_deps=False"]);
@@ -85,17 +99,15 @@ fn upgrade_command(
 
 /// Returns true if the confirmed or the pinned kernel may differ from the running kernel. dnf
 /// spares only the running kernel when it removes the oldest kernels.
-fn needs_idle_kernel(host: &HostAccess) -> bool {
-    let machine = system::Machine::at(host.host_path("/"));
-    let running = machine.kernel_release();
-    !updates_boot::kept_kernels(&machine)
-        .is_ok_and(|kept| kept.iter().all(|kernel| *kernel == running))
+fn needs_idle_kernel(host: &Machine) -> bool {
+    let running = host.kernel_release();
+    !updates_boot::kept_kernels(host).is_ok_and(|kept| kept.iter().all(|kernel| *kernel == running))
 }
 
 /// Formats a build as a command line argument for dnf or yum.
-fn package_argument(manager: PackageManager, package: &PackageName) -> String {
+fn package_argument(manager: Dnf, package: &PackageName) -> String {
     match manager {
-        PackageManager::Yum => package.to_string(),
+        Dnf::Yum => package.to_string(),
         _ => with_epoch(package),
     }
 }
@@ -103,42 +115,38 @@ fn package_argument(manager: PackageManager, package: &PackageName) -> String {
 /// Returns true if the upgrade must use the `install` subcommand. The `upgrade` subcommand of dnf 5
 /// does not change the architecture of a package.
 fn installs_by_name(
-    manager: PackageManager,
+    manager: Dnf,
     installed: &BTreeSet<PackageName>,
     packages: &BTreeSet<PackageName>,
 ) -> bool {
-    manager == PackageManager::Dnf5 && packages.iter().any(|p| changes_architecture(installed, p))
+    manager == Dnf::V5 && packages.iter().any(|p| changes_architecture(installed, p))
 }
 
 /// Runs a read-only dnf or yum command. With dnf 5, skips the lock if possible, so that another dnf
 /// process does not block the command.
-pub(crate) async fn run_query(
-    manager: PackageManager,
-    host: &HostAccess,
-    argv: &[String],
-) -> Result<CommandOutput> {
+async fn run_query(manager: Dnf, host: &Machine, argv: &[String]) -> Result<CommandOutput> {
     let argv: Vec<_> = argv.iter().map(String::as_str).collect();
     run_wrapped_query(manager, host, &[], &argv).await
 }
 
 /// Runs a query like [`run_query`], as the arguments of the command `wrapper`.
-pub(crate) async fn run_wrapped_query(
-    manager: PackageManager,
-    host: &HostAccess,
+async fn run_wrapped_query(
+    manager: Dnf,
+    host: &Machine,
     wrapper: &[&str],
     argv: &[&str],
 ) -> Result<CommandOutput> {
     let argv = [wrapper, argv].concat();
-    if manager == PackageManager::Dnf5 {
+    if manager == Dnf::V5 {
         let mut unlocked = argv.clone();
         unlocked.insert(wrapper.len() + 1, SKIP_LOCK);
-        let out = host.run_command(&unlocked).await?;
+        let out = host.run_monitored(&unlocked).await?;
         let unknown = out.code == Some(2) && out.stderr.contains("skip_system_repo_lock");
         if !unknown {
             return Ok(out);
         }
     }
-    host.run_command(&argv).await
+    host.run_monitored(&argv).await
 }
 
 fn words(argv: &[&str]) -> Vec<String> {
@@ -148,14 +156,11 @@ fn words(argv: &[&str]) -> Vec<String> {
 /// Refreshes the metadata of all repositories, and returns the unreachable repositories. Neither
 /// dnf 4 nor dnf 5 reports skipped repositories, so the refresh is retried with each failing
 /// repository disabled in turn.
-pub(crate) async fn refresh_repositories(
-    manager: PackageManager,
-    host: &HostAccess,
-) -> Result<Vec<UnreachableRepository>> {
+async fn refresh_repositories(manager: Dnf, host: &Machine) -> Result<Vec<UnreachableRepository>> {
     let binary = binary_name(manager, host);
-    if manager == PackageManager::Yum {
+    if manager == Dnf::Yum {
         let out = host
-            .run_command(&[binary, "-q", "clean", "expire-cache"])
+            .run_monitored(&[binary, "-q", "clean", "expire-cache"])
             .await?;
         check_output("refresh the package repositories", &out)?;
         return Ok(Vec::new());
@@ -228,9 +233,9 @@ fn parse_metadata_failure(line: &str) -> Option<(&str, &str)> {
 
 /// Returns a map from each obsoleting package to the installed package that a full upgrade would
 /// replace. The two packages have different names.
-pub(crate) async fn list_successors(
-    manager: PackageManager,
-    host: &HostAccess,
+async fn list_successors(
+    manager: Dnf,
+    host: &Machine,
     installed: &BTreeSet<PackageName>,
 ) -> Result<BTreeMap<PackageName, PackageName>> {
     let table = full_upgrade(manager, host, installed, &[]).await?;
@@ -239,15 +244,15 @@ pub(crate) async fn list_successors(
 
 /// Simulates an upgrade of all packages that can be upgraded. Returns `None` if dnf refuses the
 /// upgrade.
-pub(crate) async fn full_upgrade(
-    manager: PackageManager,
-    host: &HostAccess,
+async fn full_upgrade(
+    manager: Dnf,
+    host: &Machine,
     installed: &BTreeSet<PackageName>,
     options: &[String],
 ) -> Result<Option<TransactionTable>> {
     // With RHEL's default, one update with a missing dependency fails the whole upgrade.
     let skip_broken = match manager {
-        PackageManager::Yum => "--skip-broken",
+        Dnf::Yum => "--skip-broken",
         _ => "--setopt=best=False",
     };
     let options: Vec<_> = options
@@ -267,8 +272,8 @@ pub(crate) async fn full_upgrade(
 /// Only [`refresh_repositories`] and the download contact a repository, so the result of a dry run
 /// remains valid.
 async fn dry_run_output(
-    manager: PackageManager,
-    host: &HostAccess,
+    manager: Dnf,
+    host: &Machine,
     options: &[&str],
     installed: &BTreeSet<PackageName>,
     requested: &BTreeSet<PackageName>,
@@ -278,9 +283,9 @@ async fn dry_run_output(
     run_query(manager, host, &argv).await
 }
 
-pub(crate) async fn dry_run(
-    manager: PackageManager,
-    host: &HostAccess,
+async fn dry_run(
+    manager: Dnf,
+    host: &Machine,
     requested: &BTreeSet<PackageName>,
 ) -> Result<DryRun> {
     let installed = installed_packages(host).await?;
@@ -373,9 +378,9 @@ fn is_solver_problem(line: &str) -> bool {
     patterns.iter().any(|pattern| line.contains(pattern))
 }
 
-pub(crate) async fn download_packages(
-    manager: PackageManager,
-    host: &HostAccess,
+async fn download_packages(
+    manager: Dnf,
+    host: &Machine,
     requested: &BTreeSet<PackageName>,
 ) -> Result<()> {
     let installed = installed_packages(host).await?;
@@ -384,8 +389,8 @@ pub(crate) async fn download_packages(
     argv.splice(1..1, metadata_option(manager));
     argv.splice(1..1, local_key_options(host)?);
     argv.insert(1, "-y".into());
-    check_output("download packages", &host.run_command(&argv).await?)?;
-    if manager != PackageManager::Dnf5 {
+    check_output("download packages", &host.run_monitored(&argv).await?)?;
+    if manager != Dnf::V5 {
         return Ok(());
     }
 
@@ -402,11 +407,7 @@ pub(crate) async fn download_packages(
 }
 
 /// Builds the command that downloads installed builds into `directory`. The caller adds the builds.
-pub(crate) fn redownload_command(
-    manager: PackageManager,
-    host: &HostAccess,
-    directory: &str,
-) -> Result<Vec<String>> {
+fn redownload_command(manager: Dnf, host: &Machine, directory: &str) -> Result<Vec<String>> {
     // A refresh could invalidate the update that was just downloaded.
     let mut argv = words(&[
         binary_name(manager, host),
@@ -419,23 +420,23 @@ pub(crate) fn redownload_command(
 
     // dnf 4 needs a plugin for `download`.
     argv.extend(match manager {
-        PackageManager::Dnf5 => words(&["download"]),
+        Dnf::V5 => words(&["download"]),
         _ => words(&["reinstall", "--downloadonly"]),
     });
     argv.push(format!("--destdir={directory}"));
     Ok(argv)
 }
 
-pub(crate) async fn install_transaction(
-    manager: PackageManager,
-    host: &HostAccess,
+async fn install_transaction(
+    manager: Dnf,
+    host: &Machine,
     transaction: &PackageTransaction,
 ) -> Result<()> {
     let installed = installed_packages(host).await?;
     let mut argv = upgrade_command(manager, host, &[], &installed, &transaction.wanted);
     argv.splice(1..1, local_key_options(host)?);
     argv.splice(1..1, words(&["-C", "-y"]));
-    let out = host.run_command(&argv).await?;
+    let out = host.run_monitored(&argv).await?;
     check_scriptlets(&out)?;
     check_output("install packages", &out)
 }
@@ -443,7 +444,7 @@ pub(crate) async fn install_transaction(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host_access::tests::scripted;
+    use crate::scripted::scripted;
 
     fn names(texts: &[&str]) -> BTreeSet<PackageName> {
         texts.iter().map(|text| text.parse().unwrap()).collect()
@@ -465,10 +466,10 @@ mod tests {
             .join(" ")
         };
         insta::assert_snapshot!([
-            command(PackageManager::Dnf5, "lab-good-2-1.noarch"),
-            command(PackageManager::Dnf5, "lab-arch-2-1.noarch"),
-            command(PackageManager::Dnf4, "lab-arch-2-1.noarch"),
-            command(PackageManager::Yum, "lab-good-2-1.noarch"),
+            command(Dnf::V5, "lab-good-2-1.noarch"),
+            command(Dnf::V5, "lab-arch-2-1.noarch"),
+            command(Dnf::V4, "lab-arch-2-1.noarch"),
+            command(Dnf::Yum, "lab-good-2-1.noarch"),
         ].join("\n"), @r"
         dnf5 --setopt=*.skip_if_unavailable=True --setopt=install_weak_deps=False upgrade --downloadonly lab-good-0:2-1.noarch
         dnf5 --setopt=*.skip_if_unavailable=True --setopt=install_weak_deps=False install --downloadonly lab-arch-0:2-1.noarch
@@ -546,10 +547,10 @@ mod tests {
         let binaries = root.path().join("usr/bin");
         std::fs::create_dir_all(&binaries).unwrap();
         std::fs::write(binaries.join("dnf-3"), "").unwrap();
-        let unreachable = refresh_repositories(PackageManager::Dnf4, &host).await;
+        let unreachable = refresh_repositories(Dnf::V4, &host).await;
         assert!(unreachable.unwrap().is_empty());
         std::fs::write(binaries.join("dnf"), "").unwrap();
-        assert_eq!(binary_name(PackageManager::Dnf4, &host), "dnf");
+        assert_eq!(binary_name(Dnf::V4, &host), "dnf");
     }
 
     #[tokio::test]
@@ -559,7 +560,7 @@ mod tests {
         for (script, first_argument) in [("echo $1", SKIP_LOCK), (older, "repoquery")] {
             let root = tempfile::tempdir().unwrap();
             let host = scripted(root.path(), &[("dnf5", script)]);
-            let out = run_query(PackageManager::Dnf5, &host, &argv).await.unwrap();
+            let out = run_query(Dnf::V5, &host, &argv).await.unwrap();
             assert_eq!(out.stdout.trim(), first_argument);
         }
     }

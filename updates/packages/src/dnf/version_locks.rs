@@ -2,10 +2,9 @@
 //! installation of other builds, but `repoquery` still lists such builds. In dnf 5, the locks also
 //! apply to `repoquery`.
 
-use system::{FileSystem, Result};
+use system::{Machine, Result};
 use updates_api::{PackageName, matches_wildcard};
 
-use crate::HostAccess;
 use crate::rpm::with_epoch;
 
 /// The default path of the lock list of the dnf 4 versionlock plugin. The plugin configuration can
@@ -19,8 +18,8 @@ pub(crate) struct VersionLocks(String);
 
 impl VersionLocks {
     /// Reads the version locks of a host. Returns no locks if the file is missing.
-    pub(crate) fn of_host(host: &HostAccess) -> Result<Self> {
-        let text = FileSystem::local().read_text(host.host_path(LOCK_LIST_PATH))?;
+    pub(crate) fn of_host(host: &Machine) -> Result<Self> {
+        let text = host.fs.read_text(LOCK_LIST_PATH)?;
         Ok(Self(text.unwrap_or_default()))
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use system::Result;
+use system::{Machine, Result};
 use updates_api::api::{BlockCause, PackageSelection};
 
 use super::{
@@ -11,11 +11,11 @@ use super::{
     parse_newer, read_installed, read_repositories, read_upgrades, refresh_repositories,
     upgrade_of,
 };
-use crate::{AvailableUpgrades, BlockedUpgrade, HostAccess, PackageTransaction, PackageUpgrade};
+use crate::{AvailableUpgrades, BlockedUpgrade, PackageTransaction, PackageUpgrade};
 
 /// Refreshes the repositories, and lists the updates that the host lacks.
 pub(crate) async fn available(
-    host: &HostAccess,
+    host: &Machine,
     selection: &PackageSelection,
 ) -> Result<AvailableUpgrades> {
     refresh_repositories(host).await?;
@@ -86,10 +86,7 @@ pub(crate) async fn available(
 }
 
 /// Returns the total size in bytes of the package files of a transaction.
-pub(crate) async fn download_size(
-    host: &HostAccess,
-    transaction: &PackageTransaction,
-) -> Result<u64> {
+pub(crate) async fn download_size(host: &Machine, transaction: &PackageTransaction) -> Result<u64> {
     let all = read_repositories(host).await?;
     let all = parse_infos(&all);
     let planned = planned_infos(all.values(), transaction).into_iter();

@@ -2,35 +2,41 @@
 //! `pacman -Sy` on the host's databases would turn a user's next `pacman -S` into a partial
 //! upgrade.
 
-pub(crate) mod listing;
-pub(crate) mod relations;
+mod listing;
+mod manager;
+mod relations;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::Path;
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
-use system::{Context as _, Error, Result};
+use system::{Context as _, Error, Machine, Result};
 use updates_api::{PackageName, UpdateImpact};
 
-use crate::host_access::list_directory;
 use crate::output::{by_name, check_output, command_error, unexpected_output};
 use crate::pacman::relations::PackageRelations;
 use crate::prepare::first_cause::script_failure;
-use crate::prepare::locks::{PACMAN_LOCK, is_open};
+use crate::prepare::locks::is_open;
 use crate::resolve::DryRun;
 use crate::rpm::package_name;
-use crate::{HostAccess, PackageChange, PackageTransaction, PackageUpgrade};
+use crate::{PackageChange, PackageTransaction, PackageUpgrade};
 
+/// pacman, used by Arch Linux. The repositories offer only the newest build of each package, and
+/// packages rarely declare versioned dependencies. All available upgrades must therefore be installed
+/// together.
+pub(crate) struct Pacman;
+
+/// The lock file that pacman creates while changing packages and removes afterwards.
+const LOCK: &str = "/var/lib/pacman/db.lck";
 /// The pacman database directory that contains smartup's sync databases. The entry `local` links to
 /// the host's database. pacman 7 downloads as an unprivileged user, which needs access to the
 /// directory.
 const SYNC_DB_PATH: &str = "/var/cache/smartup/pacman";
 /// The path of pacman's database of installed packages, which has one directory `NAME-VERSION` per
 /// package.
-const LOCAL: &str = "/var/lib/pacman/local";
+pub(crate) const LOCAL: &str = "/var/lib/pacman/local";
 
 fn pacman_command(arguments: &[&str]) -> Vec<String> {
     ["pacman", "--noconfirm"]
@@ -54,19 +60,23 @@ fn package_names(packages: &BTreeSet<PackageName>) -> Vec<String> {
 }
 
 /// Refreshes smartup's sync databases from all repositories.
-pub(crate) async fn refresh_repositories(host: &HostAccess) -> Result<()> {
-    let directory = host.host_path(SYNC_DB_PATH);
-    fs::create_dir_all(&directory).context(format!("cannot create directory {SYNC_DB_PATH}"))?;
-    let local = directory.join("local");
-    if fs::symlink_metadata(&local).is_err() {
-        std::os::unix::fs::symlink("/var/lib/pacman/local", &local)
+async fn refresh_repositories(host: &Machine) -> Result<()> {
+    host.fs
+        .create_dir_all(SYNC_DB_PATH)
+        .context(format!("cannot create directory {SYNC_DB_PATH}"))?;
+    let local = Path::new(SYNC_DB_PATH).join("local");
+    if host.fs.symlink_metadata(&local).is_err() {
+        host.fs
+            .symlink(LOCAL, &local)
             .context(format!("cannot create symbolic link {SYNC_DB_PATH}/local"))?;
     }
 
     remove_stale_lock(host, &format!("{SYNC_DB_PATH}/db.lck"))?;
     check_output(
         "refresh the package repositories",
-        &host.run_command(&repository_command(&["-Sy"], [])).await?,
+        &host
+            .run_monitored(&repository_command(&["-Sy"], []))
+            .await?,
     )
 }
 
@@ -103,24 +113,24 @@ fn relations<'a>(info: &PackageInfo<'a>) -> PackageRelations<'a> {
 }
 
 /// Returns the output of `pacman -Si`, which describes every package in every repository.
-async fn read_repositories(host: &HostAccess) -> Result<String> {
-    let out = host.run_command(&repository_command(&["-Si"], [])).await?;
+async fn read_repositories(host: &Machine) -> Result<String> {
+    let out = host
+        .run_monitored(&repository_command(&["-Si"], []))
+        .await?;
     check_output("read package metadata", &out)?;
     Ok(out.stdout)
 }
 
 /// Returns the output of `pacman -Qi`, which describes every installed package.
-async fn read_installed(host: &HostAccess) -> Result<String> {
-    let out = host.run_command(&pacman_command(&["-Qi"])).await?;
+async fn read_installed(host: &Machine) -> Result<String> {
+    let out = host.run_monitored(&pacman_command(&["-Qi"])).await?;
     check_output("list installed packages", &out)?;
     Ok(out.stdout)
 }
 
 /// Returns a map from each replacement package to the replaced installed package, which has a
 /// different name.
-pub(crate) async fn list_successors(
-    host: &HostAccess,
-) -> Result<BTreeMap<PackageName, PackageName>> {
+async fn list_successors(host: &Machine) -> Result<BTreeMap<PackageName, PackageName>> {
     let all = read_repositories(host).await?;
     let local = read_installed(host).await?;
     let all = parse_infos(&all);
@@ -135,11 +145,11 @@ pub(crate) async fn list_successors(
 /// Returns the replacements that `pacman -Su` would propose, as pairs of the new package and the
 /// installed package. Skips installed packages that match `IgnorePkg`.
 async fn find_successors<'a, 'b>(
-    host: &HostAccess,
+    host: &Machine,
     all: &'a PackageInfos<'b>,
     local: &'a PackageInfos<'b>,
 ) -> Result<Vec<(&'a PackageInfo<'b>, &'a PackageInfo<'b>)>> {
-    let ignored = host.run_command(&["pacman-conf", "IgnorePkg"]).await?;
+    let ignored = host.run_monitored(&["pacman-conf", "IgnorePkg"]).await?;
     let names: BTreeSet<&str> = local.keys().map(|(name, _)| *name).collect();
     let new = all
         .iter()
@@ -174,8 +184,10 @@ fn is_ignored_package(patterns: &str, name: &str) -> bool {
         })
 }
 
-async fn read_upgrades(host: &HostAccess) -> Result<String> {
-    let out = host.run_command(&repository_command(&["-Qu"], [])).await?;
+async fn read_upgrades(host: &Machine) -> Result<String> {
+    let out = host
+        .run_monitored(&repository_command(&["-Qu"], []))
+        .await?;
     // Exit code 1 with empty output and no error message means that no upgrades are available.
     let has_error = out.stderr.lines().any(|line| line.starts_with("error:"));
     if out.code != Some(1) || !out.stdout.trim().is_empty() || has_error {
@@ -184,8 +196,8 @@ async fn read_upgrades(host: &HostAccess) -> Result<String> {
     Ok(out.stdout)
 }
 
-pub(crate) async fn omitted_upgrades(
-    host: &HostAccess,
+async fn omitted_upgrades(
+    host: &Machine,
     requested: &BTreeSet<PackageName>,
 ) -> Result<Vec<String>> {
     let successors = list_successors(host).await?.into_keys();
@@ -269,11 +281,11 @@ fn parse_size(text: &str) -> Option<u64> {
 /// Returns the packages that pacman would install, or the reason why the installation is
 /// impossible. `pacman -S --print` does not check for conflicts.
 async fn planned_packages(
-    host: &HostAccess,
+    host: &Machine,
     requested: &BTreeSet<PackageName>,
 ) -> Result<std::result::Result<Vec<PackageName>, String>> {
     let out = host
-        .run_command(&repository_command(
+        .run_monitored(&repository_command(
             &["-S", "--print", "--print-format", "%n %v %l"],
             package_names(requested),
         ))
@@ -326,10 +338,7 @@ fn parse_file(line: &str) -> Option<PackageName> {
     package_name(name, version, arch)
 }
 
-pub(crate) async fn dry_run(
-    host: &HostAccess,
-    requested: &BTreeSet<PackageName>,
-) -> Result<DryRun> {
+async fn dry_run(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
     let planned = match planned_packages(host, requested).await? {
         Ok(planned) => planned,
         Err(reason) => return Ok(Err(reason)),
@@ -368,7 +377,7 @@ fn installed_build(local: &PackageInfos<'_>, to: &PackageName) -> Option<Package
 /// a planned package conflicts with an installed package without replacing that package, because
 /// pacman would abort.
 async fn find_replaced(
-    host: &HostAccess,
+    host: &Machine,
     planned: &[PackageName],
     local: &PackageInfos<'_>,
 ) -> Result<std::result::Result<BTreeSet<PackageName>, String>> {
@@ -380,7 +389,7 @@ async fn find_replaced(
 
     let arguments = names.iter().map(|&name| name.to_owned());
     let out = host
-        .run_command(&repository_command(&["-Si"], arguments))
+        .run_monitored(&repository_command(&["-Si"], arguments))
         .await?;
     check_output("read package metadata", &out)?;
 
@@ -406,25 +415,22 @@ async fn find_replaced(
     Ok(Ok(removed))
 }
 
-pub(crate) async fn download_packages(
-    host: &HostAccess,
-    requested: &BTreeSet<PackageName>,
-) -> Result<()> {
+async fn download_packages(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<()> {
     let argv = repository_command(&["-S", "--downloadonly"], package_names(requested));
-    let mut out = host.run_command(&argv).await?;
+    let mut out = host.run_monitored(&argv).await?;
     if !out.success() && out.stdout.contains("is corrupted") {
         // pacman has deleted the corrupted file of an earlier download, so a retry can succeed.
-        out = host.run_command(&argv).await?;
+        out = host.run_monitored(&argv).await?;
     }
     check_output("download packages", &out)
 }
 
 /// Returns the paths of the package files in the pacman cache. Fails if a file is missing.
 async fn cached_files(
-    host: &HostAccess,
+    host: &Machine,
     packages: impl Iterator<Item = &PackageName>,
 ) -> Result<Vec<String>> {
-    let conf = host.run_command(&["pacman-conf", "CacheDir"]).await?;
+    let conf = host.run_monitored(&["pacman-conf", "CacheDir"]).await?;
     let directories: Vec<&str> = conf
         .stdout
         .lines()
@@ -443,13 +449,13 @@ async fn cached_files(
 
 /// Finds a package file such as `bash-5.2-1-x86_64.pkg.tar.zst` in a cache directory. Accepts any
 /// compression format, and skips signatures and partial downloads.
-fn cached_file(host: &HostAccess, directory: &str, package: &PackageName) -> Option<String> {
+fn cached_file(host: &Machine, directory: &str, package: &PackageName) -> Option<String> {
     let text = package.to_string();
     let (build, arch) = text.rsplit_once('.')?;
     let prefix = format!("{build}-{arch}.pkg.tar");
 
-    let files = fs::read_dir(host.host_path(directory)).ok()?.flatten();
-    let mut names = files.filter_map(|entry| entry.file_name().into_string().ok());
+    let files = host.fs.entries(directory).ok()?;
+    let mut names = files.iter().filter_map(|entry| entry.file_name()?.to_str());
     let ignored_suffixes = [".sig", ".part"];
     let name = names.find(|name| {
         name.starts_with(&prefix) && !ignored_suffixes.iter().any(|end| name.ends_with(end))
@@ -462,16 +468,13 @@ fn cached_file(host: &HostAccess, directory: &str, package: &PackageName) -> Opt
     )
 }
 
-pub(crate) async fn install_transaction(
-    host: &HostAccess,
-    transaction: &PackageTransaction,
-) -> Result<()> {
+async fn install_transaction(host: &Machine, transaction: &PackageTransaction) -> Result<()> {
     install_with_options(host, &[], transaction).await
 }
 
 /// Installs a complete transaction from the pacman cache. `options` are passed to `pacman -U`.
 async fn install_with_options(
-    host: &HostAccess,
+    host: &Machine,
     options: &[&str],
     transaction: &PackageTransaction,
 ) -> Result<()> {
@@ -499,11 +502,11 @@ async fn install_with_options(
         .collect();
     check_output(
         "mark packages as dependencies",
-        &host.run_command(&argv).await?,
+        &host.run_monitored(&argv).await?,
     )
 }
 
-async fn install_files(host: &HostAccess, options: &[&str], files: Vec<String>) -> Result<()> {
+async fn install_files(host: &Machine, options: &[&str], files: Vec<String>) -> Result<()> {
     // stderr is merged into stdout, because only the order of the lines shows which package's
     // script failed.
     let argv: Vec<String> = ["sh", "-c", "exec \"$@\" 2>&1", "sh"]
@@ -513,7 +516,7 @@ async fn install_files(host: &HostAccess, options: &[&str], files: Vec<String>) 
         .chain(options.iter().map(|&word| word.to_owned()))
         .chain(files)
         .collect();
-    let out = host.run_command(&argv).await?;
+    let out = host.run_monitored(&argv).await?;
     check_output("install packages", &out)?;
 
     let failures = script_failures(&out.stdout);
@@ -565,9 +568,8 @@ fn is_script_failure(line: &str) -> bool {
 
 /// Removes a pacman lock file that no process has open. Returns true if a stale lock was removed,
 /// and false if the file does not exist. Fails if a process holds the lock.
-fn remove_stale_lock(host: &HostAccess, lock: &str) -> Result<bool> {
-    let path = host.host_path(lock);
-    if !path.exists() {
+fn remove_stale_lock(host: &Machine, lock: &str) -> Result<bool> {
+    if !host.fs.exists(lock)? {
         return Ok(false);
     }
     if is_open(host, lock)? {
@@ -575,15 +577,12 @@ fn remove_stale_lock(host: &HostAccess, lock: &str) -> Result<bool> {
             "another package manager process holds the lock {lock}"
         )));
     }
-    fs::remove_file(&path).context(format!("cannot remove stale lock file {lock}"))?;
+    host.fs.remove_file(lock)?;
     Ok(true)
 }
 
-pub(crate) async fn recover_database(
-    host: &HostAccess,
-    interrupted: Option<&PackageTransaction>,
-) -> Result<()> {
-    let killed = remove_stale_lock(host, PACMAN_LOCK)?;
+async fn recover_database(host: &Machine, interrupted: Option<&PackageTransaction>) -> Result<()> {
+    let killed = remove_stale_lock(host, LOCK)?;
     if let Some(transaction) = interrupted
         && (remove_unfinished_entries(host, transaction)?
             || (killed && has_unmet_dependencies(host, transaction).await?))
@@ -620,18 +619,21 @@ pub(crate) async fn recover_database(
 /// Removes the entries of a transaction from [`LOCAL`] that have no `desc` file. Returns true if
 /// any entry was removed. pacman creates the directory before unpacking a package, writes `desc`
 /// afterwards, and refuses to install over an unreadable entry.
-fn remove_unfinished_entries(host: &HostAccess, transaction: &PackageTransaction) -> Result<bool> {
+fn remove_unfinished_entries(host: &Machine, transaction: &PackageTransaction) -> Result<bool> {
     let builds: BTreeSet<String> = transaction
         .packages()
         .filter_map(|package| Some(package.to_string().rsplit_once('.')?.0.to_owned()))
         .collect();
     let mut removed = false;
-    for entry in list_directory(&host.host_path(LOCAL))? {
-        let Some(build) = entry.file_name().to_str().and_then(|name| builds.get(name)) else {
+    for entry in host.fs.entries(LOCAL)? {
+        let Some(build) = entry
+            .file_name()
+            .and_then(|name| builds.get(name.to_str()?))
+        else {
             continue;
         };
-        if lacks_description(&entry.path()) {
-            fs::remove_dir_all(entry.path()).context(format!(
+        if lacks_description(host, &entry) {
+            host.fs.remove_dir_all(&entry).context(format!(
                 "cannot remove incomplete database entry {LOCAL}/{build}"
             ))?;
             removed = true;
@@ -641,21 +643,23 @@ fn remove_unfinished_entries(host: &HostAccess, transaction: &PackageTransaction
 }
 
 /// Returns true if the `desc` file of an entry in [`LOCAL`] is missing or empty.
-fn lacks_description(entry: &Path) -> bool {
-    match fs::metadata(entry.join("desc")) {
+fn lacks_description(host: &Machine, entry: &Path) -> bool {
+    match host.fs.metadata(entry.join("desc")) {
         Ok(description) => description.len() == 0,
         Err(e) => e.kind() == std::io::ErrorKind::NotFound,
     }
 }
 
 /// Returns the names of the packages whose installation pacman did not finish.
-pub(crate) fn unclean_packages(host: &HostAccess) -> Result<Vec<String>> {
-    let names: BTreeSet<_> = list_directory(&host.host_path(LOCAL))?
+fn unclean_packages(host: &Machine) -> Result<Vec<String>> {
+    let names: BTreeSet<_> = host
+        .fs
+        .entries(LOCAL)?
         .into_iter()
-        .filter(|entry| lacks_description(&entry.path()))
+        .filter(|entry| lacks_description(host, entry))
         // The name of an entry is NAME-VERSION-RELEASE.
         .filter_map(|entry| {
-            let build = entry.file_name().into_string().ok()?;
+            let build = entry.file_name()?.to_str()?;
             build.rsplitn(3, '-').nth(2).map(str::to_owned)
         })
         .collect();
@@ -663,18 +667,15 @@ pub(crate) fn unclean_packages(host: &HostAccess) -> Result<Vec<String>> {
 }
 
 /// Returns true if a package of the transaction has an unmet dependency.
-async fn has_unmet_dependencies(
-    host: &HostAccess,
-    transaction: &PackageTransaction,
-) -> Result<bool> {
-    let out = host.run_command(&pacman_command(&["-Dk"])).await?;
+async fn has_unmet_dependencies(host: &Machine, transaction: &PackageTransaction) -> Result<bool> {
+    let out = host.run_monitored(&pacman_command(&["-Dk"])).await?;
     Ok(transaction.packages().any(|p| {
         out.stderr
             .contains(&format!("dependency for '{}'", p.name()))
     }))
 }
 
-pub(crate) async fn installed_packages(host: &HostAccess) -> Result<BTreeSet<PackageName>> {
+async fn installed_packages(host: &Machine) -> Result<BTreeSet<PackageName>> {
     // `pacman -Q` does not print the architecture, so `-Qi` is used.
     let all = read_installed(host).await?;
     Ok(parse_infos(&all)
@@ -685,8 +686,10 @@ pub(crate) async fn installed_packages(host: &HostAccess) -> Result<BTreeSet<Pac
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
-    use crate::host_access::tests::scripted;
+    use crate::scripted::scripted;
 
     #[test]
     fn parses_available_upgrades() {
@@ -796,7 +799,7 @@ mod tests {
         assert_eq!(package.to_string(), "gcc-libs-1:13.2.1+r3-4.x86_64");
 
         let root = tempfile::tempdir().unwrap();
-        let host = HostAccess::through_prefix([], root.path());
+        let host = Machine::at(root.path());
         let file = "gcc-libs-1:13.2.1+r3-4-x86_64.pkg.tar.zst";
         fs::write(root.path().join(format!("{file}.sig")), "").unwrap();
         fs::write(root.path().join(format!("{file}.part")), "").unwrap();
@@ -810,7 +813,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("db.lck");
         let text = path.to_string_lossy();
-        let host = HostAccess::this_host();
+        let host = Machine::local();
         assert!(!remove_stale_lock(&host, &text).unwrap());
         let held = fs::File::create(&path).unwrap();
         assert!(remove_stale_lock(&host, &text).is_err() && path.exists());

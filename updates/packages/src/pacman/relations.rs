@@ -3,9 +3,8 @@
 
 use std::cmp::Ordering;
 
-use system::{Context as _, Result};
+use system::{Context as _, Machine, Result};
 
-use crate::HostAccess;
 use crate::output::check_output;
 
 /// The fields of `pacman -Si` or `pacman -Qi` that describe the relations of a package to other
@@ -52,7 +51,7 @@ impl<'a> Relation<'a> {
         names.map(Self::parse)
     }
 
-    async fn includes(&self, host: &HostAccess, name: &str, version: Option<&str>) -> Result<bool> {
+    async fn includes(&self, host: &Machine, name: &str, version: Option<&str>) -> Result<bool> {
         if self.name != name {
             return Ok(false);
         }
@@ -83,8 +82,8 @@ fn satisfies(order: Ordering, operator: &str) -> bool {
 }
 
 /// Compares two versions with vercmp(8), which is part of pacman.
-async fn compare_versions(host: &HostAccess, a: &str, b: &str) -> Result<Ordering> {
-    let out = host.run_command(&["vercmp", a, b]).await?;
+async fn compare_versions(host: &Machine, a: &str, b: &str) -> Result<Ordering> {
+    let out = host.run_monitored(&["vercmp", a, b]).await?;
     check_output("compare versions", &out)?;
     let order = out.stdout.trim().parse::<i32>();
     Ok(order.context("cannot parse the output of vercmp")?.cmp(&0))
@@ -94,7 +93,7 @@ impl PackageRelations<'_> {
     /// Returns true if either package declares a conflict with the other package.
     pub(crate) async fn conflicts_with(
         &self,
-        host: &HostAccess,
+        host: &Machine,
         other: &PackageRelations<'_>,
     ) -> Result<bool> {
         Ok(self.matches_any(host, other.conflicts).await?
@@ -105,7 +104,7 @@ impl PackageRelations<'_> {
     /// provides are not considered.
     pub(crate) async fn supersedes(
         &self,
-        host: &HostAccess,
+        host: &Machine,
         older: &PackageRelations<'_>,
     ) -> Result<bool> {
         for relation in Relation::parse_list(self.replaces) {
@@ -121,7 +120,7 @@ impl PackageRelations<'_> {
 
     /// Returns true if any entry in the space-separated list `relations` matches this pacman
     /// package or a name that this package provides.
-    async fn matches_any(&self, host: &HostAccess, relations: &str) -> Result<bool> {
+    async fn matches_any(&self, host: &Machine, relations: &str) -> Result<bool> {
         for relation in Relation::parse_list(relations) {
             if relation
                 .includes(host, self.name, Some(self.version))
@@ -143,7 +142,7 @@ impl PackageRelations<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host_access::tests::scripted;
+    use crate::scripted::scripted;
 
     const PLAIN: PackageRelations<'_> = PackageRelations {
         name: "lab-new",

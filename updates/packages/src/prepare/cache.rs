@@ -6,20 +6,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use system::{FileSystem, Result};
+use system::{Machine, Result};
 use updates_api::PackageName;
 
 use super::store;
-use crate::host_access::list_directory;
-use crate::output::{check_output, command_error};
-use crate::{HostAccess, PackageManager, PackageTransaction, apt, rpm};
+
+use crate::{Downgrader, PackageManager, PackageTransaction};
 
 /// Maximum size in bytes of the cached packages that no pending update needs. The old and the new
 /// packages of a typical update fit, including a kernel of about 100 MiB.
 pub(crate) const CACHE_LIMIT: u64 = 512 << 20;
-/// Levels of subdirectories in the cache of an rpm-based package manager. yum has the most:
-/// `ARCH/RELEASE/REPOSITORY/packages`.
-const RPM_CACHE_DEPTH: u8 = 4;
+/// Levels of subdirectories that are searched after a download into a directory of smartup.
+const DOWNLOAD_DEPTH: u8 = 4;
 
 /// The state of the transaction for which the cache is trimmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,15 +37,15 @@ struct CachedFile {
     bytes: u64,
     /// The device and the inode.
     inode: (u64, u64),
-    /// The inode change time in seconds. apt copies the modification time from the server.
+    /// The inode change time in seconds. The modification time can come from the server.
     stored_at: i64,
 }
 
 /// Deletes the files that [`surplus_files`] selects. A failure must not stop an update, and is only
 /// logged.
 pub(super) async fn trim_cache(
-    manager: PackageManager,
-    host: &HostAccess,
+    manager: &dyn PackageManager,
+    host: &Machine,
     transaction: &PackageTransaction,
     state: TransactionState,
     limit: u64,
@@ -61,7 +59,7 @@ pub(super) async fn trim_cache(
         let room = limit.saturating_sub(stored.values().sum());
         surplus_files(files, transaction, state, room)
             .iter()
-            .try_for_each(|file| FileSystem::local().remove_file(&file.path))
+            .try_for_each(|file| host.fs.remove_file(&file.path))
     });
     if let Err(e) = trimmed {
         tracing::warn!("cannot clean the package cache: {}", e.chain());
@@ -100,103 +98,66 @@ fn surplus_files(
     files
 }
 
-/// Returns the files of the deb or rpm `builds` that the package manager has downloaded completely.
+/// Returns the files of the `builds` that the package manager has downloaded completely.
 pub(crate) async fn cached_paths(
-    manager: PackageManager,
-    host: &HostAccess,
+    manager: &dyn PackageManager,
+    downgrader: &dyn Downgrader,
+    host: &Machine,
     builds: &BTreeSet<PackageName>,
 ) -> Result<BTreeMap<PackageName, PathBuf>> {
     if builds.is_empty() {
         return Ok(BTreeMap::new());
     }
 
-    let mut files = list_cache(manager, host).await?;
-    files.retain(|file| !file.path.parent().is_some_and(|p| p.ends_with("partial")));
-    match_files(manager, host, files, builds).await
+    let files = list_cache(manager, host).await?.into_iter();
+    let mut paths: Vec<_> = files.map(|file| file.path).collect();
+    paths.retain(|path| !path.parent().is_some_and(|p| p.ends_with("partial")));
+    downgrader.match_files(host, paths, builds).await
 }
 
-/// Returns the files of the deb or rpm `builds` below a directory on the host.
-pub(crate) async fn paths_in(
-    manager: PackageManager,
-    host: &HostAccess,
+/// Returns the package files below a directory on the host.
+pub(crate) fn paths_in(
+    manager: &dyn PackageManager,
+    host: &Machine,
     directory: &str,
-    builds: &BTreeSet<PackageName>,
-) -> Result<BTreeMap<PackageName, PathBuf>> {
-    let files = package_files(&host.host_path(directory), RPM_CACHE_DEPTH);
-    match_files(manager, host, files, builds).await
+) -> Vec<PathBuf> {
+    let files = package_files(manager, host, directory.as_ref(), DOWNLOAD_DEPTH);
+    files.into_iter().map(|file| file.path).collect()
 }
 
-async fn match_files(
-    manager: PackageManager,
-    host: &HostAccess,
-    files: Vec<CachedFile>,
-    builds: &BTreeSet<PackageName>,
-) -> Result<BTreeMap<PackageName, PathBuf>> {
-    let native = match manager {
-        PackageManager::Apt => Some(apt::native_architecture(host).await?),
-        _ => None,
-    };
-
-    let identify = |file: CachedFile| {
-        let name = file.path.file_name()?.to_str()?;
-        let build = match &native {
-            Some(native) => builds.get(
-                &apt::build_of_file(name, native)?
-                    .parse::<PackageName>()
-                    .ok()?,
-            ),
-            None => builds.iter().find(|build| rpm::file_name(build) == name),
-        };
-        Some((build?.clone(), file.path))
-    };
-    Ok(files.into_iter().filter_map(identify).collect())
-}
-
-async fn list_cache(manager: PackageManager, host: &HostAccess) -> Result<Vec<CachedFile>> {
-    const ACTION: &str = "locate the package cache";
-    let list = |directory: &str, depth| package_files(&host.host_path(directory), depth);
-
-    Ok(match manager {
-        PackageManager::Apt => {
-            let query = ["apt-config", "shell", "DIRECTORY", "Dir::Cache::Archives/d"];
-            let out = host.run_command(&query).await?;
-            let directory = out.stdout.split('\'').nth(1);
-            let directory = directory.ok_or_else(|| command_error(ACTION, &out))?;
-            let mut files = list(directory, 0);
-            files.extend(list(&format!("{directory}partial"), 0));
-            files
-        }
-        PackageManager::Pacman => {
-            let out = host.run_command(&["pacman-conf", "CacheDir"]).await?;
-            check_output(ACTION, &out)?;
-            // pacman downloads into the first directory.
-            let first = out.stdout.lines().take(1);
-            first.flat_map(|directory| list(directory, 0)).collect()
-        }
-        PackageManager::Dnf4 => list("/var/cache/dnf", RPM_CACHE_DEPTH),
-        PackageManager::Dnf5 => list("/var/cache/libdnf5", RPM_CACHE_DEPTH),
-        PackageManager::Yum => list("/var/cache/yum", RPM_CACHE_DEPTH),
-        PackageManager::Zypper => list("/var/cache/zypp/packages", RPM_CACHE_DEPTH),
-    })
+async fn list_cache(manager: &dyn PackageManager, host: &Machine) -> Result<Vec<CachedFile>> {
+    let directories = manager.cache_directories(host).await?;
+    Ok(directories
+        .iter()
+        .flat_map(|directory| {
+            package_files(manager, host, directory.path.as_ref(), directory.depth)
+        })
+        .collect())
 }
 
 /// Lists the package files in `directory` and in `depth` levels below. Follows no symbolic links,
-/// and skips a directory that an administrator uses as an apt or pacman repository.
-fn package_files(directory: &Path, depth: u8) -> Vec<CachedFile> {
+/// and skips a directory that an administrator uses as a repository.
+fn package_files(
+    manager: &dyn PackageManager,
+    host: &Machine,
+    directory: &Path,
+    depth: u8,
+) -> Vec<CachedFile> {
     let mut files = Vec::new();
     // The files of an unreadable directory are kept.
-    for entry in list_directory(directory).unwrap_or_default() {
-        let (Ok(metadata), Ok(name)) = (entry.metadata(), entry.file_name().into_string()) else {
+    for path in host.fs.entries(directory).unwrap_or_default() {
+        let name = path.file_name().and_then(|name| name.to_str());
+        let (Ok(metadata), Some(name)) = (host.fs.symlink_metadata(&path), name) else {
             continue;
         };
 
         if metadata.is_dir() && depth > 0 {
-            files.extend(package_files(&entry.path(), depth - 1));
+            files.extend(package_files(manager, host, &path, depth - 1));
         } else if name.split('.').next() == Some("Packages") || name.contains(".db.tar") {
             return Vec::new();
         } else if metadata.is_file() {
-            files.extend(parse_file_name(&name).map(|build| CachedFile {
-                path: entry.path(),
+            files.extend(build_of_file(manager, name).map(|build| CachedFile {
+                path: path.clone(),
                 build,
                 bytes: metadata.len(),
                 inode: (metadata.dev(), metadata.ino()),
@@ -207,20 +168,9 @@ fn package_files(directory: &Path, depth: u8) -> Vec<CachedFile> {
     files
 }
 
-/// Parses the name of a deb, rpm or pacman file, including signatures and failed downloads.
-fn parse_file_name(file: &str) -> Option<Build> {
-    if let Some(stem) = file.trim_end_matches(".FAILED").strip_suffix(".deb") {
-        let mut parts = stem.split('_');
-        return Some(new_build(parts.next()?, &parts.next()?.replace("%3a", ":")));
-    }
-
-    let (build, _arch) = match file.strip_suffix(".rpm") {
-        Some(stem) => stem.rsplit_once('.')?,
-        None => file.split_once(".pkg.tar")?.0.rsplit_once('-')?,
-    };
-    let (rest, release) = build.rsplit_once('-')?;
-    let (name, version) = rest.rsplit_once('-')?;
-    Some(new_build(name, &format!("{version}-{release}")))
+fn build_of_file(manager: &dyn PackageManager, file: &str) -> Option<Build> {
+    let (name, version) = manager.parse_file_name(file)?;
+    Some(new_build(&name, &version))
 }
 
 fn new_build(name: &str, version: &str) -> Build {
@@ -233,13 +183,20 @@ mod tests {
     use super::TransactionState::{Installed, Pending};
     use super::*;
     use crate::PackageChange;
+    use crate::apt::Apt;
+    use crate::pacman::Pacman;
+    use crate::zypper::Zypper;
 
     #[test]
     fn keeps_the_pending_builds_and_fills_the_limit_by_priority() {
-        for (package, file) in [
-            ("N:i386=1:V-1", "N_1%3aV-1_i386.deb"),
-            ("N-1:V-1.el9.x86_64", "N-V-1.el9.x86_64.rpm"),
-            ("N-1:V-1.any", "N-1:V-1-any.pkg.tar.zst"),
+        for (manager, package, file) in [
+            (
+                &Apt as &dyn PackageManager,
+                "N:i386=1:V-1",
+                "N_1%3aV-1_i386.deb",
+            ),
+            (&Zypper, "N-1:V-1.el9.x86_64", "N-V-1.el9.x86_64.rpm"),
+            (&Pacman, "N-1:V-1.any", "N-1:V-1-any.pkg.tar.zst"),
         ] {
             let fill = |form: &str, id: &str| {
                 let (name, version) = id.split_at(1);
@@ -255,7 +212,7 @@ mod tests {
                 let ids = ["a1", "a2", "a3", "b1", "c1"].into_iter().zip(0..);
                 let files = ids.map(|(id, stored_at)| CachedFile {
                     path: id.into(),
-                    build: parse_file_name(&fill(file, id)).unwrap(),
+                    build: build_of_file(manager, &fill(file, id)).unwrap(),
                     bytes: 10,
                     inode: (0, 0),
                     stored_at,
@@ -277,7 +234,7 @@ mod tests {
         let cache = tempfile::tempdir().unwrap();
         let add = |name: &str| {
             std::fs::write(cache.path().join(name), "").unwrap();
-            package_files(cache.path(), 0).len()
+            package_files(&Apt, &Machine::local(), cache.path(), 0).len()
         };
         assert_eq!(["lock", "aa_1_all.deb", "Packages.gz"].map(add), [0, 1, 0]);
     }

@@ -7,34 +7,37 @@ pub(crate) mod locks;
 pub(crate) mod store;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use system::{Error, ErrorKind, Result};
+use system::{Error, ErrorKind, Machine, Result};
+use tokio::time::Instant;
+use updates_api::api::BootCheck;
 use updates_api::{BannedPackages, PackageName, is_host_problem};
 
 use self::cache::{CACHE_LIMIT, TransactionState, trim_cache};
 use crate::resolve::{DryRun, ExcludedPackage, ResolvedUpdate, resolve_requested};
-use crate::{HostAccess, PackageManager, PackageTransaction, apt, dnf, pacman, zypper};
+use crate::{DownloadRetry, PackageManager, PackageTransaction};
 
 /// Maximum time to search for the packages that cannot be downloaded. Each attempt can wait for a
 /// network timeout, and the default of `timeouts.download` is one hour.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
-impl PackageManager {
+impl dyn PackageManager + '_ {
     /// Downloads the largest part of `allowed` that can be installed without other builds. Checks
-    /// the free space first if `check_space` is true.
+    /// the free space first if `check_space` is true. Omits the boot checks in `skipped_checks`.
     ///
     /// # Errors
     /// Fails if the host needs a repair, has too little space or stays locked, or if no package can
     /// be downloaded.
     pub async fn download_allowed(
-        self,
-        host: &HostAccess,
+        &self,
+        host: &Machine,
         allowed: &BTreeSet<PackageName>,
         check_space: bool,
+        skipped_checks: &[BootCheck],
     ) -> Result<ResolvedUpdate> {
         self.wait_until_idle(host).await?;
-        self.ensure_no_partial_installs(host, allowed).await?;
+        self.ensure_consistent(host, allowed).await?;
         let planned = self.resolve_allowed(host, allowed).await?;
         if planned.transaction.is_empty() {
             return Ok(planned);
@@ -43,25 +46,31 @@ impl PackageManager {
         if check_space {
             self.make_room(host, &planned.transaction).await?;
         }
-        match self.download(host, &planned.transaction).await {
+        match self
+            .download(host, &planned.transaction, skipped_checks)
+            .await
+        {
             Ok(()) => return Ok(planned),
             Err(e) if is_host_problem(&e.message) => return Err(e),
             Err(e) => tracing::warn!("{}", e.chain()),
         }
 
         // A repository may have replaced a build since the last check.
-        self.refresh_metadata(host).await?;
+        self.refresh(host).await?;
         let current = self.resolve_allowed(host, allowed).await?;
         if current.transaction.is_empty() {
             return Ok(current);
         }
-        let Err(error) = self.download(host, &current.transaction).await else {
+        let Err(error) = self
+            .download(host, &current.transaction, skipped_checks)
+            .await
+        else {
             return Ok(current);
         };
 
         let error = with_remedy(error);
         let mut rest = self
-            .download_rest(host, &current.transaction, &error)
+            .download_rest(host, &current.transaction, &error, skipped_checks)
             .await?;
         if rest.transaction.is_empty() && current.transaction == planned.transaction {
             return Err(error);
@@ -72,7 +81,7 @@ impl PackageManager {
 
     /// Limits the package cache to 512 MiB after the installation of `transaction`, and deletes
     /// superseded builds. A failure is only logged.
-    pub async fn clean_cache(self, host: &HostAccess, transaction: &PackageTransaction) {
+    pub async fn clean_cache(&self, host: &Machine, transaction: &PackageTransaction) {
         trim_cache(
             self,
             host,
@@ -85,7 +94,7 @@ impl PackageManager {
 
     /// Trims the cache before a download. If the space is insufficient, empties the cache. The
     /// files for rollbacks remain, because a bad update can be the cause of a full disk.
-    async fn make_room(self, host: &HostAccess, transaction: &PackageTransaction) -> Result<()> {
+    async fn make_room(&self, host: &Machine, transaction: &PackageTransaction) -> Result<()> {
         let check_with = async |limit| {
             trim_cache(self, host, transaction, TransactionState::Pending, limit).await;
             self.check_download_space(host, transaction).await
@@ -96,33 +105,19 @@ impl PackageManager {
         }
     }
 
-    async fn refresh_metadata(self, host: &HostAccess) -> Result<()> {
-        match self {
-            Self::Apt => apt::refresh::refresh_repositories(host).await.map(drop),
-            Self::Dnf4 | Self::Dnf5 | Self::Yum => {
-                dnf::refresh_repositories(self, host).await.map(drop)
-            }
-            Self::Zypper => zypper::refresh_repositories(host).await.map(drop),
-            Self::Pacman => pacman::refresh_repositories(host).await,
-        }
-    }
-
     /// Downloads the largest possible part of a transaction whose download failed with `error`.
     async fn download_rest(
-        self,
-        host: &HostAccess,
+        &self,
+        host: &Machine,
         failed: &PackageTransaction,
         error: &Error,
+        skipped_checks: &[BootCheck],
     ) -> Result<ResolvedUpdate> {
-        let missing = match self {
-            // Arch Linux does not support partial upgrades.
-            Self::Pacman => return Err(error.clone()),
-            // Only apt continues after a failed file, so its cache shows the failures.
-            Self::Apt if error.kind == ErrorKind::Failed => {
-                apt::uncached_builds(host, failed).await?
-            }
-            _ => BTreeSet::new(),
-        };
+        if !self.supports_partial_upgrades() {
+            return Err(error.clone());
+        }
+
+        let DownloadRetry { missing, requested } = self.download_retry(host, failed, error).await?;
         let allowed = &failed.packages().cloned().collect::<BTreeSet<_>>() - &missing;
 
         let added = failed.changes.iter().filter(|c| c.from.is_none());
@@ -139,17 +134,13 @@ impl PackageManager {
                 rejected => return Ok(rejected),
             };
 
-            match self.download(host, &transaction).await {
+            match self.download(host, &transaction, skipped_checks).await {
                 Ok(()) => Ok(Ok(transaction)),
                 Err(e) if is_host_problem(&e.message) => Err(e),
                 Err(e) => Ok(Err(with_remedy(e).chain_with_hint())),
             }
         };
 
-        let mut requested = &failed.wanted - &missing;
-        if self == Self::Apt {
-            requested = &requested - &new_packages;
-        }
         let mut rest = resolve_requested(&requested, &BannedPackages::default(), attempt).await?;
 
         let reason = error.chain_with_hint();
@@ -158,47 +149,21 @@ impl PackageManager {
         Ok(rest)
     }
 
-    /// Ensures that no unrelated package is partially installed. apt would configure such a package
-    /// along with the update, and any failure would be attributed to the update. For other package
-    /// managers, runs the recovery instead.
-    async fn ensure_no_partial_installs(
-        self,
-        host: &HostAccess,
-        requested: &BTreeSet<PackageName>,
-    ) -> Result<()> {
-        if self != Self::Apt {
-            return self.recover(host, None).await;
-        }
-
-        let requested: BTreeSet<_> = requested.iter().map(PackageName::name).collect();
-        let mut partial = self.unclean_packages(host).await?;
-        partial.retain(|name| !requested.contains(name.as_str()));
-        if partial.is_empty() {
-            return Ok(());
-        }
-
-        Err(Error::refused(format!(
-            "partially installed packages require manual repair: {}",
-            partial.join(", ")
-        ))
-        .hint(
-            "on the node: (1) list the affected packages with `dpkg --audit`, (2) run `dpkg \
-             --configure -a`, (3) run `apt-get -f install`",
-        ))
-    }
-
-    /// Resolves the largest part of `allowed` that needs no other builds. On Arch Linux, the
-    /// transaction contains either all available upgrades or nothing.
+    /// Resolves the largest part of `allowed` that needs no other builds. Without support for
+    /// partial upgrades, the transaction contains either all available upgrades or nothing.
     ///
     /// # Errors
     /// Fails if the package manager fails.
     pub async fn resolve_allowed(
-        self,
-        host: &HostAccess,
+        &self,
+        host: &Machine,
         allowed: &BTreeSet<PackageName>,
     ) -> Result<ResolvedUpdate> {
         let refuse_partial = |cause: String| {
-            let reason = format!("pacman does not support partial upgrades, and {cause}");
+            let reason = format!(
+                "{} does not support partial upgrades, and {cause}",
+                self.name()
+            );
             Ok(exclude_all(allowed, &reason))
         };
         let omitted = self.omitted_upgrades(host, allowed).await?;
@@ -226,7 +191,7 @@ impl PackageManager {
         })
         .await?;
         match resolved.excluded.first() {
-            Some(ExcludedPackage { package, reason }) if self == Self::Pacman => {
+            Some(ExcludedPackage { package, reason }) if !self.supports_partial_upgrades() => {
                 refuse_partial(format!("{package} cannot be installed: {reason}"))
             }
             _ => Ok(resolved),
@@ -236,8 +201,8 @@ impl PackageManager {
     /// Simulates the installation of `requested`, and rejects any build outside `allowed`.
     /// `new_packages` has the allowed builds of the packages that are not installed.
     async fn dry_run_within(
-        self,
-        host: &HostAccess,
+        &self,
+        host: &Machine,
         requested: &BTreeSet<PackageName>,
         allowed: &BTreeSet<PackageName>,
         new_packages: &BTreeSet<PackageName>,
@@ -249,12 +214,11 @@ impl PackageManager {
             Ok(transaction)
         };
         let result = self.dry_run(host, requested).await?.and_then(within);
-        if result.is_ok() || self != Self::Apt || new_packages.is_empty() {
+        if result.is_ok() || new_packages.is_empty() {
             return Ok(result);
         }
 
-        // apt takes the candidate of a new dependency, unless the request names another version.
-        let completed = requested | &apt::new_dependencies(host, requested, new_packages).await?;
+        let completed = requested | &self.new_dependencies(host, requested, new_packages).await?;
         if completed == *requested {
             return Ok(result);
         }

@@ -2,63 +2,72 @@
 //! caches, so the store has hard links to those files.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use system::{Context as _, FileSystem, Result, if_found};
+use system::{Context as _, Machine, Result, if_found};
 use updates_api::PackageName;
-
-use crate::host_access::list_directory;
-use crate::{HostAccess, rpm};
 
 pub(crate) const DIRECTORY: &str = "/var/cache/smartup/rollback";
 
 /// The size of each build's file in bytes.
 pub(crate) type Sizes = BTreeMap<PackageName, u64>;
 
-/// Returns the path of a build's file on the host. The file may not exist.
-pub(crate) fn path(build: &PackageName) -> String {
+/// Returns the path at which the host keeps a build's file for rollbacks. The file may not exist.
+pub fn path(build: &PackageName) -> String {
     match build.to_string().replace(':', "%3a").split_once('=') {
         Some((name, version)) => format!("{DIRECTORY}/{name}_{version}.deb"),
-        None => format!("{DIRECTORY}/{}", rpm::file_name(build)),
+        None => format!("{DIRECTORY}/{}", rpm_file_name(build)),
     }
 }
 
+/// Returns the rpm file name of a build, for example `bash-5.2-1.x86_64.rpm`. Repositories omit the
+/// epoch from file names.
+pub(crate) fn rpm_file_name(package: &PackageName) -> String {
+    let text = package.to_string();
+    let rest = text.strip_prefix(package.name()).unwrap_or_default();
+    let version = rest.trim_start_matches('-');
+    let version = version.split_once(':').map_or(version, |(_, rest)| rest);
+    format!("{}-{version}.rpm", package.name())
+}
+
 /// Returns the size of a file in bytes, or `None` if the file does not exist.
-pub(crate) fn file_size(path: &Path) -> Result<Option<u64>> {
+pub(crate) fn file_size(host: &Machine, path: &Path) -> Result<Option<u64>> {
     let metadata =
-        if_found(fs::metadata(path)).context(format!("cannot read {}", path.display()))?;
+        if_found(host.fs.metadata(path)).context(format!("cannot read {}", path.display()))?;
     Ok(metadata.map(|metadata| metadata.len()))
 }
 
 /// Returns the sizes of the `builds` that are in the store.
-pub(crate) fn sizes(host: &HostAccess, builds: &BTreeSet<PackageName>) -> Result<Sizes> {
+pub(crate) fn sizes(host: &Machine, builds: &BTreeSet<PackageName>) -> Result<Sizes> {
     let mut sizes = Sizes::new();
     for build in builds {
-        let size = file_size(&host.host_path(path(build)))?;
+        let size = file_size(host, path(build).as_ref())?;
         sizes.extend(size.map(|size| (build.clone(), size)));
     }
     Ok(sizes)
 }
 
 /// Returns the size in bytes of each stored file by its device and inode.
-pub(super) fn inodes(host: &HostAccess) -> Result<BTreeMap<(u64, u64), u64>> {
-    let entries = list_directory(&host.host_path(DIRECTORY))?;
-    let files = entries.iter().filter_map(|entry| entry.metadata().ok());
+pub(super) fn inodes(host: &Machine) -> Result<BTreeMap<(u64, u64), u64>> {
+    let entries = host.fs.entries(DIRECTORY)?;
+    let files = entries
+        .iter()
+        .filter_map(|entry| host.fs.symlink_metadata(entry).ok());
     Ok(files.map(|m| ((m.dev(), m.ino()), m.len())).collect())
 }
 
 /// Stores the file `source` durably as `build`. Copies a file from another file system.
-pub(crate) fn add(host: &HostAccess, build: &PackageName, source: &Path) -> Result<()> {
-    let files = FileSystem::local();
-    let target = host.host_path(path(build));
+pub(crate) fn add(host: &Machine, build: &PackageName, source: &Path) -> Result<()> {
+    let files = &host.fs;
+    let target = path(build);
     let store = || {
-        files.create_dir_all(host.host_path(DIRECTORY))?;
-        let mut original = File::open(source)?;
-        original.sync_all()?;
+        files.create_dir_all(DIRECTORY)?;
+        let mut original = files.open(source)?;
+        files.sync(&original)?;
 
-        if fs::hard_link(source, &target).is_err() {
+        if files.hard_link(source, &target).is_err() {
             files.replace_file(&target, 0o644, |copy| {
                 std::io::copy(&mut original, copy).map(drop)
             })?;
@@ -69,17 +78,17 @@ pub(crate) fn add(host: &HostAccess, build: &PackageName, source: &Path) -> Resu
 }
 
 /// Deletes everything except the builds in `groups` that fit into `limit` bytes.
-pub(crate) fn trim(host: &HostAccess, groups: &[BTreeSet<PackageName>], limit: u64) -> Result<()> {
+pub(crate) fn trim(host: &Machine, groups: &[BTreeSet<PackageName>], limit: u64) -> Result<()> {
     let groups = groups.iter().map(|builds| sizes(host, builds));
     let kept = within_limit(groups.collect::<Result<Vec<_>>>()?, limit);
     let kept: BTreeSet<_> = kept
         .iter()
-        .map(|build| host.host_path(path(build)))
+        .map(|build| PathBuf::from(path(build)))
         .collect();
 
-    for entry in list_directory(&host.host_path(DIRECTORY))? {
-        if !kept.contains(&entry.path()) {
-            FileSystem::local().remove_tree(entry.path())?;
+    for entry in host.fs.entries(DIRECTORY)? {
+        if !kept.contains(&entry) {
+            host.fs.remove_tree(entry)?;
         }
     }
     Ok(())

@@ -1,18 +1,16 @@
 //! Detects conditions under which a host might not boot again.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use system::Result;
+use system::{ImageTool, Machine, Result};
+use updates_api::api::BootCheck;
 
-use crate::host_access::list_directory;
-use crate::manager::is_image_based;
+use crate::PackageManager;
 use crate::reboot::boot_checks;
 use crate::reboot::kernel::{
     MODULES, RunningKernel, changed_at, intended_kernel, newest_since_boot,
 };
-use crate::{HostAccess, PackageManager};
 
 const BOOT: &str = "/boot";
 /// The deepest layout in `/boot` is `ID/RELEASE/initrd` (kernel-install(8)).
@@ -23,7 +21,8 @@ const DEPTH: u8 = 3;
 const FAT_TIME_RESOLUTION_SECONDS: i64 = 2;
 
 /// Returns why the host must not reboot: an unclean package database, a new kernel without an
-/// initrd, or the finding of a boot check. Returns `None` if nothing blocks a reboot.
+/// initrd, or the finding of a boot check other than `skipped_checks`. Returns `None` if nothing
+/// blocks a reboot.
 ///
 /// Hosts with an image or with transactional-update have no blocker, because their tools activate
 /// only complete updates. If `manager` is `None`, only the initrd is checked.
@@ -31,11 +30,12 @@ const FAT_TIME_RESOLUTION_SECONDS: i64 = 2;
 /// # Errors
 /// Fails if the package database cannot be queried.
 pub async fn reboot_blocker(
-    host: &HostAccess,
-    manager: Option<PackageManager>,
+    host: &Machine,
+    manager: Option<&dyn PackageManager>,
+    skipped_checks: &[BootCheck],
 ) -> Result<Option<String>> {
     let unclean = match manager {
-        None if is_image_based(host)? => return Ok(None),
+        None if ImageTool::detect(host)?.is_some() => return Ok(None),
         Some(manager) => manager.unclean_packages(host).await?,
         None => Vec::new(),
     };
@@ -46,7 +46,7 @@ pub async fn reboot_blocker(
         )));
     }
 
-    if let Some(release) = newest_since_boot(host, &RunningKernel::detect()?)
+    if let Some(release) = newest_since_boot(host, &RunningKernel::detect(host)?)
         && lacks_initrd(host, &release)?
     {
         return Ok(Some(format!(
@@ -55,32 +55,35 @@ pub async fn reboot_blocker(
     }
 
     let kernel = intended_kernel(host, manager)?;
-    Ok(boot_checks::before_reboot(host, kernel.as_deref()).await)
+    Ok(boot_checks::before_reboot(host, kernel.as_deref(), skipped_checks).await)
 }
 
 /// Returns true if the host uses initrds, but has no usable initrd for this kernel release. A host
 /// without any initrd either needs no initrd or uses unified kernel images.
-fn lacks_initrd(host: &HostAccess, release: &str) -> Result<bool> {
-    let initrds = find_initrds(&host.host_path(BOOT), DEPTH)?;
+fn lacks_initrd(host: &Machine, release: &str) -> Result<bool> {
+    let initrds = find_initrds(host, Path::new(BOOT), DEPTH)?;
     Ok(!initrds.is_empty()
         && !initrds
             .iter()
-            .any(|path| is_named_after(path, release) && has_content(path))
+            .any(|path| is_named_after(path, release) && has_content(host, path))
         && !has_current_arch_initrd(host, release))
 }
 
 /// Lists the files whose names start with `initrd` or `initramfs`, up to `depth` directories deep.
-fn find_initrds(directory: &Path, depth: u8) -> Result<Vec<PathBuf>> {
+fn find_initrds(host: &Machine, directory: &Path, depth: u8) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in list_directory(directory)? {
-        let name = entry.file_name();
-        let name = name.to_string_lossy();
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+    for entry in host.fs.entries(directory)? {
+        let name = entry.file_name().unwrap_or_default().to_string_lossy();
+        if host
+            .fs
+            .symlink_metadata(&entry)
+            .is_ok_and(|file| file.is_dir())
+        {
             if let Some(depth) = depth.checked_sub(1) {
-                found.extend(find_initrds(&entry.path(), depth)?);
+                found.extend(find_initrds(host, &entry, depth)?);
             }
         } else if name.starts_with("initrd") || name.starts_with("initramfs") {
-            found.push(entry.path());
+            found.push(entry);
         }
     }
     Ok(found)
@@ -96,23 +99,26 @@ fn is_named_after(initrd: &Path, release: &str) -> bool {
         || initrd.parent().is_some_and(|path| path.ends_with(release))
 }
 
-fn has_content(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|metadata| metadata.len() > 0)
+fn has_content(host: &Machine, path: &Path) -> bool {
+    host.fs
+        .metadata(path)
+        .is_ok_and(|metadata| metadata.len() > 0)
 }
 
 /// Returns true if an Arch Linux host has a non-empty initrd that is not older than the kernel
 /// `release`. Arch Linux names the initrd after the kernel package, and records that name in the
 /// file `pkgbase`. The name is the same for every release, so only the time shows that the initrd
 /// is current.
-fn has_current_arch_initrd(host: &HostAccess, release: &str) -> bool {
+fn has_current_arch_initrd(host: &Machine, release: &str) -> bool {
     MODULES.iter().any(|modules| {
-        let pkgbase = host.host_path(modules).join(release).join("pkgbase");
-        let (Ok(package), Some(installed)) = (fs::read_to_string(&pkgbase), changed_at(&pkgbase))
+        let pkgbase = format!("{modules}/{release}/pkgbase");
+        let (Ok(package), Some(installed)) =
+            (host.fs.read_to_string(&pkgbase), changed_at(host, &pkgbase))
         else {
             return false;
         };
-        let initrd = host.host_path(format!("{BOOT}/initramfs-{}.img", package.trim()));
-        fs::metadata(initrd).is_ok_and(|metadata| {
+        let initrd = format!("{BOOT}/initramfs-{}.img", package.trim());
+        host.fs.metadata(initrd).is_ok_and(|metadata| {
             metadata.len() > 0
                 && metadata.mtime() >= installed.as_second() - FAT_TIME_RESOLUTION_SECONDS
         })
@@ -121,10 +127,14 @@ fn has_current_arch_initrd(host: &HostAccess, release: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::time::{Duration, SystemTime};
 
     use super::*;
-    use crate::host_access::tests::scripted;
+    use crate::apt::Apt;
+    use crate::dnf::Dnf;
+    use crate::pacman::Pacman;
+    use crate::scripted::scripted;
 
     fn write(root: &Path, path: &str, content: &str) {
         let path = root.join(path);
@@ -154,7 +164,7 @@ mod tests {
             for (path, content) in files {
                 write(&root.path().join("boot"), path, content);
             }
-            let host = HostAccess::through_prefix([], root.path());
+            let host = Machine::at(root.path());
             assert_eq!(lacks_initrd(&host, "6.2").unwrap(), lacks, "{files:?}");
         }
     }
@@ -162,7 +172,7 @@ mod tests {
     #[test]
     fn the_initrd_of_arch_linux_must_not_be_older_than_the_kernel() {
         let root = tempfile::tempdir().unwrap();
-        let host = HostAccess::through_prefix([], root.path());
+        let host = Machine::at(root.path());
         write(root.path(), "usr/lib/modules/6.2/pkgbase", "linux-lts\n");
         write(root.path(), "boot/initramfs-linux.img", "x");
         assert!(lacks_initrd(&host, "6.2").unwrap());
@@ -177,15 +187,16 @@ mod tests {
 
     #[test]
     fn a_directory_that_cannot_be_listed_is_not_a_host_without_initrds() {
-        let not_a_directory = tempfile::NamedTempFile::new().unwrap();
-        assert!(find_initrds(not_a_directory.path(), DEPTH).is_err());
+        let root = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("boot", root.path().join("boot")).unwrap();
+        assert!(lacks_initrd(&Machine::at(root.path()), "6.2").is_err());
     }
 
     #[tokio::test]
     async fn only_the_newest_kernel_needs_an_initrd() {
         let root = tempfile::tempdir().unwrap();
-        let host = HostAccess::through_prefix([], root.path());
-        let blocker = async |manager| reboot_blocker(&host, manager).await.unwrap();
+        let host = Machine::at(root.path());
+        let blocker = async |manager| reboot_blocker(&host, manager, &[]).await.unwrap();
         write(root.path(), "boot/initrd.img-6.1", "x");
         assert_eq!(blocker(None).await, None);
         for release in ["6.9", "6.10"] {
@@ -205,7 +216,7 @@ mod tests {
         let blocker = async |script: &str| {
             let root = tempfile::tempdir().unwrap();
             let host = scripted(root.path(), &[("dpkg", script)]);
-            reboot_blocker(&host, Some(PackageManager::Apt)).await
+            reboot_blocker(&host, Some(&Apt), &[]).await
         };
         assert_eq!(blocker("exit 0").await.unwrap(), None);
         let unclean = blocker("echo ' lab-half  A package'; exit 1").await;
@@ -216,12 +227,14 @@ mod tests {
     #[tokio::test]
     async fn a_pacman_entry_without_a_description_is_unclean() {
         let root = tempfile::tempdir().unwrap();
-        let host = HostAccess::through_prefix([], root.path());
+        let host = Machine::at(root.path());
         let local = root.path().join("var/lib/pacman/local");
         write(&local, "ALPM_DB_VERSION", "9");
         write(&local, "bash-5.2-1/desc", "%NAME%");
         write(&local, "linux-lts-6.2-1/mtree", "x");
-        let unclean = PackageManager::Pacman.unclean_packages(&host).await;
+        let unclean = (&Pacman as &dyn PackageManager)
+            .unclean_packages(&host)
+            .await;
         assert_eq!(unclean.unwrap(), ["linux-lts"]);
     }
 
@@ -235,7 +248,9 @@ mod tests {
             printf 'glibc\t0:2-1\t%s\n' x86_64 i686
             printf 'gpg-pubkey\t0:%s-1\t(none)\n' a b";
         let host = scripted(root.path(), &[("rpm", script)]);
-        let unclean = PackageManager::Dnf4.unclean_packages(&host).await;
+        let unclean = (&Dnf::V4 as &dyn PackageManager)
+            .unclean_packages(&host)
+            .await;
         assert_eq!(unclean.unwrap(), ["bash"]);
     }
 }

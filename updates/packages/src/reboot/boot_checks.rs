@@ -7,7 +7,7 @@ use updates_api::api::BootCheck;
 use updates_api::{PackageName, UpdateImpact};
 use updates_boot::check::{self, BootFiles, Finding};
 
-use crate::{HostAccess, PackageTransaction};
+use crate::PackageTransaction;
 
 /// Parts of the names of packages that regenerate the initramfs.
 const INITRAMFS_PACKAGES: &[&str] = &[
@@ -25,20 +25,20 @@ const LOADER_PACKAGES: &[&str] = &["grub", "shim", "systemd-boot"];
 
 /// Returns why the host might not boot, with the remedies. `kernel` is the release that the host
 /// will boot, or `None` for the running kernel. A check that cannot run is also a finding.
-pub(super) async fn before_reboot(host: &HostAccess, kernel: Option<&str>) -> Option<String> {
-    let machine = Machine::at(host.host_path("/"));
-
+pub(super) async fn before_reboot(
+    host: &Machine,
+    kernel: Option<&str>,
+    skipped: &[BootCheck],
+) -> Option<String> {
     let mut messages = Vec::new();
-    for name in host.boot_checks() {
+    for &name in BootCheck::ALL.iter().filter(|name| !skipped.contains(name)) {
         let findings = match (name, kernel) {
-            (BootCheck::Fstab, _) => check::missing_devices(&machine),
-            (BootCheck::Crypttab, _) => check::locked_volumes(&machine).await,
-            (BootCheck::GrubDevice, _) => check::missing_grub_devices(&machine),
-            (BootCheck::Dkms, Some(release)) => {
-                check::missing_dkms_modules(&machine, release).await
-            }
+            (BootCheck::Fstab, _) => check::missing_devices(host),
+            (BootCheck::Crypttab, _) => check::locked_volumes(host).await,
+            (BootCheck::GrubDevice, _) => check::missing_grub_devices(host),
+            (BootCheck::Dkms, Some(release)) => check::missing_dkms_modules(host, release).await,
             (BootCheck::Space, Some(_)) => {
-                check::missing_space(&machine, BootFiles::Entry, &BTreeSet::new())
+                check::missing_space(host, BootFiles::Entry, &BTreeSet::new())
             }
             (BootCheck::Dkms | BootCheck::Space, None) => continue,
         };
@@ -53,25 +53,22 @@ pub(super) async fn before_reboot(host: &HostAccess, kernel: Option<&str>) -> Op
 /// # Errors
 /// Returns `Refused` with the first finding.
 pub(crate) async fn before_installation(
-    host: &HostAccess,
+    host: &Machine,
     transaction: &PackageTransaction,
+    skipped: &[BootCheck],
     removable: impl AsyncFnOnce() -> BTreeSet<String>,
 ) -> Result<()> {
-    let machine = Machine::at(host.host_path("/"));
     let names: Vec<&str> = transaction.packages().map(PackageName::name).collect();
     let require = |name, findings| match describe(name, findings) {
-        Some(message) if host.boot_checks().any(|on| on == name) => Err(Error::refused(message)),
+        Some(message) if !skipped.contains(&name) => Err(Error::refused(message)),
         _ => Ok(()),
     };
 
     if names.contains(&"grub-pc") {
-        require(BootCheck::GrubDevice, check::missing_grub_devices(&machine))?;
+        require(BootCheck::GrubDevice, check::missing_grub_devices(host))?;
     }
     for release in kernels_without_headers(&names) {
-        require(
-            BootCheck::Dkms,
-            check::missing_headers(&machine, release).await,
-        )?;
+        require(BootCheck::Dkms, check::missing_headers(host, release).await)?;
     }
 
     let written: BTreeSet<_> = names.iter().filter_map(|name| boot_files(name)).collect();
@@ -83,7 +80,7 @@ pub(crate) async fn before_installation(
     written.into_iter().rev().try_for_each(|files| {
         require(
             BootCheck::Space,
-            check::missing_space(&machine, files, &removable),
+            check::missing_space(host, files, &removable),
         )
     })
 }
@@ -141,11 +138,12 @@ mod tests {
     #[tokio::test]
     async fn a_finding_or_a_failed_check_blocks_until_that_check_is_skipped() {
         let root = tempfile::tempdir().unwrap();
-        let host = HostAccess::through_prefix([], root.path());
-        fs::create_dir_all(host.host_path("/etc/crypttab")).unwrap();
-        fs::write(host.host_path("/etc/fstab"), "/dev/vdz /data ext4 defaults").unwrap();
-        let skipping =
-            async |checks| before_reboot(&host.clone().skipping_boot_checks(checks), None).await;
+        let host = Machine::at(root.path());
+        host.fs.create_dir_all("/etc/crypttab").unwrap();
+        host.fs
+            .write("/etc/fstab", "/dev/vdz /data ext4 defaults")
+            .unwrap();
+        let skipping = async |checks: &[BootCheck]| before_reboot(&host, None, checks).await;
 
         assert_eq!(
             skipping(&[BootCheck::Crypttab]).await.unwrap(),
@@ -167,14 +165,14 @@ mod tests {
     #[tokio::test]
     async fn a_full_boot_partition_refuses_only_packages_that_write_to_it() {
         let root = tempfile::tempdir().unwrap();
-        let host = HostAccess::through_prefix([], root.path());
+        let host = Machine::at(root.path());
         let initrd = format!("/boot/initrd.img-{}", Machine::local().kernel_release());
-        fs::create_dir(host.host_path("/boot")).unwrap();
-        fs::File::create(host.host_path(initrd))
+        host.fs.create_dir("/boot").unwrap();
+        fs::File::create(host.fs.path_for_write(initrd).unwrap())
             .unwrap()
             .set_len(1 << 43)
             .unwrap();
-        let install = async |host: &HostAccess, name: &str| {
+        let install = async |name: &str, skipped: &[BootCheck]| {
             let transaction = PackageTransaction {
                 changes: [PackageChange {
                     from: None,
@@ -183,18 +181,15 @@ mod tests {
                 .into(),
                 ..PackageTransaction::default()
             };
-            before_installation(host, &transaction, async || BTreeSet::new()).await
+            before_installation(&host, &transaction, skipped, async || BTreeSet::new()).await
         };
 
-        install(&host, "linux-image-9.10=9.10").await.unwrap_err();
-        install(&host, "intel-microcode=3").await.unwrap_err();
-        install(&host, "bash=5").await.unwrap();
-        install(
-            &host.skipping_boot_checks(&[BootCheck::Space]),
-            "intel-microcode=3",
-        )
-        .await
-        .unwrap();
+        install("linux-image-9.10=9.10", &[]).await.unwrap_err();
+        install("intel-microcode=3", &[]).await.unwrap_err();
+        install("bash=5", &[]).await.unwrap();
+        install("intel-microcode=3", &[BootCheck::Space])
+            .await
+            .unwrap();
     }
 
     #[test]

@@ -2,16 +2,15 @@
 //! kernel.
 
 use std::cmp::Ordering;
-use std::fs;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use system::{Context as _, Machine, Result};
 use uapi_version::strverscmp;
 use updates_boot::{Kernels, flavor, supersedes};
 
-use crate::{HostAccess, PackageManager};
+use crate::PackageManager;
 
 /// The directories that contain one subdirectory per installed kernel, named after the kernel
 /// release.
@@ -30,13 +29,11 @@ pub(crate) struct RunningKernel {
 }
 
 impl RunningKernel {
-    pub(crate) fn detect() -> Result<Self> {
-        let uname = rustix::system::uname();
-        let uptime = system::platform::uptime().context("cannot determine the boot time")?;
+    pub(crate) fn detect(host: &Machine) -> Result<Self> {
         Ok(Self {
-            release: uname.release().to_string_lossy().into_owned(),
-            build: uname.version().to_string_lossy().into_owned(),
-            booted: Timestamp::now() - SignedDuration::from_secs(uptime),
+            release: host.kernel_release(),
+            build: host.kernel_build(),
+            booted: host.boot_time().context("cannot determine the boot time")?,
         })
     }
 }
@@ -62,7 +59,7 @@ pub(crate) enum KernelStatus {
 /// Only kernels that were installed since the boot count. The boot loader already preferred the
 /// running kernel to all other kernels, and would do so again after a reboot. See
 /// [`boot_candidates`] for the exceptions.
-pub(crate) fn kernel_status(host: &HostAccess, running: &RunningKernel) -> KernelStatus {
+pub(crate) fn kernel_status(host: &Machine, running: &RunningKernel) -> KernelStatus {
     let installed = installed_kernels(host);
     if installed.is_empty() {
         return KernelStatus::NoKernels;
@@ -86,21 +83,20 @@ pub(crate) fn kernel_status(host: &HostAccess, running: &RunningKernel) -> Kerne
 /// # Errors
 /// Fails if the boot time cannot be determined.
 pub fn intended_kernel(
-    host: &HostAccess,
-    manager: Option<PackageManager>,
+    host: &Machine,
+    manager: Option<&dyn PackageManager>,
 ) -> Result<Option<String>> {
-    Ok(successor(host, manager, &RunningKernel::detect()?))
+    Ok(successor(host, manager, &RunningKernel::detect(host)?))
 }
 
 fn successor(
-    host: &HostAccess,
-    manager: Option<PackageManager>,
+    host: &Machine,
+    manager: Option<&dyn PackageManager>,
     running: &RunningKernel,
 ) -> Option<String> {
     match kernel_status(host, running) {
         KernelStatus::Newer(_) => {}
-        // On Arch Linux, a kernel update replaces the files of the running kernel.
-        KernelStatus::Missing if manager == Some(PackageManager::Pacman) => {}
+        KernelStatus::Missing if manager.is_some_and(PackageManager::replaces_running_kernel) => {}
         _ => return None,
     }
 
@@ -116,7 +112,7 @@ fn successor(
 /// kernel is newer than the running kernel. Kernels from before the boot also count, so the result
 /// must not trigger a reboot.
 pub(super) fn unused_kernel(
-    host: &HostAccess,
+    host: &Machine,
     running: &RunningKernel,
 ) -> Option<(String, Timestamp)> {
     installed_kernels(host)
@@ -129,19 +125,19 @@ pub(super) fn unused_kernel(
 }
 
 /// Returns the highest release among the [`boot_candidates`].
-pub(crate) fn newest_since_boot(host: &HostAccess, running: &RunningKernel) -> Option<String> {
+pub(crate) fn newest_since_boot(host: &Machine, running: &RunningKernel) -> Option<String> {
     boot_candidates(host, running).max_by(|a, b| strverscmp(a, b))
 }
 
 /// Returns the kernels that a reboot by smartup could start: those that were installed since the
 /// boot or still wait for their trial, unless they have failed or another kernel is pinned.
-fn boot_candidates(host: &HostAccess, running: &RunningKernel) -> impl Iterator<Item = String> {
+fn boot_candidates(host: &Machine, running: &RunningKernel) -> impl Iterator<Item = String> {
     // An unreadable boot configuration must not hide a new kernel.
     let Kernels {
         confirmed,
         rejected,
         pinned,
-    } = updates_boot::kernels(&Machine::at(host.host_path("/"))).unwrap_or_else(|e| {
+    } = updates_boot::kernels(host).unwrap_or_else(|e| {
         tracing::warn!("{}", e.chain());
         Kernels::default()
     });
@@ -152,7 +148,7 @@ fn boot_candidates(host: &HostAccess, running: &RunningKernel) -> impl Iterator<
     };
 
     // An installation time in the future comes from a clock that was wrong.
-    let since_boot = running.booted..=Timestamp::now();
+    let since_boot = running.booted..=host.now();
     installed_kernels(host)
         .into_iter()
         .filter(move |(release, at)| since_boot.contains(at) || awaits_trial(release))
@@ -168,46 +164,42 @@ fn boot_candidates(host: &HostAccess, running: &RunningKernel) -> impl Iterator<
 
 /// Returns the release and the installation time of each installed kernel. Skips module directories
 /// without a `kernel` subdirectory, which are leftovers of removed kernels.
-fn installed_kernels(host: &HostAccess) -> Vec<(String, Timestamp)> {
-    let directories = MODULES
-        .iter()
-        .filter_map(|path| fs::read_dir(host.host_path(path)).ok());
-    let kernels = directories.flatten().flatten().filter_map(|entry| {
-        let at = changed_at(&entry.path().join("kernel"))?;
-        Some((entry.file_name().into_string().ok()?, at))
+fn installed_kernels(host: &Machine) -> Vec<(String, Timestamp)> {
+    let directories = MODULES.iter().filter_map(|path| host.fs.entries(path).ok());
+    let kernels = directories.flatten().filter_map(|entry| {
+        let at = changed_at(host, entry.join("kernel"))?;
+        Some((entry.file_name()?.to_str()?.to_owned(), at))
     });
     kernels.collect()
 }
 
 /// Returns the ctime of a file, which approximates the installation time. The mtime is unsuitable
 /// because unpacking an archive restores the original mtime.
-pub(crate) fn changed_at(path: &Path) -> Option<Timestamp> {
-    let changed = fs::metadata(path).ok()?.ctime();
-    Timestamp::from_second(changed).ok()
+pub(crate) fn changed_at(host: &Machine, path: impl AsRef<Path>) -> Option<Timestamp> {
+    host.changed_at(&host.fs.metadata(path).ok()?)
 }
 
 /// Returns true if the kernel image of the running release was installed since the boot and
 /// contains a different build.
-fn is_rebuilt(host: &HostAccess, running: &RunningKernel) -> bool {
+fn is_rebuilt(host: &Machine, running: &RunningKernel) -> bool {
     let release = &running.release;
     let images = MODULES
         .map(|path| format!("{path}/{release}/vmlinuz"))
         .into_iter()
         .chain([format!("/boot/vmlinuz-{release}")]);
-    let mut images = images
-        .map(|path| host.host_path(path))
-        .filter(|path| changed_at(path).is_some_and(|at| at >= running.booted));
-    images.any(|path| image_build(&path).is_some_and(|build| !build.contains(&running.build)))
+    let mut images =
+        images.filter(|path| changed_at(host, path).is_some_and(|at| at >= running.booted));
+    images.any(|path| image_build(host, &path).is_some_and(|build| !build.contains(&running.build)))
 }
 
 /// Reads the release and the build string from the header of an x86 kernel image
 /// (Documentation/arch/x86/boot.rst: `kernel_version`). Returns `None` for other image formats.
-fn image_build(path: &Path) -> Option<String> {
+fn image_build(host: &Machine, path: &str) -> Option<String> {
     const MAGIC: u64 = 0x202;
     const VERSION: u64 = 0x20e;
     const SETUP: u64 = 0x200;
 
-    let image = fs::File::open(path).ok()?;
+    let image = host.fs.open(path).ok()?;
     let mut magic = [0; 4];
     image.read_exact_at(&mut magic, MAGIC).ok()?;
     let mut offset = [0; 2];
@@ -225,7 +217,13 @@ fn image_build(path: &Path) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use jiff::SignedDuration;
+
     use super::*;
+    use crate::apt::Apt;
+    use crate::pacman::Pacman;
 
     fn running(booted: Timestamp) -> RunningKernel {
         RunningKernel {
@@ -235,9 +233,10 @@ mod tests {
         }
     }
 
-    fn install(host: &HostAccess, release: &str) {
-        let directory = host.host_path("/usr/lib/modules").join(release);
-        fs::create_dir_all(directory.join("kernel")).unwrap();
+    fn install(host: &Machine, release: &str) {
+        host.fs
+            .create_dir_all(format!("/usr/lib/modules/{release}/kernel"))
+            .unwrap();
     }
 
     fn image(text: &str) -> Vec<u8> {
@@ -251,7 +250,7 @@ mod tests {
     #[test]
     fn detects_only_newer_kernels_installed_since_boot() {
         let root = tempfile::tempdir().unwrap();
-        let host = HostAccess::through_prefix([], root.path());
+        let host = Machine::at(root.path());
         let now = Timestamp::now();
         let (before, after) = (
             running(now - SignedDuration::from_hours(1)),
@@ -259,7 +258,9 @@ mod tests {
         );
         assert_eq!(kernel_status(&host, &before), KernelStatus::NoKernels);
         install(&host, "6.1.0-18-amd64");
-        fs::create_dir_all(host.host_path("/usr/lib/modules/7.0/updates")).unwrap();
+        host.fs
+            .create_dir_all("/usr/lib/modules/7.0/updates")
+            .unwrap();
         assert_eq!(kernel_status(&host, &before), KernelStatus::Missing);
         install(&host, "6.1.0-9-amd64");
         install(&host, "6.1.0-8-amd64");
@@ -277,30 +278,32 @@ mod tests {
     #[test]
     fn the_intended_kernel_is_the_newest_of_the_running_flavor() {
         let root = tempfile::tempdir().unwrap();
-        let host = HostAccess::through_prefix([], root.path());
+        let host = Machine::at(root.path());
         let kernel = running(Timestamp::now() - SignedDuration::from_hours(1));
-        let intended = |manager| successor(&host, Some(manager), &kernel);
-        assert_eq!(intended(PackageManager::Apt), None);
+        let intended = |manager: &dyn PackageManager| successor(&host, Some(manager), &kernel);
+        assert_eq!(intended(&Apt), None);
 
         // A container runs a kernel that is not installed, also after a reboot.
         install(&host, "6.1.0-18-amd64");
-        assert_eq!(intended(PackageManager::Apt), None);
-        assert_eq!(intended(PackageManager::Pacman).unwrap(), "6.1.0-18-amd64");
+        assert_eq!(intended(&Apt), None);
+        assert_eq!(intended(&Pacman).unwrap(), "6.1.0-18-amd64");
 
         for release in ["6.1.0-9-amd64", "6.1.0-10-amd64", "6.1.0-18-rt-amd64"] {
             install(&host, release);
         }
-        assert_eq!(intended(PackageManager::Apt).unwrap(), "6.1.0-18-amd64");
+        assert_eq!(intended(&Apt).unwrap(), "6.1.0-18-amd64");
     }
 
     #[test]
     fn a_pinned_kernel_is_kept_and_prevents_a_useless_reboot() {
         let root = tempfile::tempdir().unwrap();
-        let host = HostAccess::through_prefix([], root.path());
+        let host = Machine::at(root.path());
         let kernel = running(Timestamp::now() - SignedDuration::from_hours(1));
         let write = |path: &str, text: &str| {
-            fs::create_dir_all(host.host_path(path).parent().unwrap()).unwrap();
-            fs::write(host.host_path(path), text).unwrap();
+            host.fs
+                .create_dir_all(std::path::Path::new(path).parent().unwrap())
+                .unwrap();
+            host.fs.write(path, text).unwrap();
         };
         for release in ["6.1.0-9-amd64", "6.1.0-10-amd64"] {
             install(&host, release);
@@ -326,7 +329,7 @@ mod tests {
     #[test]
     fn detects_a_new_build_of_the_running_release() {
         let root = tempfile::tempdir().unwrap();
-        let host = HostAccess::through_prefix([], root.path());
+        let host = Machine::at(root.path());
         let now = Timestamp::now();
         let kernel = running(now - SignedDuration::from_hours(1));
         install(&host, &kernel.release);

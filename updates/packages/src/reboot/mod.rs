@@ -4,31 +4,16 @@ pub(crate) mod blocker;
 pub(crate) mod boot_checks;
 pub(crate) mod kernel;
 pub(crate) mod not_running;
+pub(crate) mod status;
 
 use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
-use system::{CommandOutput, Context as _, Result};
+use system::{CommandOutput, Context as _, ImageTool, Machine, Result};
 
-use crate::dnf::{SKIP_UNREACHABLE, binary_name, run_query};
-use crate::manager::is_image_based;
 use crate::reboot::kernel::{KernelStatus, RunningKernel, kernel_status};
-use crate::{HostAccess, PackageManager};
-
-/// The result of checking whether a host requires a reboot. `Unknown` is distinct from `No`, and
-/// never triggers a reboot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum RebootStatus {
-    /// The host requires a reboot for the given reason.
-    Yes(String),
-    /// The host does not require a reboot.
-    No,
-    /// The reboot requirement cannot be determined for the given reason.
-    Unknown(String),
-}
+use crate::{PackageManager, RebootStatus};
 
 /// A user-defined indicator that a reboot is required, like the reboot sentinel of kured.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,12 +43,10 @@ const REBOOT_REQUIRED: &str = "/run/reboot-required";
 ///
 /// # Errors
 /// Fails if one of the files cannot be written.
-pub fn request_reboot(host: &HostAccess, package: &str) -> Result<()> {
+pub fn request_reboot(host: &Machine, package: &str) -> Result<()> {
     let append = |path: &str, text: &str| {
-        fs::File::options()
-            .create(true)
-            .append(true)
-            .open(host.host_path(path))
+        host.fs
+            .open_with(path, fs::File::options().create(true).append(true))
             .and_then(|mut file| file.write_all(text.as_bytes()))
             .context(format!("cannot write {path}"))
     };
@@ -86,14 +69,15 @@ const OFFLINE_UPDATE_LINKS: [&str; 2] = ["/system-update", "/etc/system-update"]
 /// # Errors
 /// Fails if commands cannot be run on the host.
 pub async fn needs_reboot(
-    host: &HostAccess,
-    manager: Option<PackageManager>,
+    host: &Machine,
+    manager: Option<&dyn PackageManager>,
     sentinel: Option<&RebootSentinel>,
 ) -> Result<RebootStatus> {
-    if OFFLINE_UPDATE_LINKS
-        .iter()
-        .any(|path| host.host_path(path).is_symlink())
-    {
+    if OFFLINE_UPDATE_LINKS.iter().any(|path| {
+        host.fs
+            .symlink_metadata(path)
+            .is_ok_and(|file| file.is_symlink())
+    }) {
         return Ok(RebootStatus::Unknown(
             "another tool has staged offline updates, which a reboot would install; reboot the \
              host manually, or cancel the updates with `dnf offline clean` or `pkcon \
@@ -104,7 +88,7 @@ pub async fn needs_reboot(
 
     let distribution = match sentinel_file_reason(host) {
         Some(reason) => RebootStatus::Yes(reason),
-        None => by_distribution(host, manager, &RunningKernel::detect()?).await?,
+        None => by_distribution(host, manager, &RunningKernel::detect(host)?).await?,
     };
 
     let sentinel = match sentinel {
@@ -112,10 +96,10 @@ pub async fn needs_reboot(
         Some(RebootSentinel::File(path)) => by_path(
             path,
             &host
-                .run_command(&["test", "-e", &path.to_string_lossy()])
+                .run_monitored(&["test", "-e", &path.to_string_lossy()])
                 .await?,
         ),
-        Some(RebootSentinel::Command(argv)) => by_command(argv, &host.run_command(argv).await?),
+        Some(RebootSentinel::Command(argv)) => by_command(argv, &host.run_monitored(argv).await?),
     };
     Ok(combine_statuses(distribution, sentinel))
 }
@@ -124,8 +108,8 @@ pub async fn needs_reboot(
 /// kernels require no reboot, the tool decides, because the tool also covers other components that
 /// need a reboot. If no tool is available, the result of the kernel check applies.
 async fn by_distribution(
-    host: &HostAccess,
-    manager: Option<PackageManager>,
+    host: &Machine,
+    manager: Option<&dyn PackageManager>,
     running: &RunningKernel,
 ) -> Result<RebootStatus> {
     let by_kernel = by_kernel(manager, running, kernel_status(host, running));
@@ -145,7 +129,7 @@ async fn by_distribution(
 }
 
 fn by_kernel(
-    manager: Option<PackageManager>,
+    manager: Option<&dyn PackageManager>,
     running: &RunningKernel,
     status: KernelStatus,
 ) -> RebootStatus {
@@ -158,10 +142,11 @@ fn by_kernel(
         KernelStatus::Rebuilt => RebootStatus::Yes(format!(
             "a newer build of the running kernel {release} is installed"
         )),
-        // On Arch Linux, a kernel update replaces the files of the running kernel.
-        KernelStatus::Missing if manager == Some(PackageManager::Pacman) => RebootStatus::Yes(
-            format!("the running kernel {release} is no longer installed"),
-        ),
+        KernelStatus::Missing if manager.is_some_and(PackageManager::replaces_running_kernel) => {
+            RebootStatus::Yes(format!(
+                "the running kernel {release} is no longer installed"
+            ))
+        }
         KernelStatus::Missing => RebootStatus::Unknown(format!(
             "the running kernel {release} does not match any installed kernel"
         )),
@@ -174,32 +159,15 @@ fn by_kernel(
 /// Returns the reboot status that the distribution's tool reports, or `None` if the distribution
 /// has no such tool.
 async fn by_manager(
-    host: &HostAccess,
-    manager: Option<PackageManager>,
+    host: &Machine,
+    manager: Option<&dyn PackageManager>,
 ) -> Result<Option<RebootStatus>> {
-    let status = match manager {
-        // These hosts have no tool to query. Debian packages create `/run/reboot-required` instead.
-        // Image tools create a sentinel file if the next boot starts a different system. The caller
-        // has already checked that file.
-        None if is_image_based(host)? => return Ok(Some(RebootStatus::No)),
-        Some(PackageManager::Apt | PackageManager::Pacman) | None => return Ok(None),
-        Some(manager @ PackageManager::Dnf4) => {
-            let dnf = binary_name(manager, host);
-            let argv = [dnf, "-C", "-q", "needs-restarting", "-r"];
-            needs_restarting(&host.run_command(&argv).await?)
-        }
-        Some(manager @ PackageManager::Dnf5) => {
-            // If an uncached repository is skipped, `needs-restarting` still checks the core
-            // packages.
-            let argv = ["dnf5", "-C", "-q", SKIP_UNREACHABLE, "needs-restarting"];
-            needs_restarting(&run_query(manager, host, &argv.map(str::to_owned)).await?)
-        }
-        Some(PackageManager::Yum) => {
-            needs_restarting(&host.run_command(&["needs-restarting", "-r"]).await?)
-        }
-        Some(PackageManager::Zypper) => suse_status(host).await?,
-    };
-    Ok(Some(status))
+    match manager {
+        Some(manager) => manager.reboot_status(host).await,
+        // Image tools create a sentinel file if the next boot starts a different system. The caller has
+        // already checked that file.
+        None => Ok(ImageTool::detect(host)?.map(|_| RebootStatus::No)),
+    }
 }
 
 fn combine_statuses(distribution: RebootStatus, sentinel: RebootStatus) -> RebootStatus {
@@ -212,12 +180,15 @@ fn combine_statuses(distribution: RebootStatus, sentinel: RebootStatus) -> Reboo
     }
 }
 
-fn sentinel_file_reason(host: &HostAccess) -> Option<String> {
+fn sentinel_file_reason(host: &Machine) -> Option<String> {
     let path = REBOOT_SENTINELS
         .into_iter()
-        .find(|path| host.host_path(path).exists())?;
+        .find(|path| host.fs.metadata(path).is_ok())?;
 
-    let packages = fs::read_to_string(host.host_path(format!("{path}.pkgs"))).unwrap_or_default();
+    let packages = host
+        .fs
+        .read_to_string(format!("{path}.pkgs"))
+        .unwrap_or_default();
     let mut packages: Vec<&str> = packages.lines().collect();
     packages.sort_unstable();
     packages.dedup();
@@ -265,48 +236,14 @@ fn by_command(argv: &[String], out: &CommandOutput) -> RebootStatus {
     }
 }
 
-/// Converts the result of `needs-restarting` to a reboot status. dnf and yum also exit with 1 on
-/// failure or for an unknown command, so exit code 1 counts only with the message "Reboot is
-/// required".
-fn needs_restarting(out: &CommandOutput) -> RebootStatus {
-    match out.code {
-        Some(0) => RebootStatus::No,
-        Some(1) if out.stdout.contains("Reboot is required") => {
-            RebootStatus::Yes("needs-restarting reports that a reboot is required".into())
-        }
-        _ => RebootStatus::Unknown(format!("needs-restarting failed: {}", out.last_lines(2))),
-    }
-}
-
-async fn suse_status(host: &HostAccess) -> Result<RebootStatus> {
-    let out = host
-        .run_command(&["zypper", "--non-interactive", "needs-rebooting"])
-        .await?;
-    Ok(match out.code {
-        Some(0) => RebootStatus::No,
-        // Exit code 102 is `ZYPPER_EXIT_INF_REBOOT_NEEDED`.
-        Some(102) => {
-            RebootStatus::Yes("`zypper needs-rebooting` reports that a reboot is required".into())
-        }
-        _ => RebootStatus::Unknown(format!(
-            "`zypper needs-rebooting` failed: {}",
-            out.last_lines(2)
-        )),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host_access::tests::scripted;
-
-    fn out(code: i32, stdout: &str, stderr: &str) -> CommandOutput {
-        CommandOutput {
-            code: Some(code),
-            stdout: stdout.into(),
-            stderr: stderr.into(),
-        }
-    }
+    use crate::apt::Apt;
+    use crate::dnf::Dnf;
+    use crate::pacman::Pacman;
+    use crate::scripted::scripted;
+    use crate::zypper::Zypper;
 
     fn yes() -> RebootStatus {
         RebootStatus::Yes("so".into())
@@ -335,36 +272,10 @@ mod tests {
         }
     }
 
-    #[test]
-    fn needs_restarting_exit_code_1_requires_the_reboot_message() {
-        let required = "Core libraries or services have been updated since boot-up:\n  * glibc\n\nReboot is required to fully utilize these updates.\n";
-        assert!(matches!(
-            needs_restarting(&out(1, required, "")),
-            RebootStatus::Yes(_)
-        ));
-        assert_eq!(
-            needs_restarting(&out(0, "Reboot should not be necessary.\n", "")),
-            RebootStatus::No
-        );
-        let missing = "No such command: needs-restarting. Please use /usr/bin/dnf --help\n";
-        assert!(matches!(
-            needs_restarting(&out(1, "", missing)),
-            RebootStatus::Unknown(_)
-        ));
-        assert!(matches!(
-            needs_restarting(&out(
-                127,
-                "",
-                "env: 'needs-restarting': No such file or directory"
-            )),
-            RebootStatus::Unknown(_)
-        ));
-    }
-
     #[tokio::test]
     async fn supports_kured_style_sentinels() {
         let root = tempfile::tempdir().unwrap();
-        let host = HostAccess::through_prefix([], root.path());
+        let host = Machine::at(root.path());
         let path = root.path().join("reboot-required");
         let file = RebootSentinel::File(path.clone());
         assert_eq!(
@@ -397,7 +308,7 @@ mod tests {
     #[tokio::test]
     async fn staged_offline_updates_prevent_a_reboot() {
         let root = tempfile::tempdir().unwrap();
-        let host = HostAccess::through_prefix([], root.path());
+        let host = Machine::at(root.path());
         let yes = RebootSentinel::Command(vec!["true".into()]);
         let check = async || needs_reboot(&host, None, Some(&yes)).await.unwrap();
         assert!(matches!(check().await, RebootStatus::Yes(_)));
@@ -407,15 +318,8 @@ mod tests {
 
     #[tokio::test]
     async fn sentinel_files_apply_to_every_package_manager() {
-        let managers = [
-            PackageManager::Apt,
-            PackageManager::Dnf4,
-            PackageManager::Dnf5,
-            PackageManager::Yum,
-            PackageManager::Zypper,
-            PackageManager::Pacman,
-        ];
-        for manager in managers.map(Some).into_iter().chain([None]) {
+        let managers = crate::supported_managers();
+        for manager in managers.iter().map(|m| Some(m.as_ref())).chain([None]) {
             for (name, packages, reason) in [
                 (
                     "reboot-required",
@@ -432,12 +336,13 @@ mod tests {
                     packages,
                 )
                 .unwrap();
-                let host = HostAccess::through_prefix([], root.path());
+                let host = Machine::at(root.path());
                 let no = RebootSentinel::Command(vec!["false".into()]);
                 assert_eq!(
                     needs_reboot(&host, manager, Some(&no)).await.unwrap(),
                     RebootStatus::Yes(reason.into()),
-                    "{manager:?}"
+                    "{:?}",
+                    manager.map(PackageManager::name)
                 );
             }
         }
@@ -447,7 +352,7 @@ mod tests {
     fn a_reboot_request_keeps_earlier_requests() {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("run")).unwrap();
-        let host = HostAccess::through_prefix([], root.path());
+        let host = Machine::at(root.path());
         request_reboot(&host, "nftables").unwrap();
         request_reboot(&host, "firewalld").unwrap();
         assert!(
@@ -479,11 +384,7 @@ mod tests {
                 format!("[ \"$*\" = '--non-interactive needs-rebooting' ] || exit 0; exit {code}");
             let host = scripted(root.path(), &[("zypper", &script)]);
             assert_eq!(
-                kind(
-                    &needs_reboot(&host, Some(PackageManager::Zypper), None)
-                        .await
-                        .unwrap()
-                ),
+                kind(&needs_reboot(&host, Some(&Zypper), None).await.unwrap()),
                 expected,
                 "{code}"
             );
@@ -493,7 +394,10 @@ mod tests {
     #[tokio::test]
     async fn falls_back_to_the_kernel_check_without_a_distribution_tool() {
         let root = tempfile::tempdir().unwrap();
-        let (rpm, apt) = (Some(PackageManager::Yum), Some(PackageManager::Apt));
+        let (rpm, apt) = (
+            Some(&Dnf::Yum as &dyn PackageManager),
+            Some(&Apt as &dyn PackageManager),
+        );
         let kernel = RunningKernel {
             release: "6.1.0-9".into(),
             build: String::new(),
@@ -505,7 +409,7 @@ mod tests {
         };
         let check = async |manager| {
             // `env` exits with 127, because `needs-restarting` is not installed.
-            let host = HostAccess::through_prefix([], root.path());
+            let host = Machine::at(root.path());
             by_distribution(&host, manager, &kernel).await.unwrap()
         };
         let mut seen = vec![check(apt).await];
@@ -514,7 +418,7 @@ mod tests {
         install("6.1.0-10");
         seen.extend([check(apt).await, check(rpm).await]);
         fs::remove_dir_all(root.path().join("lib/modules/6.1.0-9")).unwrap();
-        seen.extend([check(apt).await, check(Some(PackageManager::Pacman)).await]);
+        seen.extend([check(apt).await, check(Some(&Pacman)).await]);
         insta::assert_debug_snapshot!(seen, @r#"
         [
             Unknown(

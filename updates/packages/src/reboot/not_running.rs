@@ -1,16 +1,15 @@
 //! Finds the updates that are installed, but whose old version is still running.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 
 use jiff::Timestamp;
-use system::Result;
+use system::{Machine, Result};
 use updates_api::api::{BlockCause, SecurityFix};
 use updates_api::{FoundUpdate, PackageName, ServiceName};
 
 use super::REBOOT_REQUIRED;
 use super::kernel::{RunningKernel, unused_kernel};
-use crate::{HostAccess, PackageManager};
+use crate::PackageManager;
 
 /// The paths of the replaced binaries and libraries that each service still uses.
 pub type ReplacedFiles = BTreeMap<ServiceName, BTreeSet<String>>;
@@ -23,13 +22,13 @@ const MAX_LISTED_SERVICES: usize = 3;
 /// # Errors
 /// Fails if the boot time or the installed packages cannot be determined.
 pub async fn updates_not_running(
-    host: &HostAccess,
-    manager: PackageManager,
+    host: &Machine,
+    manager: &dyn PackageManager,
     services: &ReplacedFiles,
 ) -> Result<Vec<FoundUpdate<PackageName>>> {
-    let running = RunningKernel::detect()?;
+    let running = RunningKernel::detect(host)?;
     let is_current = services.is_empty()
-        && !host.host_path(REBOOT_REQUIRED).exists()
+        && !host.fs.exists(REBOOT_REQUIRED)?
         && unused_kernel(host, &running).is_none();
     if is_current {
         return Ok(Vec::new());
@@ -44,8 +43,8 @@ pub async fn updates_not_running(
 }
 
 struct InstalledPackages<'a> {
-    host: &'a HostAccess,
-    manager: PackageManager,
+    host: &'a Machine,
+    manager: &'a dyn PackageManager,
     builds: BTreeSet<PackageName>,
 }
 
@@ -61,10 +60,12 @@ impl InstalledPackages<'_> {
         }
 
         // The list is optional, and does not count without the sentinel file.
-        let sentinel = self.host.host_path(REBOOT_REQUIRED);
-        let requests = fs::read_to_string(sentinel.with_extension("pkgs")).unwrap_or_default();
+        let files = &self.host.fs;
+        let requests = files
+            .read_to_string(format!("{REBOOT_REQUIRED}.pkgs"))
+            .unwrap_or_default();
         for build in &self.builds {
-            if requests.lines().any(|name| name == build.name()) && sentinel.exists() {
+            if requests.lines().any(|name| name == build.name()) && files.exists(REBOOT_REQUIRED)? {
                 let message = "the update is installed, but requires a reboot";
                 found.push(waiting(build.clone(), message.into()));
             }
@@ -107,7 +108,7 @@ impl InstalledPackages<'_> {
             None => format!("kernel={}", release.replace('_', ".")).parse()?,
         };
 
-        let kernels = updates_boot::kernels(&system::Machine::at(self.host.host_path("/")));
+        let kernels = updates_boot::kernels(self.host);
         let kernels = kernels.unwrap_or_default();
         let remedy = if kernels.rejected.as_deref() == Some(release) {
             "The new kernel did not pass its trial boot or was rolled back, so smartup does not \
@@ -138,33 +139,8 @@ impl InstalledPackages<'_> {
 
     /// Returns the installed builds that contain the successors of `files`.
     async fn owners(&self, files: &BTreeSet<String>) -> Result<Vec<PackageName>> {
-        let mut argv = match self.manager {
-            PackageManager::Apt => vec!["dpkg-query", "--search"],
-            PackageManager::Pacman => vec!["pacman", "-Qoq"],
-            _ => vec![
-                "rpm",
-                "-qf",
-                "--qf",
-                "%{NAME}=%{VERSION}-%{RELEASE}.%{ARCH}\\n",
-            ],
-        };
-        let paths: BTreeSet<_> = files.iter().flat_map(|f| packaged_paths(f)).collect();
-        argv.extend(paths);
-        // The tools fail if any path has no owner, but still print the other owners.
-        let output = self.host.run_command(&argv).await?.stdout;
-
-        // dpkg-query prints `NAME[:ARCH], NAME[:ARCH]: PATH`.
-        let owners: BTreeSet<_> = output
-            .lines()
-            .flat_map(|line| line.split(", "))
-            .filter_map(|owner| owner.split(':').next())
-            .map(|owner| owner.split_once('=').unwrap_or((owner, "")))
-            .collect();
-        let is_owner = |build: &&PackageName| {
-            let mut owners = owners.iter();
-            owners.any(|(name, end)| build.name() == *name && build.to_string().ends_with(end))
-        };
-        Ok(self.builds.iter().filter(is_owner).cloned().collect())
+        let paths = files.iter().flat_map(|f| packaged_paths(f)).collect();
+        self.manager.owners(self.host, &paths, &self.builds).await
     }
 }
 
@@ -192,8 +168,10 @@ fn packaged_paths(file: &str) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host_access::tests::scripted;
+    use crate::apt::Apt;
+    use crate::dnf::Dnf;
     use crate::reboot::kernel::{KernelStatus, kernel_status};
+    use crate::scripted::scripted;
 
     /// Returns a kernel that booted after the installation of all kernels.
     fn running(release: &str) -> RunningKernel {
@@ -205,8 +183,8 @@ mod tests {
     }
 
     fn packages<'a>(
-        host: &'a HostAccess,
-        manager: PackageManager,
+        host: &'a Machine,
+        manager: &'a dyn PackageManager,
         builds: &str,
     ) -> InstalledPackages<'a> {
         let builds = builds.split(' ').map(|b| b.parse().unwrap()).collect();
@@ -225,13 +203,12 @@ mod tests {
             &[("rpm", "echo kernel-core=5.14-10.el9.x86_64")],
         );
         for release in ["5.14-9.el9", "5.14-10.el9", "5.14-11.el9+debug"] {
-            fs::create_dir_all(host.host_path(format!("/lib/modules/{release}/kernel"))).unwrap();
+            host.fs
+                .create_dir_all(format!("/lib/modules/{release}/kernel"))
+                .unwrap();
         }
         let builds = "kernel-core-5.14-9.el9.x86_64 kernel-core-5.14-10.el9.x86_64";
-        let (packages, none) = (
-            packages(&host, PackageManager::Dnf4, builds),
-            BTreeMap::new(),
-        );
+        let (packages, none) = (packages(&host, &Dnf::V4, builds), BTreeMap::new());
 
         let old = running("5.14-9.el9");
         let found = packages.not_running(&old, &none).await.unwrap().remove(0);
@@ -248,10 +225,12 @@ mod tests {
     async fn never_advises_to_make_an_unconfirmed_kernel_the_default() {
         let root = tempfile::tempdir().unwrap();
         let host = scripted(root.path(), &[("dpkg-query", "exit 1")]);
-        let packages = packages(&host, PackageManager::Apt, "bash=5");
+        let packages = packages(&host, &Apt, "bash=5");
         let write = |path: &str, text: &str| {
-            fs::create_dir_all(host.host_path(path).parent().unwrap()).unwrap();
-            fs::write(host.host_path(path), text).unwrap();
+            host.fs
+                .create_dir_all(std::path::Path::new(path).parent().unwrap())
+                .unwrap();
+            host.fs.write(path, text).unwrap();
         };
         write("/proc/sys/kernel/random/boot_id", "b");
         write("/proc/cmdline", "");
@@ -277,12 +256,12 @@ mod tests {
         let search =
             r#"for f; do [ "$f" = /lib/libz.so.1 ] && echo "zlib1g:amd64: $f"; done; exit 1"#;
         let host = scripted(root.path(), &[("dpkg-query", search)]);
-        fs::create_dir(host.host_path("/run")).unwrap();
+        host.fs.create_dir("/run").unwrap();
         crate::request_reboot(&host, "dbus").unwrap();
         let files = ["/usr/lib/libz.so.1.2.13.dpkg-new", "/opt/own"].map(str::to_owned);
         let services = [("nginx.service".parse().unwrap(), files.into())].into();
 
-        let packages = packages(&host, PackageManager::Apt, "bash=5 dbus=2 zlib1g=1.3");
+        let packages = packages(&host, &Apt, "bash=5 dbus=2 zlib1g=1.3");
         let found = packages
             .not_running(&running("6.1"), &services)
             .await

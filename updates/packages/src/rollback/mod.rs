@@ -4,17 +4,12 @@
 //! installation. [`plan`] and [`execute`] need no network. A rollback covers a whole update, except
 //! for the packages that have been changed again since.
 
-#[path = "../apt/conffiles.rs"]
-mod conffiles;
+pub(crate) mod downgrader;
 mod download;
 mod record;
-mod rules;
+pub(crate) mod rules;
 #[cfg(test)]
 mod tests;
-#[path = "../apt/rollback.rs"]
-mod with_apt;
-#[path = "../rpm/rollback.rs"]
-mod with_rpm;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,10 +22,13 @@ use self::record::{Record, Records};
 use self::rules::{is_part_of_kernel, migrates_data, previous_builds};
 use crate::prepare::cache::{CACHE_LIMIT, cached_paths};
 use crate::prepare::store;
-use crate::reboot::kernel::RunningKernel;
-use crate::{AvailableUpgrades, HostAccess, PackageManager, PackageTransaction, request_reboot};
+
+use crate::{
+    AvailableUpgrades, Downgrade, Downgrader, PackageManager, PackageTransaction, request_reboot,
+};
 
 pub use self::rules::only_adds_kernel;
+pub use crate::prepare::store::path as stored_path;
 
 /// The directories on the host that contain the records and the package files.
 pub const DIRECTORIES: [&str; 2] = [record::DIRECTORY, store::DIRECTORY];
@@ -73,16 +71,17 @@ impl Plan {
 /// Predicts which of the `available` upgrades cannot be rolled back. Uses the metadata of the last
 /// refresh, and changes nothing. A failed query is reported in `unsupported`.
 pub async fn forecast(
-    host: &HostAccess,
-    manager: PackageManager,
+    host: &Machine,
+    manager: &dyn PackageManager,
     available: &AvailableUpgrades,
 ) -> RollbackForecast {
     let replaced = available
         .upgrades
         .iter()
         .filter_map(|u| u.installed.clone());
+    let downgrader = manager.downgrader();
     let previous: BTreeSet<_> = replaced
-        .filter(|p| manager == PackageManager::Apt || !rules::is_rpm_kernel(p))
+        .filter(|p| !downgrader.is_some_and(|tool| tool.keeps_installed(p)))
         .collect();
 
     match unobtainable(host, manager, &previous).await {
@@ -100,32 +99,33 @@ pub async fn forecast(
 
 /// Returns the builds that neither the host nor a repository has, or that exceed the cache limit.
 async fn unobtainable(
-    host: &HostAccess,
-    manager: PackageManager,
+    host: &Machine,
+    manager: &dyn PackageManager,
     builds: &BTreeSet<PackageName>,
 ) -> Result<BTreeSet<PackageName>> {
-    require_support(manager)?;
+    let downgrader = require_support(manager)?;
 
     let mut sizes = store::sizes(host, builds)?;
-    for (build, path) in cached_paths(manager, host, builds).await? {
-        sizes.extend(store::file_size(&path)?.map(|size| (build, size)));
+    for (build, path) in cached_paths(manager, downgrader, host, builds).await? {
+        sizes.extend(store::file_size(host, &path)?.map(|size| (build, size)));
     }
     let absent = builds - &sizes.keys().cloned().collect();
-    sizes.extend(download::offered_sizes(host, manager, &absent).await?);
+    sizes.extend(download::offered_sizes(host, downgrader, &absent).await?);
 
     Ok(builds - &store::within_limit([sizes], CACHE_LIMIT))
 }
 
 /// Keeps or downloads the files of the builds that `transaction` will replace. A download ends
 /// after 5 minutes. A failure is only logged, because it must not block the update.
-pub async fn fetch(host: &HostAccess, manager: PackageManager, transaction: &PackageTransaction) {
-    if require_support(manager).is_err() || transaction.is_empty() {
+pub async fn fetch(host: &Machine, manager: &dyn PackageManager, transaction: &PackageTransaction) {
+    let Some(downgrader) = manager.downgrader().filter(|_| !transaction.is_empty()) else {
         return;
-    }
+    };
 
     let fetched = async {
         let previous = previous_builds(transaction);
-        let downloaded = download::obtain(host, manager, &previous, FETCH_TIMEOUT).await;
+        let downloaded =
+            download::obtain(host, manager, downgrader, &previous, FETCH_TIMEOUT).await;
         trim_store(host, manager, &Records::read(host)?, transaction).await?;
         downloaded
     };
@@ -140,8 +140,8 @@ pub async fn fetch(host: &HostAccess, manager: PackageManager, transaction: &Pac
 /// # Errors
 /// Fails if the package database cannot be queried, or if a file cannot be written.
 pub async fn prepare(
-    host: &HostAccess,
-    manager: PackageManager,
+    host: &Machine,
+    manager: &dyn PackageManager,
     id: &TransactionId,
     transaction: &PackageTransaction,
 ) -> Result<()> {
@@ -156,39 +156,39 @@ pub async fn prepare(
     };
     record.extend(transaction);
     records.save(host, &record)?;
-    if require_support(manager).is_err() {
+    let Some(downgrader) = manager.downgrader() else {
         return Ok(());
-    }
+    };
 
     let new = transaction
         .changes
         .iter()
         .filter(|c| !rules::adds_kernel(c));
     let new = new.map(|change| change.to.clone()).collect();
-    download::keep_cached(host, manager, &new).await?;
+    download::keep_cached(host, manager, downgrader, &new).await?;
     trim_store(host, manager, &records, transaction).await
 }
 
 async fn new_record(
-    host: &HostAccess,
-    manager: PackageManager,
+    host: &Machine,
+    manager: &dyn PackageManager,
     id: &TransactionId,
 ) -> Result<Record> {
-    let mut record = Record::new(id.clone(), RunningKernel::detect()?.release);
-    if manager == PackageManager::Apt {
-        record.conffiles = conffiles::existing(host).await?;
-    }
-    if let Err(e) = require_support(manager) {
-        record.state = RecordState::Unavailable;
-        record.message = Some(e.chain());
+    let mut record = Record::new(id.clone(), host.kernel_release());
+    match require_support(manager) {
+        Ok(downgrader) => record.conffiles = downgrader.config_files(host).await?,
+        Err(e) => {
+            record.state = RecordState::Unavailable;
+            record.message = Some(e.chain());
+        }
     }
     Ok(record)
 }
 
 /// Limits the store. The rollback of `pending` has priority, followed by earlier and future updates.
 async fn trim_store(
-    host: &HostAccess,
-    manager: PackageManager,
+    host: &Machine,
+    manager: &dyn PackageManager,
     records: &Records,
     pending: &PackageTransaction,
 ) -> Result<()> {
@@ -206,7 +206,7 @@ async fn trim_store(
 ///
 /// # Errors
 /// Fails if the records or the package files cannot be read.
-pub fn records(host: &HostAccess) -> Result<Vec<RollbackRecord>> {
+pub fn records(host: &Machine) -> Result<Vec<RollbackRecord>> {
     Records::read(host)?.statuses(host)
 }
 
@@ -215,12 +215,16 @@ pub fn records(host: &HostAccess) -> Result<Vec<RollbackRecord>> {
 /// # Errors
 /// Returns `Refused` if the record or a package file is missing, or if the rollback would break
 /// another package. Returns `Failed` if the package database cannot be queried.
-pub async fn plan(host: &HostAccess, manager: PackageManager, id: &TransactionId) -> Result<Plan> {
-    require_support(manager)?;
+pub async fn plan(
+    host: &Machine,
+    manager: &dyn PackageManager,
+    id: &TransactionId,
+) -> Result<Plan> {
+    let downgrader = require_support(manager)?;
     let records = Records::read(host)?;
     let record = records.find(id)?;
 
-    let present = present_builds(host, manager).await?;
+    let present = downgrader.present_builds(host).await?;
     let changes = rules::reverse(&record.transaction, &present);
     let manual_only = rules::manual_only(&changes);
     if changes.is_empty()
@@ -242,7 +246,7 @@ pub async fn plan(host: &HostAccess, manager: PackageManager, id: &TransactionId
         deferred,
     };
     plan.changes.removed = &plan.changes.removed - &plan.deferred;
-    if plan.removes_kernel(&RunningKernel::detect()?.release)
+    if plan.removes_kernel(&host.kernel_release())
         && !present.iter().any(|p| is_part_of_kernel(p, &record.kernel))
     {
         return Err(Error::refused(format!(
@@ -251,11 +255,11 @@ pub async fn plan(host: &HostAccess, manager: PackageManager, id: &TransactionId
         )));
     }
 
-    match check(host, manager, &plan.changes).await {
+    match downgrader.check(host, &plan.changes).await {
         // The remaining kernel can depend on other added packages.
         Err(_) if !plan.deferred.is_empty() => {
             plan.deferred.append(&mut plan.changes.removed);
-            check(host, manager, &plan.changes).await?;
+            downgrader.check(host, &plan.changes).await?;
         }
         checked => checked?,
     }
@@ -270,8 +274,8 @@ pub async fn plan(host: &HostAccess, manager: PackageManager, id: &TransactionId
 /// Returns `Refused` like [`plan`], and if a package migrates data while `is_manual` is false.
 /// Returns `Failed` if the package manager or a package script fails.
 pub async fn execute(
-    host: &HostAccess,
-    manager: PackageManager,
+    host: &Machine,
+    manager: &dyn PackageManager,
     id: &TransactionId,
     trigger: RollbackTrigger,
     is_manual: bool,
@@ -311,24 +315,25 @@ pub async fn execute(
 }
 
 /// Removes the kernels that were still in use during their rollback. A failure is only logged.
-pub async fn finish(host: &HostAccess, manager: PackageManager) {
+pub async fn finish(host: &Machine, manager: &dyn PackageManager) {
     if let Err(e) = remove_deferred(host, manager).await {
         tracing::warn!("cannot remove a rolled-back kernel: {}", e.chain());
     }
 }
 
-async fn remove_deferred(host: &HostAccess, manager: PackageManager) -> Result<()> {
+async fn remove_deferred(host: &Machine, manager: &dyn PackageManager) -> Result<()> {
     let mut records = Records::read(host)?;
     for mut record in records.with_deferred_packages() {
         if !kernels_in_use(host, &record.deferred)?.is_empty() {
             continue;
         }
 
+        let downgrader = require_support(manager)?;
         let changes = PackageTransaction {
-            removed: &record.deferred & &present_builds(host, manager).await?,
+            removed: &record.deferred & &downgrader.present_builds(host).await?,
             ..PackageTransaction::default()
         };
-        check(host, manager, &changes).await?;
+        downgrader.check(host, &changes).await?;
         apply(host, manager, &record, &changes, false).await?;
 
         record.deferred.clear();
@@ -339,72 +344,54 @@ async fn remove_deferred(host: &HostAccess, manager: PackageManager) -> Result<(
 
 /// Returns the `packages` that belong to the running, the confirmed or the pinned kernel.
 fn kernels_in_use(
-    host: &HostAccess,
+    host: &Machine,
     packages: &BTreeSet<PackageName>,
 ) -> Result<BTreeSet<PackageName>> {
-    let mut releases = updates_boot::kept_kernels(&Machine::at(host.host_path("/")))?;
-    releases.push(RunningKernel::detect()?.release);
+    let mut releases = updates_boot::kept_kernels(host)?;
+    releases.push(host.kernel_release());
 
     let in_use = |p: &&PackageName| releases.iter().any(|release| is_part_of_kernel(p, release));
     Ok(packages.iter().filter(in_use).cloned().collect())
 }
 
 /// Makes the next boot start the `previous` kernel, if `plan` rolls back the running kernel.
-async fn leave_kernel(host: &HostAccess, plan: &Plan, previous: &str) -> Result<()> {
-    let running = RunningKernel::detect()?.release;
+async fn leave_kernel(host: &Machine, plan: &Plan, previous: &str) -> Result<()> {
+    let running = host.kernel_release();
     let kernel = plan
         .deferred
         .iter()
         .find(|p| is_part_of_kernel(p, &running));
     if let Some(kernel) = kernel.filter(|_| running != previous) {
-        updates_boot::revert(&Machine::at(host.host_path("/")), previous).await?;
+        updates_boot::revert(host, previous).await?;
         request_reboot(host, kernel.name())?;
     }
     Ok(())
 }
 
-/// Returns the builds that are at least partially installed.
-async fn present_builds(
-    host: &HostAccess,
-    manager: PackageManager,
-) -> Result<BTreeSet<PackageName>> {
-    match manager {
-        PackageManager::Apt => Ok(with_apt::states(host).await?.into_keys().collect()),
-        _ => manager.installed(host).await,
-    }
-}
-
-async fn check(
-    host: &HostAccess,
-    manager: PackageManager,
-    changes: &PackageTransaction,
-) -> Result<()> {
-    match manager {
-        PackageManager::Apt => with_apt::check(host, changes).await,
-        _ => with_rpm::check(host, changes).await,
-    }
-}
-
 /// Makes the changes durably, and verifies the result.
 async fn apply(
-    host: &HostAccess,
-    manager: PackageManager,
+    host: &Machine,
+    manager: &dyn PackageManager,
     record: &Record,
     changes: &PackageTransaction,
     is_resumed: bool,
 ) -> Result<()> {
-    match manager {
-        PackageManager::Apt => with_apt::apply(host, changes, record, is_resumed).await?,
-        _ => with_rpm::apply(host, changes).await?,
-    }
+    let downgrader = require_support(manager)?;
+    let downgrade = Downgrade {
+        changes,
+        update: &record.transaction,
+        config_files: &record.conffiles,
+        is_resumed,
+    };
+    downgrader.apply(host, downgrade).await?;
 
-    // rpm and package scripts do not sync their files. A plain `sync` would also wait for network
+    // Not all tools and package scripts sync their files. A plain `sync` would also wait for network
     // volumes. The exit code is ignored, because a host can lack /boot.
-    host.run_command(&["sync", "-f", "/usr", "/etc", "/var/lib", "/opt", "/boot"])
+    host.run_monitored(&["sync", "-f", "/usr", "/etc", "/var/lib", "/opt", "/boot"])
         .await?;
 
     let missing = &changes.wanted - &manager.installed(host).await?;
-    let remaining = &rules::outgoing_builds(changes) & &present_builds(host, manager).await?;
+    let remaining = &rules::outgoing_builds(changes) & &downgrader.present_builds(host).await?;
     let wrong = rules::names(missing.union(&remaining));
     if wrong.is_empty() {
         return Ok(());
@@ -415,15 +402,23 @@ async fn apply(
     )))
 }
 
-fn boot_id(host: &HostAccess) -> Result<updates_api::BootId> {
-    let path = host.host_path("/proc/sys/kernel/random/boot_id");
-    let text = std::fs::read_to_string(path).context("cannot read the boot ID")?;
+/// Returns the ID of the current boot of the host.
+///
+/// # Errors
+/// Fails if the boot ID cannot be read or parsed.
+pub fn boot_id(host: &Machine) -> Result<updates_api::BootId> {
+    let text = host
+        .fs
+        .read_to_string("/proc/sys/kernel/random/boot_id")
+        .context("cannot read the boot ID")?;
     text.trim().parse().context("cannot parse the boot ID")
 }
 
-fn require_support(manager: PackageManager) -> Result<()> {
-    if matches!(manager, PackageManager::Pacman | PackageManager::Yum) {
-        return Err(Error::refused("rollbacks require apt, dnf or zypper"));
-    }
-    Ok(())
+fn require_support(manager: &dyn PackageManager) -> Result<&dyn Downgrader> {
+    manager.downgrader().ok_or_else(|| {
+        Error::refused(format!(
+            "smartup cannot roll back packages with {}",
+            manager.name()
+        ))
+    })
 }

@@ -3,14 +3,13 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use system::{Context as _, Error, FileSystem, Result};
+use system::{Context as _, Error, Machine, Result};
 use updates_api::api::{RecordState, RollbackRecord, RollbackTrigger};
 use updates_api::{BootId, PackageName, TransactionId};
 
-use super::conffiles::Owners;
 use super::rules::{manual_only, outgoing_builds, previous_builds, reverse};
 use crate::prepare::store;
-use crate::{HostAccess, PackageTransaction};
+use crate::{ConfigFiles, PackageTransaction};
 
 pub(super) const DIRECTORY: &str = "/var/lib/smartup/package-rollback";
 const FILE: &str = "records.json";
@@ -27,8 +26,8 @@ pub(super) struct Record {
     pub transaction: PackageTransaction,
     /// The release of the kernel that ran before the update.
     pub kernel: String,
-    /// The configuration files of dpkg before the update.
-    pub conffiles: Owners,
+    /// The configuration files before the update.
+    pub conffiles: ConfigFiles,
     /// `Available` only means that no rollback has started. The package files can be missing.
     pub state: RecordState,
     pub message: Option<String>,
@@ -46,7 +45,7 @@ impl Record {
             id,
             transaction: PackageTransaction::default(),
             kernel,
-            conffiles: Owners::new(),
+            conffiles: ConfigFiles::new(),
             state: RecordState::Available,
             message: None,
             trigger: None,
@@ -101,11 +100,7 @@ impl Record {
     }
 
     /// Returns the status for the API, without the builds that later updates have `superseded`.
-    fn status(
-        &self,
-        host: &HostAccess,
-        superseded: &BTreeSet<PackageName>,
-    ) -> Result<RollbackRecord> {
+    fn status(&self, host: &Machine, superseded: &BTreeSet<PackageName>) -> Result<RollbackRecord> {
         let mut packages: BTreeSet<_> = self.transaction.packages().cloned().collect();
         let mut state = self.state;
         let mut message = self.message.clone();
@@ -138,9 +133,9 @@ impl Record {
 pub(super) struct Records(Vec<Record>);
 
 impl Records {
-    pub(super) fn read(host: &HostAccess) -> Result<Self> {
+    pub(super) fn read(host: &Machine) -> Result<Self> {
         let path = format!("{DIRECTORY}/{FILE}");
-        let Some(text) = FileSystem::at(host.host_path("/")).read_text(&path)? else {
+        let Some(text) = host.fs.read_text(&path)? else {
             return Ok(Self::default());
         };
 
@@ -157,22 +152,21 @@ impl Records {
     }
 
     /// Adds or replaces `record`, and writes all records durably.
-    pub(super) fn save(&mut self, host: &HostAccess, record: &Record) -> Result<()> {
+    pub(super) fn save(&mut self, host: &Machine, record: &Record) -> Result<()> {
         match self.0.iter_mut().find(|known| known.id == record.id) {
             Some(known) => known.clone_from(record),
             None => self.0.push(record.clone()),
         }
         self.0.drain(..self.0.len().saturating_sub(MAX_RECORDS));
 
-        let files = FileSystem::local();
-        let directory = host.host_path(DIRECTORY);
+        let files = &host.fs;
         files
-            .create_private_dir_all(&directory)
-            .and_then(|()| files.sync_parent(&directory))
+            .create_private_dir_all(DIRECTORY)
+            .and_then(|()| files.sync_parent(DIRECTORY))
             .context(format!("cannot create {DIRECTORY}"))?;
 
         let json = serde_json::to_vec(self).context("cannot serialize the rollback records")?;
-        files.write_atomically(directory.join(FILE), &json, 0o600)
+        files.write_atomically(format!("{DIRECTORY}/{FILE}"), &json, 0o600)
     }
 
     /// Returns the builds that each remaining rollback needs, starting with the newest update.
@@ -191,7 +185,7 @@ impl Records {
     }
 
     /// Omits an update while later updates have replaced all of its packages.
-    pub(super) fn statuses(&self, host: &HostAccess) -> Result<Vec<RollbackRecord>> {
+    pub(super) fn statuses(&self, host: &Machine) -> Result<Vec<RollbackRecord>> {
         let mut statuses = Vec::new();
         let mut superseded = BTreeSet::new();
         for record in self.0.iter().rev() {
@@ -211,7 +205,7 @@ impl Records {
 
 /// Returns a message that lists the `builds` that the store lacks, if any.
 pub(super) fn missing_files(
-    host: &HostAccess,
+    host: &Machine,
     builds: &BTreeSet<PackageName>,
 ) -> Result<Option<String>> {
     let stored = store::sizes(host, builds)?;

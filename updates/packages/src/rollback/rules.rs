@@ -23,7 +23,7 @@ const DATA_SERVERS: &str = "\
 const DRIVER_PACKAGES: [&str; 4] = ["dkms", "kmod-", "-kmp-", "nvidia"];
 
 /// Returns true if a downgrade can leave the package unable to read its data.
-pub(super) fn migrates_data(package: &PackageName) -> bool {
+pub(crate) fn migrates_data(package: &PackageName) -> bool {
     let name = package.name().to_ascii_lowercase();
     // Debian names the server and its extensions after the major version.
     let is_postgresql = name
@@ -53,7 +53,7 @@ pub(super) fn names<'a>(builds: impl IntoIterator<Item = &'a PackageName>) -> Ve
 }
 
 /// Returns the builds that `changes` replaces or removes.
-pub(super) fn outgoing_builds(changes: &PackageTransaction) -> BTreeSet<PackageName> {
+pub(crate) fn outgoing_builds(changes: &PackageTransaction) -> BTreeSet<PackageName> {
     let replaced = changes
         .changes
         .iter()
@@ -116,7 +116,7 @@ pub(super) fn adds_kernel(change: &PackageChange) -> bool {
 }
 
 /// Returns true if rpm installs a new build of `package` next to the existing builds.
-pub(super) fn is_rpm_kernel(package: &PackageName) -> bool {
+pub(crate) fn is_rpm_kernel(package: &PackageName) -> bool {
     let name = package.name();
     name.starts_with("kernel")
         && (name.contains("-modules")

@@ -1,6 +1,6 @@
 use super::*;
 use crate::PackageChange;
-use crate::host_access::tests::scripted;
+use crate::scripted::scripted;
 use crate::transaction::tests::format_transaction;
 
 fn builds(text: &str) -> BTreeSet<PackageName> {
@@ -116,10 +116,10 @@ fn the_status_follows_the_store_and_later_updates() {
 
     let root = tempfile::tempdir().unwrap();
     let host = scripted(root.path(), &[]);
-    let file = root.path().join("file");
-    std::fs::write(&file, "0123456789").unwrap();
+    let file = std::path::Path::new("/file");
+    host.fs.write(file, "0123456789").unwrap();
     for build in builds("aa=2 bb=1 slapd=1") {
-        store::add(&host, &build, &file).unwrap();
+        store::add(&host, &build, file).unwrap();
     }
 
     let mut all = Records::default();
@@ -169,25 +169,4 @@ fn the_plan_warns_about_migrated_data() {
         deferred: BTreeSet::new(),
     };
     assert!(plan.lines()[1].starts_with("warning: slapd may have migrated data"));
-}
-
-#[tokio::test]
-async fn does_not_purge_a_package_whose_script_deletes_files() {
-    let query = r"case $2 in
-        -f) for p in data plain unit unknown; do printf '%s\n /etc/%s 00\n' $p $p; done ;;
-        data|unit) echo /$2.postrm ;;
-        unknown) exit 2 ;;
-        esac";
-    let scripts = [
-        ("dpkg-query", query),
-        ("md5sum", "echo 00"),
-        ("data.postrm", "rm -r lab-data"),
-        ("unit.postrm", "dpkg-maintscript-helper rm_conffile lab"),
-    ];
-    let root = tempfile::tempdir().unwrap();
-    let host = scripted(root.path(), &scripts);
-
-    let added = builds("data=1 plain=1 unit=1 unknown=1");
-    let names = conffiles::purgeable(&host, &added, &conffiles::Owners::new()).await;
-    assert_eq!(Vec::from_iter(names.unwrap()), ["plain", "unit"]);
 }

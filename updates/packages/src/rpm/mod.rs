@@ -1,12 +1,39 @@
-//! Queries and repairs the rpm(8) database, and formats rpm package names.
+//! The code that dnf, yum and zypper share. Queries and repairs the rpm(8) database, and formats rpm
+//! package names.
+
+pub(crate) mod advisories;
+pub(crate) mod frontend;
+pub(crate) mod listing;
+mod rollback;
 
 use std::collections::BTreeSet;
 
-use system::{Error, Result};
+use system::{Error, Machine, Result};
 use updates_api::PackageName;
 
-use crate::output::{by_name, check_output};
-use crate::{HostAccess, PackageChange, PackageTransaction};
+use crate::output::{by_name, check_output, query_owners, split_build};
+use crate::prepare::locks::first_locked;
+use crate::prepare::store::rpm_file_name;
+use crate::{CacheDirectory, PackageChange, PackageTransaction};
+
+/// The possible paths of the database. The SQLite database writes to a write-ahead log first.
+pub(crate) const DATABASES: [&str; 8] = [
+    "/var/lib/rpm/Packages",
+    "/var/lib/rpm/Packages.db",
+    "/var/lib/rpm/rpmdb.sqlite",
+    "/var/lib/rpm/rpmdb.sqlite-wal",
+    "/usr/lib/sysimage/rpm/Packages",
+    "/usr/lib/sysimage/rpm/Packages.db",
+    "/usr/lib/sysimage/rpm/rpmdb.sqlite",
+    "/usr/lib/sysimage/rpm/rpmdb.sqlite-wal",
+];
+
+/// The transaction locks of rpm and dnf 5. dnf and zypper wait for their other locks themselves.
+const LOCKS: [&str; 3] = [
+    "/var/lib/rpm/.rpm.lock",
+    "/usr/lib/sysimage/rpm/.rpm.lock",
+    "/run/dnf/rpmtransaction.lock",
+];
 
 /// The directory that keeps the package files of a running installation, for recovery after an
 /// interruption.
@@ -44,9 +71,9 @@ pub(crate) fn with_epoch(package: &PackageName) -> String {
     }
 }
 
-pub(crate) async fn installed_packages(host: &HostAccess) -> Result<BTreeSet<PackageName>> {
+pub(crate) async fn installed_packages(host: &Machine) -> Result<BTreeSet<PackageName>> {
     let out = host
-        .run_command(&[
+        .run_monitored(&[
             "rpm",
             "-qa",
             "--qf",
@@ -70,7 +97,7 @@ pub(crate) fn arch_of(package: &PackageName) -> String {
 
 /// Returns the names of the packages that have several builds of one architecture installed, which
 /// indicates an interrupted transaction. Kernels and kernel modules are exempt.
-pub(crate) async fn unclean_packages(host: &HostAccess) -> Result<Vec<String>> {
+pub(crate) async fn unclean_packages(host: &Machine) -> Result<Vec<String>> {
     let installed = installed_packages(host).await?;
     Ok(by_name(&installed)
         .into_iter()
@@ -164,7 +191,7 @@ fn has_both_builds(installed: &BTreeSet<PackageName>, change: &PackageChange) ->
 /// Saves hard links to the downloaded packages of a transaction for [`recover_transaction`]. Some
 /// package managers delete each file right after unpacking, before the package scripts have run.
 pub(crate) async fn save_recovery_files(
-    host: &HostAccess,
+    host: &Machine,
     transaction: &PackageTransaction,
 ) -> Result<()> {
     let files = cached_files(host, transaction.packages()).await?;
@@ -172,7 +199,7 @@ pub(crate) async fn save_recovery_files(
     let directory = ["mkdir", "-p", RECOVERY_DIRECTORY];
     check_output(
         "create the package recovery directory",
-        &host.run_command(&directory).await?,
+        &host.run_monitored(&directory).await?,
     )?;
 
     if files.is_empty() {
@@ -182,13 +209,15 @@ pub(crate) async fn save_recovery_files(
     let argv: Vec<_> = link.into_iter().chain(files).collect();
     check_output(
         "save the downloaded packages for recovery",
-        &host.run_command(&argv).await?,
+        &host.run_monitored(&argv).await?,
     )
 }
 
 /// Removes the package files that [`save_recovery_files`] saved.
-pub(crate) async fn remove_recovery_files(host: &HostAccess) -> Result<()> {
-    let out = host.run_command(&["rm", "-rf", RECOVERY_DIRECTORY]).await?;
+pub(crate) async fn remove_recovery_files(host: &Machine) -> Result<()> {
+    let out = host
+        .run_monitored(&["rm", "-rf", RECOVERY_DIRECTORY])
+        .await?;
     check_output("remove the package recovery directory", &out)
 }
 
@@ -196,7 +225,7 @@ pub(crate) async fn remove_recovery_files(host: &HostAccess) -> Result<()> {
 /// repositories may offer different builds by now, and a package manager cannot reinstall the
 /// installed build from a different build.
 pub(crate) async fn recover_transaction(
-    host: &HostAccess,
+    host: &Machine,
     interrupted: Option<&PackageTransaction>,
 ) -> Result<()> {
     let installed = installed_packages(host).await?;
@@ -216,7 +245,7 @@ pub(crate) async fn recover_transaction(
     if unmet_dependencies(host, &installed, interrupted)
         .await?
         .is_some()
-        || (!files.is_empty() && !host.run_command(&test).await?.success())
+        || (!files.is_empty() && !host.run_monitored(&test).await?.success())
     {
         let pending = pending_builds(&installed, interrupted);
         files.extend(cached_files(host, pending.into_iter()).await?);
@@ -224,7 +253,9 @@ pub(crate) async fn recover_transaction(
 
     if !files.is_empty() {
         // This reinstalls the new builds, runs their scripts and removes the old builds.
-        let out = host.run_command(&[&reinstall[..], &files].concat()).await?;
+        let out = host
+            .run_monitored(&[&reinstall[..], &files].concat())
+            .await?;
         if !out.success() {
             tracing::warn!(
                 "cannot reinstall the packages of the interrupted transaction: {}",
@@ -237,10 +268,12 @@ pub(crate) async fn recover_transaction(
     let remaining = duplicate_builds(&installed, interrupted);
     for older in remaining.iter().filter_map(|change| change.from.as_ref()) {
         let name = with_epoch(older);
-        let removed = host.run_command(&["rpm", "-e", &name]).await?;
+        let removed = host.run_monitored(&["rpm", "-e", &name]).await?;
         if !removed.success() {
             // The `%preun` script fails and would fail on every retry, so the script is skipped.
-            let out = host.run_command(&["rpm", "-e", "--nopreun", &name]).await?;
+            let out = host
+                .run_monitored(&["rpm", "-e", "--nopreun", &name])
+                .await?;
             check_output("remove a duplicate package", &out)?;
         }
     }
@@ -261,7 +294,7 @@ pub(crate) async fn recover_transaction(
 /// dependencies. zypper can run a separate rpm process for each package, so an interruption does
 /// not always leave duplicate builds.
 async fn unmet_dependencies(
-    host: &HostAccess,
+    host: &Machine,
     installed: &BTreeSet<PackageName>,
     interrupted: Option<&PackageTransaction>,
 ) -> Result<Option<String>> {
@@ -275,7 +308,7 @@ async fn unmet_dependencies(
 
     let verify = ["rpm", "-V", "--nofiles", "--noscripts"].map(str::to_owned);
     let argv: Vec<_> = verify.into_iter().chain(builds.map(with_epoch)).collect();
-    let out = host.run_command(&argv).await?;
+    let out = host.run_monitored(&argv).await?;
     Ok(out
         .stdout
         .contains(" is needed by ")
@@ -285,16 +318,16 @@ async fn unmet_dependencies(
 /// Returns the paths of the downloaded rpm files of the given packages. Skips packages whose file
 /// no longer exists.
 async fn cached_files(
-    host: &HostAccess,
+    host: &Machine,
     packages: impl Iterator<Item = &PackageName>,
 ) -> Result<Vec<String>> {
-    let names: Vec<String> = packages.map(file_name).collect();
+    let names: Vec<String> = packages.map(rpm_file_name).collect();
     if names.is_empty() {
         return Ok(Vec::new());
     }
     // The exit code is ignored, because `find` fails if any of the directories does not exist.
     let find = [&["find"], &CACHES[..], &["-name", "*.rpm"]].concat();
-    let out = host.run_command(&find).await?;
+    let out = host.run_monitored(&find).await?;
     Ok(names
         .iter()
         .filter_map(|name| find_file_path(&out.stdout, name))
@@ -309,14 +342,38 @@ fn find_file_path(paths: &str, name: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Returns the rpm file name of a build, for example `bash-5.2-1.x86_64.rpm`. Repositories omit the
-/// epoch from file names.
-pub(crate) fn file_name(package: &PackageName) -> String {
-    let text = package.to_string();
-    let rest = text.strip_prefix(package.name()).unwrap_or_default();
-    let version = rest.trim_start_matches('-');
-    let version = version.split_once(':').map_or(version, |(_, rest)| rest);
-    format!("{}-{version}.rpm", package.name())
+/// Describes the download cache at `path`. yum has the most levels:
+/// `ARCH/RELEASE/REPOSITORY/packages`.
+pub(crate) fn cache_at(path: &str) -> Vec<CacheDirectory> {
+    vec![CacheDirectory {
+        path: path.to_owned(),
+        depth: 4,
+    }]
+}
+
+/// Parses the name and the version from a file name such as `bash-5.2-1.x86_64.rpm`.
+pub(crate) fn parse_file_name(file: &str) -> Option<(String, String)> {
+    let (build, _arch) = file.strip_suffix(".rpm")?.rsplit_once('.')?;
+    split_build(build)
+}
+
+pub(crate) fn held_lock(host: &Machine) -> Result<Option<&'static str>> {
+    first_locked(host, &LOCKS)
+}
+
+/// Returns the `installed` builds that contain any of the `paths`.
+pub(crate) async fn owners(
+    host: &Machine,
+    paths: &BTreeSet<&str>,
+    installed: &BTreeSet<PackageName>,
+) -> Result<Vec<PackageName>> {
+    let command = [
+        "rpm",
+        "-qf",
+        "--qf",
+        "%{NAME}=%{VERSION}-%{RELEASE}.%{ARCH}\\n",
+    ];
+    query_owners(host, &command, paths, installed).await
 }
 
 #[cfg(test)]
@@ -373,8 +430,11 @@ mod tests {
         let name = |text: &str| text.parse::<PackageName>().unwrap();
         assert_eq!(with_epoch(&name("a-b-1-1.noarch")), "a-b-0:1-1.noarch");
         assert_eq!(with_epoch(&name("a-b-3:1-1.noarch")), "a-b-3:1-1.noarch");
-        assert_eq!(file_name(&name("a-b-3:1-1.noarch")), "a-b-1-1.noarch.rpm");
-        assert_eq!(file_name(&name("a-b-1-1.noarch")), "a-b-1-1.noarch.rpm");
+        assert_eq!(
+            rpm_file_name(&name("a-b-3:1-1.noarch")),
+            "a-b-1-1.noarch.rpm"
+        );
+        assert_eq!(rpm_file_name(&name("a-b-1-1.noarch")), "a-b-1-1.noarch.rpm");
         assert_eq!(
             package_name("a", "0:1-1", "noarch"),
             Some(name("a-1-1.noarch"))

@@ -4,33 +4,112 @@
 //! rpm cannot install and erase in one command. [`check`] therefore tests both halves, and ignores
 //! the problems that the other half solves.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
-use system::{CommandOutput, Error, Result};
+use async_trait::async_trait;
+use system::{CommandOutput, Error, Machine, Result};
 use updates_api::PackageName;
 
-use super::rules::outgoing_builds;
+use super::frontend::Frontend;
+use super::listing;
 use crate::output::{check_output, check_scriptlets, command_error};
 use crate::prepare::store;
+use crate::rollback::rules::{is_rpm_kernel, outgoing_builds};
 use crate::rpm::{installed_packages, remove_recovery_files, with_epoch};
-use crate::{HostAccess, PackageTransaction, zypper};
+use crate::{Downgrade, Downgrader, PackageTransaction};
 
 const ACTION: &str = "roll back the packages";
 /// The stored files were compared with the installed packages, and their key may have expired.
 const DOWNGRADE: &str = "-U --oldpackage --replacepkgs --nosignature";
+/// A script that succeeds if the rpm file `$1` is intact and is the origin of the installed build
+/// `$2`. Not every download command checks signatures, and the header covers the payload's digest.
+const VERIFY_RPM: &str = r#"
+installed=$(rpm -q --qf '%{SHA256HEADER}%{SHA1HEADER}' "$2") &&
+[ "$installed" = "$(rpm -qp --nosignature --qf '%{SHA256HEADER}%{SHA1HEADER}' "$1")" ] &&
+rpm -K --nosignature "$1""#;
+
+#[async_trait(?Send)]
+impl<F: Frontend> Downgrader for F {
+    async fn offered_sizes(
+        &self,
+        host: &Machine,
+        builds: &BTreeSet<PackageName>,
+    ) -> Result<BTreeMap<PackageName, u64>> {
+        listing::offered_sizes(self, host, builds).await
+    }
+
+    async fn download_installed(
+        &self,
+        host: &Machine,
+        builds: &BTreeSet<PackageName>,
+        directory: &str,
+    ) -> Result<()> {
+        let argv = self.redownload_command(host, builds, directory)?;
+        check_output(
+            "download the installed packages",
+            &host.run_monitored(&argv).await?,
+        )
+    }
+
+    async fn match_files(
+        &self,
+        _host: &Machine,
+        files: Vec<PathBuf>,
+        builds: &BTreeSet<PackageName>,
+    ) -> Result<BTreeMap<PackageName, PathBuf>> {
+        let identify = |file: PathBuf| {
+            let name = file.file_name()?.to_str()?;
+            let build = builds
+                .iter()
+                .find(|build| store::rpm_file_name(build) == name)?;
+            Some((build.clone(), file))
+        };
+        Ok(files.into_iter().filter_map(identify).collect())
+    }
+
+    async fn is_original(&self, host: &Machine, build: &PackageName, file: &Path) -> Result<bool> {
+        let argv = [
+            "sh",
+            "-c",
+            VERIFY_RPM,
+            "sh",
+            &file.to_string_lossy(),
+            &with_epoch(build),
+        ];
+        Ok(host.run_monitored(&argv).await?.success())
+    }
+
+    async fn present_builds(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
+        installed_packages(host).await
+    }
+
+    async fn check(&self, host: &Machine, changes: &PackageTransaction) -> Result<()> {
+        check(host, changes).await
+    }
+
+    async fn apply(&self, host: &Machine, downgrade: Downgrade<'_>) -> Result<()> {
+        self.restore_marks(host).await?;
+        apply(host, downgrade.changes).await
+    }
+
+    fn keeps_installed(&self, build: &PackageName) -> bool {
+        is_rpm_kernel(build)
+    }
+}
 
 async fn rpm(
-    host: &HostAccess,
+    host: &Machine,
     options: &str,
     arguments: impl Iterator<Item = String>,
 ) -> Result<CommandOutput> {
     let command = std::iter::once("rpm").chain(options.split(' '));
     let argv: Vec<_> = command.map(str::to_owned).chain(arguments).collect();
-    host.run_command(&argv).await
+    host.run_monitored(&argv).await
 }
 
 /// Refuses `changes` if they would break a package that remains installed.
-pub(super) async fn check(host: &HostAccess, changes: &PackageTransaction) -> Result<()> {
+async fn check(host: &Machine, changes: &PackageTransaction) -> Result<()> {
     let outgoing = outgoing_builds(changes);
     let files = || changes.packages().map(store::path);
 
@@ -87,9 +166,7 @@ fn check_problems(
 }
 
 /// Makes changes that have passed [`check`].
-pub(super) async fn apply(host: &HostAccess, changes: &PackageTransaction) -> Result<()> {
-    zypper::restore_marks(host).await?;
-
+async fn apply(host: &Machine, changes: &PackageTransaction) -> Result<()> {
     if !changes.changes.is_empty() {
         let options = format!("{DOWNGRADE} -v --nodeps --replacefiles");
         let out = rpm(host, &options, changes.packages().map(store::path)).await?;

@@ -2,17 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use system::Result;
-use updates_api::PackageName;
+use system::{Machine, Result};
 use updates_api::api::BlockCause;
+use updates_api::{CveId, PackageName};
 
-use super::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
-use crate::output::check_output;
+use crate::PackageTransaction;
+use crate::output::{check_output, command_error};
+use crate::rpm::listing::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
+use crate::rpm::{arch_of, package_name};
 use crate::zypper::{
     find_successors, full_upgrade, is_success, list_security_fixes, parse_xml, solvable_build,
     zypper_command, zypper_error,
 };
-use crate::{HostAccess, PackageTransaction};
 
 const METADATA_SCRIPT: &str = include_str!("primary.sh");
 /// The exit code of a search without results. See zypper(8), EXIT CODES.
@@ -21,7 +22,7 @@ const NOT_FOUND: i32 = 104;
 /// Adds the updates, blocks and fixes to a catalog of installed builds. Returns the transaction of
 /// a full upgrade, or `None` if zypper refuses a full upgrade.
 pub(super) async fn fill_catalog(
-    host: &HostAccess,
+    host: &Machine,
     catalog: &mut Catalog,
 ) -> Result<Option<PackageTransaction>> {
     catalog.priorities = enabled_repositories(host).await?;
@@ -70,7 +71,7 @@ pub(super) async fn fill_catalog(
 }
 
 /// Returns the builds that provide any of the capability names.
-pub(super) async fn providers(host: &HostAccess, names: &BTreeSet<String>) -> Result<Builds> {
+pub(super) async fn providers(host: &Machine, names: &BTreeSet<String>) -> Result<Builds> {
     if names.is_empty() {
         return Ok(Builds::new());
     }
@@ -87,13 +88,13 @@ pub(super) async fn providers(host: &HostAccess, names: &BTreeSet<String>) -> Re
         .map(str::to_owned)
         .chain(aliases.map(|alias| format!("/var/cache/zypp/raw/{}", alias.replace('/', "_"))))
         .collect();
-    let out = host.run_command(&argv).await?;
+    let out = host.run_monitored(&argv).await?;
     check_output("read package metadata", &out)?;
     parse_builds(&out.stdout)
 }
 
 /// Returns true if any repository has a patch, including one that is already installed.
-pub(super) async fn has_advisories(host: &HostAccess) -> Result<bool> {
+pub(super) async fn has_advisories(host: &Machine) -> Result<bool> {
     let xml = query(host, &["list-patches", "--all"]).await?;
     Ok(parse_xml(&xml)?
         .descendants()
@@ -101,7 +102,7 @@ pub(super) async fn has_advisories(host: &HostAccess) -> Result<bool> {
 }
 
 /// Returns the alias and the priority of each enabled repository.
-async fn enabled_repositories(host: &HostAccess) -> Result<BTreeMap<String, i32>> {
+async fn enabled_repositories(host: &Machine) -> Result<BTreeMap<String, i32>> {
     let xml = query(host, &["repos"]).await?;
     Ok(parse_xml(&xml)?
         .descendants()
@@ -114,7 +115,7 @@ async fn enabled_repositories(host: &HostAccess) -> Result<BTreeMap<String, i32>
 }
 
 /// Returns the builds in the output of a subcommand. The only metadata is the repository, if any.
-async fn query_builds(host: &HostAccess, arguments: &[&str]) -> Result<Builds> {
+async fn query_builds(host: &Machine, arguments: &[&str]) -> Result<Builds> {
     let xml = query(host, arguments).await?;
     let mut builds = Builds::new();
     for node in parse_xml(&xml)?.descendants() {
@@ -134,14 +135,61 @@ async fn query_builds(host: &HostAccess, arguments: &[&str]) -> Result<Builds> {
     Ok(builds)
 }
 
-async fn query(host: &HostAccess, arguments: &[&str]) -> Result<String> {
+async fn query(host: &Machine, arguments: &[&str]) -> Result<String> {
     let argv = zypper_command(&[&["--no-refresh"], arguments].concat());
-    let out = host.run_command(&argv).await?;
+    let out = host.run_monitored(&argv).await?;
     if is_success(&out) || out.code == Some(NOT_FOUND) {
         Ok(out.stdout)
     } else {
         Err(zypper_error("list available updates", &out))
     }
+}
+
+/// Lists the builds that fix `cve` in the `installed` packages.
+pub(super) async fn fixed_builds(
+    host: &Machine,
+    cve: &CveId,
+    installed: &BTreeSet<PackageName>,
+) -> Result<Vec<PackageName>> {
+    let query = async |arguments: Vec<String>| {
+        let zypper = ["zypper", "--non-interactive", "--no-refresh"].map(str::to_owned);
+        let out = host.run_monitored(&[&zypper, &*arguments].concat()).await?;
+        if is_success(&out) {
+            Ok(out.stdout)
+        } else {
+            Err(command_error("read the security patches", &out))
+        }
+    };
+
+    // `--cve` also matches longer IDs.
+    let list = ["--xmlout", "list-patches", "--all", &format!("--cve={cve}")].map(str::to_owned);
+    let xml = query(list.into()).await?;
+    let patches: Vec<_> = parse_xml(&xml)?
+        .descendants()
+        .filter(|node| node.has_tag_name("issue") && node.attribute("id") == Some(cve.as_str()))
+        .filter_map(|issue| issue.ancestors().find(|node| node.has_tag_name("update")))
+        .filter(|patch| patch.attribute("status") != Some("retracted"))
+        .filter_map(|patch| patch.attribute("name").map(str::to_owned))
+        .collect();
+    if patches.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    // A patch conflicts with older builds, as `bash < 5.2-1` or `bash.x86_64 < 5.2-1`.
+    let info = ["info", "-t", "patch"].map(str::to_owned);
+    let info = query([&info, &*patches].concat()).await?;
+    let mut fixed = Vec::new();
+    for (start, version) in info.lines().filter_map(|line| line.split_once(" < ")) {
+        let package = start.rsplit(' ').next().unwrap_or(start);
+        for build in installed.iter().filter(|b| package.starts_with(b.name())) {
+            let name = build.name();
+            let arch = arch_of(build);
+            if package == name || package == format!("{name}.{arch}") {
+                fixed.extend(package_name(name, version.trim(), &arch));
+            }
+        }
+    }
+    Ok(fixed)
 }
 
 #[cfg(test)]

@@ -1,15 +1,21 @@
 //! Package operations with zypper(8), based on the XML output of zypper.
 
+mod listing;
+mod manager;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use roxmltree::{Document, Node};
-use system::{CommandOutput, Error, Result};
+use system::{CommandOutput, Error, Machine, Result};
 use updates_api::PackageName;
 
 use crate::output::{check_output, check_scriptlets, command_error, unexpected_output};
 use crate::resolve::DryRun;
 use crate::rpm::{package_name, remove_recovery_files, save_recovery_files};
-use crate::{HostAccess, PackageChange, PackageTransaction, UnreachableRepository};
+use crate::{PackageChange, PackageTransaction, RebootStatus, UnreachableRepository};
+
+/// zypper, used by SUSE distributions.
+pub(crate) struct Zypper;
 
 /// The zypper exit codes for a solver failure (4) and an unknown package name (104). See zypper(8),
 /// EXIT CODES.
@@ -30,7 +36,7 @@ code=$?
 sed '/^#/d' $list $list.smartup | sort -u > $list.new && mv $list.new $list && rm $list.smartup
 exit $code"#;
 
-pub(crate) fn zypper_command(options: &[&str]) -> Vec<String> {
+fn zypper_command(options: &[&str]) -> Vec<String> {
     ["zypper", "--non-interactive", "--xmlout"]
         .iter()
         .chain(options)
@@ -64,15 +70,12 @@ fn install_command(packages: &BTreeSet<PackageName>) -> Vec<String> {
 }
 
 /// Restores the marks of automatically installed packages after an interrupted installation.
-pub(crate) async fn restore_marks(host: &HostAccess) -> Result<()> {
-    if !host
-        .host_path("/var/lib/zypp/AutoInstalled.smartup")
-        .exists()
-    {
+async fn restore_marks(host: &Machine) -> Result<()> {
+    if !host.fs.exists("/var/lib/zypp/AutoInstalled.smartup")? {
         return Ok(());
     }
     let out = host
-        .run_command(&["sh", "-c", KEEP_MARKS, "sh", "true"])
+        .run_monitored(&["sh", "-c", KEEP_MARKS, "sh", "true"])
         .await?;
     check_output("restore the list of automatically installed packages", &out)
 }
@@ -82,7 +85,7 @@ fn capability_arguments(packages: &BTreeSet<PackageName>) -> Vec<String> {
     packages.iter().map(capability).collect()
 }
 
-pub(crate) fn capability(package: &PackageName) -> String {
+fn capability(package: &PackageName) -> String {
     let text = package.to_string();
     let rest = text
         .strip_prefix(package.name())
@@ -92,14 +95,14 @@ pub(crate) fn capability(package: &PackageName) -> String {
     format!("{}.{arch}={evr}", package.name())
 }
 
-pub(crate) fn parse_xml(xml: &str) -> Result<Document<'_>> {
+fn parse_xml(xml: &str) -> Result<Document<'_>> {
     Document::parse(xml)
         .map_err(|e| Error::failed("cannot parse the XML output of zypper").because(e))
 }
 
 /// Refreshes the metadata of all repositories, and returns the unreachable repositories.
-pub(crate) async fn refresh_repositories(host: &HostAccess) -> Result<Vec<UnreachableRepository>> {
-    let out = host.run_command(&zypper_command(&["refresh"])).await?;
+async fn refresh_repositories(host: &Machine) -> Result<Vec<UnreachableRepository>> {
+    let out = host.run_monitored(&zypper_command(&["refresh"])).await?;
     let unreachable = parse_unreachable(&out.stdout).unwrap_or_default();
     if is_success(&out) {
         Ok(unreachable)
@@ -153,7 +156,7 @@ fn error_texts<'a>(document: &'a Document<'_>) -> impl Iterator<Item = &'a str> 
         .filter_map(|node| node.text())
 }
 
-pub(crate) fn is_success(out: &CommandOutput) -> bool {
+fn is_success(out: &CommandOutput) -> bool {
     out.code
         .is_some_and(|code| SUCCESS_EXIT_CODES.contains(&code))
 }
@@ -162,9 +165,9 @@ pub(crate) fn is_success(out: &CommandOutput) -> bool {
 type SecurityFixes = BTreeMap<PackageName, BTreeSet<String>>;
 
 /// Lists the security versions in the patches that the host needs.
-pub(crate) async fn list_security_fixes(host: &HostAccess) -> Result<SecurityFixes> {
+async fn list_security_fixes(host: &Machine) -> Result<SecurityFixes> {
     let out = host
-        .run_command(&zypper_command(&["--no-refresh", "list-patches"]))
+        .run_monitored(&zypper_command(&["--no-refresh", "list-patches"]))
         .await?;
     if !is_success(&out) {
         return Err(zypper_error("list security patches", &out));
@@ -189,7 +192,7 @@ pub(crate) async fn list_security_fixes(host: &HostAccess) -> Result<SecurityFix
         .into_iter()
         .chain(patches.keys().cloned())
         .collect();
-    let out = host.run_command(&argv).await?;
+    let out = host.run_monitored(&argv).await?;
 
     if is_success(&out) {
         Ok(patched_packages(&out.stdout, &patches))
@@ -262,14 +265,12 @@ fn patched_packages(info: &str, patches: &BTreeMap<String, Vec<String>>) -> Secu
 /// Returns a map from each obsoleting package to the replaced installed package, which has a
 /// different name. Finds the packages that a full update would remove, and then searches for the
 /// obsoleting packages.
-pub(crate) async fn list_successors(
-    host: &HostAccess,
-) -> Result<BTreeMap<PackageName, PackageName>> {
+async fn list_successors(host: &Machine) -> Result<BTreeMap<PackageName, PackageName>> {
     find_successors(host, &full_upgrade(host).await?.unwrap_or_default()).await
 }
 
 /// Simulates an update of all packages. Returns `None` if zypper refuses the update.
-pub(crate) async fn full_upgrade(host: &HostAccess) -> Result<Option<PackageTransaction>> {
+async fn full_upgrade(host: &Machine) -> Result<Option<PackageTransaction>> {
     let everything = zypper_command(&[
         "--no-refresh",
         "update",
@@ -277,7 +278,7 @@ pub(crate) async fn full_upgrade(host: &HostAccess) -> Result<Option<PackageTran
         "--auto-agree-with-licenses",
         "--dry-run",
     ]);
-    let out = host.run_command(&everything).await?;
+    let out = host.run_monitored(&everything).await?;
     if !is_success(&out) {
         // The blocking package is identified later, when the packages are resolved individually.
         tracing::warn!("{}", zypper_error("simulate a full update", &out).chain());
@@ -287,8 +288,8 @@ pub(crate) async fn full_upgrade(host: &HostAccess) -> Result<Option<PackageTran
 }
 
 /// Returns a map from each obsoleting package in a transaction to the package that is removed.
-pub(crate) async fn find_successors(
-    host: &HostAccess,
+async fn find_successors(
+    host: &Machine,
     all: &PackageTransaction,
 ) -> Result<BTreeMap<PackageName, PackageName>> {
     let mut successors = BTreeMap::new();
@@ -300,7 +301,7 @@ pub(crate) async fn find_successors(
             "--obsoletes",
             old.name(),
         ]);
-        let found = host.run_command(&search).await?;
+        let found = host.run_monitored(&search).await?;
         let names = solvable_names(&found.stdout)?;
         let new = all
             .changes
@@ -323,12 +324,9 @@ fn solvable_names(xml: &str) -> Result<BTreeSet<String>> {
         .collect())
 }
 
-pub(crate) async fn dry_run(
-    host: &HostAccess,
-    requested: &BTreeSet<PackageName>,
-) -> Result<DryRun> {
+async fn dry_run(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
     let out = host
-        .run_command(&install_command_with(
+        .run_monitored(&install_command_with(
             &["--dry-run"],
             capability_arguments(requested),
         ))
@@ -378,7 +376,7 @@ fn parse_summary(xml: &str, requested: &BTreeSet<PackageName>) -> Result<Package
 
 /// Returns the build that a `<solvable>` element describes. `edition` and `arch` are the names of
 /// the attributes that contain the version and the architecture.
-pub(crate) fn solvable_build(node: Node<'_, '_>, edition: &str, arch: &str) -> Option<PackageName> {
+fn solvable_build(node: Node<'_, '_>, edition: &str, arch: &str) -> Option<PackageName> {
     package_name(
         node.attribute("name")?,
         node.attribute(edition)?,
@@ -435,7 +433,7 @@ fn problem_reasons(description: &str) -> String {
 
 /// Builds an error from the error messages in the XML output of zypper. Falls back to the raw
 /// output if there are no such messages.
-pub(crate) fn zypper_error(action: &str, out: &CommandOutput) -> Error {
+fn zypper_error(action: &str, out: &CommandOutput) -> Error {
     let messages = parse_xml(&out.stdout).map(|document| {
         // A message ends with its cause, so each message is kept together as one line.
         error_texts(&document)
@@ -456,12 +454,9 @@ pub(crate) fn zypper_error(action: &str, out: &CommandOutput) -> Error {
     }
 }
 
-pub(crate) async fn download_packages(
-    host: &HostAccess,
-    requested: &BTreeSet<PackageName>,
-) -> Result<()> {
+async fn download_packages(host: &Machine, requested: &BTreeSet<PackageName>) -> Result<()> {
     let argv = install_command_with(&["--download-only"], capability_arguments(requested));
-    let out = host.run_command(&argv).await?;
+    let out = host.run_monitored(&argv).await?;
     if !is_success(&out) {
         return Err(zypper_error("download packages", &out));
     }
@@ -482,13 +477,10 @@ pub(crate) async fn download_packages(
     )))
 }
 
-pub(crate) async fn install_transaction(
-    host: &HostAccess,
-    transaction: &PackageTransaction,
-) -> Result<()> {
+async fn install_transaction(host: &Machine, transaction: &PackageTransaction) -> Result<()> {
     save_recovery_files(host, transaction).await?;
     let out = host
-        .run_command(&install_command(&transaction.wanted))
+        .run_monitored(&install_command(&transaction.wanted))
         .await?;
     check_scriptlets(&out)?;
     if is_success(&out) {
@@ -496,6 +488,23 @@ pub(crate) async fn install_transaction(
     } else {
         Err(zypper_error("install packages", &out))
     }
+}
+
+async fn reboot_status(host: &Machine) -> Result<RebootStatus> {
+    let out = host
+        .run_monitored(&["zypper", "--non-interactive", "needs-rebooting"])
+        .await?;
+    Ok(match out.code {
+        Some(0) => RebootStatus::No,
+        // Exit code 102 is `ZYPPER_EXIT_INF_REBOOT_NEEDED`.
+        Some(102) => {
+            RebootStatus::Yes("`zypper needs-rebooting` reports that a reboot is required".into())
+        }
+        _ => RebootStatus::Unknown(format!(
+            "`zypper needs-rebooting` failed: {}",
+            out.last_lines(2)
+        )),
+    })
 }
 
 #[cfg(test)]

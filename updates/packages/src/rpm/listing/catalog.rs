@@ -15,7 +15,7 @@ use crate::rpm::package_name;
 
 /// The command line prefix that removes kernel symbols and rpm features from the output of a query.
 /// Each kernel has tens of thousands of symbols, and a repository can have dozens of kernels.
-pub(super) const WITHOUT_SYMBOLS: [&str; 4] = [
+pub(crate) const WITHOUT_SYMBOLS: [&str; 4] = [
     "bash",
     "-c",
     r#"set -o pipefail; "$@" | sed -E '/^(kernel|ksym|kmod|modalias|firmware|rpmlib)\(/d'"#,
@@ -26,14 +26,14 @@ pub(super) const WITHOUT_SYMBOLS: [&str; 4] = [
 const DEFAULT_PRIORITY: i32 = 99;
 
 /// The cause of a block, and a message with the remedy.
-pub(super) type Block = (BlockCause, String);
+pub(crate) type Block = (BlockCause, String);
 
 /// The metadata of builds.
-pub(super) type Builds = BTreeMap<PackageName, Metadata>;
+pub(crate) type Builds = BTreeMap<PackageName, Metadata>;
 
 /// The metadata of an installed or available build.
 #[derive(Debug, Default)]
-pub(super) struct Metadata {
+pub(crate) struct Metadata {
     pub published: Option<Timestamp>,
     /// The size of the package file in bytes.
     pub download: Option<u64>,
@@ -62,7 +62,7 @@ impl Metadata {
 
 /// The answers of dnf, yum or zypper about the packages of a host.
 #[derive(Debug, Default)]
-pub(super) struct Catalog {
+pub(crate) struct Catalog {
     pub installed: Builds,
     /// The builds of packages with updates, including locked builds, and of possible dependencies.
     pub offered: Builds,
@@ -94,7 +94,7 @@ impl Catalog {
 /// Parses the format in which all queries print builds. A build starts with a line of tab-separated
 /// fields: `@`, name, version, architecture, build time, size, repository and vendor. Each of the
 /// lines `@provides`, `@requires` and `@conflicts` is followed by one capability per line.
-pub(super) fn parse_builds(output: &str) -> Result<Builds> {
+pub(crate) fn parse_builds(output: &str) -> Result<Builds> {
     let mut builds = Builds::new();
     for record in output.split("@\t").skip(1) {
         let mut lines = record.lines();

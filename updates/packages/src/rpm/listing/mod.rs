@@ -1,12 +1,8 @@
-//! Lists the updates that a host with dnf, yum or zypper lacks. This module and the `from_` modules
-//! query the tools. The other modules are pure.
+//! Lists the updates that a host with dnf, yum or zypper lacks. This module queries the tools
+//! through [`Frontend`]. The other modules are pure.
 
 mod capability;
-mod catalog;
-#[path = "../../dnf/listing.rs"]
-mod from_dnf;
-#[path = "../../zypper/listing.rs"]
-mod from_zypper;
+pub(crate) mod catalog;
 mod graph;
 mod selection;
 #[cfg(test)]
@@ -14,56 +10,40 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use system::Result;
+use system::{Machine, Result};
 use updates_api::api::{PackageSelection, SecurityFix};
 use updates_api::{BannedPackages, PackageName};
 
 use self::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
 use self::graph::Graph;
-use crate::dnf::automatic::AutomaticPolicy;
+use super::frontend::{Frontend, Policy};
 use crate::output::check_output;
 use crate::resolve::resolve_requested;
-use crate::{
-    AvailableUpgrades, HostAccess, PackageManager, PackageTransaction, UnreachableRepository, dnf,
-    zypper,
-};
+use crate::{AvailableUpgrades, PackageTransaction, UnreachableRepository};
 
 /// The maximum length of a chain of new dependencies that only an older build has. Each step costs
 /// one query. A build with a longer chain is omitted.
 const MAX_DEPENDENCY_DEPTH: usize = 5;
 
-fn uses_zypper(manager: PackageManager) -> bool {
-    manager == PackageManager::Zypper
-}
-
 /// Refreshes the repositories, and lists the updates that the host lacks.
 pub(crate) async fn available(
-    manager: PackageManager,
-    host: &HostAccess,
+    manager: &impl Frontend,
+    host: &Machine,
     selection: &PackageSelection,
     known_fixes: &[(PackageName, SecurityFix)],
 ) -> Result<AvailableUpgrades> {
     let policy = if selection.ignore_host_policy {
-        AutomaticPolicy::default()
+        Policy::default()
     } else {
-        AutomaticPolicy::of_host(manager, host)?.unwrap_or_default()
+        manager.policy(host)?
     };
-    let mut unreachable = if uses_zypper(manager) {
-        zypper::refresh_repositories(host).await?
-    } else {
-        dnf::refresh_repositories(manager, host).await?
-    };
+    let mut unreachable = manager.refresh(host).await?;
 
     let mut catalog = Catalog {
         installed: installed_builds(host).await?,
         ..Catalog::default()
     };
-    let full_upgrade = if uses_zypper(manager) {
-        from_zypper::fill_catalog(host, &mut catalog).await?
-    } else {
-        from_dnf::fill_catalog(manager, host, &policy, &mut catalog).await?
-    };
-    let full_upgrade = match full_upgrade {
+    let full_upgrade = match manager.fill_catalog(host, &policy, &mut catalog).await? {
         Some(transaction) => transaction,
         None => partial_upgrade(manager, host, &catalog).await?,
     };
@@ -89,20 +69,15 @@ pub(crate) async fn available(
 
 /// Returns true if updates are pending, but no repository marks its fixes.
 async fn are_fixes_unknown(
-    manager: PackageManager,
-    host: &HostAccess,
+    manager: &impl Frontend,
+    host: &Machine,
     catalog: &Catalog,
 ) -> Result<bool> {
     if catalog.candidates.is_empty() || !catalog.fixes.is_empty() {
         return Ok(false);
     }
 
-    let has_advisories = if uses_zypper(manager) {
-        from_zypper::has_advisories(host).await?
-    } else {
-        from_dnf::has_advisories(manager, host).await?
-    };
-    Ok(!has_advisories)
+    Ok(!manager.has_advisories(host).await?)
 }
 
 /// Adds the known fixes that an offered build includes, but that no advisory covers anymore. Fedora
@@ -120,8 +95,8 @@ fn restore_fixes(catalog: &mut Catalog, known_fixes: &[(PackageName, SecurityFix
 
 /// Returns the total size in bytes of the package files of a transaction.
 pub(crate) async fn download_size(
-    manager: PackageManager,
-    host: &HostAccess,
+    manager: &impl Frontend,
+    host: &Machine,
     transaction: &PackageTransaction,
 ) -> Result<u64> {
     let sizes = offered_sizes(manager, host, &transaction.packages().cloned().collect()).await?;
@@ -130,66 +105,46 @@ pub(crate) async fn download_size(
 
 /// Returns the download size in bytes of each of the `builds` that a repository offers.
 pub(crate) async fn offered_sizes(
-    manager: PackageManager,
-    host: &HostAccess,
+    manager: &impl Frontend,
+    host: &Machine,
     builds: &BTreeSet<PackageName>,
 ) -> Result<BTreeMap<PackageName, u64>> {
     let names = builds.iter().map(|p| p.name().to_owned()).collect();
-    let offered = providers(manager, host, &AutomaticPolicy::default(), &names).await?;
+    let offered = manager.providers(host, &Policy::default(), &names).await?;
     Ok(builds
         .iter()
         .filter_map(|p| Some((p.clone(), offered.get(p)?.download?)))
         .collect())
 }
 
-async fn installed_builds(host: &HostAccess) -> Result<Builds> {
+async fn installed_builds(host: &Machine) -> Result<Builds> {
     let format = "@\\t%{NAME}\\t%{EPOCHNUM}:%{VERSION}-%{RELEASE}\\t%{ARCH}\\t\\t\\t\\t\
                   %|VENDOR?{%{VENDOR}}|\\n@provides\\n[%{PROVIDENEVRS}\\n]\
                   @requires\\n[%{REQUIRENEVRS}\\n]@conflicts\\n[%{CONFLICTNEVRS}\\n]";
     let out = host
-        .run_command(&[WITHOUT_SYMBOLS, ["rpm", "-qa", "--qf", format]].concat())
+        .run_monitored(&[WITHOUT_SYMBOLS, ["rpm", "-qa", "--qf", format]].concat())
         .await?;
     check_output("list installed packages", &out)?;
     parse_builds(&out.stdout)
 }
 
-/// Returns the offered builds that provide any of the capability names.
-async fn providers(
-    manager: PackageManager,
-    host: &HostAccess,
-    policy: &AutomaticPolicy,
-    names: &BTreeSet<String>,
-) -> Result<Builds> {
-    if uses_zypper(manager) {
-        from_zypper::providers(host, names).await
-    } else {
-        from_dnf::providers(manager, host, policy, names).await
-    }
-}
-
 /// Finds the largest possible upgrade after the package manager has refused a full upgrade.
 async fn partial_upgrade(
-    manager: PackageManager,
-    host: &HostAccess,
+    manager: &impl Frontend,
+    host: &Machine,
     catalog: &Catalog,
 ) -> Result<PackageTransaction> {
     let requested = selection::newest_allowed(catalog);
-    let dry_run = async |subset: &BTreeSet<PackageName>| {
-        if uses_zypper(manager) {
-            zypper::dry_run(host, subset).await
-        } else {
-            dnf::dry_run(manager, host, subset).await
-        }
-    };
+    let dry_run = async |subset: &BTreeSet<PackageName>| manager.dry_run(host, subset).await;
     let resolved = resolve_requested(&requested, &BannedPackages::default(), dry_run).await?;
     Ok(resolved.transaction)
 }
 
 /// Adds the new packages that the offered builds may pull in.
 async fn add_dependencies(
-    manager: PackageManager,
-    host: &HostAccess,
-    policy: &AutomaticPolicy,
+    manager: &impl Frontend,
+    host: &Machine,
+    policy: &Policy,
     catalog: &mut Catalog,
 ) -> Result<()> {
     let mut queried = BTreeSet::new();
@@ -198,7 +153,7 @@ async fn add_dependencies(
         if names.is_empty() {
             break;
         }
-        for (name, build) in providers(manager, host, policy, &names).await? {
+        for (name, build) in manager.providers(host, policy, &names).await? {
             catalog.offered.entry(name).or_insert(build);
         }
         queried.extend(names);

@@ -4,16 +4,16 @@ use std::collections::HashMap;
 use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
-use std::time::Instant;
 
 use rustix::process::Pid;
+use tokio::time::Instant;
 
 /// A snapshot of the output and CPU counters of a command, used to detect progress.
 #[derive(Debug, Clone, Copy)]
 pub struct ProgressMark {
     /// The time at which the snapshot of the command's progress was taken.
     at: Instant,
-    /// A counter that increases whenever any command of the `HostAccess` prints one or more lines.
+    /// A counter that increases whenever any monitored command prints one or more lines.
     lines: u64,
     /// The CPU time of the running command and all descendants, in clock ticks.
     time: u64,
@@ -37,8 +37,9 @@ impl ProgressMark {
     }
 }
 
+/// The progress of the commands of [`crate::Machine::run_monitored`]. Clones share the counters.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct CommandProgress(Arc<ProgressState>);
+pub struct CommandProgress(Arc<ProgressState>);
 
 #[derive(Debug, Default)]
 struct ProgressState {
@@ -59,7 +60,8 @@ impl CommandProgress {
         self.0.leader.store(0, Ordering::Relaxed);
     }
 
-    pub(crate) fn line_read(&self) {
+    /// Records that a command has printed a line.
+    pub fn line_read(&self) {
         self.0.lines.fetch_add(1, Ordering::Relaxed);
     }
 

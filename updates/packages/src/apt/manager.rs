@@ -1,0 +1,201 @@
+//! The implementation of [`PackageManager`] for apt.
+
+use std::collections::BTreeSet;
+
+use async_trait::async_trait;
+use system::{Error, ErrorKind, Machine, Result};
+use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
+use updates_api::{CveId, FoundUpdate, PackageName};
+
+use super::{Apt, LISTS_LOCK, changelogs, kernels, listing, policy, refresh};
+use crate::output::{command_error, query_owners};
+use crate::prepare::locks::first_locked;
+use crate::{
+    AvailableUpgrades, CacheDirectory, Downgrader, DownloadRetry, DryRun, PackageManager,
+    PackageTransaction, SourcePackages, UnreachableRepository, UpdaterPolicy,
+};
+
+const LOCKS: [&str; 4] = [
+    "/var/lib/dpkg/lock-frontend",
+    "/var/lib/dpkg/lock",
+    "/var/cache/apt/archives/lock",
+    LISTS_LOCK,
+];
+
+#[async_trait(?Send)]
+impl PackageManager for Apt {
+    fn name(&self) -> &'static str {
+        "apt"
+    }
+
+    async fn refresh(&self, host: &Machine) -> Result<Vec<UnreachableRepository>> {
+        refresh::refresh_repositories(host).await
+    }
+
+    async fn available(
+        &self,
+        host: &Machine,
+        selection: &PackageSelection,
+        known_fixes: &[(PackageName, SecurityFix)],
+    ) -> Result<AvailableUpgrades> {
+        listing::available(host, selection, known_fixes).await
+    }
+
+    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
+        super::installed_packages(host).await
+    }
+
+    async fn owners(
+        &self,
+        host: &Machine,
+        paths: &BTreeSet<&str>,
+        installed: &BTreeSet<PackageName>,
+    ) -> Result<Vec<PackageName>> {
+        // dpkg-query prints `NAME[:ARCH], NAME[:ARCH]: PATH`.
+        query_owners(host, &["dpkg-query", "--search"], paths, installed).await
+    }
+
+    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
+        super::dry_run(host, requested).await
+    }
+
+    async fn download_size(&self, host: &Machine, transaction: &PackageTransaction) -> Result<u64> {
+        super::download_size(host, &transaction.wanted).await
+    }
+
+    async fn download_packages(
+        &self,
+        host: &Machine,
+        requested: &BTreeSet<PackageName>,
+    ) -> Result<()> {
+        super::download_packages(host, requested).await
+    }
+
+    async fn install_packages(
+        &self,
+        host: &Machine,
+        transaction: &PackageTransaction,
+    ) -> Result<()> {
+        // apt marks old kernels as no longer needed, but does not remove them.
+        if let Err(e) = kernels::remove_kernels(host, &kernels::old_kernels(host).await).await {
+            tracing::warn!("{}", e.chain());
+        }
+        super::install_transaction(host, transaction).await
+    }
+
+    async fn audit(&self, host: &Machine) -> Result<Vec<String>> {
+        super::unclean_packages(host).await
+    }
+
+    async fn recover(
+        &self,
+        host: &Machine,
+        interrupted: Option<&PackageTransaction>,
+    ) -> Result<()> {
+        super::recover_dpkg(host, interrupted).await
+    }
+
+    fn held_lock(&self, host: &Machine) -> Result<Option<&'static str>> {
+        first_locked(host, &LOCKS)
+    }
+
+    async fn cache_directories(&self, host: &Machine) -> Result<Vec<CacheDirectory>> {
+        let query = ["apt-config", "shell", "DIRECTORY", "Dir::Cache::Archives/d"];
+        let out = host.run_monitored(&query).await?;
+        let directory = out.stdout.split('\'').nth(1);
+        let directory = directory.ok_or_else(|| command_error("locate the package cache", &out))?;
+
+        let paths = [directory.to_owned(), format!("{directory}partial")];
+        Ok(paths.map(|path| CacheDirectory { path, depth: 0 }).into())
+    }
+
+    fn parse_file_name(&self, file: &str) -> Option<(String, String)> {
+        let mut parts = file
+            .trim_end_matches(".FAILED")
+            .strip_suffix(".deb")?
+            .split('_');
+        Some((parts.next()?.to_owned(), parts.next()?.replace("%3a", ":")))
+    }
+
+    fn downgrader(&self) -> Option<&dyn Downgrader> {
+        Some(self)
+    }
+
+    async fn updater_policy(&self, host: &Machine) -> Result<Option<UpdaterPolicy>> {
+        policy::updater_policy(host).await
+    }
+
+    async fn new_dependencies(
+        &self,
+        host: &Machine,
+        requested: &BTreeSet<PackageName>,
+        new_packages: &BTreeSet<PackageName>,
+    ) -> Result<BTreeSet<PackageName>> {
+        // apt takes the candidate of a new dependency, unless the request names another version.
+        super::new_dependencies(host, requested, new_packages).await
+    }
+
+    async fn ensure_consistent(
+        &self,
+        host: &Machine,
+        requested: &BTreeSet<PackageName>,
+    ) -> Result<()> {
+        // apt would configure an unrelated package along with the update, and any failure would be
+        // attributed to the update.
+        let requested: BTreeSet<_> = requested.iter().map(PackageName::name).collect();
+        let mut partial = <dyn PackageManager>::unclean_packages(self, host).await?;
+        partial.retain(|name| !requested.contains(name.as_str()));
+        if partial.is_empty() {
+            return Ok(());
+        }
+
+        Err(Error::refused(format!(
+            "partially installed packages require manual repair: {}",
+            partial.join(", ")
+        ))
+        .hint(
+            "on the node: (1) list the affected packages with `dpkg --audit`, (2) run `dpkg \
+             --configure -a`, (3) run `apt-get -f install`",
+        ))
+    }
+
+    async fn download_retry(
+        &self,
+        host: &Machine,
+        failed: &PackageTransaction,
+        error: &Error,
+    ) -> Result<DownloadRetry> {
+        // apt continues after a failed file, so its cache shows the failures.
+        let missing = if error.kind == ErrorKind::Failed {
+            super::uncached_builds(host, failed).await?
+        } else {
+            BTreeSet::new()
+        };
+
+        // A request names a new package only to select the version of a dependency.
+        let added = failed.changes.iter().filter(|change| change.from.is_none());
+        let new_packages = added.map(|change| change.to.clone()).collect();
+        let requested = &(&failed.wanted - &missing) - &new_packages;
+        Ok(DownloadRetry { missing, requested })
+    }
+
+    async fn removable_kernels(&self, host: &Machine) -> BTreeSet<String> {
+        let old = kernels::old_kernels(host).await;
+        old.into_iter().map(|package| package.release).collect()
+    }
+
+    async fn source_packages(&self, host: &Machine) -> Result<SourcePackages> {
+        changelogs::installed_sources(host).await
+    }
+
+    async fn look_up_cves(
+        &self,
+        host: &Machine,
+        cves: &[CveId],
+        listed: &[&FoundUpdate<PackageName>],
+        _installed: &BTreeSet<PackageName>,
+        sources: &SourcePackages,
+    ) -> Result<Vec<FixBuilds>> {
+        changelogs::look_up(host, cves, listed, sources).await
+    }
+}

@@ -1,0 +1,188 @@
+//! The implementation of [`PackageManager`] for dnf and yum.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use async_trait::async_trait;
+use system::{Machine, Result};
+use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
+use updates_api::{CveId, FoundUpdate, PackageName};
+
+use super::automatic::AutomaticPolicy;
+use super::{Dnf, listing, reboot};
+use crate::rpm::frontend::{Frontend, Policy};
+use crate::rpm::listing::catalog::{Builds, Catalog};
+use crate::{
+    AvailableUpgrades, CacheDirectory, Downgrader, DryRun, PackageManager, PackageTransaction,
+    RebootStatus, SourcePackages, UnreachableRepository, UpdaterPolicy, rpm,
+};
+
+#[async_trait(?Send)]
+impl PackageManager for Dnf {
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Yum => "yum",
+            Self::V4 => "dnf4",
+            Self::V5 => "dnf5",
+        }
+    }
+
+    async fn refresh(&self, host: &Machine) -> Result<Vec<UnreachableRepository>> {
+        super::refresh_repositories(*self, host).await
+    }
+
+    async fn available(
+        &self,
+        host: &Machine,
+        selection: &PackageSelection,
+        known_fixes: &[(PackageName, SecurityFix)],
+    ) -> Result<AvailableUpgrades> {
+        rpm::listing::available(self, host, selection, known_fixes).await
+    }
+
+    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
+        rpm::installed_packages(host).await
+    }
+
+    async fn owners(
+        &self,
+        host: &Machine,
+        paths: &BTreeSet<&str>,
+        installed: &BTreeSet<PackageName>,
+    ) -> Result<Vec<PackageName>> {
+        rpm::owners(host, paths, installed).await
+    }
+
+    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
+        super::dry_run(*self, host, requested).await
+    }
+
+    async fn download_size(&self, host: &Machine, transaction: &PackageTransaction) -> Result<u64> {
+        rpm::listing::download_size(self, host, transaction).await
+    }
+
+    async fn download_packages(
+        &self,
+        host: &Machine,
+        requested: &BTreeSet<PackageName>,
+    ) -> Result<()> {
+        super::download_packages(*self, host, requested).await
+    }
+
+    async fn install_packages(
+        &self,
+        host: &Machine,
+        transaction: &PackageTransaction,
+    ) -> Result<()> {
+        super::install_transaction(*self, host, transaction).await
+    }
+
+    async fn audit(&self, host: &Machine) -> Result<Vec<String>> {
+        rpm::unclean_packages(host).await
+    }
+
+    async fn recover(
+        &self,
+        host: &Machine,
+        interrupted: Option<&PackageTransaction>,
+    ) -> Result<()> {
+        rpm::recover_transaction(host, interrupted).await
+    }
+
+    fn held_lock(&self, host: &Machine) -> Result<Option<&'static str>> {
+        rpm::held_lock(host)
+    }
+
+    async fn cache_directories(&self, _host: &Machine) -> Result<Vec<CacheDirectory>> {
+        Ok(rpm::cache_at(match self {
+            Self::Yum => "/var/cache/yum",
+            Self::V4 => "/var/cache/dnf",
+            Self::V5 => "/var/cache/libdnf5",
+        }))
+    }
+
+    fn parse_file_name(&self, file: &str) -> Option<(String, String)> {
+        rpm::parse_file_name(file)
+    }
+
+    fn downgrader(&self) -> Option<&dyn Downgrader> {
+        match self {
+            Self::Yum => None,
+            Self::V4 | Self::V5 => Some(self),
+        }
+    }
+
+    async fn updater_policy(&self, host: &Machine) -> Result<Option<UpdaterPolicy>> {
+        Ok(AutomaticPolicy::of_host(*self, host)?.map(AutomaticPolicy::describe))
+    }
+
+    async fn successors(&self, host: &Machine) -> Result<BTreeMap<PackageName, PackageName>> {
+        super::list_successors(*self, host, &rpm::installed_packages(host).await?).await
+    }
+
+    async fn reboot_status(&self, host: &Machine) -> Result<Option<RebootStatus>> {
+        reboot::status(*self, host).await.map(Some)
+    }
+
+    async fn look_up_cves(
+        &self,
+        host: &Machine,
+        cves: &[CveId],
+        _listed: &[&FoundUpdate<PackageName>],
+        installed: &BTreeSet<PackageName>,
+        _sources: &SourcePackages,
+    ) -> Result<Vec<FixBuilds>> {
+        rpm::advisories::look_up(self, host, cves, installed).await
+    }
+}
+
+impl Frontend for Dnf {
+    fn policy(&self, host: &Machine) -> Result<Policy> {
+        let policy = AutomaticPolicy::of_host(*self, host)?.unwrap_or_default();
+        Ok(Policy {
+            security_only: policy.security_only,
+            options: policy.options(),
+        })
+    }
+
+    async fn fill_catalog(
+        &self,
+        host: &Machine,
+        policy: &Policy,
+        catalog: &mut Catalog,
+    ) -> Result<Option<PackageTransaction>> {
+        listing::fill_catalog(*self, host, policy, catalog).await
+    }
+
+    async fn providers(
+        &self,
+        host: &Machine,
+        policy: &Policy,
+        names: &BTreeSet<String>,
+    ) -> Result<Builds> {
+        listing::providers(*self, host, policy, names).await
+    }
+
+    async fn has_advisories(&self, host: &Machine) -> Result<bool> {
+        listing::has_advisories(*self, host).await
+    }
+
+    async fn fixed_builds(
+        &self,
+        host: &Machine,
+        cve: &CveId,
+        _installed: &BTreeSet<PackageName>,
+    ) -> Result<Vec<PackageName>> {
+        listing::fixed_builds(*self, host, cve).await
+    }
+
+    fn redownload_command(
+        &self,
+        host: &Machine,
+        builds: &BTreeSet<PackageName>,
+        directory: &str,
+    ) -> Result<Vec<String>> {
+        let mut argv = super::redownload_command(*self, host, directory)?;
+        argv.extend(builds.iter().map(rpm::with_epoch));
+        Ok(argv)
+    }
+}

@@ -1,0 +1,79 @@
+//! The part of a package manager's interface that rollbacks need.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use async_trait::async_trait;
+use system::{Machine, Result};
+use updates_api::PackageName;
+
+use crate::PackageTransaction;
+
+/// A map from the path of a configuration file to the name of its package.
+pub type ConfigFiles = BTreeMap<String, String>;
+
+/// One attempt to undo an update.
+#[derive(Debug, Clone, Copy)]
+pub struct Downgrade<'a> {
+    /// The previous builds to install, and the added builds to remove.
+    pub changes: &'a PackageTransaction,
+    /// The transaction of the update.
+    pub update: &'a PackageTransaction,
+    /// The result of [`Downgrader::config_files`] before the update.
+    pub config_files: &'a ConfigFiles,
+    /// True if an earlier attempt has failed or was interrupted.
+    pub is_resumed: bool,
+}
+
+/// Obtains the files of installed builds, and installs such files without a repository.
+///
+/// The file of a build is at [`stored_path`](super::stored_path). Every method fails if the tool
+/// fails.
+#[async_trait(?Send)]
+pub trait Downgrader {
+    /// Returns the download size in bytes of each of the `builds` that a repository offers.
+    async fn offered_sizes(
+        &self,
+        host: &Machine,
+        builds: &BTreeSet<PackageName>,
+    ) -> Result<BTreeMap<PackageName, u64>>;
+
+    /// Downloads the installed `builds` into the existing `directory`, or into its subdirectories.
+    async fn download_installed(
+        &self,
+        host: &Machine,
+        builds: &BTreeSet<PackageName>,
+        directory: &str,
+    ) -> Result<()>;
+
+    /// Selects the file of each of the `builds` from `files`, by the file name.
+    async fn match_files(
+        &self,
+        host: &Machine,
+        files: Vec<PathBuf>,
+        builds: &BTreeSet<PackageName>,
+    ) -> Result<BTreeMap<PackageName, PathBuf>>;
+
+    /// Returns true if `file` is an intact package of the installed `build`.
+    async fn is_original(&self, host: &Machine, build: &PackageName, file: &Path) -> Result<bool>;
+
+    /// Returns the builds that are at least partially installed.
+    async fn present_builds(&self, host: &Machine) -> Result<BTreeSet<PackageName>>;
+
+    /// Returns `Refused` if `changes` would affect a held package, or would break another package.
+    /// Changes nothing.
+    async fn check(&self, host: &Machine, changes: &PackageTransaction) -> Result<()>;
+
+    /// Makes changes that have passed [`Self::check`], also if packages are partially installed.
+    async fn apply(&self, host: &Machine, downgrade: Downgrade<'_>) -> Result<()>;
+
+    /// Returns the existing configuration files, if a downgrade alone does not restore that set.
+    async fn config_files(&self, _host: &Machine) -> Result<ConfigFiles> {
+        Ok(ConfigFiles::new())
+    }
+
+    /// Returns true if an update leaves `build` installed next to the new build.
+    fn keeps_installed(&self, _build: &PackageName) -> bool {
+        false
+    }
+}

@@ -1,0 +1,170 @@
+//! The implementation of [`PackageManager`] for zypper.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use async_trait::async_trait;
+use system::{Machine, Result};
+use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
+use updates_api::{CveId, FoundUpdate, PackageName};
+
+use super::{Zypper, listing};
+use crate::rpm::frontend::{Frontend, Policy};
+use crate::rpm::listing::catalog::{Builds, Catalog};
+use crate::{
+    AvailableUpgrades, CacheDirectory, Downgrader, DryRun, PackageManager, PackageTransaction,
+    RebootStatus, SourcePackages, UnreachableRepository, rpm,
+};
+
+#[async_trait(?Send)]
+impl PackageManager for Zypper {
+    fn name(&self) -> &'static str {
+        "zypper"
+    }
+
+    async fn refresh(&self, host: &Machine) -> Result<Vec<UnreachableRepository>> {
+        super::refresh_repositories(host).await
+    }
+
+    async fn available(
+        &self,
+        host: &Machine,
+        selection: &PackageSelection,
+        known_fixes: &[(PackageName, SecurityFix)],
+    ) -> Result<AvailableUpgrades> {
+        rpm::listing::available(self, host, selection, known_fixes).await
+    }
+
+    async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
+        rpm::installed_packages(host).await
+    }
+
+    async fn owners(
+        &self,
+        host: &Machine,
+        paths: &BTreeSet<&str>,
+        installed: &BTreeSet<PackageName>,
+    ) -> Result<Vec<PackageName>> {
+        rpm::owners(host, paths, installed).await
+    }
+
+    async fn dry_run(&self, host: &Machine, requested: &BTreeSet<PackageName>) -> Result<DryRun> {
+        super::dry_run(host, requested).await
+    }
+
+    async fn download_size(&self, host: &Machine, transaction: &PackageTransaction) -> Result<u64> {
+        rpm::listing::download_size(self, host, transaction).await
+    }
+
+    async fn download_packages(
+        &self,
+        host: &Machine,
+        requested: &BTreeSet<PackageName>,
+    ) -> Result<()> {
+        super::download_packages(host, requested).await
+    }
+
+    async fn install_packages(
+        &self,
+        host: &Machine,
+        transaction: &PackageTransaction,
+    ) -> Result<()> {
+        super::install_transaction(host, transaction).await
+    }
+
+    async fn audit(&self, host: &Machine) -> Result<Vec<String>> {
+        rpm::unclean_packages(host).await
+    }
+
+    async fn recover(
+        &self,
+        host: &Machine,
+        interrupted: Option<&PackageTransaction>,
+    ) -> Result<()> {
+        self.restore_marks(host).await?;
+        rpm::recover_transaction(host, interrupted).await
+    }
+
+    fn held_lock(&self, host: &Machine) -> Result<Option<&'static str>> {
+        rpm::held_lock(host)
+    }
+
+    async fn cache_directories(&self, _host: &Machine) -> Result<Vec<CacheDirectory>> {
+        Ok(rpm::cache_at("/var/cache/zypp/packages"))
+    }
+
+    fn parse_file_name(&self, file: &str) -> Option<(String, String)> {
+        rpm::parse_file_name(file)
+    }
+
+    fn downgrader(&self) -> Option<&dyn Downgrader> {
+        Some(self)
+    }
+
+    async fn successors(&self, host: &Machine) -> Result<BTreeMap<PackageName, PackageName>> {
+        super::list_successors(host).await
+    }
+
+    async fn reboot_status(&self, host: &Machine) -> Result<Option<RebootStatus>> {
+        super::reboot_status(host).await.map(Some)
+    }
+
+    async fn look_up_cves(
+        &self,
+        host: &Machine,
+        cves: &[CveId],
+        _listed: &[&FoundUpdate<PackageName>],
+        installed: &BTreeSet<PackageName>,
+        _sources: &SourcePackages,
+    ) -> Result<Vec<FixBuilds>> {
+        rpm::advisories::look_up(self, host, cves, installed).await
+    }
+}
+
+impl Frontend for Zypper {
+    async fn fill_catalog(
+        &self,
+        host: &Machine,
+        _policy: &Policy,
+        catalog: &mut Catalog,
+    ) -> Result<Option<PackageTransaction>> {
+        listing::fill_catalog(host, catalog).await
+    }
+
+    async fn providers(
+        &self,
+        host: &Machine,
+        _policy: &Policy,
+        names: &BTreeSet<String>,
+    ) -> Result<Builds> {
+        listing::providers(host, names).await
+    }
+
+    async fn has_advisories(&self, host: &Machine) -> Result<bool> {
+        listing::has_advisories(host).await
+    }
+
+    async fn fixed_builds(
+        &self,
+        host: &Machine,
+        cve: &CveId,
+        installed: &BTreeSet<PackageName>,
+    ) -> Result<Vec<PackageName>> {
+        listing::fixed_builds(host, cve, installed).await
+    }
+
+    fn redownload_command(
+        &self,
+        _host: &Machine,
+        builds: &BTreeSet<PackageName>,
+        directory: &str,
+    ) -> Result<Vec<String>> {
+        let mut argv =
+            super::zypper_command(&["--no-refresh", "--pkg-cache-dir", directory, "download"]);
+        argv.extend(builds.iter().map(super::capability));
+        Ok(argv)
+    }
+
+    async fn restore_marks(&self, host: &Machine) -> Result<()> {
+        super::restore_marks(host).await
+    }
+}
