@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 use system::{Error, Result};
 use updates_api::UpdateStage;
 use updates_api::api::Reason;
-use updates_api::forecast::SimulateUpdates;
 use updates_api::names::{CHECK_ANNOTATION, INSTANCE, POLICY_LABEL, RUN_ANNOTATION};
 
 use super::client::{UpdateObjects, missing_manager};
@@ -60,7 +59,6 @@ pub async fn request_check(objects: &UpdateObjects, report: impl Fn(&str)) -> Re
 pub async fn request_update(
     objects: &UpdateObjects,
     nodes: &[String],
-    simulate: SimulateUpdates,
     report: impl Fn(&str),
 ) -> Result<()> {
     let mut manager = objects.read_manager_json().await?;
@@ -117,7 +115,7 @@ pub async fn request_update(
     }
 
     if objects.dry_run {
-        for blocker in blockers_of_run(objects, nodes, simulate).await? {
+        for blocker in blockers_of_run(objects, nodes).await? {
             report(&blocker.to_string());
         }
     }

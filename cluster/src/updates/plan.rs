@@ -16,12 +16,12 @@ use sha2::{Digest as _, Sha256};
 use system::{Context as _, Error, Result};
 use updates_api::api::{Approval, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
 use updates_api::edit::ManagerEdit;
-use updates_api::forecast::{
-    CurrentFixes, PlannedReboot, PlannedUpdate, SimulateUpdates, SimulatedNode, UpdateForecast,
-};
 use updates_api::{
     BootId, FixReport, MaintenanceWindow, NodeCordon, PublicationDates, UpdateItem, UpdateSlot,
     names, time_format, window_at,
+};
+use updates_planner::simulation::{
+    PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast, current_fixes, simulate_updates,
 };
 
 use self::blockers::{Blocker, Disruption, find_blockers, parse_spec};
@@ -35,9 +35,9 @@ use crate::apply::operator_setup::describe_takeovers;
 /// # Errors
 /// Fails if the `UpdateManager` spec is invalid, if the cluster runs a third-party operator, or if
 /// an API request fails.
-pub async fn compute_plan(objects: &UpdateObjects, simulate: SimulateUpdates) -> Result<ShownPlan> {
+pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
     let sources = PlanSources::read(objects).await?;
-    let mut shown = ShownPlan::of(&sources, simulate, Timestamp::now());
+    let mut shown = ShownPlan::of(&sources, Timestamp::now());
     shown.blockers = find_blockers(objects, &sources.spec, disruptions(&shown.updates)).await?;
     Ok(shown)
 }
@@ -47,10 +47,7 @@ pub async fn compute_plan(objects: &UpdateObjects, simulate: SimulateUpdates) ->
 /// # Errors
 /// Fails if the `UpdateManager` spec is invalid, if the cluster runs a third-party operator, or if
 /// an API request fails.
-pub async fn read_fix_reports(
-    objects: &UpdateObjects,
-    current_fixes: CurrentFixes,
-) -> Result<BTreeMap<String, FixReport>> {
+pub async fn read_fix_reports(objects: &UpdateObjects) -> Result<BTreeMap<String, FixReport>> {
     let sources = PlanSources::read(objects).await?;
     Ok(current_fixes(
         &sources.spec,
@@ -66,14 +63,9 @@ pub async fn read_fix_reports(
 ///
 /// # Errors
 /// Fails if the current plan has another ID, or if the plan cannot be computed or approved.
-pub async fn approve_plan(
-    objects: &UpdateObjects,
-    id: &str,
-    simulate: SimulateUpdates,
-    report: impl Fn(&str),
-) -> Result<()> {
+pub async fn approve_plan(objects: &UpdateObjects, id: &str, report: impl Fn(&str)) -> Result<()> {
     let sources = PlanSources::read(objects).await?;
-    let shown = ShownPlan::of(&sources, simulate, Timestamp::now());
+    let shown = ShownPlan::of(&sources, Timestamp::now());
     if shown.plan != id {
         return Err(Error::refused(format!(
             "the update plan has changed: the current plan ID is {}, not {id}",
@@ -174,7 +166,6 @@ impl PlanSources {
 pub(super) async fn blockers_of_run(
     objects: &UpdateObjects,
     nodes: &[String],
-    simulate: SimulateUpdates,
 ) -> Result<Vec<Blocker>> {
     let mut sources = PlanSources::read(objects).await?;
     let now = Timestamp::now();
@@ -182,7 +173,7 @@ pub(super) async fn blockers_of_run(
         node.run_requested = Some(now);
     }
 
-    let mut updates = ShownPlan::of(&sources, simulate, now).updates;
+    let mut updates = ShownPlan::of(&sources, now).updates;
     updates.retain(|planned| nodes.contains(&planned.node));
     find_blockers(objects, &sources.spec, disruptions(&updates)).await
 }
@@ -278,7 +269,7 @@ impl WaitingNode {
 
 impl ShownPlan {
     /// Computes the update plan as if all updates were approved.
-    fn of(sources: &PlanSources, simulate: SimulateUpdates, now: Timestamp) -> Self {
+    fn of(sources: &PlanSources, now: Timestamp) -> Self {
         let spec = UpdateManagerSpec {
             approval: Approval::Automatic,
             groups: sources
@@ -292,7 +283,7 @@ impl ShownPlan {
             planned,
             waiting,
             more,
-        } = simulate(
+        } = simulate_updates(
             &spec,
             sources.status.clone(),
             sources.nodes.clone(),

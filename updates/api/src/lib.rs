@@ -6,7 +6,6 @@ mod bans;
 mod builds;
 mod drain;
 pub mod edit;
-pub mod forecast;
 mod maintenance_window;
 mod merge_patch;
 pub mod names;

@@ -1,6 +1,8 @@
 //! Forecasts upcoming updates by running the planner's decisions in memory, on simulated hosts
 //! where every step succeeds. The simulation has no side effects.
 
+mod forecast;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
@@ -12,12 +14,12 @@ use updates_api::api::{
     RolloutStatuses, Tristate, UpdateManagerSpec, UpdateManagerStatus, UpdateRun,
     UpdateTransaction,
 };
-use updates_api::forecast::{PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast};
 use updates_api::{
     CrashHold, DrainObservation, FixReport, MaintenanceWindow, NodeCordon, PackageName, UpdateSlot,
     WaitReason,
 };
 
+pub use self::forecast::{PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast};
 use super::assessment::report_fixes;
 use super::{
     AlertState, EtcdState, JobObservation, JobState, NextStep, NodeInput, OperationState,

@@ -5,7 +5,6 @@ use cluster::updates::client::REQUEST_TIMEOUT;
 use cluster::updates::plan::{approve_plan, compute_plan, format_plan};
 use jiff::Zoned;
 use system::Result;
-use updates_planner::simulation::simulate_updates;
 
 use super::print_line;
 use crate::commands::api_target::ApiTargetArgs;
@@ -26,7 +25,7 @@ pub struct ApproveCommand {
 impl PlanUpdatesCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        let plan = compute_plan(&objects, simulate_updates).await?;
+        let plan = compute_plan(&objects).await?;
         output::print_data(&plan, self.format.output, |plan| {
             format_plan(plan, &Zoned::now())
         })
@@ -36,6 +35,6 @@ impl PlanUpdatesCommand {
 impl ApproveCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        approve_plan(&objects, &self.plan, simulate_updates, print_line).await
+        approve_plan(&objects, &self.plan, print_line).await
     }
 }

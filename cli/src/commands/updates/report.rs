@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use clap::{Args, ValueEnum};
 use cluster::updates::audit::{NodeReport, format_csv, format_report, read_report};
 use system::{Error, Result};
-use updates_planner::simulation::current_fixes;
 
 use crate::commands::api_target::ApiTargetArgs;
 use crate::exit::success_code;
@@ -34,7 +33,7 @@ enum ReportFormat {
 impl ReportCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<ExitCode> {
         let sources = Box::pin(target.open_audit()).await?;
-        let nodes = Box::pin(read_report(&sources, &self.nodes, current_fixes)).await?;
+        let nodes = Box::pin(read_report(&sources, &self.nodes)).await?;
 
         let print = |format| output::print_data(&nodes, format, |nodes| format_report(nodes));
         match self.format.output {

@@ -9,7 +9,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use system::Result;
 use updates_api::api::{FixRequest, FixRollout, NodeUpdate};
 use updates_api::{CveId, NamePattern};
-use updates_planner::simulation::simulate_updates;
 
 use super::{parse_argument, print_line};
 use crate::commands::api_target::ApiTargetArgs;
@@ -42,7 +41,7 @@ impl RunUpdateCommand {
             return self.install_fix(&objects).await;
         }
 
-        request_update(&objects, &self.nodes, simulate_updates, print_line).await?;
+        request_update(&objects, &self.nodes, print_line).await?;
         if !objects.dry_run {
             anstream::println!("Run `smartup updates status --watch` to follow the progress.");
         }

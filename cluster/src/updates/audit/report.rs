@@ -9,7 +9,6 @@ use serde::Serialize;
 use system::Result;
 use updates_agent::UpdateRecord;
 use updates_api::api::{ChangeOutcome, Reason, State, UpdateListing};
-use updates_api::forecast::CurrentFixes;
 use updates_api::{FixReport, PackageName, PatchStatus};
 
 use super::sources::{AuditSources, NodeRecords};
@@ -170,14 +169,10 @@ fn installed_fixes(record: &UpdateRecord) -> impl Iterator<Item = InstalledEntry
 ///
 /// # Errors
 /// Fails like [`AuditSources::read_records`]. A failed check only makes its node unknown.
-pub async fn read_report(
-    sources: &AuditSources,
-    selected: &[String],
-    current_fixes: CurrentFixes,
-) -> Result<Vec<NodeReport>> {
+pub async fn read_report(sources: &AuditSources, selected: &[String]) -> Result<Vec<NodeReport>> {
     let nodes = sources.read_records(selected).await?;
     let mut planned = match &sources.api {
-        Some(api) => read_fix_reports(api, current_fixes).await?,
+        Some(api) => read_fix_reports(api).await?,
         None => BTreeMap::new(),
     };
 

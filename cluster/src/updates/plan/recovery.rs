@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 use updates_api::PackageName;
 use updates_api::api::{NodeUpdateStatus, RollbackForecast, Rollbacks};
-use updates_api::forecast::{PlannedUpdate, SimulatedNode};
+use updates_planner::simulation::{PlannedUpdate, SimulatedNode};
 
 use crate::console::shorten_names;
 

@@ -2,9 +2,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, from_value, json};
 use updates_api::NodeCordon;
-use updates_api::forecast::SimulatedNode;
 
-use super::super::simulation::current_fixes;
+use super::super::simulation::{SimulatedNode, current_fixes};
 use super::*;
 
 const NOW: &str = "2026-11-21T12:00:00Z";

@@ -2,9 +2,9 @@ use jiff::SignedDuration;
 use serde_json::json;
 use updates_api::NodeCordon;
 use updates_api::api::RolloutStatuses;
-use updates_api::forecast::SimulatedNode;
 
 use super::*;
+use crate::simulation::SimulatedNode;
 use crate::{
     AlertState, EtcdState, NodeInput, OperationState, PlanInput, assess_nodes, plan_updates,
 };

@@ -7,8 +7,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 use updates_api::NodeCordon;
 use updates_api::api::{ClusterReport, RolloutStatuses, UpdateManagerSpec, UpdateManagerStatus};
-use updates_api::forecast::SimulatedNode;
 
+use crate::simulation::SimulatedNode;
 use crate::simulation::simulate_updates;
 use crate::{AlertState, EtcdState, NextStep, NodeInput, OperationState, PlanInput, plan_updates};
 

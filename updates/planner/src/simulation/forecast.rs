@@ -1,35 +1,11 @@
 //! The input and the result of a forecast of the upcoming updates.
-//!
-//! The planner computes the forecast. Commands receive the planner's functions as parameters, so
-//! that a change in the planner does not rebuild the commands.
 
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde::Serialize;
-
-use crate::api::{NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
-use crate::{
-    BootId, FixReport, NodeCordon, PackageName, PatchName, UpdateSlot, UpdateStage, WaitReason,
-};
-
-/// A function that simulates the updates of the next seven days, starting at the given time.
-pub type SimulateUpdates = fn(
-    &UpdateManagerSpec,
-    UpdateManagerStatus,
-    Vec<SimulatedNode>,
-    Vec<UpdateSlot>,
-    Timestamp,
-) -> UpdateForecast;
-
-/// A function that returns the missing security fixes of each node at the given time, by node name.
-pub type CurrentFixes = fn(
-    &UpdateManagerSpec,
-    &UpdateManagerStatus,
-    &[SimulatedNode],
-    &[UpdateSlot],
-    Timestamp,
-) -> BTreeMap<String, FixReport>;
+use updates_api::api::NodeUpdate;
+use updates_api::{BootId, NodeCordon, PackageName, PatchName, UpdateStage, WaitReason};
 
 /// Current state of a node, as input for the simulation.
 #[derive(Debug, Clone)]
