@@ -53,8 +53,7 @@ impl ApiTargetArgs {
         Self { dry_run, ..self }
     }
 
-    /// Connects to the cluster and discovers the API resources of smart updates. `timeout` is the
-    /// read timeout of each request.
+    /// Connects to the API of smartup's operator. `timeout` is the read timeout of each request.
     ///
     /// # Errors
     /// Fails if the cluster is unreachable, or if smart updates are not enabled.

@@ -14,6 +14,7 @@ use host::version::Build;
 use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
 use system::{Error, EventReporter, Result, RunEvent, StateChange, StepOutcome};
 use tokio::time::Instant;
+use updates_api::StoredSpec;
 
 use super::report::OPERATOR_STEP;
 use crate::config::updates_config::{describe_schedule, manager_manifest, schedule_warnings};
@@ -22,7 +23,6 @@ use crate::hosts::prompt_target;
 use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::SurveyedHost;
 use crate::hosts::set::HostSet;
-use crate::updates::spec_fields::SpecFields;
 
 /// The hint after `smartup apply` has installed or updated the operator.
 const NEXT_COMMAND: &str = "To see the update status of each node, run `smartup updates status`.";
@@ -30,7 +30,7 @@ const NEXT_COMMAND: &str = "To see the update status of each node, run `smartup 
 /// Returns the message after the installation of `preview`.
 fn installed_notice(preview: &EnablePreview) -> String {
     // If a CRD changes, the previewed spec can lack an existing suspension.
-    let spec: SpecFields = read_or_default(&preview.spec);
+    let spec = StoredSpec::parse(&preview.spec).valid;
     if spec.is_suspended(jiff::Timestamp::now()) || preview.updates_crd {
         NEXT_COMMAND.to_owned()
     } else {

@@ -1,34 +1,35 @@
 //! Adds, removes and lists the bans of packages and live patches.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use config::json::{spec_of, status_of};
+use config::json::spec_of;
 use host::format_table;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use system::{Error, Result};
+use updates_api::api::{NodeUpdate, UpdateManagerSpec, Version};
 use updates_api::edit::ManagerEdit;
 use updates_api::{BanLists, BannedPackages, UpdateItem, ban_notes, suggest_item, time_format};
 
 use super::client::UpdateObjects;
 use super::edits::patch_manager;
-use super::reports::available_items;
-use super::status_fields::StatusFields;
 
 /// Bans the packages and live patches in `items`. `report` receives a description of each change.
 ///
 /// # Errors
 /// Fails if an item is invalid or is not available on any node, or if an API request fails.
 pub async fn ban(objects: &UpdateObjects, items: &[String], report: impl Fn(&str)) -> Result<()> {
+    let manager = objects.read_manager().await?;
     let mut available = available_items(objects.read_node_updates().await?);
     // The node on which a version failed may no longer list the version.
-    let StatusFields { canary, .. } = status_of(&objects.read_manager_json().await?);
-    let stopped = canary.stopped.iter().flat_map(|stop| &stop.versions);
-    available.extend(stopped.filter_map(updates_api::api::Version::to_item));
+    let stops = &manager.status()?.standings.canary.stopped;
+    let stopped = stops.iter().flat_map(|stop| &stop.versions);
+    available.extend(stopped.filter_map(Version::to_item));
 
-    let banned = banned_items(objects).await?;
+    let available = Vec::from_iter(available);
+    let banned = banned_items(&manager.spec.valid);
     let edits = items
         .iter()
         .map(|text| parse_ban(text, &available, &banned).map(ManagerEdit::Ban))
@@ -41,7 +42,7 @@ pub async fn ban(objects: &UpdateObjects, items: &[String], report: impl Fn(&str
 /// # Errors
 /// Fails if an item is invalid, or if an API request fails.
 pub async fn unban(objects: &UpdateObjects, items: &[String], report: impl Fn(&str)) -> Result<()> {
-    let banned = banned_items(objects).await?;
+    let banned = banned_items(&objects.read_manager().await?.spec.valid);
     let edits = items
         .iter()
         .map(|text| parse_item(text, &banned).map(ManagerEdit::Unban))
@@ -49,11 +50,22 @@ pub async fn unban(objects: &UpdateObjects, items: &[String], report: impl Fn(&s
     patch_manager(objects, &edits, report).await
 }
 
-async fn banned_items(objects: &UpdateObjects) -> Result<Vec<UpdateItem>> {
-    let manager = objects.read_manager_json().await?;
-    Ok(ban_entries(&manager)
-        .filter_map(|(_, text)| text.parse().ok())
-        .collect())
+fn banned_items(spec: &UpdateManagerSpec) -> Vec<UpdateItem> {
+    let packages = spec.banned_packages.iter().cloned();
+    let patches = spec.banned_patches.iter().copied().map(UpdateItem::Patch);
+    packages.map(UpdateItem::Package).chain(patches).collect()
+}
+
+/// Returns the packages and live patches that are available on any node.
+fn available_items(updates: Vec<NodeUpdate>) -> BTreeSet<UpdateItem> {
+    let mut items = BTreeSet::new();
+    for status in updates.into_iter().filter_map(|update| update.status) {
+        let packages = status.packages.unwrap_or_default().available;
+        items.extend(packages.into_iter().map(|u| UpdateItem::Package(u.name)));
+        let patches = status.patches.unwrap_or_default().available;
+        items.extend(patches.into_iter().map(|u| UpdateItem::Patch(u.name)));
+    }
+    items
 }
 
 /// Returns the kind and the text of each ban in the `UpdateManager`, including entries that smartup

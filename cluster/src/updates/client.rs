@@ -10,20 +10,24 @@ use jiff::fmt::rfc2822::DateTimeParser;
 use k3s::ApiService;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
-use kube::api::{Api, DynamicObject, ListParams, ObjectList, Patch, PatchParams, Request};
+use kube::api::{
+    Api, ApiResource, DynamicObject, ListParams, ObjectList, Patch, PatchParams, Request,
+    ValidationDirective,
+};
 use kube::client::retry::RetryPolicy;
 use kube::client::{Body, ClientBuilder};
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
-use kube::error::DiscoveryError;
-use kube::{Client, Config, ResourceExt as _, discovery};
+use kube::{Client, Config, ResourceExt as _};
 use remote::ssh::{self, SshTunnel};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 use system::{Context as _, Error, ErrorReason, Result};
 use tower::buffer::BufferLayer;
 use tower::retry::RetryLayer;
-use updates_api::names::{FIELD_MANAGER, GROUP, INSTANCE, NAMESPACE};
+use updates_api::api::{NodeUpdate, UpdateManager};
+use updates_api::names::{FIELD_MANAGER, GROUP, INSTANCE, NAMESPACE, VERSION};
 
+use super::stored::{StoredManager, StoredUpdate};
 use crate::hosts::api_tunnel::{ApiProxy, tunnelled_client};
 use crate::hosts::remote::RemoteHosts;
 use crate::kubeconfig::fetch_admin_access;
@@ -250,13 +254,12 @@ impl ApiRoute {
     }
 }
 
-/// The API handles for smart updates. The cluster can run the smartup operator or a third-party
-/// operator.
+/// The API handles for smartup's operator.
 pub struct UpdateObjects {
-    /// The API for `UpdateManager` objects.
-    pub managers: Api<DynamicObject>,
-    /// The API for `NodeUpdate` objects, or `None` with a third-party operator.
-    pub node_updates: Option<Api<DynamicObject>>,
+    /// The API for `UpdateManager` objects. The API is untyped, so that an invalid spec can be read.
+    pub(super) managers: Api<DynamicObject>,
+    /// The API for `NodeUpdate` objects.
+    pub(super) node_updates: Api<StoredUpdate>,
     /// The API for the Node objects of the cluster.
     pub nodes: Api<Node>,
     /// The API for the Leases in the operator's namespace. A node holds a Lease during an update.
@@ -288,40 +291,54 @@ fn retrying_client(route: ApiRoute) -> kube::Result<Client> {
         .build())
 }
 
+/// Checks that the cluster serves the API of smartup's operator. `context` starts the message if a
+/// request fails.
+async fn require_operator(client: &Client, context: &str) -> Result<()> {
+    let groups = client.list_api_groups().await;
+    let groups = groups.map_err(|e| api_error(context, e))?.groups;
+    let group = groups.iter().find(|group| group.name == GROUP);
+    let versions = &group.ok_or_else(missing_manager)?.versions;
+
+    if let Some(served) = versions.iter().find(|served| served.version == VERSION) {
+        let list = client.list_api_group_resources(&served.group_version).await;
+        let resources = list.map_err(|e| api_error(context, e))?.resources;
+        if resources.iter().any(|served| served.kind == "NodeUpdate") {
+            return Ok(());
+        }
+    }
+
+    Err(Error::failed(
+        "this command requires smartup's operator, but the cluster runs another operator",
+    )
+    .hint(format!(
+        "run `kubectl -n {NAMESPACE} edit updatemanagers {INSTANCE}` to manage that operator"
+    )))
+}
+
+/// Converts an `UpdateManager` from the API. Like kubectl, omits the managed fields.
+pub(super) fn stored_manager(mut object: DynamicObject) -> StoredManager {
+    object.metadata.managed_fields = None;
+    StoredManager::parse(json!(object))
+}
+
 impl UpdateObjects {
-    /// Discovers the API resources of smart updates. Uses the preferred version of the API group,
-    /// because Virtuozzo's manual specifies no version.
+    /// Connects to the API of smartup's operator.
     ///
     /// # Errors
-    /// Fails if the cluster is unreachable, or if smart updates are not enabled.
+    /// Fails if the cluster is unreachable, if smart updates are not enabled, or if the cluster runs
+    /// another operator.
     pub async fn find(route: ApiRoute, dry_run: bool) -> Result<Self> {
         let context = format!(
             "cannot query the Kubernetes API at {}",
             route.config.cluster_url.to_string().trim_end_matches('/')
         );
         let client = retrying_client(route).context("cannot use the kubeconfig")?;
+        require_operator(&client, &context).await?;
 
-        let group = match discovery::group(&client, GROUP).await {
-            Ok(group) => group,
-            Err(kube::Error::Discovery(
-                DiscoveryError::MissingApiGroup(_) | DiscoveryError::EmptyApiGroup(_),
-            )) => {
-                return Err(missing_manager());
-            }
-            Err(e) => return Err(api_error(context, e)),
-        };
-
-        let api_for = |kind| {
-            Some(Api::namespaced_with(
-                client.clone(),
-                NAMESPACE,
-                &group.recommended_kind(kind)?.0,
-            ))
-        };
-        let managers = api_for("UpdateManager").ok_or_else(missing_manager)?;
+        let manager = ApiResource::erase::<UpdateManager>(&());
         Ok(Self {
-            managers,
-            node_updates: api_for("NodeUpdate"),
+            managers: Api::namespaced_with(client.clone(), NAMESPACE, &manager),
+            node_updates: Api::namespaced(client.clone(), NAMESPACE),
             nodes: Api::all(client.clone()),
             leases: Api::namespaced(client, NAMESPACE),
             dry_run,
@@ -332,35 +349,27 @@ impl UpdateObjects {
     ///
     /// # Errors
     /// Fails if the `UpdateManager` does not exist, or if the API request fails.
-    pub async fn read_manager(&self) -> Result<DynamicObject> {
+    pub async fn read_manager(&self) -> Result<StoredManager> {
         let found = self
             .managers
             .get_opt(INSTANCE)
             .await
             .map_err(|e| api_error("cannot read the UpdateManager", e))?;
-        found.ok_or_else(missing_manager)
+        found.map(stored_manager).ok_or_else(missing_manager)
     }
 
-    /// Reads the `UpdateManager` as JSON, including the fields of a third-party operator.
-    ///
-    /// # Errors
-    /// Fails if the `UpdateManager` does not exist, or if the API request fails.
-    pub async fn read_manager_json(&self) -> Result<Value> {
-        object_json(&self.read_manager().await?)
-    }
-
-    /// Lists all `NodeUpdate` objects from the cache of the API server. The list is empty with a
-    /// third-party operator.
-    ///
-    /// Only the fields of `T` are kept, because the full objects of thousands of nodes take
-    /// hundreds of megabytes.
+    /// Lists the valid `NodeUpdate` objects. Treat a node without an entry as unknown.
     ///
     /// # Errors
     /// Fails if the API request fails.
-    pub async fn read_node_updates<T: Clone + DeserializeOwned>(&self) -> Result<Vec<T>> {
-        let Some(api) = &self.node_updates else {
-            return Ok(Vec::new());
-        };
+    pub async fn read_node_updates(&self) -> Result<Vec<NodeUpdate>> {
+        let stored: Vec<StoredUpdate> = self.list_node_updates().await?;
+        Ok(stored.into_iter().filter_map(|u| u.0.ok()).collect())
+    }
+
+    /// Lists all `NodeUpdate` objects from the cache of the API server, and parses each one as `T`.
+    pub(super) async fn list_node_updates<T: Clone + DeserializeOwned>(&self) -> Result<Vec<T>> {
+        let api = &self.node_updates;
         let request = Request::new(api.resource_url())
             .list(&ListParams::default().match_any())
             .map_err(kube::Error::BuildRequest);
@@ -431,6 +440,8 @@ impl UpdateObjects {
         let params = PatchParams {
             field_manager: Some(FIELD_MANAGER.into()),
             dry_run: self.dry_run,
+            // Otherwise, the API server silently drops a field that an older CRD lacks.
+            field_validation: Some(ValidationDirective::Strict),
             ..PatchParams::default()
         };
         match api.patch(name, &params, &Patch::Merge(patch)).await {
@@ -445,17 +456,6 @@ impl UpdateObjects {
         let suffix = if self.dry_run { " (dry run)" } else { "" };
         format!("{change}{suffix}")
     }
-}
-
-/// Converts the complete object to JSON, including the fields that a vendor's operator has added.
-///
-/// # Errors
-/// Fails if the object cannot be serialized as JSON.
-pub(super) fn object_json(object: &DynamicObject) -> Result<Value> {
-    system::Context::context(
-        serde_json::to_value(object),
-        "cannot serialize the object as JSON",
-    )
 }
 
 /// Parses the `Date` header of an HTTP response (RFC 9110, section 6.6.1).
@@ -628,6 +628,34 @@ mod tests {
         cannot query the Kubernetes API at http://10.0.0.10:9443: Connection refused (os error 111)
         hint: run `smartup status --local` on a server to check the Kubernetes API
         ");
+    }
+
+    #[tokio::test]
+    async fn only_smartups_operator_is_accepted() {
+        let check = async |version: Option<&'static str>, kind: &'static str| {
+            let api = k3s_fake_api::FakeApi::default();
+            api.on(move |_, request| {
+                let group = version.map(|version| {
+                    let served = json!({ "groupVersion": format!("{GROUP}/{version}"), "version": version });
+                    json!({ "name": GROUP, "versions": [served] })
+                });
+                let resource = json!({ "kind": kind, "name": "", "singularName": "", "namespaced": true, "verbs": [] });
+                let body = match request.path.as_str() {
+                    "/apis" => json!({ "groups": Vec::from_iter(group) }),
+                    _ => json!({ "groupVersion": "", "resources": [resource] }),
+                };
+                Some((200, body))
+            });
+            require_operator(&api.client(), "").await
+        };
+
+        check(Some("v1"), "NodeUpdate").await.unwrap();
+        let error = check(None, "").await.unwrap_err();
+        assert!(error.is(ErrorReason::UpdatesNotEnabled));
+        for (version, kind) in [("v1", "UpdateManager"), ("v1beta2", "NodeUpdate")] {
+            let error = check(Some(version), kind).await.unwrap_err();
+            assert!(error.hint.unwrap().contains("kubectl"));
+        }
     }
 
     #[test]

@@ -1,11 +1,10 @@
 //! Applies edits to the `UpdateManager` and to node labels without overwriting concurrent changes.
 
-use config::json::spec_of;
-use serde_json::Value;
 use system::{Error, Result};
 use updates_api::edit::{EditRefusal, ManagerEdit, NodeEdit, apply_edits, edit_labels};
+use updates_api::names::INSTANCE;
 
-use super::client::{UpdateObjects, object_json};
+use super::client::UpdateObjects;
 
 /// The maximum number of attempts to patch the `UpdateManager`. An attempt is repeated only after a
 /// conflict, which means that another client's change has succeeded.
@@ -15,34 +14,24 @@ const MAX_ATTEMPTS: usize = 10;
 /// `report` receives a description of each change.
 ///
 /// # Errors
-/// Fails if an edit is invalid, if the API server rejects the patch, if all attempts conflict, or
-/// if the cluster's CRD does not support a patched field.
+/// Fails if an edit is invalid, if the API server rejects the patch, or if all attempts conflict.
 pub async fn patch_manager(
     objects: &UpdateObjects,
     edits: &[ManagerEdit],
     report: impl Fn(&str),
 ) -> Result<()> {
     for _ in 0..MAX_ATTEMPTS {
-        let before = objects.read_manager_json().await?;
+        let before = objects.read_manager().await?.json;
         let edited = apply_edits(&before, edits).map_err(refusal_error)?;
 
-        let Some(patch) = &edited.patch else {
-            report_changes(objects, &edited.messages, &report);
-            return Ok(());
-        };
-
-        if let Some(after) = objects
-            .patch(&objects.managers, updates_api::names::INSTANCE, patch)
-            .await?
-        {
-            report_changes(objects, &edited.messages, &report);
-            let dropped = dropped_fields(&spec_of(patch), &spec_of(&object_json(&after)?), "spec");
-            return if dropped.is_empty() {
-                Ok(())
-            } else {
-                Err(unsupported_fields_error(&dropped))
-            };
+        if let Some(patch) = &edited.patch {
+            let patched = objects.patch(&objects.managers, INSTANCE, patch).await?;
+            if patched.is_none() {
+                continue;
+            }
         }
+        report_changes(objects, &edited.messages, &report);
+        return Ok(());
     }
 
     Err(Error::failed(format!(
@@ -119,74 +108,9 @@ pub(super) fn no_such_node(name: &str, known: &[&str]) -> Error {
 /// The maximum number of node names in the hint for an unknown node.
 const MAX_NODES_IN_HINT: usize = 10;
 
-/// Returns the fields of `sent` that are missing or different in `stored`. The API server prunes
-/// fields that the CRD does not define. Fields that the API server adds are ignored.
-fn dropped_fields(sent: &Value, stored: &Value, path: &str) -> Vec<String> {
-    match (sent, stored) {
-        (Value::Object(sent), Value::Object(stored)) => sent
-            .iter()
-            .flat_map(|(key, value)| {
-                dropped_fields(
-                    value,
-                    stored.get(key).unwrap_or(&Value::Null),
-                    &format!("{path}.{key}"),
-                )
-            })
-            .collect(),
-        (Value::Array(sent), Value::Array(stored)) if sent.len() == stored.len() => sent
-            .iter()
-            .zip(stored)
-            .enumerate()
-            .flat_map(|(i, (sent, stored))| dropped_fields(sent, stored, &format!("{path}[{i}]")))
-            .collect(),
-        _ if sent == stored => Vec::new(),
-        _ => vec![format!("{path}: {sent}")],
-    }
-}
-
-fn unsupported_fields_error(dropped: &[String]) -> Error {
-    let error = Error::failed(format!(
-        "the UpdateManager CRD of this cluster does not support these fields: {}",
-        dropped.join(", ")
-    ));
-    if dropped.iter().any(|l| l.contains(".timeZone")) {
-        error.hint(
-            "convert the schedule to the operator's time zone (usually UTC). Then add the \
-             converted window without --time-zone, and remove the original window with \
-             `smartup updates window remove`",
-        )
-    } else {
-        error.hint("run `smartup updates status -o yaml` to see the saved settings")
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
-
-    #[test]
-    fn detects_fields_that_the_crd_prunes() {
-        let sent = json!({
-            "maintenanceWindows": [{ "schedule": "0 1 * * *", "duration": "1h", "timeZone": "Europe/Berlin" }],
-            "suspend": true, "bannedPatches": [],
-        });
-        assert_eq!(dropped_fields(&sent, &sent, "spec"), [""; 0]);
-        let mut stored = sent.clone();
-        stored["vendors"] = json!(1);
-        stored["maintenanceWindows"][0]["name"] = json!("defaulted");
-        assert_eq!(dropped_fields(&sent, &stored, "spec"), [""; 0]);
-        stored["maintenanceWindows"][0]
-            .as_object_mut()
-            .unwrap()
-            .remove("timeZone");
-        stored.as_object_mut().unwrap().remove("suspend");
-        let e = unsupported_fields_error(&dropped_fields(&sent, &stored, "spec"));
-        insta::assert_snapshot!(format!("{}\nhint: {}", e.chain(), e.hint.unwrap()), @r#"
-        the UpdateManager CRD of this cluster does not support these fields: spec.maintenanceWindows[0].timeZone: "Europe/Berlin", spec.suspend: true
-        hint: convert the schedule to the operator's time zone (usually UTC). Then add the converted window without --time-zone, and remove the original window with `smartup updates window remove`
-        "#);
-    }
 
     #[test]
     fn the_hint_suggests_the_most_similar_node() {
@@ -202,31 +126,5 @@ mod tests {
         let many: Vec<_> = (100..120).map(|n| format!("n{n}")).collect();
         let many: Vec<_> = many.iter().map(String::as_str).collect();
         insta::assert_snapshot!(hint("x", &many), @"specify one of these nodes: n100, n101, n102, n103, n104, n105, n106, n107, n108, n109 and 10 more");
-    }
-
-    #[test]
-    fn the_only_window_is_converted_in_the_order_of_the_hint() {
-        let window = |schedule: &str| json!({ "schedule": schedule, "duration": "1h30m" });
-        let manager = json!({ "spec": { "maintenanceWindows": [window("0 1 * * *")] } });
-        let error = unsupported_fields_error(&["spec.maintenanceWindows[0].timeZone".into()]);
-        let hint = error.hint.unwrap();
-
-        let add = ManagerEdit::AddWindow(serde_json::from_value(window("0 0 * * *")).unwrap());
-        let remove = ManagerEdit::RemoveWindow {
-            selector: updates_api::edit::WindowSelector {
-                schedule: "0 1 * * *".parse().unwrap(),
-                duration: None,
-                time_zone: None,
-            },
-            any_time: false,
-        };
-        let mut steps = [("add the", add), ("remove the", remove)];
-        steps.sort_by_key(|(words, _)| hint.find(*words).unwrap());
-        let edited = apply_edits(&manager, &steps.map(|(_, edit)| edit)).unwrap();
-
-        assert_eq!(
-            edited.patch.unwrap()["spec"]["maintenanceWindows"],
-            json!([window("0 0 * * *")])
-        );
     }
 }

@@ -2,84 +2,42 @@
 
 use host::format_table;
 use jiff::Zoned;
-use updates_api::api::GroupStatus;
-use updates_api::time_format;
-
-use super::spec_fields::{GroupEntry, SpecFields};
-use super::status_fields::NodeEntry;
-use super::windows::WindowTimes;
-
-/// A node group from the `UpdateManager` spec, with the group's rollout status.
-pub struct GroupView<'a> {
-    name: &'a str,
-    /// The group's own maintenance windows, or `None` if the group uses the cluster-wide windows.
-    pub windows: Option<WindowTimes<'a>>,
-    status: Option<GroupStatus>,
-}
-
-impl GroupView<'_> {
-    /// Returns true if `node`, an entry of `status.nodes`, belongs to the group.
-    pub fn has(&self, node: &NodeEntry) -> bool {
-        node.group.as_deref() == Some(self.name)
-    }
-}
-
-/// Combines each node group from the spec of an `UpdateManager` with the group's status.
-pub fn read_groups<'a>(
-    spec: &'a SpecFields,
-    statuses: &[GroupStatus],
-    now: &'a Zoned,
-) -> Vec<GroupView<'a>> {
-    spec.groups
-        .iter()
-        .map(|group| read_group(group, spec, statuses, now))
-        .collect()
-}
-
-fn read_group<'a>(
-    group: &'a GroupEntry,
-    spec: &'a SpecFields,
-    statuses: &[GroupStatus],
-    now: &'a Zoned,
-) -> GroupView<'a> {
-    let name = group.name.as_str();
-    let windows = group.maintenance_windows.as_deref();
-    GroupView {
-        name,
-        windows: windows.map(|entries| WindowTimes::of(entries, &spec.blackouts, now)),
-        status: statuses
-            .iter()
-            .find(|known| known.name.as_ref().is_some_and(|n| n.as_str() == name))
-            .cloned(),
-    }
-}
+use updates_api::api::{GroupStatus, UpdateManagerStatus};
+use updates_api::{NodeGroup, NodeGroups, time_format};
 
 /// Formats a table with a row for each upstream cluster and each node group. Returns `None` if the
 /// table would be empty.
 pub fn groups_table(
-    clusters: &[GroupStatus],
-    groups: &[GroupView<'_>],
-    nodes: &[NodeEntry],
+    groups: &NodeGroups,
+    status: &UpdateManagerStatus,
     now: &Zoned,
 ) -> Option<String> {
-    let clusters = clusters.iter().map(|status| cluster_row(status, now));
+    let clusters = status.standings.upstream_clusters.iter();
     let rows: Vec<_> = clusters
-        .chain(groups.iter().map(|group| group_row(group, nodes, now)))
+        .map(|cluster| cluster_row(cluster, now))
+        .chain(
+            groups
+                .iter()
+                .map(|(group, _)| group_row(group, status, now)),
+        )
         .collect();
     let head = ["group", "nodes", "rollout status"];
     (!rows.is_empty()).then(|| format!("\n{}", format_table(&head, rows)))
 }
 
 /// Returns the table row for a node group of this cluster.
-fn group_row(group: &GroupView<'_>, nodes: &[NodeEntry], now: &Zoned) -> Vec<String> {
-    let count = nodes.iter().filter(|node| group.has(node)).count();
+fn group_row(group: &NodeGroup, status: &UpdateManagerStatus, now: &Zoned) -> Vec<String> {
+    let name = Some(&group.name);
+    let nodes = status.nodes.iter().filter(|n| n.group.as_ref() == name);
+    let rollout = status
+        .standings
+        .groups
+        .iter()
+        .find(|g| g.name.as_ref() == name);
     vec![
-        group.name.to_owned(),
-        count.to_string(),
-        group
-            .status
-            .as_ref()
-            .map_or("-".into(), |s| describe(s, now)),
+        group.name.to_string(),
+        nodes.count().to_string(),
+        rollout.map_or("-".into(), |rollout| describe(rollout, now)),
     ]
 }
 

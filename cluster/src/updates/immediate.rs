@@ -3,19 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use config::json::{metadata_of, status_of};
 use jiff::Timestamp;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use system::{Error, Result};
 use updates_api::UpdateStage;
-use updates_api::api::Reason;
+use updates_api::api::{NodeStatus, Reason};
 use updates_api::names::{CHECK_ANNOTATION, INSTANCE, POLICY_LABEL, RUN_ANNOTATION};
 
 use super::client::{UpdateObjects, missing_manager};
 use super::edits::no_such_node;
 use super::plan::blockers_of_run;
-use super::status_fields::find_node;
+use super::stored::StoredManager;
 use super::view::current_obstacle;
 
 /// The maximum time to wait for the operator to reflect a change in the `UpdateManager` status. The
@@ -30,15 +28,10 @@ type NodeLabels = BTreeMap<String, BTreeMap<String, String>>;
 /// Requests a check for updates on all nodes. `report` receives a description of the change.
 ///
 /// # Errors
-/// Fails if the cluster runs a third-party operator, or if an API request fails.
+/// Fails if the `UpdateManager` does not exist, or if an API request fails.
 pub async fn request_check(objects: &UpdateObjects, report: impl Fn(&str)) -> Result<()> {
     objects.read_manager().await?;
-    if objects.node_updates.is_none() {
-        return Err(Error::failed(
-            "cannot request a check for updates: this cluster runs a third-party update \
-             operator instead of smartup's",
-        ));
-    }
+
     // The patch changes only the annotation, so the patch needs no `resourceVersion`.
     let now = Timestamp::now().to_string();
     let patch = json!({ "metadata": { "annotations": { CHECK_ANNOTATION: now } } });
@@ -54,21 +47,14 @@ pub async fn request_check(objects: &UpdateObjects, report: impl Fn(&str)) -> Re
 /// line for each node, which includes any reason that currently blocks the update.
 ///
 /// # Errors
-/// Fails if a node is unknown, if all updates are within their delay, if the cluster runs a
-/// third-party operator, or if an API request fails.
+/// Fails if a node is unknown, if all updates are within their delay, or if an API request
+/// fails.
 pub async fn request_update(
     objects: &UpdateObjects,
     nodes: &[String],
     report: impl Fn(&str),
 ) -> Result<()> {
-    let mut manager = objects.read_manager_json().await?;
-    if objects.node_updates.is_none() {
-        return Err(Error::failed(
-            "cannot request an update: this cluster runs a third-party update operator \
-             instead of smartup's",
-        ));
-    }
-
+    let mut manager = objects.read_manager().await?;
     let known = objects.node_labels().await?;
     if let Some(unknown) = nodes.iter().find(|n| !known.contains_key(n.as_str())) {
         return Err(no_such_node(
@@ -79,15 +65,19 @@ pub async fn request_update(
 
     let started_at = Instant::now();
     while started_at.elapsed() < STATUS_TIMEOUT
-        && nodes
+        && !nodes
             .iter()
-            .any(|node| is_status_stale(&manager, &known, node))
+            .all(|node| is_status_current(&manager, &known, node))
     {
         tokio::time::sleep(POLL_INTERVAL).await;
-        manager = objects.read_manager_json().await?;
+        manager = objects.read_manager().await?;
     }
 
-    if nodes.iter().all(|node| is_delayed(&manager, &known, node)) {
+    let status = manager.status()?;
+    let waits_for_delay = |node: &String| {
+        is_status_current(&manager, &known, node) && status.node(node).is_some_and(is_delayed)
+    };
+    if nodes.iter().all(waits_for_delay) {
         return Err(Error::failed(
             "nothing to install: the available updates are within their delay",
         )
@@ -124,53 +114,36 @@ pub async fn request_update(
 }
 
 /// Returns true if a node lacks updates, and only waits for their stage delay.
-fn is_delayed(manager: &Value, labels: &NodeLabels, node: &str) -> bool {
-    let entry = find_node(manager, node).unwrap_or_default();
-    let reasons: Vec<_> = entry.items().filter_map(|i| i.reason.as_ref()).collect();
-    !is_status_stale(manager, labels, node)
-        && !reasons.is_empty()
-        && reasons.iter().all(|r| **r == Reason::WaitingForStageDelay)
+fn is_delayed(node: &NodeStatus) -> bool {
+    let reasons: Vec<_> = node.items().filter_map(|i| i.reason.as_ref()).collect();
+    !reasons.is_empty() && reasons.iter().all(|r| **r == Reason::WaitingForStageDelay)
 }
 
 /// Describes the reason that blocks the update of a node, or reports that the status is stale.
 /// Returns `None` if nothing blocks the update.
-fn describe_obstacle(manager: &Value, labels: &NodeLabels, node: &str) -> Option<String> {
-    if is_status_stale(manager, labels, node) {
-        return Some("the operator has not processed the latest change yet".into());
+fn describe_obstacle(manager: &StoredManager, labels: &NodeLabels, node: &str) -> Option<String> {
+    match manager.status() {
+        Ok(status) if is_status_current(manager, labels, node) => {
+            current_obstacle(&manager.spec.valid, status.node(node))
+        }
+        _ => Some("the operator has not processed the latest change yet".into()),
     }
-    current_obstacle(manager, node)
 }
 
-/// The generation of the spec, from the metadata of an `UpdateManager`.
-#[derive(Default, Deserialize)]
-struct SpecGeneration {
-    generation: Option<i64>,
-}
-
-/// The generation of the spec that the status of an `UpdateManager` describes.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct StatusGeneration {
-    observed_generation: Option<i64>,
-}
-
-/// Returns true if the status describes an older generation of the spec, or if the node's stage in
-/// the status differs from the node's policy label. The label needs a separate check, because a
-/// label change creates no new generation.
-fn is_status_stale(manager: &Value, labels: &NodeLabels, node: &str) -> bool {
-    let SpecGeneration { generation } = metadata_of(manager);
-    let StatusGeneration {
-        observed_generation,
-    } = status_of(manager);
-    if observed_generation < generation {
-        return true;
-    }
+/// Returns true if the status describes the current generation of the spec, and the stage that the
+/// node's policy label requests. The label needs a separate check, because a label change creates
+/// no new generation.
+fn is_status_current(manager: &StoredManager, labels: &NodeLabels, node: &str) -> bool {
     let desired = labels
         .get(node)
         .and_then(|node_labels| node_labels.get(POLICY_LABEL)?.parse::<UpdateStage>().ok());
-    desired
-        .zip(find_node(manager, node))
-        .is_some_and(|(stage, entry)| entry.stage_name.as_deref() != Some(stage.as_str()))
+
+    manager.status().is_ok_and(|status| {
+        let has_stage = desired
+            .zip(status.node(node))
+            .is_none_or(|(stage, entry)| entry.stage_name == Some(stage));
+        has_stage && status.observed_generation >= manager.metadata.generation
+    })
 }
 
 #[cfg(test)]
@@ -185,12 +158,12 @@ mod tests {
             (1, "fast", "has not processed"),
             (2, "slow", "has not processed"),
         ] {
-            let manager = json!({
+            let manager = StoredManager::parse(json!({
                 "metadata": { "generation": generation },
                 "status": { "observedGeneration": 1, "nodes": [
-                    { "id": "h1", "stageName": "slow", "rpmPackages": { "status": "UpToDate" } },
+                    { "id": "h1", "stageName": "slow", "readyKernel": { "status": "UpToDate" }, "rpmPackages": { "status": "UpToDate" } },
                 ] },
-            });
+            }));
             let node_labels = BTreeMap::from([(POLICY_LABEL.to_owned(), policy.to_owned())]);
             let labels = NodeLabels::from([("h1".to_owned(), node_labels)]);
             let obstacle = describe_obstacle(&manager, &labels, "h1").unwrap();

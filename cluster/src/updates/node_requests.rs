@@ -16,7 +16,7 @@ use updates_api::names::REQUEST_ANNOTATION;
 
 use super::client::UpdateObjects;
 use super::edits::no_such_node;
-use super::plan::blockers::{Disruption, find_blockers, parse_spec};
+use super::plan::blockers::{Disruption, find_blockers};
 use crate::console::Console;
 
 /// The interval between polls of the progress of a reboot or command request.
@@ -46,15 +46,8 @@ pub struct RequestResult {
 /// selects all nodes.
 ///
 /// # Errors
-/// Fails if a node is unknown, if the cluster runs a third-party operator, or if an API request
-/// fails.
+/// Fails if a node is unknown, or if an API request fails.
 pub async fn select_nodes(objects: &UpdateObjects, nodes: &[String]) -> Result<Vec<String>> {
-    if objects.node_updates.is_none() {
-        return Err(Error::failed(
-            "cannot send a request to the nodes: this cluster runs a third-party update \
-             operator instead of smartup's",
-        ));
-    }
     let known = objects.node_labels().await?;
     if let Some(unknown) = nodes.iter().find(|n| !known.contains_key(n.as_str())) {
         let known: Vec<_> = known.keys().map(String::as_str).collect();
@@ -80,10 +73,10 @@ pub async fn preview_request(
 ) -> Result<Vec<String>> {
     annotate(objects, nodes, Some(request)).await?;
 
-    let spec = parse_spec(&objects.read_manager_json().await?)?;
+    let manager = objects.read_manager().await?;
     let disruption = Disruption::of(request.drain, request.reboot);
     let disrupted = nodes.iter().map(|node| (node.as_str(), disruption));
-    let blockers = find_blockers(objects, &spec, disrupted.collect()).await?;
+    let blockers = find_blockers(objects, manager.valid_spec()?, disrupted.collect()).await?;
     let lines: Vec<_> = blockers.iter().map(ToString::to_string).collect();
     if blockers.iter().any(|blocker| blocker.prevents_start) {
         let operation = request.describe();
@@ -94,7 +87,7 @@ pub async fn preview_request(
         .hint("resolve the blockers, and run the command again"));
     }
 
-    let updates: Vec<NodeUpdate> = objects.read_node_updates().await?;
+    let updates = objects.read_node_updates().await?;
     let changes = nodes.iter().map(|node| describe_request(node, request));
     Ok(changes
         .chain(lines)
@@ -234,7 +227,7 @@ async fn follow(
         }
 
         let poll = async {
-            let updates: Vec<NodeUpdate> = objects.read_node_updates().await?;
+            let updates = objects.read_node_updates().await?;
             for change in progress.observe(&updates) {
                 console.notice(&change);
             }

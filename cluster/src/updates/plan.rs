@@ -11,9 +11,9 @@ use jiff::{Timestamp, Zoned};
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
 use kube::api::ListParams;
-use serde::{Deserialize as _, Serialize};
+use serde::Serialize;
 use sha2::{Digest as _, Sha256};
-use system::{Context as _, Error, Result};
+use system::{Error, Result};
 use updates_api::api::{Approval, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
 use updates_api::edit::ManagerEdit;
 use updates_api::{
@@ -24,7 +24,7 @@ use updates_planner::simulation::{
     PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast, current_fixes, simulate_updates,
 };
 
-use self::blockers::{Blocker, Disruption, find_blockers, parse_spec};
+use self::blockers::{Blocker, Disruption, find_blockers};
 use self::recovery::{NodeRecovery, format_recovery, predict_recovery};
 use super::client::{UpdateObjects, api_error};
 use super::edits::patch_manager;
@@ -33,8 +33,7 @@ use crate::apply::operator_setup::describe_takeovers;
 /// Computes the updates of the next seven days, and lists their current blockers.
 ///
 /// # Errors
-/// Fails if the `UpdateManager` spec is invalid, if the cluster runs a third-party operator, or if
-/// an API request fails.
+/// Fails if the `UpdateManager` spec is invalid, or if an API request fails.
 pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
     let sources = PlanSources::read(objects).await?;
     let mut shown = ShownPlan::of(&sources, Timestamp::now());
@@ -45,8 +44,7 @@ pub async fn compute_plan(objects: &UpdateObjects) -> Result<ShownPlan> {
 /// Returns the status and the missing security fixes of each node, by node name.
 ///
 /// # Errors
-/// Fails if the `UpdateManager` spec is invalid, if the cluster runs a third-party operator, or if
-/// an API request fails.
+/// Fails if the `UpdateManager` spec is invalid, or if an API request fails.
 pub async fn read_fix_reports(objects: &UpdateObjects) -> Result<BTreeMap<String, FixReport>> {
     let sources = PlanSources::read(objects).await?;
     Ok(current_fixes(
@@ -102,23 +100,11 @@ struct PlanSources {
 
 impl PlanSources {
     async fn read(objects: &UpdateObjects) -> Result<Self> {
-        let manager = objects.read_manager_json().await?;
-        if objects.node_updates.is_none() {
-            return Err(Error::failed(
-                "cannot compute an update plan: this cluster runs a third-party update operator \
-                 instead of smartup's",
-            ));
-        }
+        let manager = objects.read_manager().await?;
+        let spec = manager.valid_spec()?.clone();
+        let status = manager.status()?.clone();
 
-        let part = |name: &str| manager.get(name).filter(|part| !part.is_null());
-        let spec = parse_spec(&manager)?;
-        let status = part("status")
-            .map(UpdateManagerStatus::deserialize)
-            .transpose()
-            .context("cannot parse the status of the UpdateManager")?
-            .unwrap_or_default();
-
-        let mut updates: Vec<NodeUpdate> = objects.read_node_updates().await?;
+        let mut updates = objects.read_node_updates().await?;
         let mut dates = PublicationDates::default();
         // The second pass gives every node the publication dates that later nodes reported in the
         // first pass.

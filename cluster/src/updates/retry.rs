@@ -1,19 +1,18 @@
 //! Releases the versions that a failed update has stopped.
 
-use config::json::status_of;
 use serde_json::json;
 use system::Result;
 use updates_api::names::{INSTANCE, RETRY_ANNOTATION};
 
 use super::client::{UpdateObjects, missing_manager};
-use super::status_fields::StatusFields;
 
 /// Releases all stopped versions to a new canary. `report` receives a line for each failed update.
 ///
 /// # Errors
 /// Fails if the `UpdateManager` does not exist, or if an API request fails.
 pub async fn retry_stopped(objects: &UpdateObjects, report: impl Fn(&str)) -> Result<()> {
-    let StatusFields { canary, .. } = status_of(&objects.read_manager_json().await?);
+    let manager = objects.read_manager().await?;
+    let canary = &manager.status()?.standings.canary;
     if canary.active_stops().next().is_none() {
         report("No versions are stopped.");
         return Ok(());

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret, ServiceAccount};
 use k8s_openapi::api::rbac::v1::{PolicyRule, Role, RoleBinding, RoleRef, Subject};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{Api, Patch, PatchParams};
-use kube::{Client, Resource, ResourceExt as _};
+use kube::{Client, Resource};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -42,7 +42,7 @@ pub async fn share_rollout_status(
         api_version: "maintenance.virtuozzo.io/v1".into(),
         kind: "UpdateManager".into(),
         name: INSTANCE.into(),
-        uid: manager.uid().unwrap_or_default(),
+        uid: manager.metadata.uid.unwrap_or_default(),
         ..OwnerReference::default()
     };
     let named = |name: &str| ObjectMeta {

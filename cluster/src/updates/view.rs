@@ -2,51 +2,58 @@
 
 use std::collections::BTreeMap;
 
-use config::json::{spec_of, status_of};
 use host::format_table;
 use jiff::Zoned;
-use serde_json::Value;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use updates_api::api::{
-    CanaryStatus, ItemsStatus, Reason, RollbackOutcome, SPEC_VALID, State, Trial, TrialState,
-    UpdateListing, UpdateManagerSpec,
+    CanaryStatus, ItemsStatus, NodeStatus, NodeUpdateSpec, NodeUpdateStatus, Reason, Rollback,
+    RollbackOutcome, SPEC_VALID, State, Trial, TrialState, Tristate, UpdateListing,
+    UpdateManagerSpec, UpdateManagerStatus,
 };
 use updates_api::{FixReport, PackageName, time_format};
 
 use super::group_view;
-use super::reports::{NodeReport, Reports};
-use super::spec_fields::SpecFields;
-use super::status_fields::{ConditionEntry, NodeEntry, StatusFields, find_node};
+use super::stored::{Reports, StoredManager};
 use super::windows::WindowTimes;
 
 /// Formats a table with a row for each node, followed by the cluster-wide update status.
-pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String {
-    let spec: SpecFields = spec_of(manager);
-    let status: StatusFields = status_of(manager);
-    let mut nodes = status.nodes;
+pub fn format_status(manager: &StoredManager, reports: &Reports, now: &Zoned) -> String {
+    let spec = &manager.spec.valid;
+    let empty = UpdateManagerStatus::default();
+    let status = manager.status().unwrap_or(&empty);
+    let mut nodes = status.nodes.clone();
     for node in &mut nodes {
         correct_outdated(node, reports, now);
     }
 
-    let cluster_windows = WindowTimes::of(&spec.maintenance_windows, &spec.blackouts, now);
-    let groups = group_view::read_groups(&spec, &status.groups, now);
+    let common = &spec.maintenance_windows;
+    let cluster_windows = WindowTimes::of(common, &manager.spec, now);
+    let group_windows: Vec<_> = spec
+        .groups
+        .iter()
+        .map(|(g, _)| {
+            (
+                Some(&g.name),
+                WindowTimes::of(g.windows(common), &manager.spec, now),
+            )
+        })
+        .collect();
 
-    let mut text = vec![if nodes.is_empty() {
+    let mut text = vec![if let Err(e) = manager.status() {
+        format!(
+            "The status of the nodes is unknown: {}",
+            e.chain_with_hint()
+        )
+    } else if nodes.is_empty() {
         "The operator has not reported any node status yet.".into()
     } else {
         let queue = update_queue(&nodes, reports);
-        let valid_spec: Option<UpdateManagerSpec> = spec_of(manager);
         let rows = nodes
             .iter()
             .map(|node| {
-                let group = groups.iter().find(|group| group.has(node));
-                let window_times = group.and_then(|group| group.windows.as_ref());
-                node_row(
-                    node,
-                    reports,
-                    valid_spec.as_ref(),
-                    &queue,
-                    window_times.unwrap_or(&cluster_windows),
-                )
+                let group = group_windows.iter().find(|g| g.0 == node.group.as_ref());
+                let windows = group.map_or(&cluster_windows, |(_, windows)| windows);
+                node_row(node, reports, spec, &queue, windows)
             })
             .collect();
         format_table(
@@ -63,16 +70,11 @@ pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String 
             rows,
         )
     }];
-    text.extend(group_view::groups_table(
-        &status.upstream_clusters,
-        &groups,
-        &nodes,
-        now,
-    ));
+    text.extend(group_view::groups_table(&spec.groups, status, now));
 
     text.push(String::new());
     if spec.is_suspended(now.timestamp()) {
-        let end = spec.suspend_until.filter(|_| !spec.suspend);
+        let end = spec.suspension_end();
         let end = end.map(|end| time_format::local_and_utc(end, now.time_zone()));
         let until = end.map(|end| format!(" until {end}")).unwrap_or_default();
         text.push(format!(
@@ -82,44 +84,73 @@ pub fn format_status(manager: &Value, reports: &Reports, now: &Zoned) -> String 
     }
 
     text.extend(cluster_windows.describe_windows());
+    text.extend(unreported_spec_error(manager, status));
     text.extend(status.conditions.iter().filter_map(unmet_condition));
-    text.extend(describe_progress(&status.canary, reports));
+    text.extend(describe_progress(&status.standings.canary, reports));
     text.extend(describe_host_needs(reports));
     text.extend(describe_unchecked(&nodes, reports, now));
     text.extend(missing_fixes_table(reports));
     text.join("\n")
 }
 
-/// Replaces a stored `UpToDate` that the node's own report contradicts. The stored status stays
+/// Describes an invalid spec, unless a condition already reports the error.
+fn unreported_spec_error(manager: &StoredManager, status: &UpdateManagerStatus) -> Option<String> {
+    let error = manager.spec.error.as_ref()?;
+    let mut conditions = status.conditions.iter();
+    let is_reported = conditions.any(|c| c.type_ == SPEC_VALID && c.status != "True");
+    (!is_reported).then(|| format!("Invalid UpdateManager: {error}"))
+}
+
+/// Replaces a stored state that the node's own report does not support. The stored status stays
 /// unchanged while no controller is running.
-fn correct_outdated(node: &mut NodeEntry, reports: &Reports, now: &Zoned) {
-    if let Some(listing) = listing_of(node, reports)
-        && let Some(items) = &mut node.packages
-        && items.status == State::UpToDate
+fn correct_outdated(node: &mut NodeStatus, reports: &Reports, now: &Zoned) {
+    if let Some(Err(_)) = reports.get(&node.id) {
+        node.rpm_packages = ItemsStatus {
+            status: State::Unknown,
+            reason: None,
+            until: None,
+            number_of_packages_to_update: None,
+        };
+        node.ready_kernel = node.rpm_packages.clone();
+    } else if let Some(listing) = listing_of(node, reports)
+        && node.rpm_packages.status == State::UpToDate
     {
         let status = FixReport::of_listing(listing, now.timestamp()).status;
-        items.status = status.state();
-        items.reason = status.reason().cloned();
+        node.rpm_packages.status = status.state();
+        node.rpm_packages.reason = status.reason().cloned();
     }
 }
 
+/// The spec and the status of a valid `NodeUpdate` whose update agent has reported.
+type Reported<'r> = (&'r NodeUpdateSpec, &'r NodeUpdateStatus);
+
+fn report_of<'r>(node: &str, reports: &'r Reports) -> Option<Reported<'r>> {
+    let update = reports.get(node)?.as_ref().ok()?;
+    Some((&update.spec, update.status.as_ref()?))
+}
+
+fn all_reported(reports: &Reports) -> impl Iterator<Item = (&str, Reported<'_>)> {
+    let nodes = reports.keys();
+    nodes.filter_map(|node| Some((node.as_str(), report_of(node, reports)?)))
+}
+
 fn listing_of<'r>(
-    node: &NodeEntry,
+    node: &NodeStatus,
     reports: &'r Reports,
 ) -> Option<&'r UpdateListing<PackageName>> {
-    reports.get(node.name())?.packages.as_ref()
+    report_of(&node.id, reports)?.1.packages.as_ref()
 }
 
 /// Names the nodes that may lack more fixes than the table of missing fixes shows.
-fn describe_unchecked(nodes: &[NodeEntry], reports: &Reports, now: &Zoned) -> Option<String> {
-    let is_unchecked = |node: &&NodeEntry| {
+fn describe_unchecked(nodes: &[NodeStatus], reports: &Reports, now: &Zoned) -> Option<String> {
+    let is_unchecked = |node: &&NodeStatus| {
         listing_of(node, reports)
             .is_none_or(|listing| listing.unchecked_reason(now.timestamp()).is_some())
     };
     let names: Vec<_> = nodes
         .iter()
         .filter(is_unchecked)
-        .map(NodeEntry::name)
+        .map(|node| node.id.as_str())
         .collect();
     (!names.is_empty()).then(|| {
         format!(
@@ -130,7 +161,7 @@ fn describe_unchecked(nodes: &[NodeEntry], reports: &Reports, now: &Zoned) -> Op
 }
 
 /// Counts and names the missing fixes that are banned or excluded. Returns `None` if there are none.
-fn describe_banned_fixes(spec: &UpdateManagerSpec, report: &NodeReport) -> Option<String> {
+fn describe_banned_fixes(spec: &UpdateManagerSpec, report: &NodeUpdateStatus) -> Option<String> {
     let fixes: Vec<_> = report.packages.as_ref()?.missing_fixes().collect();
     let blocked = spec.blocked_packages();
     let banned: Vec<_> = fixes
@@ -152,12 +183,16 @@ fn describe_banned_fixes(spec: &UpdateManagerSpec, report: &NodeReport) -> Optio
 /// Describes the failures and waits of the updates in progress, and the canaries that must reboot.
 fn describe_progress(canary: &CanaryStatus, reports: &Reports) -> Vec<String> {
     let mut lines = Vec::new();
-    for (node, report) in reports {
-        if let Some(failure) = &report.failure {
-            lines.push(format!("On {node}: the update did not succeed: {failure}"));
+    for (node, (spec, status)) in all_reported(reports) {
+        let transaction = spec.transaction.as_ref();
+        if let Some(failure) = transaction.and_then(|t| t.failure.as_ref()) {
+            lines.push(format!(
+                "On {node}: the update did not succeed: {}: {}",
+                failure.reason, failure.message
+            ));
         }
-        lines.extend(describe_recovery(report).map(|line| format!("On {node}: {line}")));
-        if let Some(wait) = &report.waiting_for {
+        lines.extend(describe_recovery(spec, status).map(|line| format!("On {node}: {line}")));
+        if let Some(wait) = transaction.and_then(|t| t.waiting_for.as_ref()) {
             lines.push(format!("On {node}: the update is waiting: {wait}"));
         }
     }
@@ -177,8 +212,12 @@ fn describe_progress(canary: &CanaryStatus, reports: &Reports) -> Vec<String> {
 }
 
 /// Describes the trial boot and the rollback of a node.
-fn describe_recovery(report: &NodeReport) -> impl Iterator<Item = String> {
-    let trial = report.trial.iter().map(|Trial { kernel, state }| {
+fn describe_recovery(
+    spec: &NodeUpdateSpec,
+    status: &NodeUpdateStatus,
+) -> impl Iterator<Item = String> {
+    let trial = status.boot.as_ref().and_then(|boot| boot.trial.as_ref());
+    let trial = trial.map(|Trial { kernel, state }| {
         let state = match state {
             TrialState::Armed => "boots on trial next",
             TrialState::Running | TrialState::Disarmed => "is running on trial",
@@ -188,25 +227,21 @@ fn describe_recovery(report: &NodeReport) -> impl Iterator<Item = String> {
         format!("kernel {kernel} {state}")
     });
 
-    let rollback =
-        report
-            .rollback
-            .iter()
-            .filter_map(|rollback| match (&report.phase, rollback.outcome) {
-                (Some(_), _) => Some(rollback.describe()),
-                (None, RollbackOutcome::Succeeded) => {
-                    Some(format!("an update was {}", rollback.describe()))
-                }
-                (None, _) => None,
-            });
-    trial.chain(rollback)
+    let rollback = if let Some(transaction) = &spec.transaction {
+        transaction.rollback.as_ref().map(Rollback::describe)
+    } else {
+        let last = status.history.first().and_then(|run| run.rollback.as_ref());
+        last.filter(|rollback| rollback.outcome == RollbackOutcome::Succeeded)
+            .map(|rollback| format!("an update was {}", rollback.describe()))
+    };
+    trial.into_iter().chain(rollback)
 }
 
 /// Formats a table of the missing security fixes, with the advisories and the affected nodes of
 /// each package. Returns `None` if no fix is missing.
 fn missing_fixes_table(reports: &Reports) -> Option<String> {
     let mut missing = BTreeMap::<_, (_, Vec<&str>)>::new();
-    for (node, report) in reports {
+    for (node, (_, report)) in all_reported(reports) {
         for fix in report
             .packages
             .iter()
@@ -249,26 +284,38 @@ fn names_cell(names: &[&str]) -> String {
 /// is one line that lists all affected nodes.
 fn describe_host_needs(reports: &Reports) -> Vec<String> {
     let mut needs = BTreeMap::<String, Vec<&str>>::new();
-    for (node, report) in reports {
+    for (node, update) in reports {
+        if let Err(error) = update {
+            needs.entry(error.clone()).or_default().push(node);
+        }
+    }
+
+    for (node, (_, report)) in all_reported(reports) {
+        let errors = report.packages.iter().flat_map(UpdateListing::errors);
+        let errors = errors.chain(report.patches.iter().filter_map(|p| p.error.as_ref()));
         let blocked = report.packages.iter().flat_map(|listing| &listing.blocked);
         let blocked =
             blocked.map(|blocked| format!("{}: {}", blocked.update.name, blocked.message));
-        for need in report.errors.iter().cloned().chain(blocked) {
+        for need in errors.cloned().chain(blocked) {
             needs
                 .entry(need.replace(char::is_control, " "))
                 .or_default()
                 .push(node);
         }
 
-        let services = report.outdated_services.join(", ");
+        let services = report.reboot.outdated_services.iter();
+        let services: Vec<_> = services.map(ToString::to_string).collect();
         if !services.is_empty() {
             let need = format!(
-                "restart the services that still use outdated files, or reboot: {services}"
+                "restart the services that still use outdated files, or reboot: {}",
+                services.join(", ")
             );
             needs.entry(need).or_default().push(node);
         }
 
-        if let Some(reason) = &report.reboot_unknown {
+        if let Some(reason) = &report.reboot.message
+            && report.reboot.needed == Tristate::Unknown
+        {
             let need = format!("cannot determine whether a reboot is required: {reason}");
             needs.entry(need).or_default().push(node);
         }
@@ -278,7 +325,7 @@ fn describe_host_needs(reports: &Reports) -> Vec<String> {
             needs.entry(need.into()).or_default().push(node);
         }
 
-        if let Some(blocker) = &report.reboot_blocker {
+        if let Some(blocker) = &report.reboot.blocked_by {
             let need = format!("reboots are blocked: {blocker}");
             needs.entry(need).or_default().push(node);
         }
@@ -292,13 +339,13 @@ fn describe_host_needs(reports: &Reports) -> Vec<String> {
 
 /// Returns the names of the queued nodes, starting with the next node to be updated. The nodes are
 /// sorted by last update attempt (oldest first), and then by name.
-fn update_queue<'a>(nodes: &'a [NodeEntry], reports: &Reports) -> Vec<&'a str> {
+fn update_queue<'a>(nodes: &'a [NodeStatus], reports: &Reports) -> Vec<&'a str> {
     let waiting = nodes.iter().filter(|node| is_queued(node));
     let mut queue: Vec<_> = waiting
         .map(|node| {
             (
-                reports.get(node.name()).and_then(|r| r.last_attempt_at),
-                node.name(),
+                report_of(&node.id, reports).and_then(|(_, status)| status.last_attempt_at()),
+                node.id.as_str(),
             )
         })
         .collect();
@@ -307,25 +354,23 @@ fn update_queue<'a>(nodes: &'a [NodeEntry], reports: &Reports) -> Vec<&'a str> {
 }
 
 /// Returns true if the node's packages or live patches are queued behind other nodes.
-fn is_queued(node: &NodeEntry) -> bool {
+fn is_queued(node: &NodeStatus) -> bool {
     node.items()
         .any(|items| items.reason == Some(Reason::Queued))
 }
 
 fn node_row(
-    node: &NodeEntry,
+    node: &NodeStatus,
     reports: &Reports,
-    spec: Option<&UpdateManagerSpec>,
+    spec: &UpdateManagerSpec,
     queue: &[&str],
     window_times: &WindowTimes<'_>,
 ) -> Vec<String> {
-    let patches = node.patches.as_ref();
-    let packages = node.packages.as_ref();
-
-    let id = node.name();
-    let report = reports.get(id);
-    let reported = report.map_or("-".into(), |r| {
-        time_format::time_ago(window_times.now.timestamp().duration_since(r.at))
+    let id = node.id.as_str();
+    let report = report_of(id, reports);
+    let reported = report.map_or("-".into(), |(_, status)| {
+        let now = window_times.now.timestamp();
+        time_format::time_ago(now.duration_since(status.reported_at.0))
     });
 
     let suspended = node.items().any(|items| items.status == State::Suspended);
@@ -335,7 +380,7 @@ fn node_row(
         window_times.next_window()
     };
 
-    let reason_cell = describe_reasons(packages, patches, |reason| match (reason, report) {
+    let reason_cell = describe_reasons(node, |reason| match (reason, report) {
         (Reason::Queued, _) => {
             let position_suffix = queue
                 .iter()
@@ -343,10 +388,12 @@ fn node_row(
                 .map(|n| format!(" (position {})", n + 1));
             describe_reason(reason) + &position_suffix.unwrap_or_default()
         }
-        (Reason::Banned, Some(report)) if pending_reason(packages) == Some(Reason::Banned) => spec
-            .and_then(|spec| describe_banned_fixes(spec, report))
-            .unwrap_or_else(|| describe_reason(reason)),
-        (_, Some(report)) => describe_reason_in_detail(reason, report),
+        (Reason::Banned, Some((_, status)))
+            if pending_reason(&node.rpm_packages) == Some(reason) =>
+        {
+            describe_banned_fixes(spec, status).unwrap_or_else(|| describe_reason(reason))
+        }
+        (_, Some((update, _))) => describe_reason_in_detail(reason, update),
         (_, None) => describe_reason(reason),
     });
 
@@ -356,15 +403,17 @@ fn node_row(
             let until = time_format::local_and_utc(until.0, window_times.now.time_zone());
             format!("{reason_cell}; waiting until {until}")
         }
+        None if matches!(reports.get(id), Some(Err(_))) => "the node's report is invalid".into(),
         None => reason_cell,
     };
 
     vec![
         id.to_owned(),
-        node.stage_name.as_deref().unwrap_or("-").to_owned(),
+        node.stage_name
+            .map_or("-".into(), |stage| stage.to_string()),
         node.kernel.as_deref().unwrap_or("-").to_owned(),
-        patches.map_or("-".into(), describe_items),
-        packages.map_or("-".into(), describe_items),
+        describe_items(&node.ready_kernel),
+        describe_items(&node.rpm_packages),
         reported,
         next,
         reason_cell,
@@ -388,12 +437,15 @@ fn describe_items(items: &ItemsStatus) -> String {
 
 /// Describes the reason that would block an update of `node` that a user requests now. Maintenance
 /// windows, downloads, the queue and the retry backoff do not count as blocking.
-pub(super) fn current_obstacle(manager: &Value, node: &str) -> Option<String> {
-    if spec_of::<SpecFields>(manager).is_suspended(jiff::Timestamp::now()) {
+pub(super) fn current_obstacle(
+    spec: &UpdateManagerSpec,
+    node: Option<&NodeStatus>,
+) -> Option<String> {
+    if spec.is_suspended(jiff::Timestamp::now()) {
         return Some(describe_reason(&Reason::ClusterSuspended));
     }
 
-    let entry = find_node(manager, node)?;
+    let entry = node?;
     if entry.items().all(|items| items.status == State::UpToDate) {
         return Some("the node has no updates that are ready to install".into());
     }
@@ -417,19 +469,10 @@ pub(super) fn current_obstacle(manager: &Value, node: &str) -> Option<String> {
 
 /// Joins the distinct reasons why updates are pending. The reason for packages precedes the reason
 /// for live patches.
-fn describe_reasons(
-    packages: Option<&ItemsStatus>,
-    patches: Option<&ItemsStatus>,
-    describe: impl Fn(&Reason) -> String,
-) -> String {
-    let package_reason = pending_reason(packages);
-    let patch_reason = pending_reason(patches);
-    let patch_reason = patch_reason.filter(|r| Some(r) != package_reason.as_ref());
-    let descriptions: Vec<_> = package_reason
-        .iter()
-        .chain(&patch_reason)
-        .map(describe)
-        .collect();
+fn describe_reasons(node: &NodeStatus, describe: impl Fn(&Reason) -> String) -> String {
+    let mut reasons: Vec<_> = node.items().filter_map(pending_reason).collect();
+    reasons.dedup();
+    let descriptions: Vec<_> = reasons.into_iter().map(describe).collect();
     if descriptions.is_empty() {
         "-".into()
     } else {
@@ -439,23 +482,22 @@ fn describe_reasons(
 
 /// Returns the reason why updates of one kind are not installed, or `None` if the node is up to
 /// date.
-fn pending_reason(items: Option<&ItemsStatus>) -> Option<Reason> {
+fn pending_reason(items: &ItemsStatus) -> Option<&Reason> {
     items
-        .filter(|i| i.status != State::UpToDate)?
         .reason
-        .clone()
+        .as_ref()
+        .filter(|_| items.status != State::UpToDate)
 }
 
-/// Describes the reason why a node's update is pending, with details from the update agent's report
-/// and the controller's state.
-fn describe_reason_in_detail(reason: &Reason, report: &NodeReport) -> String {
+/// Describes the reason why a node's update is pending, with the phase or the last failure.
+fn describe_reason_in_detail(reason: &Reason, update: &NodeUpdateSpec) -> String {
     let summary = describe_reason(reason);
-    match (reason, &report.phase, &report.deferral) {
-        (Reason::Updating, Some(phase), _) => format!("{summary}: {phase}"),
-        (_, None, Some(deferred))
-            if *reason == Reason::RetryLater || reason.to_string() == deferred.reason =>
+    match (reason, &update.transaction, &update.retry) {
+        (Reason::Updating, Some(transaction), _) => format!("{summary}: {}", transaction.phase),
+        (_, None, Some(retry))
+            if *reason == Reason::RetryLater || *reason == retry.failure.reason =>
         {
-            format!("{summary}: {}", deferred.message)
+            format!("{summary}: {}", retry.failure.message)
         }
         _ => summary,
     }
@@ -470,13 +512,13 @@ fn describe_reason(reason: &Reason) -> String {
 
 /// Describes a status condition whose status is not `True`. Returns `None` for all other
 /// conditions, and for unknown condition types.
-fn unmet_condition(condition: &ConditionEntry) -> Option<String> {
+fn unmet_condition(condition: &Condition) -> Option<String> {
     // A suspension is already reported from the spec.
-    if condition.reason.as_deref() == Some(Reason::ClusterSuspended.as_str()) {
+    if condition.reason == Reason::ClusterSuspended.as_str() {
         return None;
     }
 
-    let summary = match (condition.kind.as_deref()?, condition.status.as_deref()?) {
+    let summary = match (condition.type_.as_str(), condition.status.as_str()) {
         (_, "True") => return None,
         (SPEC_VALID, _) => "Invalid UpdateManager",
         (updates_api::api::AGENTS_REPORTING, _) => "The status may be outdated",
@@ -486,16 +528,10 @@ fn unmet_condition(condition: &ConditionEntry) -> Option<String> {
         (updates_api::api::NOTIFICATIONS_DELIVERED, _) => {
             "Notifications are failing (after a fix, run `smartup updates test-notification`)"
         }
-        // For a third-party condition, it is unknown whether `False` indicates a problem.
+        // For a condition of a later version, it is unknown whether `False` indicates a problem.
         _ => return None,
     };
-    Some(format!(
-        "{summary}: {}",
-        condition
-            .message
-            .as_deref()
-            .unwrap_or("no details available")
-    ))
+    Some(format!("{summary}: {}", condition.message))
 }
 
 #[cfg(test)]

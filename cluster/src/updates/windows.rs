@@ -1,34 +1,14 @@
-//! Parses, evaluates and formats the maintenance windows of an `UpdateManager`.
+//! Evaluates and formats the maintenance windows of an `UpdateManager`.
 
-use config::json::spec_of;
 use host::format_table;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use serde::Serialize;
 use serde_json::Value;
 use updates_api::{
-    Blackout, MaintenanceWindow, TimeZoneName, WindowGate, describe_blackouts, time_format,
-    window_at, window_gate,
+    Blackout, MaintenanceWindow, StoredSpec, TimeZoneName, WindowGate, describe_blackouts,
+    time_format, window_at, window_gate,
 };
-
-use super::spec_fields::SpecFields;
-
-/// Parses the maintenance windows of an `UpdateManager` spec or of a node group. Returns the valid
-/// windows and the invalid entries.
-fn read_windows(entries: &[Value]) -> (Vec<MaintenanceWindow>, Vec<&Value>) {
-    (
-        entries.iter().filter_map(parse_window).collect(),
-        entries
-            .iter()
-            .filter(|e| parse_window(e).is_none())
-            .collect(),
-    )
-}
-
-/// Parses a maintenance window from the spec. Returns `None` if the entry is invalid.
-fn parse_window(entry: &Value) -> Option<MaintenanceWindow> {
-    serde_json::from_value(entry.clone()).ok()
-}
 
 /// A maintenance window in the JSON or YAML output.
 #[derive(Debug, Serialize)]
@@ -53,15 +33,17 @@ pub enum ListedWindow {
 }
 
 /// Lists the maintenance windows of an `UpdateManager`, with the start times after `now`.
-pub fn list_windows(manager: &Value, now: Timestamp) -> Vec<ListedWindow> {
-    let spec: SpecFields = spec_of(manager);
-    let (valid, invalid) = read_windows(&spec.maintenance_windows);
-    let valid = valid.into_iter().map(|window| ListedWindow::Valid {
-        open_until: open_until(&window, &spec.blackouts, now),
-        next_openings: next_openings(&window, &spec.blackouts, now),
-        window: Box::new(window),
-    });
-    let invalid = invalid.into_iter().cloned();
+pub fn list_windows(stored: &StoredSpec, now: Timestamp) -> Vec<ListedWindow> {
+    let spec = &stored.valid;
+    let valid = spec
+        .maintenance_windows
+        .iter()
+        .map(|window| ListedWindow::Valid {
+            open_until: open_until(window, &spec.blackouts, now),
+            next_openings: next_openings(window, &spec.blackouts, now),
+            window: Box::new(window.clone()),
+        });
+    let invalid = stored.invalid_windows().iter().cloned();
     valid
         .chain(invalid.map(|invalid| ListedWindow::Invalid { invalid }))
         .collect()
@@ -93,9 +75,9 @@ fn next_openings(
 
 /// Formats a table of the maintenance windows, with the next three start times after `now` in the
 /// time zones of the window and of `now`.
-pub fn format_windows(manager: &Value, now: &Zoned) -> String {
-    let spec: SpecFields = spec_of(manager);
-    let (windows, invalid) = read_windows(&spec.maintenance_windows);
+pub fn format_windows(stored: &StoredSpec, now: &Zoned) -> String {
+    let spec = &stored.valid;
+    let (windows, invalid) = (&spec.maintenance_windows, stored.invalid_windows());
     let rows: Vec<_> = windows
         .iter()
         .flat_map(|w| window_rows(w, &spec.blackouts, now))
@@ -170,19 +152,23 @@ fn window_rows(
 
 /// The state of a set of maintenance windows at a given time.
 pub(super) struct WindowTimes<'a> {
-    windows: Vec<MaintenanceWindow>,
+    windows: &'a [MaintenanceWindow],
     blackouts: &'a [Blackout],
     gate: WindowGate,
     next: Option<Timestamp>,
-    invalid: Vec<&'a Value>,
+    invalid: &'a [Value],
     /// The time at which the maintenance windows were evaluated.
     pub(super) now: &'a Zoned,
 }
 
 impl<'a> WindowTimes<'a> {
-    /// Evaluates the maintenance windows of an `UpdateManager` spec or of a node group at `now`.
-    pub(super) fn of(entries: &'a [Value], blackouts: &'a [Blackout], now: &'a Zoned) -> Self {
-        let (windows, invalid) = read_windows(entries);
+    /// Evaluates `windows` at `now`. The windows are those of `spec`, or of one of its node groups.
+    pub(super) fn of(
+        windows: &'a [MaintenanceWindow],
+        spec: &'a StoredSpec,
+        now: &'a Zoned,
+    ) -> Self {
+        let (blackouts, invalid) = (&spec.valid.blackouts, spec.invalid_windows());
         let at = now.timestamp();
         let next = windows
             .iter()
@@ -194,7 +180,7 @@ impl<'a> WindowTimes<'a> {
         let gate = if windows.is_empty() && !invalid.is_empty() {
             WindowGate::Closed(None)
         } else {
-            window_gate(&windows, blackouts, at)
+            window_gate(windows, blackouts, at)
         };
 
         Self {
@@ -214,7 +200,7 @@ impl<'a> WindowTimes<'a> {
     /// Returns the time zone of the window that is open at `at`. For a window without a time zone,
     /// returns the local time zone, because the output always includes UTC.
     fn zone_at(&self, at: Timestamp) -> &TimeZone {
-        let zone = window_at(&self.windows, at).and_then(|window| window.time_zone.as_ref());
+        let zone = window_at(self.windows, at).and_then(|window| window.time_zone.as_ref());
         zone.map_or(self.now.time_zone(), TimeZoneName::get)
     }
 
@@ -277,12 +263,12 @@ mod tests {
 
     #[test]
     fn serializes_valid_and_invalid_windows() {
-        let manager = json!({ "spec": { "maintenanceWindows": [
+        let spec = StoredSpec::parse(&json!({ "maintenanceWindows": [
             { "schedule": "0 1 * * *", "duration": "1h30m" },
             { "schedule": "never" },
-        ] } });
+        ] }));
         let now = "2026-03-27T02:00:00Z".parse().unwrap();
-        let windows = json!(list_windows(&manager, now));
+        let windows = json!(list_windows(&spec, now));
         assert_eq!(windows[0]["schedule"], "0 1 * * *");
         assert_eq!(windows[0]["openUntil"], "2026-03-27T02:30:00Z");
         assert_eq!(windows[0]["nextOpenings"][0], "2026-03-28T01:00:00Z");
@@ -292,13 +278,13 @@ mod tests {
     #[test]
     fn lists_windows_with_their_start_times() {
         let now: Zoned = "2026-03-27T03:00:00+01:00[Europe/Berlin]".parse().unwrap();
-        insta::assert_snapshot!(format_windows(&json!({ "spec": {} }), &now), @"No maintenance windows are configured. Updates can start at any time.");
-        let manager = json!({ "spec": { "maintenanceWindows": [
+        insta::assert_snapshot!(format_windows(&StoredSpec::default(), &now), @"No maintenance windows are configured. Updates can start at any time.");
+        let spec = StoredSpec::parse(&json!({ "maintenanceWindows": [
             { "schedule": "0 1 * * 1-5", "duration": "1h30m" },
             { "schedule": "30 2 * * *", "duration": "8h", "timeZone": "Europe/Berlin" },
             { "schedule": "@daily", "duration": "1h" },
-        ] } });
-        insta::assert_snapshot!(format_windows(&manager, &now), @r#"
+        ] }));
+        insta::assert_snapshot!(format_windows(&spec, &now), @r#"
         SCHEDULE        DURATION   TIME ZONE       OPENS                                 OPENS (LOCAL TIME)
         '0 1 * * 1-5'   1h30m      UTC             open until Fri 2026-03-27 02:30 UTC   open until Fri 2026-03-27 03:30 CET
                                                    Mon 2026-03-30 01:00 UTC              Mon 2026-03-30 03:00 CEST
@@ -314,7 +300,7 @@ mod tests {
 
     #[test]
     fn shows_the_next_window_after_a_blackout_in_its_own_time_zone() {
-        let spec: SpecFields = spec_of(&json!({ "spec": {
+        let spec = StoredSpec::parse(&json!({
             "maintenanceWindows": [
                 { "schedule": "0 1 * * 0#2", "duration": "1h", "timeZone": "Europe/Berlin" },
             ],
@@ -322,9 +308,9 @@ mod tests {
                 { "from": "2025-12-20", "to": "2026-01-15" },
                 { "from": "2026-12-20", "to": "2027-01-15" },
             ],
-        } }));
+        }));
         let now = "2026-12-28T12:00:00+00:00[UTC]".parse().unwrap();
-        let times = WindowTimes::of(&spec.maintenance_windows, &spec.blackouts, &now);
+        let times = WindowTimes::of(&spec.valid.maintenance_windows, &spec, &now);
         assert_eq!(times.next_window(), "Sun 02-14 01:00 CET (00:00 UTC)");
         insta::assert_snapshot!(times.describe_windows().join("\n"), @"
         No maintenance window is open.

@@ -487,6 +487,11 @@ fn check_third_party_operator(h1: &Host, before: &BTreeSet<String>) -> Result<()
             && end["result"]["nodes"].as_array().map(Vec::len) == Some(2),
         "{events:#?}"
     );
+    let refused = smartup(h1, &["updates", "status"])?;
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("kubectl"),
+        "{refused:?}"
+    );
     smartup_ok(h1, &["disable", "--yes"])?;
     h1.run(["rm", "-r", "/usr/share/smart-updates"])?;
     check_objects_unchanged(h1, before)

@@ -105,7 +105,7 @@ fn commands_match_the_manuals_kubectl_commands() -> Result<()> {
     check_calendar(host)?;
     check_status(host)?;
     check_concurrent_writes(host)?;
-    check_third_party_operator(host)?;
+    check_invalid_objects(host)?;
     lab.down()
 }
 
@@ -468,48 +468,29 @@ fn check_concurrent_writes(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Tests the commands with a third-party operator that serves another API version, and supports
-/// neither time zones nor `NodeUpdate` objects.
-fn check_third_party_operator(host: &Host) -> Result<()> {
-    let crds =
-        "crd/updatemanagers.maintenance.virtuozzo.io crd/nodeupdates.maintenance.virtuozzo.io";
-    host.sh(&format!("kubectl delete --wait {crds}"))?;
-    let fields = json!({ "type": "object", "properties": { "schedule": { "type": "string" }, "duration": { "type": "string" } } });
-    let crd = json!({
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-        "metadata": { "name": "updatemanagers.maintenance.virtuozzo.io" },
-        "spec": {
-            "group": "maintenance.virtuozzo.io", "scope": "Namespaced",
-            "names": { "kind": "UpdateManager", "plural": "updatemanagers", "singular": "updatemanager" },
-            "versions": [{ "name": "v1beta2", "served": true, "storage": true, "schema": { "openAPIV3Schema": {
-                "type": "object",
-                "properties": { "spec": { "type": "object", "properties": { "maintenanceWindows": { "type": "array", "items": fields } } } },
-            } } }],
-        },
+/// Checks that the status and the emergency stop work with objects that only the CRDs accept.
+fn check_invalid_objects(host: &Host) -> Result<()> {
+    let windows =
+        json!([{ "schedule": "0 1 * * *", "duration": "90m", "timeZone": "Europe/Berlni" }]);
+    let patch = json!({ "spec": { "maintenanceWindows": windows } });
+    host.sh(&format!(
+        "kubectl {NAMESPACE_FLAG} patch updatemanagers default --type=merge -p '{patch}'"
+    ))?;
+    // The schema has no upper limit for this 32-bit number.
+    let report = json!({
+        "agentVersion": "0.1.0", "reportedAt": "2026-01-02T03:04:05Z", "kernel": "6", "check": "none",
+        "snapshots": { "intervalSeconds": 5_000_000_000_u64 },
     });
-    apply(host, &crd)?;
-    host.sh("kubectl wait --for=condition=Established --timeout=60s crd/updatemanagers.maintenance.virtuozzo.io")?;
-    let manager = json!({
-        "apiVersion": "maintenance.virtuozzo.io/v1beta2", "kind": "UpdateManager",
-        "metadata": { "name": "default", "namespace": "vz-maintenance-operator" }, "spec": {},
-    });
-    until("the new version is served", WAIT_TIMEOUT, || {
-        apply(host, &manager).map(Some)
-    })?;
-    let lines = [
-        "window add '0 1 * * 1-5' 1h30m",
-        "window add '0 2 * * *' 1h --time-zone Europe/Berlin",
-        "check",
-    ];
-    let transcript = lines
-        .map(|line| run_updates(host, line).unwrap_or_else(|e| format!("{e:#}")))
-        .join("\n");
-    insta::assert_snapshot!(transcript, @r#"
-    [0] maintenance window '0 1 * * 1-5' 1h30m UTC added
-    [1] maintenance window '0 2 * * *' 1h00m Europe/Berlin added
-    error: the UpdateManager CRD of this cluster does not support these fields: spec.maintenanceWindows[1].timeZone: "Europe/Berlin"
-    hint: convert the schedule to the operator's time zone (usually UTC). Then add the converted window without --time-zone, and remove the original window with `smartup updates window remove`
-    [1] error: cannot request a check for updates: this cluster runs a third-party update operator instead of smartup's
-    "#);
+    write_status(host, "nodeupdates/h1", &report)?;
+
+    let status = host.sh("smartup updates status")?;
+    for text in ["Invalid UpdateManager", "the node's report is invalid"] {
+        ensure!(status.contains(text), "{status}");
+    }
+
+    host.sh("smartup updates suspend --abort")?;
+    let stopped = spec(host)?;
+    assert_eq!(stopped["abortOnSuspend"], true);
+    assert_eq!(stopped["maintenanceWindows"], windows);
     Ok(())
 }

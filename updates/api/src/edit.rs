@@ -3,15 +3,17 @@
 //!
 //! A patch of the `UpdateManager` contains only the changed fields and the resource version that
 //! was read. The API server rejects the patch if another writer has changed the object, and the
-//! caller then repeats the edit on the current object. Unrecognized entries and the fields of a
-//! vendor's operator are preserved.
+//! caller then repeats the edit on the current object. Invalid settings and unknown fields are
+//! preserved.
 
-use config::json::spec_of;
 use jiff::Timestamp;
-use serde_json::{Map, Value, json};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use serde_json::{Value, json};
 
+use crate::api::UpdateManagerSpec;
 use crate::maintenance_window::suspension::{label_end, label_value};
 use crate::names::{POLICY_LABEL, SUSPEND_LABEL};
+use crate::stored_spec::{StoredSpec, changed_fields};
 use crate::time_format::in_utc;
 use crate::{
     BootId, CronSchedule, MaintenanceWindow, NodePolicy, TimeZoneName, UpdateItem, WindowDuration,
@@ -99,278 +101,154 @@ pub struct EditRefusal {
 /// Fails if a window or ban to remove does not exist, if a selector matches several windows, or if
 /// the last window is removed without `any_time`. No edit is applied in that case.
 pub fn apply_edits(manager: &Value, edits: &[ManagerEdit]) -> Result<EditResult, EditRefusal> {
-    let stored: Option<Map<String, Value>> = spec_of(manager);
-    let mut spec = SpecEditor {
-        before: stored.as_ref(),
-        changed: Map::new(),
-    };
+    let before = StoredSpec::parse(&manager["spec"]).valid;
+    let mut after = before.clone();
     let messages = edits
         .iter()
-        .map(|edit| spec.apply_edit(edit))
+        .map(|edit| apply_edit(&mut after, edit))
         .collect::<Result<Vec<_>, _>>()?;
 
-    let SpecEditor {
-        before,
-        mut changed,
-    } = spec;
-    // A later edit may have reverted an earlier edit.
-    changed.retain(|key, value| {
-        before
-            .and_then(|b| b.get(key))
-            .unwrap_or(&default_value(key))
-            != value
-    });
-
+    let changed = changed_fields(&manager["spec"], &before, &after);
     let version = &manager["metadata"]["resourceVersion"];
     let patch = (!changed.is_empty())
         .then(|| json!({ "metadata": { "resourceVersion": version }, "spec": changed }));
     Ok(EditResult { patch, messages })
 }
 
-const WINDOWS: &str = "maintenanceWindows";
-const SUSPEND: &str = "suspend";
-const SUSPEND_UNTIL: &str = "suspendUntil";
-const ABORT_ON_SUSPEND: &str = "abortOnSuspend";
-
-/// Returns the default value of an unset field of the `UpdateManager` spec: false for `suspend` and
-/// `abortOnSuspend`, null for `suspendUntil`, and an empty list otherwise.
-fn default_value(key: &str) -> Value {
-    if [SUSPEND, ABORT_ON_SUSPEND].contains(&key) {
-        false.into()
-    } else if key == SUSPEND_UNTIL {
-        Value::Null
-    } else {
-        Value::Array(Vec::new())
-    }
-}
-
-struct SpecEditor<'a> {
-    before: Option<&'a Map<String, Value>>,
-    changed: Map<String, Value>,
-}
-
-impl SpecEditor<'_> {
-    fn get(&self, key: &str) -> Value {
-        let found = self
-            .changed
-            .get(key)
-            .or_else(|| self.before?.get(key))
-            .filter(|v| !v.is_null());
-        found.cloned().unwrap_or_else(|| default_value(key))
-    }
-
-    fn list(&self, key: &str) -> Vec<Value> {
-        if let Value::Array(list) = self.get(key) {
-            list
-        } else {
-            Vec::new()
+/// Applies `edit` to `spec`, and returns the message for the user.
+fn apply_edit(spec: &mut UpdateManagerSpec, edit: &ManagerEdit) -> Result<String, EditRefusal> {
+    Ok(match edit {
+        ManagerEdit::AddWindow(window) => add_window(&mut spec.maintenance_windows, window),
+        ManagerEdit::RemoveWindow { selector, any_time } => {
+            remove_window(&mut spec.maintenance_windows, selector, *any_time)?
         }
-    }
-
-    fn set(&mut self, key: &str, value: impl Into<Value>) {
-        self.changed.insert(key.to_owned(), value.into());
-    }
-
-    fn apply_edit(&mut self, edit: &ManagerEdit) -> Result<String, EditRefusal> {
-        match edit {
-            ManagerEdit::AddWindow(window) => Ok(self.add_window(window)),
-            ManagerEdit::RemoveWindow { selector, any_time } => {
-                self.remove_window(selector, *any_time)
-            }
-            ManagerEdit::Ban(item) => Ok(self.add_ban(item)),
-            ManagerEdit::Unban(item) => self.remove_ban(item),
-            ManagerEdit::Suspend => Ok(self.set_switches(
-                &[SUSPEND],
-                "updates suspended for the cluster",
-                "updates are already suspended for the cluster",
-            )),
-            ManagerEdit::SuspendAndAbort => Ok(self.set_switches(
-                &[SUSPEND, ABORT_ON_SUSPEND],
-                "updates suspended for the cluster; aborting updates that have not modified \
-                 their host",
-                "updates are already suspended for the cluster, with abortOnSuspend set",
-            )),
-            ManagerEdit::SuspendUntil(end) => {
-                self.resume();
-                self.set(SUSPEND_UNTIL, end.to_string());
-                let end = in_utc(*end);
-                Ok(format!("updates suspended for the cluster until {end}"))
-            }
-            ManagerEdit::Resume => Ok(self.resume().to_owned()),
-            ManagerEdit::Approve(item @ UpdateItem::Package(_)) => {
-                Ok(self.add_approval("approvedPackages", &item.to_string(), &item.to_string()))
-            }
-            ManagerEdit::Approve(item @ UpdateItem::Patch(_)) => {
-                Ok(self.add_approval("approvedPatches", &item.to_string(), &item.to_string()))
-            }
-            ManagerEdit::ApproveReboot(boot) => Ok(self.add_approval(
-                "approvedReboots",
-                boot.as_str(),
-                &format!("reboot of the host with boot ID {boot}"),
-            )),
+        ManagerEdit::Ban(item @ UpdateItem::Package(name)) => {
+            add_once(&mut spec.banned_packages, name, item, "banned")
         }
-    }
-
-    fn resume(&mut self) -> &'static str {
-        let mut message = "updates are not suspended for the cluster";
-        for key in [SUSPEND, SUSPEND_UNTIL, ABORT_ON_SUSPEND] {
-            if self.get(key) != default_value(key) {
-                self.set(key, default_value(key));
-                message = "updates resumed";
-            }
+        ManagerEdit::Ban(item @ UpdateItem::Patch(name)) => {
+            add_once(&mut spec.banned_patches, name, item, "banned")
         }
-        message
-    }
-
-    fn set_switches(&mut self, keys: &[&str], done: &str, already: &str) -> String {
-        if keys.iter().all(|key| self.get(key) == Value::Bool(true)) {
-            return already.to_owned();
+        ManagerEdit::Unban(UpdateItem::Package(name)) => {
+            remove_ban(&mut spec.banned_packages, name, UpdateItem::Package)?
         }
-        for key in keys {
-            self.set(key, true);
+        ManagerEdit::Unban(UpdateItem::Patch(name)) => {
+            remove_ban(&mut spec.banned_patches, name, UpdateItem::Patch)?
         }
-        done.to_owned()
-    }
-
-    fn add_approval(&mut self, key: &str, entry: &str, description: &str) -> String {
-        let mut list = self.list(key);
-        if list.iter().any(|e| e == entry) {
-            return format!("{description} is already approved");
+        ManagerEdit::Suspend if spec.suspend => {
+            "updates are already suspended for the cluster".into()
         }
-        list.push(entry.into());
-        self.set(key, list);
-        format!("{description} approved")
-    }
-
-    fn add_window(&mut self, window: &MaintenanceWindow) -> String {
-        let mut windows = self.list(WINDOWS);
-        if windows
-            .iter()
-            .filter_map(read_window)
-            .any(|w| same_window(&w, window))
+        ManagerEdit::Suspend => {
+            spec.suspend = true;
+            "updates suspended for the cluster".into()
+        }
+        ManagerEdit::SuspendAndAbort if spec.suspend && spec.abort_on_suspend => {
+            "updates are already suspended for the cluster, with abortOnSuspend set".into()
+        }
+        ManagerEdit::SuspendAndAbort => {
+            (spec.suspend, spec.abort_on_suspend) = (true, true);
+            "updates suspended for the cluster; aborting updates that have not modified their host"
+                .into()
+        }
+        ManagerEdit::SuspendUntil(end) => {
+            (spec.suspend, spec.abort_on_suspend) = (false, false);
+            spec.suspend_until = Some(Time(*end));
+            format!("updates suspended for the cluster until {}", in_utc(*end))
+        }
+        ManagerEdit::Resume
+            if spec.suspend || spec.abort_on_suspend || spec.suspend_until.is_some() =>
         {
-            return format!("maintenance window {} already exists", show_window(window));
+            (spec.suspend, spec.abort_on_suspend) = (false, false);
+            spec.suspend_until = None;
+            "updates resumed".into()
         }
-
-        let mut entry = json!({ "schedule": window.schedule, "duration": window.duration });
-        if let (Some(zone), Some(entry)) = (&window.time_zone, entry.as_object_mut()) {
-            entry.insert("timeZone".into(), json!(zone));
+        ManagerEdit::Resume => "updates are not suspended for the cluster".into(),
+        ManagerEdit::Approve(item @ UpdateItem::Package(name)) => {
+            add_once(&mut spec.approved_packages, name, item, "approved")
         }
-
-        windows.push(entry);
-        self.set(WINDOWS, windows);
-        format!("maintenance window {} added", show_window(window))
-    }
-
-    fn remove_window(
-        &mut self,
-        selector: &WindowSelector,
-        any_time: bool,
-    ) -> Result<String, EditRefusal> {
-        let mut windows = self.list(WINDOWS);
-        let found: Vec<(usize, MaintenanceWindow)> = windows
-            .iter()
-            .enumerate()
-            .filter_map(|(at, entry)| Some((at, read_window(entry)?)))
-            .filter(|(_, w)| selector.matches_window(w))
-            .collect();
-        match found.as_slice() {
-            [(_, window)] if windows.len() == 1 && !any_time => Err(EditRefusal {
-                message: format!(
-                    "{} is the last maintenance window. Without a window, updates and reboots can \
-                     start at any time, including immediately",
-                    show_window(window)
-                ),
-                hint: Some(
-                    "add another window first, or pass --any-time. To pause updates, run \
-                     `smartup updates suspend`"
-                        .into(),
-                ),
-            }),
-            [(at, window)] => {
-                windows.remove(*at);
-                self.set(WINDOWS, windows);
-                Ok(format!(
-                    "maintenance window {} removed",
-                    show_window(window)
-                ))
-            }
-            [] => {
-                let existing: Vec<_> = windows.iter().filter_map(read_window).collect();
-                let hint = if existing.is_empty() {
-                    None
-                } else {
-                    Some(format!("specify one of {}", show_windows(&existing)))
-                };
-                Err(EditRefusal {
-                    message: format!("maintenance window '{}' not found", selector.schedule),
-                    hint,
-                })
-            }
-            several => {
-                let several: Vec<_> = several.iter().map(|(_, w)| w.clone()).collect();
-                let message = format!(
-                    "schedule '{}' matches several maintenance windows: {}",
-                    selector.schedule,
-                    show_windows(&several)
-                );
-                Err(EditRefusal {
-                    message,
-                    hint: Some("also specify the duration and time zone of the window".into()),
-                })
-            }
+        ManagerEdit::Approve(item @ UpdateItem::Patch(name)) => {
+            add_once(&mut spec.approved_patches, name, item, "approved")
         }
-    }
-
-    fn add_ban(&mut self, item: &UpdateItem) -> String {
-        let mut list = self.list(list_key(item));
-        if list.iter().any(|entry| is_item(entry, item)) {
-            return format!("{item} is already banned");
+        ManagerEdit::ApproveReboot(boot) => {
+            let reboot = format!("reboot of the host with boot ID {boot}");
+            add_once(&mut spec.approved_reboots, boot, reboot, "approved")
         }
-        list.push(item.to_string().into());
-        self.set(list_key(item), list);
-        format!("{item} banned")
-    }
-
-    fn remove_ban(&mut self, item: &UpdateItem) -> Result<String, EditRefusal> {
-        let mut list = self.list(list_key(item));
-        let before = list.len();
-        list.retain(|entry| !is_item(entry, item));
-        if list.len() < before {
-            self.set(list_key(item), list);
-            return Ok(format!("{item} unbanned"));
-        }
-
-        let banned: Vec<UpdateItem> = list
-            .iter()
-            .filter_map(|entry| entry.as_str()?.parse().ok())
-            .collect();
-        let hint = crate::suggest_item(&item.to_string(), &banned)
-            .map(|near| format!("did you mean {near}?"));
-        Err(EditRefusal {
-            message: format!("{item} is not banned"),
-            hint,
-        })
-    }
+    })
 }
 
-/// Returns the name of the spec field that lists the bans for this kind of item.
-fn list_key(item: &UpdateItem) -> &'static str {
-    match item {
-        UpdateItem::Package(_) => "bannedPackages",
-        UpdateItem::Patch(_) => "bannedPatches",
+/// Appends `entry` unless `list` contains it. Returns a message such as `SUBJECT banned`.
+fn add_once<T: Clone + PartialEq>(
+    list: &mut Vec<T>,
+    entry: &T,
+    subject: impl std::fmt::Display,
+    state: &str,
+) -> String {
+    if list.contains(entry) {
+        return format!("{subject} is already {state}");
     }
+    list.push(entry.clone());
+    format!("{subject} {state}")
 }
 
-fn is_item(entry: &Value, item: &UpdateItem) -> bool {
-    entry
-        .as_str()
-        .and_then(|text| text.parse().ok())
-        .is_some_and(|entry: UpdateItem| entry == *item)
+fn remove_ban<T: Clone + PartialEq>(
+    bans: &mut Vec<T>,
+    name: &T,
+    to_item: fn(T) -> UpdateItem,
+) -> Result<String, EditRefusal> {
+    let item = to_item(name.clone());
+    if bans.contains(name) {
+        bans.retain(|ban| ban != name);
+        return Ok(format!("{item} unbanned"));
+    }
+
+    let banned: Vec<_> = bans.iter().cloned().map(to_item).collect();
+    let near = crate::suggest_item(&item.to_string(), &banned);
+    Err(EditRefusal {
+        message: format!("{item} is not banned"),
+        hint: near.map(|near| format!("did you mean {near}?")),
+    })
 }
 
-fn read_window(entry: &Value) -> Option<MaintenanceWindow> {
-    serde_json::from_value(entry.clone()).ok()
+fn add_window(windows: &mut Vec<MaintenanceWindow>, window: &MaintenanceWindow) -> String {
+    if windows.iter().any(|known| same_window(known, window)) {
+        return format!("maintenance window {} already exists", show_window(window));
+    }
+    windows.push(window.clone());
+    format!("maintenance window {} added", show_window(window))
+}
+
+fn remove_window(
+    windows: &mut Vec<MaintenanceWindow>,
+    selector: &WindowSelector,
+    any_time: bool,
+) -> Result<String, EditRefusal> {
+    let found: Vec<_> = windows
+        .extract_if(.., |window| selector.matches_window(window))
+        .collect();
+    let (schedule, shown) = (&selector.schedule, show_windows(&found));
+
+    match found.len() {
+        0 => Err(EditRefusal {
+            message: format!("maintenance window '{schedule}' not found"),
+            hint: (!windows.is_empty())
+                .then(|| format!("specify one of {}", show_windows(windows))),
+        }),
+        1 if windows.is_empty() && !any_time => Err(EditRefusal {
+            message: format!(
+                "{shown} is the last maintenance window. Without a window, updates and reboots \
+                 can start at any time, including immediately"
+            ),
+            hint: Some(
+                "add another window first, or pass --any-time. To pause updates, run \
+                 `smartup updates suspend`"
+                    .into(),
+            ),
+        }),
+        1 => Ok(format!("maintenance window {shown} removed")),
+        _ => Err(EditRefusal {
+            message: format!("schedule '{schedule}' matches several maintenance windows: {shown}"),
+            hint: Some("also specify the duration and time zone of the window".into()),
+        }),
+    }
 }
 
 fn same_window(a: &MaintenanceWindow, b: &MaintenanceWindow) -> bool {

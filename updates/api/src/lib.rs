@@ -15,6 +15,7 @@ mod patch_status;
 mod policy;
 mod slot;
 mod stage_assignment;
+mod stored_spec;
 pub mod time_format;
 pub mod upgrade_plan;
 mod values;
@@ -48,6 +49,7 @@ pub use patch_status::{AGENT_REPORT_TIMEOUT, FIX_OVERDUE_AGE, FixReport, Missing
 pub use policy::{NodePolicy, UpdateStage};
 pub use slot::{SlotLease, UpdateSlot};
 pub use stage_assignment::{StageRequest, assign_stages};
+pub use stored_spec::StoredSpec;
 pub use values::health_expression::HealthExpression;
 pub use values::int_or_percent::IntOrPercent;
 pub use values::k3s_release::check_k3s_release;

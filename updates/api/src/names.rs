@@ -3,8 +3,7 @@
 /// API group of smart updates, derived from the labels in Virtuozzo's manual (sections 7.4.5 and
 /// 7.4.6).
 pub const GROUP: &str = "maintenance.virtuozzo.io";
-/// API version that smartup's operator serves. Virtuozzo's manual specifies no version, so use API
-/// discovery if the cluster may run a vendor's operator.
+/// API version that smartup's operator serves.
 pub const VERSION: &str = "v1";
 /// Namespace of all resources of smart updates (Virtuozzo's manual, section 7.4.1, step 4).
 pub const NAMESPACE: &str = "vz-maintenance-operator";

@@ -183,7 +183,7 @@ mod tests {
     fn bans_record_author_time_and_reason_and_keep_existing_bans() {
         let manager = json!({
             "metadata": { "resourceVersion": "7", "annotations": { BANS_ANNOTATION: r#"{"old-1-1.noarch":{"node":"h9"},"kept-1-1.noarch":{"node":"h8"}}"# } },
-            "spec": { "bannedPackages": ["kept-1-1.noarch", "by a vendor"] },
+            "spec": { "bannedPackages": ["kept-1-1.noarch", "not a package"] },
         });
         let items = ["bash-5-1.noarch", "123-4-r5"]
             .map(|i| i.parse::<UpdateItem>().unwrap())
@@ -213,7 +213,7 @@ mod tests {
         "kept-1-1.noarch":{"node":"h8"}}
         "#);
         assert_eq!(patch["metadata"]["resourceVersion"], "7");
-        let spec = json!({ "bannedPackages": ["kept-1-1.noarch", "by a vendor", "bash-5-1.noarch"], "bannedPatches": ["123-4-r5"] });
+        let spec = json!({ "bannedPackages": ["kept-1-1.noarch", "not a package", "bash-5-1.noarch"], "bannedPatches": ["123-4-r5"] });
         assert_eq!(patch["spec"], spec);
         let mut after = manager;
         apply_merge_patch(&mut after, &patch);

@@ -48,7 +48,7 @@ pub struct ListBansCommand {
 impl ListBansCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        let manager = objects.read_manager_json().await?;
+        let manager = objects.read_manager().await?.json;
         output::print_data(&list_bans(&manager), self.format.output, |_| {
             describe_bans(&manager, Zoned::now().time_zone())
         })

@@ -5,7 +5,7 @@ use cluster::updates::client::REQUEST_TIMEOUT;
 use cluster::updates::edits::{patch_manager, patch_node_labels};
 use jiff::civil::DateTime;
 use jiff::{Span, Timestamp, Unit, Zoned};
-use system::{Error, Result};
+use system::Result;
 use updates_api::NodePolicy;
 use updates_api::edit::{ManagerEdit, NodeEdit};
 
@@ -102,13 +102,6 @@ async fn edit_cluster_or_nodes(
     node_edit: NodeEdit,
 ) -> Result<()> {
     let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-    if matches!(node_edit, NodeEdit::SuspendUntil(_)) && objects.node_updates.is_none() {
-        return Err(Error::invalid(
-            "the third-party operator of this cluster does not support --until",
-        )
-        .hint("omit --until, and run `smartup updates resume` later"));
-    }
-
     if nodes.is_empty() {
         patch_manager(&objects, &[cluster_edit], print_line).await
     } else {

@@ -64,7 +64,7 @@ impl RunUpdateCommand {
         let outcomes = run_fix(objects, rollout, &stop_on_signal()?, &Terminal).await?;
         if objects.dry_run {
             let targets = request.targets().collect::<Vec<_>>().join(", ");
-            let reports: Vec<NodeUpdate> = objects.read_node_updates().await?;
+            let reports = objects.read_node_updates().await?;
             for node in nodes {
                 let found = describe_available(&reports, &node, &request).unwrap_or_default();
                 anstream::println!("{node}: look up and install {targets}{found} (dry run)");

@@ -4,11 +4,10 @@ use std::io::IsTerminal as _;
 
 use clap::Args;
 use cluster::updates::client::{REQUEST_TIMEOUT, WATCH_TIMEOUT};
-use cluster::updates::reports::Reports;
 use cluster::updates::status::{read_status, watch_status};
+use cluster::updates::stored::{Reports, StoredManager};
 use cluster::updates::view::format_status;
 use jiff::Zoned;
-use serde_json::Value;
 use system::Result;
 
 use crate::commands::api_target::ApiTargetArgs;
@@ -31,7 +30,7 @@ impl UpdatesStatusCommand {
         if self.watch {
             let objects = target.open_objects(WATCH_TIMEOUT).await?;
             let stop = stop_on_signal()?;
-            let show = |manager: &Value, reports: &Reports| {
+            let show = |manager: &StoredManager, reports: &Reports| {
                 self.clear_screen();
                 self.print_status(manager, reports)
             };
@@ -43,8 +42,8 @@ impl UpdatesStatusCommand {
         self.print_status(&manager, &reports)
     }
 
-    fn print_status(&self, manager: &Value, reports: &Reports) -> Result<()> {
-        output::print_data(manager, self.format.output, |manager| {
+    fn print_status(&self, manager: &StoredManager, reports: &Reports) -> Result<()> {
+        output::print_data(&manager.json, self.format.output, |_| {
             format_status(manager, reports, &Zoned::now())
         })
     }

@@ -116,11 +116,11 @@ impl WindowCommand {
             }
             WindowAction::List(WithTarget { command, target }) => {
                 let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-                let manager = objects.read_manager_json().await?;
+                let spec = objects.read_manager().await?.spec;
                 let now = Zoned::now();
-                let windows = list_windows(&manager, now.timestamp());
+                let windows = list_windows(&spec, now.timestamp());
                 return output::print_data(&windows, command.format.output, |_| {
-                    format_windows(&manager, &now)
+                    format_windows(&spec, &now)
                 });
             }
         };

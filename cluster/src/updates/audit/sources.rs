@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use config::HostSpec;
 use host::job::Job;
 use host::job::audit::GetUpdateHistory;
-use kube::api::ObjectMeta;
-use serde::Deserialize;
+use kube::ResourceExt as _;
 use system::{Error, ErrorReason, Result};
 use updates_agent::{StoredHistory, UpdateRecord};
 use updates_api::api::UpdateRun;
@@ -15,6 +14,7 @@ use crate::console::Console;
 use crate::hosts::set::HostSet;
 use crate::updates::client::{ApiRoute, REQUEST_TIMEOUT, UpdateObjects, local_kubeconfig};
 use crate::updates::edits::no_such_node;
+use crate::updates::stored::{StoredUpdate, parse_update};
 
 /// The update history of one node.
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ impl AuditSources {
     /// # Errors
     /// Fails if smartup's operator is not installed.
     pub async fn of_api(api: UpdateObjects) -> Result<Self> {
-        require_operator(&api).await?;
+        api.read_manager().await?;
         Ok(Self {
             api: Some(api),
             hosts: None,
@@ -89,13 +89,17 @@ impl AuditSources {
     /// unreachable remote host is an entry with an error.
     pub async fn read_records(&self, selected: &[String]) -> Result<Vec<NodeRecords>> {
         let mut recent = BTreeMap::new();
+        let mut invalid = BTreeMap::new();
         if let Some(api) = &self.api {
             // A node without a NodeUpdate must not be absent from the report.
             let nodes = api.node_labels().await?.into_keys();
             recent.extend(nodes.map(|node| (node, Vec::new())));
-            for update in api.read_node_updates::<RecentUpdates>().await? {
-                let name = update.metadata.name.unwrap_or_default();
-                recent.insert(name, update.status.unwrap_or_default().history);
+            for stored in api.list_node_updates::<StoredUpdate>().await? {
+                let name = stored.name_any();
+                match parse_update(stored) {
+                    Ok(update) => recent.extend(update.status.map(|s| (name, s.history))),
+                    Err(error) => invalid.extend([(name, error)]),
+                }
             }
         }
 
@@ -111,7 +115,11 @@ impl AuditSources {
             }
         }
 
-        select(merge(stored, recent), selected)
+        let mut nodes = select(merge(stored, recent), selected)?;
+        for NodeRecords { node, errors, .. } in &mut nodes {
+            errors.extend(invalid.remove(node));
+        }
+        Ok(nodes)
     }
 }
 
@@ -148,32 +156,8 @@ async fn find_operator(hosts: &dyn HostSet) -> Result<Option<UpdateObjects>> {
     };
 
     let api = UpdateObjects::find(route.with_timeout(REQUEST_TIMEOUT), false).await?;
-    require_operator(&api).await?;
-    Ok(Some(api))
-}
-
-async fn require_operator(api: &UpdateObjects) -> Result<()> {
     api.read_manager().await?;
-    if api.node_updates.is_none() {
-        return Err(Error::failed(
-            "cannot read the update history: this cluster runs a third-party update operator \
-             instead of smartup's",
-        ));
-    }
-    Ok(())
-}
-
-/// The fields of a `NodeUpdate` that the history needs.
-#[derive(Clone, Deserialize)]
-struct RecentUpdates {
-    metadata: ObjectMeta,
-    status: Option<RecentRuns>,
-}
-
-#[derive(Clone, Default, Deserialize)]
-struct RecentRuns {
-    #[serde(default)]
-    history: Vec<UpdateRun>,
+    Ok(Some(api))
 }
 
 /// Adds the `recent` updates of each node in the API to the records of the hosts. The API has the

@@ -20,7 +20,6 @@ use self::outcome::NodeProgress;
 pub use self::outcome::{FixOutcome, FixState, check_outcomes};
 use super::client::{UpdateObjects, api_error};
 use super::node_requests::warn_about_outage;
-use super::status_fields::find_node;
 use crate::console::Console;
 
 /// The interval between polls of the rollout.
@@ -78,9 +77,9 @@ fn withdrawal_hint() -> String {
 
 /// Returns the stored request, if any, and the resource version of the `UpdateManager`.
 async fn read_rollout(objects: &UpdateObjects) -> Result<(Option<FixRollout>, Option<String>)> {
-    let manager = objects.read_manager().await?;
-    let stored = FixRollout::from_annotations(manager.annotations());
-    Ok((stored, manager.resource_version()))
+    let metadata = objects.read_manager().await?.metadata;
+    let stored = FixRollout::from_annotations(&metadata.annotations.unwrap_or_default());
+    Ok((stored, metadata.resource_version))
 }
 
 /// Stores `rollout`, or removes it if `withdraw` is true. Keeps the request of another command.
@@ -187,11 +186,12 @@ struct Observation {
 
 async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observation> {
     let manager = objects.read_manager().await?;
+    let status = manager.status()?;
     let request = &rollout.request;
     let now = objects.api_time().await?;
     let nodes = objects.nodes.list(&ListParams::default()).await;
     let nodes = nodes.map_err(|e| api_error("cannot list the nodes", e))?;
-    let updates: Vec<NodeUpdate> = objects.read_node_updates().await?;
+    let updates = objects.read_node_updates().await?;
     let updates: BTreeMap<_, _> = updates.iter().map(|u| (u.name_any(), u)).collect();
 
     let mut outcomes = Vec::new();
@@ -201,13 +201,15 @@ async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observ
             request,
             update: updates.get(&name).copied(),
             is_ready: k3s::NodeInfo::from_node(node).is_ready(),
-            wait: find_node(&manager.data, &name).and_then(|entry| entry.packages?.reason),
+            wait: status
+                .node(&name)
+                .and_then(|n| n.rpm_packages.reason.clone()),
             now,
         };
         outcomes.extend(request.targets().map(|t| progress.outcome(&name, t)));
     }
 
-    let stored = FixRollout::from_annotations(manager.annotations());
+    let stored = FixRollout::from_annotations(&manager.metadata.annotations.unwrap_or_default());
     Ok(Observation {
         outcomes,
         is_busy: updates.values().any(|update| is_busy(update)),

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use kube::ResourceExt as _;
-use serde::{Deserialize as _, Serialize};
-use serde_json::Value;
-use system::{Error, Result};
+use serde::Serialize;
+use system::Result;
 use updates_api::PodBlocker;
-use updates_api::api::{NodeUpdate, NodeUpdateStatus, UpdateManagerSpec};
+use updates_api::api::{NodeUpdateStatus, UpdateManagerSpec};
 
 use crate::updates::client::{UpdateObjects, api_error};
 
@@ -56,22 +55,6 @@ impl std::fmt::Display for Blocker {
     }
 }
 
-/// Parses the spec of an `UpdateManager`. Fails if the spec is invalid.
-pub(crate) fn parse_spec(manager: &Value) -> Result<UpdateManagerSpec> {
-    let Some(spec) = manager.get("spec").filter(|spec| !spec.is_null()) else {
-        return Ok(UpdateManagerSpec::default());
-    };
-
-    UpdateManagerSpec::deserialize(spec).map_err(|e| {
-        Error::failed("the UpdateManager spec is invalid, so no update can start")
-            .because(e)
-            .hint(
-                "fix the spec with `kubectl -n vz-maintenance-operator edit updatemanagers \
-                 default`",
-            )
-    })
-}
-
 /// Returns the current blockers of `nodes`, sorted by node. Fails if an API request fails.
 pub(crate) async fn find_blockers(
     objects: &UpdateObjects,
@@ -79,7 +62,7 @@ pub(crate) async fn find_blockers(
     nodes: BTreeMap<&str, Disruption>,
 ) -> Result<Vec<Blocker>> {
     let client = objects.nodes.clone().into_client();
-    let updates: Vec<NodeUpdate> = objects.read_node_updates().await?;
+    let updates = objects.read_node_updates().await?;
     let statuses: BTreeMap<_, _> = updates
         .into_iter()
         .filter_map(|u| Some((u.name_any(), u.status?)))

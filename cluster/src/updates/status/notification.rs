@@ -2,14 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use config::json::status_of;
 use jiff::Timestamp;
 use serde_json::json;
 use system::{Error, Result};
 use updates_api::names::{INSTANCE, NAMESPACE, TEST_NOTIFICATION_ANNOTATION};
 
 use super::super::client::{UpdateObjects, missing_manager};
-use super::super::status_fields::StatusFields;
 
 /// The maximum time to wait for the result, which covers a leader election and one delivery.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -20,12 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// # Errors
 /// Fails if notifications are disabled, if the delivery fails, or if the controller does not respond.
 pub async fn test_notification(objects: &UpdateObjects, report: impl Fn(&str)) -> Result<()> {
-    if objects
-        .read_manager_json()
-        .await?
-        .pointer("/spec/notify")
-        .is_none()
-    {
+    let manager = objects.read_manager().await?;
+    if manager.valid_spec()?.notify.is_none() {
         return Err(
             Error::failed("cannot send a test notification: notifications are disabled")
                 .hint("set `notify: {}` in the update settings"),
@@ -46,15 +40,13 @@ pub async fn test_notification(objects: &UpdateObjects, report: impl Fn(&str)) -
     let started_at = Instant::now();
     while started_at.elapsed() < RESULT_TIMEOUT {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let status: StatusFields = status_of(&objects.read_manager_json().await?);
-        let Some(test) = status
-            .notification_test
-            .filter(|test| test.request == request)
-        else {
+        let manager = objects.read_manager().await?;
+        let test = manager.status()?.notification_test.as_ref();
+        let Some(test) = test.filter(|test| test.request == request) else {
             continue;
         };
 
-        if let Some(error) = test.error {
+        if let Some(error) = &test.error {
             return Err(Error::failed(format!("cannot deliver the test notification: {error}"))
                 .hint(format!("check the key `url` of the Secret smartup-notify in the namespace {NAMESPACE}")));
         }

@@ -1,6 +1,7 @@
-use serde_json::json;
+use k3s_fake_api::apply_merge_patch;
+use serde_json::{Value, json};
 
-use super::super::reports::{Deferral, read_reports};
+use super::super::stored::Report;
 use super::*;
 
 fn now() -> Zoned {
@@ -11,42 +12,127 @@ fn node(id: &str, patches: &Value, packages: &Value) -> Value {
     json!({ "id": id, "kernel": "6.1.0-40-amd64", "stageName": "slow", "readyKernel": patches, "rpmPackages": packages })
 }
 
-fn report(minutes: i64, errors: &[&str]) -> NodeReport {
+fn condition(type_: &str, message: &str) -> Value {
+    json!({ "type": type_, "status": "False", "reason": "Test", "message": message, "lastTransitionTime": now().timestamp() })
+}
+
+fn merged(mut object: Value, patch: &Value) -> Value {
+    apply_merge_patch(&mut object, patch);
+    object
+}
+
+/// Returns the fields of a `NodeUpdate` with a check for updates from `minutes` ago.
+fn checked(minutes: i64, error: Option<&str>) -> Value {
     let at = now().timestamp() - jiff::SignedDuration::from_mins(minutes);
-    NodeReport {
-        at,
-        errors: errors.iter().map(|e| (*e).to_owned()).collect(),
-        last_attempt_at: None,
-        packages: serde_json::from_value(
-            json!({ "checkedAt": at, "error": errors.first(), "available": [] }),
-        )
-        .unwrap(),
-        outdated_services: Vec::new(),
-        reboot_unknown: None,
-        reboot_blocker: None,
-        reboot_only: false,
-        trial: None,
-        rollback: None,
-        phase: None,
-        deferral: None,
-        failure: None,
-        waiting_for: None,
+    json!({ "status": { "reportedAt": at, "packages": { "checkedAt": at, "error": error, "available": [] } } })
+}
+
+/// Returns the fields of a `NodeUpdate` with an update in progress.
+fn updating(fields: &Value) -> Value {
+    let at = now().timestamp();
+    let required =
+        json!({ "id": "0123456789abcdef", "reboot": "never", "startedAt": at, "since": at });
+    json!({ "spec": { "transaction": merged(required, fields) } })
+}
+
+/// Adds the required fields to the `NodeUpdate` fields of each node, and parses the objects.
+fn reports_of<'a>(nodes: impl IntoIterator<Item = (&'a str, Value)>) -> Reports {
+    let parse = |(name, fields): (&str, Value)| {
+        let required = json!({
+            "metadata": { "name": name },
+            "spec": { "stage": "slow", "requestedStage": "auto", "check": "" },
+            "status": { "agentVersion": "1", "reportedAt": now().timestamp(), "kernel": "6", "check": "" },
+        });
+        let report: Report = serde_json::from_value(merged(required, &fields)).unwrap();
+        (report.node, report.update)
+    };
+    nodes.into_iter().map(parse).collect()
+}
+
+fn show(manager: Value, reports: &Reports) -> String {
+    format_status(&StoredManager::parse(manager), reports, &now())
+}
+
+fn obstacle(manager: Value, node: &str) -> Option<String> {
+    let manager = StoredManager::parse(manager);
+    current_obstacle(&manager.spec.valid, manager.status().unwrap().node(node))
+}
+
+#[test]
+fn an_invalid_report_makes_only_its_node_unknown() {
+    let up_to_date = json!({ "status": "UpToDate" });
+    let nodes = ["bad", "good"].map(|id| node(id, &up_to_date, &up_to_date));
+    let invalid = json!({ "status": { "hasVip": "perhaps" } });
+    let reports = reports_of([("bad", invalid), ("good", checked(0, None))]);
+
+    insta::assert_snapshot!(show(json!({ "status": { "nodes": nodes } }), &reports), @r#"
+    NODE   STAGE   KERNEL           LIVE PATCHES   PACKAGES     LAST REPORT   NEXT WINDOW   REASON
+    bad    slow    6.1.0-40-amd64   unknown        unknown      -             any time      the node's report is invalid
+    good   slow    6.1.0-40-amd64   up to date     up to date   now           any time      -
+
+    No maintenance windows are configured. Updates can start at any time.
+    On bad: cannot parse the NodeUpdate: Invalid type string "perhaps". Expected a boolean
+    On bad: missing security fixes are unknown without a recent and complete check
+    "#);
+}
+
+#[test]
+fn an_invalid_manager_is_shown_without_a_controller() {
+    let spec = json!({ "suspend": true, "fitWindow": "perhaps" });
+    let manager = json!({ "spec": spec, "status": { "nodes": 7 } });
+    let shown = show(manager, &Reports::new());
+    for text in ["nodes is unknown", "Updates are suspended", "perhaps"] {
+        assert!(shown.contains(text), "{shown}");
     }
+}
+
+#[test]
+fn a_group_without_windows_has_the_windows_of_the_cluster() {
+    let window = |schedule| json!([{ "schedule": schedule, "duration": "1h" }]);
+    let groups = json!([
+        { "name": "own", "nodeSelector": { "a": "b" }, "maintenanceWindows": window("0 2 * * *") },
+        { "name": "empty", "maintenanceWindows": [] },
+    ]);
+    let pending = json!({ "status": "Pending" });
+    let nodes =
+        ["own", "empty"].map(|id| merged(node(id, &pending, &pending), &json!({ "group": id })));
+    let spec = json!({ "maintenanceWindows": window("0 1 * * *"), "groups": groups });
+
+    let shown = show(
+        json!({ "spec": spec, "status": { "nodes": nodes } }),
+        &Reports::new(),
+    );
+    let rows: Vec<_> = shown.lines().collect();
+    assert!(
+        rows[1].contains("(02:00 UTC)") && rows[2].contains("(01:00 UTC)"),
+        "{shown}"
+    );
 }
 
 #[test]
 fn describes_rollbacks_trials_and_image_hosts() {
     let at = now().timestamp();
-    let history = json!([{ "finishedAt": at, "rollback": { "outcome": "Succeeded" } }]);
+    let history = json!([{
+        "transaction": "0123456789abcdef", "startedAt": at, "finishedAt": at, "packages": 1, "patches": 0,
+        "rebooted": true, "rollback": { "outcome": "Succeeded" },
+    }]);
     let broken = json!({ "phase": "Broken", "rollback": { "outcome": "Ineffective", "message": "network/dns" } });
     let boot = json!({ "trial": { "kernel": "6.2", "state": "BootFailed" } });
-    let updates = json!([
-        { "metadata": { "name": "n1" }, "spec": { "transaction": broken }, "status": { "reportedAt": at, "history": history } },
-        { "metadata": { "name": "n2" }, "status": { "reportedAt": at, "history": history, "boot": boot } },
-        { "metadata": { "name": "n3" }, "status": { "reportedAt": at, "rebootOnly": true } },
+    let reports = reports_of([
+        (
+            "n1",
+            merged(
+                updating(&broken),
+                &json!({ "status": { "history": history } }),
+            ),
+        ),
+        (
+            "n2",
+            json!({ "status": { "history": history, "boot": boot } }),
+        ),
+        ("n3", json!({ "status": { "rebootOnly": true } })),
     ]);
 
-    let reports = read_reports(serde_json::from_value(updates).unwrap());
     let lines = [
         describe_progress(&CanaryStatus::default(), &reports),
         describe_host_needs(&reports),
@@ -92,7 +178,6 @@ fn describes_every_reason() {
             &json!({ "status": "Installing" }),
             &json!({ "status": "Held", "reason": "WaitsForItsTurn" }),
         ),
-        json!({ "id": "n9", "stageName": "weekly", "rpmPackages": 7 }),
         node("n10", &suspended("InvalidStage"), &suspended("InvalidSpec")),
         node(
             "n11",
@@ -105,33 +190,29 @@ fn describes_every_reason() {
             { "schedule": "0 1 * * 1-5", "duration": "1h30m" }, { "schedule": "0 22 * * 0", "duration": "1h" }, { "schedule": "@daily" },
         ] },
         "status": { "nodes": nodes, "conditions": [
-            { "type": "SpecValid", "status": "False", "message": "@daily: is not a schedule" },
-            { "type": "AgentsReporting", "status": "False", "message": "no report from n6, n7" },
-            { "type": "Degraded", "status": "False" },
+            condition("SpecValid", "@daily: is not a schedule"),
+            condition("AgentsReporting", "no report from n6, n7"),
+            condition("Degraded", ""),
         ] },
     });
-    let reports = [
-        ("n1", report(0, &[])),
-        ("n2", report(12, &[])),
-        ("n5", report(130, &["dnf: no route to host"])),
-        ("n6", report(4000, &[])),
-    ];
-    let reports = reports
-        .map(|(name, report)| (name.to_owned(), report))
-        .into();
-    insta::assert_snapshot!(format_status(&manager, &reports, &now()), @r#"
-    NODE   STAGE    KERNEL           LIVE PATCHES    PACKAGES                  LAST REPORT   NEXT WINDOW                       REASON
-    n1     slow     6.1.0-40-amd64   up to date      up to date                now           Sun 11-22 23:00 CET (22:00 UTC)   -
-    n2     slow     6.1.0-40-amd64   not supported   pending, 3 available      12 min ago    Sun 11-22 23:00 CET (22:00 UTC)   no maintenance window is open
-    n3     slow     6.1.0-40-amd64   suspended       suspended                 -             -                                 the node has the label maintenance.virtuozzo.io/suspend
-    n4     slow     6.1.0-40-amd64   suspended       suspended, 12 available   -             -                                 updates are suspended on storage nodes
-    n5     slow     6.1.0-40-amd64   up to date      unknown                   2 h ago       Sun 11-22 23:00 CET (22:00 UTC)   the check for updates failed
-    n6     slow     6.1.0-40-amd64   unknown         unknown                   2 d ago       Sun 11-22 23:00 CET (22:00 UTC)   the update agent has not reported for more than 25 hours
-    n7     -        -                unknown         unknown                   -             Sun 11-22 23:00 CET (22:00 UTC)   the update agent has not reported yet
-    n8     slow     6.1.0-40-amd64   Installing      Held                      -             Sun 11-22 23:00 CET (22:00 UTC)   WaitsForItsTurn
-    n9     weekly   -                -               -                         -             Sun 11-22 23:00 CET (22:00 UTC)   -
-    n10    slow     6.1.0-40-amd64   suspended       suspended                 -             -                                 the UpdateManager spec is invalid; the node's stage label is not fast, slow, stable or auto
-    n11    slow     6.1.0-40-amd64   up to date      up to date, 1 available   -             Sun 11-22 23:00 CET (22:00 UTC)   -
+    let reports = reports_of([
+        ("n1", checked(0, None)),
+        ("n2", checked(12, None)),
+        ("n5", checked(130, Some("dnf: no route to host"))),
+        ("n6", checked(4000, None)),
+    ]);
+    insta::assert_snapshot!(show(manager, &reports), @r#"
+    NODE   STAGE   KERNEL           LIVE PATCHES    PACKAGES                  LAST REPORT   NEXT WINDOW                       REASON
+    n1     slow    6.1.0-40-amd64   up to date      up to date                now           Sun 11-22 23:00 CET (22:00 UTC)   -
+    n2     slow    6.1.0-40-amd64   not supported   pending, 3 available      12 min ago    Sun 11-22 23:00 CET (22:00 UTC)   no maintenance window is open
+    n3     slow    6.1.0-40-amd64   suspended       suspended                 -             -                                 the node has the label maintenance.virtuozzo.io/suspend
+    n4     slow    6.1.0-40-amd64   suspended       suspended, 12 available   -             -                                 updates are suspended on storage nodes
+    n5     slow    6.1.0-40-amd64   up to date      unknown                   2 h ago       Sun 11-22 23:00 CET (22:00 UTC)   the check for updates failed
+    n6     slow    6.1.0-40-amd64   unknown         unknown                   2 d ago       Sun 11-22 23:00 CET (22:00 UTC)   the update agent has not reported for more than 25 hours
+    n7     -       -                unknown         unknown                   -             Sun 11-22 23:00 CET (22:00 UTC)   the update agent has not reported yet
+    n8     slow    6.1.0-40-amd64   Installing      Held                      -             Sun 11-22 23:00 CET (22:00 UTC)   WaitsForItsTurn
+    n10    slow    6.1.0-40-amd64   suspended       suspended                 -             -                                 the UpdateManager spec is invalid; the node's stage label is not fast, slow, stable or auto
+    n11    slow    6.1.0-40-amd64   up to date      up to date, 1 available   -             Sun 11-22 23:00 CET (22:00 UTC)   -
 
     No maintenance window is open.
     The next maintenance window opens on Sun 2026-11-22 23:00 CET (Sun 2026-11-22 22:00 UTC).
@@ -139,7 +220,7 @@ fn describes_every_reason() {
     Invalid UpdateManager: @daily: is not a schedule
     The status may be outdated: no report from n6, n7
     On n5: dnf: no route to host
-    On n3, n4, n5, n6, n7 and 4 more: missing security fixes are unknown without a recent and complete check
+    On n3, n4, n5, n6, n7 and 3 more: missing security fixes are unknown without a recent and complete check
     "#);
 }
 
@@ -161,63 +242,26 @@ fn shows_queue_positions_phases_and_retry_times() {
         due("n6", "WindowClosed"),
         due("n7", "Broken"),
     ];
+    let at = now().timestamp();
     let deferral = |reason: &str, message: &str| {
-        Some(Deferral {
-            reason: reason.into(),
-            message: message.into(),
-        })
+        let failure = json!({ "reason": reason, "message": message, "at": at });
+        json!({ "spec": { "retry": { "failure": failure, "notBefore": at, "failureCount": 1 } } })
     };
-    let all = [
-        (
-            "n1",
-            NodeReport {
-                last_attempt_at: Some(now().timestamp()),
-                ..report(1, &[])
-            },
-        ),
-        ("n2", report(1, &[])),
+    let draining = updating(&json!({ "phase": "Draining" }));
+    let budget = "PodDisruptionBudget default/kept: pod web";
+    let reports = reports_of([
+        ("n1", json!({ "status": { "lastUpdate": at } })),
+        ("n2", json!({})),
         (
             "n3",
-            NodeReport {
-                phase: Some("Draining".into()),
-                deferral: deferral("Crashed", "the time before"),
-                ..report(1, &[])
-            },
+            merged(draining, &deferral("Crashed", "the time before")),
         ),
-        (
-            "n4",
-            NodeReport {
-                deferral: deferral("InstallFailed", "postinst of bash"),
-                ..report(1, &[])
-            },
-        ),
-        (
-            "n5",
-            NodeReport {
-                deferral: deferral(
-                    "PodDisruptionBudget",
-                    "PodDisruptionBudget default/kept: pod web",
-                ),
-                ..report(1, &[])
-            },
-        ),
-        (
-            "n6",
-            NodeReport {
-                deferral: deferral("Crashed", "it did"),
-                ..report(1, &[])
-            },
-        ),
-        (
-            "n7",
-            NodeReport {
-                phase: Some("Broken".into()),
-                ..report(1, &[])
-            },
-        ),
-    ];
-    let reports = all.map(|(name, report)| (name.to_owned(), report)).into();
-    let shown = format_status(&json!({ "status": { "nodes": nodes } }), &reports, &now());
+        ("n4", deferral("InstallFailed", "postinst of bash")),
+        ("n5", deferral("PodDisruptionBudget", budget)),
+        ("n6", deferral("Crashed", "it did")),
+        ("n7", updating(&json!({ "phase": "Broken" }))),
+    ]);
+    let shown = show(json!({ "status": { "nodes": nodes } }), &reports);
     let reasons: Vec<_> = shown
         .lines()
         .filter(|line| line.starts_with('n'))
@@ -236,7 +280,7 @@ fn shows_queue_positions_phases_and_retry_times() {
 
 #[test]
 fn shows_the_cluster_wide_status() {
-    let render = |spec: Value| format_status(&json!({ "spec": spec }), &Reports::new(), &now());
+    let render = |spec: Value| show(json!({ "spec": spec }), &Reports::new());
     insta::assert_snapshot!(render(json!({})), @"
     The operator has not reported any node status yet.
 
@@ -273,7 +317,7 @@ fn describes_the_obstacle_to_a_requested_update() {
         node("alerts", &due("AlertsFiring"), &up_to_date),
     ];
     let obstacle = |spec: Value, id: &str| {
-        current_obstacle(&json!({ "spec": spec, "status": { "nodes": nodes } }), id)
+        obstacle(json!({ "spec": spec, "status": { "nodes": nodes } }), id)
             .unwrap_or_else(|| "-".into())
     };
     let all = [
@@ -297,23 +341,16 @@ fn describes_the_obstacle_to_a_requested_update() {
 
 #[test]
 fn groups_hosts_with_the_same_problem() {
-    let outdated = |services: &[&str], reboot_unknown: Option<&str>| NodeReport {
-        outdated_services: services.iter().map(|s| (*s).to_owned()).collect(),
-        reboot_unknown: reboot_unknown.map(str::to_owned),
-        ..report(1, &[])
-    };
-    let reports = [
-        ("a", outdated(&["auditd.service", "cron.service"], None)),
-        (
-            "b",
-            outdated(&[], Some("the host has no kernel of its own")),
-        ),
-        ("c", outdated(&["auditd.service", "cron.service"], None)),
-        ("d", outdated(&[], None)),
-    ];
-    let reports = reports
-        .map(|(name, report)| (name.to_owned(), report))
-        .into();
+    let reboot = |reboot: Value| json!({ "status": { "reboot": reboot } });
+    let outdated =
+        json!({ "needed": "no", "outdatedServices": ["auditd.service", "cron.service"] });
+    let unknown = json!({ "needed": "unknown", "message": "the host has no kernel of its own" });
+    let reports = reports_of([
+        ("a", reboot(outdated.clone())),
+        ("b", reboot(unknown)),
+        ("c", reboot(outdated)),
+        ("d", json!({})),
+    ]);
     insta::assert_snapshot!(describe_host_needs(&reports).join("\n"), @"
     On b: cannot determine whether a reboot is required: the host has no kernel of its own
     On a, c: restart the services that still use outdated files, or reboot: auditd.service, cron.service
@@ -323,9 +360,7 @@ fn groups_hosts_with_the_same_problem() {
 #[test]
 fn reboot_blocker_is_read_from_the_status_and_shown() {
     let reboot = json!({ "needed": "yes", "blockedBy": "kernel 6.2 has no initrd" });
-    let status = json!({ "reportedAt": "2026-11-21T10:00:00Z", "reboot": reboot });
-    let update = json!({ "metadata": { "name": "a" }, "status": status });
-    let reports = read_reports(vec![serde_json::from_value(update).unwrap()]);
+    let reports = reports_of([("a", json!({ "status": { "reboot": reboot } }))]);
     assert_eq!(
         describe_host_needs(&reports),
         ["On a: reboots are blocked: kernel 6.2 has no initrd"]
@@ -337,13 +372,12 @@ fn a_ban_names_the_fixes_that_it_blocks() {
     let at = now().timestamp();
     let fixes = ["ssl=2", "xml=2"].map(|name| json!({ "name": name, "since": at, "security": {} }));
     let status = json!({ "reportedAt": at, "packages": { "checkedAt": at, "available": fixes } });
-    let update = json!({ "metadata": { "name": "a" }, "status": status });
-    let reports = read_reports(vec![serde_json::from_value(update).unwrap()]);
+    let reports = reports_of([("a", json!({ "status": status }))]);
 
     let packages = json!({ "status": "Blocked", "reason": "Banned" });
     let nodes = [node("a", &json!({ "status": "UpToDate" }), &packages)];
     let manager = json!({ "spec": { "bannedPackages": ["ssl=2"] }, "status": { "nodes": nodes } });
-    let shown = format_status(&manager, &reports, &now());
+    let shown = show(manager, &reports);
     let reason = "1 of 2 fixes blocked by a ban or an exclusion: ssl=2\n";
     assert!(shown.contains(reason), "{shown}");
 }
@@ -353,24 +387,22 @@ fn download_is_no_obstacle_to_a_requested_update() {
     let packages = json!({ "status": "Pending", "reason": "Downloading" });
     let nodes = [node("a", &json!({ "status": "UpToDate" }), &packages)];
     let manager = json!({ "status": { "nodes": nodes } });
-    assert_eq!(current_obstacle(&manager, "a"), None);
+    assert_eq!(obstacle(manager, "a"), None);
 }
 
 #[test]
 fn lists_missing_security_fixes_with_their_nodes() {
     let report_missing = |fixes: &[(&str, &[&str])]| {
         let fixes = fixes.iter().map(|(build, names)| json!({ "name": build, "since": "2026-11-20T00:00:00Z", "security": { "names": names } }));
-        NodeReport {
-            packages: serde_json::from_value(json!({ "available": fixes.collect::<Vec<_>>() }))
-                .unwrap(),
-            ..report(1, &[])
-        }
+        json!({ "status": { "packages": { "available": fixes.collect::<Vec<_>>() } } })
     };
     let bash: (&str, &[&str]) = ("bash-5.2-2.x86_64", &["CVE-2026-1", "CVE-2026-2"]);
-    let mut reports: Reports = ["a", "b", "c", "d", "e", "f"]
-        .map(|name| (name.to_owned(), report_missing(&[bash])))
-        .into();
-    reports.insert("g".into(), report_missing(&[("curl=8.5.0-3", &[])]));
+    let mut reports =
+        reports_of(["a", "b", "c", "d", "e", "f"].map(|name| (name, report_missing(&[bash]))));
+    reports.extend(reports_of([(
+        "g",
+        report_missing(&[("curl=8.5.0-3", &[])]),
+    )]));
     insta::assert_snapshot!(missing_fixes_table(&reports).unwrap(), @"
     MISSING SECURITY FIX   ADVISORIES               NODES              SINCE
     bash-5.2-2.x86_64      CVE-2026-1, CVE-2026-2   a, b, c, d, e, f   2026-11-20
@@ -383,10 +415,9 @@ fn lists_missing_security_fixes_with_their_nodes() {
 fn shows_the_failure_and_the_wait_of_an_update_in_progress() {
     let transaction = json!({
         "phase": "Broken", "waitingFor": "pod-start: pending",
-        "failure": { "reason": "HealthCheckFailed", "message": "network/dns: timed out" },
+        "failure": { "reason": "HealthCheckFailed", "message": "network/dns: timed out", "at": now().timestamp() },
     });
-    let update = json!({ "metadata": { "name": "h1" }, "spec": { "transaction": transaction }, "status": { "reportedAt": "2026-11-21T12:00:00Z" } });
-    let reports = read_reports(vec![serde_json::from_value(update).unwrap()]);
+    let reports = reports_of([("h1", updating(&transaction))]);
 
     insta::assert_snapshot!(describe_progress(&CanaryStatus::default(), &reports).join("\n"), @r"
     On h1: the update did not succeed: HealthCheckFailed: network/dns: timed out
@@ -401,19 +432,20 @@ fn a_stopped_controller_does_not_leave_nodes_up_to_date() {
     let blocked =
         json!([{ "update": fix, "cause": "Held", "message": "run `apt-mark unhold ssl`" }]);
     let status = json!({ "reportedAt": at, "packages": { "checkedAt": at, "available": [], "blocked": blocked } });
-    let update = json!({ "metadata": { "name": "held" }, "status": status });
-    let mut reports = read_reports(vec![serde_json::from_value(update).unwrap()]);
-    reports.insert("stale".into(), report(26 * 60, &[]));
+    let reports = reports_of([
+        ("held", json!({ "status": status })),
+        ("stale", checked(26 * 60, None)),
+    ]);
 
-    let nodes =
-        ["held", "stale"].map(|id| json!({ "id": id, "rpmPackages": { "status": "UpToDate" } }));
-    let webhook =
-        json!({ "type": "NotificationsDelivered", "status": "False", "message": "HTTP 403" });
+    let up_to_date = json!({ "status": "UpToDate" });
+    let nodes = ["held", "stale"]
+        .map(|id| json!({ "id": id, "readyKernel": up_to_date, "rpmPackages": up_to_date }));
+    let webhook = condition("NotificationsDelivered", "HTTP 403");
     let manager = json!({ "status": { "nodes": nodes, "conditions": [webhook] } });
-    insta::assert_snapshot!(format_status(&manager, &reports, &now()), @"
+    insta::assert_snapshot!(show(manager, &reports), @"
     NODE    STAGE   KERNEL   LIVE PATCHES   PACKAGES   LAST REPORT   NEXT WINDOW   REASON
-    held    -       -        -              blocked    now           any time      the package manager holds or locks the package
-    stale   -       -        -              unknown    26 h ago      any time      the last successful check for updates is more than 25 hours old
+    held    -       -        up to date     blocked    now           any time      the package manager holds or locks the package
+    stale   -       -        up to date     unknown    26 h ago      any time      the last successful check for updates is more than 25 hours old
 
     No maintenance windows are configured. Updates can start at any time.
     Notifications are failing (after a fix, run `smartup updates test-notification`): HTTP 403

@@ -369,6 +369,13 @@ pub struct UpdateManagerStatus {
     pub conditions: Vec<Condition>,
 }
 
+impl UpdateManagerStatus {
+    /// Returns the status of the node `name`, or `None` if the node is not listed.
+    pub fn node(&self, name: &str) -> Option<&NodeStatus> {
+        self.nodes.iter().find(|node| node.id == name)
+    }
+}
+
 /// Result of a test notification.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NotificationTest {
@@ -421,6 +428,13 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "GroupName")]
     pub group: Option<GroupName>,
+}
+
+impl NodeStatus {
+    /// Returns the status of the packages, followed by the status of the live patches.
+    pub fn items(&self) -> impl Iterator<Item = &ItemsStatus> {
+        [&self.rpm_packages, &self.ready_kernel].into_iter()
+    }
 }
 
 /// Status of the packages or live patches of a node.

@@ -5,8 +5,8 @@ use std::fmt;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-/// Defines a string enum for status values. An unknown value, such as a value from a vendor's
-/// operator or from a later version, is preserved unchanged.
+/// Defines a string enum for status values. An unknown value, such as a value from a later
+/// version, is preserved unchanged.
 macro_rules! words {
     ($(#[$doc:meta])* $t:ident { $($(#[doc = $description:literal])+ $word:ident,)+ }) => {
         $(#[$doc])*
@@ -14,7 +14,7 @@ macro_rules! words {
         #[serde(from = "String", into = "String")]
         pub enum $t {
             $($(#[doc = $description])+ $word,)+
-            /// An unknown value from another operator or from a later version.
+            /// An unknown value from a later version.
             Other(String),
         }
 

@@ -170,7 +170,7 @@ fn api_matches_the_virtuozzo_manual() {
         ),
         ("UpdateManager", "updatemanagers", Some("updatemanager"))
     );
-    // The status from a vendor's operator must be readable (Virtuozzo's manual, section 7.4.6).
+    // This status is from Virtuozzo's manual, section 7.4.6.
     let status: UpdateManagerStatus = serde_json::from_str(
         r#"{"nodes":[{"id":"node1.example.local","kernel":"3.10.0-1160.21.1.vz7.174.10","readyKernel":{"reason":"ManuallySuspended",
             "status":"Suspended"},"rpmPackages":{"numberOfPackagesToUpdate":1,"status":"Strange"},"stageName":"stable"}]}"#,

@@ -5,6 +5,10 @@ use proptest::prelude::*;
 
 use super::*;
 
+const WINDOWS: &str = "maintenanceWindows";
+const SUSPEND: &str = "suspend";
+const SUSPEND_UNTIL: &str = "suspendUntil";
+
 fn window(schedule: &str, duration: &str, zone: Option<&str>) -> MaintenanceWindow {
     MaintenanceWindow {
         schedule: schedule.parse().unwrap(),
@@ -38,9 +42,9 @@ fn manager() -> Value {
     json!({
         "metadata": { "name": "default", "resourceVersion": "17" },
         "spec": {
-            "vendors": 1,
+            "unknown": 1,
             "maintenanceWindows": [
-                { "schedule": "0  1 * * MON-FRI", "duration": "90m", "vendors": true },
+                { "schedule": "0  1 * * MON-FRI", "duration": "90m", "unknown": true },
                 { "schedule": "not a schedule", "duration": "1h" },
                 { "schedule": "0 1 * * mon-fri", "duration": "2h" },
             ],
@@ -149,6 +153,16 @@ fn edits_a_manager_with_a_null_spec() {
 }
 
 #[test]
+fn the_emergency_stop_works_with_an_invalid_spec() {
+    let manager = json!({ "spec": { "maxUnavailable": "many", "suspend": "perhaps" } });
+    let edited = apply_edits(&manager, &[ManagerEdit::SuspendAndAbort]).unwrap();
+    assert_eq!(
+        edited.patch.unwrap()["spec"],
+        json!({ "suspend": true, "abortOnSuspend": true })
+    );
+}
+
+#[test]
 fn refused_edits_have_a_message_and_a_hint() {
     let refusal_text = |e: ManagerEdit| {
         let refusal = apply_edits(&manager(), &[ManagerEdit::Suspend, e]).unwrap_err();
@@ -237,13 +251,10 @@ proptest! {
         }
         let edited = apply_edits(&manager(), &accepted).unwrap();
         let at_once = merged(manager(), edited.patch.as_ref());
-        // A field that only ever had its default value may be absent.
-        let get = |m: &Value, key: &str| m["spec"].get(key).cloned().unwrap_or_else(|| default_value(key));
-        for key in [WINDOWS, SUSPEND, ABORT_ON_SUSPEND, "bannedPackages", "bannedPatches"] {
-            prop_assert_eq!(get(&at_once, key), get(&one_by_one, key));
-        }
+        let settings = |manager: &Value| StoredSpec::parse(&manager["spec"]).valid;
+        prop_assert_eq!(settings(&at_once), settings(&one_by_one));
         prop_assert_eq!(edited.messages.len(), accepted.len());
-        prop_assert_eq!(&at_once["spec"]["vendors"], 1);
+        prop_assert_eq!(&at_once["spec"]["unknown"], 1);
         let windows = &at_once["spec"]["maintenanceWindows"];
         prop_assert_eq!(&windows[0], &manager()["spec"]["maintenanceWindows"][0]);
         prop_assert_eq!(&windows[1], &manager()["spec"]["maintenanceWindows"][1]);

@@ -1,0 +1,108 @@
+//! The `UpdateManager` and the `NodeUpdate` objects as the API server stores them. An invalid part
+//! affects only the commands and the nodes that need that part.
+
+use std::collections::BTreeMap;
+
+use config::json::metadata_of;
+use kube::ResourceExt as _;
+use kube::api::ObjectMeta;
+use kube::core::DeserializeGuard;
+use serde::Deserialize;
+use serde_json::Value;
+use system::{Error, Result};
+use updates_api::StoredSpec;
+use updates_api::api::{BlockedUpdate, NodeUpdate, UpdateManagerSpec, UpdateManagerStatus};
+
+/// The cluster's `UpdateManager`, whose spec or status can be invalid.
+#[derive(Debug)]
+pub struct StoredManager {
+    /// The unmodified object, for `-o json` and for edits.
+    pub json: Value,
+    pub(super) metadata: ObjectMeta,
+    /// The valid and the invalid parts of the spec.
+    pub spec: StoredSpec,
+    status: Result<UpdateManagerStatus>,
+}
+
+impl StoredManager {
+    pub(super) fn parse(json: Value) -> Self {
+        let status = Option::deserialize(&json["status"]).map_err(|e| {
+            Error::failed("cannot parse the status of the UpdateManager")
+                .because(e)
+                .hint("use the same smartup version as the operator")
+        });
+
+        Self {
+            metadata: metadata_of(&json),
+            spec: StoredSpec::parse(&json["spec"]),
+            status: status.map(Option::unwrap_or_default),
+            json,
+        }
+    }
+
+    /// Returns the spec. Fails if any setting is invalid.
+    pub(super) fn valid_spec(&self) -> Result<&UpdateManagerSpec> {
+        let Some(error) = &self.spec.error else {
+            return Ok(&self.spec.valid);
+        };
+        Err(
+            Error::failed("the UpdateManager spec is invalid, so no update can start")
+                .because(error.clone())
+                .hint(
+                    "fix the spec with `kubectl -n vz-maintenance-operator edit updatemanagers \
+                     default`",
+                ),
+        )
+    }
+
+    /// Returns the status, which is empty until the controller has run. Fails if the status is
+    /// invalid.
+    pub(super) fn status(&self) -> Result<&UpdateManagerStatus> {
+        self.status.as_ref().map_err(Error::clone)
+    }
+}
+
+/// A `NodeUpdate` that can be invalid, because each node writes its own status.
+pub(super) type StoredUpdate = DeserializeGuard<NodeUpdate>;
+
+/// Returns the `NodeUpdate`, or a single line that describes why the object is invalid.
+pub(super) fn parse_update(stored: StoredUpdate) -> Result<NodeUpdate, String> {
+    // The error can quote a value of any length from the node.
+    stored.0.map_err(|invalid| {
+        format!("cannot parse the NodeUpdate: {:.200}", invalid.error)
+            .replace(char::is_control, " ")
+    })
+}
+
+/// The `NodeUpdate` of each node, or the reason why the object is invalid, by node name. The lists
+/// of available packages contain only the security fixes.
+pub type Reports = BTreeMap<String, Result<NodeUpdate, String>>;
+
+/// An entry of [`Reports`]. Ordinary updates are discarded during parsing, because the lists of
+/// thousands of nodes take hundreds of megabytes.
+#[derive(Clone, Deserialize)]
+#[serde(from = "StoredUpdate")]
+pub(super) struct Report {
+    pub node: String,
+    pub update: Result<NodeUpdate, String>,
+}
+
+impl From<StoredUpdate> for Report {
+    fn from(stored: StoredUpdate) -> Self {
+        let node = stored.name_any();
+        let update = parse_update(stored).map(|mut update| {
+            update.metadata = ObjectMeta::default();
+            update.spec.download = None;
+            if let Some(status) = &mut update.status {
+                status.history.truncate(1);
+                if let Some(listing) = &mut status.packages {
+                    listing.available.retain(|update| update.security.is_some());
+                    listing.available.shrink_to_fit();
+                    listing.blocked.retain(BlockedUpdate::is_missing);
+                }
+            }
+            update
+        });
+        Self { node, update }
+    }
+}
