@@ -7,7 +7,6 @@ pub mod adopt;
 pub mod apply;
 pub mod config;
 pub mod console;
-pub mod cordon;
 pub mod doctor;
 pub mod drill;
 pub mod hosts;

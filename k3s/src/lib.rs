@@ -73,9 +73,8 @@ pub use kubernetes::delete_node::{
 };
 pub use kubernetes::drain::{
     CORDON, CordonOwner, DrainObstacles, DrainOptions, DrainProgress, DrainResult, DrainRules,
-    DrainSession, PodName, SkipReason, cordon_node, drain_node, find_obstacles, is_cordoned,
-    is_cordoned_for, is_probe_pod, lift_cordon, preview_drain, release_cordon, tolerates,
-    uncordon_for, uncordon_node,
+    DrainSession, PodName, SkipReason, cordon_node, drain_node, find_obstacles, is_cordoned_for,
+    is_probe_pod, preview_drain, tolerates, uncordon_for,
 };
 pub use kubernetes::joining_servers::{admit_servers, watch_joining_servers};
 pub use kubernetes::lease::{ClusterLease, LeaseHolder, OperationWatch};

@@ -23,9 +23,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ),
     (
         "Nodes",
-        &[
-            "join", "cordon", "uncordon", "drain", "reboot", "run", "replace", "remove", "leave",
-        ],
+        &["join", "reboot", "run", "replace", "remove", "leave"],
     ),
     (
         "Updates",
@@ -114,9 +112,6 @@ mod tests {
 
         Nodes:
           join            Join this host to a cluster as a server, agent node or witness
-          cordon          Mark a node as unschedulable
-          uncordon        Mark a node as schedulable
-          drain           Cordon a node and evict its pods
           reboot          Drain and reboot nodes safely (requires the operator)
           run             Run a command on all hosts, in parallel or as a rolling operation
           replace         Replace a node with a new host

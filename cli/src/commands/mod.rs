@@ -13,7 +13,6 @@ mod disable;
 #[cfg(test)]
 mod docs_tests;
 mod doctor;
-mod drain;
 mod drill;
 mod enable_updates;
 mod handover;
@@ -136,9 +135,6 @@ enum Command {
     Kubeconfig(kubeconfig::KubeconfigCommand),
     Upgrade(Box<upgrade::UpgradeCommand>),
     Run(Box<run::RunCommand>),
-    Drain(drain::DrainCommand),
-    Cordon(drain::CordonCommand),
-    Uncordon(drain::UncordonCommand),
     Reboot(reboot::RebootCommand),
     Leave(leave::LeaveCommand),
     Remove(remove::RemoveCommand),
@@ -209,9 +205,6 @@ pub async fn run_command(machine: &Machine, cli: Cli) -> Result<ExitCode> {
         Command::Kubeconfig(c) => c.run().boxed_local(),
         Command::Upgrade(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Run(c) => c.run().boxed_local(),
-        Command::Drain(c) => c.run().boxed_local(),
-        Command::Cordon(c) => c.run().boxed_local(),
-        Command::Uncordon(c) => c.run().boxed_local(),
         Command::Reboot(c) => c.run().boxed_local(),
         Command::Leave(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Remove(c) => c.run(machine, cli.verbose).boxed_local(),

@@ -276,11 +276,6 @@ fn check_workstation_commands(control: &Control<'_>, h1: &Host) -> Result<()> {
         "{outcome:?}"
     );
 
-    control.run("drain", &["h2"])?.checked()?;
-    ensure!(get(h1, "node h2")?["spec"]["unschedulable"] == true);
-    control.run("uncordon", &["h2"])?.checked()?;
-    ensure!(get(h1, "node h2")?["spec"]["unschedulable"] != true);
-
     // API requests use a tunnel if the server is reachable only through the agent node.
     control.host.cut(h1)?;
     control.write_config(&yaml(

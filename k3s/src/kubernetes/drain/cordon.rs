@@ -3,7 +3,7 @@
 
 use k8s_openapi::api::core::v1::Node;
 use kube::{Client, ResourceExt as _};
-use serde_json::{Value, json};
+use serde_json::json;
 use system::{Error, Result};
 
 use super::surge::restore_pods;
@@ -76,7 +76,7 @@ pub(super) fn unknown_node(node: &str) -> Error {
 ///
 /// # Errors
 /// Fails if the API is unavailable for several seconds or rejects the request.
-pub async fn uncordon_node(client: &Client, node: &str) -> Result<Option<CordonOwner>> {
+pub(super) async fn uncordon_node(client: &Client, node: &str) -> Result<Option<CordonOwner>> {
     uncordon_if(client, node, None, |_| true).await
 }
 
@@ -100,44 +100,11 @@ pub async fn uncordon_for(
     restored.map(|()| owner)
 }
 
-/// Uncordons a node at an administrator's request, regardless of the owner of the cordon. Returns
-/// true if the node was cordoned. Released pods are handled as in [`uncordon_for`].
-///
-/// # Errors
-/// Fails if the node does not exist, if the API is unavailable for several seconds, or if the API
-/// rejects the request.
-pub async fn lift_cordon(client: &Client, node: &str) -> Result<bool> {
-    let restored = restore_pods(client, node).await;
-    let was_cordoned = std::cell::Cell::new(false);
-    let found = patch_node(client, node, None, "uncordon", |found| {
-        was_cordoned.set(CordonOwner::of_node(found) != CordonOwner::None);
-        was_cordoned.get().then(uncordon_patch)
-    })
-    .await?;
-    restored?;
-    found
-        .map(|_| was_cordoned.get())
-        .ok_or_else(|| unknown_node(node))
-}
-
-/// Transfers smartup's cordon on a node to the administrator by removing the annotation. The node
-/// stays cordoned, and smartup no longer uncordons the node automatically.
-///
-/// # Errors
-/// Fails if the API is unavailable for several seconds or rejects the request.
-pub async fn release_cordon(client: &Client, node: &str) -> Result<()> {
-    let found = patch_node(client, node, None, "cordon", |found| {
-        let ours = CordonOwner::of_node(found) == CordonOwner::Ours;
-        ours.then(|| json!({ "metadata": { "annotations": { CORDON: null } } }))
-    });
-    found.await.map(drop)
-}
-
 /// Returns true if a node is cordoned, by smartup or by anyone else.
 ///
 /// # Errors
 /// Fails if the node does not exist or the API is unavailable.
-pub async fn is_cordoned(client: &Client, node: &str) -> Result<bool> {
+pub(super) async fn is_cordoned(client: &Client, node: &str) -> Result<bool> {
     let found = patch_node(client, node, None, "read", |_| None).await?;
     let found = found.ok_or_else(|| unknown_node(node))?;
     Ok(CordonOwner::of_node(&found) != CordonOwner::None)
@@ -156,11 +123,6 @@ pub async fn is_cordoned_for(client: &Client, node: &str, reason: &str) -> Resul
     }))
 }
 
-/// Returns the patch that uncordons a node and removes smartup's annotation.
-fn uncordon_patch() -> Value {
-    json!({ "metadata": { "annotations": { CORDON: null } }, "spec": { "unschedulable": null } })
-}
-
 async fn uncordon_if(
     client: &Client,
     node: &str,
@@ -171,7 +133,12 @@ async fn uncordon_if(
         let reason = found.annotations().get(CORDON);
         reason
             .is_some_and(|reason| matches_reason(reason))
-            .then(uncordon_patch)
+            .then(|| {
+                json!({
+                    "metadata": { "annotations": { CORDON: null } },
+                    "spec": { "unschedulable": null },
+                })
+            })
     })
     .await?;
     Ok(found.map(|n| CordonOwner::of_node(&n)))
@@ -180,6 +147,7 @@ async fn uncordon_if(
 #[cfg(test)]
 mod tests {
     use k3s_fake_api::FakeApi;
+    use serde_json::Value;
 
     use super::*;
 
@@ -243,20 +211,6 @@ mod tests {
             Some(CordonOwner::Theirs)
         );
         assert!(api.changes().is_empty(), "{:?}", api.changes());
-    }
-
-    #[tokio::test]
-    async fn a_released_cordon_is_only_removed_explicitly() {
-        let api = api(json!({ "spec": {} }));
-        let client = api.client();
-        cordon_node(&client, "h1", None, "drain").await.unwrap();
-        release_cordon(&client, "h1").await.unwrap();
-        assert_eq!(state(&api), (json!(true), Value::Null));
-        let owner = uncordon_node(&client, "h1").await.unwrap();
-        assert_eq!(owner, Some(CordonOwner::Theirs));
-        assert!(lift_cordon(&client, "h1").await.unwrap());
-        assert_eq!(state(&api), (Value::Null, Value::Null));
-        assert!(!lift_cordon(&client, "h1").await.unwrap());
     }
 
     #[tokio::test]

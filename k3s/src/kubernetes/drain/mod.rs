@@ -23,13 +23,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::kubernetes::api_error::{api_failure, describe_api_error, is_transient};
 use budget::DisruptionBudget;
+use cordon::{is_cordoned, uncordon_node};
 use pod_filter::{DrainBlocker, DrainPlan};
 use surge::{Surge, SurgeStep, Surges};
 
-pub use cordon::{
-    CORDON, CordonOwner, cordon_node, is_cordoned, is_cordoned_for, lift_cordon, release_cordon,
-    uncordon_for, uncordon_node,
-};
+pub use cordon::{CORDON, CordonOwner, cordon_node, is_cordoned_for, uncordon_for};
 pub use pod_filter::{DrainRules, PodName, SkipReason, is_probe_pod, tolerates};
 
 /// The options for [`drain_node`].
@@ -50,7 +48,7 @@ pub struct DrainOptions {
 /// The result of a successful drain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DrainResult {
-    /// The owner of the cordon on the drained node. Use [`uncordon_node`] to remove smartup's
+    /// The owner of the cordon on the drained node. Use [`uncordon_for`] to remove smartup's
     /// cordon.
     pub cordon: CordonOwner,
     /// The pods that were evicted and have terminated.

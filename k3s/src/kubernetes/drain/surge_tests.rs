@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::pod_filter::RELEASED_FROM;
 use super::{
-    DrainOptions, DrainProgress, DrainRules, DrainSession, drain_node, find_obstacles, lift_cordon,
+    DrainOptions, DrainProgress, DrainRules, DrainSession, drain_node, find_obstacles,
     preview_drain, uncordon_for,
 };
 
@@ -253,22 +253,18 @@ async fn an_interrupted_drain_returns_the_pod() {
 
 #[tokio::test(start_paused = true)]
 async fn an_uncordon_cleans_up_after_a_killed_drain() {
-    let [aborted, manual, deleted] = [api(), api(), api()];
-    for api in [&aborted, &manual, &deleted] {
+    let [aborted, deleted] = [api(), api()];
+    for api in [&aborted, &deleted] {
         advance_after(0, &mut session(api)).await;
         assert_eq!(old_pod(api), "released");
     }
     deleted.remove(REPLICA_SET);
 
-    lift_cordon(&manual.client(), "h1").await.unwrap();
     for api in [&aborted, &deleted] {
         let client = api.client();
         uncordon_for(&client, "h1", None, "update").await.unwrap();
     }
-    assert_eq!(
-        [&aborted, &manual, &deleted].map(old_pod),
-        ["owned", "owned", "evicted"]
-    );
+    assert_eq!([&aborted, &deleted].map(old_pod), ["owned", "evicted"]);
 }
 
 #[tokio::test(start_paused = true)]
