@@ -114,7 +114,7 @@ pub struct ConfirmArgs {
     pub yes: bool,
 }
 
-/// The flags of the commands that remove a node: `leave`, `remove` and `replace`.
+/// The flags of the commands that remove a node: `leave` and `remove`.
 #[derive(Debug, Args)]
 pub struct RemovalArgs {
     #[command(flatten)]
@@ -140,7 +140,6 @@ impl RemovalArgs {
             force: self.force,
             timeout: self.timeout,
             packages: self.packages,
-            joining: None,
         }
     }
 }

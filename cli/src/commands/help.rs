@@ -21,10 +21,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "reset",
         ],
     ),
-    (
-        "Nodes",
-        &["join", "reboot", "run", "replace", "remove", "leave"],
-    ),
+    ("Nodes", &["join", "reboot", "run", "remove", "leave"]),
     (
         "Updates",
         &[
@@ -114,7 +111,6 @@ mod tests {
           join            Join this host to a cluster as a server, agent node or witness
           reboot          Drain and reboot nodes safely (requires the operator)
           run             Run a command on all hosts, in parallel or as a rolling operation
-          replace         Replace a node with a new host
           remove          Remove a running or dead node from the cluster
           leave           Remove this server from its cluster
 

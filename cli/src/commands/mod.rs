@@ -29,7 +29,6 @@ mod operator;
 mod plan_markdown;
 mod reboot;
 mod remove;
-mod replace;
 mod reset;
 mod run;
 mod snapshot;
@@ -138,7 +137,6 @@ enum Command {
     Reboot(reboot::RebootCommand),
     Leave(leave::LeaveCommand),
     Remove(remove::RemoveCommand),
-    Replace(Box<replace::ReplaceCommand>),
     Reset(reset::ResetCommand),
     Snapshot(snapshot::SnapshotCommand),
     EnableUpdates(enable_updates::EnableUpdatesCommand),
@@ -208,7 +206,6 @@ pub async fn run_command(machine: &Machine, cli: Cli) -> Result<ExitCode> {
         Command::Reboot(c) => c.run().boxed_local(),
         Command::Leave(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Remove(c) => c.run(machine, cli.verbose).boxed_local(),
-        Command::Replace(c) => c.run(cli.verbose).boxed_local(),
         Command::Reset(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::Snapshot(c) => c.run(machine, cli.verbose).boxed_local(),
         Command::EnableUpdates(c) => c.run(machine, cli.verbose).boxed_local(),

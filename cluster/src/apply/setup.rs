@@ -36,23 +36,6 @@ pub async fn set_up_hosts(
     require_success(remote, &orchestrator)
 }
 
-/// Returns the changes that [`set_up_hosts`] would make, each with the name of its host.
-pub async fn preview_setup(
-    remote: &Deployment,
-    only: &[String],
-    progress: ProgressOptions,
-) -> Result<Vec<String>> {
-    let (orchestrator, hosts) = run_apply(only, progress, remote, None, None).await?;
-    require_success(remote, &orchestrator)?;
-    let mut lines = Vec::new();
-    for (host, listed, _) in orchestrator.results().hosts {
-        let steps = hosts.changes().get(&host).into_iter().flatten();
-        let changes = steps.flat_map(|(_, changes)| changes);
-        lines.extend(changes.map(|change| format!("{}: {}", listed.name, change.description)));
-    }
-    Ok(lines)
-}
-
 /// Fails unless the setup of every host succeeded. Returns the error of the first failed host, and
 /// shows the other failures.
 fn require_success(remote: &Deployment, orchestrator: &Orchestrator) -> Result<()> {

@@ -6,7 +6,6 @@ use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 
 use config::{HostOptions, HostSpec, K3sSource, K3sVersion, Role};
-use host::removal::node::RemovalOptions;
 use remote::apply::HostWork;
 use remote::protocol::{ImageArchiveWire, SetupJob, WireSecret};
 use remote::snapshot::ScheduleWire;
@@ -30,8 +29,6 @@ pub enum Goal {
     },
     /// Adopts hosts that the k3s install script has set up.
     Adoption,
-    /// Sets up a host that replaces the named node, which is removed with the given options.
-    Replacement(String, RemovalOptions),
 }
 
 /// The hosts of a cluster config, with all files that a setup or an upgrade sends to the hosts.
@@ -135,14 +132,6 @@ impl Deployment {
     /// Returns true for [`Goal::Cluster`].
     pub fn reconciles_cluster(&self) -> bool {
         matches!(self.goal, Goal::Cluster { .. })
-    }
-
-    /// Returns the node that a new host replaces, with the options for removing the node.
-    pub fn replaces(&self) -> Option<(String, RemovalOptions)> {
-        match &self.goal {
-            Goal::Replacement(node, options) => Some((node.clone(), *options)),
-            _ => None,
-        }
     }
 
     /// Returns the local paths of the files that hosts receive.

@@ -8,23 +8,23 @@
 use std::cell::RefCell;
 
 use host::job::removal::RemoveNode;
-use host::removal::node::{RemovalOptions, RemovalPart};
+use host::removal::node::RemovalPart;
 use remote::orchestrator::Orchestrator;
 use system::{EventReporter, Result, RunEvent, StepOutcome};
 use tokio::time::Instant;
 
 use crate::console::{HostProgress, relay_events};
 use crate::hosts::cluster_nodes::find_working_server;
-use crate::hosts::deployment::Deployment;
+use crate::hosts::remote::RemoteHosts;
 use crate::removal::prune;
 
-/// Removes the etcd members of the dead servers that this run prunes or replaces. Does nothing
+/// Removes the etcd members of the dead servers that this run prunes. Does nothing
 /// unless a server is about to join. The progress is shown under the joining server.
 ///
 /// The Node objects remain until the regular removal at the end of the run. A failure is only a
 /// warning, because etcd may still accept the new server.
 pub async fn remove_dead_members(
-    remote: &Deployment,
+    remote: &RemoteHosts,
     orchestrator: &Orchestrator,
     hosts: &RefCell<Box<dyn HostProgress>>,
 ) {
@@ -32,11 +32,10 @@ pub async fn remove_dead_members(
         return;
     };
 
-    let pruned = orchestrator.servers_safe_to_prune().into_iter();
-    let pruned = pruned.map(|node| (node.name.clone(), prune::REMOVAL_OPTIONS));
-    for (node, options) in pruned.chain(remote.replaces()) {
+    for server in orchestrator.servers_safe_to_prune() {
+        let node = &server.name;
         let removal = async |reporter: &EventReporter| {
-            if let Err(e) = remove_dead_member(remote, &node, options, reporter).await {
+            if let Err(e) = remove_dead_member(remote, node, reporter).await {
                 reporter.warn(
                     format!("cannot remove the etcd member of {node} yet: {}", e.chain()),
                     Some(format!(
@@ -55,9 +54,8 @@ pub async fn remove_dead_members(
 }
 
 async fn remove_dead_member(
-    remote: &Deployment,
+    remote: &RemoteHosts,
     node: &str,
-    options: RemovalOptions,
     reporter: &EventReporter,
 ) -> Result<()> {
     let started = Instant::now();
@@ -65,7 +63,7 @@ async fn remove_dead_member(
 
     let job = RemoveNode {
         identifiers: vec![node.to_owned()],
-        options,
+        options: prune::REMOVAL_OPTIONS,
         part: RemovalPart::DeadMember,
     };
     for change in remote.run(server, &job, reporter).await?.changes {

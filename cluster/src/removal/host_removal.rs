@@ -1,4 +1,4 @@
-//! Removal of a host from the cluster, for `remove`, `apply --prune` and `replace`.
+//! Removal of a host from the cluster, for `remove` and `apply --prune`.
 
 use config::{HostSpec, Role};
 use host::job::cluster::ListNodes;

@@ -7,5 +7,3 @@ pub mod host_removal;
 pub mod local_reset;
 pub mod prune;
 pub mod reinstalled_hosts;
-pub mod replacement;
-mod replacement_config;

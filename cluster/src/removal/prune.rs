@@ -28,7 +28,6 @@ pub const REMOVAL_OPTIONS: RemovalOptions = RemovalOptions {
     force: false,
     timeout: Duration::from_secs(600),
     packages: false,
-    joining: None,
 };
 
 /// Returns true if the orchestrator refuses to prune, which also blocks all other changes. In that

@@ -18,7 +18,6 @@ mod keys;
 mod node_ip;
 mod problem;
 mod registries;
-mod replace_host;
 mod snapshots;
 mod table;
 #[cfg(test)]

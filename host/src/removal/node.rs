@@ -38,9 +38,6 @@ pub struct RemovalOptions {
     pub timeout: Duration,
     /// If true, the packages that smartup installed are removed from the host.
     pub packages: bool,
-    /// The role of a host whose join a dry run has skipped. The checks of that dry run count the host
-    /// as a healthy node. A real run ignores the value.
-    pub joining: Option<Role>,
 }
 
 /// The steps of a node removal that [`remove_node`] runs.
@@ -122,7 +119,7 @@ pub async fn remove_node(
         .hint("run `smartup leave` to remove this host from the cluster"));
     }
 
-    let mut removal = Removal::begin(k3s, host, client, &target, name, options.joining).await?;
+    let mut removal = Removal::begin(k3s, host, client, &target, name).await?;
     let result = async {
         removal.check_quorum().await?;
         if matches!(
@@ -224,8 +221,6 @@ struct Removal<'a> {
     target: &'a Target,
     name: &'a str,
     lease: OperationLease,
-    /// See [`RemovalOptions::joining`].
-    joining: Option<Role>,
     changes: Vec<String>,
 }
 
@@ -236,7 +231,6 @@ impl<'a> Removal<'a> {
         client: Client,
         target: &'a Target,
         name: &'a str,
-        joining: Option<Role>,
     ) -> Result<Self> {
         let operation = format!("removing node {name}");
         let lease = match &target.member {
@@ -251,7 +245,6 @@ impl<'a> Removal<'a> {
             name,
             lease,
             changes: Vec::new(),
-            joining: joining.filter(|_| k3s.dry_run.is_active()),
         })
     }
 
@@ -268,12 +261,7 @@ impl<'a> Removal<'a> {
 
         k3s::no_space_error(self.k3s, &members).map_or(Ok(()), Err)?;
 
-        let mut quorum = Quorum::of(&members);
-        if self.joining == Some(Role::Server) {
-            quorum.voters += 1;
-            quorum.healthy += 1;
-        }
-        quorum.may_remove(self.name, voter.is_healthy())
+        Quorum::of(&members).may_remove(self.name, voter.is_healthy())
     }
 
     async fn check_volumes(&self, options: RemovalOptions) -> Result<()> {
@@ -293,14 +281,6 @@ impl<'a> Removal<'a> {
             (true, false) => host
                 .dry_run
                 .record([format!("skip the drain of {name}, which is NotReady")]),
-            (true, true) if self.joining.is_some() => {
-                let waits = forecast_drain(&self.client, name, options.force).await?;
-                host.dry_run.record([if waits.is_empty() {
-                    format!("drain {name}")
-                } else {
-                    format!("drain {name} (currently, {})", waits.join("; "))
-                }]);
-            }
             (true, true) => {
                 let rules = DrainRules {
                     force: options.force,
@@ -454,7 +434,7 @@ pub async fn leave_cluster(
     let reverts = plan_reverts(k3s, host, ResetMode::Removed, options.packages)?;
     let routes = k3s::PodRoutes::of(k3s, Some(membership.network()))?;
 
-    let mut removal = Removal::begin(k3s, host, client, &target, &name, options.joining).await?;
+    let mut removal = Removal::begin(k3s, host, client, &target, &name).await?;
     let departure = async {
         removal.check_quorum().await?;
         // If the member is already removed, an interrupted earlier run has drained the node.

@@ -9,7 +9,6 @@ use cluster::hosts::deployment::Deployment;
 use cluster::hosts::deployment::Goal;
 use cluster::hosts::set::HostSet;
 use cluster::removal::prune::REMOVAL_OPTIONS;
-use cluster::removal::replacement::ReplacementPlan;
 use cluster::upgrade::upgrade_releases::OfferedReleases;
 use config::Role;
 use futures::future::BoxFuture;
@@ -18,7 +17,7 @@ use host::operator_install::{EnableRequest, PlansRequest};
 use host::removal::node::RemovalPart;
 use host::removal::reset::ResetMode;
 use host::restart::RestartK3s;
-use integration_simulation::{A1, HostId, Layer, PROGRESS, S1, S2, S3, SERVERS, World};
+use integration_simulation::{A1, HostId, Layer, S1, S2, S3, SERVERS, World};
 use remote::ssh::{SshOptions, SshTarget};
 use remote::transport::{JobTransport, Session, SessionInput};
 use remote::upload::LocalFile;
@@ -293,23 +292,6 @@ fn a_dry_run_refuses_to_lose_quorum() {
             .map(drop)
     });
     failure(result, "would lose quorum");
-}
-
-#[test]
-fn the_replacement_of_the_only_server_counts_the_new_server() {
-    let world = crate::identity::single_server();
-    world.run(World::apply).unwrap();
-
-    world.assert_changes_nothing(async |w| {
-        let [old, new] = ["10.79.0.11", "10.79.0.12"].map(|host| host.parse().unwrap());
-        let plan =
-            ReplacementPlan::new(w.hosts_in(RunMode::DryRun)?, &old, &new, REMOVAL_OPTIONS).await?;
-        assert_contains(
-            &Box::pin(plan.run(PROGRESS)).await?.concat(),
-            "remove etcd member s1",
-        );
-        Ok(())
-    });
 }
 
 #[test]

@@ -2,8 +2,6 @@
 
 use cluster::hosts::deployment::Goal;
 use cluster::removal::cluster_reset::survey_for_reset;
-use cluster::removal::prune::REMOVAL_OPTIONS;
-use cluster::removal::replacement::ReplacementPlan;
 use cluster::restore::snapshots::{run_backup, save_snapshots};
 use cluster::updates::{disable, enable};
 use config::{ApiAddress, HostOptions, HostPayload, K3sConfig, K3sSource, Role};
@@ -576,12 +574,6 @@ fn no_command_changes_a_host_of_another_cluster() {
         world.run(async |w| survey_for_reset(&w.hosts()?).await.map(drop)),
         world.execute(S1, "smartup remove -f FILE 10.79.0.12"),
         world.run(restore),
-        world.run(async |w| {
-            let [old, new] = ["10.79.0.12", "10.79.0.16"].map(|host| host.parse().unwrap());
-            ReplacementPlan::new(w.hosts()?, &old, &new, REMOVAL_OPTIONS)
-                .await
-                .map(drop)
-        }),
         world.run(async |w| {
             let job = SaveSnapshot {
                 name: "mixed".parse().unwrap(),

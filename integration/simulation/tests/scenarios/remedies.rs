@@ -1,4 +1,4 @@
-//! Executes the hints of refused or failed replacements, removals, restores and setups.
+//! Executes the hints of refused or failed removals, restores and setups.
 
 use std::time::Duration;
 
@@ -7,7 +7,6 @@ use cluster::removal::cluster_reset::{reset_hosts, survey_for_reset};
 use cluster::removal::departing_host::find_departing_host;
 use cluster::removal::host_removal::remove_host;
 use cluster::removal::prune::REMOVAL_OPTIONS;
-use cluster::removal::replacement::ReplacementPlan;
 use cluster::restore::snapshot_restore::SnapshotRestore;
 use integration_simulation::{
     A1, A2, DATA, HostId, Layer, NODES, PROGRESS, S1, S2, S3, SPARE, World, remove,
@@ -67,14 +66,6 @@ fn use_unicast(world: &World) {
     world.edit_config(|yaml| yaml.replace("hosts:", "vrrp: {unicast: true}\nhosts:"));
 }
 
-fn replace(world: &World, old: &str, new: HostId) -> Result<Vec<String>> {
-    world.run(async |w| {
-        let (old, new) = (old.parse().unwrap(), address(new).parse().unwrap());
-        let plan = ReplacementPlan::new(w.hosts()?, &old, &new, REMOVAL_OPTIONS).await?;
-        Box::pin(plan.run(PROGRESS)).await
-    })
-}
-
 fn prune(world: &World, mode: RunMode) -> Result<()> {
     world.run(async |w| w.deploy(Goal::Cluster { prune: true }, mode).await)
 }
@@ -89,26 +80,6 @@ async fn reset_cluster(world: &World) -> Result<()> {
 }
 
 #[test]
-fn a_host_is_reinstalled_instead_of_replacing_itself() {
-    let world = World::cluster();
-    let text = hint(replace(&world, &address(S1), S1), "to reinstall");
-
-    follow(&world, S1, &text.replace("HOST", &address(S1)));
-    assert_healthy(&world, &NODES);
-}
-
-#[test]
-fn a_replacement_continues_without_the_old_entry() {
-    let world = World::cluster();
-    list_spare_server(&world);
-    hint(replace(&world, &address(S3), SPARE), "delete the entry");
-
-    unlist(&world, S3);
-    replace(&world, &address(S3), SPARE).unwrap();
-    assert_healthy(&world, &REPLACED);
-}
-
-#[test]
 fn a_lost_server_is_replaced_manually() {
     let unicast = World::empty();
     use_unicast(&unicast);
@@ -119,13 +90,10 @@ fn a_lost_server_is_replaced_manually() {
     for (world, old) in [(unicast, address(S3)), (aliased, "alias".into())] {
         world.power_off(S3);
         world.wait(60);
-        let text = hint(replace(&world, &old, SPARE), "(1)").replace("NODE", "s3");
-        let (before, after) = text.split_once("(2)").unwrap();
 
-        follow(&world, S1, before);
+        follow(&world, S1, "`smartup remove -f FILE s3`");
         world.edit_config(|yaml| yaml.replace(&old, &address(SPARE)));
-        follow(&world, S1, after);
-        assert_healthy(&world, &REPLACED);
+        assert_applies(&world, &REPLACED);
     }
 }
 
@@ -136,11 +104,10 @@ fn the_reset_of_a_replaced_host_keeps_the_node_of_its_namesake() {
     for (host, other) in [(S3, SPARE), (SPARE, S3)] {
         world.state().hosts[host].address = address(other).parse().unwrap();
     }
-    world.edit_config(|yaml| yaml.replace(&address(S3), "s3"));
-    let output = replace(&world, "s3", S3).unwrap().join("\n");
+    world.run(World::apply).unwrap();
 
     world.power_on(S3);
-    follow(&world, S3, &advice(&output, "was not cleaned up"));
+    follow(&world, S3, "`smartup reset --removed`");
     assert!(!world.disk(S3).exists(DATA));
     assert_healthy(&world, &REPLACED);
 }
@@ -149,14 +116,14 @@ fn the_reset_of_a_replaced_host_keeps_the_node_of_its_namesake() {
 fn a_dead_member_that_blocks_a_join_is_removed_manually() {
     let world = cluster_without_power(S3);
     world.fail(S1, Layer::Etcd, "remove");
-    replace(&world, &address(S3), SPARE).unwrap_err();
+    world.edit_config(|yaml| yaml.replace(&address(S3), &address(SPARE)));
+    prune(&world, RunMode::Apply).unwrap_err();
 
     follow(
         &world,
         S1,
         &advice(&world.output(), "if the server is permanently lost"),
     );
-    world.edit_config(|yaml| yaml.replace(&address(S3), &address(SPARE)));
     assert_applies(&world, &REPLACED);
 }
 

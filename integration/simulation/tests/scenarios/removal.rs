@@ -1,11 +1,9 @@
-//! `smartup remove`, `leave`, `reset`, `replace` and `apply --prune`, and the rejoin of a
+//! `smartup remove`, `leave`, `reset` and `apply --prune`, and the rejoin of a
 //! reinstalled host.
 
 use cluster::apply::setup::set_up_hosts;
 use cluster::hosts::deployment::Goal;
 use cluster::removal::cluster_reset::survey_for_reset;
-use cluster::removal::prune::REMOVAL_OPTIONS;
-use cluster::removal::replacement::ReplacementPlan;
 use host::job::host::GetStatus;
 use host::removal::reset::ResetMode;
 use integration_simulation::{
@@ -333,25 +331,15 @@ fn a_dry_run_lists_each_change_once_and_changes_nothing() {
 
 #[test]
 fn a_running_or_dead_server_is_replaced() {
-    let replace = async |w: &World, mode| {
-        let [old, new] = [S3, SPARE].map(|host| address(host).parse().unwrap());
-        let plan = ReplacementPlan::new(w.hosts_in(mode)?, &old, &new, REMOVAL_OPTIONS).await?;
-        Box::pin(plan.run(PROGRESS)).await
-    };
+    let prune = async |w: &World, mode| w.deploy(Goal::Cluster { prune: true }, mode).await;
 
     for world in [World::cluster(), cluster_without_power(S3)] {
-        world.assert_changes_nothing(async |w| {
-            let planned = replace(w, RunMode::DryRun).await?.join("\n");
-            for change in ["remove etcd member s3", "delete node s3"] {
-                assert!(planned.contains(change), "{planned}");
-            }
-            Ok(())
-        });
+        world.edit_config(|yaml| yaml.replace(&address(S3), &address(SPARE)));
+        world.assert_changes_nothing(async |w| prune(w, RunMode::DryRun).await);
         assert!(world.state().node("s4").is_none());
 
-        world
-            .run(async |w| replace(w, RunMode::Apply).await)
-            .unwrap();
+        world.run(async |w| prune(w, RunMode::Apply).await).unwrap();
+        assert!(world.state().node("s3").is_none());
         world
             .state()
             .check_healthy(&[S1, S2, SPARE, A1, A2])
@@ -660,12 +648,11 @@ fn the_only_server_is_replaced_with_unicast_vrrp() {
     world.edit_config(|yaml| yaml.replace("hosts:", "vrrp: {unicast: true}\nhosts:"));
     world.run(World::apply).unwrap();
 
-    let replaced = world.run(async |w| {
-        let [old, new] = [S1, S2].map(|host| address(host).parse().unwrap());
-        let plan = ReplacementPlan::new(w.hosts()?, &old, &new, REMOVAL_OPTIONS).await?;
-        Box::pin(plan.run(PROGRESS)).await
-    });
-    replaced.unwrap();
+    world.edit_config(|yaml| format!("{yaml}  - {{host: {}, role: server}}\n", address(S2)));
+    world.run(World::apply).unwrap();
+    world.run(async |w| remove_listed(w, S1).await).unwrap();
+    unlist(&world, S1);
+    world.run(World::apply).unwrap();
     world.wait(30);
 
     world.state().check_healthy(&[S2]).unwrap();
