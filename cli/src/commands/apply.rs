@@ -4,8 +4,8 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
-use cluster::apply::report::{ApplyFailure, exit_code, first_failure};
+use clap::Args;
+use cluster::apply::report::{ApplyFailure, first_failure};
 use cluster::apply::setup::run_apply;
 use cluster::apply::watch::apply_changes;
 use cluster::hosts::deployment::{Deployment, Goal};
@@ -14,10 +14,9 @@ use system::Result;
 
 use super::args::{ConfirmArgs, parse_duration};
 use super::connect::ConnectArgs;
-use super::plan_markdown::plan_as_markdown;
 use super::target::ConfigFileArgs;
 use crate::output::setup_report::{plan_exit_code, print_report};
-use crate::output::{self, OutputArgs, OutputFormat, PlanFormat, Terminal};
+use crate::output::{self, OutputArgs, Terminal};
 
 /// Create or update a cluster from a cluster config
 ///
@@ -82,20 +81,17 @@ Examples:
   smartup plan
 
   # Detect configuration drift in a script
-  smartup plan -f production.yaml --exit-code -o json
-
-  # Post the plan as a comment on a pull request
-  smartup plan -o markdown | gh pr comment --body-file -")]
+  smartup plan -f production.yaml --exit-code -o json")]
 pub struct PlanCommand {
     #[command(flatten)]
-    common: ApplyArgs<PlanFormat>,
+    common: ApplyArgs,
     /// Exit with code 3 if there are changes
     #[arg(long)]
     exit_code: bool,
 }
 
 #[derive(Debug, Args)]
-struct ApplyArgs<F: ValueEnum + Clone + Send + Sync + 'static = OutputFormat> {
+struct ApplyArgs {
     #[command(flatten)]
     config: ConfigFileArgs,
     /// Select only these hosts from the cluster config (comma-separated). smartup still needs SSH
@@ -109,10 +105,10 @@ struct ApplyArgs<F: ValueEnum + Clone + Send + Sync + 'static = OutputFormat> {
     #[command(flatten)]
     connect: ConnectArgs,
     #[command(flatten)]
-    output: OutputArgs<F>,
+    output: OutputArgs,
 }
 
-impl<F: ValueEnum + Clone + Send + Sync + 'static> ApplyArgs<F> {
+impl ApplyArgs {
     /// Loads the current cluster config and the files that the config references. `keep` is false
     /// for a plan.
     fn load(&self, keep: bool) -> Result<Deployment> {
@@ -131,7 +127,11 @@ impl<F: ValueEnum + Clone + Send + Sync + 'static> ApplyArgs<F> {
 impl ApplyCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
         if self.dry_run {
-            return Box::pin(self.into_plan().run(verbose)).await;
+            let plan = PlanCommand {
+                common: self.common,
+                exit_code: self.exit_code,
+            };
+            return Box::pin(plan.run(verbose)).await;
         }
         if !self.confirm.yes {
             output::require_terminal()?;
@@ -177,25 +177,12 @@ impl ApplyCommand {
         )?;
         Ok((code, first_failure(&orchestrator.results())))
     }
-
-    fn into_plan(self) -> PlanCommand {
-        PlanCommand {
-            common: ApplyArgs {
-                config: self.common.config,
-                only: self.common.only,
-                prune: self.common.prune,
-                connect: self.common.connect,
-                output: self.common.output.into(),
-            },
-            exit_code: self.exit_code,
-        }
-    }
 }
 
 impl PlanCommand {
     pub async fn run(self, verbose: u8) -> Result<ExitCode> {
         let remote = self.common.load(false)?;
-        let output = self.common.output.without_markdown();
+        let output = &self.common.output;
 
         let (orchestrator, hosts) = run_apply(
             &self.common.only,
@@ -207,20 +194,8 @@ impl PlanCommand {
         .await?;
         let results = orchestrator.results();
 
-        let code = if self.common.output.format.output == PlanFormat::Markdown {
-            let text = plan_as_markdown(&results, &*hosts, &self.common.config.path());
-            anstream::println!("{text}");
-            ExitCode::from(exit_code(&results))
-        } else {
-            print_report(
-                &output,
-                &results,
-                &*hosts,
-                true,
-                &self.common.config.path(),
-                verbose,
-            )?
-        };
+        let file = self.common.config.path();
+        let code = print_report(output, &results, &*hosts, true, &file, verbose)?;
         Ok(plan_exit_code(code, self.exit_code, &results))
     }
 }

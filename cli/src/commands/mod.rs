@@ -26,7 +26,6 @@ mod local_run;
 mod man;
 mod node;
 mod operator;
-mod plan_markdown;
 mod reboot;
 mod remove;
 mod reset;

@@ -16,12 +16,11 @@ pub struct FormatArgs<F: ValueEnum + Clone + Send + Sync + 'static = OutputForma
     pub output: F,
 }
 
-/// The flags that select the format of the result and the progress. `F` lists the result formats
-/// that the command supports.
+/// The flags that select the format of the result and the progress.
 #[derive(Debug, Args)]
-pub struct OutputArgs<F: ValueEnum + Clone + Send + Sync + 'static = OutputFormat> {
+pub struct OutputArgs {
     #[command(flatten)]
-    pub format: FormatArgs<F>,
+    pub format: FormatArgs,
     /// Stream progress events to stdout, one JSON object per line, instead of printing a report
     #[arg(
         long,
@@ -106,45 +105,6 @@ pub enum OutputFormat {
     Table,
     Json,
     Yaml,
-}
-
-/// Format of a plan for a whole cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum PlanFormat {
-    Table,
-    Json,
-    Yaml,
-    Markdown,
-}
-
-impl From<OutputArgs> for OutputArgs<PlanFormat> {
-    fn from(args: OutputArgs) -> Self {
-        let output = match args.format.output {
-            OutputFormat::Table => PlanFormat::Table,
-            OutputFormat::Json => PlanFormat::Json,
-            OutputFormat::Yaml => PlanFormat::Yaml,
-        };
-        Self {
-            format: FormatArgs { output },
-            events: args.events,
-        }
-    }
-}
-
-impl OutputArgs<PlanFormat> {
-    /// Converts the output flags of `smartup plan` to the general output flags, which have no
-    /// Markdown format. `-o markdown` becomes the default format.
-    pub fn without_markdown(&self) -> OutputArgs {
-        let output = match self.format.output {
-            PlanFormat::Table | PlanFormat::Markdown => OutputFormat::Table,
-            PlanFormat::Json => OutputFormat::Json,
-            PlanFormat::Yaml => OutputFormat::Yaml,
-        };
-        OutputArgs {
-            format: FormatArgs { output },
-            events: self.events,
-        }
-    }
 }
 
 /// Format of events.

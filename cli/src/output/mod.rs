@@ -12,7 +12,7 @@ mod terminal;
 
 #[cfg(test)]
 pub use args::OUTPUT_OPTIONS;
-pub use args::{EventFormat, FormatArgs, OutputArgs, OutputFormat, PlanFormat};
+pub use args::{EventFormat, FormatArgs, OutputArgs, OutputFormat};
 pub use dry_run::print_dry_run;
 pub use log_format::PlainLogFormat;
 pub use multi_host_progress::MultiHostProgress;

@@ -285,7 +285,7 @@ const OUTCOMES: [(&str, &str); 7] = [
 ];
 
 /// Returns the human-readable label of a host outcome.
-pub fn outcome_label(outcome: Option<&HostOutcome>) -> &'static str {
+fn outcome_label(outcome: Option<&HostOutcome>) -> &'static str {
     let word = outcome.map_or("unknown", outcome_name);
     let found = OUTCOMES.iter().find(|(known, _)| *known == word);
     found.map_or(word, |(_, text)| text)
