@@ -21,8 +21,7 @@ use crate::output::{self, ProgressDisplay};
 /// settings include all maintenance windows and banned packages. Each host keeps its update history.
 /// The hosts' own automatic updates, such as unattended-upgrades, can run again. k3s keeps running.
 ///
-/// To pause updates and keep the settings, run `smartup updates suspend` instead. `smartup disable`
-/// and `smartup updates disable` are the same command.
+/// To pause updates and keep the settings, run `smartup updates suspend` instead.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

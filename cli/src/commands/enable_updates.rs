@@ -35,8 +35,6 @@ use crate::output::{self, ProgressDisplay};
 /// an `updates` key to the cluster config. The update settings are stored in a custom resource,
 /// the UpdateManager. If the cluster already has an UpdateManager, you can omit these flags. The
 /// command then upgrades the operator and keeps the settings.
-///
-/// `smartup enable-updates` and `smartup updates enable` are the same command.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

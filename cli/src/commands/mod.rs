@@ -212,7 +212,7 @@ pub async fn run_command(machine: &Machine, cli: Cli) -> Result<ExitCode> {
         Command::Config(c) => return c.run(),
         Command::Image(c) => return c.run(),
         Command::Operator(c) => c.run(machine).boxed_local(),
-        Command::Updates(c) => c.run(machine, cli.verbose).boxed_local(),
+        Command::Updates(c) => c.run(machine).boxed_local(),
         Command::Ui(c) => c.run().boxed_local(),
         Command::Completion(c) => return c.run(),
         Command::Version => {

@@ -17,7 +17,7 @@ use crate::signals::stop_on_signal;
 /// Generate the manifest or the Helm chart of the operator
 ///
 /// The operator keeps the nodes patched. Use these commands to install the operator with kubectl,
-/// Helm or a GitOps tool. To install the operator directly, run `smartup updates enable`.
+/// Helm or a GitOps tool. To install the operator directly, run `smartup enable-updates`.
 #[derive(Debug, Args)]
 pub struct OperatorCommand {
     #[command(subcommand)]

@@ -14,7 +14,7 @@ use crate::output;
 
 /// Drain and reboot nodes safely (requires the operator)
 ///
-/// The smartup operator, which `smartup updates enable` installs, reboots one node at a time. To
+/// The smartup operator, which `smartup enable-updates` installs, reboots one node at a time. To
 /// reboot several nodes at once, raise `maxUnavailable` in the UpdateManager resource. For each
 /// node, the operator checks the etcd quorum, moves the API traffic to the other servers, drains
 /// the node, and reboots the host. The node is uncordoned after the health checks pass.

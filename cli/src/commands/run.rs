@@ -20,7 +20,7 @@ use crate::output::{self, OutputFormat};
 ///
 /// With --rolling NAME, the smartup operator runs /etc/smartup/commands/NAME on one node at a time.
 /// First copy your executable to that path on each host, and install the operator with `smartup
-/// updates enable`. To run on several nodes at once, raise `maxUnavailable` in the UpdateManager
+/// enable-updates`. To run on several nodes at once, raise `maxUnavailable` in the UpdateManager
 /// resource. If the executable fails or a node does not become healthy, the operator skips the
 /// remaining nodes.
 #[derive(Debug, Args)]

@@ -12,7 +12,7 @@ use crate::signals::stop_on_signal;
 
 /// Open the status page in a browser (requires the operator)
 ///
-/// The page comes from the smartup operator, which `smartup updates enable` installs. The read-only
+/// The page comes from the smartup operator, which `smartup enable-updates` installs. The read-only
 /// page shows the nodes, updates, maintenance windows, missing security fixes, etcd, certificates
 /// and snapshots. This command makes the page available on 127.0.0.1 under a random path until you
 /// press Ctrl-C.

@@ -89,7 +89,7 @@ fn command_tip(error: &clap::Error) -> Option<&'static str> {
         "uninstall" => "to uninstall k3s and revert smartup's changes, use 'smartup reset'",
         "backup" => "to back up etcd, use 'smartup snapshot save'",
         "restore" => "to restore an etcd snapshot, use 'smartup snapshot restore'",
-        "disable-updates" => "to uninstall the operator, use 'smartup updates disable'",
+        "disable-updates" => "to uninstall the operator, use 'smartup disable'",
         _ => return None,
     })
 }
@@ -179,7 +179,7 @@ mod tests {
             ("uninstall", "'smartup reset'"),
             ("backup", "'smartup snapshot save'"),
             ("restore", "'smartup snapshot restore'"),
-            ("disable-updates", "'smartup updates disable'"),
+            ("disable-updates", "'smartup disable'"),
         ] {
             let error = parse(&format!("smartup {word}")).unwrap_err();
             assert!(error.to_string().contains(command), "{error}");

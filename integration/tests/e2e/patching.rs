@@ -184,7 +184,7 @@ fn check_failed_check(admin: &Admin<'_>, host: &Host) -> Result<()> {
 }
 
 fn check_history_after_disable(admin: &Admin<'_>) -> Result<()> {
-    admin.updates(&["disable", "--yes"])?;
+    admin.control.run("disable", &["--yes"])?.checked()?;
     let history = admin.updates(&["history", "h1", "-o", "json"])?;
     let history: Value = serde_json::from_str(&history)?;
     let change = entry(&history[0]["changes"], "urgent");

@@ -24,16 +24,14 @@ use system::{Machine, Result};
 
 use super::api_target::ApiTargetArgs;
 use super::args::DryRunArgs;
-use super::disable::DisableCommand;
-use super::enable_updates::EnableUpdatesCommand;
 
 /// Manage the automatic patching of the nodes
 ///
 /// The smartup operator installs package updates and reboots the nodes. The update settings are
 /// stored in a custom resource, the UpdateManager, which you can also edit with kubectl.
 ///
-/// To get started, run `smartup updates enable`. All subcommands except `enable` and `disable` need
-/// only the Kubernetes API and accept a kubeconfig.
+/// To get started, run `smartup enable-updates`. The subcommands need only the Kubernetes API and
+/// accept a kubeconfig.
 #[derive(Debug, Args)]
 pub struct UpdatesCommand {
     #[command(subcommand)]
@@ -42,22 +40,6 @@ pub struct UpdatesCommand {
 
 #[derive(Debug, Subcommand)]
 enum UpdatesAction {
-    #[command(after_help = "\
-Examples:
-  # Allow updates on weekdays from 01:00 to 03:00 UTC
-  smartup updates enable --window '0 1 * * 1-5' 2h
-
-  # Preview an installation that allows updates at any time
-  smartup updates enable -f cluster.yaml --any-time --dry-run")]
-    Enable(Box<EnableUpdatesCommand>),
-    #[command(after_help = "\
-Examples:
-  # List the objects that would be deleted
-  smartup updates disable --dry-run
-
-  # Uninstall the operator without a prompt
-  smartup updates disable -f cluster.yaml --yes")]
-    Disable(Box<DisableCommand>),
     /// Show the update status of each node
     ///
     /// With -o json or -o yaml, prints the UpdateManager, the custom resource that holds the update
@@ -176,7 +158,7 @@ Examples:
     Approve(WithDryRun<plan::ApproveCommand>),
     /// Show the past updates of each node, with old and new versions
     ///
-    /// Each host keeps its history, even after `smartup updates disable`. To read the history from
+    /// Each host keeps its history, even after `smartup disable`. To read the history from
     /// the hosts, use a cluster config or --local. A kubeconfig provides only the last ten updates
     /// and the last 100 package changes of each node.
     #[command(after_help = "\
@@ -327,10 +309,8 @@ impl EditArgs {
 }
 
 impl UpdatesCommand {
-    pub async fn run(self, machine: &Machine, verbose: u8) -> Result<ExitCode> {
+    pub async fn run(self, machine: &Machine) -> Result<ExitCode> {
         match self.command {
-            UpdatesAction::Enable(c) => return c.run(machine, verbose).await,
-            UpdatesAction::Disable(c) => return c.run(machine, verbose).await,
             UpdatesAction::Status(c) => c.command.run(&c.target).await,
             UpdatesAction::Window(c) => c.run().await,
             UpdatesAction::Ban(c) => c.command.run(&c.api.into_target()).await,
