@@ -93,11 +93,7 @@ pub use secrets::certificates::{
     RenewableCertificates, StoredCertificate, read_certificates, record_unrenewed_certificates,
     vital_certificates_expiry,
 };
-pub use secrets::encryption::{
-    SecretsEncryption, StoredSecrets, check_secrets_encryption, enable_secrets_encryption,
-    encrypt_stored_secrets, generate_secrets_key, prepare_secrets_encryption, prepared_key,
-    secrets_encryption_step,
-};
+pub use secrets::encryption::{ENCRYPTION_PROCEDURE, StoredSecrets, encrypts_secrets};
 pub use secrets::token_rotation::{rotate_token, starts_with_token, token_step};
 pub use service::diagnose::{StartFailure, diagnose_log};
 pub use service::node_health::MIN_UPTIME;

@@ -1660,7 +1660,6 @@ mod tests {
             ca: ca.map(str::to_owned),
             vrrp: None,
             etcd: Some(EtcdTiming::K3S),
-            encrypts_secrets: true,
             lacks_vip_san: false,
         };
         FromNode::State(HostState {

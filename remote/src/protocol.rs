@@ -447,8 +447,6 @@ pub struct ClusterMember {
     /// The heartbeat interval and election timeout with which a server starts etcd. `None` if the
     /// k3s defaults apply.
     pub etcd: Option<EtcdTiming>,
-    /// True for a server that encrypts all Secrets in etcd.
-    pub encrypts_secrets: bool,
     /// True for an adopted server whose API certificate lacks the VIP or the endpoint.
     pub lacks_vip_san: bool,
 }

@@ -18,7 +18,6 @@ use crate::hosts::remote::RemoteHosts;
 use crate::removal::dead_members::remove_dead_members;
 use crate::removal::prune;
 use crate::removal::reinstalled_hosts::{self, StaleNode, find_stale_nodes, remove_stale_nodes};
-use crate::secrets::secrets_encryption;
 use crate::upgrade::cluster_upgrade::ClusterUpgrade;
 use crate::upgrade::upgrade_releases::OfferedReleases;
 
@@ -136,7 +135,6 @@ pub async fn run_apply(
         Box::pin(sync).await?;
     }
 
-    secrets_encryption::encrypt_from_file(remote, &mut orchestrator, &mut *hosts, agreed).await?;
     node_attributes::set_from_file(remote, &mut orchestrator, &mut *hosts, agreed).await?;
     let awaits_cni = !plan && cni::report(remote, &orchestrator, &mut *hosts).await;
     prune::remove_unlisted(remote, &mut orchestrator, &mut *hosts, agreed).await?;

@@ -602,7 +602,6 @@ mod tests {
             ca: Some("ca".into()),
             vrrp: (role == Role::Server).then(|| VrrpWire::from_settings(&vrrp)),
             etcd: None,
-            encrypts_secrets: true,
             lacks_vip_san: false,
         }
     }

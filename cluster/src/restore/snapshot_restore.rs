@@ -255,6 +255,9 @@ impl SnapshotRestore {
         set_up_hosts(&remote, &[], self.progress).await?;
         remote.cluster.hosts = all;
         let mut done = self.restore_fetched(&remote, server, fetched, true).await?;
+
+        // The snapshot determines whether Secrets are encrypted, so the config must not require that.
+        remote.cluster.secrets_encryption = Some(false);
         set_up_hosts(&remote, &[], self.progress).await?;
         done.push("the other hosts joined the restored cluster".into());
         Ok(done)

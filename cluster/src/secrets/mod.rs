@@ -1,6 +1,5 @@
-//! Rotates the tokens, the certificates and the encryption keys of a cluster.
+//! Rotates the tokens and the certificates of a cluster.
 
 pub mod certificate_renewal;
 pub mod join_tokens;
-pub mod secrets_encryption;
 pub mod token_rotation;

@@ -42,7 +42,7 @@ config_keys! {
         /// Settings for VRRP, which elects the server that holds the VIP. Requires `vip`.
         vrrp: VrrpKeys = optional("vrrp"),
         /// Encrypts Secrets at rest in etcd and in etcd snapshots. Enabled by default in new clusters.
-        /// Set to true to enable encryption in an existing cluster.
+        /// smartup refuses the value true if an existing cluster does not encrypt Secrets.
         /// If you remove this key, an existing cluster keeps its setting.
         secrets_encryption: Option<bool> = optional("secretsEncryption"),
         /// Settings that keep applications available when a node fails.

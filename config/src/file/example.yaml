@@ -46,7 +46,7 @@ k3s:
 #   routerId: 51            # From 1 to 255, and unique on the network. By default, derived from the VIP.
 #   unicast: true           # For networks without multicast. Requires the IP address of every server.
 
-# Encrypts Secrets at rest. Enabled by default in new clusters. Set to true to enable encryption in an existing cluster.
+# Encrypts Secrets at rest. Enabled by default in new clusters. smartup cannot change the encryption of an existing cluster.
 # secretsEncryption: true
 
 # Keeps applications available when a node fails. Both settings are the default, except in an adopted cluster.

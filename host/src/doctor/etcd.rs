@@ -61,7 +61,10 @@ pub fn check_secrets_encryption(plain: usize, all: usize) -> DoctorFinding {
     DoctorFinding::warn(
         SECRETS,
         format!("{plain} of {all} Secrets are stored unencrypted in etcd and in its snapshots"),
-        "set `secretsEncryption: true` in cluster.yaml, and run `smartup apply`",
+        format!(
+            "to encrypt the Secrets, follow {}",
+            k3s::ENCRYPTION_PROCEDURE
+        ),
     )
 }
 

@@ -253,8 +253,7 @@ pub const CHECKS: &[DoctorCheck] = &[
     DoctorCheck {
         name: "secrets-encryption",
         scope: CheckScope::Membership,
-        description: "Warns if any Secret is stored unencrypted in etcd. To encrypt Secrets, set \
-            `secretsEncryption: true` in cluster.yaml. Servers only.",
+        description: "Warns if any Secret is stored unencrypted in etcd. Servers only.",
     },
     DoctorCheck {
         name: "snapshots",

@@ -281,7 +281,7 @@ impl DoctorProbe {
             Self::Secrets => {
                 let found = k3s::StoredSecrets::read(k3s).await?;
                 Ok(vec![etcd::check_secrets_encryption(
-                    found.plain.len(),
+                    found.plain,
                     found.count,
                 )])
             }

@@ -139,8 +139,6 @@ jobs! {
     "list-missing-updates" => audit::ListMissingUpdates,
     "get-token-rotation-status" => secrets::SurveyTokens,
     "get-certificate-status" => secrets::SurveyCertificates,
-    "get-encryption-status" => secrets::SurveyEncryption,
-    "enable-encryption" => secrets::ChangeEncryption,
     "list-snapshots" => snapshot::ListSnapshots,
     "check-restore" => snapshot::ExamineRestore,
 

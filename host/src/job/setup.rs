@@ -26,7 +26,6 @@ use crate::lock::lock_host;
 use crate::membership::{Membership, ca_hash};
 use crate::operator_image::check_build;
 use crate::removal::reset::roll_back_adoption;
-use crate::secrets::encryption;
 use crate::secrets::join_token::issue_tokens_for_all_roles;
 use crate::setup::planned_installation::{is_adopting, node_address};
 use crate::setup::restarts::{begin_setup, is_disruptive, report_full_etcd, will_affect};
@@ -498,7 +497,6 @@ pub(super) fn member_of(
         } else {
             None
         },
-        encrypts_secrets: role == Role::Server && encryption::is_complete(k3s)?,
     }))
 }
 

@@ -1,6 +1,5 @@
-//! Issues join tokens, and prepares the encryption key of a host.
+//! Issues join tokens, and locates the tokens of an unfinished rotation.
 
-pub mod encryption;
 pub mod join_token;
 
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! Detects changes to the k3s settings that are fixed for the life of a cluster.
 
-use config::{PreflightCheck, Role};
-use k3s::{ClusterSettings, K3sHost, K3sSettings, SettingDifference, effective_settings};
+use config::{HostOptions, PreflightCheck, Role};
+use k3s::{ClusterSettings, K3sFlags, K3sHost, K3sSettings, SettingDifference, effective_settings};
 use system::{Error, HostOption, OptionSyntax, PreflightFinding, Result};
 
 use crate::membership::Membership;
@@ -26,6 +26,27 @@ pub(crate) fn settings_differences(
         }
     };
     Ok((Some(settings), differences))
+}
+
+/// Returns true if `options` explicitly ask a server to encrypt Secrets. An adoption changes no k3s
+/// setting, and therefore asks for nothing.
+pub(super) fn requests_encryption(options: &HostOptions) -> bool {
+    let in_k3s_config = K3sFlags::from_iter(options.k3s_config.to_flags()).secrets_encryption();
+    options.role == Role::Server
+        && !options.adopts
+        && options.secrets_encryption.or(in_k3s_config) == Some(true)
+}
+
+/// Returns the failed preflight finding for a setup that asks for the encryption of Secrets in an
+/// existing cluster without encryption.
+pub(super) fn refuse_encryption() -> PreflightFinding {
+    let error = Error::refused("cannot enable the encryption of Secrets in an existing cluster")
+        .hint(format!(
+            "remove `secretsEncryption` and the k3s setting `secrets-encryption`, or first \
+             encrypt the cluster with `k3s secrets-encrypt enable` and the other steps at {}",
+            k3s::ENCRYPTION_PROCEDURE
+        ));
+    PreflightFinding::fail(PreflightCheck::ClusterSettings, &error)
 }
 
 /// Returns a failed preflight finding if the setup would change k3s settings that must match on all

@@ -39,7 +39,7 @@ use crate::setup::address_move::{
     AddressMove, MoveStep, health_retirement_plan, keepalived_retirement_plan,
 };
 pub use crate::setup::default_address::default_api_address;
-use crate::setup::immutable::check_cluster_settings;
+use crate::setup::immutable::{check_cluster_settings, refuse_encryption};
 use crate::setup::kernel_settings::KernelSettings;
 pub use crate::setup::planned_installation::plan_installation;
 use crate::setup::source_address::check_source_address;
@@ -175,6 +175,8 @@ pub struct HostSetup {
     cni: Option<Cni>,
     /// True if the cluster reported another network or CNI after the host was prepared.
     network_changed: bool,
+    /// True if the options explicitly ask this server to encrypt Secrets.
+    requests_encryption: bool,
 }
 
 /// The setup steps, divided into consecutive phases. A caller can do other work between two phases.
@@ -306,6 +308,10 @@ impl HostSetup {
             .0
             .extend(check_cluster_settings(host.syntax, &self.changed_settings));
         checks.0.extend(self.check_vrrp_mode(host).await?);
+        if self.requests_encryption && self.k3s.registered && !k3s::encrypts_secrets(&self.planned)?
+        {
+            checks.0.push(refuse_encryption());
+        }
 
         let mount_points = updates_boot::check::boot_mount_points(host)?;
         checks
@@ -462,7 +468,15 @@ impl HostSetup {
             self.k3s.network = Some(network.clone());
             self.set_network(network);
         }
-        found.findings
+
+        let mut findings = found.findings;
+        if self.requests_encryption
+            && !self.k3s.registered
+            && found.secrets_encryption == Some(false)
+        {
+            findings.push(refuse_encryption());
+        }
+        findings
     }
 
     async fn examine_cluster(&self, host: &Host) -> Result<ClusterPreflight> {

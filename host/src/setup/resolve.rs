@@ -11,7 +11,7 @@ use keepalived::KeepalivedSettings;
 use system::{Error, ErrorReason, Host, Result};
 
 use super::address_move::AddressMove;
-use super::immutable::settings_differences;
+use super::immutable::{requests_encryption, settings_differences};
 use super::planned_installation::{
     api_port, is_adopting, node_address, planned_host, present_token,
 };
@@ -80,6 +80,7 @@ impl HostSetup {
         let availability = inputs.availability(&membership)?;
         let address_move = inputs.address_move(k3s.registered);
 
+        let requests_encryption = requests_encryption(&request.options);
         let mut setup = Self {
             address_move,
             membership,
@@ -96,6 +97,7 @@ impl HostSetup {
                 .or(request.options.cni)
                 .or(saved.and_then(|saved| saved.cni)),
             network_changed: false,
+            requests_encryption,
             planned,
         };
         setup.set_network(cluster_network);

@@ -41,8 +41,8 @@ fn message<T: Serialize + DeserializeOwned + Debug>(line: &str) {
 const HOST_MESSAGES: [&str; 15] = [
     r#"{"type":"state","name":"h1","member":null,"address":"10.0.0.11","holds_vip":false}"#,
     r#"{"type":"state","name":"h2","member":null,"address":null,"holds_vip":true}"#,
-    r#"{"type":"state","name":"h3","member":{"role":"server","first":true,"ca":"x","vrrp":null,"etcd":null,"encrypts_secrets":false,"lacks_vip_san":false},"address":null,"holds_vip":true}"#,
-    r#"{"type":"state","name":"h4","member":{"role":"agent","first":false,"ca":"y","vrrp":null,"etcd":null,"encrypts_secrets":false,"lacks_vip_san":false},"address":null,"holds_vip":false}"#,
+    r#"{"type":"state","name":"h3","member":{"role":"server","first":true,"ca":"x","vrrp":null,"etcd":null,"lacks_vip_san":false},"address":null,"holds_vip":true}"#,
+    r#"{"type":"state","name":"h4","member":{"role":"agent","first":false,"ca":"y","vrrp":null,"etcd":null,"lacks_vip_san":false},"address":null,"holds_vip":false}"#,
     r#"{"type":"measured","election_ms":1000,"heartbeat_ms":4294967295}"#,
     r#"{"type":"surveyed","changed":1,"unchanged":0,"needs_join_token":true,"nodes":[]}"#,
     r#"{"type":"surveyed","changed":0,"unchanged":18446744073709551615,"needs_join_token":false,"impact":"restart","nodes":[{"name":"h9","role":"server","address":"h1","has_attributes":true}]}"#,

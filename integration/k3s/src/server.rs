@@ -138,10 +138,6 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
     let state = ServerState {
         layout: layout.clone(),
         passwords: RwLock::new(passwords.clone()),
-        encryption: flags
-            .one("secrets-encryption-provider")
-            .unwrap_or_default()
-            .to_owned(),
         etcd: etcd.clone(),
         node: node.name.clone(),
         kube: kube.clone(),
@@ -216,11 +212,6 @@ pub async fn run(flags: &Parsed, args: &[String]) -> Result<()> {
         node.name.clone(),
         cluster.clone(),
         flags.comma_separated("disable"),
-    ));
-    tokio::spawn(encryption::announce(
-        layout.clone(),
-        kube.clone(),
-        node.name.clone(),
     ));
     nodes::run_controller(kube, node.name, etcd, false).await;
     Ok(())

@@ -11,8 +11,6 @@ pub struct ServerState {
     pub layout: Layout,
     /// The passwords of the server token and the agent token.
     pub passwords: RwLock<Passwords>,
-    /// The provider that encrypts Secrets, from `--secrets-encryption-provider`.
-    pub encryption: String,
     /// The etcd member of this server, or `None` if the server uses SQLite.
     pub etcd: Option<Etcd>,
     /// The node name of this server.

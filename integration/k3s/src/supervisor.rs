@@ -5,7 +5,7 @@ use crate::proxy::{Body, Proxy, full, status};
 use crate::security::identity::{Identity, Verifier};
 use crate::security::node_password::{self, Verdict};
 use crate::security::pki::{Request as CertRequest, Sans, kubelet_bundle};
-use crate::security::{bootstrap, encryption, tokens};
+use crate::security::{bootstrap, tokens};
 use crate::server_state::ServerState;
 use anyhow::Result;
 use base64::Engine as _;
@@ -162,7 +162,7 @@ impl Supervisor {
                 Some(etcd) => json(&serde_json::to_value(etcd.info().await).unwrap_or_default()),
                 None => not_found(),
             },
-            "/v1-k3s/token" | "/v1-k3s/encrypt/config" => match self.change(&path, request).await {
+            "/v1-k3s/token" => match self.rotate_token(request).await {
                 Ok(()) => text(""),
                 Err(e) => {
                     error!("{e:#}");
@@ -212,15 +212,10 @@ impl Supervisor {
         })
     }
 
-    async fn change(&self, path: &str, request: Request<Incoming>) -> Result<()> {
+    async fn rotate_token(&self, request: Request<Incoming>) -> Result<()> {
         let body: serde_json::Value =
             serde_json::from_slice(&request.into_body().collect().await?.to_bytes())?;
-        match path {
-            "/v1-k3s/token" => {
-                tokens::rotate(&self.state, body["newToken"].as_str().unwrap_or_default()).await
-            }
-            _ => encryption::change(&self.state, &body).await,
-        }
+        tokens::rotate(&self.state, body["newToken"].as_str().unwrap_or_default()).await
     }
 
     /// Serves a file that an administrator placed in `server/static`. Requires no authentication.

@@ -91,7 +91,7 @@ impl HostConfig {
             self.drop_in.clone()
         };
         desired.merge(config);
-        // Encryption has its own procedure, because all servers must change together.
+        // smartup never toggles encryption on a member, because all servers must change together.
         desired.remove(ENCRYPTION);
         desired
     }

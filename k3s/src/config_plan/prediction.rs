@@ -46,8 +46,8 @@ impl K3sSettings {
             warn(
                 "the k3s setting `secrets-encryption` is ignored, because the server has already \
                  joined the cluster",
-                "set `secretsEncryption: true` in cluster.yaml to enable encryption on all servers \
-                 together",
+                "remove the setting. To change the encryption of an existing cluster, use \
+                 `k3s secrets-encrypt`",
             );
         }
         if self.first

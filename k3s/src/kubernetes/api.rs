@@ -238,11 +238,10 @@ impl JoinTarget {
                             "cannot join while encryption of Secrets is being enabled: this host \
                              would not receive the encryption key",
                         )
-                        .hint(
-                            "wait until the cluster has finished enabling Secrets encryption, \
-                             then run the command again. If the encryption was interrupted, first \
-                             finish it by running `smartup apply` without the new servers",
-                        ));
+                        .hint(format!(
+                            "finish the k3s procedure at {}, then run the command again",
+                            crate::ENCRYPTION_PROCEDURE
+                        )));
                     }
                 } else {
                     join_response.network = ClusterNetwork::from_config(&body);

@@ -18,20 +18,6 @@ pub(crate) struct ServerApi {
 }
 
 impl ServerApi {
-    /// Returns a client for the k3s server at this host's node IP.
-    ///
-    /// # Errors
-    /// Fails if k3s has not written the server token yet.
-    pub(crate) fn of_this_server(k3s: &K3sHost, node_ip: IpAddr, port: TcpPort) -> Result<Self> {
-        let path = paths::node_token(k3s);
-        let token = k3s
-            .fs
-            .read(&path)
-            .context(format!("cannot read {}", path.display()))?;
-        let token = JoinToken::parse(&String::from_utf8_lossy(&token))?;
-        Ok(Self::with_token(node_ip, port, &token))
-    }
-
     /// Returns a client for the k3s server at this host's node IP that authenticates with `token`.
     pub(crate) fn with_token(node_ip: IpAddr, port: TcpPort, token: &JoinToken) -> Self {
         Self {

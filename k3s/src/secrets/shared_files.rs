@@ -12,11 +12,6 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::pbkdf2;
 use serde::Deserialize;
 
-/// The stage name that smartup writes to the encryption state file of a server that has the key for
-/// Secrets while other servers may still lack the key. k3s does not know this stage, and therefore
-/// takes no action. A joining server must wait.
-pub(crate) const STAGE_DISTRIBUTING: &str = "smartup";
-
 const PBKDF2_ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).unwrap();
 
 /// The passwords of the k3s users `server` and `node`.
@@ -51,13 +46,9 @@ impl SharedFiles {
     }
 
     /// Returns true if a server that joins now would generate its own encryption key for Secrets,
-    /// because the existing servers have a key that is not in use yet. The servers return the
-    /// bootstrap data either from etcd, which lacks such a key, or from disk.
+    /// because the existing servers run with `--secrets-encryption` but share no key.
     pub(crate) fn lack_secrets_key(&self, encrypts: Option<bool>) -> bool {
-        let known = self.read("EncryptionConfig").is_some()
-            && !self
-                .read("EncryptionHash")
-                .is_some_and(|state| is_distributing_key(&state));
+        let known = self.read("EncryptionConfig").is_some();
         encrypts == Some(true) && !self.0.is_empty() && !known
     }
 
@@ -127,11 +118,6 @@ pub(crate) fn with_password(text: &str, user: &str, password: &str) -> String {
     lines.collect()
 }
 
-/// Returns true if the encryption state file shows that some servers may still lack the key.
-pub(crate) fn is_distributing_key(state: &[u8]) -> bool {
-    state.starts_with(STAGE_DISTRIBUTING.as_bytes())
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use serde_json::json;
@@ -176,19 +162,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn detects_that_the_encryption_key_is_still_being_distributed() {
-        let shared = |state: Option<&str>| {
-            let mut files = json!({"PasswdFile": ""});
-            if let Some(state) = state {
-                files["EncryptionConfig"] = STANDARD.encode("{}").into();
-                files["EncryptionHash"] = STANDARD.encode(state).into();
-            }
+    fn detects_that_the_servers_share_no_encryption_key() {
+        let shared = |name: &str| {
+            let files = json!({ name: STANDARD.encode("{}") });
             SharedFiles::parse(files.to_string().as_bytes())
         };
-        assert!(shared(None).lack_secrets_key(Some(true)));
-        assert!(shared(Some("smartup-ab")).lack_secrets_key(Some(true)));
-        assert!(!shared(Some("start-ab")).lack_secrets_key(Some(true)));
-        assert!(!shared(None).lack_secrets_key(Some(false)));
+        assert!(shared("PasswdFile").lack_secrets_key(Some(true)));
+        assert!(!shared("EncryptionConfig").lack_secrets_key(Some(true)));
+        assert!(!shared("PasswdFile").lack_secrets_key(Some(false)));
         assert!(!SharedFiles::parse(b"of another form").lack_secrets_key(Some(true)));
     }
 

@@ -15,8 +15,8 @@ const CLUSTER_DNS: &str = "--cluster-dns";
 const SERVICE_CIDR: &str = "--service-cidr";
 
 /// The k3s flags that must be the same on all servers, each with its default value.
-/// `--secrets-encryption` is not listed, because smartup has a procedure that enables encryption in
-/// a running cluster.
+/// `--secrets-encryption` is not listed, because an administrator can add that flag with the
+/// `k3s secrets-encrypt` procedure.
 const SETTINGS: [(&str, &str); 14] = [
     ("--cluster-cidr", "10.42.0.0/16"),
     (SERVICE_CIDR, "10.43.0.0/16"),

@@ -25,7 +25,7 @@ const HEADER: &str = "\
 # The data of the cluster depends on this file, so `smartup reset` keeps the file.
 ";
 
-/// A k3s setting that a token rotation, a restore or the encryption of Secrets changes.
+/// A k3s setting that a token rotation or a restore changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Display, IntoStaticStr)]
 #[serde(rename_all = "kebab-case")]
 #[strum(serialize_all = "kebab-case")]

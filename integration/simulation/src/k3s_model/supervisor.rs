@@ -54,10 +54,6 @@ impl State {
             _ if password.is_empty() => (403, "forbidden".into()),
             _ if password != data.server_token => (401, "not authorized".into()),
             "/v1-k3s/server-bootstrap" => (200, self.bootstrap_data(server).to_string()),
-            "/v1-k3s/encrypt/config" => match self.activate_encryption(server) {
-                Ok(body) => (200, body),
-                Err(message) => (400, message),
-            },
             "/db/info" if data.fails_member_list => (500, "failed to get etcd MemberList".into()),
             "/db/info" => (200, self.member_list(data).to_string()),
             path => (501, self.unmodeled(format!("{} {path}", request.method()))),

@@ -394,13 +394,8 @@ fn a_server_without_bootstrap_data_is_replaced() {
 fn a_damaged_encryption_config_is_copied_from_another_server() {
     let world = World::cluster();
     let path = format!("{DATA}/server/cred/encryption-config.json");
-    let check = || {
-        world.run(async |w| {
-            k3s::check_secrets_encryption(&w.k3s(S1).await?)
-                .await
-                .map(drop)
-        })
-    };
+    world.edit_config(|yaml| format!("secretsEncryption: true\n{yaml}"));
+    let check = || world.run(World::apply);
     world.disk(S1).write(&path, "{");
     failure(check(), "a copy from another server");
 

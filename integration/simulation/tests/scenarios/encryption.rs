@@ -1,104 +1,107 @@
-//! Enables the encryption of Secrets, and executes the hints if smartup cannot complete that change.
+//! Requests the encryption of Secrets in an existing cluster.
 
-use std::time::Duration;
+use cluster::secrets::join_tokens::create_join_token;
+use config::{K3sValue, Role};
+use host::setup::VrrpChoice;
+use integration_simulation::{A1, A2, API_PORT, DATA, S1, S2, S3, SERVERS, SPARE, World};
 
-use integration_simulation::{DATA, Layer, S1, S2, S3, SERVERS, World};
-use k3s::SecretsEncryption;
+use crate::diagnosis::{assert_apply_repairs, assert_healthy, failure};
+use crate::identity::set_up;
+use crate::removal::address;
 
-use crate::diagnosis::{assert_apply_repairs, failure, follow};
+const PROCEDURE: &str = "`k3s secrets-encrypt enable`";
 
-const S3_ENTRY: &str = "  - {host: 10.79.0.13, role: server}\n";
-
-/// Returns a cluster without encryption, whose config requests encryption.
 fn unencrypted_cluster() -> World {
     let world = World::empty();
     world.edit_config(|yaml| format!("secretsEncryption: false\n{yaml}"));
     world.run(World::apply).unwrap();
 
-    world.edit_config(|yaml| yaml.replace("Encryption: false", "Encryption: true"));
+    world.edit_config(|yaml| yaml.replace("secretsEncryption: false\n", ""));
     world
 }
 
-fn config_path() -> String {
-    format!("{DATA}/server/cred/encryption-config.json")
-}
-
-fn assert_encrypts(world: &World) {
+fn restart_servers(world: &World) {
     for server in SERVERS {
-        let state = world.run(async |w| SecretsEncryption::of_this_server(&w.k3s(server).await?));
-        assert_eq!(state.unwrap(), SecretsEncryption::On);
+        world
+            .execute(server, "systemctl restart k3s-server")
+            .unwrap();
+        world.wait(30);
     }
 }
 
 #[test]
-fn a_manual_encryption_is_finished_manually() {
-    let world = unencrypted_cluster();
-    let restart_servers = || {
-        for server in SERVERS {
-            world
-                .execute(server, "systemctl restart k3s-server")
-                .unwrap();
-            world.wait(30);
-        }
-    };
-    for server in SERVERS {
-        world.disk(server).write(
-            config_path(),
-            r#"{"resources":[{"providers":[{"identity":{}}]}]}"#,
-        );
+fn apply_refuses_to_encrypt_an_existing_cluster() {
+    for request in ["secretsEncryption: true", "k3sArgs: [--secrets-encryption]"] {
+        let world = unencrypted_cluster();
+        world.edit_config(|yaml| format!("{request}\n{yaml}"));
+        world.assert_changes_nothing(async |w| {
+            failure(w.apply().await, PROCEDURE);
+            Ok(())
+        });
+
+        // The refusal also stops the other changes of the run.
+        world.edit_config(|yaml| format!("{yaml}  - {{host: {}, role: agent}}\n", address(SPARE)));
+        failure(world.run(World::apply), PROCEDURE);
+        assert!(!world.disk(SPARE).exists(DATA));
     }
-    let report = failure(world.run(World::apply), "add --secrets-encryption");
+}
+
+#[test]
+fn a_server_that_requests_encryption_cannot_join_an_unencrypted_cluster() {
+    let world = unencrypted_cluster();
+
+    let joined = world.run(async |w| {
+        let created = create_join_token(&w.local(S2).await?, Role::Server, &[]).await?;
+        let credentials = created.unwrap();
+        set_up(w, SPARE, |request| {
+            request.first = false;
+            request.options.api = credentials.api;
+            request.token = Some(credentials.token);
+            request.vrrp = VrrpChoice::Cluster(credentials.vrrp.unwrap());
+            let config = &mut request.options.k3s_config;
+            config.set("secrets-encryption", K3sValue::One("true".into()));
+        })
+        .await
+    });
+
+    failure(joined, PROCEDURE);
+    assert!(!world.disk(SPARE).exists(DATA));
+}
+
+#[test]
+fn a_cluster_is_accepted_after_the_procedure_of_k3s() {
+    let world = unencrypted_cluster();
+    world.edit_config(|yaml| format!("secretsEncryption: true\n{yaml}"));
 
     for server in SERVERS {
-        let (disk, env) = (world.disk(server), k3s::paths::env(config::Role::Server));
+        // `k3s secrets-encrypt enable` creates a configuration without a key.
+        let disk = world.disk(server);
+        disk.write(
+            format!("{DATA}/server/cred/encryption-config.json"),
+            r#"{"resources":[{"providers":[{"identity":{}}]}]}"#,
+        );
+
+        let env = k3s::paths::env(Role::Server);
         let text = disk.read(&env).unwrap();
         disk.write(
             env,
             text.replace("--node-ip", "--secrets-encryption --node-ip"),
         );
     }
-    restart_servers();
-    follow(&world, S1, &report, "k3s secrets-encrypt rotate-keys");
-    restart_servers();
+    restart_servers(&world);
+    failure(world.run(World::apply), PROCEDURE);
 
-    assert_encrypts(&world);
+    let rotate = format!("k3s secrets-encrypt rotate-keys --server https://127.0.0.1:{API_PORT}");
+    world.execute(S1, &rotate).unwrap();
+    restart_servers(&world);
     assert_apply_repairs(&world);
-}
 
-#[test]
-fn a_server_with_another_key_is_removed_and_joins_again() {
-    let world = unencrypted_cluster();
-
-    // A server that starts without the distributed key generates its own key.
-    let lose_key = async || {
-        while !world.disk(S3).exists(config_path()) {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        world.disk(S3).remove(config_path());
-    };
-    let result = world.run(async |w| tokio::join!(w.apply(), lose_key()).0);
-    let report = failure(result, "a different encryption key");
-
-    follow(&world, S1, &report, "smartup remove");
-    world.edit_config(|yaml| yaml.replace(S3_ENTRY, ""));
+    world.edit_config(|yaml| format!("{yaml}  - {{host: {}, role: server}}\n", address(SPARE)));
     world.run(World::apply).unwrap();
-    world.edit_config(|yaml| format!("{yaml}{S3_ENTRY}"));
-    follow(&world, S1, &report, "smartup apply");
 
-    assert_encrypts(&world);
-    world
-        .state()
-        .check_healthy(&integration_simulation::NODES)
-        .unwrap();
-}
-
-#[test]
-fn an_interrupted_encryption_is_resumed() {
-    let world = unencrypted_cluster();
-    world.interrupt_at(S2, Layer::Systemd, "restart k3s");
-    world.run(World::apply).unwrap_err();
-    world.wait(60);
-
-    assert_apply_repairs(&world);
-    assert_encrypts(&world);
+    assert_healthy(&world, &[S1, S2, S3, A1, A2, SPARE]);
+    for server in [S1, S2, S3, SPARE] {
+        let encrypts = world.run(async |w| k3s::encrypts_secrets(&w.k3s(server).await?));
+        assert!(encrypts.unwrap());
+    }
 }
