@@ -119,7 +119,7 @@ fn each_page_with_commands_has_a_lab_test() {
             .any(|block| block.starts_with('\n'));
         let is_tested = tests
             .iter()
-            .any(|(_, test)| test.contains(&format!("{path}\")")));
+            .any(|(_, test)| test.contains(&format!("{path}\"")));
         assert!(
             is_tested || !has_commands,
             "no lab test runs the commands in {path}"
