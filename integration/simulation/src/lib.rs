@@ -25,6 +25,7 @@ mod kubernetes;
 mod machine;
 mod members;
 mod network;
+pub mod packages;
 mod removal;
 mod sweep;
 mod transport;

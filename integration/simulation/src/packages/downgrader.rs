@@ -1,0 +1,92 @@
+//! Rolls back packages.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use async_trait::async_trait;
+use system::{Error, Machine, Result};
+use updates_api::PackageName;
+use updates_packages::rollback::stored_path;
+use updates_packages::{Downgrade, Downgrader, PackageTransaction};
+
+use super::database::{Database, file_name, file_size};
+use super::manager::{ModelManager, known_revision};
+
+#[async_trait(?Send)]
+impl Downgrader for ModelManager {
+    async fn offered_sizes(
+        &self,
+        host: &Machine,
+        builds: &BTreeSet<PackageName>,
+    ) -> Result<BTreeMap<PackageName, u64>> {
+        let revision = known_revision(host)?;
+        let offered = builds
+            .iter()
+            .filter(|build| self.repository.offers(revision, build));
+        Ok(offered
+            .map(|build| (build.clone(), file_size(build)))
+            .collect())
+    }
+
+    async fn download_installed(
+        &self,
+        host: &Machine,
+        builds: &BTreeSet<PackageName>,
+        directory: &str,
+    ) -> Result<()> {
+        for build in builds {
+            self.download_file(host, build, directory).await?;
+        }
+        Ok(())
+    }
+
+    async fn match_files(
+        &self,
+        _host: &Machine,
+        files: Vec<PathBuf>,
+        builds: &BTreeSet<PackageName>,
+    ) -> Result<BTreeMap<PackageName, PathBuf>> {
+        let find = |build: &PackageName| {
+            let name = file_name(build);
+            let file = files.iter().find(|file| file.ends_with(&name))?;
+            Some((build.clone(), file.clone()))
+        };
+        Ok(builds.iter().filter_map(find).collect())
+    }
+
+    async fn is_original(&self, host: &Machine, build: &PackageName, file: &Path) -> Result<bool> {
+        Ok(host.fs.read_text(file)? == Some(build.to_string()))
+    }
+
+    async fn present_builds(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
+        Ok(Database::read(host)?.builds.into_values().collect())
+    }
+
+    async fn check(&self, host: &Machine, changes: &PackageTransaction) -> Result<()> {
+        let mut after = Database::read(host)?;
+        after
+            .builds
+            .retain(|_, build| !changes.removed.contains(build));
+        let restored = changes
+            .packages()
+            .map(|build| (build.name().to_owned(), build.clone()));
+        after.builds.extend(restored);
+
+        match self.unmet_dependency(&after) {
+            Some(problem) => Err(Error::refused(format!(
+                "other packages need the new versions: {problem}"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    async fn apply(&self, host: &Machine, downgrade: Downgrade<'_>) -> Result<()> {
+        for build in downgrade.changes.packages() {
+            self.unpack(host, &stored_path(build)).await?;
+        }
+        for build in &downgrade.changes.removed {
+            self.remove(host, build).await?;
+        }
+        self.configure(host).await
+    }
+}

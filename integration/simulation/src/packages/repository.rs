@@ -1,0 +1,175 @@
+//! The builds that a test publishes.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use jiff::Timestamp;
+use updates_api::PackageName;
+
+/// The behavior of the installation script of a build.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Script {
+    /// The script always succeeds.
+    #[default]
+    Succeeds,
+    /// The script fails in its first run on each host.
+    FailsOnce,
+    /// The script always fails.
+    Fails,
+}
+
+/// One version of a package.
+#[derive(Debug, Clone)]
+pub struct Build {
+    /// The name and the version, in Debian's syntax.
+    pub id: PackageName,
+    /// The name of the source package. The default is the name of the package.
+    pub source: String,
+    /// The lowest accepted version of each dependency.
+    pub depends: Vec<PackageName>,
+    /// True if the repository marks the build as a security fix.
+    pub is_security_fix: bool,
+    /// The publication time that the repository reports. apt reports no time.
+    pub published: Option<Timestamp>,
+    /// The installation script.
+    pub script: Script,
+    /// True if the script creates `/run/reboot-required`.
+    pub requests_reboot: bool,
+    /// The release of the kernel that the build contains.
+    pub kernel: Option<String>,
+}
+
+impl Build {
+    /// Returns an ordinary build without dependencies. `id` is `name=version`.
+    pub fn new(id: &str) -> Self {
+        let id: PackageName = id.parse().unwrap();
+        Self {
+            source: id.name().to_owned(),
+            id,
+            depends: Vec::new(),
+            is_security_fix: false,
+            published: None,
+            script: Script::Succeeds,
+            requests_reboot: false,
+            kernel: None,
+        }
+    }
+
+    /// Returns the package `linux-image-RELEASE`, and the version of the metapackage
+    /// `linux-image-amd64` that depends on that package.
+    pub fn kernel(release: &str, version: &str) -> [Self; 2] {
+        let image = Self {
+            source: "linux".into(),
+            kernel: Some(release.to_owned()),
+            ..Self::new(&format!("linux-image-{release}={version}"))
+        };
+        let metapackage = Self {
+            source: "linux".into(),
+            depends: vec![image.id.clone()],
+            ..Self::new(&format!("linux-image-amd64={version}"))
+        };
+        [image, metapackage]
+    }
+}
+
+/// A package repository. Clones refer to the same repository.
+#[derive(Debug, Clone, Default)]
+pub struct Repository(Arc<Mutex<History>>);
+
+/// Every state that a repository has had. The metadata of a host is only the number of a revision,
+/// so a check for updates parses nothing.
+#[derive(Debug, Clone, Default)]
+struct History {
+    revision: u64,
+    /// Each known build, with the revisions that offer the build.
+    builds: BTreeMap<PackageName, (Arc<Build>, Range<u64>)>,
+    is_unreachable: bool,
+}
+
+impl Repository {
+    fn history(&self) -> MutexGuard<'_, History> {
+        self.0.lock().unwrap()
+    }
+
+    /// Returns an independent copy of the repository.
+    #[must_use]
+    pub fn fork(&self) -> Self {
+        Self(Arc::new(Mutex::new(self.history().clone())))
+    }
+
+    /// Offers a build from now on.
+    pub fn publish(&self, build: Build) {
+        let mut history = self.history();
+        history.revision += 1;
+
+        let offered = history.revision..u64::MAX;
+        history
+            .builds
+            .insert(build.id.clone(), (Arc::new(build), offered));
+    }
+
+    /// Stops offering a build. Hosts keep their downloaded files.
+    pub fn drop_build(&self, id: &PackageName) {
+        let mut history = self.history();
+        history.revision += 1;
+
+        let revision = history.revision;
+        let (_, offered) = history.builds.get_mut(id).expect("the build is known");
+        offered.end = offered.end.min(revision);
+    }
+
+    /// Keeps only the newest build of each package, like a mirror of Debian.
+    pub fn drop_old_builds(&self) {
+        let revision = self.history().revision;
+        for pair in self.offered(revision).windows(2) {
+            if pair[0].id.name() == pair[1].id.name() {
+                self.drop_build(&pair[0].id);
+            }
+        }
+    }
+
+    /// Makes all refreshes and downloads succeed or fail.
+    pub fn set_reachable(&self, is_reachable: bool) {
+        self.history().is_unreachable = !is_reachable;
+    }
+
+    /// Records a build that hosts have, without offering the build.
+    pub(super) fn register(&self, build: &Build) {
+        let builds = &mut self.history().builds;
+        builds
+            .entry(build.id.clone())
+            .or_insert_with(|| (Arc::new(build.clone()), 0..0));
+    }
+
+    /// Returns the current revision, or `None` if the repository is unreachable.
+    pub(super) fn revision(&self) -> Option<u64> {
+        let history = self.history();
+        (!history.is_unreachable).then_some(history.revision)
+    }
+
+    /// Returns a build, even if the repository no longer offers the build.
+    pub(super) fn build(&self, id: &PackageName) -> Arc<Build> {
+        self.history().builds[id].0.clone()
+    }
+
+    pub(super) fn offers(&self, revision: u64, id: &PackageName) -> bool {
+        let builds = &self.history().builds;
+        builds
+            .get(id)
+            .is_some_and(|(_, offered)| offered.contains(&revision))
+    }
+
+    /// Returns the builds of a revision by name, and then from the oldest to the newest version.
+    pub(super) fn offered(&self, revision: u64) -> Vec<Arc<Build>> {
+        let history = self.history();
+        let offered = history
+            .builds
+            .values()
+            .filter(|(_, offered)| offered.contains(&revision));
+
+        let mut builds: Vec<_> = offered.map(|(build, _)| build.clone()).collect();
+        builds.sort_by(|a, b| a.id.cmp_build(&b.id));
+        builds
+    }
+}
