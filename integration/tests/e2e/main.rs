@@ -31,6 +31,7 @@ mod not_running;
 mod observability;
 mod operator;
 mod own_cni;
+mod package_contract;
 mod package_downloads;
 mod package_managers;
 mod package_recovery;

@@ -1,6 +1,6 @@
 //! Tests the `packages` crate with real package managers and a repository that is built in the lab.
-//! The tests cover packages that upgrade, fail, hang or are banned, exact transactions, and a power
-//! loss during an installation.
+//! The tests cover what `package_contract.rs` omits: the details of each tool, packages that hang,
+//! and a power loss during an installation.
 
 use std::collections::BTreeSet;
 
@@ -26,8 +26,6 @@ lab-needy|1||
 lab-needy|2|lab-base:2|
 lab-lost|1||
 lab-lost|2|lab-nowhere|
-lab-broken|1||
-lab-broken|2||exit 3
 lab-stuck|1||
 lab-stuck|2||[ ! -e /srv/hang ] || sleep infinity; touch /srv/done
 lab-moved|1||
@@ -59,13 +57,15 @@ fn run_all_checks(kind: &str, manager: &str, variant: Variant) -> Result<()> {
     check_kept_back(&tried)?;
     check_available(&tried)?;
     check_unreachable_repository(&tried)?;
-    check_bans(&tried)?;
-    check_exact_transaction(&tried)?;
+    check_edited_configuration(&tried)?;
     check_replacement(&tried)?;
     check_hang(&tried)?;
     check_recovery_with_newer_build(&tried)?;
     check_power_cut(&tried)?;
-    check_failing_scripts(&tried)?;
+
+    if tried.has_rpm() {
+        check_failing_removal(&tried)?;
+    }
 
     if manager == "apt" {
         check_kernel_cleanup(&tried)?;
@@ -96,8 +96,7 @@ fn check_kernel_cleanup(tried: &ManagerClient<'_>) -> Result<()> {
         table.push(format!("{kernel}|{epoch}:1||"));
     }
     packages(tried.host, tried.kind, &(table.join("\n") + "\n"))?;
-    // Purge lab-broken, because its script always fails.
-    tried.host.run(["dpkg", "--purge", "lab-broken"])?;
+
     tried
         .host
         .sh(&format!("apt-mark auto lab-unneeded {}", kernels.join(" ")))?;
@@ -193,7 +192,6 @@ fn check_available(tried: &ManagerClient<'_>) -> Result<()> {
     let mut expected: BTreeSet<_> = [
         "lab-arch",
         "lab-base",
-        "lab-broken",
         "lab-good",
         "lab-heir",
         "lab-left",
@@ -304,84 +302,14 @@ fn check_unreachable_repository(tried: &ManagerClient<'_>) -> Result<()> {
     host.run(["rm", path]).map(drop)
 }
 
-fn check_bans(tried: &ManagerClient<'_>) -> Result<()> {
-    let resolved = tried.resolve(
-        &["lab-base", "lab-good", "lab-lost", "lab-needy", "lab-stuck"],
-        &["lab-base"],
-    )?;
-    let reason_for = |name: &str| {
-        let all = resolved["excluded"].as_array().into_iter().flatten();
-        let found: Vec<_> = all
-            .filter(|e| e["package"] == tried.package_id(name, 2))
-            .filter_map(|e| e["reason"].as_str())
-            .collect();
-        found.join(" ")
-    };
-    ensure!(reason_for("lab-base").contains("banned"), "{resolved:#}");
-    ensure!(
-        reason_for("lab-needy").contains("lab-base"),
-        "lab-needy depends on a banned package: {resolved:#}"
-    );
-    ensure!(
-        reason_for("lab-lost").contains("lab-nowhere"),
-        "no package provides the dependency of lab-lost: {resolved:#}"
-    );
-    let selected = json!([
-        tried.package_id("lab-good", 2),
-        tried.package_id("lab-stuck", 2)
-    ]);
-    ensure!(
-        resolved["transaction"]["wanted"] == selected,
-        "{resolved:#}"
-    );
-    let changes = resolved["transaction"]["changes"]
-        .as_array()
-        .context("no changes")?;
-    let to: BTreeSet<_> = changes
-        .iter()
-        .filter_map(|c| c["to"].as_str().map(str::to_owned))
-        .collect();
-    let expected = BTreeSet::from(
-        ["lab-extra", "lab-good", "lab-stuck"].map(|name| tried.package_id(name, 2)),
-    );
-    ensure!(to == expected, "{resolved:#}");
-    Ok(())
-}
-
-fn check_exact_transaction(tried: &ManagerClient<'_>) -> Result<()> {
-    let before = tried.installed()?;
+fn check_edited_configuration(tried: &ManagerClient<'_>) -> Result<()> {
     let transaction = tried.transaction(&["lab-good"])?;
     tried.host.sh("echo edited >> /etc/lab-good.conf")?;
-    let mut other = transaction.clone();
-    other["changes"]
-        .as_array_mut()
-        .context("no changes")?
-        .remove(0);
-    let refused = tried.run_command("install", &other)?;
-    ensure!(
-        refused.code == 4 && refused.stderr.contains("lab-"),
-        "{refused:?}"
-    );
-    ensure!(tried.installed()? == before, "a refusal changes nothing");
     tried.run_json("install", &transaction)?;
-    let mut after = before;
-    after.remove(&tried.package_id("lab-good", 1));
-    after.extend([
-        tried.package_id("lab-good", 2),
-        tried.package_id("lab-extra", 2),
-    ]);
-    ensure!(tried.installed()? == after, "{:?}", tried.installed()?);
     ensure!(
         tried.host.read("/etc/lab-good.conf")?.contains("edited"),
         "an edited configuration is kept"
     );
-    let again = tried.run_command("install", &transaction)?;
-    ensure!(
-        again.code == 4,
-        "an outdated transaction must be refused: {again:?}"
-    );
-    tried.run_json("recover", &transaction)?;
-    ensure!(tried.installed()? == after, "no repair should be needed");
     Ok(())
 }
 
@@ -543,28 +471,22 @@ fn check_power_cut(tried: &ManagerClient<'_>) -> Result<()> {
     recover_and_finish(tried, &transaction, &["lab-needy", "lab-base"])
 }
 
-fn check_failing_scripts(tried: &ManagerClient<'_>) -> Result<()> {
-    let install_fails = |name: &str| -> Result<Value> {
-        let transaction = tried.transaction(&[name])?;
-        let failed = tried.run_command("install", &transaction)?;
-        ensure!(
-            failed.code == 1 && failed.stderr.contains(name) && !failed.stderr.contains("</"),
-            "{failed:?}"
-        );
-        Ok(transaction)
-    };
-    install_fails("lab-broken")?;
-    if tried.has_rpm() {
-        // The removal script of the older build fails, so rpm leaves that build installed.
-        let transaction = install_fails("lab-left")?;
-        tried.run_json("recover", &transaction)?;
-        let installed = tried.installed()?;
-        ensure!(
-            installed.contains(&tried.package_id("lab-left", 2))
-                && !installed.contains(&tried.package_id("lab-left", 1)),
-            "{installed:?}"
-        );
-    }
+/// Checks the recovery after rpm has left the older build installed, because its removal script fails.
+fn check_failing_removal(tried: &ManagerClient<'_>) -> Result<()> {
+    let transaction = tried.transaction(&["lab-left"])?;
+    let failed = tried.run_command("install", &transaction)?;
+    ensure!(
+        failed.code == 1 && failed.stderr.contains("lab-left") && !failed.stderr.contains("</"),
+        "{failed:?}"
+    );
+
+    tried.run_json("recover", &transaction)?;
+    let installed = tried.installed()?;
+    ensure!(
+        installed.contains(&tried.package_id("lab-left", 2))
+            && !installed.contains(&tried.package_id("lab-left", 1)),
+        "{installed:?}"
+    );
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! Runs the contract against the models. integration/tests/e2e/contract.rs runs it on a lab host.
 
 mod checks;
+pub mod packages;
 
 use integration_simulation::{S2, World};
 
