@@ -35,7 +35,7 @@ pub(super) enum ServerAddress {
 
 impl ServerAddress {
     /// Reads the cluster's API address from a host. Returns `None` unless smartup set up the host
-    ///  as a server.
+    /// as a server.
     ///
     /// # Errors
     /// Fails if `membership.json` cannot be read or parsed.
