@@ -1,6 +1,6 @@
 //! Manages the lifecycle of a single host in a cluster: join, leave, upgrade, reset, restore and
 //! diagnosis. Both the local commands and `smartup node` use this crate. The crates `cli` and
-//! `fleet` coordinate operations across several hosts.
+//! `remote` coordinate operations across several hosts.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 

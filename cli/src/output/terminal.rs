@@ -1,4 +1,4 @@
-//! Connects the operations of the `control` crate to the terminal.
+//! Connects the operations of the `cluster` crate to the terminal.
 
 use cluster::console::{Console, HostProgress, ProgressOptions};
 use futures::future::LocalBoxFuture;

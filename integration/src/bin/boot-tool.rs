@@ -1,4 +1,4 @@
-//! Runs one operation of the `boot` crate in the lab's VM, so that a test needs no cluster.
+//! Runs one operation of the `updates-boot` crate in the lab's VM, so that a test needs no cluster.
 
 use std::io::Write as _;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A test helper that runs the `packages` crate on a lab host. The usage is
+//! A test helper that runs the `updates-packages` crate on a lab host. The usage is
 //! `manager MANAGER COMMAND`. The helper reads JSON from stdin and writes JSON to stdout. The command
 //! `available` reads its `PackageSelection` from `$MANAGER_SELECTION`, and the known fixes from
 //! `$MANAGER_KNOWN_FIXES`.

@@ -1,4 +1,4 @@
-//! Calls the `packages` crate on a lab host through the `manager` binary.
+//! Calls the `updates-packages` crate on a lab host through the `manager` binary.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::WAIT_TIMEOUT;
 
-/// A test client that calls the `packages` crate on a lab host through the `manager` binary.
+/// A test client that calls the `updates-packages` crate on a lab host through the `manager` binary.
 pub struct ManagerClient<'a> {
     pub host: &'a Host,
     /// The name that `repository.sh` uses for the package manager under test: `apt`, `dnf`,

@@ -1,4 +1,4 @@
-//! Tests the `packages` crate with real package managers and a repository that is built in the lab.
+//! Tests the `updates-packages` crate with real package managers and a repository that is built in the lab.
 //! The tests cover what `package_contract.rs` omits: the details of each tool, packages that hang,
 //! and a power loss during an installation.
 

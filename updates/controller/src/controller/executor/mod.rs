@@ -1,4 +1,4 @@
-//! Executes the decisions of `planner`. The executor passes the observed state to the
+//! Executes the decisions of the planner. The executor passes the observed state to the
 //! planner and runs each step that the planner returns.
 //!
 //! The executor keeps no state that must survive a restart. After a restart, pod checks and drains
