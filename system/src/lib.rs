@@ -6,6 +6,7 @@
 //! Every change is first recorded in the [`Journal`], so that [`undo_all`] can revert exactly the
 //! recorded changes.
 
+mod clock;
 mod command;
 mod command_log;
 mod error;
@@ -28,6 +29,7 @@ mod step;
 mod systemd;
 mod wait;
 
+pub use clock::Clock;
 pub use command::{
     CommandOutput, Commands, MAX_OUTPUT, PACKAGE_ENVIRONMENT, SUDO_PASSWORD_VARIABLE, child_command,
 };

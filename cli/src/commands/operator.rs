@@ -3,14 +3,16 @@
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use clap::{Args, Subcommand, ValueEnum};
 use host::operator_image::operator_image;
 use system::{Context as _, Machine, Result};
 use updates_api::PlanNamespace;
+use updates_controller::{Controller, HttpSender};
 use updates_installer::ManifestOptions;
 use updates_installer::image::ImageReference;
-use updates_runtime::PodContext;
+use updates_runtime::{ClusterClients, PodContext};
 
 use crate::signals::stop_on_signal;
 
@@ -198,8 +200,10 @@ impl OperatorCommand {
                 write_chart(&directory, &image_or_default(image)?)?;
             }
             OperatorAction::Controller { pod, plans } => {
-                updates_controller::run_controller(&pod.into(), plans.as_ref(), &stop_on_signal()?)
-                    .await?;
+                let stop = stop_on_signal()?;
+                let clients = ClusterClients::in_cluster()?;
+                let controller = Controller::new(clients, Arc::new(HttpSender), pod.into());
+                Box::pin(controller.listen().await?.run(plans.as_ref(), &stop)).await?;
             }
             OperatorAction::Agent(pod) => run_agent(&pod.into()).await?,
             OperatorAction::Guard => {

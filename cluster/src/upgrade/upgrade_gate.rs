@@ -231,7 +231,12 @@ impl UpgradeGate {
         step: &str,
         round: impl AsyncFn(&mut HealthGate) -> Round<T>,
     ) -> Result<T> {
-        let mut gate = HealthGate::new(self.client.clone(), node.name, self.image.clone());
+        let mut gate = HealthGate::new(
+            self.client.clone(),
+            system::Clock::default(),
+            node.name,
+            self.image.clone(),
+        );
         let mut shown = String::new();
 
         let rounds = Box::pin(async {

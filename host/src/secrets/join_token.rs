@@ -124,7 +124,7 @@ pub async fn admit(k3s: &K3sHost, addresses: &[IpAddr]) -> Result<()> {
     if addresses.is_empty() || k3s.dry_run.is_active() {
         return Ok(());
     }
-    k3s::admit_servers(&admin_client(k3s, None).await?, addresses).await
+    k3s::admit_servers(&admin_client(k3s, None).await?, addresses, k3s.now()).await
 }
 
 /// Admits `servers` with [`admit`], and returns the join tokens for both roles as text.

@@ -37,16 +37,16 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// expires.
 type Admissions = BTreeMap<IpAddr, Timestamp>;
 
-/// Allows each of the `addresses` that belongs to no Node to reach etcd for 24 hours, and drops
-/// expired entries. Writes nothing if every address belongs to a Node.
+/// Allows each of the `addresses` that belongs to no Node to reach etcd for 24 hours after
+/// `now`, and drops expired entries. Writes nothing if every address belongs to a Node.
 ///
 /// # Errors
 /// Fails if the API rejects a request, or if conflicts or transient errors last for 60 s.
-pub async fn admit_servers(client: &Client, addresses: &[IpAddr]) -> Result<()> {
+pub async fn admit_servers(client: &Client, addresses: &[IpAddr], now: Timestamp) -> Result<()> {
     if addresses.is_empty() {
         return Ok(());
     }
-    let attempt = || try_admit(client, addresses, Timestamp::now());
+    let attempt = || try_admit(client, addresses, now);
     RetryPolicy::every(RETRY_INTERVAL)
         .with_timeout(RETRY_TIMEOUT)
         .run(attempt, is_retryable)
@@ -175,7 +175,9 @@ mod tests {
     #[tokio::test]
     async fn a_node_needs_no_admission() {
         let fake = api_with_a_node();
-        admit_servers(&fake.client(), &[address(1)]).await.unwrap();
+        admit_servers(&fake.client(), &[address(1)], Timestamp::now())
+            .await
+            .unwrap();
         assert!(fake.changes().is_empty());
     }
 
@@ -200,12 +202,18 @@ mod tests {
             let code = (request.method == "POST").then(|| codes.next())??;
             Some(k3s_fake_api::status(code, "try again"))
         });
-        admit_servers(&fake.client(), &[address(2)]).await.unwrap();
+        admit_servers(&fake.client(), &[address(2)], Timestamp::now())
+            .await
+            .unwrap();
         assert!(stored(&fake).contains_key(&address(2)));
 
         fake.fail("PUT", PATH, 403);
         let writes = fake.changes().len();
-        assert!(admit_servers(&fake.client(), &[address(3)]).await.is_err());
+        assert!(
+            admit_servers(&fake.client(), &[address(3)], Timestamp::now())
+                .await
+                .is_err()
+        );
         assert_eq!(fake.changes().len(), writes + 1);
     }
 
@@ -214,7 +222,9 @@ mod tests {
         let fake = api_with_a_node();
         let mut changes = std::pin::pin!(watch_admissions(fake.client()));
         assert_eq!(changes.next().await, Some(Admissions::new()));
-        admit_servers(&fake.client(), &[address(2)]).await.unwrap();
+        admit_servers(&fake.client(), &[address(2)], Timestamp::now())
+            .await
+            .unwrap();
         assert_eq!(changes.next().await, Some(stored(&fake)));
     }
 }

@@ -157,6 +157,18 @@ fn acquired_lease(existing: Option<Lease>, key: &LeaseKey, holder: &str, now: Ti
     object
 }
 
+/// Returns the time for the timestamps in a Lease.
+#[cfg_attr(
+    not(test),
+    expect(
+        clippy::disallowed_methods,
+        reason = "the timestamps do not affect the expiry"
+    )
+)]
+pub(super) fn displayed_time() -> Timestamp {
+    Timestamp::now()
+}
+
 /// Returns true if both Leases have the same holder and the same acquire time.
 fn is_same_acquisition(a: &Lease, b: &Lease) -> bool {
     let acquisition = |o: &Lease| {
@@ -261,7 +273,7 @@ impl Contender {
         }
 
         let exists = found.is_some();
-        let object = acquired_lease(found, key, holder, Timestamp::now());
+        let object = acquired_lease(found, key, holder, displayed_time());
         let written = if exists {
             api.replace(&key.name, &PostParams::default(), &object)
                 .await
@@ -526,7 +538,7 @@ impl HeldLease {
         loop {
             let mut next = object.clone();
             if let Some(spec) = next.spec.as_mut() {
-                spec.renew_time = Some(MicroTime(Timestamp::now()));
+                spec.renew_time = Some(MicroTime(displayed_time()));
             }
 
             match self

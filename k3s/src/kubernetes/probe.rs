@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use http::header::CONTENT_TYPE;
 use http::{Request, StatusCode};
-use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use serde_json::json;
 use system::{Context as _, Result};
 
+use super::lease::displayed_time;
 use crate::K3sHost;
 use crate::connector::ProbeClient;
 
@@ -86,7 +86,7 @@ impl ApiProbe {
             "{}/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{node}",
             self.base
         );
-        let renewed = json!({ "spec": { "renewTime": MicroTime(Timestamp::now()) } });
+        let renewed = json!({ "spec": { "renewTime": MicroTime(displayed_time()) } });
         let request = Request::patch(url)
             .header(CONTENT_TYPE, "application/merge-patch+json")
             .body(renewed.to_string().into_bytes());

@@ -1,7 +1,9 @@
 //! The controller of smart updates, and the deployment Job that waits until the operator is ready.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod controller;
 mod deployment_job;
 
-pub use controller::run_controller;
+pub use controller::{Controller, DeliveryFailure, HttpSender, NotifyRequest, WebhookSender};
 pub use deployment_job::run_job;

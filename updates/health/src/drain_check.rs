@@ -6,13 +6,15 @@ use k3s::{DrainProgress, DrainRules, PodName};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
+use system::Clock;
 use updates_api::api::{DrainSettings, UpdateManagerSpec, UpdateTransaction};
 use updates_api::{DrainObservation, PodBlocker, WindowDuration, names};
 
 /// Converts the drain settings, which mirror the options of `kubectl drain`, to the rules of the
 /// `k3s` crate.
-fn drain_rules(drain: &DrainSettings) -> DrainRules {
+fn drain_rules(drain: &DrainSettings, clock: &Clock) -> DrainRules {
     DrainRules {
+        clock: clock.clone(),
         force: drain.force,
         delete_empty_dir_data: drain.delete_empty_dir_data,
         ignore_daemon_sets: drain.ignore_daemon_sets,
@@ -44,7 +46,7 @@ pub async fn session_rules(
     node: &str,
     (spec, drain): (&UpdateManagerSpec, &DrainSettings),
     transaction: &UpdateTransaction,
-    now: Timestamp,
+    clock: &Clock,
 ) -> kube::Result<DrainRules> {
     let since = transaction.since.0;
     let delay = spec
@@ -55,12 +57,14 @@ pub async fn session_rules(
     let timeout = of_plan.map_or(spec.timeouts.drain.get(), |s| {
         SignedDuration::from_secs(s.into())
     });
-    let elapsed = now
+    let elapsed = clock
+        .now()
         .duration_since(since)
         .saturating_sub(delay)
         .max(SignedDuration::ZERO);
 
-    let mut rules = drain_rules(drain).within(timeout.unsigned_abs(), elapsed.unsigned_abs());
+    let mut rules =
+        drain_rules(drain, clock).within(timeout.unsigned_abs(), elapsed.unsigned_abs());
     // A forced reboot would kill the pods that wait behind a blocked eviction.
     rules.blocked_first = !spec.drain.force_reboot;
 
@@ -101,8 +105,9 @@ pub async fn observe_pods(
     node: &str,
     spec: &UpdateManagerSpec,
     drain: Option<&DrainSettings>,
+    clock: &Clock,
 ) -> kube::Result<DrainObservation> {
-    let at = Timestamp::now();
+    let at = clock.now();
     let mut blockers = Vec::new();
 
     for selector in &spec.blocking_pods {
@@ -124,7 +129,7 @@ pub async fn observe_pods(
     }
 
     let found = match drain {
-        Some(drain) => k3s::find_obstacles(client, node, &drain_rules(drain)).await?,
+        Some(drain) => k3s::find_obstacles(client, node, &drain_rules(drain, clock)).await?,
         None => k3s::DrainObstacles::default(),
     };
     blockers.extend(found.blocked.into_iter().map(PodBlocker::Unevictable));
@@ -207,18 +212,30 @@ mod tests {
         });
         let spec: UpdateManagerSpec =
             serde_json::from_value(json!({ "blockingPods": ["app=long"] })).unwrap();
-        let found = observe_pods(&api.client(), "h1", &spec, Some(&spec.drain))
-            .await
-            .unwrap();
+        let found = observe_pods(
+            &api.client(),
+            "h1",
+            &spec,
+            Some(&spec.drain),
+            &Clock::default(),
+        )
+        .await
+        .unwrap();
         assert_eq!(
             (found.blockers, found.left),
             (vec![], 1),
             "a finished pod and a probe do not block the drain"
         );
         pod(&api, "job2", "long", "Running");
-        let found = observe_pods(&api.client(), "h1", &spec, Some(&spec.drain))
-            .await
-            .unwrap();
+        let found = observe_pods(
+            &api.client(),
+            "h1",
+            &spec,
+            Some(&spec.drain),
+            &Clock::default(),
+        )
+        .await
+        .unwrap();
         assert_eq!(
             found.blockers,
             [PodBlocker::Pod(
@@ -256,7 +273,7 @@ mod tests {
                 "h1",
                 (&spec, &spec.drain),
                 &transaction,
-                since,
+                &Clock::from_fn(move || since),
             )
             .await
             .unwrap();

@@ -1,6 +1,8 @@
 //! The health gate, which every disruption of a node must pass. [`HealthGate`] collects the
 //! observations, and [`compare`] decides. [`drain_check`] finds the pods that block a drain.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 pub mod compare;
 pub mod drain_check;
 mod network_probe;
@@ -14,10 +16,10 @@ mod tests;
 use std::time::Duration;
 
 use crate::compare::{Comparison, ProbeResults, Scope, Snapshot, node_state};
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::CSINode;
 use kube::{Api, Client};
+use system::Clock;
 use tokio::time::Instant;
 use updates_api::Verdict;
 use updates_api::api::UpdateManagerSpec;
@@ -44,6 +46,7 @@ const MAX_GAP: Duration = Duration::from_secs(60);
 /// cluster to change, so call the methods repeatedly. Call [`HealthGate::close`] at the end.
 pub struct HealthGate {
     client: Client,
+    clock: Clock,
     node: String,
     prober: Prober,
     /// The scope of the last call, or `None` for the baseline.
@@ -62,10 +65,11 @@ impl HealthGate {
     /// Creates the gate for a node. Probe pods use the image of the node's update agent. If the
     /// operator is not installed, they run `image` in `kube-system`. Without either image, the
     /// probes are skipped.
-    pub fn new(client: Client, node: &str, image: Option<String>) -> Self {
+    pub fn new(client: Client, clock: Clock, node: &str, image: Option<String>) -> Self {
         Self {
             prober: Prober::new(client.clone(), image),
             client,
+            clock,
             node: node.to_owned(),
             scope: None,
             progress: None,
@@ -79,7 +83,7 @@ impl HealthGate {
     pub async fn record_baseline(&mut self, spec: &UpdateManagerSpec) -> Result<Baseline, String> {
         self.enter(None);
 
-        let now = Timestamp::now();
+        let now = self.clock.now();
         let snapshot = self.snapshot(spec, None).await?;
         snapshot.to_baseline(&spec.excluded_checks, now)
     }
@@ -180,7 +184,7 @@ impl HealthGate {
             .await?;
         let (network_policies, workloads) = tokio::try_join!(
             queries::network_policies(client),
-            queries::workloads(client, &self.node, baseline),
+            queries::workloads(client, &self.node, baseline, self.clock.now()),
         )?;
         let resources = if self.scope == Some(Scope::Node) {
             Vec::new()

@@ -49,6 +49,10 @@ impl FromStr for ProbeRequest {
 ///
 /// # Errors
 /// Fails if the process does not run in a pod. A failed probe is not an error.
+#[cfg_attr(
+    not(test),
+    expect(clippy::disallowed_methods, reason = "a probe pod has no host")
+)]
 pub async fn run_probe(request: &ProbeRequest) -> Result<()> {
     let mut results = ProbeResults::new();
     match request {

@@ -46,9 +46,10 @@ pub async fn workloads(
     client: &Client,
     node: &str,
     baseline: Option<&Baseline>,
+    now: Timestamp,
 ) -> kube::Result<Vec<Workload>> {
     let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
-    let local = list_pods(&Api::all(client.clone()), on_node, node).await?;
+    let local = list_pods(&Api::all(client.clone()), on_node, node, now).await?;
 
     let mut owners: BTreeSet<_> = match baseline {
         Some(baseline) => baseline.workloads.iter().map(|w| w.owner.clone()).collect(),
@@ -57,7 +58,7 @@ pub async fn workloads(
     owners.retain(|owner| owner.namespace != names::NAMESPACE);
 
     let found: Vec<_> = futures::stream::iter(owners)
-        .map(|owner| workload(client, owner, node, &local))
+        .map(|owner| workload(client, owner, node, &local, now))
         .buffered(MAX_CONCURRENT_QUERIES)
         .try_collect()
         .await?;
@@ -70,6 +71,7 @@ async fn workload(
     name: WorkloadName,
     node: &str,
     local: &[(WorkloadName, PodState)],
+    now: Timestamp,
 ) -> kube::Result<Option<Workload>> {
     let api = Api::namespaced(client.clone(), &name.namespace);
     let own = |pods: &[(WorkloadName, PodState)]| -> Vec<PodState> {
@@ -102,7 +104,7 @@ async fn workload(
                     .map(|(key, value)| format!("{key}={value}"))
                     .collect();
                 let params = ListParams::default().labels(&labels.join(","));
-                (replicas, own(&list_pods(&api, params, node).await?))
+                (replicas, own(&list_pods(&api, params, node, now).await?))
             } else {
                 // A complete DaemonSet without a pod on the node no longer selects the node.
                 let pods = own(local);
@@ -119,7 +121,7 @@ async fn workload(
         }
         _ => (
             None,
-            own(&list_pods(&api, ListParams::default(), node).await?),
+            own(&list_pods(&api, ListParams::default(), node, now).await?),
         ),
     };
 
@@ -149,12 +151,12 @@ async fn list_pods(
     api: &Api<Pod>,
     params: ListParams,
     node: &str,
+    now: Timestamp,
 ) -> kube::Result<Vec<(WorkloadName, PodState)>> {
     let mut params = params.limit(PAGE_SIZE);
     let mut pods = Vec::new();
     loop {
         let page = api.list(&params).await?;
-        let now = Timestamp::now();
         let reduce = |pod| workload_of(pod).zip(pod_state(pod, node, now));
         pods.extend(page.iter().filter_map(reduce));
 

@@ -63,7 +63,7 @@ async fn verdict_after(change: impl FnOnce(&FakeApi)) -> Verdict {
     probes_report_dns(&api, &json!("Passed"));
 
     let spec = UpdateManagerSpec::default();
-    let new_gate = || HealthGate::new(api.client(), "h1", Some("image".into()));
+    let new_gate = || HealthGate::new(api.client(), Clock::default(), "h1", Some("image".into()));
     let baseline = new_gate().record_baseline(&spec).await.unwrap();
     let owners: Vec<_> = baseline
         .workloads
@@ -154,7 +154,7 @@ async fn workloads_are_queried_after_the_probes_and_at_a_limited_rate() {
         requests.iter().filter(|r| *r == "GET /api/v1/pods").count()
     };
     let spec = UpdateManagerSpec::default();
-    let new_gate = || HealthGate::new(api.client(), "h1", Some("image".into()));
+    let new_gate = || HealthGate::new(api.client(), Clock::default(), "h1", Some("image".into()));
 
     probes_have_state(&api, json!({ "running": {} }));
     assert!(new_gate().record_baseline(&spec).await.is_err());

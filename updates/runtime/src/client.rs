@@ -1,22 +1,28 @@
 //! Kubernetes API clients with the in-cluster configuration.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use kube::{Client, Config};
-use system::{Context as _, Result};
+use system::{Clock, Context as _, Error, Result};
 
 /// The timeout for connecting to the API. The timeout is short because a failed server remains an
 /// endpoint of the `kubernetes` Service for several seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The Kubernetes API clients for the cluster in which this pod runs.
+/// Creates a client for the API server at a URL.
+type ServerConnector = dyn Fn(http::Uri) -> Result<Client> + Send + Sync;
+
+/// The Kubernetes API clients for the cluster in which this pod runs, and the pod's clock.
 #[derive(Clone)]
 pub struct ClusterClients {
     /// The Kubernetes API client for requests other than watches, with a read timeout of 5 seconds.
     pub request_client: Client,
     /// The Kubernetes API client for watches, which can be idle for minutes.
     pub watch_client: Client,
-    config: Config,
+    /// The wall clock of the pod.
+    pub clock: Clock,
+    connect_to_server: Arc<ServerConnector>,
 }
 
 impl ClusterClients {
@@ -32,7 +38,15 @@ impl ClusterClients {
 
         let mut request_config = config.clone();
         request_config.read_timeout = Some(Duration::from_secs(5));
+
         let server_config = request_config.clone();
+        let connect_to_server = move |url: http::Uri| {
+            let message = format!("cannot create a client for the API server at {url}");
+            let mut config = server_config.clone();
+            config.cluster_url = url;
+            config.tls_server_name = Some("kubernetes.default.svc".into());
+            Ok(k3s::client_builder(config).context(message)?.build())
+        };
 
         Ok(Self {
             request_client: k3s::client_builder(request_config)
@@ -41,7 +55,8 @@ impl ClusterClients {
             watch_client: k3s::keepalive_client_builder(config)
                 .context(message)?
                 .build(),
-            config: server_config,
+            clock: Clock::default(),
+            connect_to_server: Arc::new(connect_to_server),
         })
     }
 
@@ -57,21 +72,29 @@ impl ClusterClients {
         } else {
             address.to_owned()
         };
-        let message = format!("cannot create a client for the API server at {host}:{port}");
-        let mut config = self.config.clone();
-        config.cluster_url = format!("https://{host}:{port}").parse().context(&message)?;
-        config.tls_server_name = Some("kubernetes.default.svc".into());
-        Ok(k3s::client_builder(config).context(message)?.build())
+        let url = format!("https://{host}:{port}").parse();
+        (self.connect_to_server)(url.context(format!("{host} is not a valid address"))?)
     }
 
-    /// Creates the clients for a test from the client of a mock API. Clients for individual servers
-    /// are not functional.
-    pub fn for_test(client: Client) -> Self {
-        let config = Config::new(http::Uri::from_static("https://127.0.0.1:1"));
+    /// Creates the clients for another transport than the network. `client` also carries the
+    /// watches, and `connect_to_server` implements [`Self::for_server`].
+    pub fn new(
+        client: Client,
+        clock: Clock,
+        connect_to_server: impl Fn(http::Uri) -> Result<Client> + Send + Sync + 'static,
+    ) -> Self {
         Self {
             request_client: client.clone(),
             watch_client: client,
-            config,
+            clock,
+            connect_to_server: Arc::new(connect_to_server),
         }
+    }
+
+    /// Creates the clients for a test from the client of a mock API. Individual servers are
+    /// unreachable.
+    pub fn for_test(client: Client) -> Self {
+        let refuse = |url| Err(Error::failed(format!("cannot connect to {url}")));
+        Self::new(client, Clock::default(), refuse)
     }
 }

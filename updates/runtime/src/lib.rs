@@ -1,6 +1,8 @@
 //! The code that the controller and the update agent share: the API clients and the HTTP server of a
 //! pod, update slots, and the taint for a pending drain.
 
+#![cfg_attr(not(test), warn(clippy::disallowed_methods))]
+
 mod client;
 pub mod health_server;
 mod pending_taint;

@@ -70,9 +70,15 @@ pub(crate) async fn find_blockers(
 
     let check_node = async |(node, disruption): (&str, Disruption)| {
         let drain = (disruption >= Disruption::Drain).then_some(&spec.drain);
-        let pods = updates_health::drain_check::observe_pods(&client, node, spec, drain)
-            .await
-            .map_err(|e| api_error(format!("cannot check the pods on node {node}"), e))?;
+        let pods = updates_health::drain_check::observe_pods(
+            &client,
+            node,
+            spec,
+            drain,
+            &system::Clock::default(),
+        )
+        .await
+        .map_err(|e| api_error(format!("cannot check the pods on node {node}"), e))?;
         let rebooted = statuses
             .get(node)
             .filter(|_| disruption == Disruption::Reboot);

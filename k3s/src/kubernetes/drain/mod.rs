@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use config::shorten_list;
 use futures::StreamExt as _;
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Api, DeleteParams, ListParams, Preconditions};
 use kube::core::Status;
@@ -106,7 +105,7 @@ pub async fn drain_node(
         .list_pods(PodSource::Fresh)
         .await
         .map_err(|e| session.list_error(&e))?;
-    let plan = DrainPlan::decide(&pods, None, &options.rules, Timestamp::now());
+    let plan = DrainPlan::decide(&pods, None, &options.rules, rules.clock.now());
     session.require_drainable(&plan).await?;
 
     let lost: Vec<String> = plan
@@ -177,7 +176,7 @@ pub async fn preview_drain(client: &Client, node: &str, rules: &DrainRules) -> R
     let session = DrainSession::new(client, node, rules);
     let pods = session.list_pods(PodSource::Fresh).await;
     let pods = pods.map_err(|e| session.list_error(&e))?;
-    let plan = DrainPlan::decide(&pods, None, rules, Timestamp::now());
+    let plan = DrainPlan::decide(&pods, None, rules, rules.clock.now());
     let obstacles = session.require_drainable(&plan).await?;
 
     for pod in &plan.evict {
@@ -209,7 +208,7 @@ pub async fn find_obstacles(
 ) -> kube::Result<DrainObstacles> {
     let session = DrainSession::new(client, node, rules);
     let pods = session.list_pods(PodSource::Fresh).await?;
-    let plan = DrainPlan::decide(&pods, None, rules, Timestamp::now());
+    let plan = DrainPlan::decide(&pods, None, rules, rules.clock.now());
     session.obstacles(&plan).await
 }
 
@@ -693,7 +692,7 @@ impl DrainSession {
             pods,
             self.initial_uids.as_ref(),
             &self.rules,
-            Timestamp::now(),
+            self.rules.clock.now(),
         );
 
         self.initial_uids

@@ -7,6 +7,7 @@ use derive_more::Display;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use kube::ResourceExt as _;
+use system::Clock;
 
 /// The annotation on a pod that a drain has released from its `ReplicaSet`, so that the replacement
 /// starts first. The value is the name of the `ReplicaSet`.
@@ -95,11 +96,14 @@ pub struct DrainRules {
     /// The maximum time to wait for the replacement of a pod whose Deployment has the annotation
     /// `smartup/surge`. Defaults to 150 seconds, a quarter of the default drain timeout.
     pub surge_timeout: Duration,
+    /// The clock that shows how long a pod has been terminating. Defaults to the system clock.
+    pub clock: Clock,
 }
 
 impl Default for DrainRules {
     fn default() -> Self {
         Self {
+            clock: Clock::default(),
             force: false,
             delete_empty_dir_data: true,
             ignore_daemon_sets: true,

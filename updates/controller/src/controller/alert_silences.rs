@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
+use system::Clock;
 use tokio::sync::watch;
 use updates_api::CaBundle;
 use updates_api::api::{AlertSilences, Phase};
@@ -165,9 +166,9 @@ pub(super) struct SilenceKeeper {
 }
 
 impl SilenceKeeper {
-    pub(super) fn start() -> Self {
+    pub(super) fn start(clock: Clock) -> Self {
         let (desired, changes) = watch::channel(None);
-        tokio::spawn(sync_silences(changes));
+        tokio::spawn(sync_silences(changes, clock));
         Self { desired }
     }
 
@@ -183,8 +184,11 @@ impl SilenceKeeper {
     }
 }
 
-async fn sync_silences(mut changes: watch::Receiver<Option<DesiredSilences>>) {
-    let mut current = SilenceSet::default();
+async fn sync_silences(mut changes: watch::Receiver<Option<DesiredSilences>>, clock: Clock) {
+    let mut current = SilenceSet {
+        clock,
+        ..SilenceSet::default()
+    };
     loop {
         let desired = changes.borrow_and_update().clone();
         let pause = match current.reconcile(desired.as_ref()).await {
@@ -212,6 +216,7 @@ async fn sync_silences(mut changes: watch::Receiver<Option<DesiredSilences>>) {
 /// The silences that this controller has created in Alertmanager.
 #[derive(Default)]
 struct SilenceSet {
+    clock: Clock,
     /// The Alertmanager URL, matcher settings and CA bundle with which the silences were created.
     settings: Option<(AlertSilences, Option<CaBundle>)>,
     silences: BTreeMap<SilenceKey, ActiveSilence>,
@@ -250,7 +255,7 @@ impl SilenceSet {
         let api = AlertmanagerApi::new(&desired.settings, desired.ca_bundle.as_ref())?;
         for key in keys {
             let existing = self.silences.get(&key).cloned();
-            match api.put(desired, &key, existing).await {
+            match api.put(desired, &key, existing, self.clock.now()).await {
                 Ok(silence) => drop(self.silences.insert(key, silence)),
                 Err(reason) => result = result.and(Err(reason)),
             }
@@ -283,8 +288,8 @@ impl<'a> AlertmanagerApi<'a> {
         desired: &DesiredSilences,
         key: &SilenceKey,
         existing: Option<ActiveSilence>,
+        now: Timestamp,
     ) -> Result<ActiveSilence, String> {
-        let now = Timestamp::now();
         let since = existing.as_ref().map_or(now, |existing| existing.since);
         let silence = Silence {
             id: existing.as_ref().map(|existing| existing.id.as_str()),
@@ -306,7 +311,7 @@ impl<'a> AlertmanagerApi<'a> {
             }
             // Alertmanager no longer has the silence, for example after losing data.
             http::StatusCode::NOT_FOUND if existing.is_some() => {
-                Box::pin(self.put(desired, key, None)).await
+                Box::pin(self.put(desired, key, None, now)).await
             }
             status => Err(format!(
                 "request to create or renew a silence returned HTTP {status}"

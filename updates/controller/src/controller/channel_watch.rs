@@ -1,11 +1,12 @@
 //! Polls the k3s release channels in the background while the spec sets a k3s target version.
 
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use k3s::ReleaseChannels;
 use system::Result;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use updates_api::CaBundle;
 
 use super::http_client::http_client;

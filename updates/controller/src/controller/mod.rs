@@ -27,7 +27,6 @@ mod upstream_clusters;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use jiff::Timestamp;
@@ -40,8 +39,9 @@ use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Client, Resource as _};
 use serde::de::IgnoredAny;
 use serde_json::json;
-use system::{Error, Result};
+use system::{Clock, Error, Result};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use updates_api::api::{NodeUpdate, UpdateManager, UpdateManagerStatus};
@@ -55,6 +55,7 @@ use updates_runtime::{ClusterClients, PodContext, slot_leases};
 
 use self::alert_silences::SilenceKeeper;
 use self::channel_watch::ChannelWatch;
+pub use self::executor::{DeliveryFailure, HttpSender, NotifyRequest, WebhookSender};
 use self::executor::{ExecutionResult, Executor, NodeDecisions, UpdateEvent};
 use self::k3s_rollout::{RolloutPlan, plan_rollout};
 use self::metrics::ControllerMetrics;
@@ -77,74 +78,109 @@ const WATCH_TIMEOUT_SECONDS: u32 = 60;
 /// The maximum number of concurrent writes to the Kubernetes API.
 const MAX_CONCURRENT_WRITES: usize = 16;
 
-/// Acquires the leader Lease and runs the controller until `stop` is cancelled. If `plans` is set,
-/// also executes the upgrade Plans of the system-upgrade-controller API in that namespace.
-///
-/// # Errors
-/// Fails if the process is not running in a pod, if the health port is in use, or if the leadership
-/// is lost. The kubelet then restarts the controller with empty caches.
-pub async fn run_controller(
-    pod: &PodContext,
-    plans: Option<&PlanNamespace>,
-    stop: &CancellationToken,
-) -> Result<()> {
-    let clients = ClusterClients::in_cluster()?;
+/// A controller process. Several controllers can run, and the leader Lease selects the one that acts.
+pub struct Controller {
+    clients: ClusterClients,
+    sender: Arc<dyn WebhookSender>,
+    pod: PodContext,
+    metrics: ControllerMetrics,
+    heartbeat: Arc<Heartbeat>,
+    serves_status_page: bool,
+}
 
-    let mut registry = metrics_registry();
-    let metrics = ControllerMetrics::new(&mut registry);
-    let heartbeat = Heartbeat::new(registry, &pod.version);
-    heartbeat.serve().await?;
+impl Controller {
+    /// Creates a controller that sends its notifications through `sender`, and opens no port.
+    pub fn new(clients: ClusterClients, sender: Arc<dyn WebhookSender>, pod: PodContext) -> Self {
+        let mut registry = metrics_registry();
+        let metrics = ControllerMetrics::new(&mut registry);
 
-    tracing::info!(
-        pod = pod.name,
-        node = pod.node,
-        version = pod.version,
-        "controller started"
-    );
-    heartbeat.set_ready();
-
-    let mut election = std::pin::pin!(ClusterLease::acquire_leadership(
-        &clients.request_client,
-        &clients.watch_client,
-        names::NAMESPACE,
-        CONTROLLER_LEASE,
-        &pod.name
-    ));
-    let lease = loop {
-        tokio::select! {
-            lease = &mut election => break lease,
-            () = stop.cancelled() => return Ok(()),
-            () = tokio::time::sleep(HEARTBEAT_INTERVAL) => heartbeat.beat(),
+        Self {
+            heartbeat: Heartbeat::new(registry, &pod.version),
+            clients,
+            sender,
+            pod,
+            metrics,
+            serves_status_page: false,
         }
-    };
+    }
 
-    tracing::info!("acquired the leader Lease");
-    metrics.is_leader.set(1);
+    /// Serves the probes and the metrics from now on, and the status page while this controller is
+    /// the leader.
+    ///
+    /// # Errors
+    /// Fails if the port for the probes is in use.
+    pub async fn listen(mut self) -> Result<Self> {
+        self.heartbeat.serve().await?;
+        self.serves_status_page = true;
+        Ok(self)
+    }
 
-    let mut executor = Executor::new(&clients);
-    let leader = LeadingController::new(&clients, pod, metrics, heartbeat.clone());
-    let plans = plans.map(|namespace| {
-        PlanWatch::start(
-            &clients.watch_client,
-            namespace,
-            &leader.changed,
-            WATCH_TIMEOUT_SECONDS,
-        )
-    });
+    /// Acquires the leader Lease and runs until `stop` is cancelled. If `plans` is set, also executes
+    /// the upgrade Plans of the system-upgrade-controller API in that namespace.
+    ///
+    /// # Errors
+    /// Fails if the leadership is lost. The kubelet then restarts the controller with empty caches.
+    pub async fn run(self, plans: Option<&PlanNamespace>, stop: &CancellationToken) -> Result<()> {
+        let (clients, pod, heartbeat) = (&self.clients, &self.pod, &self.heartbeat);
+        tracing::info!(
+            pod = pod.name,
+            node = pod.node,
+            version = pod.version,
+            "controller started"
+        );
+        heartbeat.set_ready();
 
-    let result = tokio::select! {
-        () = leader.reconcile_loop(&lease, &mut executor, plans, stop) => Ok(()),
-        never = status_page::serve_page(&clients, || leader.watched_cluster()) => match never {},
-        () = lease.until_lost() => Err(Error::failed(
-            "lost leadership: cannot renew the leader Lease",
-        )),
-    };
+        let Some(lease) = stop.run_until_cancelled(self.become_leader()).await else {
+            return Ok(());
+        };
+        tracing::info!("acquired the leader Lease");
+        self.metrics.is_leader.set(1);
 
-    heartbeat.set_stopping();
-    // Release the Lease, so that the next leader does not have to wait for the expiry.
-    lease.release().await;
-    executor.notifier.flush().await;
-    result
+        let mut executor = Executor::new(clients, self.sender);
+        let leader = LeadingController::new(clients, pod, self.metrics, heartbeat.clone());
+        let plans = plans.map(|namespace| {
+            PlanWatch::start(
+                &clients.watch_client,
+                namespace,
+                &leader.changed,
+                WATCH_TIMEOUT_SECONDS,
+            )
+        });
+
+        let page = status_page::serve_page(clients, || leader.watched_cluster());
+        let result = tokio::select! {
+            biased;
+            () = lease.until_lost() => Err(Error::failed(
+                "lost leadership: cannot renew the leader Lease",
+            )),
+            () = leader.reconcile_loop(&lease, &mut executor, plans, stop) => Ok(()),
+            never = page, if self.serves_status_page => match never {},
+        };
+
+        heartbeat.set_stopping();
+        // Release the Lease, so that the next leader does not have to wait for the expiry.
+        lease.release().await;
+        executor.notifier.flush().await;
+        result
+    }
+
+    /// Waits for the leader Lease, and keeps the liveness probe passing in the meantime.
+    async fn become_leader(&self) -> ClusterLease {
+        let mut election = std::pin::pin!(ClusterLease::acquire_leadership(
+            &self.clients.request_client,
+            &self.clients.watch_client,
+            names::NAMESPACE,
+            CONTROLLER_LEASE,
+            &self.pod.name
+        ));
+
+        loop {
+            match tokio::time::timeout(HEARTBEAT_INTERVAL, &mut election).await {
+                Ok(lease) => return lease,
+                Err(_) => self.heartbeat.beat(),
+            }
+        }
+    }
 }
 
 /// The state of the controller after acquiring the leader Lease.
@@ -157,6 +193,7 @@ struct LeadingController {
     silences: SilenceKeeper,
     node_updates: Api<NodeUpdate>,
     client: Client,
+    clock: Clock,
     pod: PodContext,
     metrics: ControllerMetrics,
     heartbeat: Arc<Heartbeat>,
@@ -214,7 +251,7 @@ impl LeadingController {
         updates.follow_watch(
             "NodeUpdates",
             watcher::watcher(api, config.clone()).default_backoff(),
-            node_updates(),
+            node_updates(clients.clock.clone()),
             &changed,
         );
 
@@ -245,9 +282,10 @@ impl LeadingController {
             managers,
             slots,
             changed,
-            silences: SilenceKeeper::start(),
+            silences: SilenceKeeper::start(clients.clock.clone()),
             node_updates: Api::namespaced(clients.request_client.clone(), names::NAMESPACE),
             client: clients.request_client.clone(),
+            clock: clients.clock.clone(),
             pod: pod.clone(),
             metrics,
             heartbeat,
@@ -266,12 +304,13 @@ impl LeadingController {
         let mut pace = Pace::STARTING;
         let mut throttle = StatusThrottle::default();
         let mut channels = ChannelWatch::new(&self.changed);
-        let mut upstream = UpstreamClusters::new(&self.client, &self.changed);
+        let mut upstream = UpstreamClusters::new(&self.client, &self.clock, &self.changed);
         let mut publisher = RolloutStatusPublisher::default();
         let mut alarms = PatchAlarms::default();
 
         loop {
             tokio::select! {
+                biased;
                 () = stop.cancelled() => {}
                 () = self.changed.notified() => tokio::time::sleep(pace.debounce).await,
                 () = executor.notifier.status_changed() => tokio::time::sleep(pace.debounce).await,
@@ -357,7 +396,7 @@ impl LeadingController {
         }
 
         let started = Instant::now();
-        let now = Timestamp::now();
+        let now = self.clock.now();
         let slots = executor::seen_slots(&slots);
         let decided = executor.decide_next(&cluster, &slots, now).await;
         let rollout = k3s_rollout(&cluster, channels, now);
@@ -398,7 +437,7 @@ impl LeadingController {
             });
             let pass = PassSummary {
                 decided_at: now,
-                finished_at: Timestamp::now(),
+                finished_at: self.clock.now(),
                 acted: !decided.is_idle(),
                 has_new_result,
                 needs_watch_sync: decided.needs_watch_sync(&cluster),
@@ -453,7 +492,7 @@ impl LeadingController {
             .ok()
             .and_then(|spec| spec.notify.as_ref());
 
-        for alarm in alarms.due(&decided.assessments, settings, Timestamp::now()) {
+        for alarm in alarms.due(&decided.assessments, settings, self.clock.now()) {
             executor.notifier.notify(&alarm);
             let record = EventRecord {
                 node: None,
@@ -675,7 +714,7 @@ impl LeadingController {
             "{}",
             record.note
         );
-        let event = build_event(record, cluster, &self.pod, Timestamp::now());
+        let event = build_event(record, cluster, &self.pod, self.clock.now());
         let namespace = event.metadata.namespace.clone().unwrap_or_default();
         let api = Api::namespaced(self.client.clone(), &namespace);
         if let Err(e) = api.create(&PostParams::default(), &event).await {

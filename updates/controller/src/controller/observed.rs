@@ -10,6 +10,7 @@ use kube::api::{DynamicObject, ObjectMeta};
 use kube::core::Object;
 use serde::Deserialize;
 use serde_json::json;
+use system::Clock;
 use updates_api::api::{
     ClusterReport, FixRollout, NodeUpdate, NodeUpdateStatus, Phase, StoredSnapshots,
     UpdateManagerSpec, UpdateManagerStatus,
@@ -155,7 +156,7 @@ impl NodeView {
 
 /// Returns a function that reduces a `NodeUpdate` to the fields that the controller uses. The
 /// function also replaces the publication dates of builds with the dates known across all nodes.
-pub(super) fn node_updates() -> impl FnMut(&NodeUpdate) -> NodeUpdate {
+pub(super) fn node_updates(clock: Clock) -> impl FnMut(&NodeUpdate) -> NodeUpdate {
     let mut builds = PublicationDates::default();
     move |object| {
         let ObjectMeta {
@@ -169,7 +170,7 @@ pub(super) fn node_updates() -> impl FnMut(&NodeUpdate) -> NodeUpdate {
         if let Some(status) = &mut status {
             let node = name.as_deref().unwrap_or_default();
             let created_at = creation_timestamp.map(|t| t.0);
-            builds.settle_dates(node, status, created_at, Timestamp::now());
+            builds.settle_dates(node, status, created_at, clock.now());
             for run in &mut status.history {
                 run.changes = Vec::new();
             }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Secret;
@@ -14,6 +14,7 @@ use percent_encoding::percent_decode_str;
 use serde_json::json;
 use system::Result;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use updates_api::upgrade_plan::{
     FOREIGN_CONTROLLER, ObservedPlan, PlanProblem, PlanRelease, UpgradePlan, secret_digest,
 };

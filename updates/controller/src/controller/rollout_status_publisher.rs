@@ -1,6 +1,6 @@
 //! Publishes the rollout status of this cluster for downstream clusters, which are updated later.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -8,6 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
 use serde_json::json;
+use tokio::time::Instant;
 use updates_api::api::{GroupStatus, PublishedRolloutStatus};
 use updates_api::names;
 

@@ -23,6 +23,7 @@ pub(super) async fn finish_pass<T>(
         tokio::time::sleep(PASS_TIMEOUT).await;
     };
     tokio::select! {
+        biased;
         result = pass => Some(result),
         () = timeout => None,
     }

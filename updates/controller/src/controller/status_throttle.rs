@@ -1,9 +1,10 @@
 //! Limits the write rate of the `UpdateManager`'s status. The status lists all nodes in one object,
 //! and etcd keeps every revision of the object for minutes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::Serialize;
+use tokio::time::Instant;
 
 /// The maximum average write rate for the `UpdateManager` status, in bytes per millisecond. The
 /// status of 5,000 nodes is written at most every 6 s, and the status of ten nodes almost

@@ -78,7 +78,7 @@ impl<T: PartialEq> ObjectStore<T> {
         }
     }
 
-    /// Spawns a task that applies watch events to the cache until the process exits. `transform`
+    /// Spawns a task that applies watch events to the cache until the cache is dropped. `transform`
     /// reduces each object to the cached form. `changed` is notified after each change.
     pub(super) fn follow_watch<K>(
         &self,
@@ -90,11 +90,13 @@ impl<T: PartialEq> ObjectStore<T> {
         K: Resource + Send + 'static,
         T: Send + Sync + 'static,
     {
-        let store = self.clone();
+        let store = Arc::downgrade(&self.0);
         let changed = Arc::clone(changed);
         tokio::spawn(async move {
             let mut watch = std::pin::pin!(watch);
-            while let Some(event) = watch.next().await {
+            while let Some(event) = watch.next().await
+                && let Some(store) = store.upgrade().map(Self)
+            {
                 match event {
                     Ok(event) => {
                         if store.handle_event(event, &mut transform) {

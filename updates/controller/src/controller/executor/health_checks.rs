@@ -1,15 +1,16 @@
 //! Runs the health gates of the nodes that are being updated, and caches their results.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::StreamExt as _;
-use kube::Client;
+use tokio::time::Instant;
 use updates_api::Verdict;
 use updates_api::api::Baseline;
 use updates_api::api::{UpdateManagerSpec, UpdateTransaction};
 use updates_health::HealthGate;
 use updates_health::compare::Scope;
+use updates_runtime::ClusterClients;
 
 /// The time for which the planner may use a result.
 const RESULT_TTL: Duration = Duration::from_secs(20);
@@ -57,7 +58,7 @@ impl HealthChecks {
     /// checks and did not pass them before.
     pub(super) async fn observe(
         &mut self,
-        client: &Client,
+        clients: &ClusterClients,
         spec: &UpdateManagerSpec,
         nodes: Vec<(&str, &UpdateTransaction)>,
         beat: impl Fn(),
@@ -66,7 +67,12 @@ impl HealthChecks {
         let checks = nodes.into_iter().map(|(node, transaction)| {
             let gate = match self.0.remove(node) {
                 Some(check) => check.gate,
-                None => HealthGate::new(client.clone(), node, None),
+                None => HealthGate::new(
+                    clients.request_client.clone(),
+                    clients.clock.clone(),
+                    node,
+                    None,
+                ),
             };
             async move { (node.to_owned(), observe_node(gate, spec, transaction).await) }
         });
@@ -139,7 +145,17 @@ mod tests {
         let mut checks = HealthChecks::default();
         for is_new in [true, false] {
             let nodes = vec![("h1", &transaction)];
-            assert_eq!(checks.observe(&client, &spec, nodes, || ()).await, is_new);
+            assert_eq!(
+                checks
+                    .observe(
+                        &ClusterClients::for_test(client.clone()),
+                        &spec,
+                        nodes,
+                        || ()
+                    )
+                    .await,
+                is_new
+            );
         }
 
         // The number of passed checks stays the same, because h1 no longer passes. The new scope
@@ -148,7 +164,16 @@ mod tests {
         recovering.recovering = true;
         api.fail("GET", "/api/v1/nodes/h1", 500);
         let nodes = vec![("h1", &recovering), ("h2", &transaction)];
-        assert!(checks.observe(&client, &spec, nodes, || ()).await);
+        assert!(
+            checks
+                .observe(
+                    &ClusterClients::for_test(client.clone()),
+                    &spec,
+                    nodes,
+                    || ()
+                )
+                .await
+        );
         assert_ne!(checks.verdict("h1"), Some(&Verdict::Passed));
     }
 }

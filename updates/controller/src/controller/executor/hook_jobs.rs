@@ -28,8 +28,8 @@ pub(super) async fn run_job(
     node: &str,
     transaction: &UpdateTransaction,
     template: &CronJobName,
+    at: Timestamp,
 ) -> kube::Result<JobObservation> {
-    let at = Timestamp::now();
     let mut name = job_name(&transaction.id, transaction.phase);
     if transaction.rollback.is_some() {
         // A rollback runs the hooks again, possibly more than once.

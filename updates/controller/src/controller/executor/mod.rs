@@ -21,14 +21,15 @@ mod stall_detector;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _};
 use jiff::{SignedDuration, Timestamp};
 use k3s::{DrainSession, OperationWatch};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use system::{Error, Result};
+use system::{Clock, Error, Result};
+use tokio::time::Instant;
 use updates_api::api::{
     DownloadRequest, DrainSettings, NodeUpdateSpec, Phase, Reason, RolloutStatuses, UpdateBackoff,
     UpdateFailure, UpdateManagerSpec, UpdateTransaction,
@@ -51,6 +52,7 @@ pub(super) use self::events::{UpdateEvent, rollout_stopped};
 use self::health_checks::HealthChecks;
 use self::metadata_changes::MetadataChanges;
 use self::notifier::{Notifier, WebhookStatus};
+pub use self::notify::{DeliveryFailure, HttpSender, NotifyRequest, WebhookSender};
 use self::stall_detector::StallDetector;
 use super::maintenance_conditions::{MaintenanceConditions, supports_conditions, write_conditions};
 use super::observed::{NodeView, ObservedCluster};
@@ -346,7 +348,7 @@ fn is_undrained(cluster: &ObservedCluster, name: &str) -> bool {
 
 impl Executor {
     /// Creates an executor with empty caches.
-    pub(super) fn new(clients: &ClusterClients) -> Self {
+    pub(super) fn new(clients: &ClusterClients, sender: Arc<dyn WebhookSender>) -> Self {
         Self {
             clients: clients.clone(),
             drain_observations: BTreeMap::new(),
@@ -358,7 +360,7 @@ impl Executor {
             etcd: None,
             alerts: None,
             operations: OperationWatch::default(),
-            notifier: Notifier::new(clients.request_client.clone()),
+            notifier: Notifier::new(clients.request_client.clone(), sender),
         }
     }
 
@@ -527,6 +529,7 @@ impl Executor {
         beat: impl Fn(),
     ) -> ExecutionResult {
         let client = &self.clients.request_client.clone();
+        let clock = &self.clients.clock.clone();
         let mut executed = ExecutionResult::default();
 
         if let Some(attribution) = &decided.attribution
@@ -609,6 +612,7 @@ impl Executor {
                 spec,
                 plans: &cluster.plans,
                 request: node.request.as_ref(),
+                clock,
                 now,
             };
             // The drain session must outlive other actions, such as a write of `waitingFor`.
@@ -648,7 +652,10 @@ impl Executor {
         }
 
         let checked = decided.health_checks(cluster);
-        executed.has_new_result |= self.health.observe(client, spec, checked, &beat).await;
+        executed.has_new_result |= self
+            .health
+            .observe(&self.clients, spec, checked, &beat)
+            .await;
         executed
     }
 
@@ -753,6 +760,8 @@ struct NodeTransition<'a> {
     /// The request that is currently in the node's request annotation, if any. This request may be
     /// newer than the request in the transaction.
     request: Option<&'a NodeRequest>,
+    clock: &'a Clock,
+    /// The time of the planner's decision.
     now: Timestamp,
 }
 
@@ -798,7 +807,8 @@ impl NodeTransition<'_> {
         };
         let node = self.node.node;
         let plan = self.plans.get(&run.name).map(|(plan, _)| plan.as_ref());
-        let seen = plan_jobs::run_plan_job(client, node, (transaction, run), plan).await;
+        let seen =
+            plan_jobs::run_plan_job(client, node, (transaction, run), plan, self.clock.now()).await;
         seen.map(Some).map_err(|e| {
             Error::failed(format!(
                 "cannot check the Job of upgrade Plan {} for node {}: {}",
@@ -889,7 +899,9 @@ impl NodeTransition<'_> {
             (PlanAction::ObservePods, transaction) => {
                 let drains = transaction.iter().any(UpdateTransaction::will_drain);
                 let settings = drains.then(|| self.drain_settings());
-                match drain_check::observe_pods(client, &node, self.spec, settings).await {
+                match drain_check::observe_pods(client, &node, self.spec, settings, self.clock)
+                    .await
+                {
                     Ok(found) => {
                         observation = Some(found);
                         Ok(None)
@@ -911,7 +923,9 @@ impl NodeTransition<'_> {
                 }
             }
             (PlanAction::RunJob(template), Some(transaction)) => {
-                match hook_jobs::run_job(client, &node, transaction, template).await {
+                match hook_jobs::run_job(client, &node, transaction, template, self.clock.now())
+                    .await
+                {
                     Ok(found) => {
                         let event =
                             events::post_update_job_failed(&node, transaction, &found.state);
@@ -991,19 +1005,24 @@ impl NodeTransition<'_> {
             // `nodeMetadataDuring`.
             self.apply_metadata_during(client, transaction).await?;
             let settings = (self.spec, self.drain_settings());
-            let rules =
-                drain_check::session_rules(client, self.node.node, settings, transaction, self.now)
-                    .await
-                    .map_err(|e| {
-                        Error::failed(format!(
-                            "cannot list the controller's pods: {}",
-                            k3s::describe_api_error(&e)
-                        ))
-                    })?;
+            let rules = drain_check::session_rules(
+                client,
+                self.node.node,
+                settings,
+                transaction,
+                self.clock,
+            )
+            .await
+            .map_err(|e| {
+                Error::failed(format!(
+                    "cannot list the controller's pods: {}",
+                    k3s::describe_api_error(&e)
+                ))
+            })?;
             DrainSession::new(client, self.node.node, &rules)
         };
 
-        let at = Timestamp::now();
+        let at = self.clock.now();
         let round = session.advance().await;
 
         let event = round.as_ref().ok().and_then(|round| {

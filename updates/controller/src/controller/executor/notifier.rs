@@ -1,15 +1,17 @@
 //! Delivers notifications in the background, and tracks whether the webhook works.
 
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use kube::Client;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use updates_api::api::{NOTIFICATIONS_DELIVERED, NotificationTest};
 
 use super::super::observed::ManagerView;
 use super::events::UpdateEvent;
-use super::notify::{NotifiedUpdate, Webhook};
+use super::notify::{NotifiedUpdate, Webhook, WebhookSender};
 
 /// The time for which the controller waits for pending notifications during shutdown. The kubelet
 /// allows 10 s for the entire shutdown.
@@ -68,6 +70,7 @@ enum Task {
 /// The sender of the leader's notifications.
 pub(in super::super) struct Notifier {
     client: Client,
+    sender: Arc<dyn WebhookSender>,
     /// `None` if notifications are disabled.
     webhook: Option<Webhook>,
     /// `None` until the `UpdateManager` is known.
@@ -78,9 +81,10 @@ pub(in super::super) struct Notifier {
 }
 
 impl Notifier {
-    pub(super) fn new(client: Client) -> Self {
+    pub(super) fn new(client: Client, sender: Arc<dyn WebhookSender>) -> Self {
         Self {
             client,
+            sender,
             webhook: None,
             status: None,
             started_test: None,
@@ -100,7 +104,7 @@ impl Notifier {
             .status
             .get_or_insert_with(|| WebhookStatus::stored(manager));
         if let Ok(spec) = &manager.spec {
-            self.webhook = Webhook::of(&self.client, spec);
+            self.webhook = Webhook::of(&self.client, &self.sender, spec);
         }
 
         match self.webhook.clone() {

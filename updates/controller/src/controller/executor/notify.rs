@@ -1,7 +1,9 @@
 //! Sends notifications about updates to the webhook.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use config::json::lenient;
 use http::{HeaderName, HeaderValue};
 use k8s_openapi::api::core::v1::Secret;
@@ -44,11 +46,42 @@ pub(super) struct NotifiedUpdate {
 
 /// An HTTP request that delivers a notification.
 #[derive(Debug)]
-struct NotifyRequest {
+pub struct NotifyRequest {
     url: Url,
     headers: Vec<(HeaderName, HeaderValue)>,
     content_type: String,
-    body: String,
+    /// The body of the request, which contains the message.
+    pub body: String,
+}
+
+/// The transport of notifications. The caller implements the retries.
+#[async_trait]
+pub trait WebhookSender: Send + Sync {
+    /// Sends a request once. `ca_bundle` is trusted in addition to the Mozilla root CAs.
+    ///
+    /// # Errors
+    /// Fails unless the webhook accepts the notification.
+    async fn send(
+        &self,
+        request: NotifyRequest,
+        ca_bundle: Option<&CaBundle>,
+    ) -> Result<(), DeliveryFailure>;
+}
+
+/// The [`WebhookSender`] that uses the network of this process.
+#[derive(Debug, Clone, Copy)]
+pub struct HttpSender;
+
+#[async_trait]
+impl WebhookSender for HttpSender {
+    async fn send(
+        &self,
+        request: NotifyRequest,
+        ca_bundle: Option<&CaBundle>,
+    ) -> Result<(), DeliveryFailure> {
+        let http = http_client(ca_bundle).map_err(|e| DeliveryFailure::Permanent(e.chain()))?;
+        send_request(&http, request).await
+    }
 }
 
 /// Builds the HTTP request for a notification. `address` is a webhook URL or a shoutrrr service URL.
@@ -128,7 +161,7 @@ fn webhook_body(notify: &NotifySettings, update: &NotifiedUpdate) -> String {
 /// The reason why a notification was not delivered. The message never contains the webhook URL,
 /// which is confidential.
 #[derive(Debug, PartialEq)]
-enum DeliveryFailure {
+pub enum DeliveryFailure {
     /// The delivery of the notification failed, but a retry may succeed. The value is the error
     /// message.
     Transient(String),
@@ -166,18 +199,6 @@ async fn notify_address(client: &Client) -> Result<String, DeliveryFailure> {
     let text = String::from_utf8(value.0)
         .map_err(|_| DeliveryFailure::Permanent(format!("{URL_PLACEHOLDER} is not valid UTF-8")))?;
     Ok(text.trim().to_owned())
-}
-
-/// Makes one attempt to deliver a notification to the URL in the Secret.
-async fn send_notification(
-    client: &Client,
-    http: &reqwest::Client,
-    notify: &NotifySettings,
-    update: &NotifiedUpdate,
-) -> Result<(), DeliveryFailure> {
-    let address = notify_address(client).await?;
-    let request = build_request(&address, notify, update).map_err(DeliveryFailure::Permanent)?;
-    send_request(http, request).await
 }
 
 async fn send_request(
@@ -259,6 +280,7 @@ fn root_cause(error: &reqwest::Error) -> String {
 #[derive(Clone)]
 pub(super) struct Webhook {
     client: Client,
+    sender: Arc<dyn WebhookSender>,
     /// The CAs that are trusted in addition to the Mozilla root CAs.
     ca_bundle: Option<CaBundle>,
     pub(super) settings: NotifySettings,
@@ -266,10 +288,15 @@ pub(super) struct Webhook {
 
 impl Webhook {
     /// Returns the webhook of a spec, or `None` if notifications are disabled.
-    pub(super) fn of(client: &Client, spec: &UpdateManagerSpec) -> Option<Self> {
+    pub(super) fn of(
+        client: &Client,
+        sender: &Arc<dyn WebhookSender>,
+        spec: &UpdateManagerSpec,
+    ) -> Option<Self> {
         Some(Self {
             settings: spec.notify.clone()?,
             client: client.clone(),
+            sender: Arc::clone(sender),
             ca_bundle: spec.ca_bundle.clone(),
         })
     }
@@ -282,16 +309,22 @@ impl Webhook {
         build_request(&address, &self.settings, &NotifiedUpdate::test()).map(drop)
     }
 
+    /// Makes one attempt to deliver a notification to the URL in the Secret.
+    async fn send(&self, update: &NotifiedUpdate) -> Result<(), DeliveryFailure> {
+        let address = notify_address(&self.client).await?;
+        let request = build_request(&address, &self.settings, update);
+        let request = request.map_err(DeliveryFailure::Permanent)?;
+        self.sender.send(request, self.ca_bundle.as_ref()).await
+    }
+
     /// Sends a notification. Retries transient failures, unless a user is waiting for a test.
     pub(super) async fn deliver(&self, update: &NotifiedUpdate) -> Result<(), String> {
-        let http = &http_client(self.ca_bundle.as_ref()).map_err(|e| e.chain())?;
-        let attempt = || send_notification(&self.client, http, &self.settings, update);
         let should_retry = |failure: &DeliveryFailure| {
             update.notice.is_some() && matches!(failure, DeliveryFailure::Transient(_))
         };
 
         RetryPolicy::after_delays(RETRY_DELAYS)
-            .run(attempt, should_retry)
+            .run(|| self.send(update), should_retry)
             .await
             .map_err(DeliveryFailure::into_message)
             .inspect_err(|error| {
@@ -306,6 +339,15 @@ mod tests {
 
     use super::*;
     use crate::controller::http_client::tests::{install_provider, serve_responses};
+
+    fn webhook(api: &FakeApi, settings: NotifySettings) -> Webhook {
+        Webhook {
+            client: api.client(),
+            sender: Arc::new(HttpSender),
+            ca_bundle: None,
+            settings,
+        }
+    }
 
     fn update() -> NotifiedUpdate {
         NotifiedUpdate {
@@ -385,12 +427,12 @@ mod tests {
         ])
         .await;
         install_provider();
-        let (api, http) = (FakeApi::default(), http_client(None).unwrap());
+        let api = FakeApi::default();
         let secret = format!(
             "/api/v1/namespaces/{}/secrets/{SECRET_NAME}",
             names::NAMESPACE
         );
-        let send = async || send_notification(&api.client(), &http, &notify(None), &update()).await;
+        let send = async || webhook(&api, notify(None)).send(&update()).await;
         assert_eq!(
             send().await,
             Err(DeliveryFailure::Permanent(
@@ -443,7 +485,7 @@ mod tests {
         ])
         .await;
         install_provider();
-        let (api, http) = (FakeApi::default(), http_client(None).unwrap());
+        let api = FakeApi::default();
         let secret = format!(
             "/api/v1/namespaces/{}/secrets/{SECRET_NAME}",
             names::NAMESPACE
@@ -452,7 +494,7 @@ mod tests {
         let value = serde_json::to_value(k8s_openapi::ByteString(address.into())).unwrap();
         api.put(&secret, json!({ "data": { "url": value } }));
         let template = notify(Some("{{ node }}: {{ message }}"));
-        let send = async || send_notification(&api.client(), &http, &template, &update()).await;
+        let send = async || webhook(&api, template.clone()).send(&update()).await;
         assert_eq!(send().await, Ok(()));
         let request = received.lock().unwrap()[0].clone();
         assert!(

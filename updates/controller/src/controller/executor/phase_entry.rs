@@ -33,7 +33,7 @@ pub(super) async fn observe(
         && let Some(baseline) = &mut transaction.baseline
         && now.duration_since(baseline.at.0) > MAX_BASELINE_AGE
     {
-        let workloads = updates_health::workloads(client, node, None).await;
+        let workloads = updates_health::workloads(client, node, None, now).await;
         let message = format!("cannot query the workloads on {node}");
         updates_health::compare::add_workloads(
             baseline,

@@ -24,8 +24,8 @@ pub(super) async fn run_plan_job(
     node: &str,
     (transaction, run): (&UpdateTransaction, &PlanRun),
     plan: Option<&ObservedPlan>,
+    at: Timestamp,
 ) -> kube::Result<JobObservation> {
-    let at = Timestamp::now();
     let stage = if transaction.phase == Phase::Downloading {
         PlanStage::Prepare
     } else {
@@ -95,7 +95,14 @@ mod tests {
         let run = installing.plan.as_ref().unwrap();
         let state_of = async |transaction: &UpdateTransaction, plan: Option<&ObservedPlan>| {
             let node = "h1.example.com";
-            let observation = run_plan_job(&api.client(), node, (transaction, run), plan).await;
+            let observation = run_plan_job(
+                &api.client(),
+                node,
+                (transaction, run),
+                plan,
+                Timestamp::now(),
+            )
+            .await;
             observation.unwrap().state
         };
         assert_eq!(state_of(&installing, Some(&plan)).await, JobState::Running);

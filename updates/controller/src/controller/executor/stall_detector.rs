@@ -1,9 +1,9 @@
 //! Tracks how long each node that is being updated has reported no progress.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use jiff::{SignedDuration, Timestamp};
+use tokio::time::Instant;
 use updates_api::api::AgentProgress;
 
 use super::super::observed::ObservedCluster;

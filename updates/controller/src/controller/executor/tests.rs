@@ -119,7 +119,10 @@ fn decisions(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecis
 
 fn new_executor(api: &FakeApi) -> Executor {
     http_client::tests::install_provider();
-    Executor::new(&ClusterClients::for_test(api.client()))
+    Executor::new(
+        &ClusterClients::for_test(api.client()),
+        Arc::new(HttpSender),
+    )
 }
 
 fn start(slot: u32) -> PlanAction {

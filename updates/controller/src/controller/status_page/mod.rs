@@ -148,9 +148,10 @@ async fn render_page(clients: &ClusterClients, cluster: Option<ObservedCluster>)
     })?;
     let nodes = cluster.nodes.iter();
     let etcd = etcd_state(clients, nodes.map(|(name, node)| (name.as_str(), &**node))).await;
+    let now = clients.clock.now();
+
     // Rendering thousands of rows must not block the reconcile loop, which shares this task.
-    let rendered =
-        tokio::task::spawn_blocking(move || build_page(&cluster, &etcd, Timestamp::now()).render());
+    let rendered = tokio::task::spawn_blocking(move || build_page(&cluster, &etcd, now).render());
     Ok(rendered.await.context("cannot render the status page")??)
 }
 
