@@ -39,7 +39,7 @@ use k8s_openapi::api::core::v1::Node;
 pub use lock::lock_host;
 pub use membership::Membership;
 pub use table::format_table;
-pub use upgrade::k3s_update::change_k3s;
+pub use upgrade::k3s_update::run_update_task;
 
 /// All Nodes of the cluster, as [`k3s::watch_nodes`] provides them.
 type Nodes = Vec<Arc<Node>>;

@@ -241,11 +241,6 @@ async fn run_agent(pod: &PodContext) -> Result<()> {
 }
 
 async fn run_task(machine: &Machine, unit: updates_agent::TaskUnit) -> Result<()> {
-    // Packages must be repairable while D-Bus is broken. Only a change of k3s requires the
-    // installation.
     let host = crate::local::undiscovered_host(machine);
-    let host = host.rediscover().await.unwrap_or(host);
-    let change_k3s = async |task| host::change_k3s(&host.rediscover().await?, task).await;
-
-    updates_agent::run_task(&host, &updates_packages::detect, unit, change_k3s).await
+    host::run_update_task(host, &updates_packages::detect, unit).await
 }

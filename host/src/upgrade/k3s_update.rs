@@ -33,6 +33,29 @@ const ATTEMPTS: u32 = 4;
 /// The delay between two attempts at a k3s task of the operator.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
+/// Runs the task that the update agent has created for `unit`, including a change of k3s.
+///
+/// # Errors
+/// Fails like [`updates_agent::run_task`].
+pub async fn run_update_task(
+    k3s: K3sHost,
+    find_manager: updates_packages::FindManager<'_>,
+    unit: updates_agent::TaskUnit,
+) -> Result<()> {
+    // Packages must be repairable while D-Bus is broken. Only a change of k3s requires the
+    // installation.
+    let k3s = k3s.rediscover().await.unwrap_or(k3s);
+    let change_k3s = async |task| change_k3s(&k3s.rediscover().await?, task).await;
+
+    Box::pin(updates_agent::run_task(
+        &k3s,
+        find_manager,
+        unit,
+        change_k3s,
+    ))
+    .await
+}
+
 /// Runs a k3s task that the update agent requested on this host: a download, an upgrade or a
 /// certificate renewal.
 ///
@@ -40,7 +63,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Returns `Refused`, without changing the host, if the release is incompatible with the other
 /// nodes, etcd would lose quorum, or another operation is in progress. Fails if k3s is unhealthy
 /// after the task. A failed upgrade is rolled back to the previous release.
-pub async fn change_k3s(k3s: &K3sHost, task: K3sTask) -> Result<()> {
+async fn change_k3s(k3s: &K3sHost, task: K3sTask) -> Result<()> {
     VersionRecord::check(k3s, false).map_err(Error::before_any_change)?;
     retry_while_unchanged(async || Box::pin(run_once(k3s, &task)).await).await
 }

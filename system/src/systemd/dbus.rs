@@ -276,6 +276,10 @@ impl ServiceManager for SystemBus {
         started.map(|_| ()).context(format!("cannot run {unit}"))
     }
 
+    async fn reboot_through_logind(&self) -> Result<()> {
+        super::login::request_reboot(self.bus().await?).await
+    }
+
     async fn reboot_without_logind(&self) -> Result<()> {
         // `Manager.Reboot` is unsuitable, because that method does not stop any services
         // (org.freedesktop.systemd1(5)).

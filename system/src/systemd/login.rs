@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use zbus::proxy::CacheProperties;
-use zbus::{OwnedObjectPath, proxy};
+use zbus::{Connection, OwnedObjectPath, proxy};
 
 use crate::{ActiveState, Context as _, Error, Result, Systemd};
 
@@ -44,12 +44,7 @@ impl Systemd {
     /// an inhibitor lock.
     pub async fn reboot(&self) -> Result<()> {
         tracing::debug!("requesting a reboot");
-        let by_logind = match self.login().await {
-            // Root needs no interactive authorization.
-            Ok(login) => login.reboot(false).await.context("cannot query logind"),
-            Err(e) => Err(e),
-        };
-        if by_logind.is_ok() {
+        if self.reboot_through_logind().await.is_ok() {
             return Ok(());
         }
         if let Some(inhibitor) = self.reboot_inhibitor().await {
@@ -75,14 +70,14 @@ impl Systemd {
             return Ok(Vec::new());
         }
 
-        let login = self.login().await?;
+        let login = login(self.bus().await?).await?;
         login.list_inhibitors().await.context("cannot query logind")
     }
 
     /// Returns the remote address of the login session that this process belongs to. Returns `None`
     /// for a local session, or if logind is unavailable.
     pub async fn login_address(&self) -> Option<String> {
-        let login = self.login().await.ok()?;
+        let login = login(self.bus().await.ok()?).await.ok()?;
         let path = login.get_session_by_pid(std::process::id()).await.ok()?;
         let session = LoginSessionProxy::builder(self.bus().await.ok()?)
             .path(path)
@@ -93,14 +88,21 @@ impl Systemd {
         let host = session.remote_host().await.ok()?;
         (!host.is_empty()).then_some(host)
     }
+}
 
-    async fn login(&self) -> Result<LoginProxy<'_>> {
-        LoginProxy::builder(self.bus().await?)
-            .cache_properties(CacheProperties::No)
-            .build()
-            .await
-            .context("cannot connect to logind")
-    }
+async fn login(bus: &Connection) -> Result<LoginProxy<'_>> {
+    LoginProxy::builder(bus)
+        .cache_properties(CacheProperties::No)
+        .build()
+        .await
+        .context("cannot connect to logind")
+}
+
+/// Requests a reboot from the logind on `bus`.
+pub(super) async fn request_reboot(bus: &Connection) -> Result<()> {
+    // Root needs no interactive authorization.
+    let requested = login(bus).await?.reboot(false).await;
+    requested.context("cannot query logind")
 }
 
 fn describe_inhibitors(listed: Result<Vec<Inhibitor>>) -> Option<String> {

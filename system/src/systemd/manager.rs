@@ -118,6 +118,10 @@ pub trait ServiceManager: Send + Sync {
     /// a reboot.
     async fn run_transient(&self, unit: &str, description: &str, argv: &[&str]) -> Result<()>;
 
+    /// Starts a reboot after the holders of delay locks have released them. Does not wait for the
+    /// reboot.
+    async fn reboot_through_logind(&self) -> Result<()>;
+
     /// Starts a reboot that stops all services in order, but ignores all inhibitor locks and does
     /// not notify their holders. Does not wait for the reboot.
     async fn reboot_without_logind(&self) -> Result<()>;
