@@ -135,9 +135,7 @@ impl Network {
         ca: &str,
         request: &ApiRequest,
     ) -> io::Result<Response<Body>> {
-        let is_dry_run = request.query.contains("dryRun")
-            || request.body["dryRun"][0].is_string()
-            || request.body["deleteOptions"]["dryRun"][0].is_string();
+        let is_dry_run = request.is_dry_run();
         let operation = format!("{} {} at {}", request.method, request.path, address.ip());
         self.announce(
             Layer::Api,
@@ -176,7 +174,9 @@ impl State {
             .ok_or(ErrorKind::ConnectionRefused)?;
         let server = match address.port() {
             API_PORT => process.member.map(|_| host),
-            AGENT_PROXY_PORT => process.cluster.and_then(|cluster| self.api_server(cluster)),
+            AGENT_PROXY_PORT if !self.hosts[host].is_isolated => {
+                process.cluster.and_then(|cluster| self.api_server(cluster))
+            }
             _ => None,
         };
         Ok(server

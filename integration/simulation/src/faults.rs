@@ -107,6 +107,8 @@ pub(crate) struct Injector {
     /// The simulated seconds since the start of the run.
     pub(crate) second: u64,
     pub(crate) traces: bool,
+    /// True if all operations pass without a record.
+    is_off: bool,
     seen: HashMap<(HostId, Layer, String), Seen>,
     /// The number of distinct changes and jobs on each host.
     progress: [u32; WORKSTATION + 1],
@@ -120,6 +122,10 @@ impl Injector {
         operation: &str,
         is_change: bool,
     ) -> io::Result<()> {
+        if self.is_off {
+            return Ok(());
+        }
+
         // A killed process runs no destructors, so the destructors of the run must have no effect.
         if self.interrupted.is_cancelled() {
             return Err(io::Error::other("the run was interrupted"));
@@ -229,6 +235,26 @@ impl World {
             Effect::Interrupt,
             Trigger::Prefix(host, layer, prefix.into()),
         );
+    }
+
+    /// Returns the record so far, and removes all faults. Starts a new record if `records` is true.
+    pub(crate) fn take_record(&self, records: bool) -> Injector {
+        let next = Injector {
+            is_off: !records,
+            ..Injector::default()
+        };
+        std::mem::replace(&mut self.faults.lock().unwrap(), next)
+    }
+
+    /// Returns true if a fault has interrupted smartup. New processes then work again.
+    pub(crate) fn take_interruption(&self) -> bool {
+        let mut injector = self.faults.lock().unwrap();
+        let is_interrupted = injector.interrupted.is_cancelled();
+        if is_interrupted {
+            injector.interrupted = CancellationToken::new();
+            injector.armed.clear();
+        }
+        is_interrupted
     }
 
     pub(crate) fn arm(&self, effect: Effect, trigger: Trigger) {

@@ -1,8 +1,8 @@
 //! Simulated hosts and fault injection for the tests of cluster operations.
 //!
 //! A [`World`] runs the real orchestration against models of systemd, k3s, etcd and the Kubernetes
-//! API. A [`Sweep`] repeats an operation with one fault at a time. See
-//! docs/development/simulation.md.
+//! API. A [`Sweep`] repeats an operation with one fault at a time. [`updates`] runs the operator on
+//! the same hosts. See docs/development/simulation.md.
 
 #![allow(
     clippy::unwrap_used,
@@ -29,6 +29,7 @@ pub mod packages;
 mod removal;
 mod sweep;
 mod transport;
+pub mod updates;
 mod world;
 
 use std::collections::BTreeSet;
@@ -91,6 +92,10 @@ pub struct World {
 pub struct State {
     /// The simulated time, which advances in whole seconds.
     pub now: jiff::Timestamp,
+    /// Whether each reading of the clock adds a microsecond. The update agent identifies a task by its time.
+    has_fine_clock: bool,
+    /// The number of readings of the clock in the current second.
+    clock_readings: u64,
     /// The hosts, by [`HostId`].
     pub hosts: Vec<SimHost>,
     /// Every cluster that was created or restored, oldest first.
@@ -127,6 +132,8 @@ pub struct SimHost {
     pub address: IpAddr,
     /// Whether the host is running.
     pub powered: bool,
+    /// Whether the network drops all packets between this host and the other hosts.
+    pub is_isolated: bool,
     /// The files of the host.
     pub disk: Disk,
     /// The state of systemd and of the operating system.

@@ -19,9 +19,10 @@ impl State {
         Some((cluster, member))
     }
 
-    /// Returns true if a member of `cluster` is running.
+    /// Returns true if a member of `cluster` is running and reachable.
     pub fn is_up(&self, cluster: usize, member: &Member) -> bool {
-        let process = self.hosts[member.host].k3s.as_ref();
+        let host = &self.hosts[member.host];
+        let process = host.k3s.as_ref().filter(|_| !host.is_isolated);
         process.is_some_and(|k3s| k3s.cluster == Some(cluster) && k3s.member == Some(member.id))
     }
 

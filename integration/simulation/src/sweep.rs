@@ -243,7 +243,7 @@ fn is_all_powered(world: &World) -> bool {
     NODES.iter().all(|host| world.state().hosts[*host].powered)
 }
 
-fn describe((effect, position): &Fault) -> String {
+pub(crate) fn describe((effect, position): &Fault) -> String {
     format!("{effect:?} {position}")
 }
 
@@ -253,7 +253,7 @@ fn hash(value: impl Hash) -> u64 {
 
 /// Returns all faults at `positions` in a fixed order, in which the layers and effects alternate.
 /// Most positions are file reads, so a uniform sample would miss the queries that decide on safety.
-fn faults_by_priority(positions: &[Position]) -> Vec<Fault> {
+pub(crate) fn faults_by_priority(positions: &[Position]) -> Vec<Fault> {
     let mut faults = Vec::new();
     for position in positions {
         let lasting = if position.is_change {

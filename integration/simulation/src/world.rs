@@ -12,7 +12,7 @@ use crate::console::RecordingConsole;
 use crate::disk::{Disk, Tree};
 use crate::faults::{Injector, is_tracing};
 use crate::k3s_model::k3s_binary;
-use crate::{Cluster, HostId, K3S_VERSION, NAMES, SimHost, State, VIP, World, machine};
+use crate::{Cluster, HostId, K3S_VERSION, NAMES, NODES, SimHost, State, VIP, World, machine};
 
 const CONFIG: &str = "\
 apiVersion: smartup/v1alpha1
@@ -78,7 +78,10 @@ impl World {
     /// Returns freshly installed hosts, and a cluster.yaml for three servers and two agent nodes.
     pub fn empty() -> Self {
         // A whole minute gives periodic events the same phase in every process.
-        let now = Timestamp::from_second(Timestamp::now().as_second() / 60 * 60).unwrap();
+        Self::empty_at(Timestamp::from_second(Timestamp::now().as_second() / 60 * 60).unwrap())
+    }
+
+    fn empty_at(now: Timestamp) -> Self {
         let world = Self::with_state(State {
             now,
             ..State::default()
@@ -93,6 +96,7 @@ impl World {
                 name: name.into(),
                 address: [10, 79, 0, octet].into(),
                 powered: false,
+                is_isolated: false,
                 disk: world.disk_named(name),
                 machine: machine::MachineState::default(),
                 k3s: None,
@@ -106,13 +110,7 @@ impl World {
     pub fn cluster() -> Self {
         static APPLIED: LazyLock<Image> = LazyLock::new(|| {
             let world = World::empty();
-            if let Err(error) = world.run(World::apply) {
-                panic!(
-                    "cannot create the cluster: {}\n{}",
-                    error.chain(),
-                    world.output()
-                );
-            }
+            world.create_cluster();
 
             world.state().add_workloads();
             world.wait(60);
@@ -120,6 +118,28 @@ impl World {
             Image::of(&world)
         });
         APPLIED.start()
+    }
+
+    /// Returns a cluster of `nodes` without workloads, which `apply` has created at `now`.
+    pub(crate) fn with_nodes(nodes: &[HostId], now: Timestamp) -> Self {
+        let world = Self::empty_at(now);
+        for host in NODES.into_iter().filter(|host| !nodes.contains(host)) {
+            let address = format!("{},", world.state().hosts[host].address);
+            world.edit_config(|yaml| {
+                let lines = yaml.split_inclusive('\n');
+                lines.filter(|line| !line.contains(&address)).collect()
+            });
+        }
+
+        world.create_cluster();
+        world
+    }
+
+    fn create_cluster(&self) {
+        if let Err(error) = self.run(Self::apply) {
+            let (error, output) = (error.chain(), self.output());
+            panic!("cannot create the cluster: {error}\n{output}");
+        }
     }
 
     /// Returns an independent copy of the hosts and the workstation.
@@ -157,18 +177,12 @@ impl World {
 
     /// Cuts the power of a host.
     pub fn power_off(&self, host: HostId) {
-        let mut state = self.state();
-        state.hosts[host].powered = false;
-        state.hosts[host].k3s = None;
-        machine::halt(&mut state, host);
+        self.state().power_off(host);
     }
 
     /// Boots a host, unless the host is running. Services need a [`World::wait`] to become ready.
     pub fn power_on(&self, host: HostId) {
-        let mut state = self.state();
-        if !std::mem::replace(&mut state.hosts[host].powered, true) {
-            machine::boot(&mut state, host);
-        }
+        self.state().power_on(host);
     }
 
     /// Erases a host and installs its operating system. The hostname and the address remain.
@@ -239,14 +253,7 @@ impl World {
         self.state().observed.clear();
         self.state().in_run = true;
 
-        let result = std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
-            let running = thread.spawn_scoped(scope, || self.block_on(operation));
-            running
-                .unwrap()
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        });
+        let result = on_large_stack(|| self.block_on(operation));
         if is_tracing() {
             println!(
                 "=== end of the run: {:?}",
@@ -261,11 +268,7 @@ impl World {
     }
 
     fn block_on<T>(&self, operation: impl AsyncFnOnce(&Self) -> Result<T>) -> Result<T> {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_time()
-            .start_paused(true)
-            .build()
-            .unwrap();
+        let runtime = paused_runtime();
         let interrupted = self.faults.lock().unwrap().interrupted.clone();
         let clock = runtime.spawn(self.clone().run_clock());
 
@@ -281,6 +284,24 @@ impl World {
         result.unwrap_or_else(|| Err(Error::failed("the run was interrupted")))
     }
 
+    /// Runs an operation that advances the time itself. No position is recorded until
+    /// [`Self::take_record`] requests that.
+    pub(crate) fn run_without_clock<T: Send>(
+        &self,
+        operation: impl AsyncFnOnce() -> T + Send,
+    ) -> T {
+        self.take_record(false);
+        on_large_stack(|| {
+            tokio::task::LocalSet::new().block_on(&paused_runtime(), Box::pin(operation()))
+        })
+    }
+
+    /// Advances the models and the fault injector during a run.
+    pub(crate) fn pass_seconds(&self, seconds: u64) {
+        self.wait(seconds);
+        self.faults.lock().unwrap().second += seconds;
+    }
+
     /// Advances the time by whole ticks whenever all tasks wait. Shorter delays are rounded up,
     /// which saves most polls.
     async fn run_clock(self) {
@@ -292,11 +313,23 @@ impl World {
             let before = std::mem::replace(&mut passed, self.faults.lock().unwrap().passed.len());
             let ticks = if passed == before { IDLE_TICKS } else { 1 };
             second += ticks;
-            self.wait(ticks);
-            self.faults.lock().unwrap().second = second;
+            self.pass_seconds(ticks);
             tokio::time::advance(Duration::from_secs(ticks).saturating_sub(idle)).await;
         }
     }
+}
+
+fn paused_runtime() -> tokio::runtime::Runtime {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_time().start_paused(true).build().unwrap()
+}
+
+fn on_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
+        let result = thread.spawn_scoped(scope, work).unwrap().join();
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 impl std::fmt::Debug for World {
@@ -307,11 +340,38 @@ impl std::fmt::Debug for World {
 
 impl State {
     /// Advances all models by one second.
-    fn tick(&mut self) {
+    pub(crate) fn tick(&mut self) {
         self.now += TICK_INTERVAL;
+        self.clock_readings = 0;
         machine::tick(self);
         self.tick_k3s();
         self.tick_network();
+    }
+
+    /// Advances only the wall clock, as if all hosts were suspended.
+    pub(crate) fn suspend(&mut self, duration: Duration) {
+        self.now += duration;
+        for host in &mut self.hosts {
+            host.machine.suspended += duration;
+        }
+    }
+
+    /// Returns the time that a process reads from its wall clock.
+    pub(crate) fn read_clock(&mut self) -> Timestamp {
+        self.clock_readings += u64::from(self.has_fine_clock);
+        self.now + Duration::from_micros(self.clock_readings)
+    }
+
+    pub(crate) fn power_off(&mut self, host: HostId) {
+        self.hosts[host].powered = false;
+        self.hosts[host].k3s = None;
+        machine::halt(self, host);
+    }
+
+    pub(crate) fn power_on(&mut self, host: HostId) {
+        if !std::mem::replace(&mut self.hosts[host].powered, true) {
+            machine::boot(self, host);
+        }
     }
 
     /// Returns the newest cluster. Panics if no cluster exists.
@@ -337,7 +397,10 @@ impl State {
         } else {
             self.hosts.iter().position(|host| host.address == address)
         };
-        host.filter(|host| self.hosts[*host].powered)
+
+        let is_isolated = |host: HostId| self.hosts.get(host).is_some_and(|host| host.is_isolated);
+        let is_reachable = |host: HostId| host == from || !(is_isolated(host) || is_isolated(from));
+        host.filter(|host| self.hosts[*host].powered && is_reachable(*host))
     }
 
     /// Returns a number that is unique in the world.

@@ -10,6 +10,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::io::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use http::{Request, Response};
@@ -46,12 +47,21 @@ impl ApiRequest {
             body: serde_json::from_slice(&body).unwrap_or(Value::Null),
         }
     }
+
+    /// Returns true if the request must not change anything.
+    pub fn is_dry_run(&self) -> bool {
+        self.query.contains("dryRun")
+            || self.body["dryRun"][0].is_string()
+            || self.body["deleteOptions"]["dryRun"][0].is_string()
+    }
 }
 
 /// The object store of the fake API server, keyed by URL path.
 #[derive(Clone, Default)]
 pub struct Objects {
     by_path: BTreeMap<String, Value>,
+    /// The last state of each deleted object, for watches.
+    deleted: BTreeMap<String, Value>,
     version: u64,
 }
 
@@ -89,6 +99,7 @@ impl Objects {
         {
             metadata["namespace"] = json!(namespace);
         }
+        self.deleted.remove(path);
         self.by_path.insert(path.to_owned(), object.clone());
         object
     }
@@ -109,73 +120,58 @@ impl Objects {
     /// `None` if the object did not exist.
     pub fn remove(&mut self, path: &str) -> Option<Value> {
         self.version += 1;
-        self.by_path.remove(path)
+        let object = self.by_path.remove(path)?;
+
+        let mut last = object.clone();
+        last["metadata"]["resourceVersion"] = json!(self.version.to_string());
+        self.deleted.insert(path.to_owned(), last);
+        Some(object)
     }
 
     /// Returns the objects whose URL paths start with `prefix`, sorted by path.
     pub fn under(&self, prefix: &str) -> impl Iterator<Item = (&String, &Value)> {
-        let rest = self.by_path.range(prefix.to_owned()..);
-        rest.take_while(move |(path, _)| path.starts_with(prefix))
+        with_prefix(&self.by_path, prefix)
     }
 
-    /// Returns the next watch event for the object at `path` after the resource version `since`.
-    fn event(&self, path: &str, since: u64) -> Option<Value> {
-        let version = |o: &Value| {
-            o["metadata"]["resourceVersion"]
-                .as_str()?
-                .parse::<u64>()
-                .ok()
-        };
-        match self.get(path) {
-            Some(object) => version(object)
-                .is_some_and(|v| v > since)
-                .then(|| json!({ "type": "MODIFIED", "object": object })),
-            None if self.version > since => {
-                let name = path.rsplit('/').next();
-                let metadata = json!({ "name": name, "resourceVersion": self.version.to_string() });
-                Some(json!({ "type": "DELETED", "object": { "metadata": metadata } }))
+    /// Returns the events after the resource version of a watch request, as lines of JSON. Only the
+    /// last change of each object has an event.
+    pub fn watch_events(&self, request: &ApiRequest) -> Vec<u8> {
+        let since = parameter(&request.query, "resourceVersion")
+            .parse()
+            .unwrap_or(0);
+        let prefix = format!("{}/", request.path);
+
+        let mut events = Vec::new();
+        for (kind, objects) in [("MODIFIED", &self.by_path), ("DELETED", &self.deleted)] {
+            for (_, object) in with_prefix(objects, &prefix) {
+                let version = object["metadata"]["resourceVersion"].as_str().unwrap();
+                let version: u64 = version.parse().unwrap();
+                if version > since && Selectors::of(&request.query).select(object) {
+                    events.push((version, kind, object));
+                }
             }
-            None => None,
         }
+        events.sort_by_key(|(version, ..)| *version);
+
+        let mut lines = Vec::new();
+        for (_, kind, object) in events {
+            writeln!(lines, r#"{{"type":"{kind}","object":{object}}}"#).unwrap();
+        }
+        lines
     }
 
     /// Lists the objects of a collection. For example, `/api/v1/pods` includes the objects under
-    /// `/api/v1/namespaces/NAMESPACE/pods/`. Supports label selectors of the forms `a=b` and `a`.
+    /// `/api/v1/namespaces/NAMESPACE/pods/`.
     fn list(&self, path: &str, query: &str) -> Vec<Value> {
         let Some((group, plural)) = path.rsplit_once('/') else {
             return Vec::new();
         };
-        let field = |name: &str| {
-            query.split('&').find_map(|q| {
-                q.strip_prefix("fieldSelector=")?
-                    .strip_prefix(name)?
-                    .strip_prefix("%3D")
-            })
-        };
-        let (node, name) = (field("spec.nodeName"), field("metadata.name"));
-        let selector = query
-            .split('&')
-            .find_map(|q| q.strip_prefix("labelSelector="))
-            .map(|s| s.replace("%3D", "=").replace("%2F", "/"));
-        let matches_labels =
-            |o: &Value| match selector.as_deref().map(|s| s.split_once('=').ok_or(s)) {
-                Some(Ok((key, value))) => o["metadata"]["labels"][key] == value,
-                Some(Err(key)) => !o["metadata"]["labels"][key].is_null(),
-                None => true,
-            };
-        let in_collection = |p: &str| {
-            p.strip_prefix(group)
-                .and_then(|p| p.rsplit_once('/'))
-                .is_some_and(|(directory, _)| directory.rsplit('/').next() == Some(plural))
-        };
-        let matches_fields = |o: &Value| {
-            node.is_none_or(|n| o["spec"]["nodeName"] == n)
-                && name.is_none_or(|n| o["metadata"]["name"] == n)
-        };
-        self.by_path
-            .iter()
-            .filter(|(p, o)| in_collection(p) && matches_fields(o) && matches_labels(o))
-            .map(|(_, o)| o.clone())
+        let in_collection = |p: &str| p.rsplit('/').nth(1) == Some(plural);
+        let selectors = Selectors::of(query);
+
+        self.under(&format!("{group}/"))
+            .filter(|(path, object)| in_collection(path) && selectors.select(object))
+            .map(|(_, object)| object.clone())
             .collect()
     }
 
@@ -234,6 +230,54 @@ impl Objects {
             }
             _ => status(405, "method not allowed"),
         }
+    }
+}
+
+/// Returns the objects whose URL paths start with `prefix`, sorted by path.
+fn with_prefix<'a>(
+    objects: &'a BTreeMap<String, Value>,
+    prefix: &str,
+) -> impl Iterator<Item = (&'a String, &'a Value)> {
+    let rest = objects.range(prefix.to_owned()..);
+    rest.take_while(move |(path, _)| path.starts_with(prefix))
+}
+
+/// Returns a decoded query parameter. A missing parameter is empty.
+fn parameter(query: &str, name: &str) -> String {
+    let mut pairs = query.split('&');
+    let value = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+    let decoded = percent_encoding::percent_decode_str(value.unwrap_or_default());
+    decoded.decode_utf8_lossy().into_owned()
+}
+
+/// The selectors of a request: label requirements of the forms `a=b` and `a`, and the fields
+/// `spec.nodeName` and `metadata.name`.
+struct Selectors {
+    labels: String,
+    fields: String,
+}
+
+impl Selectors {
+    fn of(query: &str) -> Self {
+        Self {
+            labels: parameter(query, "labelSelector"),
+            fields: parameter(query, "fieldSelector"),
+        }
+    }
+
+    fn select(&self, object: &Value) -> bool {
+        let labels = &object["metadata"]["labels"];
+        let has_label = |requirement: &str| match requirement.split_once('=') {
+            Some((key, value)) => labels[key] == value,
+            None => requirement.is_empty() || !labels[requirement].is_null(),
+        };
+        let has_field = |requirement: &str| match requirement.split_once('=') {
+            Some(("spec.nodeName", node)) => object["spec"]["nodeName"] == node,
+            Some(("metadata.name", name)) => object["metadata"]["name"] == name,
+            _ => true,
+        };
+
+        self.fields.split(',').all(has_field) && self.labels.split(',').all(has_label)
     }
 }
 
@@ -356,25 +400,13 @@ impl FakeApi {
 }
 
 impl FakeApi {
-    /// Waits for the next change of the watched object, and returns the event as a line of JSON.
-    /// Returns an empty body if the object does not change within a minute.
+    /// Waits for the next change of a watched object, and returns the events as lines of JSON.
+    /// Returns an empty body if no object changes within a minute.
     async fn next_event(&self, request: &ApiRequest) -> Vec<u8> {
-        let parameter = |key: &str| {
-            request
-                .query
-                .split('&')
-                .find_map(|q| q.strip_prefix(key))
-                .unwrap_or_default()
-        };
-        let path = format!(
-            "{}/{}",
-            request.path,
-            parameter("fieldSelector=metadata.name%3D")
-        );
-        let since = parameter("resourceVersion=").parse().unwrap_or(0);
         for _ in 0..600 {
-            if let Some(event) = self.inner().objects.event(&path, since) {
-                return format!("{event}\n").into_bytes();
+            let events = self.inner().objects.watch_events(request);
+            if !events.is_empty() {
+                return events;
             }
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         }

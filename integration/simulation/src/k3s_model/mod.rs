@@ -57,9 +57,9 @@ impl State {
     /// Returns true if the Kubernetes API on `host` is ready.
     pub fn serves_api(&self, host: HostId) -> bool {
         self.hosts[host].k3s.as_ref().is_some_and(|k3s| k3s.ready)
-            && self
-                .running_member(host)
-                .is_some_and(|(cluster, _)| self.has_quorum(cluster))
+            && self.running_member(host).is_some_and(|(cluster, member)| {
+                self.is_up(cluster, member) && self.has_quorum(cluster)
+            })
     }
 
     /// Returns a server of `cluster` whose API is ready.

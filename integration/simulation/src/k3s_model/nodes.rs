@@ -150,7 +150,8 @@ impl State {
     }
 
     pub(crate) fn runs_kubelet(&self, cluster: usize, node: &str) -> bool {
-        let mut processes = self.hosts.iter().filter_map(|host| host.k3s.as_ref());
+        let connected = self.hosts.iter().filter(|host| !host.is_isolated);
+        let mut processes = connected.filter_map(|host| host.k3s.as_ref());
         processes.any(|k3s| k3s.ready && k3s.cluster == Some(cluster) && k3s.node_name == node)
     }
 

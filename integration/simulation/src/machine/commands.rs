@@ -103,8 +103,9 @@ fn run(state: &mut State, host: HostId, binary: &str, args: &[&str]) -> Result<S
         .to_string()),
         ("ip", ["-j", .., "-6", "route", "show"]) => Ok("[]".into()),
         ("journalctl", ["--unit", unit, options @ ..]) => Ok(journal(state, host, unit, options)),
-        ("modprobe", ["--showconfig"]) => Ok(String::new()),
-        _ => state.run_program(host, binary, args),
+        ("modprobe", ["--showconfig"]) | ("sync", _) => Ok(String::new()),
+        _ => super::grub::run_tool(&state.hosts[host].disk, binary, args)
+            .map_or_else(|| state.run_program(host, binary, args), Ok),
     }
 }
 

@@ -1,6 +1,8 @@
 //! The model of a Linux host: its base files, kernel, commands and systemd.
 
+mod boot_units;
 mod commands;
+mod grub;
 mod os;
 mod systemd;
 mod unit_file;
@@ -11,20 +13,23 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use config::PortProtocol;
 use system::{Access, FileSystem, Machine};
 
 use crate::{HostId, Layer, State, VIP, World};
+pub(crate) use grub::update_grub;
 pub(crate) use units::tick;
 
 /// The path of the running smartup binary.
 const SMARTUP: &str = "/usr/bin/smartup";
-/// The kernel's table of IPv4 addresses, which is generated for each read.
-const FIB_TRIE: &str = "/proc/net/fib_trie";
+/// The paths of the kernel's table of IPv4 addresses, which is generated for each read.
+const FIB_TRIES: [&str; 2] = ["/proc/net/fib_trie", "/proc/1/net/fib_trie"];
 
-const BASE_DIRECTORIES: [&str; 5] = [
+const BASE_DIRECTORIES: [&str; 6] = [
     "/etc/systemd/system",
+    "/proc/1/root",
     "/tmp",
     "/usr/local/bin",
     "/usr/local/sbin",
@@ -51,10 +56,34 @@ const BASE_FILES: [(&str, &str); 7] = [
 pub struct MachineState {
     units: BTreeMap<String, units::Unit>,
     booted_at: jiff::Timestamp,
+    /// The time since the boot that the monotonic clock has not counted.
+    pub(crate) suspended: Duration,
+    /// The release of the running kernel, or `None` on a host without a boot loader.
+    kernel: Option<String>,
+    /// The reboot that was requested.
+    pub(crate) shutdown: Option<Shutdown>,
     /// The password of each temporary listener, until the listener is dropped.
     listeners: BTreeMap<(PortProtocol, u16), Weak<str>>,
     /// The messages that smartup has sent to the systemd journal, oldest first.
     pub audit_log: Vec<String>,
+}
+
+/// The way in which a reboot stops the pods.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shutdown {
+    /// logind lets the kubelet end the pods.
+    Graceful,
+    /// The containers stop, and their pods remain.
+    Immediate,
+}
+
+impl State {
+    /// Returns the time of a host's monotonic clock.
+    fn uptime(&self, host: HostId) -> Duration {
+        let machine = &self.hosts[host].machine;
+        let since_boot = self.now.duration_since(machine.booted_at).unsigned_abs();
+        since_boot.saturating_sub(machine.suspended) + Duration::from_micros(self.clock_readings)
+    }
 }
 
 /// A smartup process on a simulated host, which implements the interfaces of [`Machine`].
@@ -69,8 +98,8 @@ impl World {
     pub fn machine(&self, host: HostId) -> Machine {
         let world = self.clone();
         let interceptor = move |access, path: &Path| {
-            if path == Path::new(FIB_TRIE) {
-                write_fib_trie(&world.state(), host);
+            if FIB_TRIES.iter().any(|table| path.as_os_str() == *table) {
+                write_fib_trie(&world.state(), host, path);
             }
             match access {
                 Access::Read => world.query(host, Layer::File, format!("read {}", path.display())),
@@ -105,12 +134,12 @@ fn addresses(state: &State, host: HostId) -> Vec<IpAddr> {
     addresses
 }
 
-fn write_fib_trie(state: &State, host: HostId) {
+fn write_fib_trie(state: &State, host: HostId, path: &Path) {
     let mut table = String::new();
     for address in addresses(state, host) {
         writeln!(table, "|-- {address}\n/32 host LOCAL").unwrap();
     }
-    state.hosts[host].disk.write(FIB_TRIE, table);
+    state.hosts[host].disk.write(path, table);
 }
 
 /// Installs and boots the operating system.
@@ -136,8 +165,12 @@ pub(crate) fn install(state: &mut State, host: HostId) {
 pub(crate) fn boot(state: &mut State, host: HostId) {
     let boot_id = state.next_id();
     state.hosts[host].machine.booted_at = state.now;
+    state.hosts[host].machine.suspended = Duration::ZERO;
     let disk = &state.hosts[host].disk;
-    disk.write("/proc/sys/kernel/random/boot_id", format!("{boot_id}\n"));
+    disk.write(
+        "/proc/sys/kernel/random/boot_id",
+        format!("00000000-0000-4000-8000-{boot_id:012x}\n"),
+    );
     disk.write("/run/systemd/timesync/synchronized", "");
     std::fs::create_dir_all(disk.path("/run/systemd/system")).unwrap();
 
@@ -146,11 +179,13 @@ pub(crate) fn boot(state: &mut State, host: HostId) {
             state.start_unit(host, &name);
         }
     }
+    state.start_wanted_units(host);
 }
 
 /// Discards everything that does not survive a power loss.
 pub(crate) fn halt(state: &mut State, host: HostId) {
     state.hosts[host].disk.remove("/run");
+    state.hosts[host].machine.shutdown = None;
     for unit in state.hosts[host].machine.units.values_mut() {
         unit.phase = units::Phase::Inactive;
         unit.loaded = None;

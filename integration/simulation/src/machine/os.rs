@@ -28,7 +28,8 @@ impl Os for Process {
     }
 
     fn kernel_release(&self) -> String {
-        "6.12.0".into()
+        let kernel = self.world.state().hosts[self.host].machine.kernel.clone();
+        kernel.unwrap_or_else(|| "6.12.0".into())
     }
 
     fn is_root(&self) -> bool {
@@ -36,13 +37,11 @@ impl Os for Process {
     }
 
     fn now(&self) -> jiff::Timestamp {
-        self.world.state().now
+        self.world.state().read_clock()
     }
 
     fn uptime(&self) -> Duration {
-        let state = self.world.state();
-        let booted_at = state.hosts[self.host].machine.booted_at;
-        state.now.duration_since(booted_at).unsigned_abs()
+        self.world.state().uptime(self.host)
     }
 
     fn boot_time(&self) -> io::Result<jiff::Timestamp> {

@@ -1,6 +1,6 @@
 //! The requests of smartup to the simulated systemd.
 
-use std::sync::{Arc, MutexGuard};
+use std::sync::MutexGuard;
 
 use async_trait::async_trait;
 use system::{
@@ -8,9 +8,9 @@ use system::{
     UnitFileState, UnitState, UnitUptime,
 };
 
-use super::Process;
 use super::unit_file::UnitFile;
 use super::units::Phase;
+use super::{Process, Shutdown};
 use crate::{Layer, State};
 
 impl Process {
@@ -159,15 +159,24 @@ impl ServiceManager for Process {
     }
 
     async fn is_stopping(&self) -> Result<bool> {
-        self.query("system state").map(|_| false)
+        let state = self.query("system state")?;
+        Ok(state.hosts[self.host].machine.shutdown.is_some())
     }
 
-    async fn run_transient(&self, unit: &str, _description: &str, _argv: &[&str]) -> Result<()> {
-        Err(Error::failed(format!("the model cannot run {unit}")))
+    async fn run_transient(&self, unit: &str, _description: &str, argv: &[&str]) -> Result<()> {
+        let mut state = self.change(&format!("run {unit}"))?;
+        state.start_transient_unit(self.host, unit, UnitFile::transient(argv))
+    }
+
+    async fn reboot_through_logind(&self) -> Result<()> {
+        self.change("reboot")?.hosts[self.host].machine.shutdown = Some(Shutdown::Graceful);
+        Ok(())
     }
 
     async fn reboot_without_logind(&self) -> Result<()> {
-        Err(Error::failed("the model cannot reboot"))
+        let mut state = self.change("reboot without logind")?;
+        state.hosts[self.host].machine.shutdown = Some(Shutdown::Immediate);
+        Ok(())
     }
 
     async fn daemon_reload(&self) -> Result<()> {
@@ -186,14 +195,6 @@ impl ServiceManager for Process {
         let source = state.load_unit(self.host, source_unit);
         let copy = source.and_then(|file| file.transient_copy(extra_args, unset));
         let copy = copy.ok_or_else(|| Error::failed(format!("{source_unit} has no command")))?;
-
-        let unit = state.unit(self.host, name);
-        if !unit.phase.is_stopped() {
-            return Err(Error::failed(format!("{name} already exists")));
-        }
-
-        (unit.loaded, unit.phase) = (Some(Arc::new(copy)), Phase::Starting);
-        state.spawn_main_process(self.host, name);
-        Ok(())
+        state.start_transient_unit(self.host, name, copy)
     }
 }

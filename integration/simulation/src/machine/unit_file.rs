@@ -65,6 +65,14 @@ impl UnitFile {
         self.values(key).last().map(String::as_str)
     }
 
+    /// Returns the unit that [`system::ServiceManager::run_transient`] creates.
+    pub fn transient(argv: &[&str]) -> Self {
+        let mut file = Self::default();
+        file.assign("Type", "oneshot");
+        file.assign("ExecStart", &argv.join(" "));
+        file
+    }
+
     /// Returns the unit that [`system::ServiceManager::run_transient_copy`] creates.
     pub fn transient_copy(&self, extra_args: &[String], unset: &[&str]) -> Option<Self> {
         let mut copy = Self {

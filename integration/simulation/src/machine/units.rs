@@ -66,7 +66,7 @@ pub(crate) fn tick(state: &mut State) {
             .machine
             .units
             .iter()
-            .filter(|(_, unit)| unit.phase == Phase::AutoRestart(state.now))
+            .filter(|(_, unit)| matches!(unit.phase, Phase::AutoRestart(at) if at <= state.now))
             .map(|(name, _)| name.clone())
             .collect();
 
@@ -131,6 +131,23 @@ impl State {
             unit.restarts = 0;
             self.spawn_main_process(host, name);
         }
+    }
+
+    /// Starts a unit that has no file. Fails if a unit with that name is running.
+    pub(super) fn start_transient_unit(
+        &mut self,
+        host: HostId,
+        name: &str,
+        file: UnitFile,
+    ) -> system::Result<()> {
+        let unit = self.unit(host, name);
+        if !unit.phase.is_stopped() {
+            return Err(system::Error::failed(format!("{name} already exists")));
+        }
+
+        (unit.loaded, unit.phase) = (Some(Arc::new(file)), Phase::Starting);
+        self.spawn_main_process(host, name);
+        Ok(())
     }
 
     /// Stops a unit. A failed unit remains failed.

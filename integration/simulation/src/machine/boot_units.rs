@@ -1,0 +1,103 @@
+//! The units that a link enables, their conditions, and timers that count from the boot.
+
+use std::time::Duration;
+
+use super::Shutdown;
+use super::units::Phase;
+use crate::{HostId, State};
+
+const TARGETS: [&str; 2] = ["sysinit.target", "multi-user.target"];
+
+impl State {
+    /// Starts the units that the targets of a boot want.
+    pub(super) fn start_wanted_units(&mut self, host: HostId) {
+        let disk = self.hosts[host].disk.clone();
+        let links = TARGETS.map(|target| disk.list(format!("/etc/systemd/system/{target}.wants")));
+
+        for link in links.concat() {
+            let name = link.file_name().unwrap().to_str().unwrap();
+            if !self.meets_conditions(host, name) {
+                continue;
+            }
+            self.start_unit(host, name);
+
+            // A shell command that only creates a file.
+            let commands = self.unit_setting(host, name, "ExecStart");
+            if let Some((_, rest)) = commands
+                .first()
+                .and_then(|command| command.split_once(": > "))
+            {
+                disk.write(rest.split(' ').next().unwrap(), "");
+                self.notify_ready(host, name);
+            }
+        }
+    }
+
+    fn meets_conditions(&mut self, host: HostId, unit: &str) -> bool {
+        let disk = self.hosts[host].disk.clone();
+        let cmdline = disk.read("/proc/cmdline").unwrap_or_default();
+        let parameters = self.unit_setting(host, unit, "ConditionKernelCommandLine");
+        let paths = self.unit_setting(host, unit, "ConditionPathExists");
+
+        parameters
+            .iter()
+            .all(|parameter| cmdline.split_whitespace().any(|word| word == parameter))
+            && paths
+                .iter()
+                .all(|path| disk.exists(path.trim_start_matches('!')) != path.starts_with('!'))
+    }
+
+    /// Returns the name and the `OnBootSec` of each waiting timer.
+    pub(crate) fn boot_timers(&self, host: HostId) -> impl Iterator<Item = (&String, Duration)> {
+        let units = self.hosts[host].machine.units.iter();
+        units
+            .filter(|(_, unit)| unit.phase == Phase::Running)
+            .filter_map(|(name, unit)| {
+                let seconds = unit.loaded.as_ref()?.value("OnBootSec")?.parse().ok()?;
+                Some((name, Duration::from_secs(seconds)))
+            })
+    }
+
+    /// Runs the services of the timers that have elapsed. Such a service can only reboot the host.
+    pub(crate) fn run_boot_timers(&mut self, host: HostId) {
+        let uptime = self.uptime(host);
+        let elapsed = self.boot_timers(host).filter(|(_, delay)| *delay <= uptime);
+
+        for timer in elapsed.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+            self.unit(host, &timer).phase = Phase::Exited;
+
+            let service = timer.replace(".timer", ".service");
+            if self.unit_setting(host, &service, "SuccessAction") == ["reboot-force"]
+                && self.meets_conditions(host, &service)
+            {
+                self.hosts[host].machine.shutdown = Some(Shutdown::Immediate);
+            }
+        }
+    }
+
+    /// Returns the unit, the process ID and the arguments after `operator` of each running smartup process.
+    pub(crate) fn operator_units(
+        &self,
+        host: HostId,
+    ) -> impl Iterator<Item = (&String, u32, &str)> {
+        let units = self.hosts[host].machine.units.iter();
+        units
+            .filter(|(_, unit)| unit.phase.has_process())
+            .filter_map(|(name, unit)| {
+                let (_, arguments) = unit
+                    .loaded
+                    .as_ref()?
+                    .value("ExecStart")?
+                    .split_once(" operator ")?;
+                Some((name, unit.pid, arguments))
+            })
+    }
+
+    /// Records the exit of the main process of a unit, with the error of a failed process.
+    pub(crate) fn process_exited(&mut self, host: HostId, unit: &str, error: Option<&str>) {
+        match error {
+            Some(error) => self.unit_exited(host, unit, error),
+            None => self.unit(host, unit).phase = Phase::Inactive,
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! The Kubernetes API as the operator's pods use it: watches, subresources, pods and evictions.
+
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use http::{Request, Response};
+use k3s_fake_api::{ApiRequest, Objects, status};
+use kube::client::Body;
+use serde_json::{Value, json};
+use system::{Clock, Context as _};
+use updates_runtime::ClusterClients;
+
+use super::cluster::Eviction;
+use super::model::{Model, Shared};
+use crate::{HostId, Layer, State};
+
+/// The connections of one process.
+#[derive(Clone)]
+struct Connection {
+    shared: Shared,
+    host: HostId,
+    /// False after the process was killed. Its background tasks must not reach the API then.
+    is_alive: Arc<AtomicBool>,
+    /// The address of a specific server, or `None` for the Service `kubernetes`.
+    server: Option<std::net::IpAddr>,
+}
+
+/// Returns the clients of a process in a pod on `host`.
+pub(super) fn clients(shared: &Shared, host: HostId, is_alive: &Arc<AtomicBool>) -> ClusterClients {
+    let connection = Connection {
+        shared: shared.clone(),
+        host,
+        is_alive: is_alive.clone(),
+        server: None,
+    };
+    let world = shared.world.clone();
+    let clock = Clock::from_fn(move || world.state().read_clock());
+
+    ClusterClients::new(connection.clone().client(), clock, move |url| {
+        let address = url
+            .host()
+            .unwrap_or_default()
+            .parse()
+            .context("invalid address")?;
+        let connection = Connection {
+            server: Some(address),
+            ..connection.clone()
+        };
+        Ok(connection.client())
+    })
+}
+
+impl Connection {
+    fn client(self) -> kube::Client {
+        let service = tower::service_fn(move |request| self.clone().send(request));
+        kube::Client::new(service, "default")
+    }
+
+    async fn send(self, request: Request<Body>) -> io::Result<Response<Body>> {
+        let request = ApiRequest::read(request).await;
+        let respond =
+            |code, body: Vec<u8>| Ok(Response::builder().status(code).body(body.into()).unwrap());
+        self.route(&self.shared.world.state())?;
+
+        let operation = format!("{} {}", request.method, request.path);
+        if request.method == "GET" || request.is_dry_run() {
+            self.shared.world.query(self.host, Layer::Api, operation)?;
+        } else {
+            self.shared.world.change(self.host, Layer::Api, operation)?;
+        }
+        if request.query.contains("watch=true") {
+            return respond(200, self.next_events(&request).await?);
+        }
+
+        let (mut model, mut state) = self.shared.lock();
+        let server = self.route(&state)?;
+        let (code, body) = model.serve(&mut state, server, &request);
+        if request.method != "GET" {
+            model.observe_api(&state, &request.path);
+            self.shared.changed.notify_waiters();
+        }
+        respond(code, serde_json::to_vec(&body)?)
+    }
+
+    /// Returns the server that accepts the connection.
+    fn route(&self, state: &State) -> io::Result<HostId> {
+        let address = match self.server {
+            Some(address) => Some(address),
+            None => state
+                .api_server(0)
+                .map(|server| state.hosts[server].address),
+        };
+        let server = address.and_then(|address| state.host_at(self.host, address));
+        let server = server.filter(|_| self.is_alive.load(Ordering::Relaxed));
+        server.ok_or(ErrorKind::ConnectionRefused.into())
+    }
+
+    /// Waits until a watch has events. The client starts another watch after each response.
+    async fn next_events(&self, request: &ApiRequest) -> io::Result<Vec<u8>> {
+        loop {
+            let changed = self.shared.changed.notified();
+            let events = {
+                let state = self.shared.world.state();
+                self.route(&state)?;
+                state.cluster().objects.watch_events(request)
+            };
+
+            if !events.is_empty() {
+                return Ok(events);
+            }
+            changed.await;
+        }
+    }
+}
+
+impl Model {
+    fn serve(&mut self, state: &mut State, server: HostId, request: &ApiRequest) -> (u16, Value) {
+        let path = request.path.as_str();
+        let pods_in = path
+            .strip_prefix("/api/v1/namespaces/")
+            .and_then(|rest| rest.strip_suffix("/pods"));
+
+        match (request.method.as_str(), pods_in) {
+            _ if !state.serves_api(server) => state.serve_api(server, 0, request),
+            ("POST", Some(namespace)) => self.create_pod(state, namespace, request),
+            ("POST", _) if path.ends_with("/eviction") => self.evict_pod(state, request),
+            // Events expire, and nothing reads them.
+            ("POST", _) if path.ends_with("/events") => (201, request.body.clone()),
+            ("DELETE", _) if path.contains("/pods/") => {
+                self.workloads.pods.retain(|pod| pod.path != path);
+                state.cluster_mut().objects.handle(request)
+            }
+            ("POST" | "PATCH", _) if path.contains(updates_api::names::GROUP) => {
+                let now = state.now;
+                write_custom_resource(&mut state.cluster_mut().objects, request, now)
+            }
+            _ => state.serve_api(server, 0, request),
+        }
+    }
+
+    fn create_pod(
+        &mut self,
+        state: &mut State,
+        namespace: &str,
+        request: &ApiRequest,
+    ) -> (u16, Value) {
+        if let Some(error) = self.workloads.admission_error(namespace) {
+            return status(500, &format!("Internal error occurred: {error}"));
+        }
+        if request.is_dry_run() {
+            return (201, request.body.clone());
+        }
+
+        let path = self
+            .workloads
+            .create_probe(namespace, &request.body, state.now);
+        self.workloads.publish(state);
+        (201, state.cluster().objects.get(&path).unwrap().clone())
+    }
+
+    fn evict_pod(&mut self, state: &mut State, request: &ApiRequest) -> (u16, Value) {
+        match self
+            .workloads
+            .check_eviction(request.path.trim_end_matches("/eviction"))
+        {
+            Eviction::NotFound => return status(404, "not found"),
+            Eviction::Refused(reason) => {
+                let message = "Cannot evict pod as it would violate the pod's disruption budget.";
+                let (code, mut body) = status(429, message);
+                body["details"] =
+                    json!({ "causes": [{ "reason": "DisruptionBudget", "message": reason }] });
+                return (code, body);
+            }
+            Eviction::Allowed(pod)
+                if request.is_dry_run() || self.workloads.pods[pod].is_deleted() => {}
+            Eviction::Allowed(pod) => {
+                self.observe_eviction(state.now, pod);
+                self.workloads.pods[pod].shown.deleted = Some(state.now);
+                self.workloads.publish(state);
+            }
+        }
+        (201, json!({ "kind": "Status", "status": "Success" }))
+    }
+}
+
+/// Creates or patches a custom resource. Each change of the spec increases the generation.
+pub(super) fn write_custom_resource(
+    objects: &mut Objects,
+    request: &ApiRequest,
+    now: jiff::Timestamp,
+) -> (u16, Value) {
+    let mut request = request.clone();
+    request
+        .path
+        .truncate(request.path.trim_end_matches("/status").len());
+
+    if request.method == "POST" {
+        request.body["metadata"]["creationTimestamp"] = json!(now);
+        request.body["metadata"]["generation"] = json!(1);
+    } else if let Some(object) = objects
+        .get(&request.path)
+        .filter(|_| !request.body["spec"].is_null())
+    {
+        let generation = object["metadata"]["generation"].as_u64().unwrap();
+        request.body["metadata"]["generation"] = json!(generation + 1);
+    }
+    objects.handle(&request)
+}

@@ -1,0 +1,227 @@
+//! Workloads, and their objects in the API.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use updates_api::names;
+
+use crate::{HostId, NAMES};
+
+/// The `pod-template-hash` of every Deployment. No scenario changes a pod template.
+const TEMPLATE_HASH: &str = "5d4f";
+const PROBE_PERIOD_SECONDS: u64 = 10;
+
+/// The workload controller that owns the pods.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Deployment,
+    StatefulSet,
+    DaemonSet,
+}
+
+/// The software in the pods.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Software {
+    Application,
+    Dns,
+    UpdateAgent,
+    Controller,
+}
+
+/// A behavior of an application that does not depend on smartup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Behavior {
+    /// Only the elected leader is ready.
+    LeaderOnly,
+    /// A new container stays unready until the next repair.
+    NeedsPerson,
+    /// The API admits no pod in other namespaces unless it reaches a ready pod of this application.
+    Webhook,
+    /// The pods are unready on a host whose packages break applications.
+    UsesHost,
+}
+
+/// A workload. An application has its own namespace.
+#[derive(Debug, Clone)]
+pub(crate) struct App {
+    pub name: String,
+    pub namespace: String,
+    pub kind: Kind,
+    pub software: Software,
+    /// The desired number of pods. A `DaemonSet` ignores the value.
+    pub replicas: usize,
+    /// The hosts of the first pods. The scheduler places the other pods.
+    pub first_hosts: Vec<HostId>,
+    /// The only host that the `nodeSelector` permits.
+    pub pinned: Option<HostId>,
+    /// The `maxUnavailable` of the `PodDisruptionBudget`, or `None` without a PDB.
+    pub max_unavailable: Option<usize>,
+    /// The time from the start of a container until the container is ready.
+    pub start: Duration,
+    /// The time that the readiness probe needs to report a failure.
+    pub probe: Duration,
+    pub behaviors: BTreeSet<Behavior>,
+    /// The hosts that have the image after it has left the registry.
+    pub image_only_on: Option<BTreeSet<HostId>>,
+    /// True while a `ConfigMap` of the pods is missing.
+    pub lacks_config: bool,
+    /// The name of the pod that has won the election.
+    pub leader: Option<String>,
+}
+
+impl App {
+    /// Returns a Deployment with one replica that starts quickly.
+    pub fn new(name: &str) -> Self {
+        Self {
+            name: name.into(),
+            namespace: name.into(),
+            kind: Kind::Deployment,
+            software: Software::Application,
+            replicas: 1,
+            first_hosts: Vec::new(),
+            pinned: None,
+            max_unavailable: None,
+            start: Duration::from_secs(5),
+            probe: Duration::from_secs(30),
+            behaviors: BTreeSet::new(),
+            image_only_on: None,
+            lacks_config: false,
+            leader: None,
+        }
+    }
+
+    /// Returns the workloads that every cluster has.
+    pub fn of_system() -> [Self; 3] {
+        let system = |name, namespace: &str, kind, software| Self {
+            namespace: namespace.into(),
+            kind,
+            software,
+            replicas: 2,
+            ..Self::new(name)
+        };
+        let operator = names::NAMESPACE;
+
+        [
+            system("coredns", "kube-system", Kind::Deployment, Software::Dns),
+            system(
+                names::AGENT_DAEMON_SET,
+                operator,
+                Kind::DaemonSet,
+                Software::UpdateAgent,
+            ),
+            system(
+                "smartup-controller",
+                operator,
+                Kind::Deployment,
+                Software::Controller,
+            ),
+        ]
+    }
+
+    pub fn has(&self, behavior: Behavior) -> bool {
+        self.behaviors.contains(&behavior)
+    }
+
+    /// Returns the number of ready pods that the PDB requires, or `None` without a PDB.
+    pub fn required_pods(&self) -> Option<usize> {
+        Some(self.replicas.saturating_sub(self.max_unavailable?))
+    }
+
+    fn labels(&self) -> Value {
+        let operator = |component| json!({ "app.kubernetes.io/name": "smartup-operator", "app.kubernetes.io/component": component });
+        match self.software {
+            Software::Application => json!({ "app": self.name }),
+            Software::Dns => json!({ "k8s-app": "kube-dns" }),
+            Software::UpdateAgent => operator("agent"),
+            Software::Controller => operator("controller"),
+        }
+    }
+
+    /// Returns the object from which the controller creates a pod.
+    pub fn pod_template(&self) -> Value {
+        let mut labels = self.labels();
+        let (kind, owner) = if self.kind == Kind::Deployment {
+            labels["pod-template-hash"] = json!(TEMPLATE_HASH);
+            (
+                "ReplicaSet".into(),
+                format!("{}-{TEMPLATE_HASH}", self.name),
+            )
+        } else {
+            (format!("{:?}", self.kind), self.name.clone())
+        };
+        let owner = json!({ "apiVersion": "apps/v1", "kind": kind, "name": owner, "uid": owner, "controller": true });
+
+        let probe = |time: Duration| {
+            let failures = time.as_secs().div_ceil(PROBE_PERIOD_SECONDS);
+            json!({ "periodSeconds": PROBE_PERIOD_SECONDS, "failureThreshold": failures })
+        };
+        let mut container =
+            json!({ "name": "main", "image": self.name, "readinessProbe": probe(self.probe) });
+        if self.start > self.probe {
+            container["startupProbe"] = probe(self.start * 2);
+        }
+
+        let mut spec = json!({ "containers": [container] });
+        if let Some(host) = self.pinned {
+            spec["nodeSelector"] = json!({ "kubernetes.io/hostname": NAMES[host] });
+        }
+        if self.kind == Kind::StatefulSet {
+            spec["volumes"] =
+                json!([{ "name": "data", "persistentVolumeClaim": { "claimName": "data" } }]);
+        }
+        if self.software == Software::Controller {
+            spec["tolerations"] =
+                json!([{ "key": "node.kubernetes.io/unschedulable", "operator": "Exists" }]);
+        }
+
+        json!({ "metadata": { "labels": labels, "ownerReferences": [owner] }, "spec": spec })
+    }
+
+    /// Returns the path and the object of the workload, in a cluster with `nodes` nodes.
+    pub fn object(&self, nodes: usize) -> (String, Value) {
+        let kind = format!("{:?}", self.kind);
+        let spec = json!({ "selector": { "matchLabels": self.labels() }, "template": {} });
+        let mut object = json!({ "apiVersion": "apps/v1", "kind": kind, "spec": spec });
+
+        if self.kind == Kind::DaemonSet {
+            object["status"] =
+                json!({ "desiredNumberScheduled": nodes, "currentNumberScheduled": nodes });
+        } else {
+            object["spec"]["replicas"] = json!(self.replicas);
+        }
+
+        let Self {
+            namespace, name, ..
+        } = self;
+        let plural = kind.to_lowercase() + "s";
+        (
+            format!("/apis/apps/v1/namespaces/{namespace}/{plural}/{name}"),
+            object,
+        )
+    }
+
+    /// Returns the path and the object of the PDB while `healthy` pods are ready.
+    pub fn budget(&self, healthy: usize) -> Option<(String, Value)> {
+        let required = self.required_pods()?;
+        let object = json!({
+            "apiVersion": "policy/v1",
+            "kind": "PodDisruptionBudget",
+            "spec": { "selector": { "matchLabels": self.labels() }, "maxUnavailable": self.max_unavailable },
+            "status": {
+                "currentHealthy": healthy,
+                "desiredHealthy": required,
+                "disruptionsAllowed": healthy.saturating_sub(required),
+                "expectedPods": self.replicas,
+            },
+        });
+
+        let Self {
+            namespace, name, ..
+        } = self;
+        Some((
+            format!("/apis/policy/v1/namespaces/{namespace}/poddisruptionbudgets/{name}"),
+            object,
+        ))
+    }
+}

@@ -1,0 +1,195 @@
+//! The workload controllers, the eviction of pods from unreachable nodes, and the scheduler.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::{App, Behavior, Container, Kind, Owner, Pod, Software, Workloads};
+use crate::{HostId, NAMES, State};
+
+/// The default `tolerationSeconds` for an unreachable node.
+const TOLERATION_TIMEOUT: Duration = Duration::from_secs(300);
+/// The `tolerationSeconds` in the operator's manifest.
+const CONTROLLER_TOLERATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for which the pods of a workload have run when a scenario adds the workload.
+const INITIAL_AGE: Duration = Duration::from_secs(24 * 3600);
+
+impl Workloads {
+    /// Adds a workload whose pods have been running for a day.
+    pub fn deploy(&mut self, app: App, state: &mut State) {
+        let (path, object) = app.object(self.nodes.len());
+        state.cluster_mut().objects.put(&path, object);
+        let (index, first_pod, started) =
+            (self.apps.len(), self.pods.len(), state.now - INITIAL_AGE);
+        self.apps.push(app);
+
+        while let Some((name, host)) = self.missing_pod(index) {
+            let first = self.apps[index]
+                .first_hosts
+                .get(self.pods.len() - first_pod);
+            let host = host.or(first.copied()).or_else(|| self.best_host(index));
+
+            let pod = self.create_pod(index, &name, host, started);
+            pod.container = Container::Running {
+                started,
+                is_ready: true,
+                changed: started,
+            };
+            pod.shown.container = pod.container.clone();
+        }
+    }
+
+    pub(super) fn run_controllers(&mut self, now: Timestamp) {
+        self.evict_from_unreachable_nodes(now);
+
+        for app in 0..self.apps.len() {
+            while let Some((name, host)) = self.missing_pod(app)
+                && self.admission_error(&self.apps[app].namespace).is_none()
+            {
+                self.create_pod(app, &name, host, now);
+            }
+        }
+
+        for index in 0..self.pods.len() {
+            if let (None, Some(app)) = (self.pods[index].host(), self.pods[index].app()) {
+                self.pods[index].shown.host = self.best_host(app);
+            }
+        }
+    }
+
+    fn evict_from_unreachable_nodes(&mut self, now: Timestamp) {
+        for pod in self.pods.iter_mut().filter(|pod| !pod.is_deleted()) {
+            let (Some(host), Some(app)) = (pod.host(), pod.app()) else {
+                continue;
+            };
+            let timeout = match (self.apps[app].kind, self.apps[app].software) {
+                (Kind::DaemonSet, _) => continue,
+                (_, Software::Controller) => CONTROLLER_TOLERATION_TIMEOUT,
+                _ => TOLERATION_TIMEOUT,
+            };
+
+            if self.nodes[&host]
+                .unready_since
+                .is_some_and(|since| since + timeout <= now)
+            {
+                pod.shown.deleted = Some(now);
+            }
+        }
+    }
+
+    /// Returns the name of the next pod that a controller creates, and the host for a `DaemonSet`.
+    fn missing_pod(&self, app: usize) -> Option<(String, Option<HostId>)> {
+        let App { name, replicas, .. } = &self.apps[app];
+        let generated = || format!("{name}-{}", self.created + 1);
+
+        match self.apps[app].kind {
+            Kind::Deployment => {
+                let count = self.pods_of(app).filter(|pod| !pod.is_deleted()).count();
+                (count < *replicas).then(|| (generated(), None))
+            }
+            Kind::DaemonSet => {
+                let lacks_pod =
+                    |host: &HostId| self.pods_of(app).all(|pod| pod.host() != Some(*host));
+                let host = self.nodes.keys().copied().find(lacks_pod)?;
+                Some((generated(), Some(host)))
+            }
+            // With the policy `OrderedReady`, a pod waits for all earlier pods.
+            Kind::StatefulSet => {
+                for name in (0..*replicas).map(|ordinal| format!("{name}-{ordinal}")) {
+                    match self.pods_of(app).find(|pod| pod.name == name) {
+                        None => return Some((name, None)),
+                        Some(pod) if !pod.seems_ready() => break,
+                        Some(_) => {}
+                    }
+                }
+                None
+            }
+        }
+    }
+
+    fn create_pod(
+        &mut self,
+        app: usize,
+        name: &str,
+        host: Option<HostId>,
+        now: Timestamp,
+    ) -> &mut Pod {
+        self.created += 1;
+        let (namespace, template) = (&self.apps[app].namespace, self.apps[app].pod_template());
+
+        let mut pod = Pod::new(
+            (namespace, name),
+            self.created,
+            Owner::App(app),
+            template,
+            now,
+        );
+        pod.shown.host = host;
+        self.pods.push(pod);
+        self.pods.last_mut().unwrap()
+    }
+
+    /// Adds a probe pod from a request of the health gate, and returns its path.
+    pub fn create_probe(&mut self, namespace: &str, object: &Value, now: Timestamp) -> String {
+        self.created += 1;
+        let name = format!(
+            "{}{}",
+            object["metadata"]["generateName"].as_str().unwrap(),
+            self.created
+        );
+        let request = object["spec"]["containers"][0]["args"][2].as_str().unwrap();
+        let owner = Owner::Probe(request.parse().unwrap());
+
+        let mut pod = Pod::new((namespace, &name), self.created, owner, object.clone(), now);
+        pod.shown.host = NAMES
+            .iter()
+            .position(|name| object["spec"]["nodeName"] == *name);
+        let path = pod.path.clone();
+        self.pods.push(pod);
+        path
+    }
+
+    /// Returns the node that the scheduler selects for a new pod of a workload.
+    fn best_host(&self, index: usize) -> Option<HostId> {
+        let app = &self.apps[index];
+        let is_controller = app.software == Software::Controller;
+        let feasible = self.nodes.iter().filter(|(host, node)| {
+            let is_permitted = if is_controller {
+                node.is_server
+            } else {
+                !node.is_cordoned
+            };
+            is_permitted
+                && node.unready_since.is_none()
+                && app.pinned.is_none_or(|pinned| pinned == **host)
+        });
+
+        let best = feasible.min_by_key(|(host, node)| {
+            let local = || {
+                self.pods
+                    .iter()
+                    .filter(|pod| pod.host() == Some(**host) && pod.app().is_some())
+            };
+            let siblings = local().filter(|pod| pod.app() == Some(index)).count();
+            (node.is_avoided && !is_controller, siblings, local().count())
+        });
+        best.map(|(host, _)| *host)
+    }
+
+    /// Returns the reason why the API rejects a new pod in `namespace`.
+    pub fn admission_error(&self, namespace: &str) -> Option<String> {
+        let responds =
+            |pod: &Pod| pod.is_ready() && pod.host().is_some_and(|host| self.has_pod_network(host));
+        let (_, webhook) = self.apps.iter().enumerate().find(|(index, app)| {
+            app.has(Behavior::Webhook)
+                && ![&app.namespace, "kube-system"].contains(&namespace)
+                && !self.pods_of(*index).any(responds)
+        })?;
+
+        Some(format!(
+            "failed calling webhook \"{}\": context deadline exceeded",
+            webhook.name
+        ))
+    }
+}

@@ -1,0 +1,123 @@
+//! The models of Kubernetes: the kubelet, the workload controllers, the scheduler and admission.
+
+mod app;
+mod controllers;
+mod eviction;
+mod kubelet;
+mod pod;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::Timestamp;
+
+pub(crate) use self::app::{App, Behavior, Kind, Software};
+pub(crate) use self::eviction::Eviction;
+pub(crate) use self::pod::{Container, Owner, Pod};
+use super::truth::Effect;
+use crate::{HostId, State};
+
+/// The state of a node in one tick.
+#[derive(Debug, Clone, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the fields are independent")]
+pub(crate) struct Node {
+    pub is_server: bool,
+    /// True if the kubelet runs and reaches the API.
+    pub is_connected: bool,
+    /// The time since which the Node has not been `Ready`.
+    pub unready_since: Option<Timestamp>,
+    pub is_cordoned: bool,
+    /// True if the Node has a `PreferNoSchedule` taint.
+    pub is_avoided: bool,
+    /// The harm that the packages of the host cause now.
+    pub effects: BTreeSet<Effect>,
+}
+
+/// The workloads of the cluster.
+#[derive(Debug, Default)]
+pub(crate) struct Workloads {
+    pub nodes: BTreeMap<HostId, Node>,
+    pub apps: Vec<App>,
+    pub pods: Vec<Pod>,
+    /// The number of pods that were ever created.
+    created: u64,
+}
+
+impl Workloads {
+    /// Runs each model once. Returns true if a pod of a workload has changed in the API.
+    pub fn tick(&mut self, state: &mut State) -> bool {
+        let has_api = state.api_server(0).is_some();
+        self.observe_nodes(state, has_api);
+
+        let removed = self.run_kubelets(state);
+        if has_api {
+            self.run_controllers(state.now);
+        }
+        self.publish(state) || removed
+    }
+
+    fn observe_nodes(&mut self, state: &State, has_api: bool) {
+        for (host, node) in &mut self.nodes {
+            let name = &state.hosts[*host].name;
+            let object = state.node(name).expect("the Node exists");
+            let is_ready = object["status"]["conditions"][0]["status"] == "True";
+            let mut taints = object["spec"]["taints"].as_array().into_iter().flatten();
+
+            node.is_connected = has_api && state.runs_kubelet(0, name);
+            node.unready_since = (!is_ready).then(|| node.unready_since.unwrap_or(state.now));
+            node.is_cordoned = object["spec"]["unschedulable"] == true;
+            node.is_avoided = taints.any(|taint| taint["effect"] == "PreferNoSchedule");
+        }
+    }
+
+    /// Stores the changed pods and their PDBs. Returns true if a pod of a workload has changed.
+    pub fn publish(&mut self, state: &mut State) -> bool {
+        let objects = &mut state.cluster_mut().objects;
+        let mut changed = BTreeSet::new();
+        for pod in &mut self.pods {
+            if pod.publish(objects) {
+                changed.extend(pod.app());
+            }
+        }
+
+        for app in &changed {
+            let healthy = self.pods_of(*app).filter(|pod| pod.seems_ready()).count();
+            if let Some((path, budget)) = self.apps[*app].budget(healthy) {
+                objects.put(&path, budget);
+            }
+        }
+        !changed.is_empty()
+    }
+
+    /// Does what a person would do for an application: restores its image and its config, and
+    /// attends to its pods.
+    pub fn repair(&mut self, app: usize) {
+        self.apps[app].image_only_on = None;
+        self.apps[app].lacks_config = false;
+        for pod in self.pods.iter_mut().filter(|pod| pod.app() == Some(app)) {
+            pod.is_sealed = false;
+        }
+    }
+
+    pub fn pods_of(&self, app: usize) -> impl Iterator<Item = &Pod> {
+        self.pods.iter().filter(move |pod| pod.app() == Some(app))
+    }
+
+    /// Returns the number of pods of a workload that really are ready.
+    pub fn ready_pods(&self, app: usize) -> usize {
+        self.pods_of(app).filter(|pod| pod.is_ready()).count()
+    }
+
+    /// Returns the pods that run `software`.
+    pub fn pods_with(&self, software: Software) -> impl Iterator<Item = &Pod> {
+        let runs = move |app: usize| self.apps[app].software == software;
+        self.pods
+            .iter()
+            .filter(move |pod| pod.app().is_some_and(runs))
+    }
+
+    /// Returns true if traffic from other nodes reaches the pods on `host`.
+    fn has_pod_network(&self, host: HostId) -> bool {
+        let node = &self.nodes[&host];
+        node.is_connected && !node.effects.contains(&Effect::PodNetwork)
+    }
+}

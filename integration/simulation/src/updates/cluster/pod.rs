@@ -1,0 +1,210 @@
+//! Pods: their true state, and the state that the API shows.
+
+use std::net::IpAddr;
+
+use jiff::Timestamp;
+use k3s_fake_api::Objects;
+use serde_json::{Value, json};
+use updates_health::ProbeRequest;
+
+use crate::{HostId, NAMES};
+
+/// The creator of a pod.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Owner {
+    /// The workload with this index.
+    App(usize),
+    /// The health gate.
+    Probe(ProbeRequest),
+}
+
+/// The state of the only container of a pod.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Container {
+    /// The kubelet tries to start the container at this time, and reports this reason until then.
+    Waiting(Timestamp, &'static str),
+    Running {
+        started: Timestamp,
+        is_ready: bool,
+        /// The time of the last change of `is_ready`.
+        changed: Timestamp,
+    },
+    /// The container has exited with 0 and with this termination message.
+    Finished(String),
+}
+
+impl Container {
+    fn is_ready(&self) -> bool {
+        matches!(self, Self::Running { is_ready: true, .. })
+    }
+}
+
+/// The values of a pod that change in the API.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Shown {
+    pub host: Option<HostId>,
+    pub deleted: Option<Timestamp>,
+    /// The state that the kubelet has last reported.
+    pub container: Container,
+    pub restarts: u32,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Pod {
+    pub name: String,
+    pub path: String,
+    pub owner: Owner,
+    pub container: Container,
+    pub restarts: u32,
+    /// True if the container waits for a person.
+    pub is_sealed: bool,
+    pub shown: Shown,
+    published: Option<Shown>,
+    object: Value,
+}
+
+/// Returns the address of all pods on a host.
+fn address_on(host: HostId) -> IpAddr {
+    [10, 42, u8::try_from(host).unwrap(), 2].into()
+}
+
+/// Returns the host of the pods with this address.
+pub(crate) fn host_of(address: IpAddr) -> HostId {
+    let found = (0..NAMES.len()).find(|host| address_on(*host) == address);
+    found.expect("no pod has this address")
+}
+
+impl Pod {
+    /// Returns a new pod. `id` must be unique.
+    pub fn new(
+        (namespace, name): (&str, &str),
+        id: u64,
+        owner: Owner,
+        mut object: Value,
+        now: Timestamp,
+    ) -> Self {
+        object["metadata"]["uid"] = json!(format!("pod-{id}"));
+        object["metadata"]["creationTimestamp"] = json!(now);
+        let container = Container::Waiting(now, "ContainerCreating");
+
+        Self {
+            name: name.into(),
+            path: format!("/api/v1/namespaces/{namespace}/pods/{name}"),
+            owner,
+            restarts: 0,
+            is_sealed: false,
+            shown: Shown {
+                host: None,
+                deleted: None,
+                container: container.clone(),
+                restarts: 0,
+            },
+            container,
+            published: None,
+            object,
+        }
+    }
+
+    pub fn host(&self) -> Option<HostId> {
+        self.shown.host
+    }
+
+    /// Returns the index of the workload, or `None` for a probe pod.
+    pub fn app(&self) -> Option<usize> {
+        match self.owner {
+            Owner::App(app) => Some(app),
+            Owner::Probe(_) => None,
+        }
+    }
+
+    pub fn is_deleted(&self) -> bool {
+        self.shown.deleted.is_some()
+    }
+
+    pub fn is_running(&self) -> bool {
+        matches!(self.container, Container::Running { .. })
+    }
+
+    /// Returns true if the pod really is ready, and is not terminating.
+    pub fn is_ready(&self) -> bool {
+        self.container.is_ready() && !self.is_deleted()
+    }
+
+    /// Returns true if the API shows the pod as ready and not terminating.
+    pub fn seems_ready(&self) -> bool {
+        self.shown.container.is_ready() && !self.is_deleted()
+    }
+
+    /// Stops a running container. The kubelet starts the container again at `restart`.
+    pub fn stop_container(&mut self, restart: Timestamp) {
+        if self.is_running() {
+            self.container = Container::Waiting(restart, "ContainerCreating");
+            self.restarts += 1;
+        }
+    }
+
+    /// Stores the pod if it has changed. Returns true in that case.
+    pub fn publish(&mut self, objects: &mut Objects) -> bool {
+        if self.published.as_ref() == Some(&self.shown) {
+            return false;
+        }
+
+        let mut object = self.object.clone();
+        if let Some(host) = self.host() {
+            object["spec"]["nodeName"] = json!(NAMES[host]);
+        }
+        if let Some(deleted) = self.shown.deleted {
+            object["metadata"]["deletionTimestamp"] = json!(deleted);
+        }
+        object["status"] = self.status();
+
+        objects.put(&self.path, object);
+        self.published = Some(self.shown.clone());
+        true
+    }
+
+    fn status(&self) -> Value {
+        let Some(host) = self.host() else {
+            return json!({ "phase": "Pending" });
+        };
+
+        let (phase, state, changed) = match &self.shown.container {
+            Container::Waiting(_, reason) => {
+                let phase = if self.shown.restarts == 0 {
+                    "Pending"
+                } else {
+                    "Running"
+                };
+                (phase, json!({ "waiting": { "reason": reason } }), None)
+            }
+            Container::Running {
+                started, changed, ..
+            } => (
+                "Running",
+                json!({ "running": { "startedAt": started } }),
+                Some(changed),
+            ),
+            Container::Finished(message) => {
+                let exit = json!({ "exitCode": 0, "message": message });
+                ("Succeeded", json!({ "terminated": exit }), None)
+            }
+        };
+        let is_ready = self.shown.container.is_ready();
+
+        json!({
+            "phase": phase,
+            "podIP": address_on(host),
+            "conditions": [{
+                "type": "Ready",
+                "status": if is_ready { "True" } else { "False" },
+                "lastTransitionTime": changed,
+            }],
+            "containerStatuses": [{
+                "name": "main",
+                "ready": is_ready,
+                "restartCount": self.shown.restarts,
+                "state": state,
+            }],
+        })
+    }
+}

@@ -1,0 +1,163 @@
+//! Decides after each maintenance window which fixes are late, and which waits were required.
+//!
+//! docs/concepts/updates.md promises a security fix within 9 days with a weekly window: a day for the
+//! check, a day for the stage delay, and the time until the window.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::reported_status;
+use crate::updates::calendar::{CHECK_INTERVAL, DAY, open_window};
+use crate::updates::cluster::Pod;
+use crate::updates::judge::{Invariant, Window};
+use crate::updates::model::{Host, Model};
+use crate::updates::truth::Build;
+use crate::{HostId, NAMES, State};
+
+/// The time before a window from which a fix is due in that window.
+const LEAD_TIME: Duration = CHECK_INTERVAL.saturating_add(DAY);
+/// The time for which a node that has gone down may count against `maxUnavailable`.
+const OUTAGE_GRACE_PERIOD: Duration = DAY;
+
+impl Model {
+    /// Records the required waits while a window is open.
+    pub(super) fn track_window(&mut self, now: Timestamp) {
+        let Some(opened) = open_window(now) else {
+            return;
+        };
+
+        let ids = || self.hosts.keys().copied();
+        let stopped: Vec<_> = ids().filter(|id| self.must_wait(*id, now)).collect();
+        let undrainable: Vec<_> = ids().filter(|id| self.has_protected_pod(*id)).collect();
+
+        let window = self.judge.window.get_or_insert_with(|| Window {
+            opened,
+            has_search: false,
+            stopped: BTreeSet::new(),
+            undrainable: BTreeSet::new(),
+        });
+        window.stopped.extend(stopped);
+        window.undrainable.extend(undrainable);
+    }
+
+    /// Returns true if no update of a host is safe or possible now.
+    fn must_wait(&self, id: HostId, now: Timestamp) -> bool {
+        let out: Vec<_> = self
+            .hosts
+            .iter()
+            .filter(|(_, host)| host.is_out())
+            .map(|(id, _)| *id)
+            .collect();
+        let is_recent = |other: &HostId| {
+            let since = self.workloads.nodes[other].unready_since;
+            since.is_none_or(|since| now < since + OUTAGE_GRACE_PERIOD)
+        };
+        let is_server = |host: &HostId| self.workloads.nodes[host].is_server;
+        let servers = self.hosts.keys().filter(|host| is_server(host)).count();
+        let has_server_out = out.iter().any(is_server);
+
+        self.lacks_controller
+            || now < self.judge.faults_until
+            || out.len() > 1
+            || out.iter().any(is_recent)
+            || (has_server_out && (is_server(&id) || servers < 3))
+    }
+
+    /// Returns true if a host has a pod of a workload that must not lose another pod.
+    fn has_protected_pod(&self, id: HostId) -> bool {
+        let local = self
+            .workloads
+            .pods
+            .iter()
+            .filter(|pod| pod.host() == Some(id));
+        local.filter_map(Pod::app).any(|index| {
+            let app = &self.workloads.apps[index];
+            let ready = self.workloads.ready_pods(index);
+
+            let is_weak = self.judge.debts.contains_key(&index)
+                || app
+                    .required_pods()
+                    .is_some_and(|required| ready <= required);
+            // The wait for a pod that only has to start is part of every rollout.
+            let cannot_recover = app.lacks_config
+                || app.image_only_on.is_some()
+                || self
+                    .workloads
+                    .pods_of(index)
+                    .any(|pod| pod.is_sealed && pod.is_running())
+                || self.hosts.values().any(Host::is_out);
+            is_weak && (cannot_recover || ready == app.replicas)
+        })
+    }
+
+    /// Checks the last window, one day after its opening.
+    pub(super) fn judge_window(&mut self, state: &State) {
+        let now = state.now;
+        let Some(window) = self
+            .judge
+            .window
+            .take_if(|window| window.opened + DAY <= now)
+        else {
+            return;
+        };
+        let due_since = window.opened - LEAD_TIME;
+
+        for id in self.hosts.keys().copied().collect::<Vec<_>>() {
+            let name = NAMES[id];
+            let missing = self.builds.iter().filter(|build| {
+                build.is_security_fix
+                    && build.effect.is_none()
+                    && build.published <= due_since
+                    && !self.hosts[&id].has(build)
+            });
+            let missing: Vec<_> = missing.collect();
+            let is_held_up = !missing.is_empty();
+
+            let is_healthy = self
+                .judge
+                .last_out
+                .get(&id)
+                .is_none_or(|at| *at < due_since);
+            let late = missing.into_iter().find(|build| {
+                let must_wait = window.has_search
+                    || window.stopped.contains(&id)
+                    || (build.needs_drain() && window.undrainable.contains(&id));
+                is_healthy && !must_wait && !self.needs_bad_build(build)
+            });
+            if let Some(build) = late {
+                self.violate(
+                    now,
+                    Invariant::FixesArrive,
+                    format!("{name} lacks the fix {build}"),
+                );
+            }
+
+            if !is_held_up || !is_healthy || !self.can_report(state) {
+                continue;
+            }
+            if reported_status(state, id)["status"] == "UpToDate" {
+                let text = format!("{name} lacks a fix, but is reported as up to date");
+                self.violate(now, Invariant::DelaysAreReported, text);
+            }
+            if self.judge.notified < window.opened {
+                let text = "a fix has missed its window without a notification".into();
+                self.violate(now, Invariant::DelaysAreReported, text);
+            }
+        }
+    }
+
+    /// Returns true if a fix depends on a bad build, or if a bad build may have replaced the fix.
+    fn needs_bad_build(&self, fix: &Build) -> bool {
+        let is_newest_bad = |name: &str| {
+            let newest = self.builds.iter().rfind(|build| build.name == name);
+            newest.is_some_and(|build| build.effect.is_some())
+        };
+        is_newest_bad(&fix.name)
+            || fix
+                .needs
+                .as_ref()
+                .is_some_and(|(name, _)| is_newest_bad(name))
+    }
+}

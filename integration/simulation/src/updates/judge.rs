@@ -1,0 +1,79 @@
+//! The names of the invariants, and the memory of their checks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use jiff::Timestamp;
+
+use crate::HostId;
+
+/// A promise of smart updates. Scripts and timelines name an invariant by its number.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr, strum::VariantArray,
+)]
+#[repr(u8)]
+pub enum Invariant {
+    /// No good version is banned. No update is rolled back because of a pod on another node.
+    NoFalseBlame = 1,
+    /// A bad version never harms two nodes at once, and harms no node in the end.
+    HarmIsContained = 2,
+    /// Every good security fix reaches every healthy node in time, unless a wait is required.
+    FixesArrive = 3,
+    /// smartup breaks no quorum and no PDB, and takes no second pod from a weakened workload.
+    DisruptionIsSafe = 4,
+    /// No node stays cordoned or on trial without a reported cause.
+    NoNodeIsForgotten = 5,
+    /// If a fix is held up, the status shows the delay, and a notification was sent.
+    DelaysAreReported = 6,
+}
+
+impl fmt::Display for Invariant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "invariant {}", *self as u8)
+    }
+}
+
+/// An event that violates an invariant.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Violation {
+    /// The violated invariant.
+    pub invariant: Invariant,
+    /// The description of the event.
+    pub text: String,
+}
+
+/// The ready pods of a workload before smartup took a pod from `host`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Debt {
+    pub host: HostId,
+    pub ready: usize,
+}
+
+/// The memory of the checks.
+#[derive(Debug, Default)]
+pub(super) struct Judge {
+    pub violations: BTreeSet<Violation>,
+    /// The time of the last notification about a problem.
+    pub notified: Timestamp,
+    /// The end of the period in which a sweep injects its fault.
+    pub faults_until: Timestamp,
+    /// The hosts that have had a problem of their own since their update started.
+    pub troubled: BTreeSet<HostId>,
+    /// The workloads that have not recovered from smartup's last eviction, by index.
+    pub debts: BTreeMap<usize, Debt>,
+    /// The last time at which each host was out.
+    pub last_out: BTreeMap<HostId, Timestamp>,
+    pub window: Option<Window>,
+}
+
+/// The reasons for a wait that have applied during a window.
+#[derive(Debug)]
+pub(super) struct Window {
+    pub opened: Timestamp,
+    /// True if a bad build was installed, so that the search for that build can use up the window.
+    pub has_search: bool,
+    /// The hosts that could not be updated at all.
+    pub stopped: BTreeSet<HostId>,
+    /// The hosts whose drain would have hurt a workload.
+    pub undrainable: BTreeSet<HostId>,
+}

@@ -1,0 +1,24 @@
+//! Runs the real controller, update agents and guards on the simulated hosts, for weeks or years.
+//!
+//! A script states the truth, which smartup cannot see: which builds are bad, how the applications
+//! behave, and which hosts fail. The result is a timeline, and the violations of six invariants. See
+//! docs/development/simulation.md.
+
+mod api;
+mod calendar;
+mod cluster;
+mod invariants;
+mod judge;
+mod model;
+mod packages;
+mod power;
+mod processes;
+mod run;
+mod script;
+mod sweep;
+mod timeline;
+mod truth;
+
+pub use judge::{Invariant, Violation};
+pub use run::Outcome;
+pub use script::{Script, random_script};

@@ -1,0 +1,261 @@
+//! The state of a run apart from the hosts' files and the API, and the observation of smartup's actions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use jiff::Timestamp;
+use serde_json::Value;
+use tokio::sync::Notify;
+
+use super::cluster::Workloads;
+use super::judge::Judge;
+use super::timeline::Timeline;
+use super::truth::{Build, KERNEL, Versions};
+use crate::{HostId, NAMES, State, World};
+
+const RESOURCES: &str = "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator";
+
+pub(super) fn manager_path() -> String {
+    format!("{RESOURCES}/updatemanagers/default")
+}
+
+/// Returns the `UpdateManager`.
+pub(super) fn manager(state: &State) -> &Value {
+    state.cluster().objects.get(&manager_path()).unwrap()
+}
+
+/// Returns the `NodeUpdate` of a host, or null.
+pub(super) fn node_update(state: &State, host: HostId) -> &Value {
+    let path = format!("{RESOURCES}/nodeupdates/{}", NAMES[host]);
+    state.cluster().objects.get(&path).unwrap_or(&Value::Null)
+}
+
+/// The handles that the tasks of a run share.
+#[derive(Clone)]
+pub(super) struct Shared {
+    pub world: World,
+    pub model: Arc<Mutex<Model>>,
+    /// Wakes the watches after a change of the API or of the network.
+    pub changed: Arc<Notify>,
+}
+
+impl Shared {
+    /// Locks both states, always in the same order.
+    pub fn lock(&self) -> (MutexGuard<'_, Model>, MutexGuard<'_, State>) {
+        let model = self.model.lock().unwrap_or_else(PoisonError::into_inner);
+        (model, self.world.state())
+    }
+}
+
+/// The power state of a host.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Power {
+    #[default]
+    On,
+    /// The host stays off until the script turns it on.
+    Off,
+    /// The boot loader starts a kernel at this time.
+    Booting(Timestamp),
+    /// The boot has failed, and the host waits for a person.
+    Hung,
+}
+
+/// The truth about a host.
+#[derive(Debug, Default)]
+pub(super) struct Host {
+    pub power: Power,
+    pub is_partitioned: bool,
+    pub installed: Versions,
+    /// The versions at the last boot, with the kernel that the boot loader started.
+    pub booted: Versions,
+    /// The indexes of the builds that harm the host now.
+    pub harmed_by: BTreeSet<usize>,
+    /// The phase of the node's update, as the `NodeUpdate` shows it.
+    pub phase: Option<String>,
+    is_cordoned: bool,
+}
+
+impl Host {
+    /// Returns a running host that has booted with `versions`.
+    pub fn with_versions(versions: Versions) -> Self {
+        Self {
+            booted: versions.clone(),
+            installed: versions,
+            ..Self::default()
+        }
+    }
+
+    /// Returns true if the script has taken the host away, or if the host needs a person.
+    pub fn is_out(&self) -> bool {
+        self.is_partitioned || matches!(self.power, Power::Off | Power::Hung)
+    }
+
+    /// Returns true if the host has `build` or a later version. A kernel must be running.
+    pub fn has(&self, build: &Build) -> bool {
+        let versions = if build.is_kernel() {
+            &self.booted
+        } else {
+            &self.installed
+        };
+        versions[&build.name] >= build.version
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Model {
+    pub hosts: BTreeMap<HostId, Host>,
+    pub workloads: Workloads,
+    /// The builds after the first version, oldest first.
+    pub builds: Vec<Build>,
+    pub timeline: Timeline,
+    pub judge: Judge,
+    /// True while the script keeps all controllers from running.
+    pub lacks_controller: bool,
+    bans: BTreeSet<String>,
+}
+
+impl Model {
+    /// Records what a write to `path` has changed.
+    pub fn observe_api(&mut self, state: &State, path: &str) {
+        if path.contains("/updatemanagers/") {
+            return self.observe_bans(state);
+        }
+        let name = path.rsplit('/').next().unwrap_or_default();
+        let Some((&id, host)) = self.hosts.iter_mut().find(|(id, _)| NAMES[**id] == name) else {
+            return;
+        };
+
+        let phase = node_update(state, id)["spec"]["transaction"]["phase"].as_str();
+        if phase != host.phase.as_deref() {
+            host.phase = phase.map(str::to_owned);
+            self.timeline.phase(state.now, id, phase.unwrap_or("end"));
+        }
+
+        let is_cordoned = state.node(name).unwrap()["spec"]["unschedulable"] == true;
+        if is_cordoned != std::mem::replace(&mut host.is_cordoned, is_cordoned) {
+            let text = if is_cordoned { "cordon" } else { "uncordon" };
+            self.timeline.change(state.now, id, text);
+        }
+    }
+
+    fn observe_bans(&mut self, state: &State) {
+        let listed = manager(state)["spec"]["bannedPackages"]
+            .as_array()
+            .into_iter()
+            .flatten();
+        let bans: BTreeSet<_> = listed
+            .map(|ban| script_name(ban.as_str().unwrap()))
+            .collect();
+
+        for ban in self.bans.difference(&bans) {
+            self.timeline
+                .note(state.now, "", format_args!("unban {ban}"));
+        }
+        for ban in &bans - &self.bans {
+            self.timeline.note(state.now, "", format_args!("ban {ban}"));
+            self.judge_ban(state.now, &ban);
+        }
+        self.bans = bans;
+    }
+
+    pub fn observe_eviction(&mut self, now: Timestamp, pod: usize) {
+        let evicted = &self.workloads.pods[pod];
+        if let Some(host) = evicted.host() {
+            self.timeline
+                .change(now, host, format_args!("evict {}", evicted.name));
+        }
+        self.judge_pod_loss(now, pod);
+    }
+
+    pub fn observe_notification(&mut self, now: Timestamp, text: &str) {
+        self.timeline
+            .note(now, "", format_args!("notify \"{text}\""));
+        self.judge.notified = now;
+    }
+
+    /// Records the packages that the package database of a host lists.
+    pub fn observe_packages(&mut self, now: Timestamp, id: HostId, installed: &Versions) {
+        let before = std::mem::replace(
+            &mut self.hosts.get_mut(&id).unwrap().installed,
+            installed.clone(),
+        );
+        let list = |is_included: fn(&u32, &u32) -> bool| {
+            let changed = installed
+                .iter()
+                .filter(|(name, version)| is_included(version, &before[*name]));
+            changed
+                .map(|(name, version)| format!("{name}={version}"))
+                .collect::<Vec<_>>()
+        };
+        let (newer, older) = (list(u32::gt), list(u32::lt));
+
+        if !newer.is_empty() {
+            self.timeline
+                .change(now, id, format_args!("install {}", newer.join(" ")));
+            self.judge_installation(id, &before);
+        }
+        if !older.is_empty() {
+            self.timeline
+                .change(now, id, format_args!("roll back to {}", older.join(" ")));
+            self.judge_rollback(now, id);
+        }
+    }
+
+    /// Derives the harm on each host from its packages.
+    pub fn apply_effects(&mut self, state: &mut State) {
+        for (id, host) in &mut self.hosts {
+            let builds = self.builds.iter().enumerate();
+            let harmful = builds.filter(|(_, build)| build.harms(&host.installed, &host.booted));
+            let harmful: BTreeSet<_> = harmful.map(|(index, _)| index).collect();
+
+            for index in harmful.symmetric_difference(&host.harmed_by) {
+                let build = &self.builds[*index];
+                let verb = if harmful.contains(index) {
+                    "breaks"
+                } else {
+                    "no longer breaks"
+                };
+                self.timeline.change(
+                    state.now,
+                    *id,
+                    format_args!("{build} {verb} {}", build.effect.unwrap()),
+                );
+            }
+
+            let effects = &mut self.workloads.nodes.get_mut(id).unwrap().effects;
+            *effects = harmful
+                .iter()
+                .filter_map(|index| self.builds[*index].effect)
+                .collect();
+            state.hosts[*id].is_isolated =
+                host.is_partitioned || effects.contains(&super::truth::Effect::Api);
+            host.harmed_by = harmful;
+        }
+    }
+
+    /// Returns the final versions and the state of each host.
+    pub fn summary(&self) -> String {
+        let describe = |(id, host): (&HostId, &Host)| {
+            let mut versions = host.installed.clone();
+            versions.insert(KERNEL.into(), host.booted[KERNEL]);
+            let mut words: Vec<_> = versions
+                .iter()
+                .map(|(name, version)| format!("{name}={version}"))
+                .collect();
+
+            words.extend(host.phase.clone());
+            words.extend(host.is_cordoned.then(|| "cordoned".into()));
+            words.extend(host.is_out().then(|| "down".into()));
+            format!("{}  {}\n", NAMES[*id], words.join(" "))
+        };
+        self.hosts.iter().map(describe).collect()
+    }
+}
+
+/// Returns the name that a script uses for a banned build. A kernel has two packages.
+fn script_name(ban: &str) -> String {
+    match ban.split_once('=') {
+        Some((name, version)) if name.starts_with("linux-image-") => format!("{KERNEL}={version}"),
+        _ => ban.to_owned(),
+    }
+}

@@ -1,0 +1,450 @@
+//! Executes a script: sets up the cluster, and advances the time between the commands.
+//!
+//! The time advances in ticks. After each tick, all tasks run until they wait again. If nothing
+//! happens, only the wall clock jumps ahead, as after a suspension of all hosts.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use jiff::Timestamp;
+use k3s_fake_api::ApiRequest;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+use updates_api::names::NAMESPACE;
+
+use super::api::write_custom_resource;
+use super::calendar::{self, CHECK_INTERVAL, HOUR, MINUTE, START, WEEK, WINDOW_SCHEDULE};
+use super::cluster::{App, Node};
+use super::judge::Violation;
+use super::model::{Host, Model, Power, Shared, manager, manager_path, node_update};
+use super::packages::{Packages, installed_versions};
+use super::processes::Processes;
+use super::script::{Command, Script};
+use super::truth::{Build, Versions};
+use crate::faults::{Effect, Position, Trigger};
+use crate::{API_PORT, HostId, SERVERS, State, World};
+
+/// The leader must renew its Lease within 13 seconds.
+const TICK_INTERVAL: Duration = Duration::from_secs(10);
+/// The time for which the tasks run after a process has started or ended. The update agent polls its
+/// units every 100 ms.
+const SETTLE_DELAY: Duration = Duration::from_millis(110);
+const MAX_SETTLE_ROUNDS: usize = 8;
+/// The time after a jump in which every loop of smartup runs at least once.
+const ROUND_DURATION: Duration = Duration::from_secs(70);
+/// The time without a change after which an update counts as stuck. No default timeout is longer.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(65 * 60);
+/// The time for which the time does not jump after a change, so that Kubernetes can react.
+const REACTION_TIMEOUT: Duration = Duration::from_secs(6 * 60);
+/// The time that `run until=HOST:PHASE` waits for the phase.
+const PHASE_TIMEOUT: Duration = WEEK.saturating_mul(2);
+
+/// The result of a run.
+#[derive(Debug)]
+pub struct Outcome {
+    /// The commands and the events in their order, followed by the final state of each host.
+    pub timeline: String,
+    /// The violations of the invariants.
+    pub violations: BTreeSet<Violation>,
+    /// The queries and changes during the command `faults`.
+    pub(super) positions: Vec<Position>,
+    pub(super) has_fired: bool,
+}
+
+impl Script {
+    /// Runs the script on a new cluster. Panics if smartup panics or needs a missing model.
+    pub fn run(&self) -> Outcome {
+        self.run_with_fault(None)
+    }
+
+    pub(super) fn run_with_fault(&self, fault: Option<&(Effect, Position)>) -> Outcome {
+        let world = World::with_nodes(&self.hosts, START - 10 * MINUTE);
+        world.state().has_fine_clock = true;
+
+        world.run_without_clock(async || {
+            // kube takes the jitter of its backoff from this generator.
+            fastrand::seed(0);
+            let mut run = Run::start(&world, self);
+            for (text, command) in &self.commands {
+                run.execute(text, command, fault).await;
+            }
+            run.finish().await
+        })
+    }
+}
+
+struct Run {
+    shared: Shared,
+    packages: Packages,
+    processes: Processes,
+    /// The time that the commands have reached. A tick can end later.
+    cursor: Timestamp,
+    /// The time before which the time does not jump.
+    awake_until: Timestamp,
+    /// The hosts whose packages can have changed since the last tick.
+    changing: BTreeSet<HostId>,
+    positions: Vec<Position>,
+    has_fired: bool,
+}
+
+impl Run {
+    /// Installs the packages and the operator.
+    fn start(world: &World, script: &Script) -> Self {
+        let first: Versions = script
+            .packages
+            .keys()
+            .map(|name| (name.clone(), 1))
+            .collect();
+        let packages = Packages::new(&first);
+
+        let mut model = Model::default();
+        for &id in &script.hosts {
+            packages.preinstall(world, id, &first);
+            let host = Host::with_versions(first.clone());
+            let node = Node {
+                is_server: SERVERS.contains(&id),
+                ..Node::default()
+            };
+            model.hosts.insert(id, host);
+            model.workloads.nodes.insert(id, node);
+        }
+
+        let mut state = world.state();
+        while state.now < START {
+            state.tick();
+        }
+        for app in App::of_system() {
+            model.workloads.deploy(app, &mut state);
+        }
+        enable_updates(&mut state);
+        drop(state);
+
+        let shared = Shared {
+            world: world.clone(),
+            model: Arc::new(Mutex::new(model)),
+            changed: Arc::default(),
+        };
+        Self {
+            processes: Processes::new(&shared, &packages),
+            shared,
+            packages,
+            cursor: START,
+            awake_until: START + ROUND_DURATION,
+            changing: BTreeSet::new(),
+            positions: Vec::new(),
+            has_fired: false,
+        }
+    }
+
+    fn now(&self) -> Timestamp {
+        self.shared.world.state().now
+    }
+
+    async fn execute(&mut self, text: &str, command: &Command, fault: Option<&(Effect, Position)>) {
+        match command {
+            Command::Run(duration) => self.run_until(self.cursor + *duration, |_| false).await,
+            Command::RunUntilWindow => {
+                self.run_until(calendar::next_multiple(self.cursor, WEEK), |_| false)
+                    .await;
+            }
+            Command::RunUntilPhase(host, phase) => {
+                let is_reached = |model: &Model| model.hosts[host].phase.as_ref() == Some(phase);
+                self.run_until(self.cursor + PHASE_TIMEOUT, is_reached)
+                    .await;
+
+                let (model, state) = self.shared.lock();
+                assert!(
+                    is_reached(&model),
+                    "`{text}` timed out:\n{}",
+                    model.timeline.text()
+                );
+                self.cursor = state.now;
+            }
+            Command::Faults(duration) => self.run_with_fault(*duration, fault).await,
+            Command::RestartController => {
+                self.act(text, command);
+                self.processes.kill(true);
+            }
+            _ => self.act(text, command),
+        }
+    }
+
+    /// Executes a command that takes no time.
+    fn act(&mut self, text: &str, command: &Command) {
+        let now = self.now();
+        let mut delay = REACTION_TIMEOUT;
+        match command {
+            Command::Publish(build) => self.packages.publish(build),
+            Command::DropOldBuilds => self.packages.drop_old_builds(),
+            _ => {}
+        }
+
+        let (mut model, mut state) = self.shared.lock();
+        model.timeline.note(now, "$", text);
+        match command {
+            Command::Publish(build) => {
+                model.builds.push(Build {
+                    published: now,
+                    ..build.clone()
+                });
+                delay = Duration::ZERO;
+            }
+            Command::DropOldBuilds => delay = Duration::ZERO,
+            Command::Set(patch) => write_manager(
+                &mut state,
+                "PATCH",
+                manager_path(),
+                json!({ "spec": patch }),
+            ),
+            Command::Deploy(app) => model.workloads.deploy(app.clone(), &mut state),
+            Command::LoseImage(app) => {
+                let hosts = model
+                    .workloads
+                    .pods_of(*app)
+                    .filter_map(super::cluster::Pod::host)
+                    .collect();
+                model.workloads.apps[*app].image_only_on = Some(hosts);
+            }
+            Command::LoseConfig(app) => model.workloads.apps[*app].lacks_config = true,
+            Command::Repair(app) => model.workloads.repair(*app),
+            Command::PowerOff(host) => model.cut_power(&mut state, *host),
+            Command::PowerOn(host) => model.restore_power(&state, *host),
+            Command::Partition(host) | Command::Heal(host) => {
+                model.hosts.get_mut(host).unwrap().is_partitioned =
+                    matches!(command, Command::Partition(_));
+                model.apply_effects(&mut state);
+            }
+            Command::StopController => model.lacks_controller = true,
+            Command::StartController => model.lacks_controller = false,
+            _ => {}
+        }
+
+        if !delay.is_zero() {
+            model.timeline.last_change = now;
+        }
+        self.awake_until = self.awake_until.max(now + delay);
+        drop((model, state));
+        self.processes.sync();
+    }
+
+    /// Runs for `duration`, records the positions, and injects `fault`.
+    async fn run_with_fault(&mut self, duration: Duration, fault: Option<&(Effect, Position)>) {
+        let end = self.cursor + duration;
+        self.shared.world.take_record(true);
+        if let Some((effect, position)) = fault {
+            self.shared
+                .world
+                .arm(*effect, Trigger::At(position.clone()));
+            self.shared.lock().0.judge.faults_until = end;
+        }
+
+        self.run_until(end, |_| false).await;
+        let record = self.shared.world.take_record(false);
+        self.has_fired |= record.fired;
+        self.positions.extend(record.passed);
+
+        self.awake_until = end + REACTION_TIMEOUT;
+        self.shared.lock().0.timeline.last_change = end;
+    }
+
+    async fn run_until(&mut self, end: Timestamp, is_done: impl Fn(&Model) -> bool) {
+        while self.now() < end && !is_done(&self.shared.lock().0) {
+            if self.is_at_rest() {
+                self.jump(end);
+            } else {
+                self.tick(&is_done).await;
+            }
+        }
+        self.cursor = end;
+    }
+
+    /// Returns true if only the wall clock can cause the next change.
+    fn is_at_rest(&self) -> bool {
+        let (model, state) = self.shared.lock();
+        if state.now < self.awake_until {
+            return false;
+        }
+
+        let is_working = |(id, host): (&HostId, &Host)| {
+            matches!(host.power, Power::Booting(_)) || state.boot_timers(*id).next().is_some()
+        };
+        if model.hosts.iter().any(is_working)
+            || model.workloads.has_starting_pod(state.now)
+            || self.processes.has_task()
+        {
+            return false;
+        }
+
+        // A broken node has no deadline, unless its guard still runs.
+        let is_updating = |(id, host): (&HostId, &Host)| {
+            host.phase.as_ref().is_some_and(|phase| phase != "Broken")
+                || !node_update(&state, *id)["spec"]["download"].is_null()
+        };
+        let has_deadline =
+            model.hosts.iter().any(is_updating) || self.processes.busy_hosts().next().is_some();
+        let is_unwell = model
+            .hosts
+            .values()
+            .any(|host| host.phase.is_some() || !host.harmed_by.is_empty());
+        let patience = match (has_deadline, is_unwell) {
+            (true, _) => STUCK_TIMEOUT,
+            (false, true) => REACTION_TIMEOUT,
+            (false, false) => 2 * TICK_INTERVAL,
+        };
+        model.timeline.last_change + patience <= state.now
+    }
+
+    /// Moves the wall clock to the next time at which something can happen, but not beyond `end`.
+    fn jump(&mut self, end: Timestamp) {
+        let (mut model, mut state) = self.shared.lock();
+        model.judge_rest(&state);
+
+        let now = state.now;
+        let target = next_stop(&model, &state).min(end);
+        let ticks = target
+            .duration_since(now)
+            .as_secs()
+            .unsigned_abs()
+            .div_ceil(TICK_INTERVAL.as_secs());
+        state.suspend(TICK_INTERVAL * u32::try_from(ticks).unwrap());
+        self.awake_until = state.now + ROUND_DURATION;
+    }
+
+    /// Advances all models, and lets all tasks run. Stops early if `is_done` returns true.
+    async fn tick(&mut self, is_done: &impl Fn(&Model) -> bool) {
+        let next_tick = Instant::now() + TICK_INTERVAL;
+        for round in 0..MAX_SETTLE_ROUNDS {
+            let has_changed = self.processes.sync();
+            if (round > 0 && !has_changed) || is_done(&self.shared.lock().0) {
+                break;
+            }
+
+            self.changing.extend(self.processes.busy_hosts());
+            tokio::time::sleep(SETTLE_DELAY).await;
+            if self.shared.world.take_interruption() {
+                self.processes.kill(false);
+            }
+            self.observe_packages();
+        }
+        if is_done(&self.shared.lock().0) {
+            return;
+        }
+
+        self.tick_models();
+        self.processes.sync();
+        self.shared.changed.notify_waiters();
+        tokio::time::advance(next_tick - Instant::now()).await;
+    }
+
+    fn observe_packages(&mut self) {
+        let (mut model, mut state) = self.shared.lock();
+        for host in std::mem::take(&mut self.changing) {
+            let installed = installed_versions(&state.hosts[host].disk);
+            model.observe_packages(state.now, host, &installed);
+        }
+        self.changing.extend(self.processes.busy_hosts());
+        model.apply_effects(&mut state);
+    }
+
+    fn tick_models(&mut self) {
+        self.shared.world.pass_seconds(TICK_INTERVAL.as_secs());
+        let (mut model, mut state) = self.shared.lock();
+        let unmodeled = std::mem::take(&mut state.unmodeled);
+        assert!(unmodeled.is_empty(), "no model handles {unmodeled:?}");
+
+        for host in model.hosts.keys() {
+            state.run_boot_timers(*host);
+        }
+        model.tick_power(&mut state);
+        model.apply_effects(&mut state);
+        if model.workloads.tick(&mut state) {
+            model.timeline.last_change = state.now;
+        }
+        model.judge_tick(state.now);
+    }
+
+    /// Runs until nothing happens anymore, and checks the final state.
+    async fn finish(mut self) -> Outcome {
+        while !self.is_at_rest() {
+            self.tick(&|_| false).await;
+        }
+
+        let (mut model, state) = self.shared.lock();
+        model.judge_rest(&state);
+        model.judge_end(state.now);
+        Outcome {
+            timeline: format!("{}\n{}", model.timeline.text(), model.summary()),
+            violations: model.judge.violations.clone(),
+            positions: self.positions,
+            has_fired: self.has_fired,
+        }
+    }
+}
+
+/// Returns the next time at which the wall clock can make smartup act.
+fn next_stop(model: &Model, state: &State) -> Timestamp {
+    let now = state.now;
+    let time = |value: &Value| value.as_str()?.parse::<Timestamp>().ok();
+    let period = if calendar::open_window(now).is_some() {
+        HOUR
+    } else {
+        WEEK
+    };
+
+    let checks = model.hosts.keys().filter_map(|host| {
+        Some(time(&node_update(state, *host)["status"]["packages"]["checkedAt"])? + CHECK_INTERVAL)
+    });
+    // Outside a window, the end of a wait only changes the status.
+    let nodes = manager(state)["status"]["nodes"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    let waits = nodes.filter_map(|node| time(&node["rpmPackages"]["until"]));
+    let waits = waits.filter(|until| calendar::open_window(*until).is_some());
+
+    let stops = checks.chain(waits).filter(|stop| now < *stop);
+    stops.fold(
+        calendar::next_multiple(now, period).min(now + CHECK_INTERVAL),
+        Timestamp::min,
+    )
+}
+
+/// Creates the objects that the operator needs. The settings are the defaults, apart from a weekly
+/// window and notifications about problems.
+fn enable_updates(state: &mut State) {
+    let objects = &mut state.cluster_mut().objects;
+    let ports = json!([{ "name": "https", "port": API_PORT }]);
+    objects.put(
+        "/api/v1/namespaces/default/endpoints/kubernetes",
+        json!({ "subsets": [{ "ports": ports }] }),
+    );
+
+    let url = BASE64_STANDARD.encode("https://chat.example/hook");
+    let secret = format!("/api/v1/namespaces/{NAMESPACE}/secrets/smartup-notify");
+    objects.put(&secret, json!({ "data": { "url": url } }));
+
+    let manager = json!({
+        "apiVersion": "maintenance.virtuozzo.io/v1",
+        "kind": "UpdateManager",
+        "metadata": { "name": "default" },
+        "spec": {
+            "maintenanceWindows": [{ "schedule": WINDOW_SCHEDULE, "duration": "4h" }],
+            "notify": { "events": ["failed", "stopped", "overdue"] },
+        },
+    });
+    let collection = manager_path().trim_end_matches("/default").to_owned();
+    write_manager(state, "POST", collection, manager);
+}
+
+fn write_manager(state: &mut State, method: &str, path: String, body: Value) {
+    let request = ApiRequest {
+        method: method.into(),
+        path,
+        query: String::new(),
+        body,
+    };
+    let now = state.now;
+    write_custom_resource(&mut state.cluster_mut().objects, &request, now);
+}

@@ -1,0 +1,158 @@
+//! Generates the script of a random period. A week has the probabilities in this file.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use fastrand::Rng;
+
+use crate::updates::calendar::{FIRST_WINDOW, START};
+
+const DAY_SECONDS: u64 = 24 * 3600;
+const WEEK_SECONDS: u64 = 7 * DAY_SECONDS;
+/// The time after the opening of a window in which a rollout is usually in progress, in seconds.
+const ROLLOUT_SECONDS: u64 = 20 * 60;
+/// The weeks at the end in which nothing new happens, so that every repair has had its window.
+const CALM_WEEKS: u64 = 2;
+
+const HOSTS: [&str; 5] = ["s1", "s2", "s3", "a1", "a2"];
+const PACKAGES: [&str; 6] = ["openssl", "sudo", "curl", "tzdata", "libxml2", "rsync"];
+const EFFECTS: [&str; 6] = [
+    "pod-network",
+    "dns",
+    "new-pods",
+    "api",
+    "script",
+    "application",
+];
+/// The applications, each with its probability in percent.
+const APPS: [(&str, &str, u8); 8] = [
+    ("web", "replicas=3 pdb=1", 100),
+    ("storage", "kind=daemonset uses-host", 100),
+    ("db", "kind=statefulset replicas=3 pdb=1 start=1m", 50),
+    ("metrics", "kind=statefulset start=15m", 25),
+    ("source", "replicas=2 leader-only", 25),
+    ("vault", "kind=statefulset replicas=3 needs-person", 15),
+    ("zigbee", "pinned=a2", 30),
+    ("policy", "replicas=2 pdb=1 webhook", 25),
+];
+
+/// Returns the script of `weeks` random weeks on five nodes. The same seed gives the same script.
+pub fn random_script(seed: u64, weeks: u64) -> String {
+    let mut generator = Generator {
+        rng: Rng::with_seed(seed),
+        events: BTreeMap::new(),
+        apps: Vec::new(),
+        last_event: weeks.saturating_sub(CALM_WEEKS) * WEEK_SECONDS,
+    };
+    let mut script = format!("# Seed {seed}\ncluster servers=3 agents=2\n");
+
+    for (name, options, percent) in APPS {
+        if generator.happens(percent) {
+            writeln!(script, "app {name} {options}").unwrap();
+            generator.apps.push(name);
+        }
+    }
+    for week in 0..weeks.saturating_sub(CALM_WEEKS) {
+        generator.add_builds(week * WEEK_SECONDS);
+        generator.add_incidents(week * WEEK_SECONDS);
+    }
+
+    let mut now = 0;
+    for (at, commands) in generator.events {
+        writeln!(script, "run {}s\n{}", at - now, commands.join("\n")).unwrap();
+        now = at;
+    }
+    writeln!(script, "run {}s", weeks * WEEK_SECONDS - now).unwrap();
+    script
+}
+
+struct Generator {
+    rng: Rng,
+    /// The commands at each time, in seconds after the start.
+    events: BTreeMap<u64, Vec<String>>,
+    apps: Vec<&'static str>,
+    last_event: u64,
+}
+
+impl Generator {
+    fn happens(&mut self, percent: u8) -> bool {
+        self.rng.u8(..100) < percent
+    }
+
+    fn pick(&mut self, choices: &[&'static str]) -> &'static str {
+        choices[self.rng.usize(..choices.len())]
+    }
+
+    fn add(&mut self, at: u64, command: String) {
+        let at = at.min(self.last_event) / 10 * 10;
+        self.events.entry(at).or_default().push(command);
+    }
+
+    fn add_builds(&mut self, week: u64) {
+        let at = week + self.rng.u64(..WEEK_SECONDS);
+        for percent in [70, 30] {
+            if self.happens(percent) {
+                let name = self.pick(&PACKAGES);
+                let kind = if self.happens(70) { "security " } else { "" };
+                self.add(at, format!("publish {kind}{name}"));
+            }
+        }
+        if self.happens(20) {
+            self.add(at, "publish security kernel".into());
+        }
+
+        // A fixed version follows each bad build.
+        if self.happens(4) {
+            let (name, effect) = if self.happens(30) {
+                ("kernel", self.pick(&["boot", "pod-network", "api"]))
+            } else {
+                ("netfilter-tool", self.pick(&EFFECTS))
+            };
+            let fixed = at + self.rng.u64(WEEK_SECONDS..3 * WEEK_SECONDS);
+            self.add(at, format!("publish security {name} breaks={effect}"));
+            self.add(fixed, format!("publish security {name}"));
+        }
+
+        // A point release replaces the old builds about every two months.
+        if self.happens(11) {
+            self.add(at, "drop-old-builds".into());
+        }
+    }
+
+    fn add_incidents(&mut self, week: u64) {
+        let window = week + FIRST_WINDOW.duration_since(START).as_secs().unsigned_abs();
+        let any_time = week + self.rng.u64(..WEEK_SECONDS);
+        let in_rollout = window + self.rng.u64(..ROLLOUT_SECONDS);
+        let (host, apps) = (self.pick(&HOSTS), self.apps.clone());
+
+        if self.happens(10) {
+            self.add(in_rollout, "restart-controller".into());
+        }
+
+        let outage = match self.rng.u8(..100) {
+            0..3 => Some(("power-off", "power-on", in_rollout, self.rng.u64(60..1800))),
+            3..6 => Some(("partition", "heal", in_rollout, self.rng.u64(60..3600))),
+            6..8 => Some((
+                "power-off",
+                "power-on",
+                any_time,
+                self.rng.u64(DAY_SECONDS..4 * WEEK_SECONDS),
+            )),
+            _ => None,
+        };
+        if let Some((start, end, at, seconds)) = outage {
+            self.add(at, format!("{start} {host}"));
+            self.add(at + seconds, format!("{end} {host}"));
+        }
+
+        if self.happens(3) {
+            let (loss, app) = (self.pick(&["lose-image", "lose-config"]), self.pick(&apps));
+            let repaired = any_time + self.rng.u64(DAY_SECONDS..2 * WEEK_SECONDS);
+            self.add(any_time, format!("{loss} {app}"));
+            self.add(repaired, format!("repair {app}"));
+        }
+        if apps.contains(&"vault") {
+            self.add(window + DAY_SECONDS + 8 * 3600, "repair vault".into());
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! The record of what a user could have seen.
+
+use std::fmt::{self, Write as _};
+
+use jiff::Timestamp;
+
+use crate::{HostId, NAMES};
+
+/// The lines of a run, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Timeline {
+    text: String,
+    /// The host whose phases the last line lists.
+    phases_of: Option<HostId>,
+    /// The time of the last change of a host, a pod or an update.
+    pub last_change: Timestamp,
+}
+
+impl Timeline {
+    /// Adds a line that is not a change, such as a notification.
+    pub fn note(&mut self, now: Timestamp, subject: &str, text: impl fmt::Display) {
+        writeln!(
+            self.text,
+            "{}  {subject:2}  {text}",
+            now.strftime("%a %d %b %H:%M")
+        )
+        .unwrap();
+        self.phases_of = None;
+    }
+
+    /// Adds a line for a change of a host.
+    pub fn change(&mut self, now: Timestamp, host: HostId, text: impl fmt::Display) {
+        self.note(now, NAMES[host], text);
+        self.last_change = now;
+    }
+
+    /// Adds a phase. Consecutive phases of a host share a line.
+    pub fn phase(&mut self, now: Timestamp, host: HostId, phase: &str) {
+        if self.phases_of == Some(host) && now < self.last_change + super::calendar::MINUTE {
+            self.text.pop();
+            writeln!(self.text, " > {phase}").unwrap();
+        } else {
+            self.change(now, host, format_args!("> {phase}"));
+        }
+        (self.phases_of, self.last_change) = (Some(host), now);
+    }
+
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+}

@@ -1,0 +1,202 @@
+//! Runs the operator on simulated hosts. See docs/development/simulation.md.
+
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a panic fails the test")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use integration_simulation::updates::{Invariant, Outcome, Script, random_script};
+use strum::VariantArray as _;
+
+const WEEKS_PER_YEAR: u64 = 52;
+/// The length of the random period in `cargo test`. A year takes minutes without optimization.
+const DEFAULT_WEEKS: u64 = 8;
+
+/// The invariants that a random period may violate, with the findings that explain the violations.
+const KNOWN_IN_RANDOM_PERIODS: [(Invariant, &str); 3] = [
+    (Invariant::NoFalseBlame, "R1, S2, S3"),
+    (Invariant::HarmIsContained, "E2, P-1"),
+    (Invariant::FixesArrive, "R1, R7, S3, U9"),
+];
+
+fn path(directory: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/updates")
+        .join(directory)
+}
+
+fn read_script(path: &Path) -> Script {
+    let text = fs::read_to_string(path).unwrap();
+    text.parse()
+        .unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+fn violated(outcome: &Outcome) -> BTreeSet<Invariant> {
+    outcome
+        .violations
+        .iter()
+        .map(|violation| violation.invariant)
+        .collect()
+}
+
+fn setting(name: &str) -> Option<u64> {
+    std::env::var(name).ok().map(|value| value.parse().unwrap())
+}
+
+/// Runs a scenario, and compares the result with its known failures and with its stored timeline.
+fn check_scenario(name: &str) {
+    let script_path = path("scenarios")
+        .join(name.replace('_', "-"))
+        .with_extension("script");
+    let script = read_script(&script_path);
+    let outcome = script.run();
+
+    let timeline_path = script_path.with_extension("timeline");
+    if std::env::var_os("SMARTUP_UPDATE_TIMELINES").is_some() {
+        fs::write(&timeline_path, &outcome.timeline).unwrap();
+    }
+    let stored = fs::read_to_string(timeline_path).unwrap_or_default();
+    assert!(
+        stored == outcome.timeline,
+        "the timeline has changed; if the change is correct, run the test with SMARTUP_UPDATE_TIMELINES=1\n{}",
+        similar::TextDiff::from_lines(&stored, &outcome.timeline).unified_diff()
+    );
+
+    let known: BTreeSet<_> = script.known_failures.into_keys().collect();
+    assert_eq!(
+        violated(&outcome),
+        known,
+        "the violated invariants must be the known failures"
+    );
+}
+
+macro_rules! scenarios {
+    ($($name:ident),* $(,)?) => {
+        $(#[test] fn $name() { check_scenario(stringify!($name)); })*
+
+        #[test]
+        fn every_script_has_a_test() {
+            let files = fs::read_dir(path("scenarios")).unwrap().map(|entry| entry.unwrap().path());
+            let found: BTreeSet<_> = files.map(|file| file.file_stem().unwrap().to_string_lossy().replace('-', "_")).collect();
+            assert_eq!(found, [$(stringify!($name).to_owned()),*].into());
+        }
+    };
+}
+
+scenarios! {
+    bad_after_a_point_release,
+    bad_after_boot,
+    bad_api,
+    bad_application,
+    bad_dns,
+    bad_kernel,
+    bad_new_pods,
+    bad_pod_network,
+    bad_script,
+    bad_with_a_security_fix,
+    controller_restarts,
+    good_update,
+    image_is_gone,
+    member_needs_a_person,
+    node_is_off_for_weeks,
+    power_cut_during_an_installation,
+    slow_readiness_probe,
+    slow_start,
+    standby_is_never_ready,
+    trial_timer_and_quorum,
+    update_without_a_drain,
+    webhook_on_the_updated_node,
+}
+
+fn check_sweep(file: &str, sample: usize) {
+    let script = read_script(&path("sweeps").join(file));
+    let mut violations = script.sweep(sample);
+
+    violations.retain(|violation, _| !script.known_failures.contains_key(&violation.invariant));
+    assert!(
+        violations.is_empty(),
+        "to replay a fault, set SIM_FAULT: {violations:#?}"
+    );
+}
+
+#[test]
+fn sweep_good_update() {
+    check_sweep("good-update.script", 6);
+}
+
+#[test]
+fn sweep_bad_update() {
+    check_sweep("bad-update.script", 6);
+}
+
+/// Runs a random period, and fails on a violation that is not known.
+fn check_random_period(seed: u64, weeks: u64) -> BTreeSet<Invariant> {
+    let text = random_script(seed, weeks);
+    let outcome = text.parse::<Script>().unwrap().run();
+
+    let is_known = |invariant: &Invariant| {
+        KNOWN_IN_RANDOM_PERIODS
+            .iter()
+            .any(|(known, _)| known == invariant)
+    };
+    let violated = violated(&outcome);
+    let is_unknown = !violated.iter().all(is_known);
+    if is_unknown || setting("SIM_SEED").is_some() {
+        println!("{text}\n{}", outcome.timeline);
+    }
+    assert!(
+        !is_unknown,
+        "seed {seed} violates {violated:?}; the output has its script and its timeline"
+    );
+    violated
+}
+
+/// `SIM_SEED` and `SIM_WEEKS` select another period, and print its script and its timeline.
+#[test]
+fn random_weeks() {
+    let weeks = setting("SIM_WEEKS").unwrap_or(DEFAULT_WEEKS);
+    check_random_period(setting("SIM_SEED").unwrap_or(1), weeks);
+}
+
+/// Runs `SIM_YEARS` years with the seeds from 0, and prints how many years violate each invariant.
+#[test]
+#[ignore = "takes a long time; run `make years`"]
+fn many_random_years() {
+    let (years, next_seed, started) = (
+        setting("SIM_YEARS").unwrap_or(10),
+        AtomicU64::new(0),
+        Instant::now(),
+    );
+    let run_years = || {
+        let seeds = std::iter::repeat_with(|| next_seed.fetch_add(1, Ordering::Relaxed));
+        let results = seeds.take_while(|seed| *seed < years).flat_map(|seed| {
+            let violated = check_random_period(seed, WEEKS_PER_YEAR);
+            println!("seed {seed}: {violated:?}");
+            violated
+        });
+        results.collect::<Vec<_>>()
+    };
+
+    let mut counts: BTreeMap<_, _> = Invariant::VARIANTS
+        .iter()
+        .map(|invariant| (*invariant, 0))
+        .collect();
+    std::thread::scope(|scope| {
+        let cores = std::thread::available_parallelism().unwrap().get();
+        let threads: Vec<_> = (0..cores).map(|_| scope.spawn(run_years)).collect();
+        for invariant in threads
+            .into_iter()
+            .flat_map(|thread| thread.join().unwrap())
+        {
+            *counts.get_mut(&invariant).unwrap() += 1;
+        }
+    });
+
+    println!("{years} years in {:.0?}", started.elapsed());
+    for (invariant, count) in counts {
+        println!("{invariant}: violated in {count} years");
+    }
+}
