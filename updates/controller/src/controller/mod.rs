@@ -59,7 +59,9 @@ pub use self::executor::{DeliveryFailure, HttpSender, NotifyRequest, WebhookSend
 use self::executor::{ExecutionResult, Executor, NodeDecisions, UpdateEvent};
 use self::k3s_rollout::{RolloutPlan, plan_rollout};
 use self::metrics::ControllerMetrics;
-use self::observed::{ManagerView, NodeView, ObservedCluster, PartialNode, node_updates};
+use self::observed::{
+    ManagerView, NodeView, ObservedCluster, PartialNode, StoredUpdate, node_updates,
+};
 use self::pacing::{NodeStep, Pace, PassSummary};
 use self::patch_alarms::PatchAlarms;
 use self::plan_watch::PlanWatch;
@@ -247,7 +249,7 @@ impl LeadingController {
             &changed,
         );
 
-        let api = Api::<NodeUpdate>::namespaced(watch_client.clone(), names::NAMESPACE);
+        let api = Api::<StoredUpdate>::namespaced(watch_client.clone(), names::NAMESPACE);
         updates.follow_watch(
             "NodeUpdates",
             watcher::watcher(api, config.clone()).default_backoff(),

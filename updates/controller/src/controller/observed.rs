@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use config::Role;
+use config::json::lenient;
 use jiff::Timestamp;
 use kube::ResourceExt as _;
 use kube::api::{DynamicObject, ObjectMeta};
@@ -12,8 +13,8 @@ use serde::Deserialize;
 use serde_json::json;
 use system::Clock;
 use updates_api::api::{
-    ClusterReport, FixRollout, NodeUpdate, NodeUpdateStatus, Phase, StoredSnapshots,
-    UpdateManagerSpec, UpdateManagerStatus,
+    ClusterReport, FixRollout, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, Phase,
+    StoredSnapshots, UpdateManagerSpec, UpdateManagerStatus,
 };
 use updates_api::{NodeCordon, NodeRequest, PublicationDates, names};
 use updates_planner::oldest_ban;
@@ -154,9 +155,31 @@ impl NodeView {
     }
 }
 
+/// A `NodeUpdate` as the controller reads it. Each node writes its own status, and one invalid status
+/// must not fail the list of all objects.
+#[derive(Debug, Clone, Deserialize, kube::Resource)]
+#[resource(inherit = NodeUpdate)]
+pub(super) struct StoredUpdate {
+    metadata: ObjectMeta,
+    spec: NodeUpdateSpec,
+    /// `None` if the status is missing or invalid. The state of the node is then unknown.
+    #[serde(default, deserialize_with = "lenient")]
+    status: Option<NodeUpdateStatus>,
+}
+
+impl From<StoredUpdate> for NodeUpdate {
+    fn from(stored: StoredUpdate) -> Self {
+        Self {
+            metadata: stored.metadata,
+            spec: stored.spec,
+            status: stored.status,
+        }
+    }
+}
+
 /// Returns a function that reduces a `NodeUpdate` to the fields that the controller uses. The
 /// function also replaces the publication dates of builds with the dates known across all nodes.
-pub(super) fn node_updates(clock: Clock) -> impl FnMut(&NodeUpdate) -> NodeUpdate {
+pub(super) fn node_updates(clock: Clock) -> impl FnMut(&StoredUpdate) -> NodeUpdate {
     let mut builds = PublicationDates::default();
     move |object| {
         let ObjectMeta {
@@ -382,6 +405,20 @@ mod tests {
             json!({ "metadata": { "name": "h2", "labels": { "node-role.kubernetes.io/etcd": "true" } }, "spec": {} }),
         );
         assert!(only_etcd.server && only_etcd.etcd && !only_etcd.runs_api);
+    }
+
+    #[test]
+    fn an_invalid_status_affects_only_its_node() {
+        let spec = NodeUpdateSpec::new(
+            updates_api::UpdateStage::Fast,
+            updates_api::NodePolicy::Auto,
+            "",
+        );
+        let object = json!({ "metadata": { "name": "h1" }, "spec": spec, "status": { "reportedAt": "soon" } });
+        assert!(serde_json::from_value::<NodeUpdate>(object.clone()).is_err());
+
+        let cached = node_updates(Clock::default())(&serde_json::from_value(object).unwrap());
+        assert_eq!((cached.spec, cached.status), (spec, None));
     }
 
     #[test]

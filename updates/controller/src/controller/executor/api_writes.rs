@@ -13,6 +13,7 @@ use updates_api::names;
 use updates_planner::spec_patch;
 use updates_runtime::slot_leases;
 
+use super::super::observed::StoredUpdate;
 use super::metadata_changes::MetadataChanges;
 
 /// The identity and `NodeUpdate` spec of a node at the time of the planner's decision.
@@ -56,12 +57,13 @@ pub(super) async fn write_spec(
     decided: DecidedNode<'_>,
     after: &NodeUpdateSpec,
 ) -> Result<WriteResult> {
-    let api = Api::<NodeUpdate>::namespaced(client.clone(), names::NAMESPACE);
+    let api = Api::<StoredUpdate>::namespaced(client.clone(), names::NAMESPACE);
     let error_context = format!("cannot update NodeUpdate {}", decided.node);
     let found = api
         .get_opt(decided.node)
         .await
-        .map_err(|e| write_error(&error_context, &e))?;
+        .map_err(|e| write_error(&error_context, &e))?
+        .map(NodeUpdate::from);
     let Some(found) = found.filter(|f| f.spec == *decided.spec && f.belongs_to(decided.uid)) else {
         return Ok(WriteResult::Stale);
     };
@@ -135,8 +137,8 @@ pub(super) async fn release_slot(client: &Client, number: u32) -> Result<WriteRe
 
 /// Returns true if the node that holds a slot is not being updated, or also holds another slot.
 async fn is_spare_slot(client: &Client, slot: &UpdateSlot) -> kube::Result<bool> {
-    let updates = Api::<NodeUpdate>::namespaced(client.clone(), names::NAMESPACE);
-    let update = updates.get_opt(&slot.node).await?;
+    let updates = Api::<StoredUpdate>::namespaced(client.clone(), names::NAMESPACE);
+    let update = updates.get_opt(&slot.node).await?.map(NodeUpdate::from);
     if !update.is_some_and(|u| u.belongs_to(&slot.uid) && u.spec.transaction.is_some()) {
         return Ok(true);
     }
