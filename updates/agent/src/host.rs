@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use std::path::Path;
 use std::time::Duration;
 
 use jiff::SignedDuration;
@@ -16,6 +17,8 @@ use super::services::{ServiceState, stopped_services};
 use super::state_dir::{ServicesBefore, StateDir, binary_path};
 use super::task::{HostTask, TaskKind, TaskLog, TaskUnit, host_uptime};
 
+/// The binary that a setup installs for the units of a host.
+pub const INSTALLED_BINARY: &str = "/usr/local/sbin/smartup-node";
 /// The interval at which the task units are polled while a task runs.
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for which a terminating pod waits for its last task. The task continues afterwards.
@@ -255,6 +258,11 @@ pub(super) fn install_binary(host: &Machine) -> Result<String> {
         if host.fs.has_content_of(&path, host.open_current_exe()?)? {
             return Ok(());
         }
+        // A link is impossible if the host has another version, or `/var` is another file system.
+        if matches!(link_installed_binary(host, &path), Ok(true)) {
+            return Ok(());
+        }
+
         host.fs.replace_file(&path, 0o700, |file| {
             std::io::copy(&mut host.open_current_exe()?, file).map(drop)
         })
@@ -264,6 +272,26 @@ pub(super) fn install_binary(host: &Machine) -> Result<String> {
         path.display()
     ))?;
     Ok(path.display().to_string())
+}
+
+/// Replaces `path` with a hard link to [`INSTALLED_BINARY`]. Returns false and changes nothing if that
+/// file differs from the running binary. An upgrade replaces the installed file without writing to it.
+fn link_installed_binary(host: &Machine, path: &Path) -> std::io::Result<bool> {
+    let installed = Path::new(INSTALLED_BINARY);
+    if !host
+        .fs
+        .has_content_of(installed, host.open_current_exe()?)?
+    {
+        return Ok(false);
+    }
+
+    let temporary = path.with_extension("link");
+    let removed = host.fs.remove_file(&temporary);
+    removed.map_err(std::io::Error::other)?;
+
+    host.fs.hard_link(installed, &temporary)?;
+    host.fs.rename(&temporary, path)?;
+    host.fs.sync_parent(path).map(|()| true)
 }
 
 /// Stops a task unit and all its processes.
