@@ -63,7 +63,10 @@ impl Announcements {
 /// Omits the administrator's own decisions, and causes that affect only one package.
 fn stop_cause(node: &NodeAssessment) -> Option<(&Reason, SignedDuration)> {
     match (&node.unchecked, node.status()) {
-        (Some(reason @ Reason::NotReported), _) => Some((reason, GRACE_PERIOD)),
+        // A new update agent reports no listing until its first check has finished.
+        (Some(reason @ (Reason::NotReported | Reason::NotSupported)), _) => {
+            Some((reason, GRACE_PERIOD))
+        }
         (Some(reason), _) => Some((reason, SignedDuration::ZERO)),
         (None, PatchStatus::Blocked(reason)) => {
             let is_expected = matches!(
