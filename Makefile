@@ -6,7 +6,7 @@ export PATH := $(CURDIR)/$(TOOLS):$(PATH)
 # The tests poll with fallible probes, and a backtrace for each error would be slow and long.
 export RUST_LIB_BACKTRACE = 0
 
-.PHONY: all help test lint lint-fuzz unit faults core e2e e2e-list e2e-setup e2e-durations vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
+.PHONY: all help test lint lint-fuzz faults years core e2e e2e-list e2e-setup e2e-durations vm arm64 macos demo verify root lab-setup lab lab-binaries site bench soak fuzz deny advisories dist clean-lab
 # The recipes share cargo's lock and the machine's cores.
 .NOTPARALLEL:
 
@@ -24,8 +24,10 @@ help:
 		if (!(group in rows)) order[++count] = group; rows[group] = rows[group] sprintf("  %-14s %s\n", $$0, text) } \
 		END { print "Usage: make [TARGET]"; for (i = 1; i <= count; i++) printf "\n%s:\n%s", order[i], rows[order[i]] }' Makefile
 
-## Test: Run lint, unit and core
-test: lab-setup lint unit core
+## Test: Run the unit tests and both simulations (needs no root and no lab)
+test:
+	cargo test
+	@echo "Not run: 'make lint' (formatting and clippy), 'make core' and 'make e2e' (the lab), 'make vm' (kernels and boot loaders)"
 
 ## Check: Check the formatting, the features and the layout, and run clippy
 lint:
@@ -42,14 +44,14 @@ lint-fuzz:
 	cargo fmt --manifest-path integration/fuzz/Cargo.toml --check
 	RUSTFLAGS='--cfg fuzzing' cargo clippy --manifest-path integration/fuzz/Cargo.toml -- -D warnings
 
-## Test: Run the unit tests and the simulation
-unit:
-	cargo test
-
 # FILTER=WORD selects the tests whose names contain WORD.
 ## Test: Inject every fault at every position of the simulated operations
 faults:
 	SIM_ALL=1 cargo test --test scenarios -- --nocapture $(FILTER)
+
+## Test: Count the simulated random years that violate each invariant (YEARS=10)
+years:
+	SIM_YEARS=$(or $(YEARS),10) cargo test --test updates -- --ignored --nocapture many_random_years
 
 ## Test: Run the core suite in the lab (uses sudo)
 core: lab
@@ -108,7 +110,7 @@ verify:
 	integration/scripts/verify "$(K3S)" "$(UPGRADE)"
 
 root:
-	@[ "$$(id -u)" = 0 ] || { echo "error: 'make $(MAKECMDGOALS)' must run as root; 'make test' and 'make demo' use sudo instead" >&2; exit 1; }
+	@[ "$$(id -u)" = 0 ] || { echo "error: 'make $(MAKECMDGOALS)' must run as root; 'make core' and 'make demo' use sudo instead" >&2; exit 1; }
 
 # Checks the prerequisites before anything is compiled, and installs the lab's packages.
 lab-setup:
