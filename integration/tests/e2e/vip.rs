@@ -246,6 +246,9 @@ fn one_server_holds_the_vip_after_failures() -> Result<()> {
         holder.name()
     );
 
+    // The upgrade comes first, because the following reload can move the VIP.
+    upgrade_smartup(&hosts, holder)?;
+
     // `init` restores an edited config without restarting keepalived or moving the VIP.
     let old_pid = pid(holder, "keepalived")?;
     holder.run(["sed", "-i", "s/fall 4/fall 9/", CONFIG])?;
@@ -264,8 +267,6 @@ fn one_server_holds_the_vip_after_failures() -> Result<()> {
         keepalived_logs(&hosts)?
     );
     holder = wait_for_holder(&lab, &hosts, None)?;
-
-    upgrade_smartup(&hosts, hosts[0])?;
 
     // If k3s dies, its unit reports the failure immediately. After the restart, the server does not
     // take the VIP back.
