@@ -105,8 +105,14 @@ fn state(host: &Host) -> Result<String> {
 
 /// Fails if a unit or a process of a drill remains on the host.
 fn check_clean(host: &Host) -> Result<()> {
-    let left = host.sh("systemctl list-units --all --no-legend 'smartup*' | sed /smartup-node.service/d; find /run/systemd/transient -name 'smartup*'; \
-         pgrep -af '[s]martup-.* node --' || true")?;
+    let units = host.sh(
+        "systemctl list-units --all --no-legend 'smartup*' | sed /smartup-node.service/d
+         find /run/systemd/transient -name 'smartup*'",
+    )?;
+    // The pattern would match the command line of a shell that also names the unit.
+    let processes = host.sh("pgrep -af '[s]martup-.* node --' || true")?;
+
+    let left = units + &processes;
     ensure!(left.trim().is_empty(), "{}: {left}", host.name());
     Ok(())
 }
