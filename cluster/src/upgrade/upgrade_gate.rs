@@ -209,14 +209,14 @@ impl UpgradeGate {
             // The host has already uncordoned its node. This scope includes the node checks.
             match gate.compare(&spec, baseline, Scope::Workloads).await {
                 Verdict::Passed => Round::Done(()),
-                Verdict::Failed(checks) | Verdict::Unknown(checks)
+                Verdict::Failed(_, checks) | Verdict::Unknown(checks)
                     if Instant::now() >= deadline =>
                 {
                     Round::Fail(unverified_error(node.name, &checks))
                 }
-                Verdict::Failed(checks) | Verdict::Unknown(checks) | Verdict::Waiting(checks) => {
-                    Round::Wait(checks)
-                }
+                Verdict::Failed(_, checks)
+                | Verdict::Unknown(checks)
+                | Verdict::Waiting(checks) => Round::Wait(checks),
             }
         };
 

@@ -37,6 +37,8 @@ pub struct DrainObservation {
     /// Number of pods on the node that still have to be evicted or to terminate before the drain is
     /// complete.
     pub left: usize,
+    /// Number of the `left` pods that are ready. A pod whose state is unknown counts as ready.
+    pub ready: usize,
 }
 
 /// Obstacle to the update of a node. Each variant contains a message that identifies the obstacle.

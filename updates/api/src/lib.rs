@@ -61,5 +61,5 @@ pub use values::pattern_types::{
     ObjectName, PlanNamespace, PodSelector, ServiceName, TransactionId, WebUrl,
 };
 pub use values::wildcard::matches_wildcard;
-pub use verdict::Verdict;
+pub use verdict::{Fault, Verdict};
 pub use wait_reason::WaitReason;

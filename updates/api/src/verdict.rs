@@ -11,5 +11,19 @@ pub enum Verdict {
     Unknown(String),
     /// Something that worked before does not work now. The caller decides how long to wait for a
     /// recovery.
-    Failed(String),
+    Failed(Fault, String),
+}
+
+/// The kind of a failed check. If several kinds fail, a verdict names the first kind in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fault {
+    /// A network probe ran and failed.
+    Network,
+    /// The node has lost an extended resource or a CSI driver.
+    Driver,
+    /// A new pod does not start or cannot be created, a `DaemonSet` fails, or the node has a new
+    /// taint or a new bad condition.
+    Component,
+    /// A pod fails that is on the node, or that can only run there.
+    Application,
 }

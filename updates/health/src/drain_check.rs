@@ -146,6 +146,7 @@ pub async fn observe_pods(
         at,
         blockers,
         left: found.left,
+        ready: found.ready,
     })
 }
 
@@ -159,20 +160,25 @@ fn is_finished(pod: &Pod) -> bool {
 /// Converts the result of one drain round to an observation for the planner.
 pub fn observation_after(round: system::Result<DrainProgress>, at: Timestamp) -> DrainObservation {
     match round {
-        Ok(progress) => DrainObservation {
-            at,
-            left: progress.budget_blocked.len() + progress.awaited.len(),
+        Ok(progress) => {
             // The drain waits until these conditions resolve or the phase reaches the deadline.
-            blockers: progress
-                .budget_blocked
-                .into_iter()
-                .map(PodBlocker::Budget)
-                .chain(progress.awaited.into_iter().map(PodBlocker::Transient))
-                .collect(),
-        },
+            let budgets = progress.budget_blocked.into_iter().map(PodBlocker::Budget);
+            let awaited = progress.awaited.into_iter().map(PodBlocker::Transient);
+            let blockers: Vec<_> = budgets.chain(awaited).collect();
+
+            // The pods that wait behind a blocked eviction have no message.
+            let ready = progress.ready.unwrap_or(blockers.len());
+            DrainObservation {
+                at,
+                left: blockers.len().max(ready),
+                ready,
+                blockers,
+            }
+        }
         Err(e) => DrainObservation {
             at,
             left: 1,
+            ready: 1,
             blockers: vec![PodBlocker::Unevictable(e.chain())],
         },
     }
@@ -303,7 +309,8 @@ mod tests {
             DrainObservation {
                 at,
                 blockers: vec![],
-                left: 0
+                left: 0,
+                ready: 0,
             }
         );
         let progress = DrainProgress {

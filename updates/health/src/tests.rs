@@ -90,7 +90,7 @@ async fn a_missing_pod_fails_unless_its_owner_has_changed() {
     assert_eq!(verdict_after(|_| {}).await, Verdict::Passed);
     assert!(matches!(
         verdict_after(|api| api.remove(WEB_POD)).await,
-        Verdict::Failed(_)
+        Verdict::Failed(..)
     ));
 
     let changes: [fn(&FakeApi); 3] = [
@@ -110,11 +110,14 @@ async fn a_missing_pod_fails_unless_its_owner_has_changed() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_probe_is_named() {
     let dns = verdict_after(|api| probes_report_dns(api, &json!({ "Failed": "timed out" })));
-    assert_eq!(dns.await, Verdict::Failed("network/dns: timed out".into()));
+    assert_eq!(
+        dns.await,
+        Verdict::Failed(updates_api::Fault::Network, "network/dns: timed out".into())
+    );
 
     let stuck = json!({ "waiting": { "reason": "ContainerCreating" } });
     let verdict = verdict_after(|api| probes_have_state(api, stuck)).await;
-    assert!(matches!(verdict, Verdict::Failed(text) if text.starts_with("pod-start: ")));
+    assert!(matches!(verdict, Verdict::Failed(_, text) if text.starts_with("pod-start: ")));
 }
 
 #[tokio::test(start_paused = true)]

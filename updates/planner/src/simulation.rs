@@ -345,6 +345,7 @@ impl Simulation<'_> {
             at: self.now,
             blockers: Vec::new(),
             left: 0,
+            ready: 0,
         };
         match action {
             PlanAction::SetDownload(request) => update.spec.download.clone_from(request),

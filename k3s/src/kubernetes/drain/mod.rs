@@ -228,6 +228,8 @@ pub struct DrainObstacles {
     pub jobs: Vec<String>,
     /// The number of pods that the drain must remove, including terminating pods and blocking pods.
     pub left: usize,
+    /// The number of the `left` pods that are ready. A blocking pod counts as ready.
+    pub ready: usize,
 }
 
 impl DrainObstacles {
@@ -352,6 +354,9 @@ pub struct DrainProgress {
     /// One message for each pod that is evicted without a ready replacement, although its
     /// Deployment has the annotation `smartup/surge`. Only one round reports each pod.
     pub not_replaced: Vec<String>,
+    /// The number of ready pods among the pods that the drain must still remove. `None` if the pods
+    /// could not be listed.
+    pub ready: Option<usize>,
 }
 
 impl DrainProgress {
@@ -432,6 +437,7 @@ impl DrainSession {
                 .collect(),
             jobs: describe_jobs(&plan.evict),
             left: plan.evict.len() + plan.terminating.len() + plan.blocked.len(),
+            ready: plan.ready_pods(),
             ..DrainObstacles::default()
         };
         if self.rules.disable_eviction || plan.evict.is_empty() {
@@ -700,6 +706,7 @@ impl DrainSession {
         refuse_blocked(&self.node, &plan)?;
 
         let mut progress = DrainProgress {
+            ready: Some(plan.ready_pods()),
             skipped: plan.skipped,
             ..DrainProgress::default()
         };

@@ -203,6 +203,12 @@ impl<'a> DrainPlan<'a> {
         }
         plan
     }
+
+    /// Returns the number of ready pods that the drain must remove. A blocking pod counts as ready.
+    pub(super) fn ready_pods(&self) -> usize {
+        let pods = self.evict.iter().chain(&self.terminating);
+        pods.filter(|pod| is_ready(pod)).count() + self.blocked.len()
+    }
 }
 
 fn drain_blocker(pod: &Pod, rules: &DrainRules) -> Option<DrainBlocker> {

@@ -529,6 +529,7 @@ async fn obstacles_are_known_before_anything_is_touched() {
         DrainObstacles {
             blocked: vec!["default/bare is not managed by a controller".into()],
             left: 3,
+            ready: 1,
             ..DrainObstacles::default()
         },
         "a PDB may allow the eviction later"

@@ -34,7 +34,7 @@ impl Snapshot {
                 }
                 // Any other unknown result means that the target of the probe is already down.
                 ProbeResult::Failed(error) | ProbeResult::Unknown(error) => {
-                    skipped.push(Finding::failed(probe, error));
+                    skipped.push(Finding::unknown(probe, error));
                 }
             }
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use updates_api::api::{Baseline, Probe, WorkloadBaseline};
-use updates_api::{CheckPattern, Verdict};
+use updates_api::{CheckPattern, Fault, Verdict};
 
 use super::finding::{self, Finding, Severity};
 use super::snapshot::{ProbeResult, ResourceFinding, Snapshot, Workload};
@@ -84,10 +84,10 @@ impl Comparison {
         findings.retain(|finding| finding.severity == severity);
         let message = finding::describe(&findings);
         match severity {
-            Severity::Failed if self.record_failure(elapsed) >= MIN_FAILURE => {
-                Verdict::Failed(message)
+            Severity::Failed(fault) if self.record_failure(elapsed) >= MIN_FAILURE => {
+                Verdict::Failed(fault, message)
             }
-            Severity::Failed | Severity::Waiting => Verdict::Waiting(message),
+            Severity::Failed(_) | Severity::Waiting => Verdict::Waiting(message),
             Severity::Unknown => Verdict::Unknown(message),
         }
     }
@@ -180,7 +180,10 @@ fn check_probes(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
     probes
         .filter_map(|probe| match results.get(probe)? {
             ProbeResult::Passed => None,
-            ProbeResult::Failed(error) => Some(Finding::failed(probe, error)),
+            ProbeResult::Failed(error) if *probe == Probe::PodStart => {
+                Some(Finding::failed(Fault::Component, probe, error))
+            }
+            ProbeResult::Failed(error) => Some(Finding::failed(Fault::Network, probe, error)),
             ProbeResult::Unknown(error) => Some(Finding::unknown(probe, error)),
         })
         .collect()
@@ -190,7 +193,13 @@ fn check_node(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
     let faults = snapshot.node.faults.iter();
     let new_faults = faults
         .filter(|fault| !baseline.faults.contains(fault))
-        .map(|fault| Finding::failed(fault, "the node did not report this problem before"));
+        .map(|fault| {
+            Finding::failed(
+                Fault::Component,
+                fault,
+                "the node did not report this problem before",
+            )
+        });
 
     let losses = baseline.capacities.iter().filter_map(|(check, before)| {
         let detail = match snapshot.node.capacities.get(check) {
@@ -198,7 +207,7 @@ fn check_node(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
             Some(now) => format!("the node provides {now} instead of {before}"),
             None => "no longer available on the node".into(),
         };
-        Some(Finding::failed(check, detail))
+        Some(Finding::failed(Fault::Driver, check, detail))
     });
     new_faults.chain(losses).collect()
 }
@@ -218,7 +227,7 @@ fn check_resources(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
                     if check.starts_with(LONGHORN_REBUILD) {
                         Finding::unknown(check, message)
                     } else {
-                        Finding::failed(check, message)
+                        Finding::failed(Fault::Application, check, message)
                     }
                 })
             }

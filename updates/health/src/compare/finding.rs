@@ -3,8 +3,8 @@
 use std::fmt;
 
 use derive_more::Display;
-use updates_api::CheckPattern;
 use updates_api::api::Probe;
+use updates_api::{CheckPattern, Fault};
 
 /// Maximum number of checks that a message lists.
 const MAX_LISTED_CHECKS: usize = 4;
@@ -12,7 +12,7 @@ const MAX_LISTED_CHECKS: usize = 4;
 /// Severity of a finding, from highest to lowest. See [`updates_api::Verdict`] for the meanings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Severity {
-    Failed,
+    Failed(Fault),
     Unknown,
     Waiting,
 }
@@ -35,8 +35,12 @@ impl Finding {
         }
     }
 
-    pub(super) fn failed(check: impl fmt::Display, detail: impl Into<String>) -> Self {
-        Self::new(Severity::Failed, check, detail)
+    pub(super) fn failed(
+        fault: Fault,
+        check: impl fmt::Display,
+        detail: impl Into<String>,
+    ) -> Self {
+        Self::new(Severity::Failed(fault), check, detail)
     }
 
     pub(super) fn unknown(check: impl fmt::Display, detail: impl Into<String>) -> Self {

@@ -122,7 +122,7 @@ fn a_node_fault_counts_only_if_it_is_new() {
         for scope in [Scope::Node, Scope::Workloads] {
             let verdict = outcome(&healthy(), scope, |s, _| fault(s));
             assert!(
-                verdict.starts_with(&format!("Failed(\"{check}: ")),
+                verdict.starts_with("Failed") && verdict.contains(&format!("\"{check}: ")),
                 "{verdict}"
             );
 
@@ -199,7 +199,10 @@ fn checks_that_may_need_an_unscheduled_pod_are_repeated_after_the_uncordon() {
         set_probe(s, Probe::Dns, ProbeResult::Unknown("no DNS pod".into()));
     };
     assert_eq!(outcome(&healthy(), Scope::Node, stranded), "Passed at 90");
-    assert!(outcome(&healthy(), Scope::Workloads, stranded).starts_with("Failed(\"DaemonSet"));
+    assert!(
+        outcome(&healthy(), Scope::Workloads, stranded)
+            .starts_with("Failed(Component, \"DaemonSet")
+    );
 
     let with_broken_network = |s: &mut Snapshot, second| {
         stranded(s, second);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use updates_api::Fault;
 use updates_api::api::WorkloadBaseline;
 
 use super::finding::Finding;
@@ -123,7 +124,13 @@ pub(super) fn check_ready(before: &WorkloadBaseline, now: &Workload) -> Option<F
         let detail = format!("{detail} while pod {} is not ready", peer.name);
         return Some(Finding::unknown(&now.name, detail));
     }
-    Some(Finding::failed(&now.name, detail))
+
+    let fault = if now.name.is_daemon_set() {
+        Fault::Component
+    } else {
+        Fault::Application
+    };
+    Some(Finding::failed(fault, &now.name, detail))
 }
 
 /// Returns true if the replacement of an evicted pod has no node.

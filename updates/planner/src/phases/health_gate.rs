@@ -80,7 +80,7 @@ impl ActiveUpdate<'_, '_> {
         }
 
         match self.node.health {
-            Some(Verdict::Failed(checks)) => self.report_wait(checks, CHECK_HEALTH),
+            Some(Verdict::Failed(_, checks)) => self.report_wait(checks, CHECK_HEALTH),
             Some(Verdict::Passed) => self.keep_waiting(),
             _ => CHECK_HEALTH,
         }
@@ -89,7 +89,7 @@ impl ActiveUpdate<'_, '_> {
     /// Appends the checks that fail on a ready node to `message`.
     pub(super) fn with_failed_checks(&self, message: &str) -> String {
         match self.node.health {
-            Some(Verdict::Failed(checks)) if self.node.ready => format!("{message}; {checks}"),
+            Some(Verdict::Failed(_, checks)) if self.node.ready => format!("{message}; {checks}"),
             _ => message.to_owned(),
         }
     }
@@ -148,7 +148,7 @@ impl ActiveUpdate<'_, '_> {
                     _ => self.move_to(t.clone(), Phase::Finalizing),
                 };
             }
-            Some(Verdict::Failed(checks)) => Some(checks.clone()),
+            Some(Verdict::Failed(_, checks)) => Some(checks.clone()),
             _ => None,
         };
         self.after_timeout(failure)
@@ -162,7 +162,7 @@ impl ActiveUpdate<'_, '_> {
 
         match self.node.health? {
             Verdict::Waiting(_) => None,
-            Verdict::Failed(checks) => Some(checks.clone()),
+            Verdict::Failed(_, checks) => Some(checks.clone()),
             Verdict::Passed | Verdict::Unknown(_) => {
                 self.host_problem().or(alerts.map(|(_, message)| message))
             }
@@ -220,7 +220,7 @@ impl ActiveUpdate<'_, '_> {
     fn pending_checks(&self) -> Option<&str> {
         match self.node.health? {
             Verdict::Passed => None,
-            Verdict::Waiting(checks) | Verdict::Unknown(checks) | Verdict::Failed(checks) => {
+            Verdict::Waiting(checks) | Verdict::Unknown(checks) | Verdict::Failed(_, checks) => {
                 Some(checks)
             }
         }

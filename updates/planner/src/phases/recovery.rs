@@ -163,7 +163,7 @@ impl ActiveUpdate<'_, '_> {
         match t.rollback_outcome() {
             None | Some(RollbackOutcome::Impossible) => {
                 // An alert can start and end for reasons that are unrelated to the node.
-                t.fault_observed |= matches!(self.node.health, Some(Verdict::Failed(_)))
+                t.fault_observed |= matches!(self.node.health, Some(Verdict::Failed(..)))
                     || self.host_problem().is_some();
                 self.begin_rollback(t)
             }

@@ -730,6 +730,7 @@ fn drained(minutes: i64, late: bool, pods: &[&str], observed_ago: i64) -> Host {
             at: ago(observed_ago),
             blockers: blockers.collect(),
             left: pods.len(),
+            ready: pods.len(),
         }),
         ..host("h1", &lacks(&["linux-image"])).in_phase("Draining", &["linux-image"], &more)
     }
@@ -874,6 +875,7 @@ fn a_plan_advances_with_the_state_of_its_jobs() {
             at: now(),
             blockers: vec![],
             left: 0,
+            ready: 0,
         };
         let host = Host {
             job: state.map(|state| JobObservation { at: now(), state }),
@@ -947,6 +949,7 @@ fn a_request_precedes_updates_and_drains_only_for_a_reboot() {
             at: now(),
             blockers: vec![],
             left: 0,
+            ready: 0,
         };
         let host = Host {
             drain_observation: Some(observation),

@@ -930,6 +930,7 @@ impl Fleet {
                     at: self.now,
                     blockers,
                     left,
+                    ready: left,
                 });
             }
             PlanAction::RunJob(_) | PlanAction::RunPlanJob => {

@@ -39,6 +39,7 @@ fn drained(host: Host) -> Host {
         at: now(),
         blockers: Vec::new(),
         left: 0,
+        ready: 0,
     };
     Host {
         cordon: NodeCordon::Ours,
@@ -245,6 +246,7 @@ fn a_drain_after_an_installation_checks_the_pods_before_the_cordon() {
             at: now(),
             blockers: vec![blocker("n/db".into())],
             left: 1,
+            ready: 1,
         });
         decided(&json!({}), &[h1])
     };
@@ -268,7 +270,10 @@ fn a_deferred_reboot_does_not_hide_a_failed_health_check() {
         let failure = json!({ "reason": reason, "message": "deferred", "at": now() });
         let transaction = json!({ "hostModified": true, "deadline": now(), "failure": failure });
         let mut h1 = host("h1", &json!({})).in_phase("Verifying", &["a"], &transaction);
-        h1.health = Some(Verdict::Failed("network/dns".into()));
+        h1.health = Some(Verdict::Failed(
+            updates_api::Fault::Network,
+            "network/dns".into(),
+        ));
 
         assert_eq!(
             decided(&json!({}), &[h1.reports("Done", &json!({}))]),
@@ -354,6 +359,7 @@ fn installed_kernel_gets_its_trial_after_a_blocked_drain() {
         at: now(),
         blockers: vec![PodBlocker::Budget("web".into())],
         left: 1,
+        ready: 1,
     });
     assert_eq!(
         decided(&json!({}), &[blocked]),

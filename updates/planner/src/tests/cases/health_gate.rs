@@ -34,6 +34,7 @@ fn every_kind_of_disruption_needs_a_baseline() {
             at: now(),
             blockers: Vec::new(),
             left: 0,
+            ready: 0,
         });
         let h1 = Host {
             baseline: None,
@@ -48,7 +49,7 @@ fn every_kind_of_disruption_needs_a_baseline() {
 #[test]
 fn only_evidence_passes_or_fails_an_update() {
     let late = json!({ "deadline": "2026-11-21T11:30:00Z" });
-    let failed = || Some(Verdict::Failed("check".into()));
+    let failed = || Some(Verdict::Failed(updates_api::Fault::Network, "check".into()));
 
     for (phase, next) in [("Verifying", "Recovering"), ("Recovering", "Finalizing")] {
         assert_eq!(decide(phase, failed(), &json!({})), "h1 CheckHealth");

@@ -171,7 +171,7 @@ impl Model {
     fn report(&mut self) {
         self.host.health = Some(match self.remedy {
             Remedy::Unneeded if self.host.ready => Verdict::Passed,
-            _ => Verdict::Failed("dns".into()),
+            _ => Verdict::Failed(updates_api::Fault::Network, "dns".into()),
         });
         if let Some(t) = &self.host.update.spec.transaction {
             let outcome = if self.failing_phase == Some(t.phase) {
@@ -238,6 +238,7 @@ impl Model {
                     at: now(),
                     blockers: self.blocker.iter().cloned().collect(),
                     left: self.blocker.iter().len(),
+                    ready: self.blocker.iter().len(),
                 });
             }
             _ => self.time_out(),
