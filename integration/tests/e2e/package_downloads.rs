@@ -174,7 +174,7 @@ impl Tasks<'_> {
 
         let result = self.download(&["lab-gone"], 2)?;
         ensure!(
-            result["failed"].to_string().contains("lab-gone"),
+            result["failed"]["reason"].to_string().contains("lab-gone"),
             "{result:#}"
         );
         self.0.host.sh("rm /srv/repo/lab-damaged*").map(drop)
@@ -191,7 +191,7 @@ impl Tasks<'_> {
         host.sh("sed -i s/gpgcheck=0/gpgcheck=1/ /etc/yum.repos.d/lab.repo")?;
 
         let result = self.download(&["lab-unsigned"], 2)?;
-        let failure = result["failed"].to_string();
+        let failure = result["failed"]["reason"].to_string();
         ensure!(failure.contains("not signed"), "{result:#}");
         Ok(())
     }
@@ -202,7 +202,7 @@ impl Tasks<'_> {
 
         let result = self.try_install(&["lab-bad"], 2)?;
         ensure!(
-            result["failed"]
+            result["failed"]["reason"]
                 .to_string()
                 .contains("cannot find the disk"),
             "{result:#}"

@@ -876,7 +876,9 @@ impl NodeAgent {
                 self.reboot = Some((boot.clone(), task.uptime, result.reboot.clone()));
                 result.as_ref().clone()
             }
-            TaskState::Ended(TaskResult::Failed(reason)) => CheckResult::from_failure(reason),
+            TaskState::Ended(TaskResult::Failed { reason, .. }) => {
+                CheckResult::from_failure(reason)
+            }
             TaskState::Ended(_) | TaskState::Died => {
                 CheckResult::from_failure("the update check was interrupted")
             }

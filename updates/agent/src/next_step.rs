@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
-    DownloadRequest, HostRules, Outcome, Part, Phase, TrialState, UpdateTransaction,
+    DownloadRequest, FailureCause, HostRules, Outcome, Part, Phase, TrialState, UpdateTransaction,
 };
 use updates_api::{BootId, HostCommand, K3sUpdate, TransactionId};
 
@@ -195,6 +195,8 @@ impl HostAction {
 pub(super) struct ProgressReport {
     pub outcome: Outcome,
     pub message: Option<String>,
+    /// The cause of a failure for which no package version is responsible.
+    pub cause: Option<FailureCause>,
     pub part: Option<Part>,
     /// The time at which the update agent last observed progress in the current phase.
     pub at: Timestamp,
@@ -213,6 +215,16 @@ impl ProgressReport {
 pub(super) struct AgentStep {
     pub action: Option<HostAction>,
     pub report: Option<ProgressReport>,
+}
+
+impl AgentStep {
+    /// Returns the step with the cause of its failure.
+    fn caused_by(self, cause: Option<FailureCause>) -> Self {
+        Self {
+            report: self.report.map(|report| ProgressReport { cause, ..report }),
+            ..self
+        }
+    }
 }
 
 /// Returns the next action and progress report for the observed state of the host.
@@ -319,6 +331,7 @@ pub(super) fn report_stuck(reason: &str, elapsed: Duration, now: Timestamp) -> P
     ProgressReport {
         outcome,
         message: Some(reason.to_owned()),
+        cause: (outcome == Outcome::Failed).then_some(FailureCause::HostProblem),
         part: None,
         at: now,
     }
@@ -338,6 +351,7 @@ pub(super) fn report_shutdown(
     is_rebooting.then(|| ProgressReport {
         outcome: Outcome::Running,
         message: Some("rebooting".into()),
+        cause: None,
         part: None,
         at: now,
     })
@@ -411,8 +425,7 @@ fn other_work(observed: &Observed<'_>) -> Option<OtherWork> {
 /// Returns the message for an update unit that failed before its task started.
 fn start_failure() -> String {
     format!(
-        "{} (see `journalctl -u {}` on the node)",
-        updates_api::TASK_START_FAILURE,
+        "cannot start the update task (see `journalctl -u {}` on the node)",
         TaskUnit::Update.unit_name()
     )
 }
@@ -428,6 +441,7 @@ fn progress_report(
         report: Some(ProgressReport {
             outcome,
             message,
+            cause: None,
             part,
             at,
         }),
@@ -524,6 +538,7 @@ impl<'a> TransactionView<'a> {
 
     fn not_started(&self) -> AgentStep {
         self.report(Outcome::Failed, Some(start_failure()))
+            .caused_by(Some(FailureCause::HostProblem))
     }
 
     fn on_releasing_vip(&self) -> AgentStep {
@@ -600,9 +615,9 @@ impl<'a> TransactionView<'a> {
                 }
                 TaskState::Running => self.keep_running(message),
                 TaskState::Ended(TaskResult::Done(_)) => self.report(Outcome::Done, None),
-                TaskState::Ended(TaskResult::Failed(reason) | TaskResult::Refused(reason)) => {
-                    self.report(Outcome::Failed, Some(reason.clone()))
-                }
+                TaskState::Ended(
+                    TaskResult::Failed { reason, .. } | TaskResult::Refused(reason),
+                ) => self.report(Outcome::Failed, Some(reason.clone())),
                 TaskState::Died => {
                     let reason = format!(
                         "host command {command} was interrupted or stopped making progress"
@@ -673,13 +688,14 @@ impl<'a> TransactionView<'a> {
                     self.observed.uptime.saturating_sub(last_progress)
                 }),
         );
-        let reason = updates_api::DAMAGED_STATE;
-        let outcome = if self.observed.update.is_running() {
-            Outcome::Running
+        let reason = "the result of the installation is unknown, because the update's state files \
+                      on the host cannot be parsed";
+        let (outcome, cause) = if self.observed.update.is_running() {
+            (Outcome::Running, None)
         } else {
-            Outcome::Failed
+            (Outcome::Failed, Some(FailureCause::HostProblem))
         };
-        progress_report(outcome, Some(reason.into()), None, last_progress_at)
+        progress_report(outcome, Some(reason.into()), None, last_progress_at).caused_by(cause)
     }
 
     /// Returns the step that follows from the state of the task that installs `items`.
@@ -721,13 +737,14 @@ impl<'a> TransactionView<'a> {
                     ..next
                 }
             }
-            TaskState::Ended(TaskResult::Failed(reason)) => {
+            TaskState::Ended(TaskResult::Failed { reason, cause }) => {
                 // Report a crash, so that a k3s failure is attributed to the k3s release.
                 let outcome = match items {
                     InstallItems::K3s(_) => Outcome::Crashed,
                     _ => Outcome::Failed,
                 };
                 progress_report(outcome, Some(reason.clone()), part, self.observed.now)
+                    .caused_by(*cause)
             }
             TaskState::Died => progress_report(
                 Outcome::Crashed,
@@ -792,7 +809,7 @@ impl<'a> TransactionView<'a> {
             TaskState::Ended(TaskResult::Done(_)) if command.is_some() => {
                 (false, "waiting for the scheduled reboot".to_owned())
             }
-            TaskState::Ended(TaskResult::Failed(reason)) => (
+            TaskState::Ended(TaskResult::Failed { reason, .. }) => (
                 true,
                 format!("the reboot request failed, will retry: {reason}"),
             ),
@@ -835,7 +852,7 @@ impl<'a> TransactionView<'a> {
             TaskState::Running => Ok(true),
             TaskState::NotStarted
             | TaskState::Ended(TaskResult::Done(TaskOutput::RebootInhibited { .. })) => Ok(false),
-            TaskState::Ended(TaskResult::Failed(reason) | TaskResult::Refused(reason)) => {
+            TaskState::Ended(TaskResult::Failed { reason, .. } | TaskResult::Refused(reason)) => {
                 Err(format!("the host did not reboot: {reason}"))
             }
             TaskState::Ended(_) | TaskState::Died => {
@@ -902,7 +919,7 @@ impl<'a> TransactionView<'a> {
                 (TaskKind::Recover { .. }, TaskState::Died | TaskState::NotStarted) => {
                     warning = Some("cannot repair the interrupted installation".to_owned());
                 }
-                (TaskKind::Recover { .. }, TaskState::Ended(TaskResult::Failed(reason))) => {
+                (TaskKind::Recover { .. }, TaskState::Ended(TaskResult::Failed { reason, .. })) => {
                     warning = Some(reason.clone());
                 }
                 _ => {}
@@ -914,7 +931,7 @@ impl<'a> TransactionView<'a> {
                 (TaskKind::Recover { .. }, _)
                     | (
                         TaskKind::Install { .. },
-                        TaskState::Ended(TaskResult::Failed(_))
+                        TaskState::Ended(TaskResult::Failed { .. })
                     )
             );
             if has_failed && self.observed.listing_stale {
@@ -951,7 +968,7 @@ impl<'a> TransactionView<'a> {
         });
         match gate_task {
             Some((_, TaskState::Ended(TaskResult::Done(_)))) => self.report(Outcome::Done, warning),
-            Some((_, TaskState::Ended(TaskResult::Failed(reason))))
+            Some((_, TaskState::Ended(TaskResult::Failed { reason, .. })))
                 if !self.is_gate_retry_due() =>
             {
                 self.keep_running(format!("{waiting}: {reason}"))

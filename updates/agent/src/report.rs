@@ -248,6 +248,7 @@ fn transaction_progress(
         outcome: report.outcome,
         at: Time(report.at),
         message: report.message.as_deref().map(shorten_text),
+        cause: report.cause,
         part: report.part,
         skipped_packages: skipped,
         // Keep the flag from earlier reports, because the packages are installed after the patches.
@@ -547,6 +548,7 @@ mod tests {
         let report_at = |outcome, minutes| ProgressReport {
             outcome,
             message: None,
+            cause: None,
             part: None,
             at: at(minutes),
         };
@@ -674,6 +676,7 @@ mod tests {
         let failure = ProgressReport {
             outcome: Outcome::Failed,
             message: Some("no bus".into()),
+            cause: None,
             part: None,
             at: at(1),
         };
@@ -754,6 +757,7 @@ mod tests {
             outcome: Outcome::Done,
             at: Time(at(4)),
             message: None,
+            cause: None,
             part: None,
             skipped_packages: ended.packages[..1].to_vec(),
             patches_skipped: false,

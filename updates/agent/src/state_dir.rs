@@ -387,7 +387,7 @@ mod tests {
         ];
         for result in [
             None,
-            Some(TaskResult::Failed("why".into())),
+            Some(TaskResult::failed("why")),
             Some(TaskResult::Refused("why".into())),
             Some(TaskResult::Done(TaskOutput::Nothing {})),
             Some(TaskResult::Done(TaskOutput::RebootChecked {

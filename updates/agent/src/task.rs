@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use system::Machine;
 use updates_api::HostCommand;
 use updates_api::api::{
-    FixBuilds, FixLookup, FixRequest, HostRules, NodeUpdateSpec, Part, Phase, RebootNeed,
-    RollbackForecast, RollbackTarget, Tristate,
+    FailureCause, FixBuilds, FixLookup, FixRequest, HostRules, NodeUpdateSpec, Part, Phase,
+    RebootNeed, RollbackForecast, RollbackTarget, Tristate,
 };
 use updates_api::{BootId, FoundUpdate, K3sUpdate, PackageName, PatchName, TransactionId};
 
@@ -240,14 +240,25 @@ pub(super) struct TaskLog {
 pub(super) enum TaskResult {
     /// The host task succeeded with the given output.
     Done(TaskOutput),
-    /// The host task failed with the given error message.
-    Failed(String),
+    /// The host task failed. `cause` is `None` if a package version may be at fault.
+    Failed {
+        reason: String,
+        cause: Option<FailureCause>,
+    },
     /// The task was refused for the given reason, and the host is unchanged. Applies to
     /// installations and to blocked reboots.
     Refused(String),
 }
 
 impl TaskResult {
+    /// Returns a failure without a known cause.
+    pub(super) fn failed(reason: impl Into<String>) -> Self {
+        Self::Failed {
+            reason: reason.into(),
+            cause: None,
+        }
+    }
+
     /// Returns true for a successful download that skipped a package.
     pub(super) fn has_skipped_packages(&self) -> bool {
         matches!(self, Self::Done(TaskOutput::Downloaded { left_out, .. }) if !left_out.is_empty())

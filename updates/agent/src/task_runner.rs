@@ -111,7 +111,8 @@ pub async fn run_task(
             if installs && (started_log.is_none() || e.left_host_unchanged()) {
                 TaskResult::Refused(reason)
             } else {
-                TaskResult::Failed(reason)
+                let cause = updates_packages::failure_cause(&e);
+                TaskResult::Failed { reason, cause }
             }
         }
     };
@@ -399,7 +400,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             let reason = shorten_text(&reason);
             Ok(if rolls_back {
                 // A rollback cannot be deferred. The update agent repeats a failed task.
-                TaskResult::Failed(reason)
+                TaskResult::failed(reason)
             } else {
                 TaskResult::Done(TaskOutput::RebootInhibited { reason })
             })
@@ -718,7 +719,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
 fn needs_space_check(phase: Option<Phase>, previous: Option<&TaskResult>) -> bool {
     phase.is_none()
         || previous.is_some_and(|result| {
-            matches!(result, TaskResult::Failed(_)) || result.has_skipped_packages()
+            matches!(result, TaskResult::Failed { .. }) || result.has_skipped_packages()
         })
 }
 
@@ -772,7 +773,7 @@ mod tests {
     #[test]
     fn a_failed_download_does_not_bypass_the_space_check() {
         let done = TaskResult::Done(TaskOutput::Nothing {});
-        let failed = TaskResult::Failed("insufficient space".into());
+        let failed = TaskResult::failed("insufficient space");
         assert!(needs_space_check(None, Some(&done)));
         assert!(needs_space_check(Some(Phase::Downloading), Some(&failed)));
         assert!(!needs_space_check(Some(Phase::Downloading), Some(&done)));

@@ -24,9 +24,6 @@ mod wait_reason;
 
 pub use bans::{BanLists, ban_notes};
 pub use builds::crash_hold::{self, CrashHold};
-pub use builds::host_problem::{
-    DAMAGED_STATE, TASK_START_FAILURE, is_host_problem, is_lock_conflict,
-};
 pub use builds::impact::UpdateImpact;
 pub use builds::item::{UpdateItem, suggest_item};
 pub use builds::k3s_update::K3sUpdate;

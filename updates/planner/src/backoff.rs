@@ -2,8 +2,8 @@
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use updates_api::WindowGate;
 use updates_api::api::{PhaseTimeouts, Reason, UpdateBackoff, UpdateFailure, UpdateRun};
-use updates_api::{WindowGate, is_lock_conflict};
 
 /// Minimum delay before a failed update is retried (Virtuozzo's manual, section 7.4).
 const MIN_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(4);
@@ -46,6 +46,7 @@ pub(super) fn is_blocker(reason: &Reason) -> bool {
             | Reason::DrainFailed
             | Reason::PreDrainFailed
             | Reason::PrecheckTimedOut
+            | Reason::PackageManagerLocked
             | Reason::RebootInhibited
             | Reason::RebootBlocked
             | Reason::VersionStopped
@@ -121,7 +122,7 @@ pub(super) fn next_backoff(
     let delay = doubled_delay(
         match kind {
             FailureKind::Deferred => DEFERRAL_DELAY,
-            FailureKind::Failed if is_transient(failure) => DEFERRAL_DELAY,
+            FailureKind::Failed if is_download(failure) => DEFERRAL_DELAY,
             FailureKind::Failed | FailureKind::BlockedByBudget => initial_retry_delay(timeouts),
         },
         attempts,
@@ -144,15 +145,6 @@ pub(super) fn next_backoff(
             failure_count: attempts,
             due_digest: None,
         },
-    }
-}
-
-/// Returns true if the attempt installed nothing, and the cause can disappear without a repair.
-fn is_transient(failure: &UpdateFailure) -> bool {
-    match failure.reason {
-        Reason::DownloadFailed | Reason::UpdatesSkipped => true,
-        Reason::HostProblem => is_lock_conflict(&failure.message),
-        _ => false,
     }
 }
 
@@ -245,10 +237,10 @@ mod tests {
     #[test]
     fn a_lock_conflict_is_retried_sooner_than_a_full_disk() {
         let now = Timestamp::UNIX_EPOCH;
-        let minutes = ["E: Could not get lock", "No space left on device"].map(|message| {
+        let minutes = [Reason::PackageManagerLocked, Reason::HostProblem].map(|reason| {
             let failure = UpdateFailure {
-                reason: Reason::HostProblem,
-                message: message.into(),
+                reason,
+                message: String::new(),
                 at: Time(now),
             };
             let retry = next_backoff(&failure, None, &PhaseTimeouts::default(), now);

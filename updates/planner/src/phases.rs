@@ -6,8 +6,8 @@ mod recovery;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    AgentProgress, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots, RollbackOutcome,
-    Tristate, UpdateFailure, UpdateTransaction,
+    AgentProgress, FailureCause, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots,
+    RollbackOutcome, Tristate, UpdateFailure, UpdateTransaction,
 };
 use updates_api::crash_hold::{self, HoldVerdict, ObservedCrash};
 use updates_api::{
@@ -656,19 +656,18 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 self.begin_disruption(self.with_pending_kernel(self.transaction.clone()))
             }),
             Outcome::Done => self.move_to(self.transaction.clone(), Phase::Verifying),
-            _ if self.has_host_problem() => self.fail_with(
-                Reason::HostProblem,
-                &self.agent_message("the installation failed"),
-                Phase::Verifying,
-            ),
-            Outcome::Failed => self.fail_with(
-                Reason::InstallFailed,
-                &self.agent_message("the installation failed"),
-                Phase::Verifying,
-            ),
-            Outcome::Crashed => self.fail_with(
+            Outcome::Crashed if self.failure_cause().is_none() => self.fail_with(
                 Reason::Crashed,
                 &self.agent_message("the host crashed during the installation"),
+                Phase::Verifying,
+            ),
+            Outcome::Failed | Outcome::Crashed => self.fail_with(
+                match self.failure_cause() {
+                    Some(FailureCause::HostProblem) => Reason::HostProblem,
+                    Some(FailureCause::Locked) => Reason::PackageManagerLocked,
+                    None => Reason::InstallFailed,
+                },
+                &self.agent_message("the installation failed"),
                 Phase::Verifying,
             ),
             Outcome::Running if !self.is_silent() => self.await_agent(),
@@ -1040,10 +1039,9 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         self.is_silent() && self.node.ready && self.has_started_install()
     }
 
-    /// Returns true if the installation failed for a reason that is unrelated to its versions.
-    fn has_host_problem(&self) -> bool {
-        matches!(self.agent_outcome(), Outcome::Failed | Outcome::Crashed)
-            && updates_api::is_host_problem(&self.agent_message(""))
+    /// Returns the cause of a failed installation that is unrelated to its versions.
+    fn failure_cause(&self) -> Option<FailureCause> {
+        self.progress?.cause
     }
 
     fn agent_outcome(&self) -> Outcome {
@@ -1173,7 +1171,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         if t.plan.is_some() || t.request.is_some() {
             return None;
         }
-        if t.phase != Phase::Installing || self.has_host_problem() {
+        if t.phase != Phase::Installing || self.failure_cause().is_some() {
             return None;
         }
 

@@ -626,6 +626,7 @@ fn agent_progress(
         outcome,
         at: Time(now),
         message: None,
+        cause: None,
         part: None,
         skipped_packages: Vec::new(),
         patches_skipped: false,

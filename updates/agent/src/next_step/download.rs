@@ -35,7 +35,7 @@ pub(super) fn download_state<'a>(
             left_out, message, ..
         })) => DownloadState::Done(left_out, message.clone()),
         TaskState::Ended(TaskResult::Done(_)) => DownloadState::Done(&[], None),
-        TaskState::Ended(TaskResult::Failed(reason) | TaskResult::Refused(reason)) => {
+        TaskState::Ended(TaskResult::Failed { reason, .. } | TaskResult::Refused(reason)) => {
             DownloadState::Failed(reason.clone())
         }
         TaskState::NotStarted if update.unit == TaskUnitState::Failed => {

@@ -110,7 +110,7 @@ impl TransactionView<'_> {
                 }
             }
             TaskState::Ended(TaskResult::Done(_)) => self.report(Outcome::Done, None),
-            TaskState::Ended(TaskResult::Failed(reason) | TaskResult::Refused(reason)) => {
+            TaskState::Ended(TaskResult::Failed { reason, .. } | TaskResult::Refused(reason)) => {
                 self.report(Outcome::Failed, Some(reason.clone()))
             }
             TaskState::Died => {

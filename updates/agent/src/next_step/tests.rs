@@ -571,9 +571,7 @@ fn k3s_is_installed_last_and_a_failed_k3s_update_counts_as_a_crash() {
         transaction: scenario.transaction.clone(),
         ..Scenario::of(Phase::Installing).task(action)
     };
-    let failed = started.ended(Some(TaskResult::Failed(
-        "the update was rolled back".into(),
-    )));
+    let failed = started.ended(Some(TaskResult::failed("the update was rolled back")));
     assert_eq!(
         failed.reported(3),
         (Outcome::Crashed, "the update was rolled back".into())
@@ -630,8 +628,8 @@ fn reports_start_failures_and_installation_errors() {
     };
     let failed = scenario.next(2).report.unwrap();
     assert_eq!(
-        (failed.outcome, failed.part),
-        (Outcome::Failed, None),
+        (failed.outcome, failed.part, failed.cause),
+        (Outcome::Failed, None, Some(FailureCause::HostProblem)),
         "the installation has not started"
     );
     scenario.unit = TaskUnitState::Inactive;
@@ -645,8 +643,17 @@ fn reports_start_failures_and_installation_errors() {
         ),
         "killed before it was started"
     );
-    let scenario = scenario.ended(Some(TaskResult::Failed("postinst".into())));
+    let scenario = scenario.ended(Some(TaskResult::failed("postinst")));
     assert_eq!(scenario.reported(2), (Outcome::Failed, "postinst".into()));
+
+    for cause in [None, Some(FailureCause::Locked)] {
+        let reason = "No space left on device".into();
+        let result = Some(TaskResult::Failed { reason, cause });
+        let scenario = Scenario::of(Phase::Installing)
+            .task(install())
+            .ended(result);
+        assert_eq!(scenario.next(2).report.unwrap().cause, cause);
+    }
 }
 
 #[test]
@@ -687,6 +694,8 @@ fn damaged_task_files_do_not_repeat_the_installation() {
         (scenario.next(1).action, scenario.reported(1).0),
         (None, Outcome::Failed)
     );
+    let cause = scenario.next(1).report.unwrap().cause;
+    assert_eq!(cause, Some(FailureCause::HostProblem));
     (scenario.unit, scenario.last_progress) = (TaskUnitState::Running, Some(uptime(1)));
     let running = scenario.next(20);
     assert_eq!(
@@ -739,7 +748,7 @@ fn a_refused_installation_is_skipped_without_failing_the_update() {
         refused_in(
             &Scenario::of(Phase::Installing)
                 .task(install())
-                .ended(Some(TaskResult::Failed("no".into())))
+                .ended(Some(TaskResult::failed("no")))
         ),
         None
     );
@@ -837,7 +846,7 @@ fn waits_for_a_scheduled_reboot_without_rerunning_the_command() {
     // A failed reboot command is reported with the error and retried.
     let mut scenario = Scenario::of(Phase::Rebooting)
         .task(action())
-        .ended(Some(TaskResult::Failed("shutdown ended with 1: no".into())));
+        .ended(Some(TaskResult::failed("shutdown ended with 1: no")));
     assert_eq!(scenario.reported(2).0, Outcome::Running);
     insta::assert_snapshot!(scenario.reported(2).1, @"the reboot request failed, will retry: shutdown ended with 1: no");
     scenario.rules.reboot_command = Some(command.clone());
@@ -954,7 +963,7 @@ fn verification_requires_running_services_and_a_passing_health_check() {
     let closed = TaskLog {
         task: at(1),
         transaction: None,
-        result: Some(TaskResult::Failed("no".into())),
+        result: Some(TaskResult::failed("no")),
     };
     scenario.gate = Some((task.clone(), closed));
     assert_eq!(scenario.reported(1).0, Outcome::Running);
@@ -1083,7 +1092,7 @@ fn repairs_partially_installed_packages_before_verification_succeeds() {
         ),
         "the repair is attempted only once"
     );
-    let failed = recover().ended(Some(TaskResult::Failed("no space".into())));
+    let failed = recover().ended(Some(TaskResult::failed("no space")));
     assert_eq!(failed.reported(5), (Outcome::Done, "no space".into()));
     let repaired = recover().ended(Some(TaskResult::Done(TaskOutput::Nothing {})));
     assert_eq!(repaired.reported(2), (Outcome::Done, String::new()));
@@ -1214,7 +1223,7 @@ fn the_task_files_alone_determine_the_state_of_a_download() {
         (None, Outcome::Failed)
     );
 
-    let failed = downloading_ahead(Inactive).ended(Some(TaskResult::Failed("no space".into())));
+    let failed = downloading_ahead(Inactive).ended(Some(TaskResult::failed("no space")));
     assert_eq!(download_step(&failed), (None, Outcome::Failed));
     let progress = download_progress(&download_request(), &failed.update());
     assert_eq!(progress.message.as_deref(), Some("no space"));

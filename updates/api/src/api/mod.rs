@@ -53,8 +53,8 @@ pub use settings::{
     SecurityDelays, ServiceRestarts, StageDelays,
 };
 pub use transaction::{
-    AgentProgress, MetadataKind, Outcome, OverwrittenMetadata, Part, Phase, RebootNeed, Tristate,
-    UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction,
+    AgentProgress, FailureCause, MetadataKind, Outcome, OverwrittenMetadata, Part, Phase,
+    RebootNeed, Tristate, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction,
 };
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;

@@ -211,6 +211,8 @@ words! {
         InstallFailed,
         /// The installation failed because of the host, for example because a disk is full.
         HostProblem,
+        /// The installation was deferred because another process was using the package manager.
+        PackageManagerLocked,
         /// The host rebooted or the installer was killed during the installation.
         Crashed,
         /// The installation stopped making progress.

@@ -94,6 +94,17 @@ choice! {
 }
 
 choice! {
+    /// Cause of a failure for which no package version is responsible.
+    FailureCause, "failure cause", "Cause of a failure for which no package version is responsible." {
+        /// The host has a problem of its own, such as a full disk or damaged state files.
+        #[default]
+        HostProblem = "HostProblem",
+        /// Another process was using the package manager.
+        Locked = "Locked",
+    }
+}
+
+choice! {
     /// A boolean value that may also be unknown.
     Tristate, "value", "One of yes, no or unknown." {
         /// The condition is known to be true.
@@ -370,6 +381,11 @@ pub struct AgentProgress {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub message: Option<String>,
+    /// Cause of a failed installation for which no package version is responsible. Unset if the
+    /// versions may be at fault.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "FailureCause")]
+    pub cause: Option<FailureCause>,
     /// Kind of update that is being installed, or that was being installed at the time of a crash.
     /// Unset before the installation starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,7 +1,6 @@
 //! Package builds and live patches, with their impact, publication dates and crash holds.
 
 pub mod crash_hold;
-pub(crate) mod host_problem;
 pub(crate) mod impact;
 pub(crate) mod item;
 pub(crate) mod k3s_update;

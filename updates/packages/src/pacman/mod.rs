@@ -17,6 +17,7 @@ use updates_api::{PackageName, UpdateImpact};
 
 use crate::output::{by_name, check_output, command_error, unexpected_output};
 use crate::pacman::relations::PackageRelations;
+use crate::prepare::failure_cause::LockHeld;
 use crate::prepare::first_cause::script_failure;
 use crate::prepare::locks::is_open;
 use crate::resolve::DryRun;
@@ -573,9 +574,9 @@ fn remove_stale_lock(host: &Machine, lock: &str) -> Result<bool> {
         return Ok(false);
     }
     if is_open(host, lock)? {
-        return Err(Error::failed(format!(
-            "another package manager process holds the lock {lock}"
-        )));
+        return Err(
+            Error::failed("cannot use the package manager").because(LockHeld(lock.to_owned()))
+        );
     }
     host.fs.remove_file(lock)?;
     Ok(true)

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use system::{CommandOutput, Error};
-use updates_api::is_host_problem;
+
+use super::failure_cause::cause_in_output;
 
 /// Output of up to this many lines is shown completely.
 const SHORT_OUTPUT_LINES: usize = 6;
@@ -20,7 +21,7 @@ pub(crate) fn first_cause(out: &CommandOutput) -> String {
 
     // A full disk explains any other error. dpkg passes on the stdout of its scripts.
     let mut all = stderr.iter().chain(&stdout);
-    let host_problem = all.find(|line| is_host_problem(line));
+    let host_problem = all.find(|line| cause_in_output(line).is_some());
     let is_dpkg = stderr.iter().any(|line| line.starts_with("dpkg: error"));
     let script_error = stdout.iter().find(|line| is_dpkg && is_script_error(line));
     for line in [script_error, host_problem].into_iter().flatten() {

@@ -9,6 +9,7 @@ use rustix::process::{FlockType, fcntl_getlk};
 use system::{Context as _, Error, Machine, Result};
 use tokio::time::{Instant, sleep};
 
+use super::failure_cause::LockHeld;
 use crate::PackageManager;
 
 /// Maximum wait for another process. The node may already be drained, so the wait covers an
@@ -37,10 +38,11 @@ pub(crate) async fn wait_for_lock<'a>(
     while let Some(lock) = held_lock()? {
         host.record_progress();
         if started.elapsed() >= timeout {
-            let message = format!("another package manager process holds the lock {lock}");
-            return Err(Error::refused(message).hint(format!(
-                "run `fuser -v {lock}` on the host to find the process"
-            )));
+            return Err(Error::refused("cannot use the package manager")
+                .because(LockHeld(lock.to_owned()))
+                .hint(format!(
+                    "run `fuser -v {lock}` on the host to find the process"
+                )));
         }
 
         sleep(POLL_INTERVAL).await;
@@ -93,7 +95,11 @@ mod tests {
         let before = host.progress_mark();
         let waited = wait_for_lock(&host, || Ok(Some("/run/lock")), Duration::ZERO).await;
         let error = waited.unwrap_err();
-        assert!(error.left_host_unchanged() && updates_api::is_host_problem(&error.message));
+        assert!(error.left_host_unchanged());
+        assert_eq!(
+            crate::failure_cause(&error),
+            Some(updates_api::api::FailureCause::Locked)
+        );
         assert!(host.progress_mark().has_advanced_since(&before));
     }
 }

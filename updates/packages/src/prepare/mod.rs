@@ -2,6 +2,7 @@
 //! the packages that depend on it.
 
 pub(crate) mod cache;
+pub(crate) mod failure_cause;
 pub(crate) mod first_cause;
 pub(crate) mod locks;
 pub(crate) mod store;
@@ -12,9 +13,10 @@ use std::time::Duration;
 use system::{Error, ErrorKind, Machine, Result};
 use tokio::time::Instant;
 use updates_api::api::BootCheck;
-use updates_api::{BannedPackages, PackageName, is_host_problem};
+use updates_api::{BannedPackages, PackageName};
 
 use self::cache::{CACHE_LIMIT, TransactionState, trim_cache};
+use self::failure_cause::failure_cause;
 use crate::resolve::{DryRun, ExcludedPackage, ResolvedUpdate, resolve_requested};
 use crate::{DownloadRetry, PackageManager, PackageTransaction};
 
@@ -51,7 +53,7 @@ impl dyn PackageManager + '_ {
             .await
         {
             Ok(()) => return Ok(planned),
-            Err(e) if is_host_problem(&e.message) => return Err(e),
+            Err(e) if failure_cause(&e).is_some() => return Err(e),
             Err(e) => tracing::warn!("{}", e.chain()),
         }
 
@@ -136,7 +138,7 @@ impl dyn PackageManager + '_ {
 
             match self.download(host, &transaction, skipped_checks).await {
                 Ok(()) => Ok(Ok(transaction)),
-                Err(e) if is_host_problem(&e.message) => Err(e),
+                Err(e) if failure_cause(&e).is_some() => Err(e),
                 Err(e) => Ok(Err(with_remedy(e).chain_with_hint())),
             }
         };

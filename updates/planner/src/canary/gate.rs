@@ -68,7 +68,10 @@ impl<'i> CanaryGate<'i> {
             let mut stops = ctx.canary.stopped.iter();
             let is_retried = stops.any(|stop| stop.retried && stop.transaction == t.id);
             let has_withdrawn = t.failure.as_ref().is_some_and(|failure| {
-                failure.reason == Reason::HostProblem || !t.host_modified && !t.rebooted
+                matches!(
+                    failure.reason,
+                    Reason::HostProblem | Reason::PackageManagerLocked
+                ) || !t.host_modified && !t.rebooted
             });
             if !is_retried && !has_withdrawn {
                 gate.start(versions::of_transaction(t));

@@ -261,9 +261,13 @@ fn record_completion(results: &mut CanaryStatus, node: &NodeInput<'_>, t: &Updat
 
     let is_installed = t.host_modified
         && t.rollback.is_none()
-        && t.failure.as_ref().is_none_or(|failure| {
-            failure.reason == Reason::RebootFailed || !backoff::is_failure(&failure.reason)
-        });
+        && t.failure
+            .as_ref()
+            .is_none_or(|failure| match &failure.reason {
+                Reason::RebootFailed => true,
+                Reason::PackageManagerLocked => false,
+                reason => !backoff::is_failure(reason),
+            });
     // With `reboot: never`, the operator would wait forever for the reboot.
     let awaits_reboot = t.reboot != Reboots::Never
         && status.reboot.needed == Tristate::Yes

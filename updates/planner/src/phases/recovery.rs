@@ -137,7 +137,10 @@ impl ActiveUpdate<'_, '_> {
         let reason = &t.failure.as_ref()?.reason;
         let has_failed = matches!(
             reason,
-            Reason::InstallFailed | Reason::HostProblem | Reason::Crashed
+            Reason::InstallFailed
+                | Reason::HostProblem
+                | Reason::PackageManagerLocked
+                | Reason::Crashed
         );
         let is_damaged = !t.reboot_was_blocked && self.status?.reboot.blocked_by.is_some();
         // The update agent attempts its own repair before it reports a result.

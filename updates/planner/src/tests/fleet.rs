@@ -1100,6 +1100,7 @@ impl Fleet {
             outcome: Outcome::Running,
             at: Time(self.now + host.clock_offset),
             message: None,
+            cause: None,
             part: None,
             skipped_packages: status
                 .progress

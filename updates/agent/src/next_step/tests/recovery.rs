@@ -187,7 +187,7 @@ fn a_host_that_the_operator_never_reboots_keeps_its_own_default_kernel() {
 
 #[test]
 fn a_failed_installation_is_verified_only_after_a_check_for_damage() {
-    let failed = Some(TaskResult::Failed("a script failed".into()));
+    let failed = Some(TaskResult::failed("a script failed"));
     let mut scenario = Scenario::of(Phase::Verifying).task(install()).ended(failed);
     assert_eq!(scenario.reported(2).0, Outcome::Done);
 

@@ -293,10 +293,7 @@ fn a_problem_of_the_host_neither_stops_nor_proves_a_version() {
     let mut cluster = Cluster::new();
     let full = idle("h1")
         .in_phase("Installing", &["a"], &json!({ "hostModified": true }))
-        .reports(
-            "Failed",
-            &json!({ "message": "failed to write (No space left on device)" }),
-        );
+        .reports("Failed", &json!({ "cause": "HostProblem" }));
     assert_eq!(cluster.pass(&[full]), "goes to Verifying Some(HostProblem)");
 
     cluster.pass(&[failed(&["a"], "HostProblem"), idle("h2")]);
@@ -649,18 +646,23 @@ fn a_host_problem_on_a_second_node_stops_the_common_versions() {
 }
 
 #[test]
-fn locks_and_damaged_state_are_host_problems() {
-    for error in [
-        "E: Could not get lock /var/lib/dpkg/lock-frontend",
-        "error: can't create transaction lock on /var/lib/rpm/.rpm.lock",
-        "E: dpkg was interrupted",
-        updates_api::DAMAGED_STATE,
-    ] {
-        assert!(updates_api::is_host_problem(error), "{error}");
+fn a_locked_package_manager_blames_no_version_on_any_number_of_nodes() {
+    let mut cluster = Cluster::new();
+    let locked = idle("h1")
+        .in_phase("Installing", &["a"], &json!({ "hostModified": true }))
+        .reports("Failed", &json!({ "cause": "Locked" }));
+    assert_eq!(
+        cluster.pass(&[locked]),
+        "goes to Verifying Some(PackageManagerLocked)"
+    );
+
+    for name in ["h1", "h2"] {
+        cluster.pass(&[Host {
+            name,
+            ..failed(&["a"], "PackageManagerLocked")
+        }]);
     }
-    assert!(!updates_api::is_host_problem(
-        "Waiting for cache lock: Could not get lock"
-    ));
+    assert!(cluster.stopped().is_empty() && cluster.stored.canary.proven.is_empty());
 }
 
 #[test]
