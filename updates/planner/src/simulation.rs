@@ -250,22 +250,13 @@ impl Simulation<'_> {
 
     fn decide_next(&self) -> SimulatedDecision {
         let baseline = Baseline::empty(self.now);
-        self.decide_with(|_| (Some(&baseline), Some(&Verdict::Passed)))
-    }
-
-    /// Runs the planner. `health` returns the baseline and the verdict for the node at an index.
-    fn decide_with<'h>(
-        &self,
-        health: impl Fn(usize) -> (Option<&'h Baseline>, Option<&'h Verdict>),
-    ) -> SimulatedDecision {
         let nodes: Vec<_> = self
             .nodes
             .iter()
-            .zip((0..).map(health))
-            .map(|(n, (baseline, health))| NodeInput {
+            .map(|n| NodeInput {
                 drain_observation: self.drain_observations.get(&n.name),
-                baseline,
-                health,
+                baseline: Some(&baseline),
+                health: Some(&Verdict::Passed),
                 job: self.jobs.get(&n.name),
                 ..NodeInput::from(n)
             })
@@ -642,8 +633,6 @@ const SIMULATED_BOOT_IDS: [&str; 2] = [
 
 #[cfg(test)]
 mod release_tests;
-#[cfg(test)]
-mod workload_tests;
 
 #[cfg(test)]
 mod tests {
@@ -651,7 +640,7 @@ mod tests {
 
     use super::*;
 
-    pub(super) fn node(name: &str, server: bool, status: &Value) -> SimulatedNode {
+    fn node(name: &str, server: bool, status: &Value) -> SimulatedNode {
         let mut all = json!({
             "agentVersion": "1", "reportedAt": "2026-11-21T11:00:00Z", "kernel": "6.1", "check": "a",
             "bootId": "6a8e1b6c-0b0e-4b0e-9d3b-0123456789ab",

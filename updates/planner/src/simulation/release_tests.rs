@@ -7,7 +7,6 @@ use updates_api::{FoundUpdate, PatchStatus, SeenUpdates};
 
 use super::*;
 use crate::assess_nodes;
-use crate::tests::Dice;
 
 fn day(days: i64) -> Timestamp {
     Timestamp::UNIX_EPOCH + SignedDuration::from_hours(24 * (20_000 + days))
@@ -407,6 +406,27 @@ fn a_fix_does_not_starve_behind_a_dependency_that_is_always_replaced() {
     releases.extend((1..=25).map(|day| release("lib", day)));
     let cluster = Cluster::new(&spec, &["fast", "stable"], &releases, 1);
     assert_eq!(cluster.timeline(25), ["22: lib=22 ssh=1"]);
+}
+
+/// Deterministic pseudorandom number generator (xorshift64*).
+struct Dice(u64);
+
+impl Dice {
+    fn roll(&mut self, sides: u64) -> u64 {
+        self.0 ^= self.0 >> 12;
+        self.0 ^= self.0 << 25;
+        self.0 ^= self.0 >> 27;
+        self.0.wrapping_mul(0x2545_F491_4F6C_DD1D) % sides
+    }
+
+    fn one_in(&mut self, n: u64) -> bool {
+        self.roll(n) == 0
+    }
+
+    fn pick<T: Clone>(&mut self, of: &[T]) -> Option<T> {
+        let n = u64::try_from(of.len()).unwrap();
+        (n > 0).then(|| of[usize::try_from(self.roll(n)).unwrap()].clone())
+    }
 }
 
 fn random_releases(dice: &mut Dice) -> Vec<Release> {

@@ -18,7 +18,7 @@ use updates_api::api::{NodeUpdate, RolloutStatuses, UpdateManagerSpec};
 use updates_api::upgrade_plan::{DuePlan, PlanRun};
 use updates_api::{CrashHold, DrainObservation, NodeCordon, NodeRequest, PodBlocker, SlotLease};
 
-use super::fleet::describe_action;
+use super::describe_action;
 use crate::simulation::finish_download;
 use crate::{
     AlertState, EtcdState, JobObservation, JobState, NextStep, NodeInput, OperationState,
