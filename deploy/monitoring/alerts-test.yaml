@@ -28,13 +28,14 @@ tests:
     promql_expr_test:
       - {eval_time: 10m, expr: *firing, exp_samples: []}
       - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="SmartupNodeBroken"}', value: 1}]}
-  - name: a failure stops a version
+  - name: a suspect version needs a person
     interval: 5m
     input_series:
       - {series: 'smartup_controller_is_leader', values: '1x2400'}
-      - {series: 'smartup_stopped_versions{node="a", versions="bash=5", reason="InstallFailed"}', values: '1x9'}
+      - {series: 'smartup_suspect_versions{node="a", versions="bash=5", reason="InstallFailed", needs_person="true"}', values: '1x9'}
+      - {series: 'smartup_suspect_versions{node="b", versions="vim=9", reason="InstallFailed", needs_person="false"}', values: '1x9'}
     promql_expr_test:
-      - {eval_time: 10m, expr: *firing, exp_samples: [{labels: '{alertname="SmartupRolloutStopped"}', value: 1}]}
+      - {eval_time: 10m, expr: *firing, exp_samples: [{labels: '{alertname="SmartupSuspectVersions"}', value: 1}]}
   - name: an update fails repeatedly
     interval: 5m
     input_series:

@@ -16,13 +16,13 @@ groups:
         annotations:
           summary: A node is unhealthy after an update
           description: "The node keeps its update slot and blocks the updates of other nodes. Run `smartup updates status` for details."
-      - alert: SmartupRolloutStopped
-        expr: max by (node, versions, reason, check) (smartup_stopped_versions) > 0
+      - alert: SmartupSuspectVersions
+        expr: max by (node, versions, reason, check) (smartup_suspect_versions{needs_person="true"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "A failure on {{ $labels.node }} stopped {{ $labels.versions }}: {{ $labels.reason }} {{ $labels.check }}"
-          description: "Run `smartup updates status` for details. Then run `smartup updates ban` or `smartup updates retry`."
+          summary: "{{ $labels.versions }} became suspect after a failure on {{ $labels.node }}: {{ $labels.reason }} {{ $labels.check }}"
+          description: "Run `smartup updates status` for details. Then run `smartup updates ban` or `smartup updates unban`."
       # The leader changes when its server is updated. The 15-minute range keeps the `for` timer running across that gap.
       - alert: SmartupUpdatesFailing
         expr: max(max_over_time(smartup_failed_nodes[15m])) > 0

@@ -1,20 +1,24 @@
-//! Adds, removes and lists the bans of packages and live patches.
+//! Adds, removes and lists the bans of packages and live patches, and releases suspects.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::str::FromStr;
 
+use config::InvalidInput;
 use config::json::spec_of;
 use host::format_table;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use system::{Error, Result};
-use updates_api::api::{NodeUpdate, UpdateManagerSpec, Version};
+use updates_api::api::{CanaryStatus, NodeUpdate, UpdateManagerSpec, Version};
 use updates_api::edit::ManagerEdit;
+use updates_api::names::{INSTANCE, RELEASE_ANNOTATION};
 use updates_api::{BanLists, BannedPackages, UpdateItem, ban_notes, suggest_item, time_format};
 
-use super::client::UpdateObjects;
+use super::client::{UpdateObjects, missing_manager};
 use super::edits::patch_manager;
+use super::stored::StoredManager;
 
 /// Bans the packages and live patches in `items`. `report` receives a description of each change.
 ///
@@ -24,9 +28,8 @@ pub async fn ban(objects: &UpdateObjects, items: &[String], report: impl Fn(&str
     let manager = objects.read_manager().await?;
     let mut available = available_items(objects.read_node_updates().await?);
     // The node on which a version failed may no longer list the version.
-    let stops = &manager.status()?.standings.canary.stopped;
-    let stopped = stops.iter().flat_map(|stop| &stop.versions);
-    available.extend(stopped.filter_map(Version::to_item));
+    let suspects = suspect_versions(&manager.status()?.standings.canary);
+    available.extend(suspects.iter().filter_map(Version::to_item));
 
     let available = Vec::from_iter(available);
     let banned = banned_items(&manager.spec.valid);
@@ -37,17 +40,82 @@ pub async fn ban(objects: &UpdateObjects, items: &[String], report: impl Fn(&str
     patch_manager(objects, &edits, report).await
 }
 
-/// Removes the bans on `items`. `report` receives a description of each change.
+/// Removes the bans on `versions`, and releases the suspects that contain any of `versions` to a new
+/// canary. `report` receives a description of each change.
 ///
 /// # Errors
-/// Fails if an item is invalid, or if an API request fails.
-pub async fn unban(objects: &UpdateObjects, items: &[String], report: impl Fn(&str)) -> Result<()> {
-    let banned = banned_items(&objects.read_manager().await?.spec.valid);
-    let edits = items
-        .iter()
-        .map(|text| parse_item(text, &banned).map(ManagerEdit::Unban))
-        .collect::<Result<Vec<_>>>()?;
-    patch_manager(objects, &edits, report).await
+/// Fails if a version is invalid or is neither banned nor suspect, or if an API request fails.
+pub async fn unban(
+    objects: &UpdateObjects,
+    versions: &[String],
+    report: impl Fn(&str),
+) -> Result<()> {
+    let manager = objects.read_manager().await?;
+    let canary = &manager.status()?.standings.canary;
+    let banned = banned_items(&manager.spec.valid);
+    let (edits, released) = plan_unban(versions, &banned, &suspect_versions(canary))?;
+
+    patch_manager(objects, &edits, &report).await?;
+    if released.is_empty() {
+        return Ok(());
+    }
+
+    // The annotation names the failures that were read, so the patch needs no `resourceVersion`.
+    let previous = manager.metadata.annotations.as_ref();
+    let previous = previous.and_then(|all| all.get(RELEASE_ANNOTATION));
+    let annotation = canary.release_annotation(&released, previous.map_or("", String::as_str));
+    let patch = json!({ "metadata": { "annotations": { RELEASE_ANNOTATION: annotation } } });
+    objects
+        .patch(&objects.managers, INSTANCE, &patch)
+        .await?
+        .ok_or_else(missing_manager)?;
+
+    for suspect in canary.active_suspects() {
+        if !suspect.versions.is_disjoint(&released) {
+            report(&objects.describe_change(&format!(
+                "released {}, which failed on node {}",
+                suspect.describe_versions(),
+                suspect.node
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the edits that remove the bans on `texts`, and the suspect versions among `texts`.
+fn plan_unban(
+    texts: &[String],
+    banned: &[UpdateItem],
+    suspects: &BTreeSet<Version>,
+) -> Result<(Vec<ManagerEdit>, BTreeSet<Version>)> {
+    let suspect_items = suspects.iter().filter_map(Version::to_item);
+    let known: Vec<_> = banned.iter().cloned().chain(suspect_items).collect();
+    let (mut edits, mut released) = (Vec::new(), BTreeSet::new());
+
+    for text in texts {
+        let version: Version = parse_with_hint(text, &known)?;
+        let is_suspect = suspects.contains(&version);
+
+        match version.to_item() {
+            Some(item) if banned.contains(&item) || !is_suspect => {
+                edits.push(ManagerEdit::Unban(item));
+            }
+            None if !is_suspect => {
+                return Err(Error::invalid(format!("{version} is not suspect"))
+                    .hint("run `smartup updates bans` to list the suspect versions"));
+            }
+            _ => {}
+        }
+        released.extend(is_suspect.then_some(version));
+    }
+    Ok((edits, released))
+}
+
+fn suspect_versions(canary: &CanaryStatus) -> BTreeSet<Version> {
+    let suspects = canary.active_suspects();
+    suspects
+        .flat_map(|suspect| suspect.versions.iter().cloned())
+        .collect()
 }
 
 fn banned_items(spec: &UpdateManagerSpec) -> Vec<UpdateItem> {
@@ -76,7 +144,7 @@ fn ban_entries(manager: &Value) -> impl Iterator<Item = (&'static str, String)> 
     packages.chain(patches.into_iter().map(|text| ("live patch", text)))
 }
 
-/// The time, node and reason that the operator records in an annotation for an automatic ban.
+/// The time, node and reason of an automatic ban or of a suspect.
 #[derive(Debug, Deserialize, Serialize)]
 struct BanNote {
     at: Timestamp,
@@ -93,54 +161,91 @@ fn read_notes(manager: &Value) -> BTreeMap<String, BanNote> {
         .collect()
 }
 
-/// A banned package or live patch, as the ban list prints it with `-o`.
+/// A banned or suspect version, as the ban list prints it with `-o`.
 #[derive(Debug, Serialize)]
 pub struct ListedBan {
     item: String,
     kind: &'static str,
-    /// The time, node and reason of an automatic ban, or `None` if the operator has recorded no
-    /// note for the ban.
+    /// `banned` or `suspect`.
+    state: &'static str,
+    /// `None` for a ban on which the operator has recorded no note.
     #[serde(flatten)]
     note: Option<BanNote>,
 }
 
-/// Lists the bans of an `UpdateManager`, including entries that smartup cannot parse.
-pub fn list_bans(manager: &Value) -> Vec<ListedBan> {
-    let mut notes = read_notes(manager);
-    let listed = ban_entries(manager).map(|(kind, item)| {
-        let note = notes.remove(&item);
-        ListedBan { item, kind, note }
-    });
-    listed.collect()
+/// Lists the bans of an `UpdateManager`, including entries that smartup cannot parse, followed by
+/// the suspect versions.
+///
+/// # Errors
+/// Fails if the status of the `UpdateManager` is invalid.
+pub fn list_bans(manager: &StoredManager) -> Result<Vec<ListedBan>> {
+    Ok(list_withheld(
+        &manager.json,
+        &manager.status()?.standings.canary,
+    ))
 }
 
-/// Formats the bans of an `UpdateManager` as a table, with the times in `zone`.
-pub fn describe_bans(manager: &Value, zone: &TimeZone) -> String {
-    let notes = read_notes(manager);
-    let rows: Vec<_> = ban_entries(manager)
-        .map(|(kind, text)| ban_row(kind, &text, notes.get(&text), zone))
-        .collect();
-    if rows.is_empty() {
-        "No bans found.".into()
-    } else {
-        format_table(&["item", "kind", "since", "reason"], rows)
+fn list_withheld(manager: &Value, canary: &CanaryStatus) -> Vec<ListedBan> {
+    let mut notes = read_notes(manager);
+    let bans = ban_entries(manager).map(|(kind, item)| ListedBan {
+        note: notes.remove(&item),
+        item,
+        kind,
+        state: "banned",
+    });
+
+    let suspects = canary.active_suspects().flat_map(|suspect| {
+        suspect.versions.iter().map(|version| ListedBan {
+            item: version.to_string(),
+            kind: kind_of(version),
+            state: "suspect",
+            note: Some(BanNote {
+                at: suspect.failure.at.0,
+                node: suspect.node.clone(),
+                reason: suspect.failure.reason.clause(),
+            }),
+        })
+    });
+    bans.chain(suspects).collect()
+}
+
+fn kind_of(version: &Version) -> &'static str {
+    match version {
+        Version::Package(_) => "package",
+        Version::Patch(_) => "live patch",
+        Version::Kernel(_) => "kernel",
+        Version::Plan { .. } => "upgrade Plan",
+        Version::Request { .. } => "request",
     }
 }
 
+/// Formats the result of [`list_bans`] as a table, with the times in `zone`.
+pub fn describe_bans(bans: &[ListedBan], zone: &TimeZone) -> String {
+    if bans.is_empty() {
+        return "No bans found.".into();
+    }
+    let rows = bans.iter().map(|ban| ban_row(ban, zone)).collect();
+    format_table(&["item", "kind", "state", "since", "reason"], rows)
+}
+
 /// Returns the table row for a ban. The row includes the time and the reason if the ban has a note.
-fn ban_row(kind: &str, text: &str, note: Option<&BanNote>, zone: &TimeZone) -> Vec<String> {
-    let note = note.map(|note| {
+fn ban_row(ban: &ListedBan, zone: &TimeZone) -> Vec<String> {
+    let note = ban.note.as_ref().map(|note| {
         (
             time_format::local_and_utc(note.at, zone),
             format!("{}: {}", note.node, note.reason),
         )
     });
     let (since, reason) = note.unwrap_or_else(|| ("-".into(), "-".into()));
-    vec![text.to_owned(), kind.to_owned(), since, reason]
+
+    // A node chooses the name of its kernel.
+    let item = ban.item.replace(char::is_control, " ");
+    vec![item, ban.kind.into(), ban.state.into(), since, reason]
 }
 
-fn parse_item(text: &str, known: &[UpdateItem]) -> Result<UpdateItem> {
-    text.parse().map_err(|e: config::InvalidInput| {
+/// Parses an item or a version. The hint of an error suggests the most similar item in `known`.
+fn parse_with_hint<T: FromStr<Err = InvalidInput>>(text: &str, known: &[UpdateItem]) -> Result<T> {
+    text.parse().map_err(|e: InvalidInput| {
         let error = Error::from(e);
         match suggest_item(text, known) {
             Some(near) => error.hint(format!("did you mean {near}?")),
@@ -153,7 +258,7 @@ fn parse_item(text: &str, known: &[UpdateItem]) -> Result<UpdateItem> {
 /// because a typo would silently ban nothing. Accepts any item if no node lists an update of the
 /// same kind.
 fn parse_ban(text: &str, available: &[UpdateItem], banned: &[UpdateItem]) -> Result<UpdateItem> {
-    let item = parse_item(text, available)?;
+    let item: UpdateItem = parse_with_hint(text, available)?;
     let of_kind =
         |known: &UpdateItem| std::mem::discriminant(known) == std::mem::discriminant(&item);
     if !available.iter().any(of_kind)
@@ -190,7 +295,6 @@ mod tests {
     use updates_api::names::BANS_ANNOTATION;
 
     use super::*;
-    use serde_json::json;
 
     fn items(texts: &[&str]) -> Vec<UpdateItem> {
         texts.iter().map(|t| t.parse().unwrap()).collect()
@@ -215,9 +319,34 @@ mod tests {
             "metadata": { "annotations": { BANS_ANNOTATION: json!({ "a=1": note }).to_string() } },
             "spec": { "bannedPackages": ["a=1", "b=2"] },
         });
-        let bans = json!(list_bans(&manager));
+        let bans = json!(list_withheld(&manager, &CanaryStatus::default()));
         assert_eq!(bans[0]["node"], "h4");
-        assert_eq!(bans[1], json!({ "item": "b=2", "kind": "package" }));
+        assert_eq!(
+            bans[1],
+            json!({ "item": "b=2", "kind": "package", "state": "banned" })
+        );
+    }
+
+    #[test]
+    fn unban_removes_bans_and_releases_suspects() {
+        let banned = items(&["banned=1", "both=1"]);
+        let suspects = ["suspect=1", "both=1", "kernel/6.2"].map(|t| t.parse().unwrap());
+        let suspects = BTreeSet::from(suspects);
+        let plan = |text: &str| {
+            let (edits, released) = plan_unban(&[text.into()], &banned, &suspects).ok()?;
+            Some((edits.len(), released.len()))
+        };
+
+        for (text, expected) in [
+            ("banned=1", Some((1, 0))),
+            ("suspect=1", Some((0, 1))),
+            ("both=1", Some((1, 1))),
+            ("kernel/6.2", Some((0, 1))),
+            ("kernel/6.3", None),
+            ("suspect", None),
+        ] {
+            assert_eq!(plan(text), expected, "{text}");
+        }
     }
 
     #[test]
@@ -262,18 +391,25 @@ mod tests {
 
     #[test]
     fn lists_bans_as_a_table() {
-        let describe = |manager| describe_bans(&manager, &TimeZone::UTC);
-        insta::assert_snapshot!(describe(json!({ "spec": {} })), @"No bans found.");
+        assert_eq!(describe_bans(&[], &TimeZone::UTC), "No bans found.");
+
+        let canary = json!({ "suspects": [{
+            "node": "h1", "transaction": "0123456789abcdef", "versions": ["kernel/6.2"],
+            "failure": { "reason": "InstallFailed", "message": "m", "at": "2026-11-22T12:00:00Z" },
+        }] });
+        let canary = serde_json::from_value(canary).unwrap();
+        let describe = |manager| describe_bans(&list_withheld(&manager, &canary), &TimeZone::UTC);
         let note = json!({ "by": "smartup", "node": "h4", "at": "2026-11-21T12:00:00Z", "reason": "the host rebooted" });
         let notes = json!({ "bash-4.2.46-34.vl7.x86_64": note, "gone-1-1.noarch": note, "123-4-r5": "nobody knows" });
         insta::assert_snapshot!(describe(json!({
             "metadata": { "annotations": { BANS_ANNOTATION: notes.to_string() } },
             "spec": { "bannedPackages": ["bash-4.2.46-34.vl7.x86_64", "not a package"], "bannedPatches": ["123-4-r5"] },
         })), @"
-        ITEM                        KIND         SINCE                      REASON
-        bash-4.2.46-34.vl7.x86_64   package      Sat 2026-11-21 12:00 UTC   h4: the host rebooted
-        not a package               package      -                          -
-        123-4-r5                    live patch   -                          -
+        ITEM                        KIND         STATE     SINCE                      REASON
+        bash-4.2.46-34.vl7.x86_64   package      banned    Sat 2026-11-21 12:00 UTC   h4: the host rebooted
+        not a package               package      banned    -                          -
+        123-4-r5                    live patch   banned    -                          -
+        kernel/6.2                  kernel       suspect   Sun 2026-11-22 12:00 UTC   h1: the installation failed
         ");
     }
 }

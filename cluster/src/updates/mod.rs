@@ -12,7 +12,6 @@ pub mod history;
 pub mod immediate;
 pub mod node_requests;
 pub mod plan;
-pub mod retry;
 pub mod rollback;
 pub mod share;
 pub mod status;

@@ -86,6 +86,7 @@ pub fn format_status(manager: &StoredManager, reports: &Reports, now: &Zoned) ->
     text.extend(cluster_windows.describe_windows());
     text.extend(unreported_spec_error(manager, status));
     text.extend(status.conditions.iter().filter_map(unmet_condition));
+    text.extend(describe_withheld(spec, &status.standings.canary));
     text.extend(describe_progress(&status.standings.canary, reports));
     text.extend(describe_host_needs(reports));
     text.extend(describe_unchecked(&nodes, reports, now));
@@ -178,6 +179,30 @@ fn describe_banned_fixes(spec: &UpdateManagerSpec, report: &NodeUpdateStatus) ->
             config::shorten_list(&banned, 5, ", ")
         )
     })
+}
+
+/// Describes each suspect, and names the banned versions.
+fn describe_withheld(spec: &UpdateManagerSpec, canary: &CanaryStatus) -> Vec<String> {
+    let suspects = canary.active_suspects().map(|suspect| {
+        let state = if suspect.needs_person() {
+            "blocked"
+        } else {
+            "waiting"
+        };
+        format!("Updates are {state}: {}", suspect.describe())
+    });
+
+    let packages = spec.banned_packages.iter().map(ToString::to_string);
+    let patches = spec.banned_patches.iter().map(ToString::to_string);
+    let banned: Vec<_> = packages.chain(patches).collect();
+    let bans = (!banned.is_empty()).then(|| {
+        format!(
+            "Banned: {}. Run `smartup updates bans` for details.",
+            config::shorten_list(&banned, 5, ", ")
+        )
+    });
+
+    suspects.chain(bans).collect()
 }
 
 /// Describes the failures and waits of the updates in progress, and the canaries that must reboot.
@@ -513,8 +538,11 @@ fn describe_reason(reason: &Reason) -> String {
 /// Describes a status condition whose status is not `True`. Returns `None` for all other
 /// conditions, and for unknown condition types.
 fn unmet_condition(condition: &Condition) -> Option<String> {
-    // A suspension is already reported from the spec.
-    if condition.reason == Reason::ClusterSuspended.as_str() {
+    // A suspension is already reported from the spec, and each suspect has its own line.
+    if [Reason::ClusterSuspended, Reason::Suspect]
+        .iter()
+        .any(|reason| condition.reason == reason.as_str())
+    {
         return None;
     }
 

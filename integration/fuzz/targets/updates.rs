@@ -229,7 +229,6 @@ fn plan(update: &NodeUpdate) {
     let spec = UpdateManagerSpec::default();
     let input = PlanInput {
         spec: Some(&spec),
-        holds: &[],
         standings: &RolloutStatuses::default(),
         cluster_reports: &[],
         nodes: &nodes,

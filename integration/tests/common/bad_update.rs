@@ -93,8 +93,8 @@ impl BadUpdate {
             "{run:#}"
         );
 
-        let bans = admin.updates(&["bans"])?;
-        ensure!(bans.contains(&build), "{bans}");
+        let bans = admin.withheld("banned")?;
+        ensure!(bans.contains(&build), "{bans:?}");
 
         host.run(["rm", &self.marker(number)])?;
         admin.end_backoff(host)?;

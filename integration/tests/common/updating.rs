@@ -143,8 +143,7 @@ impl<'a> Admin<'a> {
             )?
             .checked()?;
         let admin = Self { control };
-        // As in Virtuozzo's manual, a crash on a single node causes an immediate and permanent ban.
-        admin.spec(&json!({ "stageDelays": { "fast": 0, "slow": 0, "stable": 0 }, "crashBans": { "nodes": 1, "days": 0 } }))?;
+        admin.spec(&json!({ "stageDelays": { "fast": 0, "slow": 0, "stable": 0 } }))?;
         admin.deploy(workload)?;
         admin.kubectl("rollout status -n default deployment web --timeout=120s")?;
         Ok(admin)
@@ -233,6 +232,28 @@ impl<'a> Admin<'a> {
             &[&["updates"], args, &["-f", FILE]].concat(),
         )?
         .checked()
+    }
+
+    /// Returns the versions that `smartup updates bans` lists in a state: `banned` or `suspect`.
+    pub fn withheld(&self, state: &str) -> Result<Vec<String>> {
+        let args = ["updates", "bans", "-o", "json", "--kubeconfig", KUBECONFIG];
+        let listed: Vec<Value> =
+            serde_json::from_str(&smartup(self.control.host, &args)?.checked()?)?;
+        let versions = listed.iter().filter(|version| version["state"] == state);
+        Ok(versions
+            .map(|version| text(&version["item"]).to_owned())
+            .collect())
+    }
+
+    /// Releases all suspect versions.
+    pub fn release_suspects(&self) -> Result<()> {
+        let suspects = self.withheld("suspect")?;
+        if !suspects.is_empty() {
+            let mut args = vec!["updates", "unban", "--kubeconfig", KUBECONFIG];
+            args.extend(suspects.iter().map(String::as_str));
+            smartup(self.control.host, &args)?.checked()?;
+        }
+        Ok(())
     }
 
     /// Ends the retry delay of a node, which lasts for hours after a failed update. Unlike

@@ -126,10 +126,13 @@ fn update(admin: &Admin<'_>, host: &Host, package: &str, number: u32, script: &s
 }
 
 fn ensure_rolled_back(admin: &Admin<'_>, host: &Host, number: u32) -> Result<()> {
-    let (run, bans) = (admin.last_run(host)?, admin.updates(&["bans"])?);
+    let (run, bans) = (admin.last_run(host)?, admin.withheld("banned")?);
     ensure!(run["rollback"]["outcome"] == "Succeeded", "{run:#}");
     ensure!(version(host, "other")? == "2 installed");
-    ensure!(bans.contains(&format!("other={number}")), "{bans}\n{run:#}");
+    ensure!(
+        bans.contains(&format!("other={number}")),
+        "{bans:?}\n{run:#}"
+    );
     admin.wait_until_unlocked()
 }
 
@@ -204,9 +207,9 @@ fn roll_back_offline(admin: &Admin<'_>, host: &Host) -> Result<()> {
     host.run([binary, "updates", "rollback", host.name(), "--yes"])?;
     host.heal()?;
     admin.updates(&["check"])?;
-    until("the version is stopped", WAIT_TIMEOUT, || {
-        let status = admin.get("updatemanager default")?["status"].to_string();
-        ensure!(status.contains("VersionStopped"), "{status}");
+    until("the version is suspect", WAIT_TIMEOUT, || {
+        let suspects = admin.withheld("suspect")?;
+        ensure!(suspects == ["other=4"], "{suspects:?}");
         Ok(Some(()))
     })?;
 

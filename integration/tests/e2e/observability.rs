@@ -304,11 +304,11 @@ fn rollout_shows_in_status_page_and_alerts() -> Result<()> {
     let patch = json!({ "spec": { "transaction": { "deadline": deadline } } });
     admin.kubectl(&format!("patch nodeupdate h4 --type=merge -p '{patch}'"))?;
     wait_for_phase(&admin, h4, "Broken")?;
-    page.shows(&["Broken", "smartup updates retry"])?;
+    page.shows(&["Broken", "smartup updates unban"])?;
     let broken = ["heading \"Updates critical\"", "row \"h4 Broken"];
     browser_shows(&lab, &page, scratch.path(), &broken)?;
     check_access_control(&lab, &admin, &page, &grant)?;
-    wait_for_alerts(h4, &["SmartupNodeBroken", "SmartupRolloutStopped"])?;
+    wait_for_alerts(h4, &["SmartupNodeBroken", "SmartupSuspectVersions"])?;
 
     // Simulate a backup target that has been unreachable for a week, and a host that requires a
     // reboot.
@@ -322,8 +322,8 @@ fn rollout_shows_in_status_page_and_alerts() -> Result<()> {
         &[
             "SmartupNodeBroken",
             "SmartupRebootOverdue",
-            "SmartupRolloutStopped",
             "SmartupSnapshotsOverdue",
+            "SmartupSuspectVersions",
         ],
     )?;
     page.shows(&["Last backup 7 d ago"])?;

@@ -376,7 +376,7 @@ fn groups_wait_for_dead_nodes_and_failures() -> Result<()> {
 
         // The canary fails, and no other node starts.
         admin.spec(&json!({ "maxUnavailable": "40%" }))?;
-        fleet.wait_for_reason(2, "VersionStopped")?;
+        fleet.wait_for_reason(2, "Suspect")?;
         admin.wait_until_unlocked()?;
         let history = fleet.updates_json("history")?;
         ensure!(
@@ -385,7 +385,7 @@ fn groups_wait_for_dead_nodes_and_failures() -> Result<()> {
         );
 
         fleet.override_progress(&[0, 1], &json!({}))?;
-        fleet.updates(&["retry"])?;
+        admin.release_suspects()?;
         check_order(fleet)?;
         admin.wait_until_idle()
     })
@@ -413,32 +413,29 @@ fn check_order(fleet: &Fleet<'_>) -> Result<()> {
 }
 
 #[test]
-fn a_crash_bans_the_packages_until_the_ban_is_removed() -> Result<()> {
+fn a_ban_lasts_until_it_is_removed() -> Result<()> {
     with_fleet(1, |fleet| {
-        let crash =
-            json!({ "outcome": "Crashed", "part": "packages", "message": "the host rebooted" });
-        fleet.override_progress(&[0], &json!({ "Installing": crash }))?;
-        fleet
-            .admin
-            .spec(&json!({ "crashBans": { "nodes": 1, "days": 0 } }))?;
+        let admin = &fleet.admin;
+        fleet.override_progress(&[0], &json!({ "Installing": { "outcome": "Failed" } }))?;
         fleet.updates(&["resume"])?;
-        fleet.wait_for_result(0, Some("Crashed"))?;
-        fleet.admin.wait_until_unlocked()?;
+        fleet.wait_for_result(0, Some("InstallFailed"))?;
+        admin.wait_until_unlocked()?;
 
-        let message = fleet.wait_for_event("ItemsBanned")?;
-        ensure!(message.contains(&node(0)), "{message}");
-        let bans = fleet.updates_json("bans")?;
-        let bans = bans.as_array().context("the bans are not a list")?;
-        let is_explained =
-            |ban: &Value| ban["node"] == node(0) && text(&ban["reason"]).contains("rebooted");
-        ensure!(
-            bans.len() == 5 && bans.iter().all(is_explained),
-            "{bans:#?}"
-        );
+        let suspects = admin.withheld("suspect")?;
+        ensure!(suspects.len() == 5, "{suspects:?}");
+        let run_on_suspects = |command| {
+            let versions = suspects.iter().map(String::as_str);
+            fleet.updates(&std::iter::once(command).chain(versions).collect::<Vec<_>>())
+        };
+
+        run_on_suspects("ban")?;
+        until("the bans replace the suspects", WAIT_TIMEOUT, || {
+            Ok(admin.withheld("suspect")?.is_empty().then_some(()))
+        })?;
+        ensure!(admin.withheld("banned")? == suspects);
 
         fleet.override_progress(&[0], &json!({}))?;
-        let items = bans.iter().map(|ban| text(&ban["item"]));
-        fleet.updates(&std::iter::once("unban").chain(items).collect::<Vec<_>>())?;
+        run_on_suspects("unban")?;
         fleet.updates(&["run", &node(0)])?;
         let run = fleet.wait_for_result(0, None)?;
         ensure!(run["packages"] == 5, "{run:#}");

@@ -270,9 +270,9 @@ fn check_bans(host: &Host) -> Result<()> {
     [0] 124-1-r1 unbanned
     123-4-r5 unbanned
     $ bans
-    [0] ITEM                                     KIND      SINCE   REASON
-    bash-4.2.46-34.vl7.x86_64                package   -       -
-    vim-minimal-8.0.1763-19.el8_6.4.x86_64   package   -       -
+    [0] ITEM                                     KIND      STATE    SINCE   REASON
+    bash-4.2.46-34.vl7.x86_64                package   banned   -       -
+    vim-minimal-8.0.1763-19.el8_6.4.x86_64   package   banned   -       -
     ");
     Ok(())
 }

@@ -105,7 +105,7 @@ impl<'a> Node<'a> {
                 .contains(version)
         })?;
 
-        self.updates(&["retry"])?;
+        self.admin.release_suspects()?;
         self.updates(&["resume"])?;
         self.updates(&["run", Vm::NAME])?;
         self.wait_for_transaction()
@@ -173,7 +173,7 @@ impl<'a> Node<'a> {
     /// Returns whether a version of the new kernel is banned.
     pub fn is_banned(&self, version: &str) -> Result<bool> {
         let build = format!("linux-image-{}={version}", self.new);
-        Ok(self.updates(&["bans"])?.contains(&build))
+        Ok(self.admin.withheld("banned")?.contains(&build))
     }
 
     /// Suspends updates, and makes a version of the new kernel available to the next scenario.

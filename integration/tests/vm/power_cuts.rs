@@ -103,8 +103,8 @@ pub fn during_installation(node: &Node<'_>) -> Result<()> {
     ensure!(run["failure"]["reason"] == "Crashed", "{run:#}");
     node.ensure_healthy_on(&node.old)?;
 
-    // The kernel has not failed, so it gets its trial after a retry.
-    node.updates(&["retry"])?;
+    // The kernel has not failed, so it gets its trial after a release.
+    node.admin.release_suspects()?;
     node.updates(&["run", Vm::NAME])?;
     let run = node.wait_for_result(&node.wait_for_transaction()?)?;
     ensure!(run["failure"].is_null(), "{run:#}");

@@ -23,7 +23,6 @@ mod verdict;
 mod wait_reason;
 
 pub use bans::{BanLists, ban_notes};
-pub use builds::crash_hold::{self, CrashHold};
 pub use builds::impact::UpdateImpact;
 pub use builds::item::{UpdateItem, suggest_item};
 pub use builds::k3s_update::K3sUpdate;

@@ -25,9 +25,9 @@ pub const CHECK_ANNOTATION: &str = "maintenance.virtuozzo.io/check-requested-at"
 /// Annotation of the `UpdateManager` that requests specific fixes now. The value is a
 /// [`crate::api::FixRollout`] as JSON.
 pub const FIX_ANNOTATION: &str = "maintenance.virtuozzo.io/fix";
-/// Annotation of the `UpdateManager` that names the failed updates whose versions an administrator
-/// has released with `smartup updates retry`.
-pub const RETRY_ANNOTATION: &str = "maintenance.virtuozzo.io/retry";
+/// Annotation of the `UpdateManager` that names the suspects that an administrator has released with
+/// `smartup updates unban`.
+pub const RELEASE_ANNOTATION: &str = "maintenance.virtuozzo.io/release";
 /// Annotation of the `UpdateManager`. When the value changes, the controller sends a test
 /// notification, and reports the result in `status.notificationTest`.
 pub const TEST_NOTIFICATION_ANNOTATION: &str = "maintenance.virtuozzo.io/test-notification";
@@ -40,7 +40,7 @@ pub const RUN_ANNOTATION: &str = "maintenance.virtuozzo.io/run-requested-at";
 /// JSON.
 pub const REQUEST_ANNOTATION: &str = "maintenance.virtuozzo.io/request";
 /// Annotation of the `UpdateManager` that records the author, time and reason of each ban. The
-/// value is a JSON object keyed by banned item.
+/// value is a JSON object keyed by banned item. No decision depends on the value.
 pub const BANS_ANNOTATION: &str = "maintenance.virtuozzo.io/bans";
 /// `PreferNoSchedule` taint for nodes that are queued for a drain.
 pub const PENDING_TAINT: &str = "maintenance.virtuozzo.io/update-pending";

@@ -8,9 +8,9 @@ use serde_json::{Map, Value, json};
 use updates_api::api::NodeUpdateSpec;
 use updates_api::edit::{EditRefusal, ManagerEdit, apply_edits};
 use updates_api::names::BANS_ANNOTATION;
-use updates_api::{UpdateItem, ban_notes, diff_patch};
+use updates_api::{ban_notes, diff_patch};
 
-use super::plan::CrashAttribution;
+use super::plan::Ban;
 
 /// Returns the merge patch (RFC 7396) that changes the spec `before` into `after`, with `null` for
 /// removed fields. Returns `None` if the specs are equal.
@@ -25,7 +25,7 @@ pub fn spec_patch(before: &NodeUpdateSpec, after: &NodeUpdateSpec) -> Option<Val
 /// `TotalAnnotationSizeLimitB`), and kubectl stores a copy of the whole spec in an annotation.
 const MAX_NOTES_BYTES: usize = 64 * 1024;
 
-/// Returns the merge patch that adds the bans of a crash attribution to an `UpdateManager`, or
+/// Returns the merge patch that adds an automatic ban to an `UpdateManager`, or
 /// `None` if all items are already banned.
 ///
 /// The patch includes the resource version of `manager`, so concurrent edits are not lost. The
@@ -37,26 +37,21 @@ const MAX_NOTES_BYTES: usize = 64 * 1024;
 /// Fails if an edit is refused, which does not happen for bans.
 pub fn bans_patch(
     manager: &Value,
-    attribution: &CrashAttribution,
+    ban: &Ban,
     now: Timestamp,
 ) -> Result<Option<Value>, EditRefusal> {
-    let edits: Vec<_> = attribution
-        .bans
-        .iter()
-        .cloned()
-        .map(ManagerEdit::Ban)
-        .collect();
+    let edits: Vec<_> = ban.bans.iter().cloned().map(ManagerEdit::Ban).collect();
     let Some(mut patch) = apply_edits(manager, &edits)?.patch else {
         return Ok(None);
     };
 
     let mut notes = ban_notes(manager);
-    for item in &attribution.bans {
+    for item in &ban.bans {
         let note = json!({
             "by": "smartup",
-            "node": attribution.node,
+            "node": ban.node,
             "at": now.to_string(),
-            "reason": attribution.message,
+            "reason": ban.message,
         });
         notes.insert(item.to_string(), note);
     }
@@ -86,41 +81,6 @@ struct NoteTime {
 /// Returns the time of the ban that a note records.
 fn noted_at(note: &Value) -> Option<Timestamp> {
     Some(NoteTime::deserialize(note).ok()?.at)
-}
-
-/// Returns the time of the oldest ban in an `UpdateManager` that was added automatically after a
-/// crash, or `None` if there is no such ban.
-pub fn oldest_ban(manager: &Value) -> Option<Timestamp> {
-    ban_notes(manager).values().filter_map(noted_at).min()
-}
-
-/// Returns the items that were banned after a crash before `until`, and the merge patch that
-/// removes the bans. Returns `None` if there are no such bans. The patch includes the resource
-/// version of `manager`.
-///
-/// # Errors
-/// Fails if an edit is refused, which does not happen for existing bans.
-pub fn unban_patch(
-    manager: &Value,
-    until: Timestamp,
-) -> Result<Option<(Vec<UpdateItem>, Value)>, EditRefusal> {
-    let mut notes = ban_notes(manager);
-    let expired: Vec<UpdateItem> = notes
-        .iter()
-        .filter(|(_, note)| noted_at(note).is_some_and(|at| at < until))
-        .filter_map(|(item, _)| item.parse().ok())
-        .collect();
-    let edits: Vec<_> = expired.iter().cloned().map(ManagerEdit::Unban).collect();
-    if edits.is_empty() {
-        return Ok(None);
-    }
-
-    let Some(mut patch) = apply_edits(manager, &edits)?.patch else {
-        return Ok(None);
-    };
-    notes.retain(|item, _| !expired.iter().any(|unbanned| unbanned.to_string() == *item));
-    write_notes(&mut patch, notes);
-    Ok(Some((expired, patch)))
 }
 
 /// Returns the newest ban notes that together fit into `max_bytes` as JSON. A note without a time
@@ -188,20 +148,15 @@ mod tests {
         let items = ["bash-5-1.noarch", "123-4-r5"]
             .map(|i| i.parse::<UpdateItem>().unwrap())
             .to_vec();
-        let attribution = CrashAttribution {
+        let ban = Ban {
             cause: crate::BanCause::Crash,
             bans: items,
-            holds: vec![],
             node: "h1".into(),
             message: "it crashed".into(),
         };
-        let patch = bans_patch(
-            &manager,
-            &attribution,
-            "2026-11-21T12:00:00Z".parse().unwrap(),
-        )
-        .unwrap()
-        .unwrap();
+        let patch = bans_patch(&manager, &ban, "2026-11-21T12:00:00Z".parse().unwrap())
+            .unwrap()
+            .unwrap();
         let notes = patch
             .pointer("/metadata/annotations")
             .and_then(|a| a.get(BANS_ANNOTATION))
@@ -218,39 +173,9 @@ mod tests {
         let mut after = manager;
         apply_merge_patch(&mut after, &patch);
         assert_eq!(
-            bans_patch(&after, &attribution, Timestamp::UNIX_EPOCH).unwrap(),
+            bans_patch(&after, &ban, Timestamp::UNIX_EPOCH).unwrap(),
             None,
             "existing bans need no patch"
-        );
-    }
-
-    #[test]
-    fn automatic_bans_expire_but_manual_bans_do_not() {
-        let note = r#"{"old-1-1.noarch":{"at":"2026-01-01T00:00:00Z"},"new-1-1.noarch":{"at":"2026-03-01T00:00:00Z"},"gone-1-1.noarch":{"at":"2025-01-01T00:00:00Z"}}"#;
-        let manager = json!({
-            "metadata": { "resourceVersion": "7", "annotations": { BANS_ANNOTATION: note } },
-            "spec": { "bannedPackages": ["old-1-1.noarch", "new-1-1.noarch", "theirs-1-1.noarch"] },
-        });
-        let at = |text: &str| text.parse::<Timestamp>().unwrap();
-        assert_eq!(oldest_ban(&manager), Some(at("2026-01-01T00:00:00Z")));
-        let (expired, patch) = unban_patch(&manager, at("2026-02-01T00:00:00Z"))
-            .unwrap()
-            .unwrap();
-        assert_eq!(expired, ["old-1-1.noarch".parse().unwrap()]);
-        assert_eq!(
-            patch["spec"]["bannedPackages"],
-            json!(["new-1-1.noarch", "theirs-1-1.noarch"])
-        );
-        let remaining = patch["metadata"]["annotations"][BANS_ANNOTATION]
-            .as_str()
-            .unwrap();
-        assert!(
-            remaining.contains("new") && !remaining.contains("old"),
-            "{remaining}"
-        );
-        assert_eq!(
-            unban_patch(&manager, at("2026-01-01T00:00:00Z")).unwrap(),
-            None
         );
     }
 
@@ -270,20 +195,15 @@ mod tests {
             "spec": { "bannedPackages": packages },
         });
         let items = vec!["bash-5-1.noarch".parse::<UpdateItem>().unwrap()];
-        let attribution = CrashAttribution {
+        let ban = Ban {
             cause: crate::BanCause::Crash,
             bans: items,
-            holds: vec![],
             node: "h1".into(),
             message: "it crashed".into(),
         };
-        let patch = bans_patch(
-            &manager,
-            &attribution,
-            "2026-11-21T12:00:00Z".parse().unwrap(),
-        )
-        .unwrap()
-        .unwrap();
+        let patch = bans_patch(&manager, &ban, "2026-11-21T12:00:00Z".parse().unwrap())
+            .unwrap()
+            .unwrap();
         let text = patch
             .pointer("/metadata/annotations")
             .and_then(|a| a.get(BANS_ANNOTATION))

@@ -49,7 +49,7 @@ pub(super) fn is_blocker(reason: &Reason) -> bool {
             | Reason::PackageManagerLocked
             | Reason::RebootInhibited
             | Reason::RebootBlocked
-            | Reason::VersionStopped
+            | Reason::Suspect
             | Reason::SpecChanged
             | Reason::ClusterSuspended
             | Reason::QuorumAtRisk
@@ -91,10 +91,7 @@ pub(super) fn backoff_after(
     // An update that was aborted by a spec change or by a failure elsewhere needs no delay.
     if matches!(
         failure.reason,
-        Reason::SpecChanged
-            | Reason::InvalidSpec
-            | Reason::ClusterSuspended
-            | Reason::VersionStopped
+        Reason::SpecChanged | Reason::InvalidSpec | Reason::ClusterSuspended | Reason::Suspect
     ) {
         return before.cloned();
     }

@@ -152,8 +152,8 @@ pub(super) fn eligibility_of(
         });
         return match refusal {
             None => Eligibility::Reboot,
-            Some(Permission::Stopped) => {
-                Eligibility::NotYet(WaitReason::for_reason(Reason::VersionStopped))
+            Some(Permission::Suspect) => {
+                Eligibility::NotYet(WaitReason::for_reason(Reason::Suspect))
             }
             Some(Permission::Banned) => Eligibility::NotYet(WaitReason::for_reason(Reason::Banned)),
             Some(Permission::Soaking(until)) => wait_for_groups(scope, Some(until)),
@@ -168,12 +168,9 @@ pub(super) fn eligibility_of(
         Some(Permission::TooNew(due)) => {
             return Eligibility::NotYet(WaitReason::until(Reason::WaitingForStageDelay, Some(due)));
         }
-        Some(Permission::HeldAfterCrash(until)) => {
-            return Eligibility::NotYet(WaitReason::until(Reason::HeldAfterCrash, Some(until)));
-        }
         Some(Permission::Soaking(until)) => return wait_for_groups(scope, Some(until)),
         Some(Permission::WaitingForUpstream) => return wait_for_groups(scope, None),
-        Some(Permission::Stopped) => Reason::VersionStopped,
+        Some(Permission::Suspect) => Reason::Suspect,
         Some(Permission::CanaryMustReboot) => Reason::WaitingForCanary,
         Some(Permission::NotApproved) => Reason::NotApproved,
         Some(Permission::AfterRequestedFix) => Reason::Queued,
@@ -398,8 +395,8 @@ pub(super) fn cancel_reason(
             .into(),
         ));
     }
-    if let Some(version) = versions::of_transaction(transaction).find(|v| rules.is_stopped(v)) {
-        return spec_change(&version, Permission::Stopped);
+    if let Some(version) = versions::of_transaction(transaction).find(|v| rules.is_suspect(v)) {
+        return spec_change(&version, Permission::Suspect);
     }
 
     let packages = status
@@ -448,11 +445,8 @@ fn recheck_patch(
 fn spec_change(item: &dyn std::fmt::Display, permission: Permission) -> Option<(Reason, String)> {
     let explanation = match permission {
         Permission::Yes | Permission::AfterRequestedFix => return None,
-        Permission::Stopped => {
-            return Some((
-                Reason::VersionStopped,
-                format!("{item} failed on another node"),
-            ));
+        Permission::Suspect => {
+            return Some((Reason::Suspect, format!("{item} failed on another node")));
         }
         Permission::CanaryMustReboot => {
             let message = format!("another node must first reboot with {item}");
@@ -460,10 +454,6 @@ fn spec_change(item: &dyn std::fmt::Display, permission: Permission) -> Option<(
         }
         Permission::TooNew(due) => format!("is delayed until {due}"),
         Permission::NotApproved => "is no longer approved".into(),
-        Permission::HeldAfterCrash(until) => format!(
-            "is blocked until {until} because the node \
-        crashed or became unhealthy with this update"
-        ),
         Permission::Soaking(until) => {
             format!(
                 "is delayed until {until}, so that it runs in earlier node groups or upstream \

@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
     Approval, AvailableUpdate, CanaryStatus, Installer, StageDelays, UpdateManagerSpec, Version,
 };
-use updates_api::{BannedPackages, BootId, CrashHold, PackageName, PatchName, UpdateStage};
+use updates_api::{BannedPackages, BootId, PackageName, PatchName, UpdateStage};
 
 use self::requested_fix::RequestedFix;
 use super::group_rules::{GroupRules, later};
@@ -27,7 +27,6 @@ pub(super) struct UpdateFilter<'a> {
     pub(super) spec: &'a UpdateManagerSpec,
     pub(super) bans: BannedPackages<'a>,
     patch_bans: HashSet<PatchName>,
-    holds: HashMap<&'a str, Vec<&'a CrashHold>>,
     approved: ApprovedItems<'a>,
     /// Versions that no node may start because of their canary.
     canary_holds: HashMap<&'a Version, Permission>,
@@ -55,13 +54,9 @@ struct ApprovedItems<'a> {
 pub(super) struct NodeScope<'h> {
     pub(super) stage: UpdateStage,
     pub(super) group: &'h GroupRules<'h>,
-    holds: &'h [&'h CrashHold],
-    /// `Banned` if a reboot would start a banned kernel. Otherwise, `Stopped` if a reboot would
-    /// activate a stopped version.
+    /// `Banned` if a reboot would start a banned kernel. Otherwise, `Suspect` if a reboot would
+    /// activate a suspect version.
     pub(super) reboot_hold: Option<Permission>,
-    /// Time when a user requested an immediate update of the node, or `None` if there is no
-    /// request.
-    requested: Option<Timestamp>,
     pub(super) fix: RequestedFix<'h>,
     /// The choice for each listed build, which a pass computes only once. `None` for a node that is
     /// not part of the input.
@@ -73,20 +68,9 @@ impl NodeScope<'_> {
     fn is_manual(&self) -> bool {
         self.group.approval == Approval::Manual
     }
-
-    /// Returns `HeldAfterCrash` if the node has a crash hold for which `matches` returns true. A
-    /// user's update request overrides all earlier holds.
-    fn crash_hold(&self, matches: impl Fn(&CrashHold) -> bool) -> Option<Permission> {
-        self.holds
-            .iter()
-            .filter(|hold| self.requested.is_none_or(|at| at <= hold.at.0) && matches(hold))
-            .map(|hold| hold.until())
-            .max()
-            .map(Permission::HeldAfterCrash)
-    }
 }
 
-/// Returns the stopped versions, and the versions whose canary is expected to reboot. A canary that
+/// Returns the suspect versions, and the versions whose canary is expected to reboot. A canary that
 /// is suspended, down or unable to reboot does not hold up other nodes.
 fn canary_holds<'a>(
     input: &PlanInput<'_>,
@@ -110,12 +94,14 @@ fn canary_holds<'a>(
         })
     });
 
-    let stopped = canary.active_stops().flat_map(|stop| &stop.versions);
-    let stopped = stopped.chain(&canary.failed_requests);
+    let suspect_versions = canary
+        .active_suspects()
+        .flat_map(|suspect| &suspect.versions);
+    let suspect_versions = suspect_versions.chain(&canary.failed_requests);
     deferred
         .flat_map(|deferred| &deferred.versions)
         .map(|version| (version, Permission::CanaryMustReboot))
-        .chain(stopped.map(|version| (version, Permission::Stopped)))
+        .chain(suspect_versions.map(|version| (version, Permission::Suspect)))
         .collect()
 }
 
@@ -126,13 +112,7 @@ impl<'a> UpdateFilter<'a> {
         canary: &'a CanaryStatus,
         now: Timestamp,
     ) -> Self {
-        let holds = input.holds;
         let standings = input.standings;
-        let mut by_node: HashMap<_, Vec<_>> = HashMap::new();
-        for hold in holds.iter().filter(|hold| now < hold.until()) {
-            by_node.entry(hold.node.as_str()).or_default().push(hold);
-        }
-
         let approved = ApprovedItems {
             packages: spec.approved_packages.iter().collect(),
             patches: spec.approved_patches.iter().copied().collect(),
@@ -147,7 +127,6 @@ impl<'a> UpdateFilter<'a> {
         Self {
             spec,
             patch_bans: spec.banned_patches.iter().copied().collect(),
-            holds: by_node,
             approved,
             canary_holds: canary_holds(input, canary, &reboot_holds, now),
             proven: &canary.proven,
@@ -172,15 +151,13 @@ impl<'a> UpdateFilter<'a> {
         self.spec.host.installer == Installer::Host
     }
 
-    /// Returns the stage, group rules and crash holds that apply to a node.
+    /// Returns the stage and the group rules that apply to a node.
     pub(super) fn node_scope<'s>(&'s self, node: &NodeInput<'s>) -> NodeScope<'s> {
         let group = self.spec.groups.position_of(node.node.labels);
         NodeScope {
             stage: node.update_stage(),
             group: self.groups.get(group).unwrap_or(&self.ungrouped),
-            holds: self.holds.get(node.name()).map_or(&[], Vec::as_slice),
             reboot_hold: self.reboot_holds.get(node.name()).copied(),
-            requested: node.run_requested,
             fix: RequestedFix::of(node, self.now).unwrap_or_default(),
             choices: self.choices.get(node.name()),
         }
@@ -267,9 +244,9 @@ impl<'a> UpdateFilter<'a> {
         self.canary_holds.get(version).copied()
     }
 
-    /// Returns true if a failure on any node has stopped a version.
-    pub(super) fn is_stopped(&self, version: &Version) -> bool {
-        self.canary_hold(version) == Some(Permission::Stopped)
+    /// Returns true if a version is suspect after a failure on any node.
+    pub(super) fn is_suspect(&self, version: &Version) -> bool {
+        self.canary_hold(version) == Some(Permission::Suspect)
     }
 
     pub(super) fn is_banned(&self, package: &PackageName) -> bool {
@@ -300,14 +277,9 @@ impl<'a> UpdateFilter<'a> {
         self.proven.contains(&Version::Package(package.clone()))
     }
 
-    /// Returns the reason why a crash, a failure or an unfinished canary holds a package.
-    pub(super) fn failure_hold(
-        &self,
-        package: &PackageName,
-        node: NodeScope<'_>,
-    ) -> Option<Permission> {
-        node.crash_hold(|hold| hold.packages.contains(package))
-            .or_else(|| self.canary_hold(&Version::Package(package.clone())))
+    /// Returns the reason why a failure or an unfinished canary holds a package.
+    pub(super) fn failure_hold(&self, package: &PackageName) -> Option<Permission> {
+        self.canary_hold(&Version::Package(package.clone()))
     }
 
     /// Returns the permission to install a package for its own sake, regardless of other builds.
@@ -338,7 +310,7 @@ impl<'a> UpdateFilter<'a> {
         node: NodeScope<'_>,
     ) -> Permission {
         self.refusal(&item.name, node)
-            .or_else(|| self.failure_hold(&item.name, node))
+            .or_else(|| self.failure_hold(&item.name))
             .or_else(|| match node.group.package_hold(&item.name)? {
                 Permission::Soaking(_) if node.fix.is_released() => None,
                 hold => Some(hold),
@@ -359,7 +331,6 @@ impl<'a> UpdateFilter<'a> {
         self.too_new(node.stage, item)
             .filter(|_| !self.installs_nothing())
             .or_else(|| self.refuses_patch(item.name, node))
-            .or_else(|| node.crash_hold(|hold| hold.patches.contains(&item.name)))
             .or_else(|| self.canary_hold(&Version::Patch(item.name)))
             .or_else(|| node.group.patch_hold(item.name))
             .unwrap_or(Permission::Yes)

@@ -195,13 +195,16 @@ fn cluster_status(groups: &[&GroupObservation<'_>], ctx: &PlanContext<'_, '_>) -
     }
 
     // A node no longer lists a version that the node installed without completing the update.
-    let stopped = ctx.canary.active_stops().flat_map(|stop| &stop.versions);
+    let suspect_versions = ctx
+        .canary
+        .active_suspects()
+        .flat_map(|suspect| &suspect.versions);
     let deferred = ctx.canary.awaiting_reboot.iter().flat_map(|d| &d.versions);
-    for version in stopped.chain(deferred) {
+    for version in suspect_versions.chain(deferred) {
         match version {
             Version::Package(name) => combined.packages.entry(name).or_default().lacks = true,
             Version::Patch(name) => combined.patches.entry(*name).or_default().lacks = true,
-            Version::Operation(_) => {}
+            Version::Kernel(_) | Version::Plan { .. } | Version::Request { .. } => {}
         }
     }
 

@@ -9,7 +9,7 @@ use updates_api::api::{
     UpdateTransaction,
 };
 use updates_api::upgrade_plan::DuePlan;
-use updates_api::{CrashHold, DrainObservation, NodeCordon, NodeRequest, SlotLease, UpdateStage};
+use updates_api::{DrainObservation, NodeCordon, NodeRequest, SlotLease, UpdateStage};
 
 use super::quorum_hold::EtcdState;
 use crate::node_status;
@@ -21,8 +21,6 @@ pub struct PlanInput<'a> {
     /// starts, updates that have not modified their host are aborted, and the other updates
     /// continue with the default settings.
     pub spec: Option<&'a UpdateManagerSpec>,
-    /// Crash holds from the `UpdateManager` status.
-    pub holds: &'a [CrashHold],
     /// Rollout status of groups and clusters from the `UpdateManager` status.
     pub standings: &'a RolloutStatuses,
     /// Latest report from each upstream cluster. Clusters that have not been queried yet have no

@@ -32,12 +32,12 @@ use jiff::Timestamp;
 use updates_api::api::{Phase, Reason, UpdateManagerSpec};
 use updates_api::{NodeCordon, WaitReason};
 
-pub use self::api_patch::{bans_patch, oldest_ban, spec_patch, unban_patch};
+pub use self::api_patch::{bans_patch, spec_patch};
 pub use self::assessment::assess_nodes;
 use self::context::PlanContext;
 pub use self::estimate::estimate_duration;
 pub use self::input::{AlertState, JobObservation, JobState, NodeInput, OperationState, PlanInput};
-pub use self::plan::{BanCause, CrashAttribution, NextStep, PlanAction, UpdatePlan};
+pub use self::plan::{Ban, BanCause, NextStep, PlanAction, UpdatePlan};
 pub use self::quorum_hold::{EtcdState, EtcdVoter};
 
 /// Returns true if a node in this phase is or may be unavailable to the cluster.
@@ -103,8 +103,8 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
             continue;
         };
 
-        let (mut next, attribution) = phases::next(node, transaction, &ctx, &mut slots);
-        decision.attribution = decision.attribution.or(attribution);
+        let (mut next, ban) = phases::next(node, transaction, &ctx, &mut slots);
+        decision.ban = decision.ban.or(ban);
 
         if node.server
             && matches!(&next, NextStep::Act(PlanAction::SetTransaction(to)) if is_down(to.phase))
@@ -118,11 +118,8 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
         in_progress.insert(node.name(), next);
     }
 
-    decision.attribution = decision.attribution.or_else(|| phases::prune_holds(&ctx));
-
-    // No update starts while a crash attribution is pending, because its packages may be about to
-    // be banned.
-    let starts = decision.attribution.is_none();
+    // No update starts while a ban is pending, because the spec does not contain the ban yet.
+    let starts = decision.ban.is_none();
     let results = canary::results::with_completions(&ctx, &mut in_progress);
     let queue = scheduler::schedule_updates(&ctx, &in_progress, starts, &mut slots);
 

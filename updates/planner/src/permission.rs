@@ -17,14 +17,11 @@ pub(super) enum Choice {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Permission {
     Yes,
-    /// The update failed on a node, and no administrator has retried the update.
-    Stopped,
+    /// The update failed on a node, and is neither released nor banned yet.
+    Suspect,
     NotApproved,
     /// A canary has installed the update, but has not rebooted yet.
     CanaryMustReboot,
-    /// The node skips the update because the host crashed with the update. Contains the time when
-    /// the crash hold ends.
-    HeldAfterCrash(Timestamp),
     /// Earlier groups have the update, but their soak time has not elapsed. Contains the end of the
     /// soak time.
     Soaking(Timestamp),

@@ -6,19 +6,18 @@ mod recovery;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    AgentProgress, FailureCause, NodeUpdateStatus, Outcome, Part, Phase, Reason, Reboots,
+    AgentProgress, FailureCause, NodeUpdateStatus, Outcome, Phase, Reason, Reboots,
     RollbackOutcome, Tristate, UpdateFailure, UpdateTransaction,
 };
-use updates_api::crash_hold::{self, HoldVerdict, ObservedCrash};
 use updates_api::{
-    CronJobName, DrainObservation, NodeCordon, NodeRequest, PackageName, PatchName, PodBlocker,
-    SlotLease, UpdateImpact, UpdateItem, WaitReason, WindowDuration,
+    CronJobName, DrainObservation, NodeCordon, NodeRequest, PackageName, PodBlocker, SlotLease,
+    UpdateImpact, WaitReason, WindowDuration,
 };
 
 use super::context::{FreeSlots, PlanContext};
 use super::input::{JobState, NodeInput};
 use super::permission::Permission;
-use super::plan::{BanCause, CrashAttribution, NextStep, PlanAction};
+use super::plan::{Ban, NextStep, PlanAction};
 use super::{backoff, eligibility};
 
 /// Time that the update agent has to record a finished update in the node's history.
@@ -34,13 +33,13 @@ const BANNED_KERNEL_MESSAGE: &str =
 /// Maximum length of a failure message in a `NodeUpdate`, in characters.
 const MAX_MESSAGE_CHARS: usize = 1024;
 
-/// Returns the next step of a node's update, and any crash attribution that must be written first.
+/// Returns the next step of a node's update, and any ban that must be written first.
 pub(super) fn next<'i>(
     node: &NodeInput<'i>,
     transaction: &'i UpdateTransaction,
     ctx: &PlanContext<'i, '_>,
     slots: &mut FreeSlots,
-) -> (NextStep, Option<CrashAttribution>) {
+) -> (NextStep, Option<Ban>) {
     let update = ActiveUpdate::new(node, transaction, ctx);
 
     // A node may be disrupted only while the node holds an update slot.
@@ -60,14 +59,11 @@ pub(super) fn next<'i>(
         }
     }
 
-    match update
-        .attribute_crash()
-        .or_else(|| update.bans_after_rollback())
-    {
-        // Without a valid spec, the existing bans are unknown, so the attribution is withheld.
-        Some(attribution) => (
+    match update.bans_after_rollback() {
+        // Without a valid spec, the existing bans are unknown, so the new ban is withheld.
+        Some(ban) => (
             update.keep_waiting(),
-            Some(attribution).filter(|_| ctx.input.spec.is_some()),
+            Some(ban).filter(|_| ctx.input.spec.is_some()),
         ),
         None => (update.advance(), None),
     }
@@ -92,60 +88,6 @@ fn is_slot_in_use(ctx: &PlanContext<'_, '_>, lock: &SlotLease<'_>) -> bool {
             .nodes
             .get(lock.node)
             .is_some_and(|n| n.transaction().is_some())
-}
-
-/// Returns an attribution that removes obsolete crash holds, or `None` if no hold is obsolete. A
-/// hold is obsolete if its node was deleted, if its updates are banned for all nodes, or if the
-/// hold has expired and the node no longer lists the packages.
-pub(super) fn prune_holds(ctx: &PlanContext<'_, '_>) -> Option<CrashAttribution> {
-    let holds = ctx.input.holds;
-    let first = holds.first().filter(|_| ctx.input.spec.is_some())?;
-
-    let mut remaining = holds.to_vec();
-    remaining.retain_mut(|hold| {
-        let is_expired = hold.until() <= ctx.now;
-        hold.packages.retain(|p| !ctx.rules.is_banned(p));
-        hold.patches.retain(|p| !ctx.rules.is_patch_banned(*p));
-
-        let Some(node) = ctx.nodes.get(hold.node.as_str()) else {
-            return false;
-        };
-        if is_expired {
-            hold.packages.retain(|p| !is_unlisted(node, p));
-            hold.patches.clear();
-        }
-        !hold.packages.is_empty() || !hold.patches.is_empty()
-    });
-
-    (remaining != holds).then(|| CrashAttribution {
-        cause: BanCause::Crash,
-        bans: Vec::new(),
-        holds: remaining,
-        node: first.node.clone(),
-        message: "removed obsolete entries from the list of updates that nodes skip after a \
-            crash"
-            .into(),
-    })
-}
-
-/// Returns true if a node's last check for updates succeeded and did not list `package`.
-fn is_unlisted(node: &NodeInput<'_>, package: &PackageName) -> bool {
-    let listing = node
-        .status()
-        .and_then(|s| s.packages.as_ref())
-        .filter(|l| l.error.is_none());
-    listing.is_some_and(|l| l.available.iter().all(|item| item.name != *package))
-}
-
-/// Returns true if a package belongs to the given part of an installation (OS packages or k3s), or
-/// if the part is unknown.
-fn belongs_to_part(package: &PackageName, part: Option<Part>) -> bool {
-    match part {
-        None => true,
-        Some(Part::Patches) => false,
-        Some(Part::Packages) => !package.is_k3s_update(),
-        Some(Part::K3s) => package.is_k3s_update(),
-    }
 }
 
 /// Returns the transaction after moving to `phase` now, with the deadline of that phase.
@@ -796,8 +738,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// failure would also affect other updates.
     fn delayed_updates(&self) -> Option<updates_api::TransactionId> {
         let t = self.transaction;
-        let is_stopped = self.ctx.canary.stopped.iter().any(|stop| {
-            stop.transaction == t.id && stop.versions.iter().any(|v| v.to_item().is_some())
+        let is_suspect = self.ctx.canary.suspects.iter().any(|suspect| {
+            suspect.transaction == t.id && suspect.versions.iter().any(|v| v.to_item().is_some())
         });
 
         match t.failure.as_ref()?.reason {
@@ -805,8 +747,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 Some(eligibility::digest_of(&t.packages, &t.patches))
             }
             Reason::HostProblem => None,
-            // The stop holds the failed versions until a retry or a ban, so only a reboot waits.
-            _ => is_stopped.then(|| eligibility::digest_of(&[], &[])),
+            // The suspect holds the failed versions until a release or a ban, so only a reboot waits.
+            _ => is_suspect.then(|| eligibility::digest_of(&[], &[])),
         }
     }
 
@@ -871,7 +813,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     }
 
     /// Returns the step that aborts the update because of a reboot blocker, a banned kernel or a
-    /// stopped version, or `None` if the host may reboot. A blocker that appears with an installation
+    /// suspect version, or `None` if the host may reboot. A blocker that appears with an installation
     /// counts as a failed installation, so that the same update reaches no other node.
     fn refuse_reboot(&self) -> Option<NextStep> {
         let t = self.transaction;
@@ -880,9 +822,9 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 return Some(self.abort_update(Reason::SpecChanged, BANNED_KERNEL_MESSAGE));
             }
 
-            let message = "the reboot would activate a version that a failure has stopped";
-            return (self.reboot_hold() == Some(Permission::Stopped))
-                .then(|| self.abort_update(Reason::VersionStopped, message));
+            let message = "the reboot would activate a suspect version";
+            return (self.reboot_hold() == Some(Permission::Suspect))
+                .then(|| self.abort_update(Reason::Suspect, message));
         };
 
         let reason = if t.host_modified && t.request.is_none() && !t.reboot_was_blocked {
@@ -1033,12 +975,6 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         self.progress.is_some_and(|p| p.part.is_some())
     }
 
-    /// Returns true if an installation has started and stopped making progress, although the node
-    /// is ready.
-    fn is_hanging(&self) -> bool {
-        self.is_silent() && self.node.ready && self.has_started_install()
-    }
-
     /// Returns the cause of a failed installation that is unrelated to its versions.
     fn failure_cause(&self) -> Option<FailureCause> {
         self.progress?.cause
@@ -1116,7 +1052,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         precedes_reboot && t.kernel.is_some() && t.rollback.is_none()
     }
 
-    /// Returns the ban or the stop that prevents the reboot. A requested reboot ignores both.
+    /// Returns the ban or the suspect that prevents the reboot. A requested reboot ignores both.
     fn reboot_hold(&self) -> Option<Permission> {
         let hold = self.ctx.rules.node_scope(self.node).reboot_hold;
         hold.filter(|_| self.transaction.request.is_none())
@@ -1161,96 +1097,6 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             Reboots::Never => false,
             Reboots::WhenNeeded => needed,
             Reboots::Always => needed || !self.transaction.packages.is_empty(),
-        }
-    }
-
-    /// Returns the changes to bans and crash holds that follow from the outcome of the
-    /// installation, or `None` if there are no unwritten changes.
-    fn attribute_crash(&self) -> Option<CrashAttribution> {
-        let t = self.transaction;
-        if t.plan.is_some() || t.request.is_some() {
-            return None;
-        }
-        if t.phase != Phase::Installing || self.failure_cause().is_some() {
-            return None;
-        }
-
-        let tried = self.installable_packages();
-        let holds = self.ctx.input.holds;
-        let name = self.node.name();
-        let outcome = if self.is_hanging() {
-            Outcome::Crashed
-        } else {
-            self.agent_outcome()
-        };
-
-        let attribution = match outcome {
-            Outcome::Crashed => self.bans_and_holds_after_crash(&tried),
-            Outcome::Done if !tried.is_empty() => CrashAttribution {
-                cause: BanCause::Crash,
-                bans: Vec::new(),
-                holds: crash_hold::after_success(holds, name, &tried),
-                node: name.to_owned(),
-                message: "the packages were installed without a crash".into(),
-            },
-            _ => return None,
-        };
-        (!attribution.bans.is_empty() || attribution.holds != holds).then_some(attribution)
-    }
-
-    /// Returns the bans and holds that follow from a crash during the installation of `tried`.
-    fn bans_and_holds_after_crash(&self, tried: &[PackageName]) -> CrashAttribution {
-        let t = self.transaction;
-        let rules = self.ctx.rules;
-        let name = self.node.name();
-        let part = self.progress.and_then(|p| p.part);
-
-        // The parts run in order, so the live patches are not at fault if a later part has started.
-        let patches: Vec<PatchName> = if part.is_some_and(|part| part > Part::Patches) {
-            Vec::new()
-        } else {
-            t.patches
-                .iter()
-                .copied()
-                .filter(|patch| !rules.is_patch_banned(*patch))
-                .collect()
-        };
-        let packages: Vec<PackageName> = tried
-            .iter()
-            .filter(|package| belongs_to_part(package, part))
-            .cloned()
-            .collect();
-        let packages = packages.as_slice();
-        let banned = |p: &PackageName| rules.is_banned(p);
-
-        let crash = ObservedCrash {
-            node: name,
-            transaction: &t.id,
-            now: self.ctx.now,
-            packages,
-            patches: &patches,
-        };
-        // A crash on a single node must not ban an update for all nodes, unless `crashBans.nodes`
-        // is 1.
-        let HoldVerdict {
-            packages,
-            patches,
-            holds,
-        } = crash_hold::after_crash(
-            self.ctx.input.holds,
-            crash,
-            self.ctx.spec.crash_bans.nodes,
-            banned,
-        );
-
-        let patches = patches.into_iter().map(UpdateItem::Patch);
-        let packages = packages.into_iter().filter(|p| !banned(p));
-        CrashAttribution {
-            cause: BanCause::Crash,
-            bans: patches.chain(packages.map(UpdateItem::Package)).collect(),
-            holds,
-            node: name.to_owned(),
-            message: self.agent_message("the host crashed or hung during the installation"),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use updates_api::api::{
     DownloadRequest, RolloutStatuses, UpdateBackoff, UpdateFailure, UpdateTransaction,
 };
-use updates_api::{CrashHold, CronJobName, UpdateItem, WaitReason};
+use updates_api::{CronJobName, UpdateItem, WaitReason};
 
 /// Result of one pass of the planner: the next action of each node, or the reason why the node
 /// waits.
@@ -16,9 +16,8 @@ pub struct UpdatePlan<'a> {
     /// Numbers of the orphaned update slots. The controller deletes the Lease of each slot after a
     /// fresh read confirms that the Lease is orphaned.
     pub unlock: Vec<u32>,
-    /// Pending changes to bans and crash holds. The controller writes the changes before any other
-    /// action.
-    pub attribution: Option<CrashAttribution>,
+    /// Pending automatic ban. The controller writes the ban before any other action.
+    pub ban: Option<Ban>,
     /// New rollout status of the groups and clusters, to be written to the `UpdateManager` status.
     pub standings: RolloutStatuses,
     /// Queued nodes that will be drained for their update, and that new pods should avoid until
@@ -102,17 +101,15 @@ pub enum BanCause {
     Rollback,
 }
 
-/// Changes to bans and crash holds, usually as the result of a crash or a rollback.
+/// An automatic ban, which lasts until an administrator removes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CrashAttribution {
+pub struct Ban {
     /// Event that leads to `bans`.
     pub cause: BanCause,
     /// Packages and live patches to ban for all nodes.
     pub bans: Vec<UpdateItem>,
-    /// Complete new list of crash holds for the `UpdateManager` status.
-    pub holds: Vec<CrashHold>,
-    /// Name of the node that caused the change to the bans and crash holds.
+    /// Name of the node on which the versions failed.
     pub node: String,
-    /// Human-readable reason for the change to the bans and crash holds.
+    /// Human-readable reason for the ban.
     pub message: String,
 }

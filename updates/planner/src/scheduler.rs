@@ -362,7 +362,7 @@ fn harmed_nodes(ctx: &PlanContext<'_, '_>, eligibilities: &[Option<Eligibility>]
                 None | Some(Eligibility::Due | Eligibility::Reboot) => true,
                 // A node that cannot reboot or retry has not recovered from its update.
                 Some(Eligibility::NotYet(wait)) => {
-                    matches!(wait.reason, Reason::RebootBlocked | Reason::VersionStopped)
+                    matches!(wait.reason, Reason::RebootBlocked | Reason::Suspect)
                 }
                 Some(Eligibility::Current) => false,
             };
@@ -409,10 +409,10 @@ fn due_work<'a>(
 
     let plan = node
         .plan
-        .filter(|plan| !ctx.rules.is_stopped(&Version::of_plan(&plan.run)));
+        .filter(|plan| !ctx.rules.is_suspect(&Version::of_plan(&plan.run)));
     if let (Some(idle_reason), None, None) = (&idle_reason, plan, request) {
         return match node.plan {
-            Some(_) => wait(Reason::VersionStopped),
+            Some(_) => wait(Reason::Suspect),
             None => Err(idle_reason.clone()),
         };
     }
@@ -516,7 +516,7 @@ fn updates_hold(
 /// failed on any node.
 fn is_open(request: &NodeRequest, status: &NodeUpdateStatus, ctx: &PlanContext<'_, '_>) -> bool {
     let tried = status.history.iter().any(|run| run.is_result_of(request));
-    request.is_valid_at(ctx.now) && !tried && !ctx.rules.is_stopped(&Version::of_request(request))
+    request.is_valid_at(ctx.now) && !tried && !ctx.rules.is_suspect(&Version::of_request(request))
 }
 
 /// Returns the name of the upgrade Plan that is in progress on a node.

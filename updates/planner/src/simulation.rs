@@ -15,8 +15,7 @@ use updates_api::api::{
     UpdateTransaction,
 };
 use updates_api::{
-    CrashHold, DrainObservation, FixReport, MaintenanceWindow, NodeCordon, PackageName, UpdateSlot,
-    WaitReason,
+    DrainObservation, FixReport, MaintenanceWindow, NodeCordon, PackageName, UpdateSlot, WaitReason,
 };
 
 pub use self::forecast::{PlannedReboot, PlannedUpdate, SimulatedNode, UpdateForecast};
@@ -68,7 +67,6 @@ const MAX_ROUNDS: usize = 200_000;
 
 struct Simulation<'a> {
     spec: &'a UpdateManagerSpec,
-    holds: Vec<CrashHold>,
     standings: RolloutStatuses,
     nodes: Vec<SimulatedNode>,
     locks: Vec<UpdateSlot>,
@@ -82,11 +80,7 @@ struct Simulation<'a> {
 /// Simulates the updates of the next seven days, starting at `now`.
 pub fn simulate_updates(
     spec: &UpdateManagerSpec,
-    UpdateManagerStatus {
-        crash_holds: holds,
-        standings,
-        ..
-    }: UpdateManagerStatus,
+    UpdateManagerStatus { standings, .. }: UpdateManagerStatus,
     nodes: Vec<SimulatedNode>,
     locks: Vec<UpdateSlot>,
     now: Timestamp,
@@ -105,7 +99,6 @@ pub fn simulate_updates(
     spec.download.max_concurrent = u32::MAX;
     let mut simulation = Simulation {
         spec: &spec,
-        holds,
         standings,
         nodes,
         locks,
@@ -142,7 +135,6 @@ pub fn current_fixes(
 ) -> BTreeMap<String, FixReport> {
     let input = PlanInput {
         spec: Some(spec),
-        holds: &stored.crash_holds,
         standings: &stored.standings,
         cluster_reports: &[],
         nodes: &nodes.iter().map(NodeInput::from).collect::<Vec<_>>(),
@@ -181,9 +173,8 @@ struct SimulatedDecision {
     waiting: Vec<(String, WaitReason)>,
     unlock: Vec<u32>,
     standings: RolloutStatuses,
-    /// New list of crash holds from the planner's decision, or `None` if the decision contains no
-    /// crash attribution.
-    holds: Option<Vec<CrashHold>>,
+    /// True if an automatic ban is pending.
+    has_ban: bool,
 }
 
 impl SimulatedDecision {
@@ -203,7 +194,7 @@ impl SimulatedDecision {
             waiting,
             unlock: decision.unlock,
             standings: decision.standings,
-            holds: decision.attribution.map(|a| a.holds),
+            has_ban: decision.ban.is_some(),
         }
     }
 
@@ -265,7 +256,6 @@ impl Simulation<'_> {
 
         let input = PlanInput {
             spec: Some(self.spec),
-            holds: &self.holds,
             standings: &self.standings,
             cluster_reports: &[],
             nodes: &nodes,
@@ -309,14 +299,9 @@ impl Simulation<'_> {
     fn apply_actions(&mut self, decided: &SimulatedDecision) -> bool {
         self.locks
             .retain(|lock| !decided.unlock.contains(&lock.number));
-        if let Some(holds) = &decided.holds {
-            // A forecast cannot predict crashes. The holds of a pending attribution are treated as
-            // written.
-            if self.holds == *holds {
-                return false;
-            }
-            self.holds.clone_from(holds);
-            return true;
+        // The forecast uses the stored spec, which does not contain a pending ban.
+        if decided.has_ban {
+            return false;
         }
         for (at, action) in &decided.acts {
             self.apply_action(*at, action);
@@ -784,7 +769,6 @@ mod tests {
             let spec = UpdateManagerSpec::default();
             let mut simulation = Simulation {
                 spec: &spec,
-                holds: Vec::new(),
                 standings: RolloutStatuses::default(),
                 nodes: vec![unready, node("h2", false, &json!({}))],
                 locks: vec![UpdateSlot {

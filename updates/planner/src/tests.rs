@@ -6,13 +6,8 @@ mod groups;
 mod large_cluster;
 
 use updates_api::PackageName;
-use updates_api::api::CrashBans;
 
 use crate::PlanAction;
-
-/// Settings that ban an update permanently after the first crash, as in Virtuozzo's manual (section
-/// 7.4).
-const IMMEDIATE_BANS: CrashBans = CrashBans { nodes: 1, days: 0 };
 
 fn describe_action(action: &PlanAction) -> String {
     match action {

@@ -8,7 +8,7 @@ use updates_api::{BannedPackages, K3sUpdate, PackageName, UpdateImpact};
 use crate::input::NodeInput;
 
 /// Returns the version of a package, or `None` for a certificate renewal. A renewal installs
-/// nothing, and a stopped renewal would let the certificates of other nodes expire.
+/// nothing, and a suspect renewal would let the certificates of other nodes expire.
 pub(crate) fn of_package(package: &PackageName) -> Option<Version> {
     (K3sUpdate::of_package(package) != Some(K3sUpdate::Renewal))
         .then(|| Version::Package(package.clone()))

@@ -27,15 +27,15 @@ impl BanCommand {
 
 #[derive(Debug, Args)]
 pub struct UnbanCommand {
-    /// Package version or live patch, as listed by `smartup updates bans`
-    #[arg(value_name = "ITEM", required = true)]
-    items: Vec<String>,
+    /// Banned or suspect version, as listed by `smartup updates bans`
+    #[arg(value_name = "VERSION", required = true)]
+    versions: Vec<String>,
 }
 
 impl UnbanCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        unban(&objects, &self.items, print_line).await
+        unban(&objects, &self.versions, print_line).await
     }
 }
 
@@ -48,9 +48,9 @@ pub struct ListBansCommand {
 impl ListBansCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
         let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-        let manager = objects.read_manager().await?.json;
-        output::print_data(&list_bans(&manager), self.format.output, |_| {
-            describe_bans(&manager, Zoned::now().time_zone())
+        let bans = list_bans(&objects.read_manager().await?)?;
+        output::print_data(&bans, self.format.output, |_| {
+            describe_bans(&bans, Zoned::now().time_zone())
         })
     }
 }

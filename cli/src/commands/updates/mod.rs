@@ -7,7 +7,6 @@ pub(super) mod node_requests;
 mod nodes;
 mod plan;
 mod report;
-mod retry;
 mod rollback;
 mod run;
 mod share;
@@ -69,13 +68,20 @@ Examples:
   # Ban a build of an RPM package
   smartup updates ban bash-5.1.8-9.el9.x86_64")]
     Ban(WithDryRun<bans::BanCommand>),
-    /// Allow banned package versions or live patches again
+    /// Allow banned or suspect versions again
+    ///
+    /// A ban lasts until you run this command. If VERSION is suspect, the command releases all
+    /// versions of the failed update that are not banned. One node must then complete each released
+    /// version before the other nodes start it.
     #[command(after_help = "\
 Examples:
   # Remove the ban on a version of a Debian package
-  smartup updates unban bash=5.2.15-2+b8")]
+  smartup updates unban bash=5.2.15-2+b8
+
+  # Try a kernel again that failed to boot on a node
+  smartup updates unban kernel/6.12.2-amd64")]
     Unban(WithDryRun<bans::UnbanCommand>),
-    /// List the banned package versions and live patches
+    /// List the banned and the suspect versions
     #[command(after_help = "\
 Examples:
   # List all bans
@@ -211,23 +217,6 @@ Examples:
   # Fix one vulnerability on all nodes now
   smartup updates run --all --cve CVE-2026-12345")]
     Run(WithDryRun<run::RunUpdateCommand>),
-    /// Release the versions that a failed update has stopped
-    ///
-    /// If an update fails on one node, no node starts its versions. This command releases all
-    /// stopped versions that are not banned. One node must then complete each version before the
-    /// other nodes start it.
-    ///
-    /// The failed node still waits for its retry delay. To update that node now, also run `smartup
-    /// updates run`.
-    #[command(after_help = "\
-Examples:
-  # Try all stopped versions again
-  smartup updates retry
-
-  # Skip the faulty version, and release the other versions of the failed update
-  smartup updates ban bash=5.2.15-2+b8
-  smartup updates retry")]
-    Retry(WithDryRun<retry::RetryCommand>),
     /// Restore the package versions from before an update
     ///
     /// Bans the versions of the latest update of each NODE. The operator then drains one node at a
@@ -325,7 +314,6 @@ impl UpdatesCommand {
             UpdatesAction::History(c) => c.command.run(&c.target).await,
             UpdatesAction::Report(c) => return c.command.run(&c.target).await,
             UpdatesAction::TestNotification(c) => c.command.run(&c.api.into_target()).await,
-            UpdatesAction::Retry(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Rollback(c) => return Box::pin(c.command.run(machine, c.api)).await,
             UpdatesAction::Run(c) => c.command.run(&c.api.into_target()).await,
             UpdatesAction::Share(c) => c.command.run(&c.api.into_target()).await,

@@ -1,92 +1,20 @@
-//! The versions that a canary has completed, and the versions that a failure has stopped.
+//! The versions that a canary has completed, and the versions that are suspect after a failure.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
-use std::str::FromStr;
 
-use derive_more::Display;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::reason::Reason;
 use super::transaction::UpdateFailure;
-use crate::upgrade_plan::PlanRun;
-use crate::values::string_type::text_type;
-use crate::{BootId, NodeRequest, PackageName, PatchName, TransactionId, UpdateItem};
+use super::version::Version;
+use crate::{BootId, TransactionId};
 
 /// Maximum number of versions that a message lists.
 const MAX_LISTED_VERSIONS: usize = 5;
-/// Maximum number of characters of a failure in the description of a stop. The rest of the
+/// Maximum number of characters of a failure in the description of a suspect. The rest of the
 /// description then fits into the 1,000 characters of an Event.
 const MAX_FAILURE_CHARS: usize = 400;
-/// Start of the version that stands for a boot into a kernel release.
-const KERNEL_PREFIX: &str = "kernel ";
-
-/// A change that one node must complete before other nodes start it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
-pub enum Version {
-    /// A package version or a k3s release.
-    Package(PackageName),
-    /// A live patch.
-    Patch(PatchName),
-    /// A revision of an upgrade Plan, a requested command or reboot, or a boot into a kernel.
-    Operation(String),
-}
-
-impl Version {
-    /// Returns the version that identifies the release of an upgrade Plan.
-    pub fn of_plan(run: &PlanRun) -> Self {
-        let prefix = plan_prefix(run);
-        Self::Operation(format!("{prefix}{} ({:.12})", run.version, run.hash))
-    }
-
-    /// Returns the version that identifies the boot of a kernel release.
-    pub fn of_kernel(release: &str) -> Self {
-        Self::Operation(format!("{KERNEL_PREFIX}{release}"))
-    }
-
-    /// Returns the version that identifies a request. A request for several nodes has the same time
-    /// on all nodes.
-    pub fn of_request(request: &NodeRequest) -> Self {
-        Self::Operation(format!("{} at {}", request.describe(), request.at.0))
-    }
-
-    /// Returns true if this version is another revision of the same upgrade Plan as `run`.
-    pub fn is_replaced_by(&self, run: &PlanRun) -> bool {
-        matches!(self, Self::Operation(text) if text.starts_with(&plan_prefix(run)))
-            && *self != Self::of_plan(run)
-    }
-
-    /// Returns the item that bans this version, or `None` for an operation.
-    pub fn to_item(&self) -> Option<UpdateItem> {
-        match self {
-            Self::Package(package) => Some(UpdateItem::Package(package.clone())),
-            Self::Patch(patch) => Some(UpdateItem::Patch(*patch)),
-            Self::Operation(_) => None,
-        }
-    }
-}
-
-fn plan_prefix(run: &PlanRun) -> String {
-    format!("upgrade Plan {} at ", run.name)
-}
-
-impl FromStr for Version {
-    type Err = Infallible;
-    fn from_str(text: &str) -> Result<Self, Infallible> {
-        // An operation contains spaces, so an operation is never a valid item.
-        Ok(match text.parse() {
-            Ok(UpdateItem::Package(package)) => Self::Package(package),
-            Ok(UpdateItem::Patch(patch)) => Self::Patch(patch),
-            Err(_) => Self::Operation(text.to_owned()),
-        })
-    }
-}
-
-text_type!(Version, {
-    "type": "string",
-    "description": "Package version, live patch, kernel release, revision of an upgrade Plan, or request.",
-});
 
 /// Results of the updates that other nodes depend on. Only the controller writes these results.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -97,13 +25,9 @@ pub struct CanaryStatus {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[schemars(with = "Vec<Version>")]
     pub proven: BTreeSet<Version>,
-    /// Failed updates. No node starts their versions until you run `smartup updates retry`.
+    /// Failed updates whose versions are withheld until they are released or banned.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub stopped: Vec<StoppedUpdate>,
-    /// Installations that failed with `HostProblem` on one node. A version is stopped if a second
-    /// node also fails to install it with that reason.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub host_problems: Vec<StoppedUpdate>,
+    pub suspects: Vec<Suspect>,
     /// Updates that a canary has installed, but whose reboot was deferred.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub awaiting_reboot: Vec<DeferredReboot>,
@@ -118,31 +42,35 @@ impl CanaryStatus {
         *self == Self::default()
     }
 
-    /// Returns the failed updates that an administrator has not retried.
-    pub fn active_stops(&self) -> impl Iterator<Item = &StoppedUpdate> {
-        self.stopped.iter().filter(|stop| !stop.retried)
+    /// Returns the suspects that are not released.
+    pub fn active_suspects(&self) -> impl Iterator<Item = &Suspect> {
+        self.suspects.iter().filter(|suspect| !suspect.released)
     }
 
-    /// Returns the value of [`crate::names::RETRY_ANNOTATION`] that releases the current stops. The
-    /// value names each failure, so the value never releases a later failure.
-    pub fn retry_annotation(&self) -> String {
-        let keys: Vec<_> = self.stopped.iter().map(StoppedUpdate::key).collect();
-        keys.join(",")
+    /// Returns the value of [`crate::names::RELEASE_ANNOTATION`] that releases the suspects that
+    /// contain any of `versions`. The value keeps the releases of the `previous` value, which the
+    /// controller may not have stored yet. The value names each failure, so the value never releases
+    /// a later failure.
+    pub fn release_annotation(&self, versions: &BTreeSet<Version>, previous: &str) -> String {
+        let released = self.suspects.iter().filter(|suspect| {
+            suspect.is_named_in(previous) || !suspect.versions.is_disjoint(versions)
+        });
+        released.map(Suspect::key).collect::<Vec<_>>().join(",")
     }
 
-    /// Releases the stops that a value of [`crate::names::RETRY_ANNOTATION`] names.
-    pub fn apply_retry(&mut self, annotation: &str) {
-        for stop in &mut self.stopped {
-            stop.retried |= annotation.split(',').any(|key| key == stop.key());
+    /// Releases the suspects that a value of [`crate::names::RELEASE_ANNOTATION`] names.
+    pub fn apply_release(&mut self, annotation: &str) {
+        for suspect in &mut self.suspects {
+            suspect.released |= suspect.is_named_in(annotation);
         }
     }
 }
 
-/// A failed update, whose versions are stopped on all nodes.
+/// A failed update, whose versions are withheld from all nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-pub struct StoppedUpdate {
-    /// Name of the node on which the update failed. The stop outlasts the node.
+pub struct Suspect {
+    /// Name of the node on which the update failed. The suspect outlasts the node.
     pub node: String,
     /// ID of the failed update attempt.
     pub transaction: TransactionId,
@@ -155,12 +83,22 @@ pub struct StoppedUpdate {
     /// True if an administrator has released the versions. The entry then remains only until the
     /// node no longer reports the failure.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub retried: bool,
+    pub released: bool,
 }
 
-impl StoppedUpdate {
+impl Suspect {
     fn key(&self) -> String {
         format!("{}@{}", self.transaction, self.failure.at.0.as_second())
+    }
+
+    fn is_named_in(&self, annotation: &str) -> bool {
+        let own = self.key();
+        annotation.split(',').any(|key| key == own)
+    }
+
+    /// Returns true if the versions stay withheld until an administrator bans or releases them.
+    pub fn needs_person(&self) -> bool {
+        true
     }
 
     /// Returns the first five versions and the number of further versions.
@@ -177,19 +115,19 @@ impl StoppedUpdate {
 
     /// Returns one line that names the versions, the node, the failure and the next command.
     pub fn describe(&self) -> String {
-        let first = self.versions.first().and_then(Version::to_item);
-        let alternative = match (first, self.versions.len()) {
-            (None, _) if self.describe_versions().starts_with(KERNEL_PREFIX) => {
-                "To skip the kernel, first remove it from the hosts".to_owned()
-            }
-            (None, _) => "Alternatively, change the Plan".to_owned(),
-            (Some(item), 1) => format!("To skip the version, run `smartup updates ban {item}`"),
-            (Some(_), _) => "To skip a version, first run `smartup updates ban VERSION`".to_owned(),
+        let version = match self.versions.first() {
+            Some(only) if self.versions.len() == 1 => only.to_string(),
+            _ => "VERSION".to_owned(),
+        };
+        let alternative = match self.versions.first() {
+            Some(Version::Kernel(_)) => "To skip the kernel, remove it from the hosts".to_owned(),
+            Some(Version::Plan { .. }) => "Alternatively, change the Plan".to_owned(),
+            _ => format!("To skip the version, run `smartup updates ban {version}`"),
         };
 
         format!(
-            "stopped {} after a failure on node {} ({}: {:.MAX_FAILURE_CHARS$}). To continue with \
-             one node, run `smartup updates retry`. {alternative}",
+            "{} became suspect after a failure on node {} ({}: {:.MAX_FAILURE_CHARS$}). To try again on one \
+             node, run `smartup updates unban {version}`. {alternative}",
             self.describe_versions(),
             self.node,
             self.failure.reason,

@@ -17,8 +17,8 @@ pub const BUDGETS_RESPECTED: &str = "DisruptionBudgetsRespected";
 /// false, which means that the webhook URL is unusable or that the last delivery failed.
 pub const NOTIFICATIONS_DELIVERED: &str = "NotificationsDelivered";
 
-/// Condition type that is true if due updates may start: the cluster is not suspended, and no stage
-/// has failed.
+/// Condition type that is true if due updates may start: the cluster is not suspended, and no
+/// suspect waits for the decision of an administrator.
 pub const UPDATES_ALLOWED: &str = "UpdatesAllowed";
 
 /// Returns a condition with the status `True` or `False`, according to `is_true`. The condition

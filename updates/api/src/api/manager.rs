@@ -15,14 +15,14 @@ use super::reason::{Reason, State};
 use super::resource_check::ResourceCheck;
 use super::schema;
 use super::settings::{
-    AlertSilences, Approval, BlockingAlerts, CrashBans, DrainSettings, HostRules, NodeMetadata,
+    AlertSilences, Approval, BlockingAlerts, DrainSettings, HostRules, NodeMetadata,
     NotifySettings, PhaseTimeouts, Reboots, SecurityDelays, StageDelays,
 };
 use crate::values::k3s_release;
 use crate::{
-    BannedPackages, Blackout, BootId, CaBundle, CheckPattern, CrashHold, CronJobName, GroupName,
-    IntOrPercent, K3sTarget, MaintenanceWindow, MetadataKey, NamePattern, NodeGroup, NodeGroups,
-    PackageName, PatchName, PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
+    BannedPackages, Blackout, BootId, CaBundle, CheckPattern, CronJobName, GroupName, IntOrPercent,
+    K3sTarget, MaintenanceWindow, MetadataKey, NamePattern, NodeGroup, NodeGroups, PackageName,
+    PatchName, PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
 };
 
 /// Cluster-wide settings for automatic node updates.
@@ -163,10 +163,6 @@ pub struct UpdateManagerSpec {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8192), extend("x-kubernetes-list-type" = "set"))]
     pub approved_reboots: Vec<BootId>,
-    /// Settings for automatic bans. If a host crashes during an update, the update is held back on
-    /// that node. If enough nodes crash with the same update, the update is banned for the cluster.
-    #[serde(default)]
-    pub crash_bans: CrashBans,
     /// Reboot policy. `never` disables reboots. `when-needed` reboots a host that reports a pending
     /// reboot. `always` also reboots after every update that installs packages. Defaults to
     /// `when-needed`.
@@ -310,7 +306,6 @@ impl Default for UpdateManagerSpec {
             approved_packages: Vec::new(),
             approved_patches: Vec::new(),
             approved_reboots: Vec::new(),
-            crash_bans: CrashBans::default(),
             reboot: Reboots::default(),
             host: HostRules::default(),
             download: DownloadSettings::default(),
@@ -346,10 +341,6 @@ pub struct UpdateManagerStatus {
     /// Number of nodes in each state. Every node is counted in exactly one state.
     #[serde(default)]
     pub summary: NodeSummary,
-    /// Updates that are held back on a node because its host crashed with them. See
-    /// `spec.crashBans`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub crash_holds: Vec<CrashHold>,
     /// Rollout status of node groups and clusters.
     #[serde(flatten)]
     pub standings: RolloutStatuses,

@@ -19,10 +19,11 @@ mod settings;
 #[cfg(test)]
 mod tests;
 mod transaction;
+mod version;
 
 pub use crate::node_request::RollbackTarget;
 pub use baseline::{Baseline, Probe, WorkloadBaseline, WorkloadName};
-pub use canary::{CanaryStatus, DeferredReboot, StoppedUpdate, Version};
+pub use canary::{CanaryStatus, DeferredReboot, Suspect};
 pub use change::{ChangeOutcome, VersionChange};
 pub use condition::{
     AGENTS_REPORTING, ALL_NODES_LISTED, BUDGETS_RESPECTED, NOTIFICATIONS_DELIVERED, SPEC_VALID,
@@ -48,14 +49,15 @@ pub use recovery::{
 pub use resource_check::ResourceCheck;
 pub use rollout_status::{ClusterReport, PublishedRolloutStatus};
 pub use settings::{
-    AlertSilences, Approval, BlockingAlerts, BootCheck, CrashBans, DrainSettings, HostRules,
-    Installer, NodeMetadata, Notice, NotifySettings, PackageSelection, PhaseTimeouts, Reboots,
-    SecurityDelays, ServiceRestarts, StageDelays,
+    AlertSilences, Approval, BlockingAlerts, BootCheck, DrainSettings, HostRules, Installer,
+    NodeMetadata, Notice, NotifySettings, PackageSelection, PhaseTimeouts, Reboots, SecurityDelays,
+    ServiceRestarts, StageDelays,
 };
 pub use transaction::{
     AgentProgress, FailureCause, MetadataKind, Outcome, OverwrittenMetadata, Part, Phase,
     RebootNeed, Tristate, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction,
 };
+pub use version::{RequestKind, Version};
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::CustomResourceExt as _;

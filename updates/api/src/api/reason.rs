@@ -144,8 +144,6 @@ words! {
         WaitingForStageDelay,
         /// The update is banned or excluded.
         Banned,
-        /// All due updates are held back because the host crashed with them.
-        HeldAfterCrash,
         /// The update is waiting for approval.
         NotApproved,
         /// The node is not ready.
@@ -161,8 +159,8 @@ words! {
         RebootBlocked,
         /// A systemd inhibitor lock on the host defers the reboot.
         RebootInhibited,
-        /// The update failed on a node, and is stopped until you retry or ban it.
-        VersionStopped,
+        /// The update failed on a node, and is withheld until it is released or banned.
+        Suspect,
         /// Another node must complete the update first.
         WaitingForCanary,
         /// The nodes of an earlier stage must complete the update first.

@@ -149,27 +149,6 @@ impl StageDelays {
     }
 }
 
-/// Settings for the automatic ban of updates that crash hosts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CrashBans {
-    /// Number of nodes that must crash with an update before the update is banned for the cluster.
-    /// Crashes within 15 minutes of the latest crash are not counted separately. With 1, the first
-    /// crash bans the update. Defaults to 2.
-    #[schemars(range(min = 1, max = 100))]
-    pub nodes: u32,
-    /// Days after which an automatic ban expires. With 0, automatic bans never expire. Defaults to
-    /// 90.
-    #[schemars(range(max = 3650))]
-    pub days: u16,
-}
-
-impl Default for CrashBans {
-    fn default() -> Self {
-        Self { nodes: 2, days: 90 }
-    }
-}
-
 choice! {
     /// Component that installs the OS updates of a host.
     Installer, "installer",
@@ -425,7 +404,7 @@ pub struct PhaseTimeouts {
     pub workloads: WindowDuration,
     /// Initial backoff before a failed update is retried. The backoff doubles with each failure, up
     /// to 7 days. Values below `4h` are treated as `4h`. Defaults to `4h`. Does not apply to failed
-    /// downloads, or to packages that `smartup updates retry` releases.
+    /// downloads, or to packages that `smartup updates unban` releases.
     pub retry: WindowDuration,
 }
 

@@ -1,6 +1,5 @@
-//! Package builds and live patches, with their impact, publication dates and crash holds.
+//! Package builds and live patches, with their impact and publication dates.
 
-pub mod crash_hold;
 pub(crate) mod impact;
 pub(crate) mod item;
 pub(crate) mod k3s_update;

@@ -11,7 +11,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 use updates_api::api::{
-    NodeStatus, NodeUpdate, StoppedUpdate, Tristate, UpdateManagerSpec, UpdateManagerStatus,
+    NodeStatus, NodeUpdate, Suspect, Tristate, UpdateManagerSpec, UpdateManagerStatus,
 };
 use updates_planner::node_status::summarize_nodes;
 use updates_runtime::health_server::time_metric;
@@ -47,22 +47,24 @@ struct EventLabel {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StopLabel {
+struct SuspectLabel {
     node: String,
     versions: String,
     reason: String,
     check: String,
+    needs_person: String,
 }
 
-impl StopLabel {
-    fn of(stop: &StoppedUpdate) -> Self {
+impl SuspectLabel {
+    fn of(suspect: &Suspect) -> Self {
         // The encoder does not escape label values, and a node can choose its failure message.
         let plain = |text: &str| text.replace(['"', '\\', '\n'], "");
         Self {
-            node: stop.node.clone(),
-            versions: plain(&stop.describe_versions()),
-            reason: stop.failure.reason.to_string(),
-            check: plain(stop.failed_check().unwrap_or_default()),
+            node: suspect.node.clone(),
+            versions: plain(&suspect.describe_versions()),
+            reason: suspect.failure.reason.to_string(),
+            check: plain(suspect.failed_check().unwrap_or_default()),
+            needs_person: suspect.needs_person().to_string(),
         }
     }
 }
@@ -80,8 +82,7 @@ pub(super) struct ControllerMetrics {
     phases: Family<PhaseLabel, Gauge>,
     updates: Family<EventLabel, Counter>,
     bans: OptionalGauge,
-    stopped: Family<StopLabel, Gauge>,
-    held_back: Family<NodeLabel, Gauge>,
+    suspects: Family<SuspectLabel, Gauge>,
     certificates: Family<NodeLabel, Gauge>,
     snapshots_overdue: OptionalGauge,
     unfixed_nodes: OptionalGauge,
@@ -131,8 +132,7 @@ impl ControllerMetrics {
             phases: Family::default(),
             updates: Family::default(),
             bans: OptionalGauge::default(),
-            stopped: Family::default(),
-            held_back: Family::default(),
+            suspects: Family::default(),
             certificates: Family::default(),
             snapshots_overdue: OptionalGauge::default(),
             unfixed_nodes: gauge(
@@ -224,15 +224,9 @@ impl ControllerMetrics {
             metrics.bans.clone(),
         );
         registry.register(
-            "stopped_versions",
-            "Number of versions that a failure on the node has stopped until `smartup updates retry`",
-            metrics.stopped.clone(),
-        );
-        registry.register(
-            "held_back_items",
-            "Number of packages and live patches that the node postpones because they are \
-             suspected of crashing a host",
-            metrics.held_back.clone(),
+            "suspect_versions",
+            "Number of versions that are suspect after a failure on the node",
+            metrics.suspects.clone(),
         );
         registry.register_with_unit(
             "certificate_expiration_timestamp",
@@ -324,25 +318,16 @@ impl ControllerMetrics {
         }
     }
 
-    /// Updates the metrics for the stage, update status and held-back items of all nodes.
+    /// Updates the metrics for the stage, update status and suspects of all nodes.
     pub(super) fn record_status(&self, status: &UpdateManagerStatus) {
         self.stages.clear();
         self.node_status.clear();
-        self.held_back.clear();
-        self.stopped.clear();
+        self.suspects.clear();
 
-        for stop in status.standings.canary.active_stops() {
-            self.stopped
-                .get_or_create(&StopLabel::of(stop))
-                .set(i64::try_from(stop.versions.len()).unwrap_or(i64::MAX));
-        }
-
-        for hold in &status.crash_holds {
-            let items = hold.packages.len() + hold.patches.len();
-            let node = hold.node.clone();
-            self.held_back
-                .get_or_create(&NodeLabel { node })
-                .inc_by(i64::try_from(items).unwrap_or(i64::MAX));
+        for suspect in status.standings.canary.active_suspects() {
+            self.suspects
+                .get_or_create(&SuspectLabel::of(suspect))
+                .set(i64::try_from(suspect.versions.len()).unwrap_or(i64::MAX));
         }
 
         for NodeStatus {

@@ -456,11 +456,6 @@ impl LeadingController {
         let mut executed = executor
             .execute_decisions(&cluster, &slots, &decided, now, || self.heartbeat.beat())
             .await;
-        if executed.crash_recorded {
-            // The status contains the crash holds. Skip the status write until the watch reports
-            // the new holds.
-            plan.status_write = None;
-        }
 
         let written = self
             .write_changes(&cluster, &plan, throttle, &mut executed)
@@ -534,24 +529,6 @@ impl LeadingController {
             .await;
         }
 
-        if !executed.unbanned.is_empty() {
-            let expired: Vec<_> = executed.unbanned.iter().map(ToString::to_string).collect();
-            self.write_event(
-                cluster,
-                &EventRecord {
-                    node: None,
-                    reason: "BansExpired".into(),
-                    is_warning: false,
-                    note: format!(
-                        "bans expired, so these packages and live patches can be installed again: \
-                         {}",
-                        expired.join(", ")
-                    ),
-                },
-            )
-            .await;
-        }
-
         if let Some(note) = &executed.banned {
             self.write_event(
                 cluster,
@@ -576,10 +553,11 @@ impl LeadingController {
         executed: &mut ExecutionResult,
     ) -> kube::Result<()> {
         let mut status_result = match &plan.status_write {
-            Some(write) => self
-                .write_status(cluster, write, throttle)
-                .await
-                .map(|()| executed.update_events.extend_from_slice(&write.new_stops)),
+            Some(write) => self.write_status(cluster, write, throttle).await.map(|()| {
+                executed
+                    .update_events
+                    .extend_from_slice(&write.new_suspects);
+            }),
             None => Ok(()),
         };
         for plan in &plan.plans {

@@ -10,14 +10,12 @@ use kube::ResourceExt as _;
 use kube::api::{DynamicObject, ObjectMeta};
 use kube::core::Object;
 use serde::Deserialize;
-use serde_json::json;
 use system::Clock;
 use updates_api::api::{
     ClusterReport, FixRollout, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, Phase,
     StoredSnapshots, UpdateManagerSpec, UpdateManagerStatus,
 };
 use updates_api::{NodeCordon, NodeRequest, PublicationDates, names};
-use updates_planner::oldest_ban;
 
 use super::maintenance_conditions::MaintenanceConditions;
 use super::plan_watch::ReleasedPlan;
@@ -230,13 +228,10 @@ pub(super) struct ManagerView {
     pub(super) check_requested: Option<String>,
     /// The value of [`names::FIX_ANNOTATION`].
     pub(super) fix: Option<FixRollout>,
-    /// The value of [`names::RETRY_ANNOTATION`].
-    pub(super) retry_requested: Option<String>,
+    /// The value of [`names::RELEASE_ANNOTATION`].
+    pub(super) release_requested: Option<String>,
     /// The value of [`names::TEST_NOTIFICATION_ANNOTATION`].
     pub(super) test_requested: Option<String>,
-    /// The time at which the oldest crash ban in the `UpdateManager` was created. `None` if no
-    /// crash ban exists.
-    pub(super) oldest_ban: Option<Timestamp>,
     pub(super) status: UpdateManagerStatus,
 }
 
@@ -252,17 +247,11 @@ impl ManagerView {
             spec: spec.map_err(|e| e.to_string()),
             check_requested: object.annotations().get(names::CHECK_ANNOTATION).cloned(),
             fix: FixRollout::from_annotations(object.annotations()),
-            retry_requested: object.annotations().get(names::RETRY_ANNOTATION).cloned(),
+            release_requested: object.annotations().get(names::RELEASE_ANNOTATION).cloned(),
             test_requested: object
                 .annotations()
                 .get(names::TEST_NOTIFICATION_ANNOTATION)
                 .cloned(),
-            // Pass only the annotations and the spec, to avoid copying the status of thousands of
-            // nodes.
-            oldest_ban: oldest_ban(&json!({
-                "metadata": { "annotations": object.metadata.annotations },
-                "spec": object_field(object, "spec"),
-            })),
             // An invalid status is treated as empty and is rewritten.
             status: object_field(object, "status")
                 .and_then(|status| UpdateManagerStatus::deserialize(status).ok())
@@ -346,6 +335,8 @@ impl ObservedCluster {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]

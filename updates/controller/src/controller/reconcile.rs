@@ -8,14 +8,14 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::ObjectMeta;
 use updates_api::api::{
     ALL_NODES_LISTED, BUDGETS_RESPECTED, NOTIFICATIONS_DELIVERED, NodeStatus, NodeUpdate,
-    NodeUpdateSpec, Reason, RolloutStatuses, State, StoppedUpdate, UPDATES_ALLOWED,
-    UpdateManagerSpec, UpdateManagerStatus, make_condition,
+    NodeUpdateSpec, Reason, RolloutStatuses, State, Suspect, UPDATES_ALLOWED, UpdateManagerSpec,
+    UpdateManagerStatus, make_condition,
 };
 use updates_api::names;
 use updates_api::upgrade_plan::{ObservedPlan, PlanProgress, UpgradePlanStatus, plan_status};
 use updates_planner::node_status::{self, desired_specs, manager_conditions, summarize_nodes};
 
-use super::executor::{NodeDecisions, UpdateEvent, rollout_stopped};
+use super::executor::{NodeDecisions, UpdateEvent, suspect_found};
 use super::k3s_rollout::RolloutPlan;
 use super::observed::{ManagerView, NodeView, ObservedCluster};
 use super::plan_watch::ReleasedPlan;
@@ -59,8 +59,8 @@ pub(super) struct StatusWrite {
     pub(super) spec_changed: bool,
     /// The Events to create after the status of the `UpdateManager` is written.
     pub(super) events: Vec<EventRecord>,
-    /// The stops that this write stores, which are announced after the write.
-    pub(super) new_stops: Vec<UpdateEvent>,
+    /// The suspects that this write stores, which are announced after the write.
+    pub(super) new_suspects: Vec<UpdateEvent>,
 }
 
 /// The contents of an Event for a node, or for the `UpdateManager` if `node` is `None`.
@@ -172,7 +172,7 @@ pub(super) fn plan_writes(
             plan.status_write = Some(StatusWrite {
                 spec_changed,
                 events: status_events(before, &status),
-                new_stops: new_stops(before, &status),
+                new_suspects: new_suspects(before, &status),
                 status,
             });
         }
@@ -280,30 +280,30 @@ fn manager_status(
         summary,
         conditions,
         nodes: statuses,
-        crash_holds: manager.status.crash_holds.clone(),
         standings: standings.clone(),
         k3s: manager.status.k3s.clone(),
         notification_test: decided.webhook.test.clone(),
     }
 }
 
-/// Returns the condition reason and message if updates are blocked, because versions are stopped or
-/// the cluster is suspended. Returns `None` if updates are allowed.
+/// Returns the condition reason and message if updates are blocked, because a suspect needs an
+/// administrator or the cluster is suspended. Returns `None` if updates are allowed.
 fn blocked_reason(
     manager: &ManagerView,
     standings: &RolloutStatuses,
     now: Timestamp,
 ) -> Option<(&'static str, String)> {
-    const MAX_LISTED_STOPS: usize = 5;
-    let stops: Vec<_> = standings
+    const MAX_LISTED_SUSPECTS: usize = 5;
+    let suspects: Vec<_> = standings
         .canary
-        .active_stops()
-        .map(StoppedUpdate::describe)
+        .active_suspects()
+        .filter(|suspect| suspect.needs_person())
+        .map(Suspect::describe)
         .collect();
-    if !stops.is_empty() {
+    if !suspects.is_empty() {
         return Some((
-            "VersionStopped",
-            config::shorten_list(&stops, MAX_LISTED_STOPS, "; "),
+            "Suspect",
+            config::shorten_list(&suspects, MAX_LISTED_SUSPECTS, "; "),
         ));
     }
 
@@ -316,13 +316,19 @@ fn blocked_reason(
     Some(("ClusterSuspended", message))
 }
 
-/// Returns an event for each stop that only the status `after` contains.
-fn new_stops(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> Vec<UpdateEvent> {
-    let known = &before.standings.canary.stopped;
-    let stops = after.standings.canary.active_stops();
-    stops
-        .filter(|stop| known.iter().all(|old| old.transaction != stop.transaction))
-        .map(rollout_stopped)
+/// Returns an event for each suspect that is new in the status `after`, or that has started to need
+/// an administrator.
+fn new_suspects(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> Vec<UpdateEvent> {
+    let is_announced = |new: &Suspect| {
+        before.standings.canary.suspects.iter().any(|old| {
+            old.transaction == new.transaction && (old.needs_person() || !new.needs_person())
+        })
+    };
+
+    let suspects = after.standings.canary.active_suspects();
+    suspects
+        .filter(|suspect| !is_announced(suspect))
+        .map(suspect_found)
         .collect()
 }
 
@@ -481,9 +487,8 @@ mod tests {
             spec: Ok(UpdateManagerSpec::default()),
             check_requested: None,
             fix: None,
-            retry_requested: None,
+            release_requested: None,
             test_requested: None,
-            oldest_ban: None,
             status: UpdateManagerStatus::default(),
         };
         ObservedCluster {
@@ -496,21 +501,22 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_is_announced_once_and_remains_in_the_condition() {
-        let stop = serde_json::json!({
+    fn a_suspect_is_announced_once_and_remains_in_the_condition() {
+        let suspect = serde_json::json!({
             "node": "h1", "transaction": "0123456789abcdef", "versions": ["bash=5"],
             "failure": { "reason": "InstallFailed", "message": "m", "at": now() },
         });
         let mut manager = Arc::unwrap_or_clone(cluster(&[]).manager.unwrap());
         manager.status =
-            serde_json::from_value(serde_json::json!({ "canary": { "stopped": [stop] } })).unwrap();
+            serde_json::from_value(serde_json::json!({ "canary": { "suspects": [suspect] } }))
+                .unwrap();
 
-        let events = new_stops(&UpdateManagerStatus::default(), &manager.status);
+        let events = new_suspects(&UpdateManagerStatus::default(), &manager.status);
         assert_eq!(events[0].notice, Some(updates_api::api::Notice::Failed));
-        assert_eq!(new_stops(&manager.status, &manager.status), []);
+        assert_eq!(new_suspects(&manager.status, &manager.status), []);
         assert_eq!(
             blocked_reason(&manager, &manager.status.standings, Timestamp::UNIX_EPOCH),
-            Some(("VersionStopped", events[0].note.clone()))
+            Some(("Suspect", events[0].note.clone()))
         );
     }
 

@@ -41,7 +41,6 @@ fn without_nodes(status: &UpdateManagerStatus) -> serde_json::Result<Value> {
         nodes: Vec::new(),
         summary: status.summary.clone(),
         notification_test: status.notification_test.clone(),
-        crash_holds: status.crash_holds.clone(),
         standings: status.standings.clone(),
         k3s: status.k3s.clone(),
         conditions: status.conditions.clone(),

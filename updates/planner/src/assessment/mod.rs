@@ -2,7 +2,8 @@
 
 use jiff::Timestamp;
 use updates_api::api::{
-    AvailableUpdate, BlockCause, NodeUpdateStatus, Phase, Reason, UpdateListing, UpdateManagerSpec,
+    AvailableUpdate, BlockCause, NodeUpdateStatus, Phase, Reason, Suspect, UpdateListing,
+    UpdateManagerSpec,
 };
 use updates_api::{FixReport, MissingFix, PackageName, PatchStatus};
 
@@ -42,6 +43,7 @@ fn map_nodes<T>(
     let default = UpdateManagerSpec::default();
     let canary = with_failures(input, now);
     let rules = UpdateFilter::new(input.spec.unwrap_or(&default), input, &canary, now);
+    let needs_person = canary.active_suspects().any(Suspect::needs_person);
 
     let nodes = input.nodes.iter().zip(&plan.nodes);
     nodes
@@ -53,14 +55,15 @@ fn map_nodes<T>(
                 scope: rules.node_scope(node),
                 suspension: hold
                     .map(|reason| PatchStatus::of(reason, hold_end(input.spec, &node.node, now))),
-                work: work_status(node, next),
+                work: work_status(node, next, needs_person),
+                needs_person,
             })
         })
         .collect()
 }
 
 /// Returns the status of the installation, reboot or Plan that a node runs next, if there is any.
-fn work_status(node: &NodeInput<'_>, next: &NextStep) -> Option<PatchStatus> {
+fn work_status(node: &NodeInput<'_>, next: &NextStep, needs_person: bool) -> Option<PatchStatus> {
     let reason = match (node.transaction(), next) {
         (Some(t), _) if t.phase == Phase::Broken => Reason::Broken,
         (
@@ -69,17 +72,29 @@ fn work_status(node: &NodeInput<'_>, next: &NextStep) -> Option<PatchStatus> {
         ) => Reason::Downloading,
         (None, NextStep::UpToDate | NextStep::Act(PlanAction::SetDownload(None))) => return None,
         (Some(_), _) | (None, NextStep::Act(_)) => Reason::Updating,
+        (None, NextStep::Wait(wait)) if wait.reason == Reason::Suspect => {
+            return Some(suspect_status(needs_person));
+        }
         (None, NextStep::Wait(wait)) => {
             let status = PatchStatus::of(wait.reason.clone(), wait.until);
             let is_idle = matches!(status, PatchStatus::Unknown(_))
-                || matches!(
-                    wait.reason,
-                    Reason::WaitingForStageDelay | Reason::Banned | Reason::HeldAfterCrash
-                );
+                || matches!(wait.reason, Reason::WaitingForStageDelay | Reason::Banned);
             return (!is_idle).then_some(status);
         }
     };
     Some(PatchStatus::of(reason, None))
+}
+
+/// Returns the status of a suspect update, which is blocked only while a suspect `needs_person`.
+fn suspect_status(needs_person: bool) -> PatchStatus {
+    if needs_person {
+        PatchStatus::Blocked(Reason::Suspect)
+    } else {
+        PatchStatus::Waiting {
+            until: None,
+            reason: Reason::Suspect,
+        }
+    }
 }
 
 /// The available builds of one package, with the permissions that are closest to an installation.
@@ -97,6 +112,8 @@ struct Assessor<'a> {
     scope: NodeScope<'a>,
     suspension: Option<PatchStatus>,
     work: Option<PatchStatus>,
+    /// True if any suspect waits for the decision of an administrator.
+    needs_person: bool,
 }
 
 impl Assessor<'_> {
@@ -274,11 +291,14 @@ impl Assessor<'_> {
         }
 
         let patches = listing.available.iter();
-        self.ordinary_status(
-            patches
-                .map(|patch| self.rules.patch_permission(patch, self.scope))
-                .min(),
-        )
+        let next = patches
+            .map(|patch| self.rules.patch_permission(patch, self.scope))
+            .min();
+        let lacks_fix = listing.oldest_missing_fix().is_some();
+        match next {
+            Some(permission) if lacks_fix => self.permission_status(permission),
+            _ => self.ordinary_status(next),
+        }
     }
 
     /// Returns the status of the next ordinary update. A node does not lack a banned ordinary update.
@@ -312,10 +332,9 @@ impl Assessor<'_> {
     fn permission_status(&self, permission: Permission) -> PatchStatus {
         let (reason, until) = match permission {
             Permission::Yes => return self.due_status(),
-            Permission::Stopped => (Reason::VersionStopped, None),
+            Permission::Suspect => return suspect_status(self.needs_person),
             Permission::NotApproved => (Reason::NotApproved, None),
             Permission::CanaryMustReboot => (Reason::WaitingForCanary, None),
-            Permission::HeldAfterCrash(until) => (Reason::HeldAfterCrash, Some(until)),
             Permission::Soaking(_) | Permission::WaitingForUpstream
                 if self.scope.group.is_upstream_unhealthy() =>
             {

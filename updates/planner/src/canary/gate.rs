@@ -64,16 +64,17 @@ impl<'i> CanaryGate<'i> {
             };
 
             // A broken node can stay broken, so the node hands over its role as the canary after a
-            // retry, or if the versions are not at fault.
-            let mut stops = ctx.canary.stopped.iter();
-            let is_retried = stops.any(|stop| stop.retried && stop.transaction == t.id);
+            // release, or if the versions are not at fault.
+            let mut suspects = ctx.canary.suspects.iter();
+            let is_released =
+                suspects.any(|suspect| suspect.released && suspect.transaction == t.id);
             let has_withdrawn = t.failure.as_ref().is_some_and(|failure| {
                 matches!(
                     failure.reason,
                     Reason::HostProblem | Reason::PackageManagerLocked
                 ) || !t.host_modified && !t.rebooted
             });
-            if !is_retried && !has_withdrawn {
+            if !is_released && !has_withdrawn {
                 gate.start(versions::of_transaction(t));
             }
             if t.failure.is_none() && t.phase != Phase::Broken {

@@ -1,4 +1,4 @@
-//! Derives the proven and the stopped versions from the stored results and the transactions.
+//! Derives the proven and the suspect versions from the stored results and the transactions.
 //!
 //! A transaction ends only after its result is stored. Every pass until then derives the same
 //! result again, so neither a restart nor a lagging watch loses a result.
@@ -9,8 +9,8 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::WaitReason;
 use updates_api::api::{
-    CanaryStatus, DeferredReboot, Phase, Reason, Reboots, RollbackRecord, RollbackTrigger,
-    StoppedUpdate, Tristate, UpdateFailure, UpdateTransaction, Version,
+    CanaryStatus, DeferredReboot, Phase, Reason, Reboots, RollbackRecord, RollbackTrigger, Suspect,
+    Tristate, UpdateFailure, UpdateTransaction, Version,
 };
 
 use crate::backoff;
@@ -22,8 +22,8 @@ use crate::versions;
 /// Maximum number of versions in each list, as for `bannedPackages`. The lists share the 1.5 MB
 /// that etcd allows for the `UpdateManager`.
 const MAX_VERSIONS: usize = 4096;
-/// Maximum number of stopped updates. Each contains a message of up to 1 KB.
-const MAX_STOPS: usize = 64;
+/// Maximum number of suspects. Each contains a message of up to 1 KB.
+const MAX_SUSPECTS: usize = 64;
 
 /// Returns the stored results together with the failures that are not stored yet.
 pub(crate) fn with_failures(input: &PlanInput<'_>, now: Timestamp) -> CanaryStatus {
@@ -56,17 +56,16 @@ pub(crate) fn with_completions(
     }
 
     revoke_proofs(&mut results);
-    prune_stops(&mut results.stopped, ctx);
+    prune_suspects(&mut results.suspects, ctx);
     prune_reboots(&mut results, ctx);
-    prune_host_problems(&mut results.host_problems, ctx);
     retain_outstanding(&mut results.proven, ctx);
     retain_outstanding(&mut results.failed_requests, ctx);
 
-    // Without a spec, there may be no `UpdateManager` in which to store the results. Only a stop
+    // Without a spec, there may be no `UpdateManager` in which to store the results. Only a suspect
     // is worth waiting for then.
     let stored = &ctx.input.standings.canary;
-    let has_new_stops = results.stopped != stored.stopped;
-    let has_new_results = has_new_stops || results != *stored && ctx.input.spec.is_some();
+    let has_new_suspects = results.suspects != stored.suspects;
+    let has_new_results = has_new_suspects || results != *stored && ctx.input.spec.is_some();
 
     for (name, step) in steps {
         // After `Broken`, a reboot that timed out looks like a reboot that the host refused.
@@ -76,7 +75,7 @@ pub(crate) fn with_completions(
             .and_then(|node| Some(node.transaction()?.phase));
         let leaves_broken = phase == Some(Phase::Broken)
             && matches!(step, NextStep::Act(PlanAction::SetTransaction(to)) if to.rebooted && to.phase != Phase::Broken);
-        if is_finish(step) && has_new_results || leaves_broken && has_new_stops {
+        if is_finish(step) && has_new_results || leaves_broken && has_new_suspects {
             *step = NextStep::Wait(WaitReason::for_reason(Reason::Updating));
         }
     }
@@ -97,7 +96,7 @@ fn blames_versions(node: &NodeInput<'_>, t: &UpdateTransaction, reason: &Reason)
         Reason::RebootFailed => {
             t.phase == Phase::Broken || t.rollback.is_some() || has_rebooted(node, t)
         }
-        Reason::NodeNotReady | Reason::PlanFailed | Reason::HostProblem => true,
+        Reason::NodeNotReady | Reason::PlanFailed => true,
         reason => backoff::is_harmful(reason),
     }
 }
@@ -108,14 +107,14 @@ fn record_failure(
     t: &UpdateTransaction,
     nodes: &[NodeInput<'_>],
 ) {
-    let is_own = |stop: &StoppedUpdate| stop.node == node.name() && stop.transaction == t.id;
+    let is_own = |suspect: &Suspect| suspect.node == node.name() && suspect.transaction == t.id;
     let Some(failure) = &t.failure else {
         return;
     };
 
     let request = t.request.as_ref().map(Version::of_request);
     results.failed_requests.extend(request.clone());
-    if !blames_versions(node, t, &failure.reason) || results.stopped.iter().any(is_own) {
+    if !blames_versions(node, t, &failure.reason) || results.suspects.iter().any(is_own) {
         return;
     }
 
@@ -124,7 +123,7 @@ fn record_failure(
     if t.rebooted {
         versions.extend(take_deferred(results, node));
 
-        // Stopped packages protect only the nodes that still have to get the kernel from them.
+        // Suspect packages protect only the nodes that still have to get the kernel from them.
         let has_packages = versions
             .iter()
             .any(|v| matches!(v, Version::Package(p) if !p.is_k3s_update()));
@@ -137,42 +136,17 @@ fn record_failure(
         versions.extend(kernel.map(Version::of_kernel));
     }
 
-    let stop = StoppedUpdate {
+    results.suspects.push(Suspect {
         node: node.name().to_owned(),
         transaction: t.id.clone(),
         versions,
         failure: failure.clone(),
-        retried: false,
-    };
-    if failure.reason != Reason::HostProblem {
-        results.stopped.push(stop);
-    } else if !results.host_problems.iter().any(is_own) {
-        record_host_problem(results, stop);
-    }
-}
-
-/// Stops the versions with which another node also had a host problem, because a package can cause
-/// such a problem, for example by filling `/boot`. Otherwise, only remembers the problem.
-fn record_host_problem(results: &mut CanaryStatus, problem: StoppedUpdate) {
-    let problems = &mut results.host_problems;
-    problems.retain(|other| other.node != problem.node);
-    let versions: BTreeSet<_> = problems
-        .iter()
-        .flat_map(|other| &other.versions & &problem.versions)
-        .collect();
-
-    if versions.is_empty() {
-        problems.push(problem);
-    } else {
-        results.stopped.push(StoppedUpdate {
-            versions,
-            ..problem
-        });
-    }
+        released: false,
+    });
 }
 
 /// Handles a canary that rebooted outside an update. No check has run, so the reboot proves
-/// nothing. If the old kernel is running, the versions are stopped, unless the new kernel still
+/// nothing. If the old kernel is running, the versions are suspect, unless the new kernel still
 /// waits for its trial boot.
 fn record_manual_reboot(results: &mut CanaryStatus, node: &NodeInput<'_>, now: Timestamp) {
     let Some(status) = node.status().filter(|status| status.boot_id.is_some()) else {
@@ -193,7 +167,7 @@ fn record_manual_reboot(results: &mut CanaryStatus, node: &NodeInput<'_>, now: T
 
     for deferred in rebooted {
         if let Some(message) = status.wrong_kernel(deferred.kernel.as_deref()) {
-            results.stopped.push(StoppedUpdate {
+            results.suspects.push(Suspect {
                 node: deferred.node,
                 transaction: deferred.transaction,
                 versions: deferred.versions,
@@ -202,7 +176,7 @@ fn record_manual_reboot(results: &mut CanaryStatus, node: &NodeInput<'_>, now: T
                     message,
                     at: Time(now),
                 },
-                retried: false,
+                released: false,
             });
         }
     }
@@ -214,7 +188,8 @@ fn local_rollbacks<'a>(node: &NodeInput<'a>) -> impl Iterator<Item = &'a Rollbac
     records.filter(|record| record.trigger == Some(RollbackTrigger::Local))
 }
 
-/// Stops the versions that were rolled back on the host. A node's report is not enough for a ban.
+/// Marks the versions that were rolled back on the host as suspect.
+/// A node's report is not enough for a ban.
 fn record_local_rollbacks(
     results: &mut CanaryStatus,
     node: &NodeInput<'_>,
@@ -222,9 +197,10 @@ fn record_local_rollbacks(
     now: Timestamp,
 ) {
     for record in local_rollbacks(node) {
-        let mut stops = results.stopped.iter();
-        let is_recorded =
-            stops.any(|stop| stop.node == node.name() && stop.transaction == record.transaction);
+        let mut suspects = results.suspects.iter();
+        let is_recorded = suspects.any(|suspect| {
+            suspect.node == node.name() && suspect.transaction == record.transaction
+        });
         let Some(spec) = input.spec.filter(|_| !is_recorded) else {
             continue;
         };
@@ -234,7 +210,7 @@ fn record_local_rollbacks(
         let packages = packages.filter(|p| !p.is_k3s_update() && !bans.includes(p));
         let versions: BTreeSet<_> = packages.cloned().map(Version::Package).collect();
         if !versions.is_empty() {
-            results.stopped.push(StoppedUpdate {
+            results.suspects.push(Suspect {
                 node: node.name().to_owned(),
                 transaction: record.transaction.clone(),
                 versions,
@@ -243,7 +219,7 @@ fn record_local_rollbacks(
                     message: "an administrator rolled back on the host".into(),
                     at: Time(now),
                 },
-                retried: false,
+                released: false,
             });
         }
     }
@@ -251,9 +227,9 @@ fn record_local_rollbacks(
 
 fn record_completion(results: &mut CanaryStatus, node: &NodeInput<'_>, t: &UpdateTransaction) {
     let is_own = |name: &str, id| name == node.name() && id == &t.id;
-    let mut stops = results.stopped.iter();
+    let mut suspects = results.suspects.iter();
     let mut reboots = results.awaiting_reboot.iter();
-    let is_recorded = stops.any(|stop| is_own(&stop.node, &stop.transaction))
+    let is_recorded = suspects.any(|suspect| is_own(&suspect.node, &suspect.transaction))
         || reboots.any(|deferred| is_own(&deferred.node, &deferred.transaction));
     let Some(status) = node.status().filter(|_| !is_recorded) else {
         return;
@@ -305,58 +281,49 @@ fn take_deferred(results: &mut CanaryStatus, node: &NodeInput<'_>) -> BTreeSet<V
     own.flat_map(|deferred| deferred.versions).collect()
 }
 
-/// Removes the proof of each stopped version, so that a retry starts with a canary again.
+/// Removes the proof of each suspect version, so that a release starts with a canary again.
 fn revoke_proofs(results: &mut CanaryStatus) {
-    let stops = results.stopped.iter().filter(|stop| !stop.retried);
-    for version in stops.flat_map(|stop| &stop.versions) {
+    let suspects = results.suspects.iter().filter(|suspect| !suspect.released);
+    for version in suspects.flat_map(|suspect| &suspect.versions) {
         results.proven.remove(version);
     }
 }
 
-/// Removes the stops that a retry, a ban or a new revision of a Plan has resolved.
-fn prune_stops(stops: &mut Vec<StoppedUpdate>, ctx: &PlanContext<'_, '_>) {
+/// Removes the suspects that a release, a ban or a new revision of a Plan has resolved.
+fn prune_suspects(suspects: &mut Vec<Suspect>, ctx: &PlanContext<'_, '_>) {
     let nodes = || ctx.input.nodes.iter();
-    stops.retain_mut(|stop| {
-        stop.versions.retain(|version| match version {
+    suspects.retain_mut(|suspect| {
+        suspect.versions.retain(|version| match version {
             Version::Package(package) => !ctx.rules.is_banned(package),
             Version::Patch(patch) => !ctx.rules.is_patch_banned(*patch),
-            Version::Operation(_) => !nodes()
+            Version::Kernel(_) | Version::Request { .. } => true,
+            Version::Plan { .. } => !nodes()
                 .filter_map(|node| node.plan)
                 .any(|plan| version.is_replaced_by(&plan.run)),
         });
 
-        // Without its entry, a failure that the node still reports would stop the versions again.
-        let node = ctx.nodes.get(stop.node.as_str());
+        // Without its entry, a failure that the node still reports would be recorded again.
+        let node = ctx.nodes.get(suspect.node.as_str());
         let transaction = node.and_then(|node| node.transaction());
-        let is_in_progress = transaction.is_some_and(|t| t.id == stop.transaction);
+        let is_in_progress = transaction.is_some_and(|t| t.id == suspect.transaction);
         let mut rollbacks = node.into_iter().flat_map(|node| local_rollbacks(node));
-        let is_reported = is_in_progress || rollbacks.any(|r| r.transaction == stop.transaction);
-        !stop.versions.is_empty() && (!stop.retried || is_reported)
+        let is_reported = is_in_progress || rollbacks.any(|r| r.transaction == suspect.transaction);
+        !suspect.versions.is_empty() && (!suspect.released || is_reported)
     });
 
-    // At the limit, the stops that protect another node remain. A node therefore cannot displace
-    // those stops by failing with invented versions.
-    let versions: usize = stops.iter().map(|stop| stop.versions.len()).sum();
-    if stops.len() > MAX_STOPS || versions > MAX_VERSIONS {
-        stops.sort_by_cached_key(|stop| {
-            let others = nodes().filter(|node| node.name() != stop.node);
+    // At the limit, the suspects that protect another node remain. A node therefore cannot displace
+    // those suspects by failing with invented versions.
+    let versions: usize = suspects.iter().map(|suspect| suspect.versions.len()).sum();
+    if suspects.len() > MAX_SUSPECTS || versions > MAX_VERSIONS {
+        suspects.sort_by_cached_key(|suspect| {
+            let others = nodes().filter(|node| node.name() != suspect.node);
             let mut lacking = others.flat_map(versions::outstanding);
-            !lacking.any(|version| stop.versions.contains(&version))
+            !lacking.any(|version| suspect.versions.contains(&version))
         });
-        stops.truncate(MAX_STOPS);
+        suspects.truncate(MAX_SUSPECTS);
         let mut room = MAX_VERSIONS;
-        stops.retain_mut(|stop| fit_versions(&mut stop.versions, &mut room));
+        suspects.retain_mut(|suspect| fit_versions(&mut suspect.versions, &mut room));
     }
-}
-
-/// Removes the host problems whose versions no node lacks.
-fn prune_host_problems(problems: &mut Vec<StoppedUpdate>, ctx: &PlanContext<'_, '_>) {
-    let mut room = MAX_VERSIONS;
-    problems.truncate(MAX_STOPS);
-    problems.retain_mut(|problem| {
-        retain_outstanding(&mut problem.versions, ctx);
-        fit_versions(&mut problem.versions, &mut room)
-    });
 }
 
 /// Removes the deferred reboots that will not happen, or whose versions another node has proven.

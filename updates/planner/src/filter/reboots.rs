@@ -1,14 +1,14 @@
 //! Finds the pending reboots that must not happen, or that other nodes must not wait for.
 
 use updates_api::BannedPackages;
-use updates_api::api::{CanaryStatus, DeferredReboot, RecordState, StoppedUpdate, Version};
+use updates_api::api::{CanaryStatus, DeferredReboot, RecordState, Suspect, Version};
 
 use crate::input::NodeInput;
 use crate::permission::Permission;
 use crate::versions;
 
 /// Returns the reason why `node` must not reboot with its installed versions. A ban takes precedence
-/// over a stop, because a retry does not lift the ban.
+/// over a suspect, because a release does not lift the ban.
 pub(crate) fn hold(
     node: &NodeInput<'_>,
     results: &CanaryStatus,
@@ -17,16 +17,16 @@ pub(crate) fn hold(
     if is_banned(node, results, bans) {
         Some(Permission::Banned)
     } else {
-        is_stopped(node, results).then_some(Permission::Stopped)
+        is_suspect(node, results).then_some(Permission::Suspect)
     }
 }
 
-/// Returns true if a reboot of `node` would activate a stopped version.
-fn is_stopped(node: &NodeInput<'_>, results: &CanaryStatus) -> bool {
-    results.active_stops().any(|stop| {
+/// Returns true if a reboot of `node` would activate a suspect version.
+fn is_suspect(node: &NodeInput<'_>, results: &CanaryStatus) -> bool {
+    results.active_suspects().any(|suspect| {
         let kernel = versions::pending_kernel(node);
         // The failed update itself may have installed the kernel.
-        if stop.node == node.name() && kernel.is_some() && !is_undone(node, stop) {
+        if suspect.node == node.name() && kernel.is_some() && !is_undone(node, suspect) {
             return true;
         }
 
@@ -41,7 +41,7 @@ fn is_stopped(node: &NodeInput<'_>, results: &CanaryStatus) -> bool {
                     .flat_map(versions::of_transaction),
             )
             .chain(kernel.map(Version::of_kernel))
-            .any(|version| stop.versions.contains(&version))
+            .any(|version| suspect.versions.contains(&version))
     })
 }
 
@@ -62,9 +62,9 @@ fn is_banned(node: &NodeInput<'_>, results: &CanaryStatus, bans: &BannedPackages
 }
 
 /// Returns true if a rollback has removed the packages of a failed update from `node`.
-fn is_undone(node: &NodeInput<'_>, stop: &StoppedUpdate) -> bool {
+fn is_undone(node: &NodeInput<'_>, suspect: &Suspect) -> bool {
     let mut records = node.status().into_iter().flat_map(|s| &s.rollbacks);
-    records.any(|r| r.transaction == stop.transaction && r.state == RecordState::Restored)
+    records.any(|r| r.transaction == suspect.transaction && r.state == RecordState::Restored)
 }
 
 /// Returns true if the host of a canary cannot reboot, or if its reboot was deferred again.

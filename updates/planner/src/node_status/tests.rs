@@ -88,7 +88,6 @@ fn statuses(spec: Option<&UpdateManagerSpec>, hosts: &[Host]) -> (Vec<NodeStatus
 
     let input = PlanInput {
         spec,
-        holds: &[],
         standings: &RolloutStatuses::default(),
         cluster_reports: &[],
         nodes: &simulated.iter().map(NodeInput::from).collect::<Vec<_>>(),

@@ -12,7 +12,7 @@ use updates_api::api::{
 use updates_api::{NodeCordon, PackageName, UpdateImpact, UpdateItem};
 
 use super::{ActiveUpdate, truncate_message};
-use crate::plan::{BanCause, CrashAttribution, NextStep};
+use crate::plan::{Ban, BanCause, NextStep};
 
 /// Returns true if a rollback is repairing a host, so that no obstacle may abort the transaction.
 /// A requested rollback of an idle node can be aborted until it modifies the host.
@@ -373,11 +373,11 @@ impl ActiveUpdate<'_, '_> {
     }
 
     /// Returns the unwritten bans of a node that failed with an update and is healthy without it.
-    /// Any other version of the update remains stopped.
-    pub(super) fn bans_after_rollback(&self) -> Option<CrashAttribution> {
+    /// Any other version of the update remains suspect.
+    pub(super) fn bans_after_rollback(&self) -> Option<Ban> {
         let t = self.transaction;
         let name = self.node.name();
-        // A crash can be a power failure, so `crashBans` applies instead.
+        // A crash can be a power failure, so a crash is no evidence.
         let failure = t.failure.as_ref().filter(|f| f.reason != Reason::Crashed)?;
         if !t.fault_observed
             || t.rollback_outcome() != Some(RollbackOutcome::Succeeded)
@@ -394,9 +394,10 @@ impl ActiveUpdate<'_, '_> {
             None => is_kernel(package),
         };
 
-        let mut stops = self.ctx.canary.active_stops();
-        let stop = stops.find(|stop| stop.node == name && stop.transaction == t.id)?;
-        let bans = stop.versions.iter().filter_map(|version| match version {
+        let mut suspects = self.ctx.canary.active_suspects();
+        let suspect =
+            suspects.find(|suspect| suspect.node == name && suspect.transaction == t.id)?;
+        let bans = suspect.versions.iter().filter_map(|version| match version {
             Version::Package(p) if is_suspect(p) && !self.ctx.rules.is_banned(p) => {
                 Some(UpdateItem::Package(p.clone()))
             }
@@ -406,10 +407,9 @@ impl ActiveUpdate<'_, '_> {
         // The history has the remaining lines and checks.
         let cause = failure.message.split(['\n', ';']).next()?;
         let bans: Vec<_> = bans.collect();
-        (!bans.is_empty()).then(|| CrashAttribution {
+        (!bans.is_empty()).then(|| Ban {
             cause: BanCause::Rollback,
             bans,
-            holds: self.ctx.input.holds.to_vec(),
             node: name.to_owned(),
             message: format!("rolled back: {cause:.200}"),
         })

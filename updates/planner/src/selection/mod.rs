@@ -114,7 +114,7 @@ fn builds_of<'l>(
             if let Some(hold) = of_newer {
                 build.as_dependency = hold;
             }
-            of_newer = of_newer.or_else(|| rules.failure_hold(&build.item.name, scope));
+            of_newer = of_newer.or_else(|| rules.failure_hold(&build.item.name));
         }
     }
     builds
@@ -216,7 +216,7 @@ fn release_overdue(
         WindowGate::Closed(None) => Permission::WaitingForUpstream,
     };
     let is_sound =
-        |name: &PackageName| !rules.is_banned(name) && rules.failure_hold(name, scope).is_none();
+        |name: &PackageName| !rules.is_banned(name) && rules.failure_hold(name).is_none();
 
     for ((build, awaited), refusal) in builds.iter_mut().zip(awaited).zip(refusals) {
         build.is_overdue =

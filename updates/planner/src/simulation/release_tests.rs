@@ -152,7 +152,6 @@ impl<'a> Cluster<'a> {
         Self {
             simulation: Simulation {
                 spec,
-                holds: Vec::new(),
                 standings: RolloutStatuses::default(),
                 nodes: nodes.collect(),
                 locks: Vec::new(),
@@ -226,7 +225,6 @@ impl<'a> Cluster<'a> {
         let nodes: Vec<_> = simulation.nodes.iter().map(NodeInput::from).collect();
         let input = PlanInput {
             spec: Some(simulation.spec),
-            holds: &[],
             standings: &simulation.standings,
             cluster_reports: &[],
             nodes: &nodes,
@@ -317,7 +315,7 @@ fn a_node_is_blocked_by_the_excluded_dependency_of_an_ordinary_update() {
 fn a_stop_also_holds_the_unproven_older_builds() {
     let (spec, releases) = (UpdateManagerSpec::default(), weekly("app"));
     let mut cluster = Cluster::new(&spec, &["stable"], &releases, ALL);
-    let canary = json!({ "proven": ["app=1"], "stopped": [{
+    let canary = json!({ "proven": ["app=1"], "suspects": [{
         "versions": ["app=22"], "node": "fast", "transaction": "0123456789abcdef",
         "failure": { "reason": "InstallFailed", "message": "", "at": day(0), "phase": "Installing" },
     }]});
@@ -390,7 +388,7 @@ fn an_overdue_build_respects_untested_packages_approvals_bans_and_stops() {
     }
 
     let stopped = daily_fixes(weekly_groups(), |cluster| {
-        let canary = json!({ "stopped": [{
+        let canary = json!({ "suspects": [{
             "versions": ["image-22=22"], "node": "fast", "transaction": "0123456789abcdef",
             "failure": { "reason": "InstallFailed", "message": "", "at": day(0) },
         }]});

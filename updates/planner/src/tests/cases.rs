@@ -16,7 +16,7 @@ use updates_api::Verdict;
 use updates_api::api::Baseline;
 use updates_api::api::{NodeUpdate, RolloutStatuses, UpdateManagerSpec};
 use updates_api::upgrade_plan::{DuePlan, PlanRun};
-use updates_api::{CrashHold, DrainObservation, NodeCordon, NodeRequest, PodBlocker, SlotLease};
+use updates_api::{DrainObservation, NodeCordon, NodeRequest, PodBlocker, SlotLease};
 
 use super::describe_action;
 use crate::simulation::finish_download;
@@ -131,40 +131,18 @@ impl Host {
 
 /// Returns the planner's decision as text, after all downloads have finished.
 fn decided(spec: &Value, hosts: &[Host]) -> String {
-    decided_during(&AlertState::Quiet, None, spec, hosts)
+    decided_during(&AlertState::Quiet, spec, hosts)
 }
 
-/// Returns the planner's decision as text, with the given alerts and crash holds. If `holds` is
-/// `None`, a single crash bans an update permanently, as in Virtuozzo's manual.
-fn decided_during(
-    alerts: &AlertState,
-    holds: Option<&mut Vec<CrashHold>>,
-    spec: &Value,
-    hosts: &[Host],
-) -> String {
-    let mut spec: UpdateManagerSpec = serde_json::from_value(spec.clone()).unwrap();
-    // Only tests of crash holds keep the `crashBans` setting of the spec.
-    if holds.is_none() {
-        spec.crash_bans = super::IMMEDIATE_BANS;
-    }
-    let before = holds.as_deref().cloned().unwrap_or_default();
-    let hosts = with_finished_downloads(&spec, &before, hosts);
-    with_plan(
-        alerts,
-        &OperationState::Idle,
-        &before,
-        &spec,
-        &hosts,
-        |plan| describe_plan(plan, holds),
-    )
+/// Returns the planner's decision as text, with the given alerts.
+fn decided_during(alerts: &AlertState, spec: &Value, hosts: &[Host]) -> String {
+    let spec: UpdateManagerSpec = serde_json::from_value(spec.clone()).unwrap();
+    let hosts = with_finished_downloads(&spec, hosts);
+    with_plan(alerts, &OperationState::Idle, &spec, &hosts, describe_plan)
 }
 
 /// Returns copies of `hosts` in which each idle host has downloaded its due packages.
-fn with_finished_downloads(
-    spec: &UpdateManagerSpec,
-    holds: &[CrashHold],
-    hosts: &[Host],
-) -> Vec<Host> {
+fn with_finished_downloads(spec: &UpdateManagerSpec, hosts: &[Host]) -> Vec<Host> {
     let mut spec = spec.clone();
     spec.download.max_concurrent = u32::MAX;
     // The downloads happened before any update started.
@@ -175,7 +153,6 @@ fn with_finished_downloads(
     let steps: Vec<_> = with_plan(
         &AlertState::Quiet,
         &OperationState::Idle,
-        holds,
         &spec,
         &idle,
         |plan| plan.nodes.into_iter().map(|(_, next)| next).collect(),
@@ -196,16 +173,13 @@ fn with_finished_downloads(
 fn with_plan<T>(
     alerts: &AlertState,
     operation: &OperationState,
-    holds: &[CrashHold],
     spec: &UpdateManagerSpec,
     hosts: &[Host],
     read: impl FnOnce(UpdatePlan<'_>) -> T,
 ) -> T {
     let (state, mut stored) = ((alerts, operation), RolloutStatuses::default());
-    stored.canary = with_stored_plan(state, &stored, holds, spec, hosts, |plan| {
-        plan.standings.canary
-    });
-    with_stored_plan(state, &stored, holds, spec, hosts, read)
+    stored.canary = with_stored_plan(state, &stored, spec, hosts, |plan| plan.standings.canary);
+    with_stored_plan(state, &stored, spec, hosts, read)
 }
 
 /// Returns the backoff with which the planner ends the update or the download of `host`.
@@ -214,7 +188,6 @@ fn resulting_backoff(host: Host) -> Option<updates_api::api::UpdateBackoff> {
     with_plan(
         &AlertState::Quiet,
         &OperationState::Idle,
-        &[],
         &spec,
         &[host],
         |plan| match plan.nodes.into_iter().next().unwrap().1 {
@@ -229,7 +202,6 @@ fn resulting_backoff(host: Host) -> Option<updates_api::api::UpdateBackoff> {
 fn with_stored_plan<T>(
     (alerts, operation): (&AlertState, &OperationState),
     standings: &RolloutStatuses,
-    holds: &[CrashHold],
     spec: &UpdateManagerSpec,
     hosts: &[Host],
     read: impl FnOnce(UpdatePlan<'_>) -> T,
@@ -271,7 +243,6 @@ fn with_stored_plan<T>(
     let decision = plan_updates(
         &PlanInput {
             spec: Some(spec),
-            holds,
             standings,
             cluster_reports: &[],
             nodes: &nodes,
@@ -285,9 +256,8 @@ fn with_stored_plan<T>(
     read(decision)
 }
 
-/// Returns the planner's decision as text for snapshot tests, and stores the new crash holds of the
-/// decision in `holds`.
-fn describe_plan(decision: UpdatePlan<'_>, holds: Option<&mut Vec<CrashHold>>) -> String {
+/// Returns the planner's decision as text for snapshot tests.
+fn describe_plan(decision: UpdatePlan<'_>) -> String {
     let next = |next: &NextStep| match next {
         NextStep::Act(action) => describe_action(action),
         NextStep::Wait(wait) => wait.reason.to_string(),
@@ -298,17 +268,9 @@ fn describe_plan(decision: UpdatePlan<'_>, holds: Option<&mut Vec<CrashHold>>) -
         .iter()
         .map(|(name, n)| format!("{name} {}", next(n)))
         .collect();
-    if let Some(attribution) = decision.attribution {
-        let bans: Vec<_> = attribution.bans.iter().map(ToString::to_string).collect();
+    if let Some(ban) = decision.ban {
+        let bans: Vec<_> = ban.bans.iter().map(ToString::to_string).collect();
         lines.push(format!("learns: bans {bans:?}"));
-        if let Some(holds) = holds {
-            let held = attribution
-                .holds
-                .iter()
-                .map(|h| format!("{} {}", h.node, h.packages.len()));
-            lines.push(format!("holds {:?}", held.collect::<Vec<_>>()));
-            *holds = attribution.holds;
-        }
     }
     lines.join("; ")
 }
@@ -321,7 +283,7 @@ fn an_alert_that_fires_during_the_download_leaves_the_node_untouched() {
         let h1 = host("h1", &lacks(&["a"]))
             .in_phase(phase, &["a"], &json!({ "hostModified": touched }))
             .reports("Done", &json!({}));
-        decided_during(&firing, None, &spec, &[h1])
+        decided_during(&firing, &spec, &[h1])
     };
     let all = [decide("Downloading", false), decide("Installing", true)];
     insta::assert_snapshot!(all.join("\n"), @r"
@@ -357,40 +319,7 @@ fn suspend_aborts_only_with_abort_on_suspend_and_only_before_the_host_is_modifie
 }
 
 #[test]
-fn a_crash_on_one_node_does_not_ban_an_update() {
-    let spec = json!({ "maxUnavailable": 3 });
-    let mut holds = Vec::new();
-    let mut decide =
-        |hosts: &[Host]| decided_during(&AlertState::Quiet, Some(&mut holds), &spec, hosts);
-    let crashed = |name| {
-        host(name, &lacks(&["a", "b"]))
-            .in_phase("Installing", &["a", "b"], &json!({ "hostModified": true }))
-            .reports("Crashed", &json!({ "part": "packages" }))
-    };
-    let idle = |name| host(name, &lacks(&["a", "b"]));
-    let all = [
-        decide(&[crashed("h1"), idle("h2")]),
-        decide(&[crashed("h1"), idle("h2")]),
-        decide(&[idle("h1"), idle("h2")]),
-        // A simultaneous crash on a second node suggests a power outage, so nothing is banned.
-        decide(&[idle("h1"), crashed("h2"), idle("h3")]),
-    ];
-    insta::assert_snapshot!(all.join("\n"), @r#"
-    h1 Updating; h2 Queued; learns: bans []; holds ["h1 2"]
-    h1 goes to Verifying Some(Crashed); h2 WaitingForCanary
-    h1 HeldAfterCrash; h2 starts in 0: ["a-1-1.noarch", "b-1-1.noarch"]
-    h1 HeldAfterCrash; h2 Updating; h3 Queued; learns: bans []; holds ["h1 2", "h2 2"]
-    "#);
-    for hold in &mut holds {
-        hold.at.0 -= SignedDuration::from_hours(1);
-    }
-    let mut decide =
-        |hosts: &[Host]| decided_during(&AlertState::Quiet, Some(&mut holds), &spec, hosts);
-    insta::assert_snapshot!(decide(&[idle("h1"), idle("h2"), crashed("h3")]), @r#"h1 HeldAfterCrash; h2 HeldAfterCrash; h3 Updating; learns: bans ["a-1-1.noarch", "b-1-1.noarch"]; holds []"#);
-}
-
-#[test]
-fn a_timeout_bans_only_a_started_installation_on_a_ready_node() {
+fn an_installation_hangs_only_if_it_has_started_on_a_ready_node() {
     let decide = |started: bool, ready: bool, quiet: Option<i64>| {
         let more = if started {
             json!({ "part": "packages" })
@@ -412,7 +341,7 @@ fn a_timeout_bans_only_a_started_installation_on_a_ready_node() {
         decide(false, false, Some(30)),
     ];
     insta::assert_snapshot!(all.join("\n"), @r#"
-    h1 Updating; learns: bans ["a-1-1.noarch"]
+    h1 goes to Broken Some(Hung)
     h1 Updating
     h1 Updating
     h1 goes to Broken Some(HostProblem)
@@ -551,10 +480,8 @@ fn a_server_waits_unless_the_cluster_is_known_to_be_idle() {
             server,
             ..host("h1", &lacks(&["a"]))
         };
-        let hosts = with_finished_downloads(&spec, &[], &[node]);
-        with_plan(&AlertState::Quiet, operation, &[], &spec, &hosts, |plan| {
-            describe_plan(plan, None)
-        })
+        let hosts = with_finished_downloads(&spec, &[node]);
+        with_plan(&AlertState::Quiet, operation, &spec, &hosts, describe_plan)
     };
     let starts = r#"h1 starts in 0: ["a-1-1.noarch"]"#;
     assert_eq!(decide(&OperationState::Idle, true), starts);

@@ -154,7 +154,6 @@ fn follows_upstream(updates: Result<Value, String>) -> bool {
     let run_planner = |standings: &RolloutStatuses| {
         let input = PlanInput {
             spec: Some(&spec),
-            holds: &[],
             standings,
             cluster_reports: &reports,
             nodes: &nodes,
@@ -285,7 +284,6 @@ fn next_group_status(before: &Value, dev: Vec<SimulatedNode>) -> String {
     let inputs: Vec<_> = nodes.iter().map(NodeInput::from).collect();
     let input = PlanInput {
         spec: Some(&spec),
-        holds: &[],
         standings: &standings,
         cluster_reports: &[],
         nodes: &inputs,

@@ -117,7 +117,6 @@ impl Cluster {
         let nodes: Vec<_> = self.nodes.iter().map(NodeInput::from).collect();
         let input = PlanInput {
             spec,
-            holds: &[],
             standings: &self.standings,
             cluster_reports: &[],
             nodes: &nodes,

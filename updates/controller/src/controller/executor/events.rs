@@ -2,10 +2,10 @@
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
-    NodeUpdateSpec, Notice, Phase, Reason, RollbackOutcome, StoppedUpdate, UpdateFailure,
+    NodeUpdateSpec, Notice, Phase, Reason, RollbackOutcome, Suspect, UpdateFailure,
     UpdateTransaction,
 };
-use updates_planner::{BanCause, CrashAttribution, JobState};
+use updates_planner::{Ban, BanCause, JobState};
 
 /// An event in the update of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -106,7 +106,7 @@ pub(super) fn update_failed(
     } = failure;
     let is_expected = matches!(
         reason,
-        Reason::SpecChanged | Reason::ClusterSuspended | Reason::VersionStopped
+        Reason::SpecChanged | Reason::ClusterSuspended | Reason::Suspect
     );
 
     let has_changed = after.host_modified || after.rebooted;
@@ -186,13 +186,13 @@ pub(super) fn health_unknown(
     Some(update_event(node, after, "ChecksSkipped", text, None))
 }
 
-/// Returns the event for versions that a failed update has stopped on all nodes.
-pub(in super::super) fn rollout_stopped(stop: &StoppedUpdate) -> UpdateEvent {
+/// Returns the event for versions that are suspect after a failed update.
+pub(in super::super) fn suspect_found(suspect: &Suspect) -> UpdateEvent {
     UpdateEvent {
-        node: stop.node.clone(),
-        transaction: stop.transaction.to_string(),
-        reason: "RolloutStopped",
-        note: stop.describe(),
+        node: suspect.node.clone(),
+        transaction: suspect.transaction.to_string(),
+        reason: "VersionsSuspect",
+        note: suspect.describe(),
         notice: Some(Notice::Failed),
     }
 }
@@ -330,22 +330,20 @@ pub(super) fn update_succeeded(
     ))
 }
 
-/// Describes the items that were banned automatically. Returns `None` if no items were banned.
-pub(super) fn describe_bans(attribution: &CrashAttribution) -> Option<String> {
-    let bans: Vec<_> = attribution.bans.iter().map(ToString::to_string).collect();
-    let cause = match attribution.cause {
+/// Describes the items that were banned automatically.
+pub(super) fn describe_bans(ban: &Ban) -> String {
+    let bans: Vec<_> = ban.bans.iter().map(ToString::to_string).collect();
+    let cause = match ban.cause {
         BanCause::Crash => "crash",
         BanCause::Rollback => "rollback",
     };
 
-    (!bans.is_empty()).then(|| {
-        format!(
-            "banned after a {cause} of node {}: {} ({})",
-            attribution.node,
-            bans.join(", "),
-            attribution.message
-        )
-    })
+    format!(
+        "banned after a {cause} of node {}: {} ({})",
+        ban.node,
+        bans.join(", "),
+        ban.message
+    )
 }
 
 fn describe_duration(time: SignedDuration) -> String {

@@ -38,17 +38,17 @@ use updates_api::names::UPDATE_CORDON_REASON;
 use updates_api::upgrade_plan::{
     DuePlan, ObservedPlan, PlanRelease, PlanRun, due_plan, node_label,
 };
-use updates_api::{DrainObservation, NodeRequest, TransactionId, UpdateItem, UpdateSlot, names};
+use updates_api::{DrainObservation, NodeRequest, TransactionId, UpdateSlot, names};
 use updates_health::drain_check;
 use updates_planner::{
-    AlertState, CrashAttribution, EtcdState, JobObservation, NextStep, OperationState, PlanAction,
-    PlanInput, UpdatePlan, assess_nodes, node_status, plan_updates,
+    AlertState, Ban, EtcdState, JobObservation, NextStep, OperationState, PlanAction, PlanInput,
+    UpdatePlan, assess_nodes, node_status, plan_updates,
 };
 use updates_runtime::ClusterClients;
 
 use self::api_writes::WriteResult;
 pub(super) use self::etcd::etcd_state;
-pub(super) use self::events::{UpdateEvent, rollout_stopped};
+pub(super) use self::events::{UpdateEvent, suspect_found};
 use self::health_checks::HealthChecks;
 use self::metadata_changes::MetadataChanges;
 use self::notifier::{Notifier, WebhookStatus};
@@ -102,13 +102,11 @@ pub(super) struct NodeDecisions {
     pub(super) assessments: BTreeMap<String, node_status::NodeAssessment>,
     pub(super) webhook: WebhookStatus,
     unlock: Vec<u32>,
-    attribution: Option<CrashAttribution>,
+    ban: Option<Ban>,
     /// The nodes on which the pending-drain taint must be added (true) or removed (false).
     taints: Vec<(String, bool)>,
     /// The nodes whose maintenance conditions must change, with the new conditions.
     conditions: Vec<(String, MaintenanceConditions)>,
-    /// The cutoff time before which crash bans have expired. `None` if no ban has expired.
-    expired_bans: Option<Timestamp>,
 }
 
 impl NodeDecisions {
@@ -125,7 +123,7 @@ impl NodeDecisions {
         let UpdatePlan {
             nodes,
             unlock,
-            attribution,
+            ban,
             standings,
             awaiting_drain,
         } = decision;
@@ -154,13 +152,9 @@ impl NodeDecisions {
             assessments,
             webhook,
             unlock,
-            attribution,
+            ban,
             conditions,
             taints: cluster.nodes.iter().filter_map(taint).collect(),
-            expired_bans: cluster.manager.as_ref().and_then(|manager| {
-                let until = ban::ban_expiry(manager.spec.as_ref().ok()?.crash_bans, now)?;
-                (manager.oldest_ban? < until).then_some(until)
-            }),
         }
     }
 
@@ -179,10 +173,9 @@ impl NodeDecisions {
     /// Returns true if the planner's decisions require no action on any node, update slot or ban.
     pub(super) fn is_idle(&self) -> bool {
         self.unlock.is_empty()
-            && self.attribution.is_none()
+            && self.ban.is_none()
             && self.taints.is_empty()
             && self.conditions.is_empty()
-            && self.expired_bans.is_none()
             && !self
                 .nodes
                 .values()
@@ -193,7 +186,7 @@ impl NodeDecisions {
     /// written without a check of the state on which the planner decided. A finished upgrade Plan
     /// is due again until the watch of the Nodes reports the Plan's label.
     pub(super) fn needs_watch_sync(&self, cluster: &ObservedCluster) -> bool {
-        self.attribution.is_some()
+        self.ban.is_some()
             || self.nodes.iter().any(|(name, next)| {
                 matches!(next, NextStep::Act(PlanAction::Finish { .. }))
                     && transaction_of(cluster, name).is_some_and(|t| t.plan.is_some())
@@ -205,14 +198,9 @@ impl NodeDecisions {
 #[derive(Debug, Default)]
 pub(super) struct ExecutionResult {
     pub(super) update_events: Vec<UpdateEvent>,
-    /// True if a crash attribution was written, so the `UpdateManager` has changed since the
-    /// planner's decision.
-    pub(super) crash_recorded: bool,
-    /// The Event message that lists the packages and live patches that this pass banned after a
-    /// crash. `None` if nothing was banned.
+    /// The Event message that lists the packages and live patches that this pass banned. `None` if
+    /// nothing was banned.
     pub(super) banned: Option<String>,
-    /// The packages and live patches whose expired crash bans this pass removed.
-    pub(super) unbanned: Vec<UpdateItem>,
     /// True if a check of pods, a drain or a health check has a result that is new to the planner.
     pub(super) has_new_result: bool,
     /// The first error from executing the planner's decisions in this pass. `None` if no error
@@ -491,12 +479,12 @@ impl Executor {
     ) -> NodeDecisions {
         let status = cluster.manager.as_ref().map(|m| &m.status);
         let mut standings = status.map(|s| s.standings.clone()).unwrap_or_default();
-        if let Some(retry) = cluster
+        if let Some(annotation) = cluster
             .manager
             .as_ref()
-            .and_then(|m| m.retry_requested.as_ref())
+            .and_then(|m| m.release_requested.as_ref())
         {
-            standings.canary.apply_retry(retry);
+            standings.canary.apply_release(annotation);
         }
 
         let plans = due_plans(cluster, now);
@@ -504,7 +492,6 @@ impl Executor {
         let locks: Vec<_> = slots.iter().map(UpdateSlot::lock).collect();
         let input = PlanInput {
             spec: spec_of(cluster),
-            holds: status.map_or(&[], |s| &s.crash_holds),
             standings: &standings,
             cluster_reports: &cluster.cluster_reports,
             nodes: &nodes,
@@ -532,22 +519,16 @@ impl Executor {
         let clock = &self.clients.clock.clone();
         let mut executed = ExecutionResult::default();
 
-        if let Some(attribution) = &decided.attribution
+        if let Some(ban) = &decided.ban
             && executed
-                .keep_failure(ban::write_bans(client, attribution, now).await)
+                .keep_failure(ban::write_bans(client, ban, now).await)
                 .is_some()
         {
-            executed.crash_recorded = true;
-            executed.banned = events::describe_bans(attribution);
+            executed.banned = Some(events::describe_bans(ban));
             return executed;
         }
 
-        if let Some(until) = decided.expired_bans {
-            let expired = ban::remove_expired_bans(client, until).await;
-            executed.unbanned = executed.keep_failure(expired).unwrap_or_default();
-        }
-
-        // Even if the crash attribution could not be written, updates in progress on other nodes
+        // Even if the ban could not be written, updates in progress on other nodes
         // continue. The planner starts no new update in that case.
         let mut slots = slots.to_vec();
         for number in &decided.unlock {

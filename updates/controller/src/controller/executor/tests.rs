@@ -107,11 +107,10 @@ fn decisions(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecis
     NodeDecisions {
         assessments: BTreeMap::new(),
         webhook: WebhookStatus::default(),
-        expired_bans: None,
         nodes,
         standings: RolloutStatuses::default(),
         unlock: vec![],
-        attribution: None,
+        ban: None,
         taints: vec![],
         conditions: vec![],
     }
@@ -157,10 +156,9 @@ async fn a_rejected_ban_does_not_block_other_nodes() {
     });
     let mut decisions = decisions([("h2".to_owned(), PlanAction::Uncordon)]);
     let bans = vec!["bash-5-1.noarch".parse().unwrap()];
-    decisions.attribution = Some(CrashAttribution {
+    decisions.ban = Some(Ban {
         cause: updates_planner::BanCause::Crash,
         bans,
-        holds: vec![],
         node: "h1".into(),
         message: "it crashed".into(),
     });
@@ -171,7 +169,7 @@ async fn a_rejected_ban_does_not_block_other_nodes() {
         result.failed.unwrap().message.contains("262144"),
         "the error names the limit"
     );
-    assert!(!result.crash_recorded && result.banned.is_none());
+    assert!(result.banned.is_none());
     assert_eq!(
         api.get(&node_path("h2")).unwrap()["spec"]["unschedulable"],
         Value::Null
@@ -179,32 +177,23 @@ async fn a_rejected_ban_does_not_block_other_nodes() {
 }
 
 #[tokio::test]
-async fn a_crash_attribution_is_written_before_any_other_action() {
+async fn a_ban_is_written_before_any_other_action() {
     let (api, cluster) = cluster(
         &[("h1", Some(transaction("Installing"))), ("h2", None)],
         &json!({}),
     );
     let mut decisions = decisions([("h2".to_owned(), start(0))]);
     let bans = vec!["bash-5-1.noarch".parse().unwrap()];
-    decisions.attribution = Some(CrashAttribution {
+    decisions.ban = Some(Ban {
         cause: updates_planner::BanCause::Crash,
         bans,
-        holds: vec![],
         node: "h1".into(),
         message: "it crashed".into(),
     });
-    api.put(
-        &format!("{OPERATOR_API}/updatemanagers/default/status"),
-        json!({}),
-    );
     let result = new_executor(&api)
         .execute_decisions(&cluster, &[], &decisions, now(), || ())
         .await;
-    assert!(
-        result.crash_recorded && result.failed.is_none(),
-        "{:?}",
-        result.failed
-    );
+    assert!(result.failed.is_none(), "{:?}", result.failed);
     insta::assert_snapshot!(result.banned.unwrap(), @"banned after a crash of node h1: bash-5-1.noarch (it crashed)");
     assert_eq!(phase(&api, "h2"), Value::Null);
 }

@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use k3s::Quorum;
 use templates::status_page::{HealthCard, Severity};
 use updates_api::FIX_OVERDUE_AGE;
-use updates_api::api::{Phase, StoppedUpdate};
+use updates_api::api::Phase;
 use updates_api::time_format::{in_utc, time_ago};
 use updates_planner::EtcdState;
 
@@ -100,9 +100,11 @@ fn updates_card(cluster: &ObservedCluster) -> CardState {
     let broken: Vec<_> = nodes
         .filter(|node| cluster.phase_of(node) == Some(Phase::Broken))
         .collect();
-    let stops = manager.status.standings.canary.active_stops();
-    let stops = stops.map(StoppedUpdate::describe);
-    let mut problems: Vec<_> = stops.map(|stop| format!("The operator {stop}.")).collect();
+    let suspects = manager.status.standings.canary.active_suspects();
+    let mut problems: Vec<_> = suspects
+        .filter(|suspect| suspect.needs_person())
+        .map(|suspect| format!("Updates are blocked: {}.", suspect.describe()))
+        .collect();
 
     if !broken.is_empty() {
         let names = shorten_list(&broken, MAX_NAMES, ", ");

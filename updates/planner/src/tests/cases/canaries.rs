@@ -1,4 +1,4 @@
-//! Canaries, the order of the stages, and stops after a failure.
+//! Canaries, the order of the stages, and suspects after a failure.
 
 use updates_api::UpdateStage;
 use updates_api::api::{Reason, Version};
@@ -28,7 +28,7 @@ impl Cluster {
     fn pass(&mut self, hosts: &[Host]) -> String {
         let plan = |hosts: &[Host]| {
             let state = (&AlertState::Quiet, &OperationState::Idle);
-            with_stored_plan(state, &self.stored, &[], &self.spec, hosts, |plan| {
+            with_stored_plan(state, &self.stored, &self.spec, hosts, |plan| {
                 let steps: Vec<_> = plan.nodes.into_iter().map(|(_, next)| next).collect();
                 (steps, plan.standings)
             })
@@ -52,16 +52,21 @@ impl Cluster {
         steps.collect::<Vec<_>>().join(", ")
     }
 
-    fn retry(&mut self) -> String {
-        let annotation = self.stored.canary.retry_annotation();
-        self.stored.canary.apply_retry(&annotation);
+    /// Releases all suspects, and returns the annotation.
+    fn release(&mut self) -> String {
+        let versions = self.suspects().into_iter().map(|v| v.parse().unwrap());
+        let annotation = self
+            .stored
+            .canary
+            .release_annotation(&versions.collect(), "");
+        self.stored.canary.apply_release(&annotation);
         annotation
     }
 
-    fn stopped(&self) -> Vec<String> {
-        let stops = self.stored.canary.active_stops();
-        stops
-            .flat_map(|stop| &stop.versions)
+    fn suspects(&self) -> Vec<String> {
+        let suspects = self.stored.canary.active_suspects();
+        suspects
+            .flat_map(|suspect| &suspect.versions)
             .map(Version::to_string)
             .collect()
     }
@@ -194,7 +199,7 @@ fn a_canary_that_cannot_start_holds_up_no_other_node() {
 }
 
 #[test]
-fn a_failure_stops_its_versions_until_a_retry() {
+fn a_failure_withholds_its_versions_until_a_release() {
     for reason in ["InstallFailed", "Crashed", "Hung", "HealthCheckFailed"] {
         let mut cluster = Cluster::new();
         cluster
@@ -210,10 +215,10 @@ fn a_failure_stops_its_versions_until_a_retry() {
                 untouched,
                 host("h4", &lacks(&["b"]))
             ]),
-            "Updating, VersionStopped, goes to Finalizing Some(VersionStopped), starts"
+            "Updating, Suspect, goes to Finalizing Some(Suspect), starts"
         );
 
-        // The failed node is deleted, and `smartup updates run` does not override the stop.
+        // The failed node is deleted, and `smartup updates run` does not override the suspect.
         let rest = [
             Host {
                 run_requested: Some(now()),
@@ -221,26 +226,26 @@ fn a_failure_stops_its_versions_until_a_retry() {
             },
             idle("h3"),
         ];
-        assert_eq!(cluster.pass(&rest), "VersionStopped, VersionStopped");
-        cluster.retry();
+        assert_eq!(cluster.pass(&rest), "Suspect, Suspect");
+        cluster.release();
         assert_eq!(cluster.pass(&rest), "starts, WaitingForCanary");
     }
 }
 
 #[test]
-fn a_retry_releases_a_failure_in_progress_but_no_later_failure() {
+fn a_release_applies_to_a_failure_in_progress_but_to_no_later_failure() {
     let mut cluster = Cluster::new();
     let mut hosts = [failed(&["a"], "InstallFailed"), idle("h2")];
     cluster.pass(&hosts);
-    let annotation = cluster.retry();
+    let annotation = cluster.release();
     for _ in 0..2 {
         assert!(cluster.pass(&hosts).ends_with("starts"));
     }
 
     hosts[0].update.spec.transaction.as_mut().unwrap().id = "1111111111111111".parse().unwrap();
     cluster.pass(&hosts);
-    cluster.stored.canary.apply_retry(&annotation);
-    assert!(cluster.pass(&hosts).ends_with("VersionStopped"));
+    cluster.stored.canary.apply_release(&annotation);
+    assert!(cluster.pass(&hosts).ends_with("Suspect"));
 }
 
 #[test]
@@ -251,22 +256,22 @@ fn a_ban_resolves_only_the_banned_version() {
         .spec
         .banned_packages
         .push(package("b").parse().unwrap());
-    assert_eq!(cluster.pass(&[idle("h2")]), "VersionStopped");
+    assert_eq!(cluster.pass(&[idle("h2")]), "Suspect");
 
-    let stop = &cluster.stored.canary.stopped[0];
-    assert_eq!(stop.failed_check(), Some("network/dns"));
-    insta::assert_snapshot!(stop.describe(), @"stopped a-1-1.noarch after a failure on node h1 (HealthCheckFailed: network/dns: timed out). To continue with one node, run `smartup updates retry`. To skip the version, run `smartup updates ban a-1-1.noarch`");
+    let suspect = &cluster.stored.canary.suspects[0];
+    assert_eq!(suspect.failed_check(), Some("network/dns"));
+    insta::assert_snapshot!(suspect.describe(), @"a-1-1.noarch became suspect after a failure on node h1 (HealthCheckFailed: network/dns: timed out). To try again on one node, run `smartup updates unban a-1-1.noarch`. To skip the version, run `smartup updates ban a-1-1.noarch`");
 
     cluster
         .spec
         .banned_packages
         .push(package("a").parse().unwrap());
     assert_eq!(cluster.pass(&[idle("h2")]), "Banned");
-    assert!(cluster.stored.canary.stopped.is_empty());
+    assert!(cluster.stored.canary.suspects.is_empty());
 }
 
 #[test]
-fn only_attempted_versions_are_proven_or_stopped() {
+fn only_attempted_versions_are_proven_or_suspect() {
     let skips = |host: Host| host.reports("Done", &json!({ "skippedPackages": [package("a")] }));
     let mut cluster = Cluster::new();
     cluster.pass(&[
@@ -285,7 +290,7 @@ fn only_attempted_versions_are_proven_or_stopped() {
     ];
     let transaction = json!({ "packages": packages, "failure": failure("InstallFailed") });
     cluster.pass(&[skips(ending(&lacks(&["c"]), &[], transaction))]);
-    assert_eq!(cluster.stopped(), [package("b")]);
+    assert_eq!(cluster.suspects(), [package("b")]);
 }
 
 #[test]
@@ -304,15 +309,15 @@ fn a_problem_of_the_host_neither_stops_nor_proves_a_version() {
 }
 
 #[test]
-fn invented_versions_do_not_displace_a_stop() {
+fn invented_versions_do_not_displace_a_suspect() {
     let mut cluster = Cluster::new();
     for n in 0..100 {
         let name = if n == 80 { "a".into() } else { format!("p{n}") };
         let transaction = json!({ "id": format!("{n:016}"), "failure": failure("InstallFailed") });
         cluster.pass(&[ending(&json!({}), &[&name], transaction), idle("h2")]);
     }
-    assert_eq!(cluster.stopped().len(), 64);
-    assert_eq!(cluster.pass(&[idle("h2")]), "VersionStopped");
+    assert_eq!(cluster.suspects().len(), 64);
+    assert_eq!(cluster.pass(&[idle("h2")]), "Suspect");
 }
 
 #[test]
@@ -347,20 +352,14 @@ fn a_deferred_reboot_decides_the_result() {
         "starts, WaitingForCanary"
     );
     assert_eq!(after(reboot(Value::Null)), "starts, starts");
-    assert_eq!(
-        after(reboot(failure("RebootFailed"))),
-        "VersionStopped, VersionStopped"
-    );
+    assert_eq!(after(reboot(failure("RebootFailed"))), "Suspect, Suspect");
 
     // An administrator reboots the host.
     assert_eq!(
         after(host("h1", &booted("6.2"))),
         "starts, WaitingForCanary"
     );
-    assert_eq!(
-        after(host("h1", &booted("6.1"))),
-        "VersionStopped, VersionStopped"
-    );
+    assert_eq!(after(host("h1", &booted("6.1"))), "Suspect, Suspect");
 }
 
 #[test]
@@ -370,7 +369,6 @@ fn a_rescue_with_the_old_kernel_fails_the_update() {
         with_plan(
             &AlertState::Quiet,
             &OperationState::Idle,
-            &[],
             &spec,
             &[h1],
             |mut plan| match plan.nodes.remove(0).1 {
@@ -417,7 +415,7 @@ fn a_rescue_with_the_old_kernel_fails_the_update() {
         cluster.spec.share_rollout_status = true;
         cluster.pass(&[h1]);
         cluster.pass(&[host("h1", &json!({}))]);
-        assert_eq!(cluster.stopped(), [package("a")]);
+        assert_eq!(cluster.suspects(), [package("a")]);
         // Downstream clusters wait, although no node lists the version.
         assert_eq!(cluster.stored.cluster.unwrap().updates[0].since, None);
     }
@@ -446,7 +444,7 @@ fn plans_and_requests_have_a_canary_and_stop_at_the_first_failure() {
             planned,
             json!({ "plan": plan.run }),
             "PlanFailed",
-            "VersionStopped, VersionStopped",
+            "Suspect, Suspect",
             "starts, WaitingForCanary",
         ),
         (
@@ -470,7 +468,7 @@ fn plans_and_requests_have_a_canary_and_stop_at_the_first_failure() {
             plan.run.hash = "new".into();
         }
         assert_eq!(cluster.pass(&hosts), revised);
-        assert!(cluster.stopped().is_empty());
+        assert!(cluster.suspects().is_empty());
     }
 }
 
@@ -530,7 +528,7 @@ fn an_earlier_reboot_blocker_holds_no_version() {
 }
 
 #[test]
-fn a_canary_that_is_deferred_again_hands_over_and_respects_a_stop() {
+fn a_canary_that_is_deferred_again_hands_over_and_respects_a_suspect() {
     let mut status = json!({ "reboot": { "needed": "yes" } });
     let deferral = failure("DrainFailed");
     let mut cluster = Cluster::new();
@@ -553,7 +551,7 @@ fn a_canary_that_is_deferred_again_hands_over_and_respects_a_stop() {
     };
     assert_eq!(
         cluster.pass(&[host("h1", &status), h2]),
-        "VersionStopped, Updating"
+        "Suspect, Updating"
     );
 }
 
@@ -573,15 +571,15 @@ fn a_failed_kernel_stops_automatic_reboots() {
             ending(&json!({ "bootId": NEW_BOOT }), packages, transaction),
             pending("6.2"),
         ]);
-        assert_eq!(cluster.pass(&[pending("6.2")]), "VersionStopped");
+        assert_eq!(cluster.pass(&[pending("6.2")]), "Suspect");
         assert_eq!(cluster.pass(&[pending("6.3")]), "starts");
 
         let h2 = pending("6.2").in_phase("Installing", &["b"], &json!({ "hostModified": true }));
         assert_eq!(
             cluster.pass(&[h2.reports("Done", &json!({}))]),
-            "goes to Verifying Some(VersionStopped)"
+            "goes to Verifying Some(Suspect)"
         );
-        cluster.retry();
+        cluster.release();
         assert_eq!(cluster.pass(&[pending("6.2")]), "starts");
     }
 }
@@ -613,7 +611,7 @@ fn a_banned_kernel_prevents_automatic_reboots_until_a_newer_kernel_is_installed(
 }
 
 #[test]
-fn a_reboot_that_is_both_stopped_and_banned_waits_for_the_ban() {
+fn a_reboot_that_is_both_suspect_and_banned_waits_for_the_ban() {
     let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
     let mut cluster = Cluster::new();
     let deferred = json!({ "failure": failure("DrainFailed") });
@@ -622,7 +620,7 @@ fn a_reboot_that_is_both_stopped_and_banned_waits_for_the_ban() {
     let failed = json!({ "hostModified": true, "failure": failure("InstallFailed") });
     let h2 = host("h2", &lacks(&["a"])).in_phase("Verifying", &["a"], &failed);
     let hosts = [host("h1", &pending), h2];
-    assert!(cluster.pass(&hosts).starts_with("VersionStopped,"));
+    assert!(cluster.pass(&hosts).starts_with("Suspect,"));
 
     let banned = package("kernel");
     cluster.spec.banned_packages.push(banned.parse().unwrap());
@@ -630,19 +628,33 @@ fn a_reboot_that_is_both_stopped_and_banned_waits_for_the_ban() {
 }
 
 #[test]
-fn a_host_problem_on_a_second_node_stops_the_common_versions() {
+fn host_problems_on_several_nodes_blame_no_version() {
     let mut cluster = Cluster::new();
-    for id in ["1111111111111111", "2222222222222222"] {
-        let transaction = json!({ "id": id, "failure": failure("HostProblem") });
-        cluster.pass(&[ending(&json!({}), &["a"], transaction)]);
-        assert!(cluster.stopped().is_empty());
+    for name in ["h1", "h2"] {
+        let full = Host {
+            name,
+            ..failed(&["a"], "HostProblem")
+        };
+        cluster.pass(&[full, idle("h3")]);
+    }
+    assert_eq!(cluster.pass(&[idle("h3")]), "starts");
+}
+
+#[test]
+fn a_release_applies_only_to_the_suspects_with_the_version() {
+    let mut cluster = Cluster::new();
+    for (id, packages) in [(1, ["a", "b"]), (2, ["c", "d"]), (3, ["e", "f"])] {
+        let transaction = json!({ "id": format!("{id:016}"), "failure": failure("InstallFailed") });
+        cluster.pass(&[ending(&json!({}), &packages, transaction)]);
     }
 
-    cluster.pass(&[Host {
-        name: "h2",
-        ..failed(&["a", "b"], "HostProblem")
-    }]);
-    assert_eq!(cluster.stopped(), [package("a")]);
+    // The second release must not replace a release that the controller has not stored yet.
+    let canary = &mut cluster.stored.canary;
+    let annotation = ["a", "c"].iter().fold(String::new(), |previous, name| {
+        canary.release_annotation(&[package(name).parse().unwrap()].into(), &previous)
+    });
+    canary.apply_release(&annotation);
+    assert_eq!(cluster.suspects(), [package("e"), package("f")]);
 }
 
 #[test]
@@ -662,11 +674,11 @@ fn a_locked_package_manager_blames_no_version_on_any_number_of_nodes() {
             ..failed(&["a"], "PackageManagerLocked")
         }]);
     }
-    assert!(cluster.stopped().is_empty() && cluster.stored.canary.proven.is_empty());
+    assert!(cluster.suspects().is_empty() && cluster.stored.canary.proven.is_empty());
 }
 
 #[test]
-fn only_the_stop_delays_the_failed_node() {
+fn only_the_suspect_delays_the_failed_node() {
     let after = |reason, packages: &[&str]| {
         let mut h1 = host("h1", &lacks(packages));
         h1.update.spec.retry = resulting_backoff(failed(&["a"], reason));
@@ -675,19 +687,16 @@ fn only_the_stop_delays_the_failed_node() {
     let mut cluster = Cluster::new();
     cluster.pass(&[failed(&["a"], "InstallFailed")]);
 
-    assert_eq!(
-        cluster.pass(&after("InstallFailed", &["a"])),
-        "VersionStopped"
-    );
+    assert_eq!(cluster.pass(&after("InstallFailed", &["a"])), "Suspect");
     assert_eq!(cluster.pass(&after("InstallFailed", &["a", "b"])), "starts");
-    cluster.retry();
+    cluster.release();
     assert_eq!(cluster.pass(&after("InstallFailed", &["a"])), "starts");
     assert_eq!(cluster.pass(&after("HostProblem", &["b"])), "RetryLater");
 }
 
 #[test]
 fn power_cut_before_a_trial_boot_stops_no_version() {
-    for (boot, is_stopped) in [(json!({}), false), (json!({ "noFallback": "LVM" }), true)] {
+    for (boot, is_suspect) in [(json!({}), false), (json!({ "noFallback": "LVM" }), true)] {
         let mut cluster = Cluster::new();
         let pending = json!({ "reboot": { "needed": "yes", "kernel": "6.2" } });
         let blocked = json!({ "failure": failure("PodDisruptionBudget") });
@@ -696,7 +705,7 @@ fn power_cut_before_a_trial_boot_stops_no_version() {
 
         let restarted = host("h1", &json!({ "bootId": NEW_BOOT, "boot": boot }));
         cluster.pass(&[restarted, idle("h2")]);
-        assert_eq!(cluster.stopped().is_empty(), !is_stopped);
-        assert_eq!(cluster.stored.canary.awaiting_reboot.is_empty(), is_stopped);
+        assert_eq!(cluster.suspects().is_empty(), !is_suspect);
+        assert_eq!(cluster.stored.canary.awaiting_reboot.is_empty(), is_suspect);
     }
 }

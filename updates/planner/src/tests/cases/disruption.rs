@@ -289,7 +289,6 @@ fn next_transaction(host: Host) -> UpdateTransaction {
     with_plan(
         &AlertState::Quiet,
         &OperationState::Idle,
-        &[],
         &spec,
         &[host],
         |plan| match plan.nodes.into_iter().next().unwrap().1 {

@@ -13,9 +13,7 @@ fn next_steps(spec: &Value, hosts: &[Host]) -> String {
 
 fn next_steps_during(alerts: &AlertState, spec: &Value, hosts: &[Host]) -> String {
     let spec: UpdateManagerSpec = serde_json::from_value(spec.clone()).unwrap();
-    with_plan(alerts, &OperationState::Idle, &[], &spec, hosts, |plan| {
-        describe_plan(plan, None)
-    })
+    with_plan(alerts, &OperationState::Idle, &spec, hosts, describe_plan)
 }
 
 /// Returns a test host on which the package `a` is due.
@@ -243,13 +241,15 @@ fn downloads_and_updates_do_not_wait_for_each_other() {
 }
 
 #[test]
-fn no_download_starts_while_a_crash_is_attributed() {
-    let crashed = due("h1")
-        .in_phase("Installing", &["a"], &json!({ "hostModified": true }))
-        .reports("Crashed", &json!({ "part": "packages" }));
+fn no_download_starts_while_a_ban_is_pending() {
+    let transaction = json!({
+        "hostModified": true, "faultObserved": true, "rollback": { "outcome": "Succeeded" },
+        "failure": { "reason": "HealthCheckFailed", "message": "m", "at": now() },
+    });
+    let restored = due("h1").in_phase("Finalizing", &["kernel"], &transaction);
     assert_eq!(
-        next_steps(&json!({}), &[crashed, due("h2")]),
-        "h1 Updating; h2 Downloading; learns: bans []"
+        next_steps(&json!({}), &[restored, due("h2")]),
+        r#"h1 Updating; h2 Downloading; learns: bans ["kernel-1-1.noarch"]"#
     );
 }
 

@@ -10,8 +10,8 @@ use crate::{AlertState, OperationState};
 /// Returns the names of the tainted nodes, after all downloads have finished.
 fn tainted(alerts: &AlertState, spec: &Value, hosts: &[Host]) -> String {
     let spec: UpdateManagerSpec = serde_json::from_value(spec.clone()).unwrap();
-    let hosts = with_finished_downloads(&spec, &[], hosts);
-    with_plan(alerts, &OperationState::Idle, &[], &spec, &hosts, |plan| {
+    let hosts = with_finished_downloads(&spec, hosts);
+    with_plan(alerts, &OperationState::Idle, &spec, &hosts, |plan| {
         Vec::from_iter(plan.awaiting_drain).join(" ")
     })
 }

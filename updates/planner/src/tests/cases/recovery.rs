@@ -27,22 +27,23 @@ fn unknown_health_starts_no_rollback() {
 }
 
 #[test]
-fn a_local_rollback_stops_its_versions_until_a_retry() {
+fn a_local_rollback_withholds_its_versions_until_a_release() {
     let restored = json!({ "state": "Restored", "trigger": "Local" });
     let hosts = [host("h1", &with_record(lacks(&["a"]), &restored))];
     let plan = |stored: &RolloutStatuses| {
         let state = (&AlertState::Quiet, &OperationState::Idle);
         let spec = UpdateManagerSpec::default();
-        with_stored_plan(state, stored, &[], &spec, &hosts, |plan| {
+        with_stored_plan(state, stored, &spec, &hosts, |plan| {
             (plan.nodes[0].1.clone(), plan.standings)
         })
     };
 
     let (next, mut stored) = plan(&RolloutStatuses::default());
-    assert!(matches!(next, NextStep::Wait(wait) if wait.reason == Reason::VersionStopped));
+    assert!(matches!(next, NextStep::Wait(wait) if wait.reason == Reason::Suspect));
 
-    let retry = stored.canary.retry_annotation();
-    stored.canary.apply_retry(&retry);
+    let versions = [package("a").parse().unwrap()].into();
+    let annotation = stored.canary.release_annotation(&versions, "");
+    stored.canary.apply_release(&annotation);
     for _ in 0..2 {
         let next;
         (next, stored) = plan(&stored);

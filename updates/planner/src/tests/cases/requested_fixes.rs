@@ -32,7 +32,7 @@ fn steps(mut spec: Value, hosts: &[Host]) -> Vec<String> {
     spec["maintenanceWindows"] = json!([{ "schedule": "0 3 * * *", "duration": "1h" }]);
     spec["maxUnavailable"] = 9.into();
     let spec = serde_json::from_value(spec).unwrap();
-    let hosts = with_finished_downloads(&spec, &[], hosts);
+    let hosts = with_finished_downloads(&spec, hosts);
 
     let describe = |(_, step): &(&str, NextStep)| match step {
         NextStep::Act(PlanAction::Start { transaction, .. }) => {
@@ -47,7 +47,7 @@ fn steps(mut spec: Value, hosts: &[Host]) -> Vec<String> {
         NextStep::UpToDate => "rests".into(),
     };
     let (alerts, operation) = (AlertState::Quiet, OperationState::Idle);
-    with_plan(&alerts, &operation, &[], &spec, &hosts, |plan| {
+    with_plan(&alerts, &operation, &spec, &hosts, |plan| {
         plan.nodes.iter().map(describe).collect()
     })
 }
