@@ -266,16 +266,17 @@ pub(super) fn describe_phase(transaction: &UpdateTransaction) -> &'static str {
         Phase::Downloading => "downloading",
         Phase::ReleasingVip => "releasing the VIP",
         Phase::PreparingDrain => "preparing the drain",
-        Phase::Draining => "draining",
+        Phase::Draining | Phase::RollbackDraining => "draining",
+        Phase::Isolating => "draining the faulty node",
         Phase::Installing if request.is_some_and(|r| r.command.is_some()) => "running the command",
         Phase::Installing => "installing",
-        Phase::Rebooting => "rebooting",
-        Phase::Verifying => "checking the node",
+        Phase::Rebooting | Phase::RollbackRebooting => "rebooting",
+        Phase::Verifying | Phase::RollbackVerifying => "checking the node",
         Phase::Confirming => "confirming the boot",
         Phase::Recovering => "waiting for the workloads",
         Phase::RollingBack => "rolling back",
         Phase::Broken => "the node is Broken",
-        Phase::Finalizing => "finishing",
+        Phase::PreparingTrial | Phase::Finalizing => "finishing",
     }
 }
 

@@ -458,7 +458,7 @@ impl HostReading {
 
         // In `Rebooting`, the controller needs the lock that the reboot task found, even if that
         // lock has been released since.
-        let reboot_inhibitor = if transaction.is_some_and(|t| t.phase == Phase::Rebooting) {
+        let reboot_inhibitor = if transaction.is_some_and(|t| t.phase.reboots()) {
             inhibited_reboot(&units[0].as_snapshot())
         } else {
             host.systemd.reboot_inhibitor().await
@@ -616,7 +616,7 @@ impl NodeAgent {
         self.record_reboot_need(&update, &reading.boot);
 
         if let Some(t) = &object.spec.transaction
-            && t.phase == Phase::Finalizing
+            && t.phase.records_history()
             && t.host_modified
             && (!t.packages.is_empty() || t.rollback.is_some())
         {

@@ -229,19 +229,7 @@ impl AgentStep {
 
 /// Returns the next action and progress report for the observed state of the host.
 pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
-    let phase = observed.transaction.map(|t| t.phase);
-
-    let disturbed = matches!(
-        phase,
-        Some(
-            Phase::ReleasingVip
-                | Phase::PreparingDrain
-                | Phase::Draining
-                | Phase::Installing
-                | Phase::RollingBack
-                | Phase::Rebooting
-        )
-    );
+    let disturbed = observed.transaction.is_some_and(|t| t.phase.disrupts());
     if observed.vip_released && !disturbed {
         return AgentStep {
             action: Some(HostAction::RejoinVrrp),
@@ -263,14 +251,15 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
         });
     };
 
-    let is_early_phase = !matches!(
+    let is_early_phase = matches!(
         transaction.phase,
-        Phase::Verifying
-            | Phase::Confirming
-            | Phase::RollingBack
-            | Phase::Recovering
-            | Phase::Broken
-            | Phase::Finalizing
+        Phase::Checking
+            | Phase::Downloading
+            | Phase::ReleasingVip
+            | Phase::PreparingDrain
+            | Phase::Draining
+            | Phase::Installing
+            | Phase::Rebooting
     );
     let view = TransactionView {
         observed,
@@ -289,7 +278,9 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
 
     match transaction.phase {
         Phase::Checking if transaction.is_for_reboot() => view.check_reboot(),
-        Phase::Checking | Phase::Draining => AgentStep::default(),
+        Phase::Checking | Phase::Draining | Phase::Isolating | Phase::RollbackDraining => {
+            AgentStep::default()
+        }
         // The Jobs of the upgrade Plan perform these phases.
         Phase::Downloading | Phase::Installing if transaction.plan.is_some() => {
             AgentStep::default()
@@ -302,15 +293,17 @@ pub(super) fn next(observed: &Observed<'_>) -> AgentStep {
             view.run_until_success(command, message, None)
         }
         Phase::Installing => view.on_installing(),
-        Phase::Rebooting => view.on_rebooting(),
-        Phase::Confirming => view.report(Outcome::Done, None),
+        Phase::Rebooting | Phase::RollbackRebooting => view.on_rebooting(),
         Phase::RollingBack => view.on_rolling_back(),
-        Phase::Verifying | Phase::Broken => view.on_verifying(),
+        Phase::Verifying | Phase::RollbackVerifying | Phase::Broken => view.on_verifying(),
         // Wait for a fresh listing. Otherwise, the controller would immediately request the updates
         // that were just installed.
-        Phase::Finalizing if transaction.host_modified && observed.listing_stale => {
+        Phase::PreparingTrial | Phase::Finalizing
+            if transaction.host_modified && observed.listing_stale =>
+        {
             view.keep_running("checking for remaining updates")
         }
+        Phase::Confirming | Phase::PreparingTrial => view.report(Outcome::Done, None),
         Phase::Finalizing if transaction.recovering => view.report(Outcome::Done, None),
         Phase::Recovering | Phase::Finalizing => {
             let command = observed.rules.post_update_command.as_ref();
@@ -344,7 +337,7 @@ pub(super) fn report_shutdown(
     task: &HostTask,
     now: Timestamp,
 ) -> Option<ProgressReport> {
-    let is_rebooting = transaction.phase == Phase::Rebooting
+    let is_rebooting = transaction.phase.reboots()
         && task.transaction.as_ref() == Some(&transaction.id)
         && matches!(task.action, TaskKind::Reboot { .. });
 

@@ -63,11 +63,10 @@ impl Pause {
         let has_task = summary.running_tasks.contains(&true);
         let timeout = match (summary.effect, summary.phase) {
             (ReconcileEffect::Advanced, _) => return Self::fixed(Duration::ZERO),
-            (ReconcileEffect::Idle, Some(Phase::ReleasingVip | Phase::Verifying))
-                if summary.outcome == Some(Outcome::Running) =>
-            {
-                SHORT_INTERVAL
-            }
+            (
+                ReconcileEffect::Idle,
+                Some(Phase::ReleasingVip | Phase::Verifying | Phase::RollbackVerifying),
+            ) if summary.outcome == Some(Outcome::Running) => SHORT_INTERVAL,
             // The watch reports the next phase, and a broken node waits for an administrator.
             (ReconcileEffect::Idle, None | Some(Phase::Checking | Phase::Broken))
                 if !has_task && !summary.awaits_check =>

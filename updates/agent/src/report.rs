@@ -141,7 +141,7 @@ pub(super) fn status_due(
             input.refused,
         )
     });
-    if let Some(transaction) = transaction.filter(|t| t.phase == Phase::Finalizing) {
+    if let Some(transaction) = transaction.filter(|t| t.phase.records_history()) {
         record_run(transaction, &mut status, now);
     }
 
@@ -362,7 +362,11 @@ mod tests {
             kernel: None,
             limits: None,
             rollback: None,
-            fault_observed: false,
+            work: updates_api::api::Work::Install,
+            retrial: None,
+            failed_checks: None,
+            isolating: false,
+            unproven: false,
             overwritten_metadata: Vec::new(),
             remaining_pods: None,
             reboot_was_blocked: false,

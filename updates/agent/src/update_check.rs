@@ -148,10 +148,7 @@ pub(super) fn check_due(history: &CheckHistory, request: CheckRequest<'_>) -> Op
         now,
     } = request;
 
-    if !matches!(
-        phase,
-        None | Some(Phase::Verifying | Phase::Recovering | Phase::Broken | Phase::Finalizing)
-    ) {
+    if phase.is_some_and(|p| !p.verifies() && !p.records_history() && p != Phase::Recovering) {
         return None;
     }
 

@@ -149,7 +149,6 @@ mod tests {
             .map(|i| i.parse::<UpdateItem>().unwrap())
             .to_vec();
         let ban = Ban {
-            cause: crate::BanCause::Crash,
             bans: items,
             node: "h1".into(),
             message: "it crashed".into(),
@@ -196,7 +195,6 @@ mod tests {
         });
         let items = vec!["bash-5-1.noarch".parse::<UpdateItem>().unwrap()];
         let ban = Ban {
-            cause: crate::BanCause::Crash,
             bans: items,
             node: "h1".into(),
             message: "it crashed".into(),

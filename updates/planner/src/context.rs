@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
+use updates_api::NodeCordon;
 use updates_api::api::{CanaryStatus, Reason, UpdateManagerSpec};
 
 use super::filter::UpdateFilter;
@@ -92,6 +93,18 @@ impl PlanContext<'_, '_> {
             .iter()
             .find(|other| other.server && !other.ready && other.name() != node.name())?;
         Some(other.name())
+    }
+
+    /// Returns true if a node other than `node` accepts new pods. A witness runs no applications.
+    pub(super) fn has_other_schedulable_node(&self, node: &NodeInput<'_>) -> bool {
+        let mut others = self
+            .input
+            .nodes
+            .iter()
+            .filter(|other| other.name() != node.name());
+        others.any(|other| {
+            other.ready && other.cordon == NodeCordon::No && (!other.server || other.runs_api())
+        })
     }
 
     /// Returns true if a server other than `node` is ready and can take over the VIP. A witness

@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use sha2::{Digest as _, Sha256};
 use updates_api::api::{
     AvailableUpdate, NodeUpdateStatus, Phase, Reason, Reboots, Rollback, Tristate, UpdateBackoff,
-    UpdateListing, UpdateTransaction,
+    UpdateListing, UpdateTransaction, Work,
 };
 use updates_api::upgrade_plan::PlanRun;
 use updates_api::{NodeRequest, PackageName, PatchName, TransactionId, UpdateImpact, WaitReason};
@@ -75,6 +75,15 @@ pub(super) fn active_backoff<'a>(
     let is_due = |digest: &TransactionId| *digest == due_digest(node, status, rules);
     (retry.not_before.0 > rules.now && retry.due_digest.as_ref().is_none_or(is_due))
         .then_some(retry)
+}
+
+/// Returns true if the backoff of a node delays a trial of suspect versions. The backoff after the
+/// failure that made the versions suspect delays only a reboot.
+pub(super) fn delays_trial(node: &NodeInput<'_>, now: Timestamp) -> bool {
+    let retry = node.spec().and_then(|spec| spec.retry.as_ref());
+    retry.is_some_and(|retry| {
+        retry.not_before.0 > now && retry.due_digest != Some(digest_of(&[], &[]))
+    })
 }
 
 /// Returns the digest of the packages and the live patch that are due on a node.
@@ -263,11 +272,8 @@ pub(super) fn due_transaction(
         patches = due_patch(status, scope, rules).into_iter().collect();
     }
     UpdateTransaction {
-        drain_first: packages
-            .iter()
-            .any(|p| UpdateImpact::of_package(p.name()).is_some()),
         reboot: scope.group.reboot,
-        ..new_transaction(node, status, packages, patches, now)
+        ..update_transaction(node, status, packages, patches, now)
     }
 }
 
@@ -280,9 +286,10 @@ pub(super) fn plan_transaction(
     now: Timestamp,
 ) -> UpdateTransaction {
     UpdateTransaction {
+        work: Work::Plan,
         plan: Some(run.clone()),
         drain_first: run.drain.is_some(),
-        ..new_transaction(node, status, Vec::new(), Vec::new(), now)
+        ..update_transaction(node, status, Vec::new(), Vec::new(), now)
     }
 }
 
@@ -303,14 +310,21 @@ pub(super) fn request_transaction(
         reboot: rollback
             .as_ref()
             .map_or(Reboots::Never, |_| scope.group.reboot),
+        work: match (&request.rollback, &request.command) {
+            (Some(_), _) => Work::Rollback,
+            (None, Some(_)) => Work::Command,
+            (None, None) => Work::Reboot,
+        },
         rollback,
         request: Some(request.clone()),
         drain_first: request.drains(),
-        ..new_transaction(node, status, Vec::new(), Vec::new(), now)
+        ..update_transaction(node, status, Vec::new(), Vec::new(), now)
     }
 }
 
-fn new_transaction(
+/// Returns a transaction in the `Checking` phase that installs the given versions, or that only
+/// reboots the host if there are none.
+pub(super) fn update_transaction(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     packages: Vec<PackageName>,
@@ -319,7 +333,15 @@ fn new_transaction(
 ) -> UpdateTransaction {
     UpdateTransaction {
         id: transaction_id(node, &packages, &patches, now),
-        drain_first: false,
+        work: if packages.is_empty() && patches.is_empty() {
+            Work::Reboot
+        } else {
+            Work::Install
+        },
+        retrial: None,
+        drain_first: packages
+            .iter()
+            .any(|p| UpdateImpact::of_package(p.name()).is_some()),
         packages,
         patches,
         plan: None,
@@ -336,7 +358,9 @@ fn new_transaction(
         kernel: None,
         limits: None,
         rollback: None,
-        fault_observed: false,
+        failed_checks: None,
+        isolating: false,
+        unproven: false,
         baseline: None,
         recovering: false,
         keeps_pods: false,
@@ -394,6 +418,10 @@ pub(super) fn cancel_reason(
              yet"
             .into(),
         ));
+    }
+    if transaction.retrial.is_some() {
+        let banned = transaction.packages.iter().find(|p| rules.is_banned(p))?;
+        return spec_change(banned, Permission::Banned);
     }
     if let Some(version) = versions::of_transaction(transaction).find(|v| rules.is_suspect(v)) {
         return spec_change(&version, Permission::Suspect);

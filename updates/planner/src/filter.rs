@@ -253,10 +253,6 @@ impl<'a> UpdateFilter<'a> {
         self.bans.includes(package)
     }
 
-    pub(super) fn is_patch_banned(&self, patch: PatchName) -> bool {
-        self.patch_bans.contains(&patch)
-    }
-
     pub(super) fn refuses_patch(
         &self,
         patch: PatchName,

@@ -2,14 +2,15 @@
 
 use config::Role;
 use jiff::Timestamp;
-use updates_api::Verdict;
 use updates_api::api::Baseline;
 use updates_api::api::{
     ClusterReport, NodeUpdateSpec, NodeUpdateStatus, RolloutStatuses, UpdateManagerSpec,
     UpdateTransaction,
 };
+use updates_api::api::{RollbackRecord, Rollbacks};
 use updates_api::upgrade_plan::DuePlan;
 use updates_api::{DrainObservation, NodeCordon, NodeRequest, SlotLease, UpdateStage};
+use updates_api::{TransactionId, Verdict};
 
 use super::quorum_hold::EtcdState;
 use crate::node_status;
@@ -94,6 +95,21 @@ impl<'a> NodeInput<'a> {
 
     pub(super) fn transaction(&self) -> Option<&'a UpdateTransaction> {
         self.spec()?.transaction.as_ref()
+    }
+
+    /// Returns the host's record of the packages that an update has replaced.
+    pub(super) fn rollback_record(&self, update: &TransactionId) -> Option<&'a RollbackRecord> {
+        let mut records = self.status()?.rollbacks.iter();
+        records.find(|record| record.transaction == *update)
+    }
+
+    /// Returns the rollback policy. The default settings, which replace an invalid spec, must not
+    /// enable a rollback.
+    pub(super) fn rollback_policy(&self, spec: Option<&UpdateManagerSpec>) -> Rollbacks {
+        let rules = spec
+            .map(|spec| &spec.host)
+            .or(self.spec().map(|spec| &spec.host));
+        rules.map_or(Rollbacks::Automatic, |rules| rules.rollback)
     }
 
     /// Returns true if the node is a server that runs the Kubernetes API. A witness runs only etcd.

@@ -29,7 +29,7 @@ mod versions;
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use updates_api::api::{Phase, Reason, UpdateManagerSpec};
+use updates_api::api::{Reason, UpdateManagerSpec};
 use updates_api::{NodeCordon, WaitReason};
 
 pub use self::api_patch::{bans_patch, spec_patch};
@@ -37,21 +37,8 @@ pub use self::assessment::assess_nodes;
 use self::context::PlanContext;
 pub use self::estimate::estimate_duration;
 pub use self::input::{AlertState, JobObservation, JobState, NodeInput, OperationState, PlanInput};
-pub use self::plan::{Ban, BanCause, NextStep, PlanAction, UpdatePlan};
+pub use self::plan::{Ban, NextStep, PlanAction, UpdatePlan};
 pub use self::quorum_hold::{EtcdState, EtcdVoter};
-
-/// Returns true if a node in this phase is or may be unavailable to the cluster.
-fn is_down(phase: Phase) -> bool {
-    matches!(
-        phase,
-        Phase::ReleasingVip
-            | Phase::PreparingDrain
-            | Phase::Draining
-            | Phase::Installing
-            | Phase::Rebooting
-            | Phase::RollingBack
-    )
-}
 
 /// Returns the next step for every node. The planner keeps no state. Call this function again after
 /// applying the plan to get the following steps.
@@ -80,6 +67,7 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
 
     let mut decision = UpdatePlan {
         unlock: phases::orphaned_slots(&ctx),
+        ban: canary::experiment::due_ban(&ctx),
         ..UpdatePlan::default()
     };
     let mut slots = ctx.free_slots();
@@ -89,7 +77,7 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
     let mut server = input
         .nodes
         .iter()
-        .find(|node| node.server && node.transaction().is_some_and(|t| is_down(t.phase)))
+        .find(|node| node.server && node.transaction().is_some_and(|t| t.phase.disrupts()))
         .map(NodeInput::name);
 
     let mut in_progress = BTreeMap::new();
@@ -103,11 +91,10 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
             continue;
         };
 
-        let (mut next, ban) = phases::next(node, transaction, &ctx, &mut slots);
-        decision.ban = decision.ban.or(ban);
+        let mut next = phases::next(node, transaction, &ctx, &mut slots);
 
         if node.server
-            && matches!(&next, NextStep::Act(PlanAction::SetTransaction(to)) if is_down(to.phase))
+            && matches!(&next, NextStep::Act(PlanAction::SetTransaction(to)) if to.phase.disrupts())
         {
             let first = *server.get_or_insert(node.name());
             if first != node.name() {

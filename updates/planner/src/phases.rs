@@ -6,18 +6,19 @@ mod recovery;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    AgentProgress, FailureCause, NodeUpdateStatus, Outcome, Phase, Reason, Reboots,
-    RollbackOutcome, Tristate, UpdateFailure, UpdateTransaction,
+    AgentProgress, FailureCause, NodeUpdateStatus, Outcome, Phase, Reason, Reboots, RetrialKind,
+    RollbackOutcome, Tristate, UpdateFailure, UpdateTransaction, Work,
 };
 use updates_api::{
     CronJobName, DrainObservation, NodeCordon, NodeRequest, PackageName, PodBlocker, SlotLease,
     UpdateImpact, WaitReason, WindowDuration,
 };
 
+use super::canary::experiment;
 use super::context::{FreeSlots, PlanContext};
 use super::input::{JobState, NodeInput};
 use super::permission::Permission;
-use super::plan::{Ban, NextStep, PlanAction};
+use super::plan::{NextStep, PlanAction};
 use super::{backoff, eligibility};
 
 /// Time that the update agent has to record a finished update in the node's history.
@@ -33,40 +34,30 @@ const BANNED_KERNEL_MESSAGE: &str =
 /// Maximum length of a failure message in a `NodeUpdate`, in characters.
 const MAX_MESSAGE_CHARS: usize = 1024;
 
-/// Returns the next step of a node's update, and any ban that must be written first.
+/// Returns the next step of a node's update.
 pub(super) fn next<'i>(
     node: &NodeInput<'i>,
     transaction: &'i UpdateTransaction,
     ctx: &PlanContext<'i, '_>,
     slots: &mut FreeSlots,
-) -> (NextStep, Option<Ban>) {
+) -> NextStep {
     let update = ActiveUpdate::new(node, transaction, ctx);
 
     // A node may be disrupted only while the node holds an update slot.
     if transaction.phase != Phase::Finalizing && !update.is_locked() {
         if let Some(slot) = slots.reacquire(node) {
-            return (NextStep::Act(PlanAction::ReacquireSlot { slot }), None);
+            return NextStep::Act(PlanAction::ReacquireSlot { slot });
         }
         if update.is_untouched() {
-            return (
-                update.abort_update(
-                    Reason::TooManyUnavailable,
-                    "the node lost its update slot (a Lease that limits concurrent updates), and \
-                     no other slot is free",
-                ),
-                None,
+            return update.abort_update(
+                Reason::TooManyUnavailable,
+                "the node lost its update slot (a Lease that limits concurrent updates), and no \
+                 other slot is free",
             );
         }
     }
 
-    match update.bans_after_rollback() {
-        // Without a valid spec, the existing bans are unknown, so the new ban is withheld.
-        Some(ban) => (
-            update.keep_waiting(),
-            Some(ban).filter(|_| ctx.input.spec.is_some()),
-        ),
-        None => (update.advance(), None),
-    }
+    update.advance()
 }
 
 /// Returns the numbers of the update slots whose node was deleted, has no transaction or already
@@ -106,7 +97,13 @@ pub(super) fn enter_phase(
         phase,
         since: Time(ctx.now),
         deadline: deadline.map(Time),
-        recovering: transaction.recovering || phase == Phase::Recovering,
+        recovering: phase == Phase::Recovering
+            || transaction.recovering && phase == Phase::Finalizing,
+        isolating: transaction.isolating
+            && matches!(
+                phase,
+                Phase::ReleasingVip | Phase::PreparingDrain | Phase::Isolating
+            ),
         waiting_for: None,
         limits: Some(ctx.spec.timeouts.host_limits(only_server)),
         ..transaction
@@ -133,15 +130,12 @@ fn phase_timeout(
         Phase::Downloading => timeouts.download,
         Phase::ReleasingVip | Phase::PreparingDrain => timeouts.pre_drain,
         // The node stays faulty during this drain, which the fault itself can block.
-        Phase::Draining
-            if recovery::is_repair(transaction)
-                && transaction.rollback_outcome() == Some(RollbackOutcome::Pending) =>
-        {
+        Phase::Isolating => {
             let timeout = timeouts.drain.get().min(timeouts.pre_drain.get());
             return Some(timeout.saturating_add(delay_of(delays.drain_delay)));
         }
         // The delays are added so that the pods get the full drain timeout.
-        Phase::Draining => {
+        Phase::Draining | Phase::RollbackDraining => {
             return Some(
                 timeouts
                     .drain
@@ -151,8 +145,8 @@ fn phase_timeout(
             );
         }
         Phase::Installing | Phase::RollingBack => timeouts.install,
-        Phase::Rebooting => timeouts.reboot,
-        Phase::Verifying | Phase::Confirming => timeouts.verify,
+        Phase::Rebooting | Phase::RollbackRebooting => timeouts.reboot,
+        Phase::Verifying | Phase::Confirming | Phase::RollbackVerifying => timeouts.verify,
         Phase::Recovering => {
             return Some(
                 timeouts
@@ -162,7 +156,7 @@ fn phase_timeout(
             );
         }
         Phase::Broken => return None,
-        Phase::Finalizing => return Some(HISTORY_TIMEOUT),
+        Phase::PreparingTrial | Phase::Finalizing => return Some(HISTORY_TIMEOUT),
     };
     Some(span.get())
 }
@@ -235,17 +229,20 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             Phase::Installing => self.on_installing(),
             Phase::Rebooting => self.on_rebooting(),
             Phase::Confirming => self.on_confirming(),
-            Phase::RollingBack => self.on_rolling_back(),
             Phase::Recovering => self.on_recovering(),
-            Phase::Broken if self.transaction.recovering => self.on_recovering(),
-            Phase::Verifying | Phase::Broken => self.verify_node(),
+            Phase::Isolating => self.on_isolating(),
+            Phase::RollingBack => self.on_rolling_back(),
+            Phase::RollbackDraining => self.on_rollback_draining(),
+            Phase::RollbackRebooting => self.on_rollback_rebooting(),
+            Phase::Verifying | Phase::RollbackVerifying | Phase::Broken => self.verify_node(),
+            Phase::PreparingTrial => self.on_preparing_trial(),
             Phase::Finalizing => self.on_finalizing(),
         }
     }
 
     fn on_checking(&self) -> NextStep {
         // The reboot blockers in the status are current only after the update agent has reported.
-        if self.transaction.is_reboot_only()
+        if self.transaction.work == Work::Reboot
             && self.agent_outcome() == Outcome::Done
             && let Some(refusal) = self.refuse_reboot()
         {
@@ -282,11 +279,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             }
         }
 
-        let downloads = t.plan.as_ref().is_none_or(|run| run.has_prepare) && t.request.is_none();
-        if t.is_reboot_only() || !downloads {
-            self.begin_disruption(t.clone())
-        } else {
+        if t.work == Work::Install || t.plan.as_ref().is_some_and(|run| run.has_prepare) {
             self.move_to(t.clone(), Phase::Downloading)
+        } else {
+            self.begin_disruption(t.clone())
         }
     }
 
@@ -367,7 +363,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 }
 
                 // Only the host knows whether a kernel leaves the running kernel alone.
-                let drain_first = drains && (host_requires_drain || !drains_only_for_kernel(t));
+                let drain_first = drains && (host_requires_drain || !drains_only_for_kernel(t))
+                    || t.retrial
+                        .as_ref()
+                        .is_some_and(|r| r.kind == RetrialKind::Drained);
                 self.begin_disruption(UpdateTransaction {
                     drain_first,
                     reboot_was_blocked: t.reboot_was_blocked || is_blocked,
@@ -426,9 +425,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     fn on_pre_drain_job(&self) -> NextStep {
         let job = self.ctx.spec.pre_drain_job.as_ref();
         match job.map_or(&JobState::Done, |_| self.job_state()) {
-            JobState::Done => {
-                self.enter_disruptive_phase(self.transaction.clone(), Phase::Draining)
-            }
+            JobState::Done => self.begin_drain(self.transaction.clone()),
             JobState::Failed(message) => self.abort_update(Reason::PreDrainFailed, message),
             JobState::Running if self.is_past_deadline() => {
                 self.abort_update(Reason::PreDrainFailed, "the pre-drain Job timed out")
@@ -488,32 +485,14 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             };
         }
 
-        if recovery::is_repair(self.transaction)
-            && !self.node.ready
-            && self.transaction.rollback_outcome() == Some(RollbackOutcome::Pending)
-        {
-            return self.pass_obstacle(Reason::DrainFailed, "the node is not ready");
-        }
-
-        let delays = &self.ctx.spec.drain;
-        if let Some(until) = self.pending_until(self.transaction.since.0, delays.drain_delay) {
-            return wait_until(until);
-        }
-
-        match self.drain_observation() {
-            Some(observation) if observation.left == 0 => {
-                match self.pending_until(observation.at, delays.reboot_delay) {
-                    Some(until) => wait_until(until),
-                    None => self.after_drain(self.transaction.clone()),
-                }
-            }
-            _ if self.is_past_deadline() => self.on_drain_timeout(),
-            observation => {
-                let evict = NextStep::Act(PlanAction::Evict);
-                match observation.and_then(|o| blocked_by(o.blockers.iter())) {
-                    Some((_, message)) => self.report_wait(&message, evict),
-                    None => evict,
-                }
+        match self.evict() {
+            Some(_) if self.is_past_deadline() => self.on_drain_timeout(),
+            Some(step) => step,
+            None => {
+                let drained_at = self.drain_observation().map(|observation| observation.at);
+                let until = drained_at
+                    .and_then(|at| self.pending_until(at, self.ctx.spec.drain.reboot_delay));
+                until.map_or_else(|| self.after_drain(self.transaction.clone()), wait_until)
             }
         }
     }
@@ -527,27 +506,30 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
     /// Returns the next step after the drain has finished or was skipped.
     fn after_drain(&self, transaction: UpdateTransaction) -> NextStep {
-        // A repair attempts to move the VIP only once.
-        if self.must_release_vip() && !recovery::is_repair(&transaction) {
+        if self.must_release_vip() {
             // The VIP moved to this server during the drain, or the status was outdated in
             // `Checking`, which does not wait for a report from the update agent.
             self.begin_disruption(self.transaction.clone())
-        } else if transaction.rollback.is_some() {
-            self.after_rollback_drain(transaction)
-        } else if transaction.is_reboot_only() || transaction.host_modified {
+        } else if transaction.work == Work::Rollback {
+            self.enter_disruptive_phase(transaction, Phase::RollingBack)
+        } else if transaction.work == Work::Reboot || transaction.host_modified {
             self.begin_reboot(transaction)
         } else {
             self.enter_disruptive_phase(transaction, Phase::Installing)
         }
     }
 
-    fn on_drain_timeout(&self) -> NextStep {
+    /// Returns the reason and the message for a drain that has not finished.
+    fn drain_obstacle(&self) -> (Reason, String) {
         let blockers = self
             .drain_observation()
             .map(|observation| observation.blockers.as_slice())
             .unwrap_or_default();
-        let (reason, message) = blocked_by(blockers.iter())
-            .unwrap_or((Reason::DrainFailed, "the drain timed out".into()));
+        blocked_by(blockers.iter()).unwrap_or((Reason::DrainFailed, "the drain timed out".into()))
+    }
+
+    fn on_drain_timeout(&self) -> NextStep {
+        let (reason, message) = self.drain_obstacle();
         if self.ctx.spec.drain.force_reboot && self.is_locked() {
             return self.after_drain(UpdateTransaction {
                 remaining_pods: Some(truncate_message(&message)),
@@ -637,7 +619,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     fn reject_wrong_kernel(&self) -> Option<NextStep> {
         let t = self.transaction;
         // After a power cut between the installation and the trial, the old kernel is expected.
-        if t.failure.is_some() || self.awaits_kernel_reboot() || !self.has_new_boot_id() {
+        if t.failure.is_some() || !t.rebooted || !self.has_new_boot_id() {
             return None;
         }
 
@@ -659,11 +641,6 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
         match self.agent_outcome() {
             _ if self.has_new_boot_id() => self.move_to(self.transaction.clone(), Phase::Verifying),
-            Outcome::Failed | Outcome::Crashed if self.transaction.rollback.is_some() => self
-                .abandon_reboot(
-                    Reason::RebootFailed,
-                    &self.agent_message("the command failed"),
-                ),
             Outcome::Failed | Outcome::Crashed => self.fail_with(
                 Reason::RebootFailed,
                 &self.agent_message("the host did not reboot"),
@@ -689,11 +666,13 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         attempted.find(|p| !p.is_k3s_update() && listed.iter().any(|item| item.name == *p))
     }
 
-    /// Returns true if the update has failed, but the history still shows a success.
-    fn is_history_outdated(&self) -> bool {
+    /// Returns true if the history shows the result of the update.
+    fn is_recorded(&self) -> bool {
         let t = self.transaction;
         let mut runs = self.status.iter().flat_map(|status| &status.history);
-        t.failure.is_some() && runs.any(|run| run.transaction == t.id && run.failure.is_none())
+        let is_outdated =
+            t.failure.is_some() && runs.any(|run| run.transaction == t.id && run.failure.is_none());
+        self.agent_outcome() == Outcome::Done && !is_outdated
     }
 
     fn on_finalizing(&self) -> NextStep {
@@ -712,8 +691,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             return self.run_job(job);
         }
 
-        let is_recorded = self.agent_outcome() == Outcome::Done && !self.is_history_outdated();
-        if !is_recorded && !self.is_past_deadline() {
+        if !self.is_recorded() && !self.is_past_deadline() {
             return self.keep_waiting();
         }
 
@@ -731,6 +709,21 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         {
             retry.due_digest = Some(digest);
         }
+
+        // Another node tries the versions, and this host tries them again after a time for repairs.
+        if let Some(retry) = retry
+            .as_mut()
+            .filter(|_| experiment::blames_host(t, self.ctx))
+        {
+            retry.failure.reason = Reason::Broken;
+            retry.not_before = Time(
+                self.ctx
+                    .now
+                    .saturating_add(experiment::REPAIR_TIME)
+                    .unwrap_or(Timestamp::MAX),
+            );
+            retry.due_digest = Some(eligibility::digest_of(&t.packages, &t.patches));
+        }
         NextStep::Act(PlanAction::Finish { retry })
     }
 
@@ -738,17 +731,15 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// failure would also affect other updates.
     fn delayed_updates(&self) -> Option<updates_api::TransactionId> {
         let t = self.transaction;
-        let is_suspect = self.ctx.canary.suspects.iter().any(|suspect| {
-            suspect.transaction == t.id && suspect.versions.iter().any(|v| v.to_item().is_some())
-        });
-
-        match t.failure.as_ref()?.reason {
+        match &t.failure.as_ref()?.reason {
             Reason::DownloadFailed | Reason::UpdatesSkipped => {
                 Some(eligibility::digest_of(&t.packages, &t.patches))
             }
-            Reason::HostProblem => None,
-            // The suspect holds the failed versions until a release or a ban, so only a reboot waits.
-            _ => is_suspect.then(|| eligibility::digest_of(&[], &[])),
+            // The failed versions are suspect or banned, so only a reboot waits.
+            reason if t.work == Work::Install && t.host_modified && backoff::is_harmful(reason) => {
+                Some(eligibility::digest_of(&[], &[]))
+            }
+            _ => None,
         }
     }
 
@@ -773,23 +764,29 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
 
     /// Returns the next step if the node has no VIP to release: the installation, the pre-drain
     /// hooks or the drain.
-    fn continue_without_vip(&self, transaction: UpdateTransaction) -> NextStep {
+    fn continue_without_vip(&self, t: UpdateTransaction) -> NextStep {
         let spec = self.ctx.spec;
-        let installs = !transaction.packages.is_empty() || !transaction.patches.is_empty();
         let has_hook = spec.host.pre_drain_command.is_some() || spec.pre_drain_job.is_some();
-        let is_repair = recovery::is_repair(&transaction);
+        // The pre-drain hooks of an earlier drain are still in effect.
+        let is_prepared =
+            self.node.cordon == NodeCordon::Ours && (t.isolating || t.retrial.is_some());
 
-        let phase = if is_repair && self.node.cordon == NodeCordon::Ours {
-            // The pre-drain hooks of the earlier drain are still in effect.
-            Phase::Draining
-        } else if installs && !is_repair && !transaction.drain_first && !transaction.host_modified {
-            Phase::Installing
-        } else if has_hook && !transaction.skips_drain() {
-            Phase::PreparingDrain
+        if t.work == Work::Install && !t.isolating && !t.drain_first && !t.host_modified {
+            self.enter_disruptive_phase(t, Phase::Installing)
+        } else if has_hook && !is_prepared && !t.skips_drain() {
+            self.enter_disruptive_phase(t, Phase::PreparingDrain)
+        } else {
+            self.begin_drain(t)
+        }
+    }
+
+    fn begin_drain(&self, t: UpdateTransaction) -> NextStep {
+        let phase = if t.isolating {
+            Phase::Isolating
         } else {
             Phase::Draining
         };
-        self.enter_disruptive_phase(transaction, phase)
+        self.enter_disruptive_phase(t, phase)
     }
 
     /// Returns the step that enters the `Rebooting` phase, or that aborts the update if the host
@@ -804,7 +801,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// Returns the transaction with the kernel that its reboot must start. A host that has restarted
     /// during the drain has not checked its kernels again, so the earlier result then remains.
     fn with_pending_kernel(&self, mut transaction: UpdateTransaction) -> UpdateTransaction {
+        // A host does not report the suspect kernel that a trial boots.
+        let is_fixed = transaction.retrial.is_some() && transaction.work == Work::Reboot;
         if let Some(reboot) = self.status.map(|status| &status.reboot)
+            && !is_fixed
             && (reboot.kernel.is_some() || reboot.needed != Tristate::Unknown)
         {
             transaction.kernel.clone_from(&reboot.kernel);
@@ -838,8 +838,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// Enters a phase that disrupts the node. If the node has no update slot or etcd quorum is at
     /// risk, waits until the deadline of the current phase and then aborts the update.
     fn enter_disruptive_phase(&self, transaction: UpdateTransaction, phase: Phase) -> NextStep {
-        // Only the reboot of a repair can make the node less available than it already is.
-        if recovery::is_repair(&transaction) && phase != Phase::Rebooting {
+        // An isolation cannot make a faulty node less available than it already is.
+        if transaction.isolating {
             return self.move_to(transaction, phase);
         }
 
@@ -914,8 +914,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// Returns the step that aborts the update of the node. A host that was already modified is
     /// verified before the update is finalized.
     fn abort_update(&self, reason: Reason, message: &str) -> NextStep {
-        if recovery::is_repair(self.transaction) {
+        if self.transaction.isolating {
             return self.pass_obstacle(reason, message);
+        }
+        if self.transaction.phase == Phase::RollbackDraining {
+            return self.abandon_reboot(reason, message);
         }
 
         let mut t = self.failed(reason, message);
@@ -951,23 +954,42 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         NextStep::Wait(WaitReason::until(reason, self.phase_deadline()))
     }
 
+    /// Returns the time since which this controller has observed the current phase. An outage of the
+    /// API or of the controller therefore restarts every timeout.
+    fn observed_since(&self) -> Timestamp {
+        let since = self.transaction.since.0;
+        self.node.watched_since.map_or(since, |at| at.max(since))
+    }
+
+    fn time_in_phase(&self) -> SignedDuration {
+        self.ctx.now.duration_since(self.observed_since())
+    }
+
+    /// Returns the time in this phase for which the node has reported no change. The time is
+    /// measured with the controller's clock, because a host's clock may be wrong.
+    fn quiet_time(&self) -> SignedDuration {
+        let since = self.node.quiet_since.unwrap_or(self.ctx.now);
+        self.ctx.now.duration_since(since).min(self.time_in_phase())
+    }
+
     fn phase_deadline(&self) -> Option<Timestamp> {
-        self.transaction.deadline.as_ref().map(|d| d.0)
+        let t = self.transaction;
+        let timeout = t.deadline.as_ref()?.0.duration_since(t.since.0);
+        self.observed_since().checked_add(timeout).ok()
     }
 
     fn is_past_deadline(&self) -> bool {
-        self.phase_deadline()
-            .is_some_and(|deadline| self.ctx.now >= deadline)
+        self.is_overdue_by(SignedDuration::ZERO)
     }
 
-    /// Returns true if the node has reported no change for longer than `timeouts.install`. The time
-    /// is measured with the controller's clock from the controller's own observations, because a
-    /// host's clock may be wrong and the API may have been unavailable.
+    fn is_overdue_by(&self, span: SignedDuration) -> bool {
+        self.phase_deadline()
+            .is_some_and(|deadline| self.ctx.now.duration_since(deadline) >= span)
+    }
+
+    /// Returns true if the node has reported no change for `timeouts.install`.
     fn is_silent(&self) -> bool {
-        self.node.quiet_since.is_some_and(|since| {
-            let since = since.max(self.transaction.since.0);
-            self.ctx.now.duration_since(since) >= self.ctx.spec.timeouts.install.get()
-        })
+        self.quiet_time() >= self.ctx.spec.timeouts.install.get()
     }
 
     /// Returns true if the update agent has reported the start of the installation.
@@ -1000,7 +1022,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 | Phase::PreparingDrain
                 | Phase::Draining
         ) && !self.transaction.host_modified
-            && !recovery::is_repair(self.transaction)
+            && !self.transaction.isolating
     }
 
     /// Returns true if the node was drained before the installation and is still cordoned.
@@ -1049,13 +1071,16 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             t.phase,
             Phase::ReleasingVip | Phase::PreparingDrain | Phase::Draining
         );
-        precedes_reboot && t.kernel.is_some() && t.rollback.is_none()
+        precedes_reboot && t.kernel.is_some() && t.rollback.is_none() && !t.isolating
     }
 
     /// Returns the ban or the suspect that prevents the reboot. A requested reboot ignores both.
     fn reboot_hold(&self) -> Option<Permission> {
         let hold = self.ctx.rules.node_scope(self.node).reboot_hold;
-        hold.filter(|_| self.transaction.request.is_none())
+        let t = self.transaction;
+        hold.filter(|hold| {
+            t.request.is_none() && (t.retrial.is_none() || *hold == Permission::Banned)
+        })
     }
 
     /// Returns the reason to abort an update that has not modified the host or booted its kernel
@@ -1070,7 +1095,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             _ if self.awaits_kernel_reboot() && self.reboot_hold() == Some(Permission::Banned) => {
                 Some((Reason::SpecChanged, BANNED_KERNEL_MESSAGE.into()))
             }
-            _ if !self.is_untouched() || self.transaction.is_requested_rollback() => None,
+            _ if !self.is_untouched() || self.transaction.work == Work::Rollback => None,
             None => Some((
                 Reason::InvalidSpec,
                 "the UpdateManager spec is invalid".into(),
@@ -1108,7 +1133,7 @@ fn drains_only_for_kernel(t: &UpdateTransaction) -> bool {
         .packages
         .iter()
         .filter_map(|p| UpdateImpact::of_package(p.name()));
-    t.packages.iter().any(recovery::is_kernel) && impacts.all(|i| i == UpdateImpact::Kernel)
+    impacts.clone().next().is_some() && impacts.all(|i| i == UpdateImpact::Kernel)
 }
 
 /// Returns a step that leaves the updating node unchanged until the given time.

@@ -92,20 +92,9 @@ pub enum PlanAction {
     },
 }
 
-/// Event that leads to an automatic ban.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BanCause {
-    /// Hosts crashed or hung during the installation.
-    Crash,
-    /// A node failed with the update, and was healthy after the rollback.
-    Rollback,
-}
-
 /// An automatic ban, which lasts until an administrator removes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ban {
-    /// Event that leads to `bans`.
-    pub cause: BanCause,
     /// Packages and live patches to ban for all nodes.
     pub bans: Vec<UpdateItem>,
     /// Name of the node on which the versions failed.

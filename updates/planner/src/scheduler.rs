@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
-    NodeUpdateSpec, NodeUpdateStatus, Phase, Reason, RolloutStatuses, UpdateFailure, Version,
+    NodeUpdateSpec, NodeUpdateStatus, Phase, Reason, RolloutStatuses, Suspect, UpdateFailure,
+    Version,
 };
 use updates_api::upgrade_plan::DuePlan;
 use updates_api::{NodeRequest, WaitReason, WindowGate};
 
+use super::canary::experiment;
 use super::canary::gate::CanaryGate;
 use super::context::{FreeSlots, PlanContext};
 use super::download::{self, DownloadBudget};
@@ -35,13 +37,15 @@ pub(super) struct ScheduleResult<'a> {
     pub(super) awaiting_drain: BTreeSet<&'a str>,
 }
 
-/// Work that a node runs instead of package updates: an administrator's request or an upgrade Plan.
+/// Work that a node runs instead of its due updates.
 #[derive(Debug, Clone, Copy)]
 enum NodeTask<'a> {
     /// An administrator's request, which has priority and ignores the maintenance windows.
     Request(&'a NodeRequest),
     /// An upgrade Plan, which runs if no update can start on the node.
     Plan(&'a DuePlan),
+    /// A trial of suspect versions, which runs if no update can start on the node.
+    Trial(&'a Suspect),
 }
 
 /// A node on which an update, a Plan or a request is due.
@@ -50,7 +54,7 @@ struct UpdateCandidate<'a, 'i> {
     node: &'i NodeInput<'a>,
     status: &'a NodeUpdateStatus,
     /// Request or upgrade Plan that runs instead of package updates.
-    task: Option<NodeTask<'a>>,
+    task: Option<NodeTask<'i>>,
     requested: bool,
     /// True if the node installs only a requested fix.
     is_fix: bool,
@@ -66,13 +70,13 @@ struct UpdateCandidate<'a, 'i> {
     download_step: Option<NextStep>,
 }
 
-impl<'a> UpdateCandidate<'a, '_> {
+impl<'a, 'i> UpdateCandidate<'a, 'i> {
     /// Returns true if the node cannot start its update until its package download has succeeded.
     fn awaits_download(&self) -> bool {
         self.may_download && self.download_step.is_some()
     }
 
-    fn plan(&self) -> Option<&'a DuePlan> {
+    fn plan(&self) -> Option<&'i DuePlan> {
         match self.task {
             Some(NodeTask::Plan(plan)) => Some(plan),
             _ => None,
@@ -92,9 +96,11 @@ impl<'a> UpdateCandidate<'a, '_> {
                 .chain(eligibility::due_patch(status, scope, rules).map(Version::Patch))
         });
 
-        let task = self.task.map(|task| match task {
-            NodeTask::Request(request) => Version::of_request(request),
-            NodeTask::Plan(plan) => Version::of_plan(&plan.run),
+        // Only one node may install a suspect version, so a trial needs no canary.
+        let task = self.task.and_then(|task| match task {
+            NodeTask::Request(request) => Some(Version::of_request(request)),
+            NodeTask::Plan(plan) => Some(Version::of_plan(&plan.run)),
+            NodeTask::Trial(_) => None,
         });
         updates.into_iter().flatten().chain(task)
     }
@@ -116,11 +122,16 @@ impl<'a> UpdateCandidate<'a, '_> {
     }
 }
 
+/// Returns true if a user has requested the update of a node within the last hour.
+pub(super) fn has_fresh_request(node: &NodeInput<'_>, now: Timestamp) -> bool {
+    node.run_requested
+        .is_some_and(|at| at <= now && now.duration_since(at) <= REQUEST_TTL)
+}
+
 /// Returns true if a user requested the update of a node, and the request has neither expired nor
 /// been attempted.
 fn is_requested(node: &NodeInput<'_>, status: &NodeUpdateStatus, now: Timestamp) -> bool {
     node.run_requested.is_some_and(|at| {
-        let fresh = at <= now && now.duration_since(at) <= REQUEST_TTL;
         let tried = status
             .history
             .first()
@@ -129,7 +140,7 @@ fn is_requested(node: &NodeInput<'_>, status: &NodeUpdateStatus, now: Timestamp)
             .spec()
             .and_then(|s| s.retry.as_ref())
             .is_some_and(|r| r.failure.at.0 >= at);
-        fresh && !tried && !failed
+        has_fresh_request(node, now) && !tried && !failed
     })
 }
 
@@ -274,6 +285,7 @@ fn nodes_awaiting_drain<'a>(
     let drained = queued.into_iter().filter(|(node, task)| match task {
         Some(NodeTask::Request(request)) => request.drains(),
         Some(NodeTask::Plan(plan)) => plan.run.drain.is_some(),
+        Some(NodeTask::Trial(_)) => false,
         None => node.status().is_some_and(|status| {
             eligibility::will_drain(status, ctx.rules.node_scope(node), ctx.rules)
         }),
@@ -374,11 +386,11 @@ fn harmed_nodes(ctx: &PlanContext<'_, '_>, eligibilities: &[Option<Eligibility>]
 /// Checks whether work is due on a node, regardless of maintenance windows and the health of the
 /// cluster. Returns the node's status and the task that runs instead of updates, or the reason to
 /// wait if the node has nothing to start. The reason is `None` if the node is up to date.
-fn due_work<'a>(
+fn due_work<'a: 'i, 'i>(
     node: &NodeInput<'a>,
     eligibility: Option<Eligibility>,
-    ctx: &PlanContext<'_, '_>,
-) -> Result<(&'a NodeUpdateStatus, Option<NodeTask<'a>>), Option<WaitReason>> {
+    ctx: &PlanContext<'_, 'i>,
+) -> Result<(&'a NodeUpdateStatus, Option<NodeTask<'i>>), Option<WaitReason>> {
     let wait = |reason| Err(Some(WaitReason::for_reason(reason)));
     let request = node
         .request
@@ -410,7 +422,10 @@ fn due_work<'a>(
     let plan = node
         .plan
         .filter(|plan| !ctx.rules.is_suspect(&Version::of_plan(&plan.run)));
-    if let (Some(idle_reason), None, None) = (&idle_reason, plan, request) {
+    let trial =
+        experiment::due_trial(node, ctx).filter(|_| !eligibility::delays_trial(node, ctx.now));
+    let task = trial.map(NodeTask::Trial).or(plan.map(NodeTask::Plan));
+    if let (Some(idle_reason), None, None) = (&idle_reason, task, request) {
         return match node.plan {
             Some(_) => wait(Reason::Suspect),
             None => Err(idle_reason.clone()),
@@ -437,15 +452,14 @@ fn due_work<'a>(
     } else {
         None
     };
-    if let (Some(held), None) = (&held, plan) {
+    if let (Some(held), None) = (&held, task) {
         return Err(Some(held.clone()));
     }
 
     // A Plan also does not wait for packages that the host may skip forever.
     let was_skipped = !only_reboot && eligibility::were_updates_skipped(node);
-    let plan_goes_first = idle_reason.is_some() || held.is_some() || was_skipped;
-    let plan = plan.filter(|_| plan_goes_first);
-    Ok((status, plan.map(NodeTask::Plan)))
+    let task_goes_first = idle_reason.is_some() || held.is_some() || was_skipped;
+    Ok((status, task.filter(|_| task_goes_first)))
 }
 
 /// Returns the reason why the maintenance windows or the health of the cluster prevent a node from
@@ -676,6 +690,9 @@ impl<'i> StartBudget<'i> {
                     }
                     Some(NodeTask::Plan(plan)) => {
                         eligibility::plan_transaction(node, status, &plan.run, ctx.now)
+                    }
+                    Some(NodeTask::Trial(suspect)) => {
+                        experiment::trial_transaction(node, status, suspect, ctx)
                     }
                     None => eligibility::due_transaction(node, status, scope, ctx.rules, ctx.now),
                 };

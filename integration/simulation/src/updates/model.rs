@@ -65,6 +65,10 @@ pub(super) enum Power {
 pub(super) struct Host {
     pub power: Power,
     pub is_partitioned: bool,
+    /// True if the pod network fails regardless of the packages.
+    pub is_faulty: bool,
+    /// The indexes of the bad builds that are installed, but have no effect on this host.
+    pub immune_to: BTreeSet<usize>,
     pub installed: Versions,
     /// The versions at the last boot, with the kernel that the boot loader started.
     pub booted: Versions,
@@ -87,7 +91,7 @@ impl Host {
 
     /// Returns true if the script has taken the host away, or if the host needs a person.
     pub fn is_out(&self) -> bool {
-        self.is_partitioned || matches!(self.power, Power::Off | Power::Hung)
+        self.is_partitioned || self.is_faulty || matches!(self.power, Power::Off | Power::Hung)
     }
 
     /// Returns true if the host has `build` or a later version. A kernel must be running.
@@ -193,6 +197,17 @@ impl Model {
             self.timeline
                 .change(now, id, format_args!("install {}", newer.join(" ")));
             self.judge_installation(id, &before);
+
+            let builds = self.builds.iter_mut().enumerate();
+            for (index, build) in builds.filter(|(_, build)| newer.contains(&build.to_string())) {
+                build.installations += 1;
+                let immune_to = &mut self.hosts.get_mut(&id).unwrap().immune_to;
+                if build.harmless_installation == Some(build.installations) {
+                    immune_to.insert(index);
+                } else {
+                    immune_to.remove(&index);
+                }
+            }
         }
         if !older.is_empty() {
             self.timeline
@@ -201,12 +216,21 @@ impl Model {
         }
     }
 
+    /// Removes every fault of a host, as an administrator would, without changing its packages.
+    pub fn repair_host(&mut self, state: &mut State, id: HostId) {
+        let host = self.hosts.get_mut(&id).unwrap();
+        host.is_faulty = false;
+        host.immune_to.extend(&host.harmed_by);
+        self.apply_effects(state);
+    }
+
     /// Derives the harm on each host from its packages.
     pub fn apply_effects(&mut self, state: &mut State) {
         for (id, host) in &mut self.hosts {
             let builds = self.builds.iter().enumerate();
             let harmful = builds.filter(|(_, build)| build.harms(&host.installed, &host.booted));
             let harmful: BTreeSet<_> = harmful.map(|(index, _)| index).collect();
+            let harmful = &harmful - &host.immune_to;
 
             for index in harmful.symmetric_difference(&host.harmed_by) {
                 let build = &self.builds[*index];
@@ -226,6 +250,7 @@ impl Model {
             *effects = harmful
                 .iter()
                 .filter_map(|index| self.builds[*index].effect)
+                .chain(host.is_faulty.then_some(super::truth::Effect::PodNetwork))
                 .collect();
             state.hosts[*id].is_isolated =
                 host.is_partitioned || effects.contains(&super::truth::Effect::Api);

@@ -21,7 +21,13 @@ impl Model {
                     .stop_host(id, shutdown == Shutdown::Graceful, state);
 
                 state.power_off(id);
-                self.set_power(id, Power::Booting(state.now + BOOT_DELAY));
+                let installed = &self.hosts[&id].installed;
+                let builds = self
+                    .builds
+                    .iter()
+                    .filter(|build| installed[&build.name] == build.version);
+                let delay = builds.filter_map(|build| build.boot_time).max();
+                self.set_power(id, Power::Booting(state.now + delay.unwrap_or(BOOT_DELAY)));
             } else if matches!(self.hosts[&id].power, Power::Booting(at) if at <= state.now) {
                 self.boot(state, id);
             }

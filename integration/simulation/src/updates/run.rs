@@ -216,6 +216,11 @@ impl Run {
                     matches!(command, Command::Partition(_));
                 model.apply_effects(&mut state);
             }
+            Command::BreakHost(host) => {
+                model.hosts.get_mut(host).unwrap().is_faulty = true;
+                model.apply_effects(&mut state);
+            }
+            Command::RepairHost(host) => model.repair_host(&mut state, *host),
             Command::StopController => model.lacks_controller = true,
             Command::StartController => model.lacks_controller = false,
             _ => {}

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use strum::EnumString;
@@ -47,6 +48,12 @@ pub(super) struct Build {
     pub effect: Option<Effect>,
     /// True if the effect starts and ends only with a boot.
     pub acts_at_boot: bool,
+    /// The one installation on any host that has no effect, counted from 1.
+    pub harmless_installation: Option<usize>,
+    /// The number of installations so far.
+    pub installations: usize,
+    /// The time that a host needs for a boot while this build is installed.
+    pub boot_time: Option<Duration>,
 }
 
 impl Build {

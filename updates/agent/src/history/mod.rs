@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use k3s::K3sHost;
 use system::{Context as _, Machine, Result};
-use updates_api::api::{NodeUpdate, Phase, RecordState, RollbackRecord, UpdateRun};
+use updates_api::api::{NodeUpdate, RecordState, RollbackRecord, UpdateRun};
 use updates_api::{K3sUpdate, PackageName, TransactionId};
 use updates_packages::FindManager;
 
@@ -51,7 +51,7 @@ pub(super) fn record_request(host: &Machine, object: &NodeUpdate, action: &TaskK
 /// update's entry in `history`.
 pub(super) fn record_result(host: &Machine, object: &NodeUpdate, history: &mut [UpdateRun]) {
     if let Some(transaction) = &object.spec.transaction
-        && transaction.phase == Phase::Finalizing
+        && transaction.phase.records_history()
         && let Some(run) = history.iter_mut().find(|r| r.transaction == transaction.id)
     {
         // The flag remains set if the record is unreadable.

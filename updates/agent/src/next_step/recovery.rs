@@ -15,7 +15,11 @@ pub(super) fn must_stop_timer(observed: &Observed<'_>) -> bool {
         && observed.transaction.is_none_or(|t| {
             matches!(
                 t.phase,
-                Phase::Confirming | Phase::Recovering | Phase::RollingBack | Phase::Finalizing
+                Phase::Confirming
+                    | Phase::Recovering
+                    | Phase::RollingBack
+                    | Phase::PreparingTrial
+                    | Phase::Finalizing
             )
         })
 }
@@ -73,7 +77,7 @@ impl TransactionView<'_> {
     /// After a failure, the previous kernel stays the default.
     pub(super) fn settle_boot(&self) -> Option<AgentStep> {
         let is_needed = self.observed.holds_kernel || self.transaction.rollback.is_some();
-        if self.transaction.phase != Phase::Finalizing || !is_needed {
+        if !self.transaction.phase.records_history() || !is_needed {
             return None;
         }
 

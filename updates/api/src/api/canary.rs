@@ -5,16 +5,9 @@ use std::collections::BTreeSet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::reason::Reason;
-use super::transaction::UpdateFailure;
+use super::suspect::Suspect;
 use super::version::Version;
 use crate::{BootId, TransactionId};
-
-/// Maximum number of versions that a message lists.
-const MAX_LISTED_VERSIONS: usize = 5;
-/// Maximum number of characters of a failure in the description of a suspect. The rest of the
-/// description then fits into the 1,000 characters of an Event.
-const MAX_FAILURE_CHARS: usize = 400;
 
 /// Results of the updates that other nodes depend on. Only the controller writes these results.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -63,76 +56,6 @@ impl CanaryStatus {
         for suspect in &mut self.suspects {
             suspect.released |= suspect.is_named_in(annotation);
         }
-    }
-}
-
-/// A failed update, whose versions are withheld from all nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct Suspect {
-    /// Name of the node on which the update failed. The suspect outlasts the node.
-    pub node: String,
-    /// ID of the failed update attempt.
-    pub transaction: TransactionId,
-    /// Versions that the controller told the node to install, except for skipped and banned
-    /// versions.
-    #[schemars(with = "Vec<Version>")]
-    pub versions: BTreeSet<Version>,
-    /// Failure of the update.
-    pub failure: UpdateFailure,
-    /// True if an administrator has released the versions. The entry then remains only until the
-    /// node no longer reports the failure.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub released: bool,
-}
-
-impl Suspect {
-    fn key(&self) -> String {
-        format!("{}@{}", self.transaction, self.failure.at.0.as_second())
-    }
-
-    fn is_named_in(&self, annotation: &str) -> bool {
-        let own = self.key();
-        annotation.split(',').any(|key| key == own)
-    }
-
-    /// Returns true if the versions stay withheld until an administrator bans or releases them.
-    pub fn needs_person(&self) -> bool {
-        true
-    }
-
-    /// Returns the first five versions and the number of further versions.
-    pub fn describe_versions(&self) -> String {
-        let versions: Vec<_> = self.versions.iter().map(ToString::to_string).collect();
-        config::shorten_list(&versions, MAX_LISTED_VERSIONS, ", ")
-    }
-
-    /// Returns the name of the first failed health check, or `None` if no named check failed.
-    pub fn failed_check(&self) -> Option<&str> {
-        let (check, _) = self.failure.message.split_once(": ")?;
-        (self.failure.reason == Reason::HealthCheckFailed && !check.contains(' ')).then_some(check)
-    }
-
-    /// Returns one line that names the versions, the node, the failure and the next command.
-    pub fn describe(&self) -> String {
-        let version = match self.versions.first() {
-            Some(only) if self.versions.len() == 1 => only.to_string(),
-            _ => "VERSION".to_owned(),
-        };
-        let alternative = match self.versions.first() {
-            Some(Version::Kernel(_)) => "To skip the kernel, remove it from the hosts".to_owned(),
-            Some(Version::Plan { .. }) => "Alternatively, change the Plan".to_owned(),
-            _ => format!("To skip the version, run `smartup updates ban {version}`"),
-        };
-
-        format!(
-            "{} became suspect after a failure on node {} ({}: {:.MAX_FAILURE_CHARS$}). To try again on one \
-             node, run `smartup updates unban {version}`. {alternative}",
-            self.describe_versions(),
-            self.node,
-            self.failure.reason,
-            self.failure.message.replace(char::is_control, " "),
-        )
     }
 }
 

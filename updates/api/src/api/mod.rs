@@ -16,6 +16,7 @@ mod resource_check;
 mod rollout_status;
 pub(crate) mod schema;
 mod settings;
+mod suspect;
 #[cfg(test)]
 mod tests;
 mod transaction;
@@ -23,7 +24,7 @@ mod version;
 
 pub use crate::node_request::RollbackTarget;
 pub use baseline::{Baseline, Probe, WorkloadBaseline, WorkloadName};
-pub use canary::{CanaryStatus, DeferredReboot, Suspect};
+pub use canary::{CanaryStatus, DeferredReboot};
 pub use change::{ChangeOutcome, VersionChange};
 pub use condition::{
     AGENTS_REPORTING, ALL_NODES_LISTED, BUDGETS_RESPECTED, NOTIFICATIONS_DELIVERED, SPEC_VALID,
@@ -53,9 +54,10 @@ pub use settings::{
     NodeMetadata, Notice, NotifySettings, PackageSelection, PhaseTimeouts, Reboots, SecurityDelays,
     ServiceRestarts, StageDelays,
 };
+pub use suspect::{Attempt, AttemptResult, CheckGroup, NextTrial, Retrial, RetrialKind, Suspect};
 pub use transaction::{
     AgentProgress, FailureCause, MetadataKind, Outcome, OverwrittenMetadata, Part, Phase,
-    RebootNeed, Tristate, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction,
+    RebootNeed, Tristate, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction, Work,
 };
 pub use version::{RequestKind, Version};
 

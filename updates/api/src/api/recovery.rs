@@ -22,7 +22,7 @@ choice! {
 choice! {
     /// Policy that determines whether a failed update is rolled back.
     Rollbacks, "rollback policy", "Whether a failed update is rolled back." {
-        /// The packages of an update that leaves its node unhealthy are rolled back once.
+        /// The packages of an update that leaves its node unhealthy are rolled back.
         #[default]
         Automatic = "automatic",
         /// Packages are rolled back only by `smartup updates rollback`.
@@ -161,6 +161,9 @@ pub struct Rollback {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "NodeRequest")]
     pub request: Option<NodeRequest>,
+    /// True if the restored host must reboot before it is verified.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_reboot: bool,
     /// True if the controller has requested a reboot for the rollback, or if the host has rebooted
     /// by itself after the rollback.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -12,6 +12,7 @@ use super::change::VersionChange;
 use super::recovery::{HostLimits, Rollback, RollbackOutcome};
 use super::schema;
 use super::settings::Reboots;
+use super::suspect::{CheckGroup, Retrial};
 use crate::node_request::RollbackTarget;
 use crate::upgrade_plan::PlanRun;
 use crate::values::string_enum::choice;
@@ -53,27 +54,94 @@ choice! {
         /// changes to `Broken` after `timeouts.reboot`.
         Rebooting = "Rebooting",
         /// The update agent checks the critical services and runs `healthCheckCommand`. The
-        /// controller checks the alerts and compares the node with the baseline. The phase changes
-        /// to `Broken` after `timeouts.verify`.
+        /// controller compares the node with the baseline, for at most `timeouts.verify`.
         Verifying = "Verifying",
         /// The node has passed its checks during a trial boot, and the update agent stops the timer
         /// that would reboot the host. The phase changes to `Broken` after `timeouts.verify`.
         Confirming = "Confirming",
         /// The controller uncordons the node, the post-update hooks run, and the controller waits
-        /// for the workloads of the baseline. The phase changes to `Broken` after
-        /// `timeouts.workloads`.
+        /// for the applications on the node, for at most `timeouts.workloads`.
         Recovering = "Recovering",
+        /// A check keeps failing, so the controller cordons the node and drains it within the PDBs.
+        /// The phase ends after `timeouts.preDrain`, even if pods remain.
+        Isolating = "Isolating",
         /// The update agent restores the previous packages and the previous default kernel. The
         /// rollback fails after `timeouts.install` without progress.
         RollingBack = "RollingBack",
-        /// The node or its workloads did not recover in time, and the health checks continue. The
-        /// node keeps the update slot and any cordon. This phase has no timeout and
-        /// lasts until the node is healthy or deleted.
+        /// The controller evicts the remaining pods before the reboot of a rollback, for at most
+        /// `timeouts.drain`.
+        RollbackDraining = "RollbackDraining",
+        /// The update agent reboots the host into the previous kernel. The phase changes to
+        /// `Broken` after `timeouts.reboot`.
+        RollbackRebooting = "RollbackRebooting",
+        /// The checks of `Verifying` run after a rollback.
+        RollbackVerifying = "RollbackVerifying",
+        /// The rollback has helped, and the node stays drained while the update agent records the
+        /// update in the history. A second trial then replaces the transaction.
+        PreparingTrial = "PreparingTrial",
+        /// The node did not pass its checks in time, and the checks continue. The node keeps any
+        /// cordon. This phase has no timeout and lasts until the node is healthy or deleted.
         Broken = "Broken",
         /// The update agent records the update in the history.
         /// Then the controller removes the transaction and the Lease. If
         /// the update agent does not report, the controller removes both after 5 minutes.
         Finalizing = "Finalizing",
+    }
+}
+
+impl Phase {
+    /// Returns true if the controller evicts pods in this phase.
+    pub fn evicts(self) -> bool {
+        matches!(
+            self,
+            Self::Draining | Self::Isolating | Self::RollbackDraining
+        )
+    }
+
+    /// Returns true if the update agent reboots the host in this phase.
+    pub fn reboots(self) -> bool {
+        matches!(self, Self::Rebooting | Self::RollbackRebooting)
+    }
+
+    /// Returns true if the checks before the uncordon run in this phase.
+    pub fn verifies(self) -> bool {
+        matches!(
+            self,
+            Self::Verifying | Self::RollbackVerifying | Self::Broken
+        )
+    }
+
+    /// Returns true if the update agent records the update in the history in this phase.
+    pub fn records_history(self) -> bool {
+        matches!(self, Self::PreparingTrial | Self::Finalizing)
+    }
+
+    /// Returns true if the node is or may be unavailable to the cluster in this phase.
+    pub fn disrupts(self) -> bool {
+        let others = [
+            Self::ReleasingVip,
+            Self::PreparingDrain,
+            Self::Installing,
+            Self::RollingBack,
+        ];
+        self.evicts() || self.reboots() || others.contains(&self)
+    }
+}
+
+choice! {
+    /// Kind of work that an update does.
+    Work, "kind of work", "Kind of work." {
+        /// The update installs `packages` and `patches`.
+        #[default]
+        Install = "Install",
+        /// The update only reboots the host.
+        Reboot = "Reboot",
+        /// The update runs the upgrade Plan in `plan`.
+        Plan = "Plan",
+        /// The update runs the command in `request`.
+        Command = "Command",
+        /// The update rolls back the earlier update that `request` names.
+        Rollback = "Rollback",
     }
 }
 
@@ -137,6 +205,13 @@ choice! {
 pub struct UpdateTransaction {
     /// Unique ID of this update attempt.
     pub id: TransactionId,
+    /// Kind of work.
+    #[serde(default)]
+    pub work: Work,
+    /// Failed update that this update repeats. Unset unless the versions are suspect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Retrial")]
+    pub retrial: Option<Retrial>,
     /// Package versions to install. A package that depends on an unlisted version is skipped
     /// and reported in `status.progress.skippedPackages`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -166,16 +241,15 @@ pub struct UpdateTransaction {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "BootId")]
     pub boot_id: Option<BootId>,
-    /// Current phase of the update. `ReleasingVip` moves the VIP to another server.
-    /// `PreparingDrain` runs the pre-drain hooks. `Broken` means that the node did not recover in
-    /// time and needs attention. `Recovering` uncordons the node and waits for the workloads.
-    /// `Confirming` stops the timer of a trial boot. `RollingBack` restores the previous packages.
+    /// Current phase of the update. `Isolating` drains a node that fails its checks. `Broken` means
+    /// that the node did not recover in time and needs attention.
     pub phase: Phase,
     /// Time when the current phase started.
     #[schemars(schema_with = "schema::time_schema")]
     pub since: Time,
-    /// Time when the current phase times out. Unset if the phase has no timeout. The `Installing`
-    /// phase does not time out while the update agent reports progress.
+    /// Time when the current phase times out. Unset if the phase has no timeout. A restart of the
+    /// controller restarts the timeout. The `Installing` phase does not time out while the update
+    /// agent reports progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
     pub deadline: Option<Time>,
@@ -185,7 +259,8 @@ pub struct UpdateTransaction {
     /// True if the host already reported `status.reboot.blockedBy` when the update started.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reboot_was_blocked: bool,
-    /// True if the controller has requested a reboot of the host.
+    /// True if the controller has requested the reboot of the update. The reboot of a rollback does
+    /// not count.
     #[serde(default)]
     pub rebooted: bool,
     /// Kernel release that must run after the reboot. Unset if the host has no new kernel.
@@ -201,16 +276,23 @@ pub struct UpdateTransaction {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Rollback")]
     pub rollback: Option<Rollback>,
-    /// True if the controller has observed the node failing with this update. The versions are then
-    /// banned if the node is healthy without them.
+    /// Group of checks that the controller has seen fail with this update. Unset if a rollback
+    /// cannot show whether the update was the cause.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "CheckGroup")]
+    pub failed_checks: Option<CheckGroup>,
+    /// True if `ReleasingVip` and `PreparingDrain` lead to `Isolating`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub fault_observed: bool,
+    pub isolating: bool,
+    /// True if a check has failed for long or has no result, so that the update proves no version.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unproven: bool,
     /// State of the node and its workloads before the first disruption. Everything that worked in
     /// this state must work again before the update succeeds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Baseline")]
     pub baseline: Option<Baseline>,
-    /// True if the update has reached the `Recovering` phase.
+    /// True if the post-update hooks run or have run in the `Recovering` phase.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub recovering: bool,
     /// True if the reboot skips the graceful node shutdown, because the API did not admit new pods.
@@ -234,22 +316,6 @@ pub struct UpdateTransaction {
 }
 
 impl UpdateTransaction {
-    /// Returns true if the transaction only reboots the host, without packages, live patches, an
-    /// upgrade Plan, a command or a requested rollback.
-    pub fn is_reboot_only(&self) -> bool {
-        let command = self.request.as_ref().and_then(|r| r.command.as_ref());
-        self.packages.is_empty()
-            && self.patches.is_empty()
-            && self.plan.is_none()
-            && command.is_none()
-            && !self.is_requested_rollback()
-    }
-
-    /// Returns true if the transaction was started to roll back an earlier update.
-    pub fn is_requested_rollback(&self) -> bool {
-        self.request.as_ref().is_some_and(|r| r.rollback.is_some())
-    }
-
     /// Returns the administrator's request for a rollback, which can also arrive while the
     /// transaction is `Broken`. Returns `None` for an automatic rollback.
     pub fn rollback_request(&self) -> Option<&NodeRequest> {
@@ -272,7 +338,7 @@ impl UpdateTransaction {
 
     /// Returns true if the transaction reboots the host regardless of any installation.
     pub fn is_for_reboot(&self) -> bool {
-        self.is_reboot_only() || self.request.as_ref().is_some_and(|r| r.reboot)
+        self.work == Work::Reboot || self.request.as_ref().is_some_and(|r| r.reboot)
     }
 
     /// Returns true if the transaction is known to drain the node. Any other package update drains
@@ -280,9 +346,9 @@ impl UpdateTransaction {
     pub fn will_drain(&self) -> bool {
         !self.skips_drain()
             && (self.drain_first
-                || self.is_reboot_only()
+                || self.work == Work::Reboot
                 || self.reboot == Reboots::Always
-                || self.phase == Phase::Draining)
+                || self.phase.evicts())
     }
 
     /// Returns true if this transaction runs an upgrade Plan or a requested command without
@@ -290,7 +356,7 @@ impl UpdateTransaction {
     pub fn skips_drain(&self) -> bool {
         let plan = self.plan.as_ref().is_some_and(|run| run.drain.is_none());
         let request = self.request.as_ref().is_some_and(|r| !r.drains());
-        (plan || request) && self.rollback.is_none()
+        (plan || request) && self.rollback.is_none() && !self.isolating
     }
 
     /// Returns a human-readable description of the upgrade Plan or the request that this
@@ -472,7 +538,7 @@ impl UpdateRun {
                 .request
                 .as_ref()
                 .map(|request| request.at.clone()),
-            rebooted: transaction.rebooted,
+            rebooted: transaction.rebooted || transaction.rollback.iter().any(|r| r.rebooted),
             rollback: transaction.rollback.clone(),
             failure: transaction.failure.clone(),
         }

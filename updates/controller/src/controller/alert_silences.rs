@@ -111,7 +111,12 @@ fn is_disruptive(phase: Phase) -> bool {
             | Phase::Rebooting
             | Phase::Verifying
             | Phase::Confirming
+            | Phase::Isolating
             | Phase::RollingBack
+            | Phase::RollbackDraining
+            | Phase::RollbackRebooting
+            | Phase::RollbackVerifying
+            | Phase::PreparingTrial
     )
 }
 

@@ -52,8 +52,8 @@ impl MaintenanceConditions {
             Some(phase) => Self {
                 planned: false,
                 in_progress: true,
-                draining: phase == Phase::Draining,
-                drained: is_ours && !matches!(phase, Phase::PreparingDrain | Phase::Draining),
+                draining: phase.evicts(),
+                drained: is_ours && phase != Phase::PreparingDrain && !phase.evicts(),
             },
         }
     }

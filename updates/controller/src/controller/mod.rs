@@ -528,19 +528,6 @@ impl LeadingController {
             )
             .await;
         }
-
-        if let Some(note) = &executed.banned {
-            self.write_event(
-                cluster,
-                &EventRecord {
-                    node: None,
-                    reason: "ItemsBanned".into(),
-                    is_warning: true,
-                    note: note.clone(),
-                },
-            )
-            .await;
-        }
     }
 
     /// Writes the pending changes of a reconcile pass to the Kubernetes API, and returns the first

@@ -317,11 +317,14 @@ fn blocked_reason(
 }
 
 /// Returns an event for each suspect that is new in the status `after`, or that has started to need
-/// an administrator.
+/// an administrator. A further trial on the same node is not announced.
 fn new_suspects(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> Vec<UpdateEvent> {
     let is_announced = |new: &Suspect| {
-        before.standings.canary.suspects.iter().any(|old| {
-            old.transaction == new.transaction && (old.needs_person() || !new.needs_person())
+        before.standings.canary.active_suspects().any(|old| {
+            let mut attempts = new.attempts.iter().map(|attempt| &attempt.transaction);
+            (old.transaction == new.transaction || attempts.any(|id| *id == old.transaction))
+                && (old.needs_person() || !new.needs_person())
+                && (old.needs_other_node() || !new.needs_other_node())
         })
     };
 

@@ -1,19 +1,26 @@
-//! The steps of an update that record the baseline and compare the node with the baseline.
+//! The steps of an update that record the baseline, and that decide whether the node is fit to
+//! serve.
 
 use jiff::SignedDuration;
-use updates_api::NodeCordon;
-use updates_api::Verdict;
-use updates_api::api::{Outcome, Phase, Reason, RollbackOutcome, UpdateTransaction};
+use updates_api::api::{
+    CheckGroup, Outcome, Phase, Reason, RetrialKind, RollbackOutcome, UpdateTransaction, Work,
+};
+use updates_api::{Fault, NodeCordon, UpdateImpact, Verdict};
 
 use super::{ActiveUpdate, HISTORY_TIMEOUT, recovery, settle_time, truncate_message, wait_until};
-use crate::input::{AlertState, JobState};
+use crate::input::JobState;
 use crate::plan::{NextStep, PlanAction};
+use crate::versions;
 
 /// Time without a report from the update agent after which a ready node is checked. The update
 /// agent reports progress once a minute, and a node that is down becomes not ready within 50 s.
 const SILENT_AGENT_DELAY: SignedDuration = SignedDuration::from_secs(75);
+/// Time in which a service or a pod must return from a restart. systemd gives a service 90 s.
+pub(super) const RESTART_TIME: SignedDuration = SignedDuration::from_mins(2);
+/// Time in which the pod network must work after a boot. BGP routes can take minutes to converge.
+const NETWORK_START_TIME: SignedDuration = SignedDuration::from_mins(5);
 
-const CHECK_HEALTH: NextStep = NextStep::Act(PlanAction::CheckHealth);
+pub(super) const CHECK_HEALTH: NextStep = NextStep::Act(PlanAction::CheckHealth);
 
 impl ActiveUpdate<'_, '_> {
     /// Returns the step that publishes `message` as `waitingFor` without restarting the phase.
@@ -50,21 +57,13 @@ impl ActiveUpdate<'_, '_> {
 
     /// Returns the next step while the update agent has not reported a new boot ID.
     pub(super) fn await_reboot(&self) -> NextStep {
-        if self.is_past_deadline() {
-            let message =
-                self.with_failed_checks("timed out waiting for the host to return from the reboot");
-            let mut t = self.failed(Reason::RebootFailed, &message);
-
-            if self.has_watched(self.ctx.spec.timeouts.reboot.get() / 2) {
-                if t.rollback.is_some() {
-                    t = recovery::with_outcome(t, RollbackOutcome::Ineffective, Some(&message));
-                } else {
-                    t.fault_observed = true;
-                }
-            }
-            return self.move_to(t, Phase::Broken);
+        if !self.is_past_deadline() {
+            return self.await_agent();
         }
-        self.await_agent()
+
+        let message =
+            self.with_failed_checks("timed out waiting for the host to return from the reboot");
+        self.give_up(self.failed(Reason::RebootFailed, &message), &message)
     }
 
     /// Returns the next step while the update agent has not reported the end of the phase.
@@ -73,13 +72,17 @@ impl ActiveUpdate<'_, '_> {
     /// name the cause. The silence restarts when the node becomes ready, so that no probe pod delays
     /// the start of the update agent after a boot.
     pub(super) fn await_agent(&self) -> NextStep {
-        let since = self.node.quiet_since.unwrap_or(self.ctx.now);
-        let silence = self.ctx.now.duration_since(since).min(self.time_in_phase());
-        if !self.node.ready || silence < SILENT_AGENT_DELAY {
+        if !self.node.ready || self.quiet_time() < SILENT_AGENT_DELAY {
             return self.keep_waiting();
         }
 
         match self.node.health {
+            // Only the guard can roll back without the update agent, but the pods can leave now.
+            Some(Verdict::Failed(_, checks))
+                if self.transaction.phase == Phase::Installing && self.needs_isolation() =>
+            {
+                self.isolate(self.failed(Reason::HealthCheckFailed, checks))
+            }
             Some(Verdict::Failed(_, checks)) => self.report_wait(checks, CHECK_HEALTH),
             Some(Verdict::Passed) => self.keep_waiting(),
             _ => CHECK_HEALTH,
@@ -94,29 +97,30 @@ impl ActiveUpdate<'_, '_> {
         }
     }
 
-    /// Returns the next step before the uncordon. A recorded failure is never cleared, because an
-    /// administrator may have repaired the node.
+    /// Returns the next step before the uncordon, in `Verifying`, `RollbackVerifying` and `Broken`.
     pub(super) fn verify_node(&self) -> NextStep {
-        let other_problem = self.host_problem();
-        let other_problem = other_problem.or_else(|| Some(self.alert_hold()?.1));
-        if self.node.health == Some(&Verdict::Passed) && other_problem.is_none() {
-            return self.after_verification();
-        }
+        let problem = self.host_problem();
+        let is_lasting = self.is_past_deadline() || self.quiet_time() >= RESTART_TIME;
 
-        self.after_timeout(self.node_failure()).unwrap_or_else(|| {
-            match (other_problem, self.node.health) {
-                (Some(problem), Some(Verdict::Passed)) => {
-                    self.report_wait(&problem, self.keep_waiting())
-                }
-                (Some(problem), Some(Verdict::Waiting(_))) => {
-                    self.report_wait(&problem, CHECK_HEALTH)
-                }
-                _ => self.continue_checks(),
+        match (self.node.health, problem) {
+            (Some(Verdict::Passed), None) => self.after_verification(),
+            (Some(Verdict::Failed(fault, checks)), _) => self.on_fault(*fault, checks),
+            (None, _) => CHECK_HEALTH,
+            // `healthCheckCommand` has no baseline, and may wait for a slow start like a driver.
+            (_, Some(problem)) if is_lasting && self.node.ready => {
+                self.on_fault(Fault::Driver, &problem)
             }
-        })
+            (_, Some(problem)) if is_lasting => self.on_fault(Fault::Component, &problem),
+            (Some(Verdict::Passed), Some(problem)) => {
+                self.report_wait(&problem, self.keep_waiting())
+            }
+            // The node needs attention, but the update has not failed.
+            _ if self.is_past_deadline() => self.move_to(self.transaction.clone(), Phase::Broken),
+            _ => self.continue_checks(),
+        }
     }
 
-    /// Returns the next step from the uncordon until the workloads have recovered.
+    /// Returns the next step from the uncordon until the applications on the node have recovered.
     pub(super) fn on_recovering(&self) -> NextStep {
         let t = self.transaction;
         if self.node.cordon == NodeCordon::Ours {
@@ -124,7 +128,7 @@ impl ActiveUpdate<'_, '_> {
         }
 
         // The post-update hooks come first, because they revert the pre-drain hooks.
-        if t.phase == Phase::Recovering && self.time_in_phase() < HISTORY_TIMEOUT {
+        if self.time_in_phase() < HISTORY_TIMEOUT {
             let job = self.ctx.spec.post_update_job.as_ref();
             if job.is_some() && *self.job_state() == JobState::Running {
                 return self.run_job(job);
@@ -135,71 +139,166 @@ impl ActiveUpdate<'_, '_> {
             }
         }
 
-        let failure = match self.node.health {
-            Some(Verdict::Passed) => {
-                return match t.since.0.checked_add(settle_time(t, self.ctx)) {
+        // An alert is no evidence against the update, but the next node is a canary again.
+        let alert = self.ctx.alert_hold().filter(|_| t.failure.is_none());
+        let is_reinstallation = t
+            .retrial
+            .as_ref()
+            .is_some_and(|r| r.kind == RetrialKind::Reinstallation);
+        let is_ignored = |fault: Fault| {
+            let is_unchanged = !t.host_modified && !t.rebooted;
+            is_unchanged || fault == Fault::Application && is_reinstallation
+        };
+
+        match (self.node.health, alert) {
+            (None, _) => CHECK_HEALTH,
+            (Some(Verdict::Failed(fault, checks)), _) if !is_ignored(*fault) => {
+                self.on_fault(*fault, checks)
+            }
+            (Some(Verdict::Passed), None) => {
+                match t.since.0.checked_add(settle_time(t, self.ctx)) {
                     Ok(until) if self.ctx.now < until => {
                         self.report_wait("the end of settleTime", wait_until(until))
                     }
-                    _ if t.rollback_outcome() == Some(RollbackOutcome::Restored) => {
-                        let t = recovery::with_outcome(t.clone(), RollbackOutcome::Succeeded, None);
-                        self.move_to(t, Phase::Finalizing)
-                    }
-                    _ => self.move_to(t.clone(), Phase::Finalizing),
+                    _ => self.move_to(recovery::concluded(t.clone()), Phase::Finalizing),
+                }
+            }
+            _ if self.is_past_deadline() => {
+                let t = UpdateTransaction {
+                    unproven: true,
+                    ..t.clone()
                 };
+                self.move_to(
+                    recovery::concluded(recovery::without_evidence(t)),
+                    Phase::Finalizing,
+                )
             }
-            Some(Verdict::Failed(_, checks)) => Some(checks.clone()),
-            _ => None,
-        };
-        self.after_timeout(failure)
-            .unwrap_or_else(|| self.continue_checks())
-    }
-
-    /// Returns the evidence that the node is unhealthy, or `None` if there is no evidence yet.
-    fn node_failure(&self) -> Option<String> {
-        let is_firing = matches!(self.ctx.input.alerts, AlertState::Firing(_));
-        let alerts = self.alert_hold().filter(|_| is_firing);
-
-        match self.node.health? {
-            Verdict::Waiting(_) => None,
-            Verdict::Failed(_, checks) => Some(checks.clone()),
-            Verdict::Passed | Verdict::Unknown(_) => {
-                self.host_problem().or(alerts.map(|(_, message)| message))
+            (Some(Verdict::Passed), Some((_, alert))) => {
+                self.report_wait(&alert, self.keep_waiting())
             }
+            _ => self.continue_checks(),
         }
     }
 
-    /// Returns the step into a rollback or into `Broken`, or the step that records a later failure.
-    /// Without a `failure`, the health is unknown. The node then needs attention, but the update
-    /// has not failed.
-    fn after_timeout(&self, failure: Option<String>) -> Option<NextStep> {
-        if let Some(step) = failure
-            .as_ref()
-            .and_then(|checks| self.recover_from(checks))
-        {
-            return Some(step);
-        }
-
+    /// Returns the next step for a check that keeps failing. The pods leave the node at once, and
+    /// the update fails when the patience ends.
+    fn on_fault(&self, fault: Fault, checks: &str) -> NextStep {
         let t = self.transaction;
-        let is_undecided = t.phase == Phase::Broken
-            && t.failure
-                .as_ref()
-                .is_none_or(|f| crate::backoff::is_blocker(&f.reason));
-        let is_observed = !matches!(self.node.health, None | Some(Verdict::Waiting(_)));
+        let is_late = match self.patience(fault) {
+            Some(patience) => self.is_past_deadline() || self.time_in_phase() >= patience,
+            None => self.is_past_deadline(),
+        };
 
-        match failure {
-            Some(message) if self.is_past_deadline() || is_undecided => {
-                Some(self.fail_with(Reason::HealthCheckFailed, &message, Phase::Broken))
+        // A reboot clears what the bad version left in the kernel, such as packet filters.
+        let is_drained = t.phase == Phase::RollbackVerifying;
+        if (is_late || is_drained) && self.may_reboot_for_rollback() {
+            return self.prepare_rollback_reboot(t.clone());
+        }
+        if is_late && t.phase != Phase::Broken {
+            return self.on_failure(fault, checks);
+        }
+
+        // If the check passes later, an administrator may have repaired the node.
+        if !t.unproven && self.is_unexplained(fault) {
+            return NextStep::Act(PlanAction::SetTransaction(Box::new(UpdateTransaction {
+                unproven: true,
+                ..t.clone()
+            })));
+        }
+
+        // After the uncordon, the check may be waiting for a pod that needs this node.
+        if t.phase != Phase::Recovering && self.needs_isolation() {
+            return self.isolate(t.clone());
+        }
+        let failed = self.failed(Reason::HealthCheckFailed, checks);
+        if t.phase == Phase::Broken && failed.failure != t.failure {
+            return self.move_to(failed, Phase::Broken);
+        }
+        self.report_wait(checks, CHECK_HEALTH)
+    }
+
+    /// Returns true if a fault of untested versions has lasted longer than a start explains. A second
+    /// trial that is equally slow shows that the host only needs the time.
+    fn is_unexplained(&self, fault: Fault) -> bool {
+        let t = self.transaction;
+        t.phase == Phase::Verifying
+            && t.retrial.is_none()
+            && (fault == Fault::Network || !self.is_starting())
+            && self.time_in_phase() >= RESTART_TIME
+            && t.work == Work::Install
+            && versions::of_transaction(t).any(|version| !self.ctx.canary.proven.contains(&version))
+    }
+
+    /// Returns true if the update restarts the host, or services on which the pods depend.
+    fn is_starting(&self) -> bool {
+        let t = self.transaction;
+        let mut impacts = t
+            .packages
+            .iter()
+            .filter_map(|p| UpdateImpact::of_package(p.name()));
+        t.work != Work::Install
+            || t.rebooted
+            || self.has_new_boot_id()
+            || impacts.any(|impact| impact != UpdateImpact::Kernel)
+    }
+
+    /// Returns the time from the start of the phase for which a fault is tolerated, or `None` for
+    /// the timeout of the phase.
+    fn patience(&self, fault: Fault) -> Option<SignedDuration> {
+        let (t, is_starting) = (self.transaction, self.is_starting());
+        match fault {
+            Fault::Network if is_starting && t.phase != Phase::Recovering => {
+                Some(NETWORK_START_TIME)
             }
-            None if self.is_past_deadline() && is_observed => {
-                Some(self.move_to(t.clone(), Phase::Broken))
+            Fault::Network => Some(SignedDuration::ZERO),
+            Fault::Component if !is_starting => Some(RESTART_TIME),
+            Fault::Component | Fault::Driver | Fault::Application => None,
+        }
+    }
+
+    /// Fails the update, and starts the rollback if one is possible.
+    fn on_failure(&self, fault: Fault, checks: &str) -> NextStep {
+        let mut t = self.failed(Reason::HealthCheckFailed, checks);
+        if t.rollback.is_none() {
+            t.failed_checks = Some(match t.phase {
+                Phase::Recovering => CheckGroup::Workloads,
+                _ => CheckGroup::Node,
+            });
+            t = match self.plan_rollback(t) {
+                Ok(t) => return self.begin_rollback(t),
+                Err(t) => *t,
+            };
+        }
+
+        // The node passes its own checks, so the node keeps serving the other applications.
+        if fault == Fault::Application {
+            if t.rollback_outcome() == Some(RollbackOutcome::Restored) {
+                t = recovery::with_outcome(t, RollbackOutcome::Ineffective, Some(checks));
             }
-            _ => None,
+            return self.move_to(t, Phase::Finalizing);
+        }
+        self.give_up(t, checks)
+    }
+
+    /// Returns the first step toward `Broken`.
+    fn give_up(&self, mut t: UpdateTransaction, cause: &str) -> NextStep {
+        if t.rollback_outcome() == Some(RollbackOutcome::Restored) {
+            t = recovery::with_outcome(
+                recovery::without_evidence(t),
+                RollbackOutcome::Ineffective,
+                Some(cause),
+            );
+        }
+
+        if self.needs_isolation() && t.phase != Phase::Rebooting {
+            self.isolate(t)
+        } else {
+            self.move_to(t, Phase::Broken)
         }
     }
 
     /// Returns the reason why the host has not passed the checks of its update agent.
-    pub(super) fn host_problem(&self) -> Option<String> {
+    fn host_problem(&self) -> Option<String> {
         let t = self.transaction;
         // A healthy host that failed to reboot is unchanged, so the update can end.
         let reason = t.failure.as_ref().map(|failure| &failure.reason);
@@ -231,9 +330,5 @@ impl ActiveUpdate<'_, '_> {
         checks.map_or(CHECK_HEALTH, |checks| {
             self.report_wait(checks, CHECK_HEALTH)
         })
-    }
-
-    fn time_in_phase(&self) -> SignedDuration {
-        self.ctx.now.duration_since(self.transaction.since.0)
     }
 }

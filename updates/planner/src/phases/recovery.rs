@@ -1,27 +1,28 @@
-//! The steps of an update that end a trial boot, and that roll a host back.
-//!
-//! A rollback reuses the phases of the update. The outcome of the rollback determines what follows
-//! a drain: `RollingBack` if the outcome is `Pending`, and `Rebooting` if it is `Restored`.
+//! The steps of an update that isolate a faulty node, roll its host back, and start a second trial.
 
-use jiff::{SignedDuration, Timestamp};
-use updates_api::Verdict;
+use jiff::SignedDuration;
 use updates_api::api::{
-    Outcome, Phase, Reason, Reboots, RecordState, Rollback, RollbackOutcome, RollbackRecord,
-    RollbackTrigger, Rollbacks, TrialState, UpdateTransaction, Version,
+    CheckGroup, Outcome, Phase, Reason, Reboots, RecordState, Rollback, RollbackOutcome,
+    RollbackRecord, RollbackTrigger, Rollbacks, TrialState, UpdateTransaction,
 };
-use updates_api::{NodeCordon, PackageName, UpdateImpact, UpdateItem};
+use updates_api::{Fault, NodeCordon, Verdict, WindowGate};
 
-use super::{ActiveUpdate, truncate_message};
-use crate::plan::{Ban, BanCause, NextStep};
+use super::health_gate::{CHECK_HEALTH, RESTART_TIME};
+use super::{ActiveUpdate, blocked_by, truncate_message, wait_until};
+use crate::canary::experiment;
+use crate::node_status::hold_reasons;
+use crate::plan::{NextStep, PlanAction};
+use crate::{backoff, scheduler};
 
-/// Returns true if a rollback is repairing a host, so that no obstacle may abort the transaction.
-/// A requested rollback of an idle node can be aborted until it modifies the host.
-pub(super) fn is_repair(t: &UpdateTransaction) -> bool {
-    let is_active = matches!(
+/// Time that the network checks have after the drain of a rollback has timed out.
+const OVERRIDE_CHECK_TIME: SignedDuration = SignedDuration::from_mins(5);
+
+/// Returns true if the rollback of `t` has no result yet.
+fn is_repair(t: &UpdateTransaction) -> bool {
+    matches!(
         t.rollback_outcome(),
         Some(RollbackOutcome::Pending | RollbackOutcome::Restored)
-    );
-    is_active && (t.host_modified || t.failure.is_some())
+    )
 }
 
 /// Returns `t` with a new outcome of its rollback. Without a `message`, the previous one remains.
@@ -38,15 +39,27 @@ pub(super) fn with_outcome(
     t
 }
 
-pub(super) fn is_kernel(package: &PackageName) -> bool {
-    UpdateImpact::of_package(package.name()) == Some(UpdateImpact::Kernel)
+/// Returns `t` after the checks that follow its rollback, if any.
+pub(super) fn concluded(t: UpdateTransaction) -> UpdateTransaction {
+    match t.rollback_outcome() {
+        Some(RollbackOutcome::Restored) => with_outcome(t, RollbackOutcome::Succeeded, None),
+        _ => t,
+    }
+}
+
+/// Returns `t` for a node whose recovery may have another cause than the unfinished rollback.
+pub(super) fn without_evidence(t: UpdateTransaction) -> UpdateTransaction {
+    UpdateTransaction {
+        failed_checks: t.failed_checks.filter(|_| !is_repair(&t)),
+        ..t
+    }
 }
 
 impl ActiveUpdate<'_, '_> {
     /// Returns the step that starts or resumes a rollback for a cause other than a failed check.
     pub(super) fn interrupt_for_rollback(&self) -> Option<NextStep> {
         let t = self.transaction;
-        if t.phase == Phase::Finalizing {
+        if t.phase.records_history() {
             return None;
         }
 
@@ -58,7 +71,7 @@ impl ActiveUpdate<'_, '_> {
                     .or_else(|| self.undo_damage()),
                 // The update agent has returned.
                 Some(RollbackOutcome::Pending) if t.phase == Phase::Broken => {
-                    self.progress.map(|_| self.drain_for_rollback(t.clone()))
+                    self.progress.map(|_| self.begin_rollback(t.clone()))
                 }
                 Some(_) => None,
             })
@@ -79,7 +92,7 @@ impl ActiveUpdate<'_, '_> {
             return None;
         }
 
-        Some(self.drain_for_rollback(UpdateTransaction {
+        Some(self.begin_rollback(UpdateTransaction {
             rollback: Some(Rollback {
                 request: Some(request.clone()),
                 ..Rollback::default()
@@ -88,50 +101,57 @@ impl ActiveUpdate<'_, '_> {
         }))
     }
 
-    /// Fails an update that the host has rolled back without the controller.
+    /// Fails an update that the host has rolled back without the controller. Such a rollback is no
+    /// evidence against the versions.
     fn follow_host_rollback(&self) -> Option<NextStep> {
-        let (message, is_fault) = match self.rollback_record()?.trigger? {
+        let message = match self.rollback_record()?.trigger? {
             RollbackTrigger::Controller => return None,
-            RollbackTrigger::Local => ("an administrator rolled back on the host", false),
-            RollbackTrigger::ApiFailed => ("the Kubernetes API failed after the update", true),
-            RollbackTrigger::ConnectionLost => (
-                "the host lost the Kubernetes API or the controller after the update",
-                self.has_watched(self.ctx.spec.timeouts.verify.get()),
-            ),
+            RollbackTrigger::Local => "an administrator rolled back on the host",
+            RollbackTrigger::ApiFailed => "the Kubernetes API failed after the update",
+            RollbackTrigger::ConnectionLost => {
+                "the host lost the Kubernetes API or the controller after the update"
+            }
         };
 
-        let mut t = self.failed(Reason::RolledBack, message);
-        t.rollback = Some(Rollback::default());
-        t.fault_observed |= is_fault;
-        t.recovering = false;
+        let t = UpdateTransaction {
+            rollback: Some(Rollback::default()),
+            failed_checks: None,
+            ..self.failed(Reason::RolledBack, message)
+        };
         Some(self.move_to(t, Phase::RollingBack))
     }
 
     /// Fails an update whose host has returned from a trial boot to its previous kernel.
     fn follow_fallback(&self) -> Option<NextStep> {
-        let status = self.status.filter(|_| self.has_new_boot_id())?;
+        let status = self
+            .status
+            .filter(|_| self.transaction.rebooted && self.has_new_boot_id())?;
         let trial = status.boot.as_ref()?.trial.as_ref()?;
-        let cause = match trial.state {
+        let (cause, failed_checks) = match trial.state {
             _ if self.transaction.kernel.as_ref() != Some(&trial.kernel) => return None,
-            TrialState::BootFailed => "the trial boot failed",
-            TrialState::Unconfirmed => "the trial boot was not confirmed",
+            TrialState::BootFailed => ("the trial boot failed", Some(CheckGroup::Node)),
+            TrialState::Unconfirmed => ("the trial boot was not confirmed", None),
             TrialState::Armed | TrialState::Running | TrialState::Disarmed => return None,
         };
         let booted = status.wrong_kernel(Some(&trial.kernel))?;
 
-        let mut t = self.failed(Reason::RebootFailed, &format!("{booted}, because {cause}"));
-        t.fault_observed |= trial.state == TrialState::BootFailed;
-        t.rollback = Some(Rollback {
-            fell_back: true,
-            ..Rollback::default()
-        });
-        Some(match self.rollback_obstacle() {
-            None => self.drain_for_rollback(t),
-            Some(obstacle) => self.restore_only_kernel(t, obstacle),
-        })
+        let t = UpdateTransaction {
+            rollback: Some(Rollback {
+                fell_back: true,
+                ..Rollback::default()
+            }),
+            failed_checks,
+            ..self.failed(Reason::RebootFailed, &format!("{booted}, because {cause}"))
+        };
+        Some(self.begin_rollback(match self.rollback_obstacle() {
+            None => t,
+            Some(obstacle) => only_kernel(t, obstacle),
+        }))
     }
 
-    /// Rolls back a failed installation after which the host works, but must not reboot.
+    /// Rolls back an installation after which the host must not reboot, or a failed update whose
+    /// update agent has returned. A node that has recovered by itself is also rolled back, because
+    /// an administrator may have repaired the node.
     fn undo_damage(&self) -> Option<NextStep> {
         let t = self.transaction;
         let reason = &t.failure.as_ref()?.reason;
@@ -142,90 +162,65 @@ impl ActiveUpdate<'_, '_> {
                 | Reason::PackageManagerLocked
                 | Reason::Crashed
         );
-        let is_damaged = !t.reboot_was_blocked && self.status?.reboot.blocked_by.is_some();
+        let is_damaged =
+            has_failed && !t.reboot_was_blocked && self.status?.reboot.blocked_by.is_some();
         // The update agent attempts its own repair before it reports a result.
-        let is_final = t.phase == Phase::Verifying && self.agent_outcome() != Outcome::Running;
+        let has_result = self.progress?.outcome != Outcome::Running;
 
-        (has_failed && is_damaged && is_final && self.rollback_obstacle().is_none()).then(|| {
-            self.drain_for_rollback(UpdateTransaction {
-                rollback: Some(Rollback::default()),
-                fault_observed: true,
+        let t = match t.phase {
+            Phase::Verifying if is_damaged && has_result => UpdateTransaction {
+                failed_checks: Some(CheckGroup::Node),
                 ..t.clone()
-            })
-        })
-    }
-
-    /// Returns the next attempt to recover a node that fails `checks`. Returns `None` if the node
-    /// has more time, or if nothing is left to try.
-    pub(super) fn recover_from(&self, checks: &str) -> Option<NextStep> {
-        if !self.is_failure_lasting() {
-            return None;
-        }
-
-        let mut t = self.failed(Reason::HealthCheckFailed, checks);
-        match t.rollback_outcome() {
-            None | Some(RollbackOutcome::Impossible) => {
-                // An alert can start and end for reasons that are unrelated to the node.
-                t.fault_observed |= matches!(self.node.health, Some(Verdict::Failed(..)))
-                    || self.host_problem().is_some();
-                self.begin_rollback(t)
-            }
-            // A reboot clears what the bad version left in the kernel, such as packet filters.
-            Some(RollbackOutcome::Restored)
-                if t.reboot != Reboots::Never
-                    && t.rollback.as_ref().is_some_and(|r| !r.rebooted) =>
+            },
+            Phase::Verifying if *reason == Reason::HealthCheckFailed && has_result => t.clone(),
+            Phase::Broken
+                if self.has_harmed() && (has_result || self.quiet_time() >= RESTART_TIME) =>
             {
-                Some(self.drain_for_rollback(self.transaction.clone()))
+                UpdateTransaction {
+                    failed_checks: None,
+                    ..t.clone()
+                }
             }
-            Some(RollbackOutcome::Restored) => {
-                let t = with_outcome(t, RollbackOutcome::Ineffective, Some(checks));
-                Some(self.move_to(t, Phase::Broken))
+            _ => return None,
+        };
+        Some(self.begin_rollback(self.plan_rollback(t).ok()?))
+    }
+
+    /// Returns true if the update has failed in a way that its changes can have caused.
+    fn has_harmed(&self) -> bool {
+        let mut reasons = self
+            .transaction
+            .failure
+            .iter()
+            .map(|failure| &failure.reason);
+        reasons.any(|reason| backoff::is_harmful(reason) || *reason == Reason::NodeNotReady)
+    }
+
+    /// Returns `t` with its automatic rollback. Returns `t` as an error if nothing can be undone.
+    pub(super) fn plan_rollback(
+        &self,
+        mut t: UpdateTransaction,
+    ) -> Result<UpdateTransaction, Box<UpdateTransaction>> {
+        match self.rollback_obstacle() {
+            None => {
+                t.rollback = Some(Rollback::default());
+                Ok(t)
             }
-            Some(_) => None,
+            Some(obstacle) if self.is_on_trial() => Ok(only_kernel(t, obstacle)),
+            Some(obstacle) if self.is_automatic() && self.rollback_record().is_some() => Err(
+                Box::new(with_outcome(t, RollbackOutcome::Impossible, Some(obstacle))),
+            ),
+            Some(_) => Err(Box::new(t)),
         }
     }
 
-    /// Returns true if this controller has seen the node fail for at least half of its timeout. A
-    /// deadline also passes during an outage, after which every node needs time to recover.
-    fn is_failure_lasting(&self) -> bool {
-        let t = self.transaction;
-        let timeouts = &self.ctx.spec.timeouts;
-        let timeout = if t.recovering {
-            timeouts.workloads
-        } else {
-            timeouts.verify
-        };
-
-        if t.phase == Phase::Broken {
-            self.progress.is_some() && self.has_elapsed(self.node.quiet_since, timeout.get() / 2)
-        } else {
-            self.is_past_deadline() && self.has_watched(timeout.get() / 2)
-        }
-    }
-
-    fn begin_rollback(&self, mut t: UpdateTransaction) -> Option<NextStep> {
-        let is_first_attempt = t.rollback.replace(Rollback::default()).is_none();
-        let Some(obstacle) = self.rollback_obstacle() else {
-            return Some(self.drain_for_rollback(t));
-        };
-        if self.is_on_trial() {
-            return Some(self.restore_only_kernel(t, obstacle));
-        }
-
-        let is_expected =
-            self.ctx.spec.host.rollback == Rollbacks::Automatic && self.rollback_record().is_some();
-        (is_first_attempt && is_expected).then(|| {
-            let t = with_outcome(t, RollbackOutcome::Impossible, Some(obstacle));
-            self.move_to(t, Phase::Broken)
-        })
+    fn is_automatic(&self) -> bool {
+        self.node.rollback_policy(self.ctx.input.spec) == Rollbacks::Automatic
     }
 
     /// Returns the reason why the packages of this update cannot be rolled back automatically.
     fn rollback_obstacle(&self) -> Option<&str> {
-        // The default settings, which replace an invalid spec, must not enable a rollback.
-        let of_spec = self.ctx.input.spec.map(|spec| &spec.host);
-        let rules = of_spec.or(self.node.spec().map(|spec| &spec.host));
-        if rules.is_some_and(|rules| rules.rollback == Rollbacks::Manual) {
+        if !self.is_automatic() {
             return Some("spec.host.rollback is manual");
         }
 
@@ -237,22 +232,33 @@ impl ActiveUpdate<'_, '_> {
         Some(message.unwrap_or("the host has no previous packages for this update"))
     }
 
-    /// Continues a rollback without the packages. The previous kernel is still the default.
-    fn restore_only_kernel(&self, t: UpdateTransaction, obstacle: &str) -> NextStep {
-        let message =
-            format!("only the kernel, because the packages remain installed ({obstacle})");
-        let mut t = with_outcome(t, RollbackOutcome::Restored, Some(&message));
-        t.recovering = false;
+    /// Returns true if the node is schedulable, and its pods can run on another node.
+    pub(super) fn needs_isolation(&self) -> bool {
+        let has_tried = self.transaction.remaining_pods.is_some();
+        self.node.cordon == NodeCordon::No
+            && !has_tried
+            && self.ctx.has_other_schedulable_node(self.node)
+    }
 
-        if self.is_on_trial() {
-            self.drain_for_rollback(t)
+    /// Returns the first step of the rollback in `t`.
+    pub(super) fn begin_rollback(&self, t: UpdateTransaction) -> NextStep {
+        let is_drained = self.node.cordon == NodeCordon::Ours && !self.must_release_vip();
+        let needs_drain =
+            t.drain_first || t.rebooted || self.ctx.has_other_schedulable_node(self.node);
+        if needs_drain && !is_drained {
+            self.isolate(t)
         } else {
-            self.move_to(t, Phase::Verifying)
+            self.after_isolation(t)
         }
     }
 
-    fn drain_for_rollback(&self, mut t: UpdateTransaction) -> NextStep {
-        t.recovering = false;
+    /// Returns the first step that moves the VIP and the pods away from a faulty node. No obstacle
+    /// aborts these steps, because the update may have caused the obstacle.
+    pub(super) fn isolate(&self, t: UpdateTransaction) -> NextStep {
+        let t = UpdateTransaction {
+            isolating: true,
+            ..t
+        };
         if self.must_release_vip() {
             self.move_to(t, Phase::ReleasingVip)
         } else {
@@ -260,10 +266,164 @@ impl ActiveUpdate<'_, '_> {
         }
     }
 
-    /// Returns the step after the drain of a rollback.
-    pub(super) fn after_rollback_drain(&self, mut t: UpdateTransaction) -> NextStep {
-        if t.rollback_outcome() == Some(RollbackOutcome::Pending) {
-            return self.enter_disruptive_phase(t, Phase::RollingBack);
+    pub(super) fn on_isolating(&self) -> NextStep {
+        if self.node.cordon == NodeCordon::No {
+            return NextStep::Act(PlanAction::Cordon);
+        }
+
+        let mut t = self.transaction.clone();
+        t.remaining_pods = match self.evict() {
+            None => None,
+            Some(step) if self.node.ready && !self.is_past_deadline() => return step,
+            Some(_) => Some(truncate_message(&self.drain_obstacle().1)),
+        };
+        self.after_isolation(t)
+    }
+
+    /// Returns the step of an isolation at an obstacle that would abort an update.
+    pub(super) fn pass_obstacle(&self, reason: Reason, message: &str) -> NextStep {
+        let mut t = self.transaction.clone();
+        if t.phase == Phase::ReleasingVip {
+            return self.continue_without_vip(t);
+        }
+
+        // The pre-drain hooks have not allowed the drain.
+        if t.rollback_outcome() == Some(RollbackOutcome::Restored) && self.needs_rollback_reboot(&t)
+        {
+            return self.abandon_reboot(reason, message);
+        }
+        t.remaining_pods = Some(truncate_message(message));
+        self.after_isolation(t)
+    }
+
+    fn after_isolation(&self, t: UpdateTransaction) -> NextStep {
+        match t.rollback_outcome() {
+            Some(RollbackOutcome::Pending) => self.move_to(t, Phase::RollingBack),
+            Some(RollbackOutcome::Restored) if self.needs_rollback_reboot(&t) => {
+                self.move_to(t, Phase::RollbackDraining)
+            }
+            Some(RollbackOutcome::Restored) => self.move_to(t, Phase::RollbackVerifying),
+            _ if t.failed_checks.is_some() || t.rollback.is_some() => {
+                self.move_to(t, Phase::Broken)
+            }
+            _ => self.move_to(t, Phase::Verifying),
+        }
+    }
+
+    /// Returns the step that evicts the pods of a cordoned node, or `None` if no pod is left.
+    pub(super) fn evict(&self) -> Option<NextStep> {
+        let delay = self.ctx.spec.drain.drain_delay;
+        if let Some(until) = self.pending_until(self.transaction.since.0, delay) {
+            return Some(wait_until(until));
+        }
+
+        let evict = NextStep::Act(PlanAction::Evict);
+        match self.drain_observation() {
+            Some(observation) if observation.left == 0 => None,
+            observation => Some(
+                match observation.and_then(|o| blocked_by(o.blockers.iter())) {
+                    Some((_, message)) => self.report_wait(&message, evict),
+                    None => evict,
+                },
+            ),
+        }
+    }
+
+    pub(super) fn on_rolling_back(&self) -> NextStep {
+        let t = self.transaction;
+        let message = match self.agent_outcome() {
+            Outcome::Done => return self.after_restore(),
+            Outcome::Running if !self.is_silent() => return self.keep_waiting(),
+            // The rollback resumes when the update agent returns.
+            Outcome::Running if self.progress.is_none() || !self.node.ready => {
+                return self.move_to(without_evidence(t.clone()), Phase::Broken);
+            }
+            Outcome::Running => "the rollback stopped making progress".to_owned(),
+            Outcome::Failed | Outcome::Crashed => self.agent_message("cannot restore the packages"),
+        };
+
+        if t.rollback_request().is_none() && (self.is_on_trial() || has_fallen_back(t)) {
+            self.begin_rollback(only_kernel(t.clone(), &message))
+        } else {
+            self.fail_rollback(Reason::RollbackFailed, &message)
+        }
+    }
+
+    fn after_restore(&self) -> NextStep {
+        let mut t = with_outcome(self.transaction.clone(), RollbackOutcome::Restored, None);
+        let record = self.rollback_record();
+        let boot = self.status.and_then(|status| status.boot_id.as_ref());
+        let restored_in = record.and_then(|record| record.boot_id.as_ref());
+        t.rollback.get_or_insert_default().rebooted = restored_in.is_some() && restored_in != boot;
+
+        // The guard was faster than the controller, so an outage may have ended by itself.
+        if record
+            .and_then(|r| r.trigger)
+            .is_some_and(|trigger| trigger != RollbackTrigger::Controller)
+        {
+            t.failed_checks = None;
+        }
+
+        if self.needs_rollback_reboot(&t) {
+            self.prepare_rollback_reboot(t)
+        } else {
+            self.move_to(t, Phase::RollbackVerifying)
+        }
+    }
+
+    /// Returns true if the restored host still runs a part of the update.
+    fn needs_rollback_reboot(&self, t: &UpdateTransaction) -> bool {
+        let booted_update = t.rebooted && !has_fallen_back(t);
+        let is_required = t.rollback_request().is_some() && self.wants_reboot();
+        let rollback = t.rollback.as_ref();
+        rollback.is_some_and(|r| !r.rebooted && (r.needs_reboot || booted_update || is_required))
+    }
+
+    /// Returns true if the packages are restored, and a reboot has not been tried yet.
+    pub(super) fn may_reboot_for_rollback(&self) -> bool {
+        let t = self.transaction;
+        let rollback = t.rollback.as_ref();
+        t.reboot != Reboots::Never
+            && rollback.is_some_and(|r| r.outcome == RollbackOutcome::Restored && !r.rebooted)
+    }
+
+    /// Returns the first step toward the reboot of a restored host.
+    pub(super) fn prepare_rollback_reboot(&self, mut t: UpdateTransaction) -> NextStep {
+        t.rollback.get_or_insert_default().needs_reboot = true;
+        if self.node.cordon == NodeCordon::Ours && !self.must_release_vip() {
+            self.after_isolation(t)
+        } else {
+            self.isolate(t)
+        }
+    }
+
+    /// Returns the next step of the drain before the reboot of a rollback. The reboot overrides a
+    /// PDB only after the timeout, and only for pods that serve no requests.
+    pub(super) fn on_rollback_draining(&self) -> NextStep {
+        let mut t = self.transaction.clone();
+        t.remaining_pods = None;
+        if self.node.cordon == NodeCordon::No {
+            return NextStep::Act(PlanAction::Cordon);
+        }
+
+        if let Some(evict) = self.evict() {
+            if !self.is_past_deadline() {
+                return evict;
+            }
+
+            let (reason, message) = self.drain_obstacle();
+            let is_unserved = !self.node.ready
+                || self.drain_observation().is_some_and(|pods| pods.ready == 0)
+                || matches!(self.node.health, Some(Verdict::Failed(Fault::Network, _)));
+            if !is_unserved && !self.ctx.spec.drain.force_reboot {
+                let has_verdict = !matches!(self.node.health, None | Some(Verdict::Waiting(_)));
+                return if has_verdict || self.is_overdue_by(OVERRIDE_CHECK_TIME) {
+                    self.abandon_reboot(reason, &message)
+                } else {
+                    CHECK_HEALTH
+                };
+            }
+            t.remaining_pods = Some(truncate_message(&message));
         }
 
         // The timer of a trial would reboot the host regardless of a blocker.
@@ -277,29 +437,19 @@ impl ActiveUpdate<'_, '_> {
         }
 
         t.rollback.get_or_insert_default().rebooted = true;
-        self.enter_disruptive_phase(t, Phase::Rebooting)
+        self.enter_disruptive_phase(t, Phase::RollbackRebooting)
     }
 
-    /// Returns the step of a repair at an obstacle that would abort an update. The bad update may
-    /// have caused the obstacle, so the packages are always restored.
-    pub(super) fn pass_obstacle(&self, reason: Reason, message: &str) -> NextStep {
-        let t = self.transaction;
-        let is_pending = t.rollback_outcome() == Some(RollbackOutcome::Pending);
-        // After the reboot of the update, the remaining pods have started on the faulty system.
-        let overrides_pods = matches!(reason, Reason::PodDisruptionBudget | Reason::DrainFailed)
-            && self.node.cordon != NodeCordon::No
-            && (t.rebooted || !self.node.ready);
-
-        match t.phase {
-            Phase::ReleasingVip => self.continue_without_vip(t.clone()),
-            Phase::PreparingDrain if is_pending => self.move_to(t.clone(), Phase::RollingBack),
-            Phase::Draining if is_pending || overrides_pods => {
-                self.after_rollback_drain(UpdateTransaction {
-                    remaining_pods: Some(truncate_message(message)),
-                    ..t.clone()
-                })
+    pub(super) fn on_rollback_rebooting(&self) -> NextStep {
+        match self.agent_outcome() {
+            _ if self.has_new_boot_id() => {
+                self.move_to(self.transaction.clone(), Phase::RollbackVerifying)
             }
-            _ => self.abandon_reboot(reason, message),
+            Outcome::Failed | Outcome::Crashed => self.abandon_reboot(
+                Reason::RebootFailed,
+                &self.agent_message("the command failed"),
+            ),
+            _ => self.await_reboot(),
         }
     }
 
@@ -310,55 +460,30 @@ impl ActiveUpdate<'_, '_> {
     fn fail_rollback(&self, reason: Reason, message: &str) -> NextStep {
         let t = self.failed(reason, message);
         let t = with_outcome(t, RollbackOutcome::Failed, Some(message));
-        self.move_to(t, Phase::Verifying)
-    }
-
-    pub(super) fn on_rolling_back(&self) -> NextStep {
-        let t = self.transaction;
-        let message = match self.agent_outcome() {
-            Outcome::Done => return self.after_restore(),
-            Outcome::Running if !self.is_silent() => return self.keep_waiting(),
-            // The rollback resumes when the update agent returns.
-            Outcome::Running if self.progress.is_none() || !self.node.ready => {
-                return self.move_to(t.clone(), Phase::Broken);
-            }
-            Outcome::Running => "the rollback stopped making progress".to_owned(),
-            Outcome::Failed | Outcome::Crashed => self.agent_message("cannot restore the packages"),
-        };
-
-        if t.rollback_request().is_none() && (self.is_on_trial() || self.has_fallen_back()) {
-            self.restore_only_kernel(t.clone(), &message)
-        } else {
-            self.fail_rollback(Reason::RollbackFailed, &message)
-        }
-    }
-
-    fn after_restore(&self) -> NextStep {
-        let mut t = with_outcome(self.transaction.clone(), RollbackOutcome::Restored, None);
-        let boot = self.status.and_then(|status| status.boot_id.as_ref());
-        let restored_in = self.rollback_record().and_then(|r| r.boot_id.as_ref());
-        let has_rebooted = restored_in.is_some() && restored_in != boot;
-        t.rollback.get_or_insert_default().rebooted = has_rebooted;
-
-        let booted_update = t.rebooted && !self.has_fallen_back();
-        let is_required = t.rollback_request().is_some() && self.wants_reboot();
-        if !has_rebooted && (booted_update || is_required) {
-            self.drain_for_rollback(t)
-        } else {
-            self.move_to(t, Phase::Verifying)
-        }
+        self.move_to(t, Phase::RollbackVerifying)
     }
 
     /// Returns the step of a node that has passed the checks before the uncordon.
     pub(super) fn after_verification(&self) -> NextStep {
-        let mut t = self.transaction.clone();
-        // A host that was only slow is no evidence against the update.
-        t.fault_observed &= t.rollback.is_some();
-
+        let t = self.transaction.clone();
+        if t.unproven && t.retrial.is_none() && t.rollback.is_none() && !self.has_harmed() {
+            let message = "a check failed for minutes, and then passed without a rollback";
+            let failed = self.failed(Reason::HealthCheckFailed, message);
+            if failed.failure != t.failure {
+                return self.move_to(failed, Phase::Verifying);
+            }
+        }
         if self.is_timer_running() {
-            self.move_to(t, Phase::Confirming)
-        } else {
-            self.move_to(t, Phase::Recovering)
+            return self.move_to(t, Phase::Confirming);
+        }
+
+        // Only the checks that failed can show that the rollback has helped.
+        let has_helped = t.rollback_outcome() == Some(RollbackOutcome::Restored)
+            && t.failed_checks == Some(CheckGroup::Node);
+        match has_helped {
+            true if t.retrial.is_none() => self.move_to(concluded(t), Phase::PreparingTrial),
+            true => self.move_to(concluded(t), Phase::Recovering),
+            false => self.move_to(t, Phase::Recovering),
         }
     }
 
@@ -372,62 +497,40 @@ impl ActiveUpdate<'_, '_> {
         self.move_to(self.transaction.clone(), phase)
     }
 
-    /// Returns the unwritten bans of a node that failed with an update and is healthy without it.
-    /// Any other version of the update remains suspect.
-    pub(super) fn bans_after_rollback(&self) -> Option<Ban> {
-        let t = self.transaction;
-        let name = self.node.name();
-        // A crash can be a power failure, so a crash is no evidence.
-        let failure = t.failure.as_ref().filter(|f| f.reason != Reason::Crashed)?;
-        if !t.fault_observed
-            || t.rollback_outcome() != Some(RollbackOutcome::Succeeded)
-            || t.rollback_request().is_some()
-        {
-            return None;
+    /// Returns the step that replaces a rolled-back update with its second trial, while the node is
+    /// still drained. If the trial cannot start now, the node serves until the scheduler starts it.
+    pub(super) fn on_preparing_trial(&self) -> NextStep {
+        let (t, node, ctx) = (self.transaction, self.node, self.ctx);
+        if !self.is_recorded() && !self.is_past_deadline() {
+            return self.keep_waiting();
         }
 
-        let restored = self
-            .rollback_record()
-            .filter(|record| record.state == RecordState::Restored && !self.has_fallen_back());
-        let is_suspect = |package: &PackageName| match restored {
-            Some(record) => !package.is_k3s_update() && record.packages.contains(package),
-            None => is_kernel(package),
-        };
+        let scope = ctx.rules.node_scope(node);
+        let is_open = !matches!(scope.group.gate, WindowGate::Closed(_))
+            || scope.fix.is_released()
+            || scheduler::has_fresh_request(node, ctx.now);
+        let may_start = is_open
+            && self.is_recorded()
+            && hold_reasons(ctx.input.spec, &node.node, ctx.now).is_empty();
 
-        let mut suspects = self.ctx.canary.active_suspects();
         let suspect =
-            suspects.find(|suspect| suspect.node == name && suspect.transaction == t.id)?;
-        let bans = suspect.versions.iter().filter_map(|version| match version {
-            Version::Package(p) if is_suspect(p) && !self.ctx.rules.is_banned(p) => {
-                Some(UpdateItem::Package(p.clone()))
+            experiment::due_trial(node, ctx).filter(|s| may_start && s.transaction == t.id);
+        match suspect.zip(self.status) {
+            Some((suspect, status)) => {
+                let trial = UpdateTransaction {
+                    baseline: t.baseline.clone(),
+                    overwritten_metadata: t.overwritten_metadata.clone(),
+                    ..experiment::trial_transaction(node, status, suspect, ctx)
+                };
+                self.move_to(trial, Phase::Checking)
             }
-            _ => None,
-        });
-
-        // The history has the remaining lines and checks.
-        let cause = failure.message.split(['\n', ';']).next()?;
-        let bans: Vec<_> = bans.collect();
-        (!bans.is_empty()).then(|| Ban {
-            cause: BanCause::Rollback,
-            bans,
-            node: name.to_owned(),
-            message: format!("rolled back: {cause:.200}"),
-        })
-    }
-
-    /// Returns true if this controller has had a view of the update for at least `span`.
-    pub(super) fn has_watched(&self, span: SignedDuration) -> bool {
-        self.has_elapsed(self.node.watched_since, span)
-    }
-
-    fn has_elapsed(&self, since: Option<Timestamp>, span: SignedDuration) -> bool {
-        since.is_some_and(|since| self.ctx.now.duration_since(since) >= span)
+            None => self.move_to(t.clone(), Phase::Recovering),
+        }
     }
 
     fn rollback_record(&self) -> Option<&RollbackRecord> {
-        let target = self.transaction.rollback_target().transaction;
-        let mut records = self.status?.rollbacks.iter();
-        records.find(|record| record.transaction == target)
+        self.node
+            .rollback_record(&self.transaction.rollback_target().transaction)
     }
 
     fn trial_state(&self) -> Option<TrialState> {
@@ -443,8 +546,14 @@ impl ActiveUpdate<'_, '_> {
         self.transaction.rebooted
             && (self.is_timer_running() || self.trial_state() == Some(TrialState::Disarmed))
     }
+}
 
-    fn has_fallen_back(&self) -> bool {
-        self.transaction.rollback.iter().any(|r| r.fell_back)
-    }
+/// Continues a rollback without the packages. The previous kernel is still the default.
+fn only_kernel(t: UpdateTransaction, obstacle: &str) -> UpdateTransaction {
+    let message = format!("only the kernel, because the packages remain installed ({obstacle})");
+    with_outcome(t, RollbackOutcome::Restored, Some(&message))
+}
+
+fn has_fallen_back(t: &UpdateTransaction) -> bool {
+    t.rollback.iter().any(|rollback| rollback.fell_back)
 }

@@ -317,7 +317,7 @@ fn a_stop_also_holds_the_unproven_older_builds() {
     let mut cluster = Cluster::new(&spec, &["stable"], &releases, ALL);
     let canary = json!({ "proven": ["app=1"], "suspects": [{
         "versions": ["app=22"], "node": "fast", "transaction": "0123456789abcdef",
-        "failure": { "reason": "InstallFailed", "message": "", "at": day(0), "phase": "Installing" },
+        "failure": { "reason": "InstallFailed", "message": "", "at": day(22) },
     }]});
     cluster.simulation.standings.canary = serde_json::from_value(canary).unwrap();
     assert_eq!(cluster.timeline(60), ["43: app=1"]);
@@ -390,7 +390,7 @@ fn an_overdue_build_respects_untested_packages_approvals_bans_and_stops() {
     let stopped = daily_fixes(weekly_groups(), |cluster| {
         let canary = json!({ "suspects": [{
             "versions": ["image-22=22"], "node": "fast", "transaction": "0123456789abcdef",
-            "failure": { "reason": "InstallFailed", "message": "", "at": day(0) },
+            "failure": { "reason": "InstallFailed", "message": "", "at": day(22) },
         }]});
         cluster.simulation.standings.canary = serde_json::from_value(canary).unwrap();
     });

@@ -109,6 +109,13 @@ impl Host {
             .as_object_mut()
             .unwrap()
             .extend(more.as_object().unwrap().clone());
+        transaction["work"] = json!(match &transaction["request"] {
+            _ if !transaction["plan"].is_null() => "Plan",
+            request if !request["command"].is_null() => "Command",
+            request if !request["rollback"].is_null() => "Rollback",
+            _ if packages.is_empty() && transaction["patches"].is_null() => "Reboot",
+            _ => "Install",
+        });
         self.update.spec.transaction = serde_json::from_value(transaction).unwrap();
         Self {
             locked: true,

@@ -61,8 +61,16 @@ impl Model {
         self.lacks_controller
             || now < self.judge.faults_until
             || out.len() > 1
+            || self.has_lost_pinned_applications()
             || out.iter().any(is_recent)
             || (has_server_out && (is_server(&id) || servers < 3))
+    }
+
+    /// Returns true if applications that can run only on their node cannot start on two nodes.
+    fn has_lost_pinned_applications(&self) -> bool {
+        let lost = self.workloads.apps.iter().filter(|app| app.lacks_config);
+        let hosts: BTreeSet<_> = lost.filter_map(|app| app.pinned).collect();
+        hosts.len() > 1
     }
 
     /// Returns true if a host has a pod of a workload that must not lose another pod.

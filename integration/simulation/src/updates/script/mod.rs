@@ -31,6 +31,8 @@ pub(super) enum Command {
     PowerOn(HostId),
     Partition(HostId),
     Heal(HostId),
+    BreakHost(HostId),
+    RepairHost(HostId),
     RestartController,
     StopController,
     StartController,
@@ -125,6 +127,8 @@ impl Script {
             "power-on" => Command::PowerOn(host(words.next()?, &self.hosts)?),
             "partition" => Command::Partition(host(words.next()?, &self.hosts)?),
             "heal" => Command::Heal(host(words.next()?, &self.hosts)?),
+            "break-host" => Command::BreakHost(host(words.next()?, &self.hosts)?),
+            "repair-host" => Command::RepairHost(host(words.next()?, &self.hosts)?),
             "restart-controller" => Command::RestartController,
             "stop-controller" => Command::StopController,
             "start-controller" => Command::StartController,
@@ -210,6 +214,8 @@ impl Script {
             requests_reboot: words.flag("reboot"),
             needs: needs.transpose()?,
             effect: effect.map_err(|_| "unknown effect")?,
+            harmless_installation: words.number("except-installation")?,
+            boot_time: words.value("boot").map(duration).transpose()?,
             acts_at_boot: words.flag("after-boot"),
             ..Build::default()
         })

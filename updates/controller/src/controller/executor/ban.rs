@@ -69,7 +69,6 @@ mod tests {
             .map(|i| i.parse::<UpdateItem>().unwrap())
             .to_vec();
         Ban {
-            cause: updates_planner::BanCause::Crash,
             bans,
             node: "h1".into(),
             message: "the host rebooted".into(),

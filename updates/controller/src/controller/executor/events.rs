@@ -5,7 +5,7 @@ use updates_api::api::{
     NodeUpdateSpec, Notice, Phase, Reason, RollbackOutcome, Suspect, UpdateFailure,
     UpdateTransaction,
 };
-use updates_planner::{Ban, BanCause, JobState};
+use updates_planner::{Ban, JobState};
 
 /// An event in the update of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,7 +78,11 @@ fn describe_work(transaction: &UpdateTransaction) -> String {
 
 /// Returns the event for the start of an update.
 pub(super) fn update_started(node: &str, transaction: &UpdateTransaction) -> UpdateEvent {
-    let text = format!("update started ({})", describe_work(transaction));
+    let noun = match transaction.retrial {
+        Some(_) => "trial of suspect versions",
+        None => "update",
+    };
+    let text = format!("{noun} started ({})", describe_work(transaction));
     update_event(
         node,
         transaction,
@@ -166,8 +170,14 @@ pub(super) fn health_unknown(
     after: &UpdateTransaction,
 ) -> Option<UpdateEvent> {
     if after.phase == Phase::Broken && before.phase != Phase::Broken {
-        let checks = before.waiting_for.as_deref().unwrap_or("no result");
-        let text = format!("the node keeps its update slot until its checks pass: {checks}");
+        let failure = after
+            .failure
+            .as_ref()
+            .map(|failure| failure.message.as_str());
+        let checks = failure
+            .or(before.waiting_for.as_deref())
+            .unwrap_or("no result");
+        let text = format!("the node is Broken, and needs a repair: {checks}");
         return Some(update_event(
             node,
             after,
@@ -237,6 +247,7 @@ pub(super) fn drain_incomplete(
         .filter(|_| before.remaining_pods.is_none())?;
     let cause = match after.rollback {
         Some(_) => "the node needs a rollback",
+        None if before.isolating => "the node fails its checks",
         None => "drain.forceReboot is set",
     };
     let text = format!("continuing after an incomplete drain, because {cause}: {pods}");
@@ -330,20 +341,22 @@ pub(super) fn update_succeeded(
     ))
 }
 
-/// Describes the items that were banned automatically.
-pub(super) fn describe_bans(ban: &Ban) -> String {
+/// Returns the event for the versions that an experiment has banned.
+pub(super) fn versions_banned(ban: &Ban) -> UpdateEvent {
+    const MAX_LISTED_BANS: usize = 10;
     let bans: Vec<_> = ban.bans.iter().map(ToString::to_string).collect();
-    let cause = match ban.cause {
-        BanCause::Crash => "crash",
-        BanCause::Rollback => "rollback",
-    };
 
-    format!(
-        "banned after a {cause} of node {}: {} ({})",
-        ban.node,
-        bans.join(", "),
-        ban.message
-    )
+    UpdateEvent {
+        node: ban.node.clone(),
+        transaction: String::new(),
+        reason: "ItemsBanned",
+        note: format!(
+            "banned {} on all nodes ({}). Newer versions are installed as usual",
+            config::shorten_list(&bans, MAX_LISTED_BANS, ", "),
+            ban.message
+        ),
+        notice: Some(Notice::Failed),
+    }
 }
 
 fn describe_duration(time: SignedDuration) -> String {

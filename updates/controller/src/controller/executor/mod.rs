@@ -198,9 +198,6 @@ impl NodeDecisions {
 #[derive(Debug, Default)]
 pub(super) struct ExecutionResult {
     pub(super) update_events: Vec<UpdateEvent>,
-    /// The Event message that lists the packages and live patches that this pass banned. `None` if
-    /// nothing was banned.
-    pub(super) banned: Option<String>,
     /// True if a check of pods, a drain or a health check has a result that is new to the planner.
     pub(super) has_new_result: bool,
     /// The first error from executing the planner's decisions in this pass. `None` if no error
@@ -362,7 +359,7 @@ impl Executor {
     ) -> NodeDecisions {
         self.forget_earlier_phases(cluster);
         self.drains.retain(|name, (id, _)| {
-            transaction_of(cluster, name).is_some_and(|t| t.id == *id && t.phase == Phase::Draining)
+            transaction_of(cluster, name).is_some_and(|t| t.id == *id && t.phase.evicts())
         });
         self.stalls.observe_nodes(cluster, Instant::now());
 
@@ -524,7 +521,7 @@ impl Executor {
                 .keep_failure(ban::write_bans(client, ban, now).await)
                 .is_some()
         {
-            executed.banned = Some(events::describe_bans(ban));
+            executed.update_events.push(events::versions_banned(ban));
             return executed;
         }
 
@@ -705,7 +702,7 @@ fn starts_update(next: &NextStep) -> bool {
 fn depends_on_alerts(cluster: &ObservedCluster, name: &str) -> bool {
     matches!(
         cluster.phase_of(name),
-        Some(Phase::Checking | Phase::Downloading | Phase::Verifying | Phase::Broken)
+        Some(Phase::Checking | Phase::Downloading | Phase::Recovering)
     )
 }
 
@@ -1025,7 +1022,7 @@ impl NodeTransition<'_> {
             phase_entry::observe(client, node, &mut after, self.now).await?;
         }
 
-        let is_draining = matches!(after.phase, Phase::PreparingDrain | Phase::Draining);
+        let is_draining = after.phase == Phase::PreparingDrain || after.phase.evicts();
         if is_draining && after.overwritten_metadata.is_empty() {
             let metadata = &self.spec.node_metadata_during;
             after.overwritten_metadata = metadata_changes::find_overwritten(client, node, metadata)
@@ -1060,6 +1057,10 @@ impl NodeTransition<'_> {
 
         if is_draining {
             refused = self.apply_metadata_during(client, &after).await?;
+        }
+
+        if after.id != before.id {
+            return Ok(Some(events::update_started(node, &after)));
         }
 
         Ok(events::rollback_changed(node, before, &after)

@@ -24,7 +24,7 @@ pub(super) async fn observe(
     transaction: &mut UpdateTransaction,
     now: Timestamp,
 ) -> Result<()> {
-    if transaction.phase == Phase::Rebooting {
+    if transaction.phase.reboots() {
         transaction.keeps_pods = !admits_pods(client).await;
     }
 

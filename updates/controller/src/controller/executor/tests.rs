@@ -157,7 +157,6 @@ async fn a_rejected_ban_does_not_block_other_nodes() {
     let mut decisions = decisions([("h2".to_owned(), PlanAction::Uncordon)]);
     let bans = vec!["bash-5-1.noarch".parse().unwrap()];
     decisions.ban = Some(Ban {
-        cause: updates_planner::BanCause::Crash,
         bans,
         node: "h1".into(),
         message: "it crashed".into(),
@@ -169,7 +168,7 @@ async fn a_rejected_ban_does_not_block_other_nodes() {
         result.failed.unwrap().message.contains("262144"),
         "the error names the limit"
     );
-    assert!(result.banned.is_none());
+    assert!(result.update_events.is_empty());
     assert_eq!(
         api.get(&node_path("h2")).unwrap()["spec"]["unschedulable"],
         Value::Null
@@ -185,7 +184,6 @@ async fn a_ban_is_written_before_any_other_action() {
     let mut decisions = decisions([("h2".to_owned(), start(0))]);
     let bans = vec!["bash-5-1.noarch".parse().unwrap()];
     decisions.ban = Some(Ban {
-        cause: updates_planner::BanCause::Crash,
         bans,
         node: "h1".into(),
         message: "it crashed".into(),
@@ -194,7 +192,11 @@ async fn a_ban_is_written_before_any_other_action() {
         .execute_decisions(&cluster, &[], &decisions, now(), || ())
         .await;
     assert!(result.failed.is_none(), "{:?}", result.failed);
-    insta::assert_snapshot!(result.banned.unwrap(), @"banned after a crash of node h1: bash-5-1.noarch (it crashed)");
+    assert_eq!(
+        result.update_events[0].notice,
+        Some(updates_api::api::Notice::Failed)
+    );
+    insta::assert_snapshot!(result.update_events[0].note, @"banned bash-5-1.noarch on all nodes (it crashed). Newer versions are installed as usual");
     assert_eq!(phase(&api, "h2"), Value::Null);
 }
 

@@ -199,8 +199,8 @@ fn a_canary_that_cannot_start_holds_up_no_other_node() {
 }
 
 #[test]
-fn a_failure_withholds_its_versions_until_a_release() {
-    for reason in ["InstallFailed", "Crashed", "Hung", "HealthCheckFailed"] {
+fn a_failure_without_a_rollback_withholds_its_versions_until_a_release() {
+    for reason in ["NodeNotReady", "HealthCheckFailed"] {
         let mut cluster = Cluster::new();
         cluster
             .stored
@@ -235,7 +235,7 @@ fn a_failure_withholds_its_versions_until_a_release() {
 #[test]
 fn a_release_applies_to_a_failure_in_progress_but_to_no_later_failure() {
     let mut cluster = Cluster::new();
-    let mut hosts = [failed(&["a"], "InstallFailed"), idle("h2")];
+    let mut hosts = [failed(&["a"], "HealthCheckFailed"), idle("h2")];
     cluster.pass(&hosts);
     let annotation = cluster.release();
     for _ in 0..2 {
@@ -246,6 +246,19 @@ fn a_release_applies_to_a_failure_in_progress_but_to_no_later_failure() {
     cluster.pass(&hosts);
     cluster.stored.canary.apply_release(&annotation);
     assert!(cluster.pass(&hosts).ends_with("Suspect"));
+}
+
+#[test]
+fn only_the_failed_node_repeats_a_failed_installation() {
+    for reason in ["InstallFailed", "Crashed", "Hung"] {
+        let mut cluster = Cluster::new();
+        cluster.pass(&[failed(&["a"], reason), idle("h0")]);
+
+        let mut h1 = idle("h1");
+        h1.update.spec.retry = resulting_backoff(failed(&["a"], reason));
+        assert_eq!(cluster.pass(&[h1, idle("h0")]), "starts, Suspect");
+        assert!(!cluster.stored.canary.suspects[0].needs_person());
+    }
 }
 
 #[test]
@@ -260,7 +273,7 @@ fn a_ban_resolves_only_the_banned_version() {
 
     let suspect = &cluster.stored.canary.suspects[0];
     assert_eq!(suspect.failed_check(), Some("network/dns"));
-    insta::assert_snapshot!(suspect.describe(), @"a-1-1.noarch became suspect after a failure on node h1 (HealthCheckFailed: network/dns: timed out). To try again on one node, run `smartup updates unban a-1-1.noarch`. To skip the version, run `smartup updates ban a-1-1.noarch`");
+    insta::assert_snapshot!(suspect.describe(), @"a-1-1.noarch became suspect after a failure on node h1 (HealthCheckFailed: network/dns: timed out). No automatic rollback has tested the cause. To try again on one node, run `smartup updates unban a-1-1.noarch`. To skip the version, run `smartup updates ban a-1-1.noarch`");
 
     cluster
         .spec
@@ -313,7 +326,8 @@ fn invented_versions_do_not_displace_a_suspect() {
     let mut cluster = Cluster::new();
     for n in 0..100 {
         let name = if n == 80 { "a".into() } else { format!("p{n}") };
-        let transaction = json!({ "id": format!("{n:016}"), "failure": failure("InstallFailed") });
+        let transaction =
+            json!({ "id": format!("{n:016}"), "failure": failure("HealthCheckFailed") });
         cluster.pass(&[ending(&json!({}), &[&name], transaction), idle("h2")]);
     }
     assert_eq!(cluster.suspects().len(), 64);
@@ -644,7 +658,8 @@ fn host_problems_on_several_nodes_blame_no_version() {
 fn a_release_applies_only_to_the_suspects_with_the_version() {
     let mut cluster = Cluster::new();
     for (id, packages) in [(1, ["a", "b"]), (2, ["c", "d"]), (3, ["e", "f"])] {
-        let transaction = json!({ "id": format!("{id:016}"), "failure": failure("InstallFailed") });
+        let transaction =
+            json!({ "id": format!("{id:016}"), "failure": failure("HealthCheckFailed") });
         cluster.pass(&[ending(&json!({}), &packages, transaction)]);
     }
 
@@ -685,12 +700,15 @@ fn only_the_suspect_delays_the_failed_node() {
         [h1]
     };
     let mut cluster = Cluster::new();
-    cluster.pass(&[failed(&["a"], "InstallFailed")]);
+    cluster.pass(&[failed(&["a"], "HealthCheckFailed")]);
 
-    assert_eq!(cluster.pass(&after("InstallFailed", &["a"])), "Suspect");
-    assert_eq!(cluster.pass(&after("InstallFailed", &["a", "b"])), "starts");
+    assert_eq!(cluster.pass(&after("HealthCheckFailed", &["a"])), "Suspect");
+    assert_eq!(
+        cluster.pass(&after("HealthCheckFailed", &["a", "b"])),
+        "starts"
+    );
     cluster.release();
-    assert_eq!(cluster.pass(&after("InstallFailed", &["a"])), "starts");
+    assert_eq!(cluster.pass(&after("HealthCheckFailed", &["a"])), "starts");
     assert_eq!(cluster.pass(&after("HostProblem", &["b"])), "RetryLater");
 }
 

@@ -242,14 +242,21 @@ fn downloads_and_updates_do_not_wait_for_each_other() {
 
 #[test]
 fn no_download_starts_while_a_ban_is_pending() {
-    let transaction = json!({
-        "hostModified": true, "faultObserved": true, "rollback": { "outcome": "Succeeded" },
-        "failure": { "reason": "HealthCheckFailed", "message": "m", "at": now() },
-    });
-    let restored = due("h1").in_phase("Finalizing", &["kernel"], &transaction);
+    let restored = |name, id: &str| {
+        let transaction = json!({
+            "id": id, "hostModified": true, "failedChecks": "Node", "rollback": { "outcome": "Succeeded" },
+            "failure": { "reason": "HealthCheckFailed", "message": "m", "at": now() },
+        });
+        due(name).in_phase("Finalizing", &["kernel"], &transaction)
+    };
+    let hosts = [
+        restored("h0", "0000000000000000"),
+        restored("h1", "1111111111111111"),
+        due("h2"),
+    ];
     assert_eq!(
-        next_steps(&json!({}), &[restored, due("h2")]),
-        r#"h1 Updating; h2 Downloading; learns: bans ["kernel-1-1.noarch"]"#
+        next_steps(&json!({}), &hosts),
+        r#"h0 Updating; h1 Updating; h2 Downloading; learns: bans ["kernel-1-1.noarch"]"#
     );
 }
 

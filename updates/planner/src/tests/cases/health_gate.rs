@@ -1,5 +1,7 @@
 //! Decisions that depend on the baseline and on the verdict of the health checks.
 
+use updates_api::Fault;
+
 use super::*;
 
 /// Returns the decision for an updated node, after the verdict has been published.
@@ -47,23 +49,27 @@ fn every_kind_of_disruption_needs_a_baseline() {
 }
 
 #[test]
-fn only_evidence_passes_or_fails_an_update() {
+fn every_verdict_has_a_timeout() {
     let late = json!({ "deadline": "2026-11-21T11:30:00Z" });
-    let failed = || Some(Verdict::Failed(updates_api::Fault::Network, "check".into()));
+    let failed = |fault| Some(Verdict::Failed(fault, "check".into()));
 
-    for (phase, next) in [("Verifying", "Recovering"), ("Recovering", "Finalizing")] {
-        assert_eq!(decide(phase, failed(), &json!({})), "h1 CheckHealth");
-        assert_eq!(decide(phase, None, &late), "h1 CheckHealth");
+    for (phase, next, unverified) in [
+        ("Verifying", "Recovering", "Broken"),
+        ("Recovering", "Finalizing", "Finalizing"),
+    ] {
         assert_eq!(
-            decide(phase, Some(Verdict::Waiting("check".into())), &late),
+            decide(phase, failed(Fault::Component), &json!({})),
             "h1 CheckHealth"
         );
+        assert_eq!(decide(phase, None, &late), "h1 CheckHealth");
+        for verdict in [Verdict::Waiting, Verdict::Unknown] {
+            assert_eq!(
+                decide(phase, Some(verdict("check".into())), &late),
+                format!("h1 goes to {unverified} None")
+            );
+        }
         assert_eq!(
-            decide(phase, Some(Verdict::Unknown("check".into())), &late),
-            "h1 goes to Broken None"
-        );
-        assert_eq!(
-            decide(phase, failed(), &late),
+            decide(phase, failed(Fault::Component), &late),
             "h1 goes to Broken Some(HealthCheckFailed)"
         );
         assert_eq!(
@@ -71,19 +77,26 @@ fn only_evidence_passes_or_fails_an_update() {
             format!("h1 goes to {next} None")
         );
     }
+
+    // A node that passes its own checks is not broken.
+    assert_eq!(
+        decide("Recovering", failed(Fault::Application), &late),
+        "h1 goes to Finalizing Some(HealthCheckFailed)"
+    );
 }
 
 #[test]
 fn a_repair_does_not_clear_the_failure() {
     for reason in ["HealthCheckFailed", "RebootFailed"] {
         let failure = json!({ "reason": reason, "message": "check", "at": "2026-11-21T11:30:00Z" });
-        for (recovering, next) in [(false, "Recovering"), (true, "Finalizing")] {
-            let fields = json!({ "failure": failure, "recovering": recovering });
-            assert_eq!(
-                decide("Broken", Some(Verdict::Passed), &fields),
-                format!("h1 goes to {next} Some({reason})")
-            );
-        }
+        assert_eq!(
+            decide(
+                "Broken",
+                Some(Verdict::Passed),
+                &json!({ "failure": failure })
+            ),
+            format!("h1 goes to Recovering Some({reason})")
+        );
     }
 }
 
@@ -129,5 +142,113 @@ fn a_ready_node_with_a_silent_update_agent_is_checked() {
             };
             assert_eq!(decided(&json!({}), &[h1]), expected, "{phase}");
         }
+    }
+}
+
+/// Returns a node that has installed a package with a way back, and has failed a check for
+/// `minutes`.
+fn failing(fault: Fault, minutes: i64, more: &Value) -> Host {
+    let since = now() - SignedDuration::from_mins(minutes);
+    let deadline = since + SignedDuration::from_mins(20);
+    let mut fields = json!({ "hostModified": true, "since": since, "deadline": deadline, "waitingFor": "check" });
+    fields
+        .as_object_mut()
+        .unwrap()
+        .extend(more.as_object().unwrap().clone());
+
+    let record = json!({ "transaction": "0123456789abcdef", "state": "Available" });
+    let h1 = host("h1", &json!({ "rollbacks": [record] })).in_phase("Verifying", &["a"], &fields);
+    Host {
+        health: Some(Verdict::Failed(fault, "check".into())),
+        ..h1.reports("Done", &json!({}))
+    }
+}
+
+fn decided_with_peer(h1: Host) -> String {
+    let decision = decided(&json!({}), &[h1, host("h2", &json!({}))]);
+    decision.split("; ").next().unwrap().to_owned()
+}
+
+#[test]
+fn every_failed_check_drains_the_node_at_once() {
+    for (fault, failure) in [
+        (Fault::Network, "Some(HealthCheckFailed)"),
+        (Fault::Driver, "None"),
+        (Fault::Component, "None"),
+    ] {
+        let decision = decided_with_peer(failing(fault, 0, &json!({})));
+        assert_eq!(decision, format!("h1 goes to Isolating {failure}"));
+    }
+}
+
+#[test]
+fn only_a_boot_or_a_driver_is_a_reason_for_patience() {
+    for (fault, rebooted, patience) in [
+        (Fault::Component, false, 2),
+        (Fault::Driver, false, 20),
+        (Fault::Network, true, 5),
+        (Fault::Component, true, 20),
+    ] {
+        let after = |minutes| {
+            let h1 = failing(fault, minutes, &json!({ "rebooted": rebooted }));
+            decided_with_peer(Host {
+                cordon: NodeCordon::Ours,
+                ..h1
+            })
+        };
+        assert_eq!(after(patience - 1), "h1 CheckHealth", "{fault:?}");
+        assert_eq!(
+            after(patience),
+            "h1 goes to RollingBack Some(HealthCheckFailed)",
+            "{fault:?}"
+        );
+    }
+}
+
+#[test]
+fn the_time_without_a_controller_does_not_count() {
+    let h1 = Host {
+        cordon: NodeCordon::Ours,
+        watched: 19,
+        ..failing(Fault::Driver, 600, &json!({}))
+    };
+    assert_eq!(decided_with_peer(h1), "h1 CheckHealth");
+}
+
+#[test]
+fn a_restored_node_that_still_fails_reboots_without_a_wait() {
+    let fields = json!({ "phase": "RollbackVerifying", "rollback": { "outcome": "Restored" } });
+    let h1 = Host {
+        cordon: NodeCordon::Ours,
+        ..failing(Fault::Driver, 0, &fields)
+    };
+    assert_eq!(decided_with_peer(h1), "h1 goes to RollbackDraining None");
+}
+
+#[test]
+fn a_rollback_overrides_a_pdb_only_for_pods_that_cannot_serve() {
+    let fields = json!({ "phase": "RollbackDraining", "rollback": { "outcome": "Restored" }, "waitingFor": "db" });
+    let refused = "h1 goes to RollbackVerifying Some(PodDisruptionBudget)";
+    let rebooted = "h1 goes to RollbackRebooting None";
+
+    for (fault, minutes, ready_pods, is_ready, expected) in [
+        (Fault::Network, 19, 0, false, "h1 Evict"),
+        (Fault::Network, 20, 1, true, rebooted),
+        (Fault::Component, 20, 0, true, rebooted),
+        (Fault::Component, 20, 1, false, rebooted),
+        (Fault::Component, 20, 1, true, refused),
+    ] {
+        let h1 = Host {
+            cordon: NodeCordon::Ours,
+            ready: is_ready,
+            drain_observation: Some(DrainObservation {
+                at: now(),
+                blockers: vec![PodBlocker::Budget("db".into())],
+                left: 1,
+                ready: ready_pods,
+            }),
+            ..failing(fault, minutes, &fields)
+        };
+        assert_eq!(decided_with_peer(h1), expected, "{fault:?} {ready_pods}");
     }
 }
