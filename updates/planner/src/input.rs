@@ -1,7 +1,7 @@
 //! Input of the planner.
 
 use config::Role;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use updates_api::api::Baseline;
 use updates_api::api::{
     ClusterReport, NodeUpdateSpec, NodeUpdateStatus, RolloutStatuses, UpdateManagerSpec,
@@ -14,6 +14,9 @@ use updates_api::{TransactionId, Verdict};
 
 use super::quorum_hold::EtcdState;
 use crate::node_status;
+
+/// Time after which a request for an immediate update expires.
+const REQUEST_TTL: SignedDuration = SignedDuration::from_hours(1);
 
 /// Cluster state that the planner reads.
 #[derive(Debug)]
@@ -95,6 +98,18 @@ impl<'a> NodeInput<'a> {
 
     pub(super) fn transaction(&self) -> Option<&'a UpdateTransaction> {
         self.spec()?.transaction.as_ref()
+    }
+
+    /// Returns true if a user has requested the update of the node within the last hour.
+    pub(super) fn has_fresh_request(&self, now: Timestamp) -> bool {
+        self.run_requested
+            .is_some_and(|at| at <= now && now.duration_since(at) <= REQUEST_TTL)
+    }
+
+    /// Returns true if the host has run the reboot that `t` requested.
+    pub(super) fn has_rebooted(&self, t: &UpdateTransaction) -> bool {
+        let boot = self.status().and_then(|status| status.boot_id.as_ref());
+        t.rebooted && boot != t.boot_id.as_ref()
     }
 
     /// Returns the host's record of the packages that an update has replaced.

@@ -23,6 +23,8 @@ use super::{backoff, eligibility};
 
 /// Time that the update agent has to record a finished update in the node's history.
 const HISTORY_TIMEOUT: SignedDuration = SignedDuration::from_mins(5);
+/// Time in which a service or a pod must return from a restart. systemd gives a service 90 s.
+const RESTART_TIME: SignedDuration = SignedDuration::from_mins(2);
 /// Maximum number of blocking pods that a message lists.
 const MAX_LISTED_PODS: usize = 3;
 /// Failure message for an update in which the host skipped all packages, if the update agent
@@ -33,6 +35,8 @@ const BANNED_KERNEL_MESSAGE: &str =
     "the reboot would start a kernel that is now banned or excluded";
 /// Maximum length of a failure message in a `NodeUpdate`, in characters.
 const MAX_MESSAGE_CHARS: usize = 1024;
+
+const CHECK_HEALTH: NextStep = NextStep::Act(PlanAction::CheckHealth);
 
 /// Returns the next step of a node's update.
 pub(super) fn next<'i>(

@@ -24,8 +24,6 @@ use super::versions;
 use super::{backoff, estimate, group_observation, phases};
 use crate::node_status::{hold_end, hold_reasons, is_agent_silent};
 
-/// Time after which a request for an immediate update expires.
-const REQUEST_TTL: SignedDuration = SignedDuration::from_hours(1);
 /// Time after an update attempt during which a rollout still counts as in progress. The time covers
 /// a download, or an alert that a reboot caused, so that the taints stay between two updates.
 const ROLLOUT_IDLE_TIMEOUT: SignedDuration = SignedDuration::from_mins(10);
@@ -122,12 +120,6 @@ impl<'a, 'i> UpdateCandidate<'a, 'i> {
     }
 }
 
-/// Returns true if a user has requested the update of a node within the last hour.
-pub(super) fn has_fresh_request(node: &NodeInput<'_>, now: Timestamp) -> bool {
-    node.run_requested
-        .is_some_and(|at| at <= now && now.duration_since(at) <= REQUEST_TTL)
-}
-
 /// Returns true if a user requested the update of a node, and the request has neither expired nor
 /// been attempted.
 fn is_requested(node: &NodeInput<'_>, status: &NodeUpdateStatus, now: Timestamp) -> bool {
@@ -140,7 +132,7 @@ fn is_requested(node: &NodeInput<'_>, status: &NodeUpdateStatus, now: Timestamp)
             .spec()
             .and_then(|s| s.retry.as_ref())
             .is_some_and(|r| r.failure.at.0 >= at);
-        has_fresh_request(node, now) && !tried && !failed
+        node.has_fresh_request(now) && !tried && !failed
     })
 }
 

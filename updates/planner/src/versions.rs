@@ -7,6 +7,10 @@ use updates_api::{BannedPackages, K3sUpdate, PackageName, UpdateImpact};
 
 use crate::input::NodeInput;
 
+/// Maximum number of versions in each list, as for `bannedPackages`. The lists share the 1.5 MB
+/// that etcd allows for the `UpdateManager`.
+pub(crate) const MAX_VERSIONS: usize = 4096;
+
 /// Returns the version of a package, or `None` for a certificate renewal. A renewal installs
 /// nothing, and a suspect renewal would let the certificates of other nodes expire.
 pub(crate) fn of_package(package: &PackageName) -> Option<Version> {
@@ -68,4 +72,13 @@ pub(crate) fn is_banned_kernel(version: &Version, bans: &BannedPackages<'_>) -> 
 /// Returns the release of the new kernel that the next boot of a node starts.
 pub(crate) fn pending_kernel<'a>(node: &NodeInput<'a>) -> Option<&'a str> {
     node.status()?.reboot.kernel.as_deref()
+}
+
+/// Truncates `versions` to `room` entries, and reduces `room`. Returns true if a version remains.
+pub(crate) fn fit_versions(versions: &mut BTreeSet<Version>, room: &mut usize) -> bool {
+    while versions.len() > *room {
+        versions.pop_last();
+    }
+    *room -= versions.len();
+    !versions.is_empty()
 }

@@ -1057,7 +1057,10 @@ fn releases_the_vip_and_rejoins_vrrp() {
                 | Phase::PreparingDrain
                 | Phase::Draining
                 | Phase::Installing
+                | Phase::Isolating
                 | Phase::RollingBack
+                | Phase::RollbackDraining
+                | Phase::RollbackRebooting
                 | Phase::Rebooting
         );
         assert_eq!(

@@ -1,11 +1,13 @@
 //! The versions that a canary has completed, and the versions that are suspect after a failure.
 
+mod suspect;
+
 use std::collections::BTreeSet;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::suspect::Suspect;
+pub use self::suspect::{Attempt, AttemptResult, NextTrial, Suspect};
 use super::version::Version;
 use crate::{BootId, TransactionId};
 

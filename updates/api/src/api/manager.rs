@@ -216,7 +216,7 @@ pub struct UpdateManagerSpec {
     #[schemars(with = "WindowDuration")]
     pub settle_time: Option<WindowDuration>,
     /// Prometheus alerts that block updates. While a matching alert is firing, no update starts,
-    /// and updated nodes do not pass their health checks. Disabled if unset.
+    /// and a finished update proves no version. Disabled if unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "BlockingAlerts")]
     pub blocking_alerts: Option<BlockingAlerts>,

@@ -16,7 +16,6 @@ mod resource_check;
 mod rollout_status;
 pub(crate) mod schema;
 mod settings;
-mod suspect;
 #[cfg(test)]
 mod tests;
 mod transaction;
@@ -24,7 +23,7 @@ mod version;
 
 pub use crate::node_request::RollbackTarget;
 pub use baseline::{Baseline, Probe, WorkloadBaseline, WorkloadName};
-pub use canary::{CanaryStatus, DeferredReboot};
+pub use canary::{Attempt, AttemptResult, CanaryStatus, DeferredReboot, NextTrial, Suspect};
 pub use change::{ChangeOutcome, VersionChange};
 pub use condition::{
     AGENTS_REPORTING, ALL_NODES_LISTED, BUDGETS_RESPECTED, NOTIFICATIONS_DELIVERED, SPEC_VALID,
@@ -44,8 +43,9 @@ pub use node_update::{
 };
 pub use reason::{Reason, State};
 pub use recovery::{
-    BootStatus, HostLimits, RecordState, Rollback, RollbackForecast, RollbackOutcome,
-    RollbackRecord, RollbackTrigger, Rollbacks, Trial, TrialBoots, TrialState,
+    BootStatus, CheckGroup, HostLimits, RecordState, Retrial, RetrialKind, Rollback,
+    RollbackForecast, RollbackOutcome, RollbackRecord, RollbackTrigger, Rollbacks, Trial,
+    TrialBoots, TrialState,
 };
 pub use resource_check::ResourceCheck;
 pub use rollout_status::{ClusterReport, PublishedRolloutStatus};
@@ -54,7 +54,6 @@ pub use settings::{
     NodeMetadata, Notice, NotifySettings, PackageSelection, PhaseTimeouts, Reboots, SecurityDelays,
     ServiceRestarts, StageDelays,
 };
-pub use suspect::{Attempt, AttemptResult, CheckGroup, NextTrial, Retrial, RetrialKind, Suspect};
 pub use transaction::{
     AgentProgress, FailureCause, MetadataKind, Outcome, OverwrittenMetadata, Part, Phase,
     RebootNeed, Tristate, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction, Work,

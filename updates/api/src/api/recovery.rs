@@ -211,6 +211,39 @@ impl Rollback {
     }
 }
 
+choice! {
+    /// A group of health checks.
+    CheckGroup, "check group", "Group of health checks." {
+        /// The checks before the uncordon.
+        #[default]
+        Node = "Node",
+        /// The checks after the uncordon, which include the applications on the node.
+        Workloads = "Workloads",
+    }
+}
+
+/// Marks an update as a trial of suspect versions.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Retrial {
+    /// ID of the failed update attempt that this trial repeats.
+    pub of: TransactionId,
+    /// Conditions of the trial.
+    pub kind: RetrialKind,
+}
+
+choice! {
+    /// Conditions of a trial of suspect versions.
+    RetrialKind, "trial kind", "Conditions of a trial of suspect versions." {
+        /// The node is drained first, so that the trial affects no application.
+        #[default]
+        Drained = "Drained",
+        /// The node is drained only if the packages require a drain, as in any other update.
+        Serving = "Serving",
+        /// The rollback did not help an application, so that application's failure is ignored.
+        Reinstallation = "Reinstallation",
+    }
+}
+
 /// Prediction of whether the available updates of a host can be rolled back.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct RollbackForecast {

@@ -13,16 +13,13 @@ use updates_api::api::{
 };
 use updates_api::{TransactionId, WaitReason};
 
-use super::{experiment, suspects};
+use super::experiment;
+use super::suspects::{self, take_deferred};
 use crate::backoff;
 use crate::context::PlanContext;
 use crate::input::{NodeInput, PlanInput};
 use crate::plan::{NextStep, PlanAction};
-use crate::versions;
-
-/// Maximum number of versions in each list, as for `bannedPackages`. The lists share the 1.5 MB
-/// that etcd allows for the `UpdateManager`.
-pub(super) const MAX_VERSIONS: usize = 4096;
+use crate::versions::{self, MAX_VERSIONS, fit_versions};
 
 /// Returns the stored results together with the failures that are not stored yet.
 pub(crate) fn with_failures(input: &PlanInput<'_>, now: Timestamp) -> CanaryStatus {
@@ -83,11 +80,6 @@ pub(crate) fn with_completions(
     }
 
     results
-}
-
-pub(super) fn has_rebooted(node: &NodeInput<'_>, t: &UpdateTransaction) -> bool {
-    let boot = node.status().and_then(|status| status.boot_id.as_ref());
-    t.rebooted && boot != t.boot_id.as_ref()
 }
 
 /// Handles a canary that rebooted outside an update. No check has run, so the reboot proves
@@ -156,7 +148,7 @@ fn record_completion(results: &mut CanaryStatus, node: &NodeInput<'_>, t: &Updat
     // With `reboot: never`, the operator would wait forever for the reboot.
     let awaits_reboot = t.reboot != Reboots::Never
         && status.reboot.needed == Tristate::Yes
-        && !has_rebooted(node, t);
+        && !node.has_rebooted(t);
 
     if is_installed || t.failure.is_none() {
         suspects::record_success(&mut results.suspects, node, t);
@@ -187,13 +179,6 @@ fn record_completion(results: &mut CanaryStatus, node: &NodeInput<'_>, t: &Updat
             results.proven.extend(completed);
         }
     }
-}
-
-/// Removes and returns the versions that wait for a reboot of `node`.
-pub(super) fn take_deferred(results: &mut CanaryStatus, node: &NodeInput<'_>) -> BTreeSet<Version> {
-    let reboots = &mut results.awaiting_reboot;
-    let own = reboots.extract_if(.., |deferred| deferred.node == node.name());
-    own.flat_map(|deferred| deferred.versions).collect()
 }
 
 /// Removes the proof of each suspect version, so that a release starts with a canary again.
@@ -234,13 +219,4 @@ fn retain_outstanding(known: &mut BTreeSet<Version>, ctx: &PlanContext<'_, '_>) 
         }
         known.extend(unseen.take(&version));
     }
-}
-
-/// Truncates `versions` to `room` entries, and reduces `room`. Returns true if a version remains.
-pub(super) fn fit_versions(versions: &mut BTreeSet<Version>, room: &mut usize) -> bool {
-    while versions.len() > *room {
-        versions.pop_last();
-    }
-    *room -= versions.len();
-    !versions.is_empty()
 }

@@ -11,8 +11,8 @@ use updates_api::api::{
 };
 
 use super::experiment;
-use super::results::{MAX_VERSIONS, fit_versions, has_rebooted, take_deferred};
 use crate::input::{NodeInput, PlanInput};
+use crate::versions::{MAX_VERSIONS, fit_versions};
 use crate::{backoff, versions};
 
 /// Maximum number of suspects. Each contains a message of up to 1 KB.
@@ -49,13 +49,20 @@ pub(super) fn new_suspect(
     }
 }
 
+/// Removes and returns the versions that wait for a reboot of `node`.
+pub(super) fn take_deferred(results: &mut CanaryStatus, node: &NodeInput<'_>) -> BTreeSet<Version> {
+    let reboots = &mut results.awaiting_reboot;
+    let own = reboots.extract_if(.., |deferred| deferred.node == node.name());
+    own.flat_map(|deferred| deferred.versions).collect()
+}
+
 /// Returns the failure of `t` that counts against its versions.
 fn blaming_failure(node: &NodeInput<'_>, t: &UpdateTransaction) -> Option<UpdateFailure> {
     let is_broken = t.phase == Phase::Broken;
     let blames = match t.failure.as_ref().map(|failure| &failure.reason) {
         _ if !t.host_modified && !t.rebooted => false,
         // A host that refused to reboot has not tried the versions.
-        Some(Reason::RebootFailed) => is_broken || t.rollback.is_some() || has_rebooted(node, t),
+        Some(Reason::RebootFailed) => is_broken || t.rollback.is_some() || node.has_rebooted(t),
         Some(Reason::NodeNotReady | Reason::PlanFailed) => true,
         Some(reason) if backoff::is_failure(reason) => backoff::is_harmful(reason),
         _ if is_broken => {

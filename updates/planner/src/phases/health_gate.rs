@@ -7,7 +7,10 @@ use updates_api::api::{
 };
 use updates_api::{Fault, NodeCordon, UpdateImpact, Verdict};
 
-use super::{ActiveUpdate, HISTORY_TIMEOUT, recovery, settle_time, truncate_message, wait_until};
+use super::{
+    ActiveUpdate, CHECK_HEALTH, HISTORY_TIMEOUT, RESTART_TIME, recovery, settle_time,
+    truncate_message, wait_until,
+};
 use crate::input::JobState;
 use crate::plan::{NextStep, PlanAction};
 use crate::versions;
@@ -15,12 +18,8 @@ use crate::versions;
 /// Time without a report from the update agent after which a ready node is checked. The update
 /// agent reports progress once a minute, and a node that is down becomes not ready within 50 s.
 const SILENT_AGENT_DELAY: SignedDuration = SignedDuration::from_secs(75);
-/// Time in which a service or a pod must return from a restart. systemd gives a service 90 s.
-pub(super) const RESTART_TIME: SignedDuration = SignedDuration::from_mins(2);
 /// Time in which the pod network must work after a boot. BGP routes can take minutes to converge.
 const NETWORK_START_TIME: SignedDuration = SignedDuration::from_mins(5);
-
-pub(super) const CHECK_HEALTH: NextStep = NextStep::Act(PlanAction::CheckHealth);
 
 impl ActiveUpdate<'_, '_> {
     /// Returns the step that publishes `message` as `waitingFor` without restarting the phase.

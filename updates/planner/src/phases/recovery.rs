@@ -7,12 +7,11 @@ use updates_api::api::{
 };
 use updates_api::{Fault, NodeCordon, Verdict, WindowGate};
 
-use super::health_gate::{CHECK_HEALTH, RESTART_TIME};
-use super::{ActiveUpdate, blocked_by, truncate_message, wait_until};
+use super::{ActiveUpdate, CHECK_HEALTH, RESTART_TIME, blocked_by, truncate_message, wait_until};
+use crate::backoff;
 use crate::canary::experiment;
 use crate::node_status::hold_reasons;
 use crate::plan::{NextStep, PlanAction};
-use crate::{backoff, scheduler};
 
 /// Time that the network checks have after the drain of a rollback has timed out.
 const OVERRIDE_CHECK_TIME: SignedDuration = SignedDuration::from_mins(5);
@@ -508,7 +507,7 @@ impl ActiveUpdate<'_, '_> {
         let scope = ctx.rules.node_scope(node);
         let is_open = !matches!(scope.group.gate, WindowGate::Closed(_))
             || scope.fix.is_released()
-            || scheduler::has_fresh_request(node, ctx.now);
+            || node.has_fresh_request(ctx.now);
         let may_start = is_open
             && self.is_recorded()
             && hold_reasons(ctx.input.spec, &node.node, ctx.now).is_empty();

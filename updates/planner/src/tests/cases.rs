@@ -113,7 +113,8 @@ impl Host {
             _ if !transaction["plan"].is_null() => "Plan",
             request if !request["command"].is_null() => "Command",
             request if !request["rollback"].is_null() => "Rollback",
-            _ if packages.is_empty() && transaction["patches"].is_null() => "Reboot",
+            _ if transaction["packages"] == json!([]) && transaction["patches"].is_null() =>
+                "Reboot",
             _ => "Install",
         });
         self.update.spec.transaction = serde_json::from_value(transaction).unwrap();

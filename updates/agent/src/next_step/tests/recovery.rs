@@ -123,6 +123,7 @@ fn a_rollback_runs_again_only_after_a_power_cut_or_a_new_request() {
 #[test]
 fn a_reboot_waits_for_a_boot_check_with_the_current_settings() {
     let mut scenario = Scenario::of(Phase::Checking);
+    scenario.transaction.work = updates_api::api::Work::Reboot;
     scenario.transaction.packages.clear();
     scenario.transaction.patches.clear();
     assert_eq!(started_task(&scenario), Some(TaskKind::CheckReboot));

@@ -496,8 +496,9 @@ async fn prometheus_is_queried_only_before_and_after_the_node_is_changed() {
         ("Draining", 0),
         ("Installing", 0),
         ("Rebooting", 0),
-        ("Verifying", 1),
-        ("Broken", 1),
+        ("Verifying", 0),
+        ("Recovering", 1),
+        ("Broken", 0),
         ("Finalizing", 0),
     ] {
         let (url, requests) = http_client::tests::serve_responses(vec![

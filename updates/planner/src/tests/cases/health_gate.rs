@@ -190,7 +190,11 @@ fn only_a_boot_or_a_driver_is_a_reason_for_patience() {
         (Fault::Component, true, 20),
     ] {
         let after = |minutes| {
-            let h1 = failing(fault, minutes, &json!({ "rebooted": rebooted }));
+            let h1 = failing(
+                fault,
+                minutes,
+                &json!({ "rebooted": rebooted, "unproven": true }),
+            );
             decided_with_peer(Host {
                 cordon: NodeCordon::Ours,
                 ..h1
@@ -206,11 +210,46 @@ fn only_a_boot_or_a_driver_is_a_reason_for_patience() {
 }
 
 #[test]
+fn a_check_that_passes_after_minutes_needs_a_trial_unless_a_boot_explains_the_delay() {
+    let after_wait = |fault, fields: Value| {
+        let mut h1 = Host {
+            cordon: NodeCordon::Ours,
+            ..failing(fault, 3, &fields)
+        };
+        if decided_with_peer(h1.clone()) == "h1 goes to Verifying None" {
+            h1.update.spec.transaction.as_mut().unwrap().unproven = true;
+        }
+        h1.update.status.as_mut().unwrap().boot_id =
+            "00000000-0000-0000-0000-000000000002".parse().ok();
+        decided_with_peer(Host {
+            health: Some(Verdict::Passed),
+            ..h1
+        })
+    };
+    let (failed, passed) = (
+        "h1 goes to Verifying Some(HealthCheckFailed)",
+        "h1 goes to Recovering None",
+    );
+    let retrial = json!({ "retrial": { "of": "1111111111111111", "kind": "Drained" } });
+
+    assert_eq!(after_wait(Fault::Driver, json!({})), failed);
+    assert_eq!(
+        after_wait(Fault::Network, json!({ "rebooted": true })),
+        failed
+    );
+    assert_eq!(
+        after_wait(Fault::Driver, json!({ "rebooted": true })),
+        passed
+    );
+    assert_eq!(after_wait(Fault::Driver, retrial), passed);
+}
+
+#[test]
 fn the_time_without_a_controller_does_not_count() {
     let h1 = Host {
         cordon: NodeCordon::Ours,
         watched: 19,
-        ..failing(Fault::Driver, 600, &json!({}))
+        ..failing(Fault::Driver, 600, &json!({ "unproven": true }))
     };
     assert_eq!(decided_with_peer(h1), "h1 CheckHealth");
 }

@@ -6,11 +6,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::reason::Reason;
-use super::schema;
-use super::transaction::UpdateFailure;
-use super::version::Version;
 use crate::TransactionId;
+use crate::api::reason::Reason;
+use crate::api::recovery::CheckGroup;
+use crate::api::schema;
+use crate::api::transaction::UpdateFailure;
+use crate::api::version::Version;
 use crate::values::string_enum::choice;
 
 /// Maximum number of versions that a message lists.
@@ -97,17 +98,6 @@ choice! {
     }
 }
 
-choice! {
-    /// A group of health checks.
-    CheckGroup, "check group", "Group of health checks." {
-        /// The checks before the uncordon.
-        #[default]
-        Node = "Node",
-        /// The checks after the uncordon, which include the applications on the node.
-        Workloads = "Workloads",
-    }
-}
-
 /// The node that installs suspect versions next.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -117,28 +107,6 @@ pub struct NextTrial {
     /// Earliest time of the trial. The trial also waits for a maintenance window.
     #[schemars(schema_with = "schema::time_schema")]
     pub not_before: Time,
-}
-
-/// Marks an update as a trial of suspect versions.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct Retrial {
-    /// ID of the failed update attempt that this trial repeats.
-    pub of: TransactionId,
-    /// Conditions of the trial.
-    pub kind: RetrialKind,
-}
-
-choice! {
-    /// Conditions of a trial of suspect versions.
-    RetrialKind, "trial kind", "Conditions of a trial of suspect versions." {
-        /// The node is drained first, so that the trial affects no application.
-        #[default]
-        Drained = "Drained",
-        /// The node is drained only if the packages require a drain, as in any other update.
-        Serving = "Serving",
-        /// The rollback did not help an application, so that application's failure is ignored.
-        Reinstallation = "Reinstallation",
-    }
 }
 
 impl Suspect {
