@@ -54,24 +54,30 @@ struct HeldRecord {
 /// Returns the automatic update services that are installed on the host.
 fn present_services(machine: &Machine) -> Result<Vec<&'static str>> {
     let mut present = Vec::new();
-    for service in SERVICES {
-        for directory in UNIT_DIRECTORIES {
+    for directory in UNIT_DIRECTORIES {
+        // One query rules out all services in a missing directory.
+        if !machine.fs.exists(directory)? {
+            continue;
+        }
+
+        for service in SERVICES {
             let path = Path::new(directory).join(service);
             let found = if_found(machine.fs.symlink_metadata(&path));
-            if found
-                .context(format!("cannot read {}", path.display()))?
-                .is_some()
-            {
-                present.push(service);
-                break;
-            }
+            let found = found.context(format_args!("cannot read {}", path.display()))?;
+            present.extend(found.map(|_| service));
         }
     }
-    Ok(present)
+
+    let services = SERVICES.into_iter();
+    Ok(services.filter(|name| present.contains(name)).collect())
 }
 
 fn drop_in_directory(service: &str) -> PathBuf {
     Path::new(UNIT_DIRECTORIES[0]).join(format!("{service}.d"))
+}
+
+fn is_held(machine: &Machine, service: &str) -> Result<bool> {
+    machine.fs.exists(drop_in_directory(service).join(DROP_IN))
 }
 
 /// Describes the enabled automatic updater that smartup replaces on this host, with its policy or
@@ -155,9 +161,12 @@ impl<'a> AutoUpdateHold<'a> {
 /// Returns `Refused` if another smartup process holds the host lock. Fails if a file cannot be
 /// written.
 fn hold_services(machine: &Machine) -> Result<Vec<&'static str>> {
-    let held = held_services(machine)?;
-    let mut enabled = present_services(machine)?;
-    enabled.retain(|service| !held.contains(service));
+    let mut enabled = Vec::new();
+    for service in present_services(machine)? {
+        if !is_held(machine, service)? {
+            enabled.push(service);
+        }
+    }
     if enabled.is_empty() {
         return Ok(enabled);
     }
@@ -206,10 +215,7 @@ fn release_service(machine: &Machine, service: &str) -> Result<bool> {
 pub fn held_services(machine: &Machine) -> Result<Vec<&'static str>> {
     let mut held = Vec::new();
     for service in SERVICES {
-        if machine
-            .fs
-            .exists(drop_in_directory(service).join(DROP_IN))?
-        {
+        if is_held(machine, service)? {
             held.push(service);
         }
     }
