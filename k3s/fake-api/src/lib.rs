@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io::Write as _;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use http::{Request, Response};
 use kube::Client;
@@ -59,10 +59,56 @@ impl ApiRequest {
 /// The object store of the fake API server, keyed by URL path.
 #[derive(Clone, Default)]
 pub struct Objects {
-    by_path: BTreeMap<String, Value>,
+    by_path: BTreeMap<String, Stored>,
     /// The last state of each deleted object, for watches.
-    deleted: BTreeMap<String, Value>,
+    deleted: BTreeMap<String, Stored>,
+    /// The path of each existing or deleted object, by the version of its last change.
+    changes: BTreeMap<u64, String>,
     version: u64,
+}
+
+/// One version of an object.
+#[derive(Clone)]
+struct Stored {
+    value: Value,
+    version: u64,
+    json: OnceLock<String>,
+}
+
+impl Stored {
+    fn new(mut value: Value, version: u64) -> Self {
+        value["metadata"]["resourceVersion"] = version.to_string().into();
+        Self {
+            value,
+            version,
+            json: OnceLock::new(),
+        }
+    }
+
+    fn json(&self) -> &str {
+        self.json
+            .get_or_init(|| serde_json::to_string(&self.value).unwrap())
+    }
+}
+
+/// The state of a watch request.
+pub struct Watch {
+    prefix: String,
+    selectors: Selectors,
+    /// The last resource version that the watch has examined.
+    version: u64,
+}
+
+impl Watch {
+    /// Starts a watch after the resource version of `request`.
+    pub fn of(request: &ApiRequest) -> Self {
+        let version = parameter(&request.query, "resourceVersion").parse();
+        Self {
+            prefix: format!("{}/", request.path),
+            selectors: Selectors::of(&request.query),
+            version: version.unwrap_or(0),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -80,17 +126,21 @@ impl Objects {
     /// Returns the Kubernetes object that the fake API server stores at the URL path `path`, or
     /// `None` if the object does not exist.
     pub fn get(&self, path: &str) -> Option<&Value> {
-        self.by_path.get(path)
+        self.by_path.get(path).map(|stored| &stored.value)
     }
 
     /// Stores a Kubernetes object in the fake API server at the URL path `path`, with a new
     /// resource version. Returns the stored object.
-    pub fn put(&mut self, path: &str, mut object: Value) -> Value {
-        self.version += 1;
+    pub fn put(&mut self, path: &str, object: Value) -> Value {
+        self.store(path, object).clone()
+    }
+
+    /// Stores an object like [`Self::put`], but returns no copy.
+    pub fn store(&mut self, path: &str, mut object: Value) -> &Value {
+        self.record_change(path);
         let name = path.rsplit('/').next().unwrap_or_default();
         let metadata = &mut object["metadata"];
         metadata["name"] = json!(name);
-        metadata["resourceVersion"] = json!(self.version.to_string());
         if metadata["uid"].is_null() {
             metadata["uid"] = json!(format!("uid-{}", self.version));
         }
@@ -99,91 +149,109 @@ impl Objects {
         {
             metadata["namespace"] = json!(namespace);
         }
+
         self.deleted.remove(path);
-        self.by_path.insert(path.to_owned(), object.clone());
-        object
+        let stored = Stored::new(object, self.version);
+        self.by_path.insert(path.to_owned(), stored);
+        &self.by_path[path].value
+    }
+
+    /// Assigns the next resource version to a change of the object at `path`.
+    fn record_change(&mut self, path: &str) {
+        if let Some(last) = self.by_path.get(path).or_else(|| self.deleted.get(path)) {
+            self.changes.remove(&last.version);
+        }
+        self.version += 1;
+        self.changes.insert(self.version, path.to_owned());
     }
 
     /// Edits the object at `path` and assigns a new resource version. Panics if the object does not
     /// exist.
     pub fn change(&mut self, path: &str, edit: impl FnOnce(&mut Value)) {
         let mut object = self
-            .by_path
             .get(path)
             .unwrap_or_else(|| panic!("there is no {path}"))
             .clone();
         edit(&mut object);
-        self.put(path, object);
+        self.store(path, object);
     }
 
     /// Removes the object at the URL path `path` from the fake API server. Returns the object, or
     /// `None` if the object did not exist.
     pub fn remove(&mut self, path: &str) -> Option<Value> {
-        self.version += 1;
-        let object = self.by_path.remove(path)?;
+        if !self.by_path.contains_key(path) {
+            self.version += 1;
+            return None;
+        }
 
-        let mut last = object.clone();
-        last["metadata"]["resourceVersion"] = json!(self.version.to_string());
+        self.record_change(path);
+        let object = self.by_path.remove(path)?.value;
+        let last = Stored::new(object.clone(), self.version);
         self.deleted.insert(path.to_owned(), last);
         Some(object)
     }
 
     /// Returns the objects whose URL paths start with `prefix`, sorted by path.
     pub fn under(&self, prefix: &str) -> impl Iterator<Item = (&String, &Value)> {
-        with_prefix(&self.by_path, prefix)
+        with_prefix(&self.by_path, prefix).map(|(path, stored)| (path, &stored.value))
     }
 
-    /// Returns the events after the resource version of a watch request, as lines of JSON. Only the
-    /// last change of each object has an event.
-    pub fn watch_events(&self, request: &ApiRequest) -> Vec<u8> {
-        let since = parameter(&request.query, "resourceVersion")
-            .parse()
-            .unwrap_or(0);
-        let prefix = format!("{}/", request.path);
-
-        let mut events = Vec::new();
-        for (kind, objects) in [("MODIFIED", &self.by_path), ("DELETED", &self.deleted)] {
-            for (_, object) in with_prefix(objects, &prefix) {
-                let version = object["metadata"]["resourceVersion"].as_str().unwrap();
-                let version: u64 = version.parse().unwrap();
-                if version > since && Selectors::of(&request.query).select(object) {
-                    events.push((version, kind, object));
-                }
-            }
-        }
-        events.sort_by_key(|(version, ..)| *version);
+    /// Returns the events since the last call for `watch`, as lines of JSON. Only the last change
+    /// of each object has an event.
+    pub fn watch_events(&self, watch: &mut Watch) -> Vec<u8> {
+        let changes = self.changes.range(watch.version + 1..);
+        watch.version = watch.version.max(self.version);
 
         let mut lines = Vec::new();
-        for (_, kind, object) in events {
-            writeln!(lines, r#"{{"type":"{kind}","object":{object}}}"#).unwrap();
+        for (_, path) in changes.filter(|(_, path)| path.starts_with(&watch.prefix)) {
+            let (kind, stored) = match self.by_path.get(path) {
+                Some(stored) => ("MODIFIED", stored),
+                None => ("DELETED", &self.deleted[path]),
+            };
+            if watch.selectors.select(&stored.value) {
+                writeln!(lines, r#"{{"type":"{kind}","object":{}}}"#, stored.json()).unwrap();
+            }
         }
         lines
     }
 
+    /// Returns the JSON of the object or the collection that a GET request names, or `None` if the
+    /// object does not exist.
+    pub fn read(&self, request: &ApiRequest) -> Option<String> {
+        if let Some(stored) = self.by_path.get(&request.path) {
+            return Some(stored.json().to_owned());
+        }
+        if !is_collection(&request.path) {
+            return None;
+        }
+
+        let items: Vec<_> = self.list(request).into_iter().map(Stored::json).collect();
+        let (items, version) = (items.join(","), self.version);
+        Some(format!(
+            r#"{{"items":[{items}],"metadata":{{"resourceVersion":"{version}"}}}}"#
+        ))
+    }
+
     /// Lists the objects of a collection. For example, `/api/v1/pods` includes the objects under
     /// `/api/v1/namespaces/NAMESPACE/pods/`.
-    fn list(&self, path: &str, query: &str) -> Vec<Value> {
-        let Some((group, plural)) = path.rsplit_once('/') else {
+    fn list(&self, request: &ApiRequest) -> Vec<&Stored> {
+        let Some((group, plural)) = request.path.rsplit_once('/') else {
             return Vec::new();
         };
         let in_collection = |p: &str| p.rsplit('/').nth(1) == Some(plural);
-        let selectors = Selectors::of(query);
+        let selectors = Selectors::of(&request.query);
 
-        self.under(&format!("{group}/"))
-            .filter(|(path, object)| in_collection(path) && selectors.select(object))
-            .map(|(_, object)| object.clone())
+        with_prefix(&self.by_path, &format!("{group}/"))
+            .filter(|(path, stored)| in_collection(path) && selectors.select(&stored.value))
+            .map(|(_, stored)| stored)
             .collect()
     }
 
     /// Executes a request, and returns the HTTP status code and the body of the response.
     pub fn handle(&mut self, request: &ApiRequest) -> (u16, Value) {
         let ApiRequest {
-            method,
-            path,
-            query,
-            body,
+            method, path, body, ..
         } = request;
-        let found = self.by_path.get(path).cloned();
         let expected_version = if method == "DELETE" {
             &body["preconditions"]["resourceVersion"]
         } else {
@@ -192,7 +260,7 @@ impl Objects {
         let is_conflict = |found: &Value| {
             !expected_version.is_null() && *expected_version != found["metadata"]["resourceVersion"]
         };
-        match (method.as_str(), found) {
+        match (method.as_str(), self.get(path)) {
             ("POST", _) => {
                 let path = format!(
                     "{path}/{}",
@@ -204,23 +272,24 @@ impl Objects {
                     (201, self.put(&path, body.clone()))
                 }
             }
-            ("GET", Some(found)) => (200, found),
-            ("GET", None) if is_collection(path) => (
-                200,
-                json!({
-                    "metadata": { "resourceVersion": self.version.to_string() },
-                    "items": self.list(path, query),
-                }),
-            ),
+            ("GET", Some(found)) => (200, found.clone()),
+            ("GET", None) if is_collection(path) => {
+                let mut list =
+                    json!({ "metadata": { "resourceVersion": self.version.to_string() } });
+                let items = self.list(request).into_iter();
+                list["items"] = items.map(|stored| stored.value.clone()).collect();
+                (200, list)
+            }
             (_, None) => status(404, "not found"),
-            (_, Some(found)) if is_conflict(&found) => status(409, "the object has been modified"),
+            (_, Some(found)) if is_conflict(found) => status(409, "the object has been modified"),
             ("PUT", Some(_)) => (200, self.put(path, body.clone())),
             ("PATCH", Some(found))
                 if is_mismatch(&body["metadata"]["uid"], &found["metadata"]["uid"]) =>
             {
                 status(422, "field is immutable")
             }
-            ("PATCH", Some(mut found)) => {
+            ("PATCH", Some(found)) => {
+                let mut found = found.clone();
                 apply_merge_patch(&mut found, body);
                 (200, self.put(path, found))
             }
@@ -235,9 +304,9 @@ impl Objects {
 
 /// Returns the objects whose URL paths start with `prefix`, sorted by path.
 fn with_prefix<'a>(
-    objects: &'a BTreeMap<String, Value>,
+    objects: &'a BTreeMap<String, Stored>,
     prefix: &str,
-) -> impl Iterator<Item = (&'a String, &'a Value)> {
+) -> impl Iterator<Item = (&'a String, &'a Stored)> {
     let rest = objects.range(prefix.to_owned()..);
     rest.take_while(move |(path, _)| path.starts_with(prefix))
 }
@@ -403,8 +472,9 @@ impl FakeApi {
     /// Waits for the next change of a watched object, and returns the events as lines of JSON.
     /// Returns an empty body if no object changes within a minute.
     async fn next_event(&self, request: &ApiRequest) -> Vec<u8> {
+        let mut watch = Watch::of(request);
         for _ in 0..600 {
-            let events = self.inner().objects.watch_events(request);
+            let events = self.inner().objects.watch_events(&mut watch);
             if !events.is_empty() {
                 return events;
             }

@@ -102,7 +102,7 @@ impl State {
         let lease = json!({ "spec": { "renewTime": format!("{:.6}", self.now) } });
         self.clusters[cluster]
             .objects
-            .put(&format!("{LEASES}{node}"), lease);
+            .store(&format!("{LEASES}{node}"), lease);
         self.set_ready(cluster, node, "True");
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use http::{Request, Response};
-use k3s_fake_api::{ApiRequest, Objects, status};
+use k3s_fake_api::{ApiRequest, Objects, Watch, status};
 use kube::client::Body;
 use serde_json::{Value, json};
 use system::{Clock, Context as _};
@@ -75,6 +75,10 @@ impl Connection {
 
         let (mut model, mut state) = self.shared.lock();
         let server = self.route(&state)?;
+        if let Some(json) = read_stored(&state, server, &request) {
+            return respond(200, json.into_bytes());
+        }
+
         let (code, body) = model.serve(&mut state, server, &request);
         if request.method != "GET" {
             model.observe_api(&state, &request.path);
@@ -98,12 +102,13 @@ impl Connection {
 
     /// Waits until a watch has events. The client starts another watch after each response.
     async fn next_events(&self, request: &ApiRequest) -> io::Result<Vec<u8>> {
+        let mut watch = Watch::of(request);
         loop {
             let changed = self.shared.changed.notified();
             let events = {
                 let state = self.shared.world.state();
                 self.route(&state)?;
-                state.cluster().objects.watch_events(request)
+                state.cluster().objects.watch_events(&mut watch)
             };
 
             if !events.is_empty() {
@@ -112,6 +117,13 @@ impl Connection {
             changed.await;
         }
     }
+}
+
+/// Returns the response to a GET request for stored objects, without a copy of their values.
+fn read_stored(state: &State, server: HostId, request: &ApiRequest) -> Option<String> {
+    let is_stored = request.path.starts_with("/api/v1/") || request.path.contains("/namespaces/");
+    let is_served = request.method == "GET" && is_stored && state.serves_api(server);
+    is_served.then(|| state.cluster().objects.read(request))?
 }
 
 impl Model {

@@ -158,7 +158,7 @@ impl Pod {
         }
         object["status"] = self.status();
 
-        objects.put(&self.path, object);
+        objects.store(&self.path, object);
         self.published = Some(self.shown.clone());
         true
     }
