@@ -131,11 +131,15 @@ impl Model {
 
         let phase = node_update(state, id)["spec"]["transaction"]["phase"].as_str();
         if phase != host.phase.as_deref() {
-            host.phase = phase.map(str::to_owned);
+            let before = std::mem::replace(&mut host.phase, phase.map(str::to_owned));
             self.timeline.phase(state.now, id, phase.unwrap_or("end"));
+            if before.is_none() {
+                self.judge_start(state, id);
+            }
         }
 
         let is_cordoned = state.node(name).unwrap()["spec"]["unschedulable"] == true;
+        let host = self.hosts.get_mut(&id).unwrap();
         if is_cordoned != std::mem::replace(&mut host.is_cordoned, is_cordoned) {
             let text = if is_cordoned { "cordon" } else { "uncordon" };
             self.timeline.change(state.now, id, text);

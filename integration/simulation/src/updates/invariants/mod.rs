@@ -1,6 +1,7 @@
 //! The six invariants. The checks use the hosts and the pods, and read smartup's status only to find
 //! out what smartup has reported.
 
+mod concurrency;
 mod fixes;
 
 use std::collections::BTreeMap;
