@@ -9,6 +9,7 @@ use integration::{Host, invariant, until};
 use serde_json::{Value, json};
 
 use super::WAIT_TIMEOUT;
+use super::timeline::{BAD_UPDATE, ensure_same_order};
 use super::updating::{Admin, install_release, is_ready, text, version};
 
 /// The time for which no update may start after the failed node has released its slot. The
@@ -56,7 +57,8 @@ impl BadUpdate {
     }
 
     /// Installs version `number - 1`, and publishes the update as version `number`. Checks that the
-    /// rollout stops at one node, which rolls back. Returns the node and the failure.
+    /// rollout stops at one node, which rolls back through the phases of [`BAD_UPDATE`]. Returns
+    /// the node and the failure.
     pub fn run(&self, admin: &Admin<'_>, nodes: &[&Host], number: u32) -> Result<String> {
         let build = format!("{}={number}", self.package);
         let only_host = || self.only_host_with(nodes, number);
@@ -70,9 +72,17 @@ impl BadUpdate {
         admin.publish(nodes, self.package, number, &postinst)?;
 
         let host = until("a node installs the update", WAIT_TIMEOUT, only_host)?;
-        let failure = until("the update fails", WAIT_TIMEOUT * 2, || {
+        let mut phases = Vec::new();
+        let mut observe = || -> Result<Value> {
             only_host()?;
-            failure_of(&admin.update_of(host)?)
+            let update = admin.update_of(host)?;
+            let phase = update["spec"]["transaction"]["phase"].as_str();
+            phases.extend(phase.map(str::to_owned));
+            Ok(update)
+        };
+
+        let failure = until("the update fails", WAIT_TIMEOUT * 2, || {
+            failure_of(&observe()?)
         })?;
         let message = text(&failure["message"]);
         ensure!(
@@ -84,7 +94,9 @@ impl BadUpdate {
         let node = admin.get(&format!("node {}", host.name()))?;
         ensure!(is_ready(&node), "the node must stay Ready: {node:#}");
 
-        wait_until_quiet(admin, || only_host().map(drop))?;
+        wait_until_quiet(admin, || observe().map(drop))?;
+        phases.dedup();
+        ensure_same_order(BAD_UPDATE, &phases)?;
 
         let run = admin.last_run(host)?;
         ensure!(run["failure"]["reason"] == self.reason, "{run:#}");
@@ -136,7 +148,7 @@ fn failure_of(update: &Value) -> Result<Option<Value>> {
 }
 
 /// Waits until no node has had a transaction for [`QUIET_PERIOD`], and calls `check` meanwhile.
-fn wait_until_quiet(admin: &Admin<'_>, check: impl Fn() -> Result<()>) -> Result<()> {
+fn wait_until_quiet(admin: &Admin<'_>, mut check: impl FnMut() -> Result<()>) -> Result<()> {
     let mut busy_at = now();
     until("all nodes stay idle", WAIT_TIMEOUT * 2, || {
         let updates = admin.items("nodeupdates")?;

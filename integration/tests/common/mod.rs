@@ -13,6 +13,7 @@ pub mod release;
 pub mod repository;
 mod site;
 pub mod snapshot_store;
+pub mod timeline;
 mod updaters;
 pub mod updating;
 mod watch;

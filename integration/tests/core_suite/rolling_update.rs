@@ -14,6 +14,7 @@ use integration::{Host, Lab, requests, until};
 use serde_json::Value;
 
 use crate::common::pod_clients::PodClients;
+use crate::common::timeline::{GOOD_UPDATE, ensure_same_order};
 use crate::common::updating::{
     Admin, KERNEL, REQUEST_REBOOT, is_ready, name, release, text, version,
 };
@@ -230,6 +231,9 @@ pub fn run(lab: &Lab, admin: &Admin<'_>, nodes: &Nodes<'_>) -> Result<()> {
     );
     wait_for_writes(&writes, now())?;
     observer.check_each_node_ran_once()?;
+    for run in &observer.runs {
+        ensure_same_order(GOOD_UPDATE, &run.phases)?;
+    }
     observer.check_order(nodes.agent, taken(&watch.changes(), start, now()))?;
     check_downtime(&writes, &requests, start)?;
     writes.verify_persisted(hosts[0])?;
