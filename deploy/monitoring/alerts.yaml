@@ -15,7 +15,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A node is unhealthy after an update
-          description: "The node keeps its update slot and blocks the updates of other nodes. Run `smartup updates status` for details."
+          description: "The node delays the updates of other nodes for 24 hours. A second Broken node stops all updates. Run `smartup updates status` for details."
       - alert: SmartupSuspectVersions
         expr: max by (node, versions, reason, check) (smartup_suspect_versions{needs_person="true"}) > 0
         for: 5m

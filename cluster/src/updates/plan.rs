@@ -183,6 +183,7 @@ fn simulated_node(node: &Node, update: Option<NodeUpdate>) -> SimulatedNode {
         .status
         .iter()
         .flat_map(|s| s.conditions.iter().flatten());
+    let ready = conditions.find(|c| c.type_ == "Ready");
     let unschedulable = node
         .spec
         .as_ref()
@@ -190,7 +191,10 @@ fn simulated_node(node: &Node, update: Option<NodeUpdate>) -> SimulatedNode {
         .unwrap_or(false);
 
     SimulatedNode {
-        ready: conditions.any(|c| c.type_ == "Ready" && c.status == "True"),
+        ready: ready.is_some_and(|c| c.status == "True"),
+        unready_since: ready
+            .filter(|c| c.status != "True")
+            .and_then(|c| Some(c.last_transition_time.as_ref()?.0)),
         server: Role::of_node(node.labels()) == Role::Server,
         cordon: NodeCordon::of(unschedulable, node.annotations().get(k3s::CORDON)),
         run_requested: node

@@ -552,6 +552,7 @@ fn unmet_condition(condition: &Condition) -> Option<String> {
         (updates_api::api::AGENTS_REPORTING, _) => "The status may be outdated",
         (updates_api::api::UPDATES_ALLOWED, _) => "Updates are blocked",
         (updates_api::api::BUDGETS_RESPECTED, _) => "Drains can violate PodDisruptionBudgets",
+        (updates_api::api::NODES_AVAILABLE, _) => "Unavailable nodes",
         (updates_api::api::ALL_NODES_LISTED, _) => "The node list is incomplete",
         (updates_api::api::NOTIFICATIONS_DELIVERED, _) => {
             "Notifications are failing (after a fix, run `smartup updates test-notification`)"

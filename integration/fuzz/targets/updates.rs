@@ -215,6 +215,7 @@ fn plan(update: &NodeUpdate) {
         },
         uid: name,
         ready: true,
+        unready_since: None,
         server,
         cordon: NodeCordon::No,
         run_requested: None,

@@ -8,6 +8,7 @@ use updates_api::api::{CanaryStatus, Reason, UpdateManagerSpec};
 
 use super::filter::UpdateFilter;
 use super::input::{AlertState, NodeInput, OperationState, PlanInput};
+use super::outage::{Outages, is_set_aside};
 
 /// Cluster-wide state that is shared during one pass of the planner.
 pub(super) struct PlanContext<'a, 'i> {
@@ -19,21 +20,22 @@ pub(super) struct PlanContext<'a, 'i> {
     pub(super) nodes: BTreeMap<&'a str, &'a NodeInput<'a>>,
     /// Numbers of the occupied update slots, by the name of the node that holds the slot.
     pub(super) slots: BTreeMap<&'a str, u32>,
+    pub(super) outages: Outages<'a>,
     pub(super) now: Timestamp,
 }
 
 impl PlanContext<'_, '_> {
     pub(super) fn free_slots(&self) -> FreeSlots {
         let taken = self.input.locks.iter().map(|lock| lock.slot).collect();
-        let remaining = self
-            .spec
-            .max_unavailable
-            .count_of(self.nodes.len())
-            .saturating_sub(self.slots.len());
-        let server = self
-            .slots
-            .keys()
-            .any(|name| self.nodes.get(name).is_some_and(|node| node.server));
+        // A `Broken` node keeps its Lease after the node is set aside.
+        let holders = self.slots.keys().filter_map(|name| self.nodes.get(name));
+        let holders: Vec<_> = holders
+            .filter(|node| !is_set_aside(node, self.now))
+            .collect();
+
+        let allowed = self.spec.max_unavailable.count_of(self.nodes.len());
+        let remaining = allowed.saturating_sub(holders.len());
+        let server = holders.iter().any(|node| node.server);
         FreeSlots {
             taken,
             remaining,
@@ -73,26 +75,39 @@ impl PlanContext<'_, '_> {
     }
 
     /// Returns the reason why a server must not be taken down, or `None` if the node may be taken
-    /// down. At most one server may be unavailable, regardless of the datastore.
+    /// down. Regardless of the datastore, all other servers must be ready or set aside.
     pub(super) fn quorum_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
         if !node.server {
             return None;
         }
-        self.input.etcd.hold_reason(node.name()).or_else(|| {
-            let unready = self.other_unready_server(node)?;
-            let message = format!("another server is not ready: {unready}");
-            Some((Reason::TooManyUnavailable, message))
-        })
+
+        let is_broken = |name: &str| self.nodes.get(name).is_some_and(|other| other.is_broken());
+        let of_etcd = self.input.etcd.hold_reason(node.name(), is_broken);
+        of_etcd.or_else(|| self.other_servers_hold(node))
     }
 
-    /// Returns the name of a server other than `node` that is not ready.
-    fn other_unready_server(&self, node: &NodeInput<'_>) -> Option<&str> {
-        let other = self
-            .input
-            .nodes
-            .iter()
-            .find(|other| other.server && !other.ready && other.name() != node.name())?;
-        Some(other.name())
+    /// Returns the reason why an unavailable server other than `node` prevents the downtime of `node`.
+    /// If a server is set aside, the available servers must remain a majority without `node`.
+    fn other_servers_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
+        let servers = self.input.nodes.iter().filter(|other| other.server);
+        let (set_aside, others): (Vec<&NodeInput<'_>>, Vec<&NodeInput<'_>>) = servers
+            .filter(|other| other.name() != node.name())
+            .partition(|other| is_set_aside(other, self.now));
+
+        if let Some(unready) = others.iter().find(|other| !other.ready) {
+            let message = format!("another server is not ready: {}", unready.name());
+            return Some((Reason::TooManyUnavailable, message));
+        }
+
+        let lost = set_aside.first()?.name();
+        let available = others.iter().filter(|other| !other.is_broken()).count();
+        let total = set_aside.len() + others.len() + 1;
+        (available <= total / 2).then(|| {
+            let message = format!(
+                "only {available} of {total} servers would remain, because {lost} is unavailable"
+            );
+            (Reason::QuorumAtRisk, message)
+        })
     }
 
     /// Returns true if a node other than `node` accepts new pods. A witness runs no applications.

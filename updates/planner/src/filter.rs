@@ -15,6 +15,7 @@ use updates_api::{BannedPackages, BootId, PackageName, PatchName, UpdateStage};
 use self::requested_fix::RequestedFix;
 use super::group_rules::{GroupRules, later};
 use super::input::{NodeInput, PlanInput};
+use super::outage::is_set_aside;
 use super::permission::{Choice, Permission};
 use crate::node_status::{hold_reasons, is_agent_silent};
 
@@ -79,8 +80,9 @@ fn canary_holds<'a>(
     now: Timestamp,
 ) -> HashMap<&'a Version, Permission> {
     let is_available = |node: &NodeInput<'_>| {
-        node.transaction().is_some()
+        node.transaction().is_some() && !is_set_aside(node, now)
             || node.ready
+                && !node.is_broken()
                 && hold_reasons(input.spec, &node.node, now).is_empty()
                 && node.status().is_some_and(|s| !is_agent_silent(s, now))
     };

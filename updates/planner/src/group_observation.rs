@@ -20,6 +20,7 @@ use super::eligibility;
 use super::group_rules::overtaking::newest_tested;
 use super::group_rules::{find_group_status, soak_time, soaked_at};
 use super::input::NodeInput;
+use super::outage::is_set_aside;
 use super::permission::Permission;
 use super::selection;
 use crate::node_status::{hold_reasons, is_agent_silent};
@@ -93,13 +94,14 @@ pub(super) fn first_held_wave(
     of_clusters.chain(groups.map(|(_, wave)| wave + 1)).min()
 }
 
-/// Returns true if a node counts toward the status of its group. Individually suspended nodes do
-/// not count.
+/// Returns true if a node counts toward the status of its group. Nodes that are individually
+/// suspended or set aside do not count.
 fn counts_for_group(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> bool {
     let reasons = hold_reasons(ctx.input.spec, &node.node, ctx.now);
     reasons
         .iter()
         .all(|reason| *reason == Reason::ClusterSuspended)
+        && !is_set_aside(node, ctx.now)
 }
 
 /// Returns the rollout status of an upstream cluster, based on the last report from that cluster.
@@ -208,6 +210,12 @@ fn cluster_status(groups: &[&GroupObservation<'_>], ctx: &PlanContext<'_, '_>) -
         }
     }
 
+    if let Some(halt) = ctx.outages.halt {
+        combined.add_problem(HealthProblem {
+            reason: halt.into(),
+            restarts_soak: true,
+        });
+    }
     if ctx.spec.is_suspended(ctx.now) {
         combined.add_problem(HealthProblem {
             reason: "updates are suspended for the cluster".into(),

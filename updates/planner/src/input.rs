@@ -4,7 +4,7 @@ use config::Role;
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::Baseline;
 use updates_api::api::{
-    ClusterReport, NodeUpdateSpec, NodeUpdateStatus, RolloutStatuses, UpdateManagerSpec,
+    ClusterReport, NodeUpdateSpec, NodeUpdateStatus, Phase, RolloutStatuses, UpdateManagerSpec,
     UpdateTransaction,
 };
 use updates_api::api::{RollbackRecord, Rollbacks};
@@ -53,6 +53,8 @@ pub struct NodeInput<'a> {
     pub uid: &'a str,
     /// True if the node's `Ready` condition is `True`.
     pub ready: bool,
+    /// Transition time of the `Ready` condition. `None` if the node is ready or the time is unknown.
+    pub unready_since: Option<Timestamp>,
     /// True if the node is a server, which is the k3s term for a control plane node.
     pub server: bool,
     /// Whether the node is cordoned, and whether smartup or someone else owns the cordon.
@@ -125,6 +127,11 @@ impl<'a> NodeInput<'a> {
             .map(|spec| &spec.host)
             .or(self.spec().map(|spec| &spec.host));
         rules.map_or(Rollbacks::Automatic, |rules| rules.rollback)
+    }
+
+    /// Returns true if the node has not recovered from its update.
+    pub(super) fn is_broken(&self) -> bool {
+        self.transaction().is_some_and(|t| t.phase == Phase::Broken)
     }
 
     /// Returns true if the node is a server that runs the Kubernetes API. A witness runs only etcd.

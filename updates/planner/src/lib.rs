@@ -12,11 +12,11 @@ mod download;
 mod eligibility;
 mod estimate;
 mod filter;
-mod group_budget;
 mod group_observation;
 mod group_rules;
 mod input;
 pub mod node_status;
+mod outage;
 mod permission;
 mod phases;
 mod plan;
@@ -62,12 +62,14 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
         canary: &canary,
         nodes,
         slots,
+        outages: outage::Outages::new(input, now),
         now,
     };
 
     let mut decision = UpdatePlan {
         unlock: phases::orphaned_slots(&ctx),
         ban: canary::experiment::due_ban(&ctx),
+        outages: ctx.outages.describe(),
         ..UpdatePlan::default()
     };
     let mut slots = ctx.free_slots();

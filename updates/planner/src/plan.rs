@@ -20,6 +20,9 @@ pub struct UpdatePlan<'a> {
     pub ban: Option<Ban>,
     /// New rollout status of the groups and clusters, to be written to the `UpdateManager` status.
     pub standings: RolloutStatuses,
+    /// Message that names the nodes that are `Broken`, or not ready outside an update, with their
+    /// effect on other nodes. `None` if there are no such nodes.
+    pub outages: Option<String>,
     /// Queued nodes that will be drained for their update, and that new pods should avoid until
     /// then. Empty if no rollout is in progress, or if `drain.preferNoScheduleTaint` is false.
     pub awaiting_drain: BTreeSet<&'a str>,

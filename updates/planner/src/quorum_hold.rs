@@ -28,8 +28,13 @@ impl EtcdState {
     /// The other healthy members must be a majority of all voting members (etcd FAQ, "What is
     /// failure tolerance"). A cluster with one or two voting members tolerates no failure, so its
     /// owner has accepted the downtime. With two members, the other member must still be healthy,
-    /// so that quorum returns when `node` restarts.
-    pub(super) fn hold_reason(&self, node: &str) -> Option<(Reason, String)> {
+    /// so that quorum returns when `node` restarts. The member of a server that `is_broken` can
+    /// fail or reboot at any time, and therefore counts as lost.
+    pub(super) fn hold_reason(
+        &self,
+        node: &str,
+        is_broken: impl Fn(&str) -> bool,
+    ) -> Option<(Reason, String)> {
         let voters = match self {
             Self::External => return None,
             Self::Voters(voters) if !voters.is_empty() => voters,
@@ -46,7 +51,7 @@ impl EtcdState {
         };
         let others = voters
             .iter()
-            .filter(|v| v.healthy && v.node != node)
+            .filter(|v| v.healthy && v.node != node && !is_broken(&v.node))
             .count();
         (others < needed).then(|| {
             let message = format!(
@@ -77,6 +82,19 @@ mod tests {
     }
 
     #[test]
+    fn a_broken_server_is_a_lost_member() {
+        let (ok, down) = (true, false);
+        for (voters, is_held) in [
+            (vec![ok, ok, ok], true),
+            (vec![ok, ok, ok, ok, ok], false),
+            (vec![ok, ok, ok, ok, down], true),
+        ] {
+            let hold = etcd(&voters).hold_reason("h0", |name| name == "h1");
+            assert_eq!(hold.is_some(), is_held, "{voters:?}");
+        }
+    }
+
+    #[test]
     fn the_other_healthy_members_must_be_a_majority() {
         let (ok, down) = (true, false);
         for (voters, h0) in [
@@ -93,16 +111,18 @@ mod tests {
             (vec![], Some(Reason::QuorumUnknown)),
         ] {
             assert_eq!(
-                etcd(&voters).hold_reason("h0").map(|(reason, _)| reason),
+                etcd(&voters)
+                    .hold_reason("h0", |_| false)
+                    .map(|(reason, _)| reason),
                 h0,
                 "{voters:?}"
             );
         }
-        insta::assert_snapshot!(etcd(&[ok, ok, down]).hold_reason("h0").unwrap().1, @"etcd would lose quorum (3 members, 1 healthy without this server, 2 required)");
+        insta::assert_snapshot!(etcd(&[ok, ok, down]).hold_reason("h0", |_| false).unwrap().1, @"etcd would lose quorum (3 members, 1 healthy without this server, 2 required)");
         assert_eq!(
-            EtcdState::Unknown.hold_reason("h0").unwrap().0,
+            EtcdState::Unknown.hold_reason("h0", |_| false).unwrap().0,
             Reason::QuorumUnknown
         );
-        assert_eq!(EtcdState::External.hold_reason("h0"), None);
+        assert_eq!(EtcdState::External.hold_reason("h0", |_| false), None);
     }
 }

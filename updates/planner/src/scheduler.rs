@@ -1,5 +1,7 @@
 //! The scheduler decides which nodes start an update, and why the other nodes wait.
 
+mod group_budget;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -11,13 +13,14 @@ use updates_api::api::{
 use updates_api::upgrade_plan::DuePlan;
 use updates_api::{NodeRequest, WaitReason, WindowGate};
 
+use self::group_budget::GroupBudget;
 use super::canary::experiment;
 use super::canary::gate::CanaryGate;
 use super::context::{FreeSlots, PlanContext};
 use super::download::{self, DownloadBudget};
 use super::eligibility::{self, Eligibility};
-use super::group_budget::GroupBudget;
 use super::input::NodeInput;
+use super::outage::is_set_aside;
 use super::permission::Choice;
 use super::plan::{NextStep, PlanAction};
 use super::versions;
@@ -310,8 +313,7 @@ fn order_candidates<'a: 'i, 'i>(
         .collect();
 
     // Other nodes wait only for a node that will start without the help of an administrator.
-    let is_broken =
-        |node: &NodeInput<'_>| node.transaction().is_some_and(|t| t.phase == Phase::Broken);
+    let is_broken = |node: &NodeInput<'_>| node.is_broken() && !is_set_aside(node, ctx.now);
     let has_broken_server = ctx.input.nodes.iter().any(|n| n.server && is_broken(n));
     let groups = GroupBudget::new(ctx, is_broken);
 
@@ -481,8 +483,11 @@ fn start_hold(
     }
 
     let (reason, _) = match task {
-        // The update that is rolled back may be the cause of the alerts.
+        // The update that is rolled back may be the cause of the alerts and of the outages.
         Some(NodeTask::Request(request)) if request.rollback.is_some() => ctx.server_hold(node),
+        _ if ctx.outages.halt.is_some() => {
+            return Some(WaitReason::for_reason(Reason::TooManyUnavailable));
+        }
         _ => ctx.cluster_hold(node),
     }?;
     Some(WaitReason::for_reason(reason))
@@ -534,9 +539,9 @@ fn plan_of<'a>(node: &NodeInput<'a>) -> Option<&'a str> {
 struct StartBudget<'i> {
     /// Number of additional nodes that `maxUnavailable` allows to start an update.
     free: usize,
-    /// True if no update can start because nodes that are not ready use up the rest of
+    /// True if no update can start because nodes that are `Broken` or not ready use up the rest of
     /// `maxUnavailable`.
-    blocked_by_unready: bool,
+    blocked_by_outage: bool,
     /// True if a server has an update in progress.
     server: bool,
     /// Names of the upgrade Plans in progress, with one entry for each node that runs a Plan.
@@ -556,21 +561,20 @@ impl<'i> StartBudget<'i> {
         canaries: CanaryGate<'i>,
     ) -> Self {
         let nodes = ctx.input.nodes;
+        let counted = || nodes.iter().filter(|node| !is_set_aside(node, ctx.now));
         let busy = |node: &&NodeInput<'_>| {
             in_progress.contains_key(node.name()) || ctx.slots.contains_key(node.name())
         };
+
         let allowed = ctx.spec.max_unavailable.count_of(nodes.len());
-        let taken = nodes.iter().filter(busy).count();
-        let unready = nodes
-            .iter()
-            .filter(|node| !node.ready && !busy(node))
-            .count();
+        let unavailable = counted().filter(|node| busy(node) || !node.ready).count();
+        let updating = counted().filter(|node| busy(node) && !node.is_broken());
 
         Self {
-            free: allowed.saturating_sub(taken + unready),
-            blocked_by_unready: taken < allowed && taken + unready >= allowed,
-            server: nodes.iter().filter(busy).any(|node| node.server),
-            plans: nodes.iter().filter_map(plan_of).collect(),
+            free: allowed.saturating_sub(unavailable),
+            blocked_by_outage: updating.count() < allowed && unavailable >= allowed,
+            server: counted().filter(busy).any(|node| node.server),
+            plans: counted().filter_map(plan_of).collect(),
             server_plan: nodes
                 .iter()
                 .any(|node| node.runs_api() && (node.plan.is_some() || plan_of(node).is_some())),
@@ -699,9 +703,11 @@ impl<'i> StartBudget<'i> {
                 })
             } else if let Some(step) = &candidate.download_step {
                 step.clone()
+            } else if self.blocked_by_outage {
+                let until = ctx.outages.next_change();
+                NextStep::Wait(WaitReason::until(Reason::TooManyUnavailable, until))
             } else {
                 let reason = match () {
-                    () if self.blocked_by_unready => Reason::TooManyUnavailable,
                     () if passed_over == Some(index) => Reason::HoldsVirtualIP,
                     () if behind_canary.contains(&index) => Reason::WaitingForCanary,
                     () => self

@@ -271,7 +271,7 @@ fn shows_queue_positions_phases_and_retry_times() {
     the node is queued behind other nodes (position 2)
     the node is queued behind other nodes (position 1)
     an update is in progress: Draining
-    the last update failed and will be released: postinst of bash; waiting until Sat 2026-11-21 19:00 CET (Sat 2026-11-21 18:00 UTC)
+    the last update failed and will be retried: postinst of bash; waiting until Sat 2026-11-21 19:00 CET (Sat 2026-11-21 18:00 UTC)
     a pod disruption budget blocks the drain: PodDisruptionBudget default/kept: pod web; waiting until Sat 2026-11-21 19:00 CET (Sat 2026-11-21 18:00 UTC)
     no maintenance window is open
     the node has not recovered from its update

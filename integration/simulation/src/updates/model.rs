@@ -62,6 +62,7 @@ pub(super) enum Power {
 
 /// The truth about a host.
 #[derive(Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the fields are independent")]
 pub(super) struct Host {
     pub power: Power,
     pub is_partitioned: bool,
@@ -69,6 +70,8 @@ pub(super) struct Host {
     pub is_faulty: bool,
     /// The indexes of the bad builds that are installed, but have no effect on this host.
     pub immune_to: BTreeSet<usize>,
+    /// True if the administrator has suspended the updates of the node.
+    pub is_suspended: bool,
     pub installed: Versions,
     /// The versions at the last boot, with the kernel that the boot loader started.
     pub booted: Versions,
@@ -76,6 +79,8 @@ pub(super) struct Host {
     pub harmed_by: BTreeSet<usize>,
     /// The phase of the node's update, as the `NodeUpdate` shows it.
     pub phase: Option<String>,
+    /// The start of the phase `Broken`, while the node is in that phase.
+    pub broken_since: Option<Timestamp>,
     is_cordoned: bool,
 }
 
@@ -132,6 +137,7 @@ impl Model {
         let phase = node_update(state, id)["spec"]["transaction"]["phase"].as_str();
         if phase != host.phase.as_deref() {
             let before = std::mem::replace(&mut host.phase, phase.map(str::to_owned));
+            host.broken_since = (phase == Some("Broken")).then_some(state.now);
             self.timeline.phase(state.now, id, phase.unwrap_or("end"));
             if before.is_none() {
                 self.judge_start(state, id);
@@ -144,6 +150,16 @@ impl Model {
             let text = if is_cordoned { "cordon" } else { "uncordon" };
             self.timeline.change(state.now, id, text);
         }
+    }
+
+    /// Sets the label that suspends the updates of a node.
+    pub fn suspend(&mut self, state: &mut State, id: HostId) {
+        self.hosts.get_mut(&id).unwrap().is_suspended = true;
+
+        let path = format!("/api/v1/nodes/{}", state.hosts[id].name);
+        state.cluster_mut().objects.change(&path, |node| {
+            node["metadata"]["labels"][updates_api::names::SUSPEND_LABEL] = "".into();
+        });
     }
 
     fn observe_bans(&mut self, state: &State) {

@@ -209,6 +209,7 @@ impl Run {
             }
             Command::LoseConfig(app) => model.workloads.apps[*app].lacks_config = true,
             Command::Repair(app) => model.workloads.repair(*app),
+            Command::Suspend(host) => model.suspend(&mut state, *host),
             Command::PowerOff(host) => model.cut_power(&mut state, *host),
             Command::PowerOn(host) => model.restore_power(&state, *host),
             Command::Partition(host) | Command::Heal(host) => {

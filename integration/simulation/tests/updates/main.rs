@@ -19,7 +19,7 @@ const DEFAULT_WEEKS: u64 = 8;
 const KNOWN_IN_RANDOM_PERIODS: [(Invariant, &str); 3] = [
     (Invariant::NoFalseBlame, "R1, S2, S3"),
     (Invariant::HarmIsContained, "E2, P-1"),
-    (Invariant::FixesArrive, "R1, R7, S3, U9"),
+    (Invariant::FixesArrive, "R1, S3, U9"),
 ];
 
 fn path(directory: &str) -> PathBuf {
@@ -109,6 +109,7 @@ scenarios! {
     good_update,
     groups_in_order,
     image_is_gone,
+    many_nodes_are_off,
     member_needs_a_person,
     node_is_off_for_weeks,
     one_host_crashes_twice,
@@ -119,11 +120,13 @@ scenarios! {
     repair_during_the_wait,
     repair_of_a_broken_node,
     second_broken_node,
+    server_is_off_for_weeks,
     slow_boot,
     slow_readiness_probe,
     slow_start,
     stage_delays,
     standby_is_never_ready,
+    suspended_node_is_off,
     trial_timer_and_quorum,
     update_without_a_drain,
     webhook_on_the_updated_node,

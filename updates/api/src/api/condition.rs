@@ -10,6 +10,9 @@ pub const AGENTS_REPORTING: &str = "AgentsReporting";
 /// Condition type for whether the status lists every node. The condition is present only if false,
 /// which means that the node list is too large for a single object.
 pub const ALL_NODES_LISTED: &str = "AllNodesListed";
+/// Condition type for whether all nodes are available, apart from the nodes that are being updated.
+/// The condition is present only if false, and then names the nodes that are `Broken` or not ready.
+pub const NODES_AVAILABLE: &str = "NodesAvailable";
 /// Condition type for whether drains respect `PodDisruptionBudgets`. The condition is present only
 /// if false, which means that the drain settings in the spec bypass the budgets.
 pub const BUDGETS_RESPECTED: &str = "DisruptionBudgetsRespected";

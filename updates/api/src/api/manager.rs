@@ -109,11 +109,13 @@ pub struct UpdateManagerSpec {
     pub storage_node_selector: BTreeMap<String, String>,
     /// Maximum number of nodes that may be updating or not ready at the same time. The value is a
     /// number or a percentage of all nodes, e.g. `10%`. A percentage is rounded down, with a
-    /// minimum of 1. Servers are always updated one at a time. Defaults to 1.
+    /// minimum of 1. Servers are always updated one at a time. A node no longer counts after it has
+    /// been not ready for 1 hour or `Broken` for 24 hours, or if it is not ready and suspended.
+    /// Defaults to 1.
     #[serde(default = "one_node")]
     pub max_unavailable: IntOrPercent,
     /// Node label keys that define failure domains, e.g. `topology.kubernetes.io/zone`. An update
-    /// does not start while another node in the same domain is updating or not ready.
+    /// does not start while another node in the same domain counts against `maxUnavailable`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 8), extend("x-kubernetes-list-type" = "set"))]
     pub topology_keys: Vec<MetadataKey>,
@@ -353,8 +355,8 @@ pub struct UpdateManagerStatus {
     #[schemars(with = "NotificationTest")]
     pub notification_test: Option<NotificationTest>,
     /// Conditions of the `UpdateManager`. `SpecValid`, `AgentsReporting` and `UpdatesAllowed` are
-    /// always present. `AllNodesListed`, `DisruptionBudgetsRespected` and `NotificationsDelivered`
-    /// are present only if they are false.
+    /// always present. `AllNodesListed`, `DisruptionBudgetsRespected`, `NodesAvailable` and
+    /// `NotificationsDelivered` are present only if they are false.
     #[serde(default)]
     #[schemars(schema_with = "schema::conditions_schema")]
     pub conditions: Vec<Condition>,

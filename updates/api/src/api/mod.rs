@@ -26,8 +26,8 @@ pub use baseline::{Baseline, Probe, WorkloadBaseline, WorkloadName};
 pub use canary::{Attempt, AttemptResult, CanaryStatus, DeferredReboot, NextTrial, Suspect};
 pub use change::{ChangeOutcome, VersionChange};
 pub use condition::{
-    AGENTS_REPORTING, ALL_NODES_LISTED, BUDGETS_RESPECTED, NOTIFICATIONS_DELIVERED, SPEC_VALID,
-    UPDATES_ALLOWED, make_condition,
+    AGENTS_REPORTING, ALL_NODES_LISTED, BUDGETS_RESPECTED, NODES_AVAILABLE,
+    NOTIFICATIONS_DELIVERED, SPEC_VALID, UPDATES_ALLOWED, make_condition,
 };
 pub use download::{DownloadProgress, DownloadRequest, DownloadSettings};
 pub use fix::{FixBuilds, FixLookup, FixRequest, FixRollout};

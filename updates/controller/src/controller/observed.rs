@@ -67,6 +67,8 @@ struct PartialCondition {
     status: String,
     #[serde(default)]
     reason: String,
+    #[serde(default, rename = "lastTransitionTime", deserialize_with = "lenient")]
+    changed_at: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -90,6 +92,8 @@ pub(super) struct NodeView {
     pub(super) labels: BTreeMap<String, String>,
     /// True if the node's `Ready` condition is `True`.
     pub(super) ready: bool,
+    /// The transition time of the `Ready` condition, unless the condition is `True`.
+    pub(super) unready_since: Option<Timestamp>,
     pub(super) server: bool,
     /// True if the node runs an etcd member.
     pub(super) etcd: bool,
@@ -114,14 +118,14 @@ impl NodeView {
         let annotations = node.annotations();
         let status = node.status.as_ref();
         let etcd = labels.contains_key(ETCD_LABEL);
+        let ready = status.and_then(|s| s.conditions.iter().find(|c| c.type_ == "Ready"));
 
         Self {
             uid: node.uid().unwrap_or_default(),
-            ready: status.is_some_and(|s| {
-                s.conditions
-                    .iter()
-                    .any(|c| c.type_ == "Ready" && c.status == "True")
-            }),
+            ready: ready.is_some_and(|c| c.status == "True"),
+            unready_since: ready
+                .filter(|c| c.status != "True")
+                .and_then(|c| c.changed_at),
             server: Role::of_node(labels) == Role::Server,
             etcd,
             runs_api: Role::runs_api(labels),
@@ -348,13 +352,14 @@ mod tests {
             "metadata": { "name": "h1", "uid": "u", "labels": { "node-role.kubernetes.io/master": "true", "node-role.kubernetes.io/etcd": "true" } },
             "spec": { "podCIDR": "10.42.0.0/24" },
             "status": {
-                "conditions": [{ "type": "MemoryPressure", "status": "False" }, { "type": "Ready", "status": "True" }],
+                "conditions": [{ "type": "MemoryPressure", "status": "False" }, { "type": "Ready", "status": "True", "lastTransitionTime": "2026-11-21T11:00:00Z" }],
                 "addresses": [{ "type": "Hostname", "address": "h1" }, { "type": "InternalIP", "address": "10.79.0.11" }],
                 "images": [{ "names": ["a"], "sizeBytes": 1 }],
             },
         });
         let view = of(node.clone());
         assert!(view.ready && view.server && view.etcd);
+        assert_eq!(view.unready_since, None);
         assert_eq!(
             (
                 view.uid.as_str(),
@@ -380,6 +385,7 @@ mod tests {
         node["status"]["conditions"][1]["status"] = json!("Unknown");
         node["metadata"]["labels"] = json!({});
         let view = of(node);
+        assert_eq!(view.unready_since, "2026-11-21T11:00:00Z".parse().ok());
         assert_eq!(
             (
                 view.cordon,

@@ -7,9 +7,9 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::ObjectMeta;
 use updates_api::api::{
-    ALL_NODES_LISTED, BUDGETS_RESPECTED, NOTIFICATIONS_DELIVERED, NodeStatus, NodeUpdate,
-    NodeUpdateSpec, Reason, RolloutStatuses, State, Suspect, UPDATES_ALLOWED, UpdateManagerSpec,
-    UpdateManagerStatus, make_condition,
+    ALL_NODES_LISTED, BUDGETS_RESPECTED, NODES_AVAILABLE, NOTIFICATIONS_DELIVERED, NodeStatus,
+    NodeUpdate, NodeUpdateSpec, Reason, RolloutStatuses, State, Suspect, UPDATES_ALLOWED,
+    UpdateManagerSpec, UpdateManagerStatus, make_condition,
 };
 use updates_api::names;
 use updates_api::upgrade_plan::{ObservedPlan, PlanProgress, UpgradePlanStatus, plan_status};
@@ -251,6 +251,14 @@ fn manager_status(
         conditions.push(make_condition(before, condition, message, generation, now));
     }
 
+    if let Some(message) = &decided.outages {
+        let (condition, cause) = (
+            (NODES_AVAILABLE, false),
+            ("NodesUnavailable", message.clone()),
+        );
+        conditions.push(make_condition(before, condition, cause, generation, now));
+    }
+
     if let Some(failure) = decided.webhook.failure() {
         let condition = (NOTIFICATIONS_DELIVERED, false);
         conditions.push(make_condition(before, condition, failure, generation, now));
@@ -456,6 +464,7 @@ mod tests {
             uid,
             labels,
             ready: true,
+            unready_since: None,
             server: false,
             etcd: false,
             runs_api: false,
@@ -649,6 +658,33 @@ mod tests {
             manager.spec = Ok(UpdateManagerSpec::default());
             settle(&mut all);
         }
+    }
+
+    #[test]
+    fn a_condition_names_an_unavailable_node_until_it_returns() {
+        let mut all = cluster(&["a", "b"]);
+        settle(&mut all);
+        let message = |all: &ObservedCluster| {
+            let mut conditions = all.manager.as_ref()?.status.conditions.iter();
+            Some(
+                conditions
+                    .find(|c| c.type_ == NODES_AVAILABLE)?
+                    .message
+                    .clone(),
+            )
+        };
+
+        let down = NodeView {
+            ready: false,
+            ..view("b", BTreeMap::new())
+        };
+        all.nodes.insert("b".into(), Arc::new(down));
+        assert_eq!(summarize(&settle(&mut all)), ["- NodesUnavailable!"]);
+        assert!(message(&all).unwrap().starts_with("b is not ready"));
+
+        relabel(&mut all, "b", &[]);
+        settle(&mut all);
+        assert_eq!(message(&all), None);
     }
 
     #[test]

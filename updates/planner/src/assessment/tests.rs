@@ -48,6 +48,7 @@ fn report_with(spec: Value, stored: Value, packages: &Value, reboot: &str) -> Fi
         uid: "uid".into(),
         labels: BTreeMap::new(),
         ready: true,
+        unready_since: None,
         server: false,
         cordon: NodeCordon::No,
         run_requested: None,

@@ -7,6 +7,7 @@ use updates_api::{NodePolicy, UpdateStage};
 
 use crate::context::PlanContext;
 use crate::input::NodeInput;
+use crate::outage::is_set_aside;
 use crate::versions;
 
 /// Position of a node in the rollout of a version. A node waits only for nodes with a lower rank,
@@ -57,7 +58,12 @@ impl<'i> CanaryGate<'i> {
             has_unknown_start: false,
         };
 
-        for node in ctx.input.nodes {
+        for node in ctx
+            .input
+            .nodes
+            .iter()
+            .filter(|node| !is_set_aside(node, ctx.now))
+        {
             let Some(t) = node.transaction() else {
                 gate.has_unknown_start |= ctx.slots.contains_key(node.name());
                 continue;

@@ -75,6 +75,7 @@ fn statuses(spec: Option<&UpdateManagerSpec>, hosts: &[Host]) -> (Vec<NodeStatus
         uid: host.name.into(),
         labels: host.labels.clone(),
         ready: true,
+        unready_since: None,
         server: false,
         cordon: NodeCordon::No,
         run_requested: None,

@@ -18,6 +18,8 @@ pub struct SimulatedNode {
     pub labels: BTreeMap<String, String>,
     /// True if the simulated node is ready.
     pub ready: bool,
+    /// Transition time of the `Ready` condition. `None` if the node is ready or the time is unknown.
+    pub unready_since: Option<Timestamp>,
     /// True if the simulated node is a k3s server, and false if the node is an agent.
     pub server: bool,
     /// Whether the simulated node is cordoned, and whether smartup or someone else owns the cordon.

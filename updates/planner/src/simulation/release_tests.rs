@@ -143,6 +143,7 @@ impl<'a> Cluster<'a> {
                 uid: stage.into(),
                 labels: [("tier".into(), stage.into())].into(),
                 ready: true,
+                unready_since: None,
                 server: false,
                 cordon: NodeCordon::No,
                 run_requested: None,

@@ -4,6 +4,7 @@ mod canaries;
 mod disruption;
 mod downloads;
 mod health_gate;
+mod outages;
 mod pending_taints;
 mod recovery;
 mod requested_fixes;
@@ -36,6 +37,7 @@ struct Host {
     run_requested: Option<Timestamp>,
     update: NodeUpdate,
     ready: bool,
+    unready_since: Option<Timestamp>,
     server: bool,
     cordon: NodeCordon,
     locked: bool,
@@ -72,6 +74,7 @@ fn host(name: &'static str, status: &Value) -> Host {
         run_requested: None,
         update,
         ready: true,
+        unready_since: None,
         server: false,
         cordon: NodeCordon::No,
         locked: false,
@@ -222,6 +225,7 @@ fn with_stored_plan<T>(
         },
         uid: "u",
         ready: h.ready,
+        unready_since: h.unready_since,
         server: h.server,
         cordon: h.cordon,
         run_requested: h.run_requested,

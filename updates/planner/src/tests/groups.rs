@@ -42,6 +42,7 @@ fn node(name: &str, labels: &[(&str, &str)], status: Value) -> SimulatedNode {
             .map(|(k, v)| ((*k).into(), (*v).into()))
             .collect(),
         ready: true,
+        unready_since: None,
         server: false,
         cordon: NodeCordon::No,
         run_requested: None,

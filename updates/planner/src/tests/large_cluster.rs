@@ -66,6 +66,7 @@ impl Cluster {
             uid: name.into(),
             labels: BTreeMap::new(),
             ready: true,
+            unready_since: None,
             server: name.starts_with('s'),
             cordon: NodeCordon::No,
             run_requested: None,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::reported_status;
-use crate::updates::calendar::{CHECK_INTERVAL, DAY, open_window};
+use crate::updates::calendar::{CHECK_INTERVAL, DAY, HOUR, open_window};
 use crate::updates::cluster::Pod;
 use crate::updates::judge::{Invariant, Window};
 use crate::updates::model::{Host, Model};
@@ -19,7 +19,9 @@ use crate::{HostId, NAMES, State};
 /// The time before a window from which a fix is due in that window.
 const LEAD_TIME: Duration = CHECK_INTERVAL.saturating_add(DAY);
 /// The time for which a node that has gone down may count against `maxUnavailable`.
-const OUTAGE_GRACE_PERIOD: Duration = DAY;
+const OUTAGE_GRACE_PERIOD: Duration = HOUR;
+/// The time for which a `Broken` node may count against `maxUnavailable`.
+const BROKEN_GRACE_PERIOD: Duration = DAY;
 
 impl Model {
     /// Records the required waits while a window is open.
@@ -44,15 +46,24 @@ impl Model {
 
     /// Returns true if no update of a host is safe or possible now.
     fn must_wait(&self, id: HostId, now: Timestamp) -> bool {
-        let out: Vec<_> = self
-            .hosts
-            .iter()
-            .filter(|(_, host)| host.is_out())
-            .map(|(id, _)| *id)
-            .collect();
+        // Only a node that really fails may hold up other nodes by being `Broken`.
+        let is_lost = |host: &Host| {
+            let fails = host.is_faulty || !host.harmed_by.is_empty();
+            host.is_out() || fails && host.broken_since.is_some()
+        };
+        let lost = self.hosts.iter().filter(|(_, host)| is_lost(host));
+        let out: Vec<_> = lost.map(|(id, _)| *id).collect();
+
         let is_recent = |other: &HostId| {
-            let since = self.workloads.nodes[other].unready_since;
-            since.is_none_or(|since| now < since + OUTAGE_GRACE_PERIOD)
+            let host = &self.hosts[other];
+            let unready_since = self.workloads.nodes[other].unready_since;
+            match (host.broken_since, unready_since) {
+                (Some(since), _) => now < since + BROKEN_GRACE_PERIOD,
+                (None, Some(since)) if host.phase.is_none() => {
+                    !host.is_suspended && now < since + OUTAGE_GRACE_PERIOD
+                }
+                _ => true,
+            }
         };
         let is_server = |host: &HostId| self.workloads.nodes[host].is_server;
         let servers = self.hosts.keys().filter(|host| is_server(host)).count();
@@ -60,6 +71,7 @@ impl Model {
 
         self.lacks_controller
             || now < self.judge.faults_until
+            || self.hosts[&id].is_suspended
             || out.len() > 1
             || self.has_lost_pinned_applications()
             || out.iter().any(is_recent)

@@ -27,6 +27,8 @@ pub(super) enum Command {
     LoseImage(usize),
     LoseConfig(usize),
     Repair(usize),
+    /// Suspends the updates of a node.
+    Suspend(HostId),
     PowerOff(HostId),
     PowerOn(HostId),
     Partition(HostId),
@@ -123,6 +125,7 @@ impl Script {
             "lose-image" => Command::LoseImage(self.app(words.next()?)?),
             "lose-config" => Command::LoseConfig(self.app(words.next()?)?),
             "repair" => Command::Repair(self.app(words.next()?)?),
+            "suspend" => Command::Suspend(host(words.next()?, &self.hosts)?),
             "power-off" => Command::PowerOff(host(words.next()?, &self.hosts)?),
             "power-on" => Command::PowerOn(host(words.next()?, &self.hosts)?),
             "partition" => Command::Partition(host(words.next()?, &self.hosts)?),

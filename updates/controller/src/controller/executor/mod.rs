@@ -101,6 +101,8 @@ pub(super) struct NodeDecisions {
     /// The patch status of each node, by node name.
     pub(super) assessments: BTreeMap<String, node_status::NodeAssessment>,
     pub(super) webhook: WebhookStatus,
+    /// The message that names the unavailable nodes, if there are any.
+    pub(super) outages: Option<String>,
     unlock: Vec<u32>,
     ban: Option<Ban>,
     /// The nodes on which the pending-drain taint must be added (true) or removed (false).
@@ -125,6 +127,7 @@ impl NodeDecisions {
             unlock,
             ban,
             standings,
+            outages,
             awaiting_drain,
         } = decision;
 
@@ -151,6 +154,7 @@ impl NodeDecisions {
             standings,
             assessments,
             webhook,
+            outages,
             unlock,
             ban,
             conditions,
@@ -285,6 +289,7 @@ fn input_nodes<'c>(
         },
         uid: &node.uid,
         ready: node.ready,
+        unready_since: node.unready_since,
         server: node.server,
         cordon: node.cordon,
         run_requested: node.run_requested,

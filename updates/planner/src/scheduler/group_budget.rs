@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use updates_api::api::{Phase, Reason};
 
-use super::context::PlanContext;
-use super::input::NodeInput;
+use crate::context::PlanContext;
+use crate::input::NodeInput;
+use crate::outage::is_set_aside;
 
 /// Remaining capacity for updates in each node group and topology domain.
 pub(super) struct GroupBudget<'i> {
@@ -41,7 +42,7 @@ impl<'i> GroupBudget<'i> {
         };
 
         for node in ctx.input.nodes {
-            let is_unavailable = busy(node) || !node.ready;
+            let is_unavailable = (busy(node) || !node.ready) && !is_set_aside(node, ctx.now);
             let index = groups.position_of(node.node.labels);
             if let Some((nodes, unavailable)) = counts.get_mut(index) {
                 *nodes += 1;
@@ -52,8 +53,8 @@ impl<'i> GroupBudget<'i> {
                 budget.domains.extend(domains_of(node, ctx));
             }
 
-            // A broken node does not keep its wave active. Such a node waits for an administrator,
-            // and already blocks later groups.
+            // A broken node does not keep its wave active. Such a node blocks later groups until
+            // the node is set aside.
             let updates = node
                 .transaction()
                 .filter(|t| t.plan.is_none() && t.request.is_none() && t.phase != Phase::Broken);
