@@ -217,6 +217,11 @@ fn describe_progress(canary: &CanaryStatus, reports: &Reports) -> Vec<String> {
             ));
         }
         lines.extend(describe_recovery(spec, status).map(|line| format!("On {node}: {line}")));
+        if let Some(error) = &status.guard_error {
+            lines.push(format!(
+                "On {node}: the host cannot roll back without the controller: {error}"
+            ));
+        }
         if let Some(wait) = transaction.and_then(|t| t.waiting_for.as_ref()) {
             lines.push(format!("On {node}: the update is waiting: {wait}"));
         }

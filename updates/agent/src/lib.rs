@@ -33,6 +33,7 @@ use futures::{Stream, StreamExt as _};
 use jiff::{SignedDuration, Timestamp};
 use k3s::K3sHost;
 use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::coordination::v1::Lease;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams};
 use kube::runtime::{WatchStreamExt as _, watcher};
@@ -585,7 +586,8 @@ impl NodeAgent {
         }
     }
 
-    /// Notifies the host guard if the API responds. An idle watch does not prove a connection.
+    /// Passes the controller's heartbeats to the host guard. An idle watch does not prove a
+    /// connection.
     async fn signal_contact(&mut self, object: &NodeUpdate) {
         let is_due = self
             .contact_checked
@@ -594,12 +596,26 @@ impl NodeAgent {
             return;
         }
 
-        if let Ok(current) = self.api.get(&self.pod.node).await
-            && let Err(e) = guard_link::record_contact(&self.host, &current)
-        {
-            tracing::warn!("cannot notify the host guard: {}", e.chain());
+        if let Ok(current) = self.api.get(&self.pod.node).await {
+            let renewed = self.leader_renewal().await;
+            if let Err(e) = guard_link::record_contact(&self.host, &current, renewed) {
+                tracing::warn!("cannot notify the host guard: {}", e.chain());
+            }
         }
         self.contact_checked = Some(Instant::now());
+    }
+
+    /// Returns the time at which a controller last renewed the leader Lease, if that time is known.
+    async fn leader_renewal(&self) -> Option<Timestamp> {
+        let leases =
+            Api::<Lease>::namespaced(self.clients.request_client.clone(), names::NAMESPACE);
+        let lease = leases.get(names::CONTROLLER_LEASE).await.inspect_err(|e| {
+            tracing::warn!(
+                "cannot read the controller's leader Lease: {}",
+                k3s::describe_api_error(e)
+            );
+        });
+        Some(lease.ok()?.spec?.renew_time?.0)
     }
 
     /// Observes the host, runs the next step, and returns the status to report.
@@ -624,9 +640,11 @@ impl NodeAgent {
         }
 
         let trial = reading.recovery.trial.as_ref().map(|trial| trial.state);
-        if let Err(e) = guard_link::sync_guard(&host, object, trial).await {
-            tracing::warn!("cannot configure the host guard: {}", e.chain());
-        }
+        let synced = guard_link::sync_guard(&host, object, trial).await;
+        let guard_error = synced
+            .inspect_err(|e| tracing::warn!("cannot configure the host guard: {}", e.chain()))
+            .err()
+            .filter(|_| guard_link::GuardOrders::of_node(object, trial).is_some());
 
         let step = next(&reading.observed(object, &self.checks));
         let action = step.action.clone();
@@ -636,7 +654,8 @@ impl NodeAgent {
             Err(e) => tracing::error!("{}", e.chain()),
         }
 
-        let mut status = self.due_report(object, &reading, report.as_ref())?;
+        let mut status =
+            self.due_report(object, &reading, report.as_ref(), guard_error.as_ref())?;
         if let Some(status) = &mut status {
             history::record_result(&host, object, &mut status.history);
             history::apply_rollbacks(&mut status.history, &status.rollbacks);
@@ -709,6 +728,7 @@ impl NodeAgent {
         object: &NodeUpdate,
         reading: &HostReading,
         report: Option<&ProgressReport>,
+        guard_error: Option<&system::Error>,
     ) -> Result<Option<NodeUpdateStatus>> {
         let transaction = object.spec.transaction.as_ref();
         let [update, _] = reading.tasks();
@@ -718,6 +738,7 @@ impl NodeAgent {
             is_image_based: ImageTool::detect(&self.host)?.is_some(),
             trial: reading.recovery.trial.clone(),
             rollbacks: reading.recovery.rollbacks.clone(),
+            guard_error: guard_error.map(|e| shorten_text(&e.chain_with_hint())),
             has_vip: reading.has_vip(object)?,
             api_endpoint: reading.api_endpoint.clone(),
             certificates_expire_at: k3s::vital_certificates_expiry(&reading.k3s),

@@ -28,6 +28,8 @@ pub(super) struct HostObservation {
     pub is_image_based: bool,
     pub trial: Option<Trial>,
     pub rollbacks: Vec<RollbackRecord>,
+    /// The reason why a required host guard is not running.
+    pub guard_error: Option<String>,
     pub boot: BootId,
     pub has_vip: bool,
     pub api_endpoint: Option<String>,
@@ -158,7 +160,7 @@ pub(super) fn status_due(
     (!is_current).then_some(status)
 }
 
-/// Adds the trial boot and the rollbacks to the status.
+/// Adds the trial boot, the rollbacks and the state of the host guard to the status.
 fn report_recovery(status: &mut NodeUpdateStatus, input: ReportInput<'_>) {
     if let Some(outlook) = input.listings.and_then(|found| found.recovery.as_ref()) {
         status.rollback_forecast.clone_from(&outlook.forecast);
@@ -169,12 +171,16 @@ fn report_recovery(status: &mut NodeUpdateStatus, input: ReportInput<'_>) {
     }
 
     let HostObservation {
-        trial, rollbacks, ..
+        trial,
+        rollbacks,
+        guard_error,
+        ..
     } = input.observation;
     if trial.is_some() || status.boot.is_some() {
         status.boot.get_or_insert_default().trial.clone_from(trial);
     }
     status.rollbacks.clone_from(rollbacks);
+    status.guard_error.clone_from(guard_error);
 }
 
 /// Returns true if a status was reported less than `interval` ago.
@@ -318,6 +324,7 @@ mod tests {
             is_image_based: false,
             trial: None,
             rollbacks: Vec::new(),
+            guard_error: None,
             certificates_expire_at: None,
             snapshots: None,
             boot: format!("00000000-0000-0000-0000-0000000000{boot:02}")
@@ -672,6 +679,19 @@ mod tests {
                 .progress,
             None
         );
+    }
+
+    #[test]
+    fn a_guard_that_cannot_start_is_reported_until_it_runs() {
+        let mut object = object(Some(Phase::Installing));
+        for guard_error in [None, Some("the unit is masked".to_owned()), None] {
+            let host = HostObservation {
+                guard_error: guard_error.clone(),
+                ..observation("6.1", 1)
+            };
+            object.status = status_due(&object, minimal_input(&host), at(0));
+            assert_eq!(object.status.as_ref().unwrap().guard_error, guard_error);
+        }
     }
 
     #[test]

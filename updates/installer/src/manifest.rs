@@ -391,6 +391,7 @@ mod tests {
             [
                 "nodeupdates: get,list,watch",
                 "nodeupdates/status: patch",
+                "leases: get",
                 "daemonsets: get"
             ]
         );

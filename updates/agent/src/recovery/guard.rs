@@ -1,4 +1,5 @@
-//! The host guard, a systemd service that rolls back an update that disconnects the node.
+//! The host guard, a systemd service that rolls back an unverified update if the host receives no
+//! heartbeat from the controller.
 //!
 //! The guard needs neither k3s nor the network. The rollback runs in the guard's own process,
 //! because the update may also have broken D-Bus.
@@ -79,13 +80,15 @@ fn next_action(orders: &GuardOrders, now: &Situation) -> Option<GuardAction> {
         return Some(GuardAction::RecordApiFailure(has_failed));
     }
 
-    let is_lost = |last: fn(&Contact) -> SignedDuration| match &now.contact {
-        Some(contact) => has_waited(last(contact), limits.guard_seconds),
+    let is_lost = |last: Option<SignedDuration>| match last {
+        Some(last) => has_waited(last, limits.guard_seconds),
         None if now.restored_in_this_boot => has_waited(now.idle_since, limits.guard_seconds),
-        // k3s and the update agent need additional time to start after a boot.
+        // k3s, the update agent and the controller need additional time to start after a boot.
         None => has_waited(now.idle_since, limits.trial_seconds),
     };
-    let is_api_lost = is_lost(|contact| contact.api);
+    let contact = now.contact.as_ref();
+    let is_api_lost = is_lost(contact.map(|contact| contact.api));
+    let is_controller_lost = is_lost(contact.and_then(|contact| contact.heartbeat));
     let trigger = if limits.only_server && is_api_lost && now.node == NodeState::Unknown {
         RollbackTrigger::ApiFailed
     } else {
@@ -100,7 +103,7 @@ fn next_action(orders: &GuardOrders, now: &Situation) -> Option<GuardAction> {
     match now.rollback {
         // No process holds the lock, so the rollback was interrupted.
         RecordState::Running => Some(GuardAction::RollBack(trigger)),
-        RecordState::Available if is_lost(Contact::last_complete) => {
+        RecordState::Available if orders.is_unverified && is_controller_lost => {
             Some(GuardAction::RollBack(trigger))
         }
         RecordState::Restored if now.restored_in_this_boot && is_api_lost && may_reboot => {
@@ -301,11 +304,11 @@ mod tests {
         SignedDuration::from_mins(number)
     }
 
-    fn contact(api: i64, controller_due: i64) -> Contact {
+    fn contact(api: i64, heartbeat: i64) -> Contact {
         Contact {
             api: minute(api),
-            controller_due: Some(minute(controller_due)),
-            deadline: None,
+            heartbeat: Some(minute(heartbeat)),
+            renewed: None,
         }
     }
 
@@ -314,6 +317,7 @@ mod tests {
         let mut orders = GuardOrders {
             node: "a1".into(),
             update: "0123456789abcdef".parse().ok(),
+            is_unverified: true,
             may_reboot: true,
             limits: HostLimits {
                 trial_seconds: 1800,
@@ -325,7 +329,7 @@ mod tests {
         let mut now = Situation {
             uptime: minute(20),
             idle_since: minute(0),
-            contact: Some(contact(10, 30)),
+            contact: Some(contact(10, 10)),
             node: NodeState::Unknown,
             last_known_node: NodeState::Unknown,
             is_server: false,
@@ -359,11 +363,23 @@ mod tests {
     }
 
     #[test]
+    fn only_missing_heartbeats_before_the_verdict_start_a_rollback() {
+        assert_eq!(action(|_, now| now.contact = Some(contact(20, 10))), LOST);
+        assert_eq!(action(|orders, _| orders.is_unverified = false), None);
+
+        let days_later = |_: &mut GuardOrders, now: &mut Situation| {
+            (now.uptime, now.contact) = (minute(9000), Some(contact(9000, 8991)));
+        };
+        assert_eq!(action(days_later), None);
+    }
+
+    #[test]
     fn an_interrupted_rollback_resumes_immediately() {
-        assert_eq!(
-            action(|_, now| (now.rollback, now.contact) = (RecordState::Running, None)),
-            LOST
-        );
+        let found = action(|orders, now| {
+            orders.is_unverified = false;
+            (now.rollback, now.contact) = (RecordState::Running, None);
+        });
+        assert_eq!(found, LOST);
     }
 
     #[test]
@@ -373,7 +389,7 @@ mod tests {
         };
         assert_eq!(on_only_server(contact(20, 10)), LOST);
         assert_eq!(
-            on_only_server(contact(10, 30)),
+            on_only_server(contact(10, 10)),
             Some(RollBack(RollbackTrigger::ApiFailed))
         );
     }

@@ -6,12 +6,11 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt as _;
 use serde::{Deserialize, Serialize};
-use system::{ActiveState, Context as _, Host, Machine, Result};
+use system::{ActiveState, Context as _, Error, Host, Machine, Result};
 use templates::operator::GuardService;
 use updates_api::TransactionId;
 use updates_api::api::{
     HostLimits, HostRules, NodeUpdate, Outcome, Phase, Reboots, Rollbacks, TrialState,
-    UpdateTransaction,
 };
 
 use crate::host::install_binary;
@@ -32,8 +31,12 @@ pub(crate) const CONTACT_INTERVAL: Duration = Duration::from_secs(5);
 #[serde(rename_all = "camelCase")]
 pub(crate) struct GuardOrders {
     pub node: String,
-    /// The update to roll back after a loss of contact. `None` if the guard only watches a trial.
+    /// The update whose interrupted rollback the guard resumes. `None` if the guard only watches a
+    /// trial.
     pub update: Option<TransactionId>,
+    /// True if the guard rolls `update` back when the controller's heartbeats stop.
+    #[serde(default)]
+    pub is_unverified: bool,
     /// True if the node is drained, and the controller cannot uncordon the node without a report.
     pub may_reboot: bool,
     pub limits: HostLimits,
@@ -52,12 +55,20 @@ impl GuardOrders {
 
         let has_installed = (t.host_modified || t.phase == Phase::Installing)
             && t.packages.iter().any(|package| !package.is_k3s_update());
-        let rolls_back = match t.phase {
-            Phase::RollingBack => true,
-            // The update agent has received the verdict, so a later outage has another cause.
-            Phase::Broken | Phase::Finalizing => false,
-            _ => has_installed && rules.rollback == Rollbacks::Automatic,
-        };
+        // Any other phase follows the node checks, or the controller's decision to roll back.
+        let awaits_verdict = t.rollback.is_none()
+            && matches!(
+                t.phase,
+                Phase::ReleasingVip
+                    | Phase::PreparingDrain
+                    | Phase::Draining
+                    | Phase::Installing
+                    | Phase::Rebooting
+                    | Phase::Verifying
+            );
+        let is_unverified =
+            has_installed && awaits_verdict && rules.rollback == Rollbacks::Automatic;
+        let rolls_back = is_unverified || t.phase == Phase::RollingBack;
         let has_trial = matches!(trial, Some(TrialState::Armed | TrialState::Running))
             || (t.phase == Phase::Rebooting && t.kernel.is_some());
         if !rolls_back && !has_trial {
@@ -71,7 +82,7 @@ impl GuardOrders {
         let is_drained = match t.phase {
             Phase::Installing => t.drain_first,
             Phase::Rebooting => true,
-            Phase::Verifying => (t.drain_first || t.rebooted) && t.rollback.is_none() && !is_done,
+            Phase::Verifying => (t.drain_first || t.rebooted) && !is_done,
             // `RollingBack` can follow an incomplete drain.
             _ => false,
         };
@@ -79,6 +90,7 @@ impl GuardOrders {
         Some(Self {
             node: object.name_any(),
             update: rolls_back.then(|| t.rollback_target().transaction),
+            is_unverified,
             may_reboot: is_drained && t.remaining_pods.is_none() && t.reboot != Reboots::Never,
             limits: t.limits?,
             rules: rules.clone(),
@@ -93,10 +105,10 @@ impl GuardOrders {
 pub(crate) struct Contact {
     /// The uptime at which the update agent last reached the API.
     pub api: SignedDuration,
-    /// The uptime by which a working controller ends the phase. `None` without a deadline.
-    pub controller_due: Option<SignedDuration>,
-    /// The deadline from which `controller_due` is derived.
-    pub deadline: Option<Timestamp>,
+    /// The uptime of the controller's last heartbeat. `None` without a heartbeat in this boot.
+    pub heartbeat: Option<SignedDuration>,
+    /// The last known `renewTime` of the controller's leader Lease.
+    pub renewed: Option<Timestamp>,
 }
 
 impl Contact {
@@ -104,29 +116,19 @@ impl Contact {
         state_dir.read_volatile(CONTACT_FILE)
     }
 
-    /// Returns the contact after the API has returned `transaction` at `uptime`.
-    pub(crate) fn renewed(
-        before: Option<Self>,
-        transaction: &UpdateTransaction,
-        uptime: SignedDuration,
-    ) -> Self {
-        let deadline = transaction.deadline.as_ref().map(|at| at.0);
-        let controller_due = match before {
-            Some(before) if before.deadline == deadline => before.controller_due,
-            _ => deadline.map(|at| uptime.saturating_add(at.duration_since(transaction.since.0))),
-        };
+    /// Returns the contact after a response of the API at `uptime`. Only a change of `renewed` is a
+    /// heartbeat, because the time itself comes from the clock of another host.
+    fn after(before: Option<&Self>, renewed: Option<Timestamp>, uptime: SignedDuration) -> Self {
+        let known = before.and_then(|before| before.renewed);
+        let has_changed = known.zip(renewed).is_some_and(|(old, new)| old != new);
 
         Self {
             api: uptime,
-            controller_due,
-            deadline,
+            heartbeat: has_changed
+                .then_some(uptime)
+                .or(before.and_then(|before| before.heartbeat)),
+            renewed: renewed.or(known),
         }
-    }
-
-    /// Returns the last uptime at which both the API and the controller appeared to work.
-    pub(crate) fn last_complete(&self) -> SignedDuration {
-        self.controller_due
-            .map_or(self.api, |due| due.min(self.api))
     }
 }
 
@@ -135,22 +137,27 @@ pub(crate) fn is_armed(machine: &Machine) -> bool {
     !matches!(GuardOrders::read(&StateDir::of(machine)), Ok(None))
 }
 
-/// Records that the API has just returned `current`.
-pub(crate) fn record_contact(machine: &Machine, current: &NodeUpdate) -> Result<()> {
-    let Some(transaction) = &current.spec.transaction else {
+/// Records that the API has just returned `current`. `renewed` is the `renewTime` of the
+/// controller's leader Lease, or `None` if that time is unknown.
+pub(crate) fn record_contact(
+    machine: &Machine,
+    current: &NodeUpdate,
+    renewed: Option<Timestamp>,
+) -> Result<()> {
+    if current.spec.transaction.is_none() {
         return remove_guard(machine);
-    };
+    }
 
     let state_dir = StateDir::of(machine);
-    let contact = Contact::renewed(
-        Contact::read(&state_dir)?,
-        transaction,
-        host_uptime(machine),
-    );
+    let before = Contact::read(&state_dir)?;
+    let contact = Contact::after(before.as_ref(), renewed, host_uptime(machine));
     state_dir.write_volatile(CONTACT_FILE, &contact)
 }
 
 /// Starts, updates or removes the host guard, as the transaction requires.
+///
+/// # Errors
+/// Fails if the guard cannot be installed or started, or is waiting for a restart after a failure.
 pub(crate) async fn sync_guard(
     machine: &Machine,
     object: &NodeUpdate,
@@ -167,7 +174,13 @@ pub(crate) async fn sync_guard(
         .is_none_or(|before| before.update != orders.update)
     {
         // New orders come from a working controller.
-        record_contact(machine, object)?;
+        let uptime = host_uptime(machine);
+        let contact = Contact {
+            api: uptime,
+            heartbeat: Some(uptime),
+            renewed: None,
+        };
+        state_dir.write_volatile(CONTACT_FILE, &contact)?;
     }
     if before.is_none() {
         write_unit(machine, &install_binary(machine)?)?;
@@ -177,10 +190,14 @@ pub(crate) async fn sync_guard(
     }
 
     let systemd = &machine.systemd;
-    if systemd.active_states(&[UNIT]).await? != [ActiveState::Inactive]
-        || systemd.is_stopping().await?
-    {
-        return Ok(());
+    match systemd.active_states(&[UNIT]).await?[..] {
+        // A unit of the type `simple` has this state only between a failure and its restart.
+        [ActiveState::Activating] => {
+            return Err(Error::failed(format!("{UNIT} has failed"))
+                .hint(format!("run `journalctl -u {UNIT}` on the node")));
+        }
+        [ActiveState::Inactive | ActiveState::Failed] if !systemd.is_stopping().await? => {}
+        _ => return Ok(()),
     }
 
     // systemd normally loads a new unit on demand, which is much faster than a reload.
@@ -229,6 +246,31 @@ pub(super) fn remove_guard(machine: &Machine) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_renewal_of_the_lease_is_a_heartbeat() {
+        let mut contact = None;
+        let mut heartbeat = |uptime, renewed: Option<i64>| {
+            let renewed = renewed.map(|second| Timestamp::from_second(second).unwrap());
+            let after =
+                Contact::after(contact.as_ref(), renewed, SignedDuration::from_secs(uptime));
+            contact.insert(after).heartbeat.map(|at| at.as_secs())
+        };
+
+        assert_eq!(
+            heartbeat(1, Some(100)),
+            None,
+            "the controller may have stopped long ago"
+        );
+        assert_eq!(heartbeat(2, Some(105)), Some(2));
+        assert_eq!(heartbeat(3, None), Some(2));
+        assert_eq!(heartbeat(4, Some(105)), Some(2));
+        assert_eq!(
+            heartbeat(5, Some(50)),
+            Some(5),
+            "the next leader has another clock"
+        );
+    }
 
     #[test]
     fn the_unit_can_be_installed_and_removed_repeatedly() {

@@ -225,6 +225,11 @@ pub struct NodeUpdateStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 10))]
     pub rollbacks: Vec<RollbackRecord>,
+    /// Reason why the host guard is not running, so that the host cannot roll the update in progress
+    /// back without the controller. Unset if the guard is running or is not needed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 1024))]
+    pub guard_error: Option<String>,
     /// Whether the available package updates can be rolled back. Unset if that is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "RollbackForecast")]
@@ -293,6 +298,7 @@ impl NodeUpdateStatus {
             reboot_only: false,
             boot: None,
             rollbacks: Vec::new(),
+            guard_error: None,
             rollback_forecast: None,
             boot_id: None,
             reboot: RebootNeed::default(),

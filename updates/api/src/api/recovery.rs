@@ -37,8 +37,8 @@ pub struct HostLimits {
     /// Seconds from the start of a trial boot until an unconfirmed host returns to its previous
     /// kernel. The sum of `timeouts.reboot` and `timeouts.verify`.
     pub trial_seconds: u32,
-    /// Seconds without the Kubernetes API after which a host rolls back an unverified installation.
-    /// Equal to `timeouts.verify`.
+    /// Seconds without a heartbeat from the controller after which a host rolls back an
+    /// installation that has not passed its node checks. Equal to `timeouts.verify`.
     pub guard_seconds: u32,
     /// True if the node is the only server, so that no other host can cause an outage of the API.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -4,7 +4,7 @@ use updates_api::api::{HostLimits, NodeUpdate, NodeUpdateSpec, Rollback, Rollbac
 use updates_api::{NodePolicy, UpdateStage};
 
 use super::*;
-use crate::recovery::guard_link::{Contact, GuardOrders};
+use crate::recovery::guard_link::GuardOrders;
 
 const LIMITS: HostLimits = HostLimits {
     trial_seconds: 1800,
@@ -143,7 +143,8 @@ fn the_guard_watches_an_unverified_installation() {
         (Phase::Installing, true, Rollbacks::Automatic, Some(true)),
         (Phase::Installing, false, Rollbacks::Automatic, Some(false)),
         (Phase::Draining, false, Rollbacks::Automatic, Some(false)),
-        (Phase::Recovering, true, Rollbacks::Automatic, Some(false)),
+        (Phase::Confirming, true, Rollbacks::Automatic, None),
+        (Phase::Recovering, true, Rollbacks::Automatic, None),
         (Phase::Broken, true, Rollbacks::Automatic, None),
         (Phase::Finalizing, true, Rollbacks::Automatic, None),
     ] {
@@ -166,17 +167,28 @@ fn the_guard_watches_an_unverified_installation() {
 }
 
 #[test]
-fn a_controller_counts_as_lost_from_the_deadline_of_the_phase() {
-    let mut verifying = transaction(Phase::Verifying);
-    let first = Contact::renewed(None, &verifying, uptime(0));
-    let overdue = Contact::renewed(Some(first), &verifying, uptime(45));
-    assert_eq!(overdue.last_complete(), uptime(30));
+fn after_the_decision_to_roll_back_the_guard_only_resumes_the_rollback() {
+    for (phase, is_unverified) in [
+        (Phase::Draining, None),
+        (Phase::RollingBack, Some(false)),
+        (Phase::Verifying, None),
+    ] {
+        let mut spec = NodeUpdateSpec::new(UpdateStage::Fast, NodePolicy::Auto, "");
+        spec.transaction = Some(UpdateTransaction {
+            host_modified: true,
+            limits: Some(LIMITS),
+            rollback: Some(Rollback::default()),
+            ..transaction(phase)
+        });
 
-    verifying.deadline = Some(Time(at(60)));
-    assert_eq!(
-        Contact::renewed(Some(overdue), &verifying, uptime(46)).last_complete(),
-        uptime(46)
-    );
+        let orders = GuardOrders::of_node(&NodeUpdate::new("a1", spec), None);
+        assert!(orders.iter().all(|orders| orders.update.is_some()));
+        assert_eq!(
+            orders.map(|orders| orders.is_unverified),
+            is_unverified,
+            "{phase}"
+        );
+    }
 }
 
 #[test]
