@@ -35,7 +35,7 @@ pub use etcd::client::{
     etcd_members, etcd_members_for_display,
 };
 pub use etcd::endpoint::{EtcdChange, EtcdCredentials, EtcdEndpoint, EtcdStatus};
-pub use etcd::local_member::{may_depart, may_stop_here};
+pub use etcd::local_member::{may_depart, may_stop_here, quorum_needing_local_member};
 pub use etcd::proto as etcd_proto;
 pub use etcd::quota::no_space_error;
 pub use etcd::snapshot::{

@@ -15,6 +15,8 @@ pub struct TrialUnits<'a> {
     pub started: &'a str,
     /// The path of the file that prevents the reboot.
     pub disarmed: &'a str,
+    /// The command line that postpones the reboot by exiting with 0.
+    pub extend: &'a str,
 }
 
 impl TrialUnits<'_> {
@@ -27,7 +29,7 @@ impl TrialUnits<'_> {
         )
     }
 
-    /// Renders the service that reboots the host without starting a process.
+    /// Renders the service that reboots the host unless `extend` succeeds.
     pub fn reboot_service(&self) -> Result<String, RenderError> {
         render_template(
             "boot/trial-boot.service",

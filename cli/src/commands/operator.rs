@@ -101,6 +101,10 @@ Examples:
     /// Watch an unverified update (inside a systemd unit on the host)
     #[command(hide = true)]
     Guard,
+    /// Exit with 0 only if a trial boot must outlast its time limit (inside a systemd unit on the
+    /// host)
+    #[command(hide = true)]
+    ExtendTrial,
     /// Run a task of the update agent (inside a systemd unit on the host)
     #[command(hide = true)]
     RunTask {
@@ -209,6 +213,10 @@ impl OperatorCommand {
             OperatorAction::Guard => {
                 let host = crate::local::undiscovered_host(machine);
                 Box::pin(updates_agent::run_guard(&host, &updates_packages::detect)).await?;
+            }
+            OperatorAction::ExtendTrial => {
+                let host = crate::local::undiscovered_host(machine);
+                Box::pin(updates_agent::extend_trial(&host)).await?;
             }
             OperatorAction::Probe { request } => updates_health::run_probe(&request).await?,
             OperatorAction::WaitReady { operator_version } => {

@@ -217,6 +217,12 @@ fn describe_progress(canary: &CanaryStatus, reports: &Reports) -> Vec<String> {
             ));
         }
         lines.extend(describe_recovery(spec, status).map(|line| format!("On {node}: {line}")));
+        let trial = status.boot.as_ref().and_then(|boot| boot.trial.as_ref());
+        if let Some(reason) = trial.and_then(|trial| trial.fallback_postponed.as_ref()) {
+            lines.push(format!(
+                "On {node}: the return to the previous kernel is postponed: {reason}"
+            ));
+        }
         if let Some(error) = &status.guard_error {
             lines.push(format!(
                 "On {node}: the host cannot roll back without the controller: {error}"
@@ -247,7 +253,7 @@ fn describe_recovery(
     status: &NodeUpdateStatus,
 ) -> impl Iterator<Item = String> {
     let trial = status.boot.as_ref().and_then(|boot| boot.trial.as_ref());
-    let trial = trial.map(|Trial { kernel, state }| {
+    let trial = trial.map(|Trial { kernel, state, .. }| {
         let state = match state {
             TrialState::Armed => "boots on trial next",
             TrialState::Running | TrialState::Disarmed => "is running on trial",

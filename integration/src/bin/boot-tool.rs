@@ -18,7 +18,9 @@ async fn main() -> Result<()> {
         ["no-fallback"] => message = updates_boot::inspect(machine).await?.no_fallback(false),
         ["protect"] => updates_boot::protect(machine).await?,
         ["arm", kernel, seconds] => {
-            updates_boot::arm(machine, kernel, Duration::from_secs(seconds.parse()?)).await?;
+            // The timer must reboot the host even if the command hangs.
+            let timeout = Duration::from_secs(seconds.parse()?);
+            updates_boot::arm(machine, kernel, timeout, "/bin/sleep infinity").await?;
         }
         ["confirm"] => updates_boot::confirm(machine).await?,
         ["release"] => updates_boot::release(machine).await?,

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use config::Role;
-use k3s_safety::quorum::{EtcdView, StopPurpose, StopRefusal, may_stop};
+use k3s_safety::quorum::{EtcdView, Quorum, StopPurpose, StopRefusal, may_stop};
 use system::{ActiveState, Error, Host, Result, RetryPolicy};
 
-use crate::etcd::client::{MemberState, etcd_members};
+use crate::etcd::client::{EtcdClient, MemberState, etcd_members};
 use crate::etcd::quota::quota_error;
 use crate::{K3sHost, paths};
 
@@ -78,6 +78,20 @@ pub async fn may_depart(k3s: &K3sHost, host: &Host, node_ip: Option<IpAddr>) -> 
         check_stop(k3s, host, &unit, node_ip, StopPurpose::Routine).await?;
     }
     Ok(())
+}
+
+/// Returns the member counts if the etcd member on this host responds, has a leader, and is needed
+/// for the quorum of at least three members. Returns `None` after any failure, because the caller is
+/// about to repair the host with a reboot. Needs neither systemd nor the Kubernetes API.
+pub async fn quorum_needing_local_member(k3s: &K3sHost) -> Option<Quorum> {
+    let client = EtcdClient::connect_local(k3s).ok()?;
+    let local = Some(client.local_status().await.ok()?.health.id);
+    let members = &client.members_health().await.ok()?;
+
+    match may_stop(EtcdView::Listed { members, local }, StopPurpose::Repair) {
+        Err(StopRefusal::LosesQuorum(quorum)) => Some(quorum),
+        _ => None,
+    }
 }
 
 /// Returns false on an agent node, on a server with SQLite, and before the first start of etcd.

@@ -34,10 +34,13 @@ pub async fn protect(machine: &Machine) -> Result<()> {
 /// Makes the next boot, and only that boot, start `kernel`. The host returns to the confirmed kernel
 /// after a panic, or `timeout` after the start of `kernel` unless [`disarm`] is called.
 ///
+/// systemd first runs the command line `extend`. If that command exits with 0 within 30 seconds, the
+/// trial continues, and systemd runs the command again after 5 minutes.
+///
 /// # Errors
 /// Fails if either kernel has no complete boot entry, or if the boot configuration cannot be
 /// changed. The caller must not reboot then.
-pub async fn arm(machine: &Machine, kernel: &str, timeout: Duration) -> Result<()> {
+pub async fn arm(machine: &Machine, kernel: &str, timeout: Duration, extend: &str) -> Result<()> {
     let mut boot = Override::begin(machine)?.ok_or_else(no_loader)?;
     boot.forget_trial().await?;
     boot.apply().await?;
@@ -54,7 +57,7 @@ pub async fn arm(machine: &Machine, kernel: &str, timeout: Duration) -> Result<(
     boot.record.trial = Some(trial.clone());
     boot.record.save(machine)?;
 
-    units::install(machine, &trial, timeout)?;
+    units::install(machine, &trial, timeout, extend)?;
     boot.menu
         .boot_once(machine, &boot.record.confirmed, kernel, &trial.parameter())
         .await?;
@@ -77,7 +80,8 @@ pub async fn disarm(machine: &Machine) -> Result<()> {
         return Ok(());
     }
 
-    // The file alone prevents the reboot, also if systemd starts the timer again.
+    // The file alone prevents the reboot, also if systemd starts the timer again. A running
+    // service must not be stopped, because systemd would count the signal as its failure.
     machine.fs.write_atomically(DISARMED, b"", 0o644)?;
     if let Err(e) = machine.systemd.stop_unit(units::TIMER).await {
         tracing::debug!("{}", e.chain());

@@ -1,4 +1,4 @@
-//! The systemd units that end an unconfirmed trial without smartup, the network or the API.
+//! The systemd units that end an unconfirmed trial even if smartup, the network or the API fails.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,7 +17,12 @@ const UNITS: &str = "/etc/systemd/system";
 const WANTS: &str = "/etc/systemd/system/sysinit.target.wants";
 
 /// Installs the units for the next boot. The units have no effect on any boot but `trial`.
-pub(crate) fn install(machine: &Machine, trial: &Trial, timeout: Duration) -> Result<()> {
+pub(crate) fn install(
+    machine: &Machine,
+    trial: &Trial,
+    timeout: Duration,
+    extend: &str,
+) -> Result<()> {
     remove(machine)?;
 
     let units = TrialUnits {
@@ -25,6 +30,7 @@ pub(crate) fn install(machine: &Machine, trial: &Trial, timeout: Duration) -> Re
         seconds: timeout.as_secs(),
         started: STARTED,
         disarmed: DISARMED,
+        extend,
     };
     for (name, text) in [
         (TIMER, units.timer()),

@@ -426,6 +426,19 @@ fn shows_the_failure_and_the_wait_of_an_update_in_progress() {
 }
 
 #[test]
+fn shows_why_a_host_does_not_recover_by_itself() {
+    let trial = json!({ "kernel": "6.2", "state": "Running", "fallbackPostponed": "no quorum" });
+    let status = json!({ "boot": { "trial": trial }, "guardError": "the unit is masked" });
+    let reports = reports_of([("h1", json!({ "status": status }))]);
+
+    insta::assert_snapshot!(describe_progress(&CanaryStatus::default(), &reports).join("\n"), @r"
+    On h1: kernel 6.2 is running on trial
+    On h1: the return to the previous kernel is postponed: no quorum
+    On h1: the host cannot roll back without the controller: the unit is masked
+    ");
+}
+
+#[test]
 fn a_stopped_controller_does_not_leave_nodes_up_to_date() {
     let at = now().timestamp();
     let fix = json!({ "name": "ssl=2", "since": at, "security": {} });

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::Shutdown;
 use super::units::Phase;
 use crate::{HostId, State};
 
@@ -47,8 +46,8 @@ impl State {
                 .all(|path| disk.exists(path.trim_start_matches('!')) != path.starts_with('!'))
     }
 
-    /// Returns the name and the `OnBootSec` of each waiting timer.
-    pub(crate) fn boot_timers(&self, host: HostId) -> impl Iterator<Item = (&String, Duration)> {
+    /// Returns the name and the `OnBootSec` of each active timer.
+    fn boot_timers(&self, host: HostId) -> impl Iterator<Item = (&String, Duration)> {
         let units = self.hosts[host].machine.units.iter();
         units
             .filter(|(_, unit)| unit.phase == Phase::Running)
@@ -58,19 +57,25 @@ impl State {
             })
     }
 
-    /// Runs the services of the timers that have elapsed. Such a service can only reboot the host.
+    /// Returns true if a timer has not elapsed for the first time yet.
+    pub(crate) fn has_waiting_timer(&self, host: HostId) -> bool {
+        self.boot_timers(host)
+            .any(|(_, delay)| delay > self.uptime(host))
+    }
+
+    /// Starts the services of the timers that have elapsed. Such a service runs only briefly, so
+    /// `OnUnitInactiveSec` counts from its start.
     pub(crate) fn run_boot_timers(&mut self, host: HostId) {
         let uptime = self.uptime(host);
         let elapsed = self.boot_timers(host).filter(|(_, delay)| *delay <= uptime);
 
         for timer in elapsed.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
-            self.unit(host, &timer).phase = Phase::Exited;
-
+            let seconds = self.unit_setting(host, &timer, "OnUnitInactiveSec")[0].parse();
             let service = timer.replace(".timer", ".service");
-            if self.unit_setting(host, &service, "SuccessAction") == ["reboot-force"]
-                && self.meets_conditions(host, &service)
-            {
-                self.hosts[host].machine.shutdown = Some(Shutdown::Immediate);
+            let due = self.unit(host, &service).started_at + Duration::from_secs(seconds.unwrap());
+
+            if due <= self.now && self.meets_conditions(host, &service) {
+                self.start_unit(host, &service);
             }
         }
     }

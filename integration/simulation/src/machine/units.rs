@@ -6,8 +6,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use system::ActiveState;
 
-use super::next_pid;
 use super::unit_file::UnitFile;
+use super::{Shutdown, next_pid};
 use crate::{HostId, State};
 
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -222,6 +222,10 @@ impl State {
             }
             _ => Phase::Failed,
         };
+
+        if file.value("FailureAction") == Some("reboot-force") {
+            self.hosts[host].machine.shutdown = Some(Shutdown::Immediate);
+        }
     }
 
     /// Appends a line to the log of a unit.

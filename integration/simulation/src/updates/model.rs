@@ -82,6 +82,8 @@ pub(super) struct Host {
     /// The start of the phase `Broken`, while the node is in that phase.
     pub broken_since: Option<Timestamp>,
     is_cordoned: bool,
+    /// The reason for a postponed fallback in the status of the `NodeUpdate`.
+    fallback_postponed: Option<String>,
 }
 
 impl Host {
@@ -129,6 +131,7 @@ impl Model {
         if path.contains("/updatemanagers/") {
             return self.observe_bans(state);
         }
+        let path = path.trim_end_matches("/status");
         let name = path.rsplit('/').next().unwrap_or_default();
         let Some((&id, host)) = self.hosts.iter_mut().find(|(id, _)| NAMES[**id] == name) else {
             return;
@@ -141,6 +144,19 @@ impl Model {
             self.timeline.phase(state.now, id, phase.unwrap_or("end"));
             if before.is_none() {
                 self.judge_start(state, id);
+            }
+        }
+
+        let trial = &node_update(state, id)["status"]["boot"]["trial"];
+        let postponed = trial["fallbackPostponed"].as_str();
+        if postponed != host.fallback_postponed.as_deref() {
+            host.fallback_postponed = postponed.map(str::to_owned);
+            if let Some(reason) = postponed {
+                self.timeline.change(
+                    state.now,
+                    id,
+                    format_args!("postpone the fallback: {reason}"),
+                );
             }
         }
 

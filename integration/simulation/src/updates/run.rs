@@ -274,7 +274,7 @@ impl Run {
         }
 
         let is_working = |(id, host): (&HostId, &Host)| {
-            matches!(host.power, Power::Booting(_)) || state.boot_timers(*id).next().is_some()
+            matches!(host.power, Power::Booting(_)) || state.has_waiting_timer(*id)
         };
         if model.hosts.iter().any(is_working)
             || model.workloads.has_starting_pod(state.now)

@@ -131,6 +131,7 @@ scenarios! {
     standby_is_never_ready,
     suspended_node_is_off,
     trial_timer_and_quorum,
+    trial_timer_after_quorum_returns,
     update_without_a_drain,
     webhook_on_the_updated_node,
     window_closes_before_the_trial,

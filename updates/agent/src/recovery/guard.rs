@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use config::Role;
 use jiff::SignedDuration;
 use k3s::K3sHost;
 use k8s_openapi::api::core::v1::Node;
@@ -45,7 +44,6 @@ struct Situation {
     node: NodeState,
     /// The last state of the node that was not `Unknown`.
     last_known_node: NodeState,
-    is_server: bool,
     trial: Option<TrialState>,
     rollback: RecordState,
     /// True if the host has not rebooted since the packages were restored.
@@ -95,10 +93,7 @@ fn next_action(orders: &GuardOrders, now: &Situation) -> Option<GuardAction> {
         RollbackTrigger::ConnectionLost
     };
 
-    // Only the controller knows whether etcd tolerates the reboot of a server that still works.
-    let may_hold_quorum = now.is_server && !limits.only_server && now.node != NodeState::Unknown;
-    let may_reboot =
-        orders.may_reboot && now.last_known_node != NodeState::Schedulable && !may_hold_quorum;
+    let may_reboot = orders.may_reboot && now.last_known_node != NodeState::Schedulable;
 
     match now.rollback {
         // No process holds the lock, so the rollback was interrupted.
@@ -234,10 +229,6 @@ impl Guard<'_> {
             contact: Contact::read(&self.state_dir)?,
             node,
             last_known_node: self.last_known_node,
-            is_server: self
-                .k3s
-                .installation()
-                .is_none_or(|k3s| k3s.role == Role::Server),
             trial: kernel::trial(&self.k3s)?.map(|trial| trial.state),
             rollback: record.map_or(RecordState::Unavailable, |record| record.state),
             restored_in_this_boot: record.is_some_and(|record| record.boot_id == Some(boot)),
@@ -275,7 +266,10 @@ impl Guard<'_> {
         let manager = (self.find_manager)(&self.k3s).ok();
         let skipped = &orders.rules.skip_boot_checks;
         let blocker = reboot_blocker(&self.k3s, manager.as_deref(), skipped).await?;
-        if let Some(reason) = blocker.or(self.k3s.systemd.reboot_inhibitor().await) {
+        let obstacle = blocker
+            .or(self.k3s.systemd.reboot_inhibitor().await)
+            .or(kernel::quorum_obstacle(&self.k3s).await);
+        if let Some(reason) = obstacle {
             return Err(Error::refused(format!(
                 "cannot reboot the host after the rollback: {reason}"
             )));
@@ -332,7 +326,6 @@ mod tests {
             contact: Some(contact(10, 10)),
             node: NodeState::Unknown,
             last_known_node: NodeState::Unknown,
-            is_server: false,
             trial: None,
             rollback: RecordState::Available,
             restored_in_this_boot: false,
@@ -409,10 +402,6 @@ mod tests {
         assert_eq!(restored(|_, now| now.contact = Some(contact(20, 1))), None);
         assert_eq!(
             restored(|_, now| now.last_known_node = NodeState::Schedulable),
-            None
-        );
-        assert_eq!(
-            restored(|_, now| (now.is_server, now.node) = (true, NodeState::Cordoned)),
             None
         );
     }

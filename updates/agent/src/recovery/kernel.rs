@@ -2,16 +2,19 @@
 
 use std::time::Duration;
 
-use system::{Machine, Result};
+use k3s::K3sHost;
+use system::{Error, Machine, Result};
 use updates_api::api::{HostRules, Trial, TrialBoots, TrialState};
 use updates_boot::{Stage, State};
 use updates_packages::PackageTransaction;
 
-use crate::state_dir::StateDir;
+use crate::state_dir::{StateDir, binary_path};
 use crate::task::{BootTarget, shorten_text};
 
 /// The state file that records whether the only server's API failed to start in the last trial.
 const API_FAILURE_FILE: &str = "trial-api-failed.json";
+/// The volatile state file with the reason why the timer of the trial has not rebooted the host.
+const POSTPONEMENT_FILE: &str = "trial-postponed.json";
 
 /// Returns the trial boot that is in progress or has failed.
 pub(super) fn trial(machine: &Machine) -> Result<Option<Trial>> {
@@ -26,7 +29,48 @@ pub(super) fn trial(machine: &Machine) -> Result<Option<Trial>> {
         Stage::Unconfirmed if !has_api_failed(machine)? => TrialState::Unconfirmed,
         Stage::Unconfirmed | Stage::BootFailed => TrialState::BootFailed,
     };
-    Ok(Some(Trial { kernel, state }))
+    let fallback_postponed = match state {
+        TrialState::Running => StateDir::of(machine).read_volatile(POSTPONEMENT_FILE)?,
+        _ => None,
+    };
+    Ok(Some(Trial {
+        kernel,
+        state,
+        fallback_postponed,
+    }))
+}
+
+/// Returns the reason why a reboot without the controller would cost etcd its quorum.
+pub(super) async fn quorum_obstacle(host: &K3sHost) -> Option<String> {
+    let quorum = k3s::quorum_needing_local_member(host).await?;
+    Some(format!(
+        "etcd would lose quorum without this server ({quorum})"
+    ))
+}
+
+/// Decides whether a trial boot continues after its time limit. Discovers the k3s installation of
+/// `host`.
+///
+/// # Errors
+/// Fails if the host must return to its previous kernel now. systemd then reboots the host.
+pub async fn extend_trial(host: &K3sHost) -> Result<()> {
+    let host = &host.discovered_or_recorded().await;
+    if let Some(reason) = quorum_obstacle(host).await {
+        tracing::warn!("postponing the return to the previous kernel: {reason}");
+        if let Err(e) = StateDir::of(host).write_volatile(POSTPONEMENT_FILE, &reason) {
+            tracing::warn!("cannot report the postponement: {}", e.chain());
+        }
+        return Ok(());
+    }
+
+    // The node may have passed its checks during the queries.
+    match updates_boot::state(host)? {
+        State::Trial {
+            stage: Stage::Disarmed,
+            ..
+        } => Ok(()),
+        _ => Err(Error::failed("the trial boot was not confirmed in time")),
+    }
 }
 
 fn has_api_failed(machine: &Machine) -> Result<bool> {
@@ -98,10 +142,11 @@ pub(crate) async fn select(
     }
 
     record_api_failure(machine, false)?;
-    updates_boot::arm(
-        machine,
-        kernel,
-        Duration::from_secs((*trial_seconds).into()),
-    )
-    .await
+    let timeout = Duration::from_secs((*trial_seconds).into());
+    // SELinux only allows systemd to execute binaries in system directories.
+    let extend = format!(
+        "/usr/bin/env {} --verbose operator extend-trial",
+        binary_path().display()
+    );
+    updates_boot::arm(machine, kernel, timeout, &extend).await
 }

@@ -10,7 +10,7 @@ use system::{Machine, Result};
 use updates_api::api::{RollbackRecord, Trial};
 
 pub use self::guard::run_guard;
-
+pub use self::kernel::extend_trial;
 pub use self::local::LocalRollback;
 
 /// The parent of the directory with the previous packages.

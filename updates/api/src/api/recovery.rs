@@ -61,12 +61,18 @@ pub struct BootStatus {
 
 /// A single boot of a kernel that is not the default yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 pub struct Trial {
     /// Release of the kernel on trial.
     #[schemars(length(max = 64))]
     pub kernel: String,
     /// State of the trial. After `BootFailed` and `Unconfirmed`, the previous kernel runs again.
     pub state: TrialState,
+    /// Reason why the host has not returned to its previous kernel at the time limit of the trial.
+    /// Unset unless the host is a server that etcd needs for its quorum.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 1024))]
+    pub fallback_postponed: Option<String>,
 }
 
 choice! {

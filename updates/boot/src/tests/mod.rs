@@ -14,6 +14,7 @@ use host::{CONFIG, CUSTOM, LATER, NEW, OLD, TestHost};
 
 const LOADERS: [Loader; 3] = [Loader::Grub, Loader::GrubBls, Loader::SystemdBoot];
 const LIMIT: Duration = Duration::from_secs(600);
+const EXTEND: &str = "/bin/false";
 const TIMER: &str = "/etc/systemd/system/sysinit.target.wants/smartup-trial-boot.timer";
 
 async fn updated(loader: Loader) -> (Arc<TestHost>, Machine) {
@@ -25,7 +26,7 @@ async fn updated(loader: Loader) -> (Arc<TestHost>, Machine) {
 
 async fn on_trial(loader: Loader) -> (Arc<TestHost>, Machine) {
     let (host, machine) = updated(loader).await;
-    arm(&machine, NEW, LIMIT).await.unwrap();
+    arm(&machine, NEW, LIMIT, EXTEND).await.unwrap();
     assert_eq!(stage(&machine), Some(Stage::Armed));
     assert_eq!(host.reboot(), NEW);
     (host, machine)
@@ -56,7 +57,8 @@ async fn a_new_kernel_never_boots_without_its_timer_after_an_interruption() {
         for limit in 0.. {
             let (host, machine) = updated(loader).await;
             let cut = interrupted(&machine, limit);
-            let is_done = arm(&cut, NEW, LIMIT).await.is_ok() && release(&cut).await.is_ok();
+            let is_done =
+                arm(&cut, NEW, LIMIT, EXTEND).await.is_ok() && release(&cut).await.is_ok();
 
             if host.reboot() == NEW {
                 assert_eq!(stage(&machine), Some(Stage::Running));
@@ -145,7 +147,7 @@ async fn a_restored_host_boots_an_untried_kernel_only_if_it_is_complete() {
     for loader in LOADERS {
         let (host, machine) = updated(loader).await;
         host.write(&format!("/boot/vmlinuz-{LATER}"), "");
-        assert!(arm(&machine, LATER, LIMIT).await.is_err());
+        assert!(arm(&machine, LATER, LIMIT, EXTEND).await.is_err());
         assert!(restore(&machine).await.unwrap().is_some());
         assert_eq!(host.reboot(), OLD);
 
