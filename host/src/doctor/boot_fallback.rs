@@ -21,16 +21,17 @@ pub(super) async fn check_boot_fallback(machine: &Machine) -> Result<DoctorFindi
             (
                 Kernels {
                     confirmed: Some(good),
-                    rejected: Some(bad),
+                    withheld,
                     ..
                 },
                 _,
-            ) => DoctorFinding::warn(
+            ) if !withheld.is_empty() => DoctorFinding::warn(
                 CHECK,
-                format!("kernel {good} stays the default, because kernel {bad} was not confirmed"),
                 format!(
-                    "remove kernel {bad}, or wait for a later kernel. To accept the kernel, boot it once from the menu of {loader}"
+                    "kernel {good} stays the default, because kernel {} is suspect or banned",
+                    Vec::from_iter(withheld).join(", ")
                 ),
+                "wait for a later kernel, or allow another trial boot with `smartup updates unban VERSION`",
             ),
             (_, Some(reason)) => DoctorFinding::warn(
                 CHECK,

@@ -638,6 +638,9 @@ impl NodeAgent {
         {
             self.checks.expire_listing(&t.id);
         }
+        if object.spec.transaction.is_some() {
+            self.checks.withheld = None;
+        }
 
         let trial = reading.recovery.trial.as_ref().map(|trial| trial.state);
         let synced = guard_link::sync_guard(&host, object, trial).await;
@@ -699,11 +702,7 @@ impl NodeAgent {
     ) -> (Result<bool>, Option<ProgressReport>) {
         let AgentStep { action, report } = step;
         let Some(action) = action else {
-            let [update, check] = reading.tasks();
-            return (
-                self.start_check(host, object, &check, &update).await,
-                report,
-            );
+            return (self.start_check(host, object, reading).await, report);
         };
 
         // If stopping a task fails, keep the step's report. The lack of progress then reveals the
@@ -1005,9 +1004,9 @@ impl NodeAgent {
         &mut self,
         host: &mut K3sHost,
         object: &NodeUpdate,
-        check: &TaskUnitSnapshot<'_>,
-        update: &TaskUnitSnapshot<'_>,
+        reading: &HostReading,
     ) -> Result<bool> {
+        let [update, check] = &reading.tasks();
         let spec = &object.spec;
         let now = host.now();
 
@@ -1052,7 +1051,12 @@ impl NodeAgent {
             Some(FixTask::LookUp(_)) => Some(true),
             _ => update_check::check_due(&self.checks, request),
         };
-        let Some(listing) = due else {
+        let withheld = phase.is_none().then(|| spec.withheld_kernels.clone());
+        let lacks_verdict = withheld.as_ref().is_some_and(|kernels| {
+            self.checks
+                .lacks_verdict(kernels, reading.recovery.holds_kernel)
+        });
+        let Some(listing) = due.or(lacks_verdict.then_some(false)) else {
             return Ok(false);
         };
 
@@ -1068,6 +1072,7 @@ impl NodeAgent {
         let action = TaskKind::Check {
             listing,
             fix: fix.filter(|_| listing),
+            withheld: withheld.clone(),
         };
 
         tracing::info!(listing, "checking for updates");
@@ -1095,6 +1100,7 @@ impl NodeAgent {
         if listing {
             self.checks.listed = Some((now, installed));
         }
+        self.checks.withheld = withheld;
         self.checks.last = Some(started);
         Ok(true)
     }

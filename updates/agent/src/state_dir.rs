@@ -339,6 +339,7 @@ mod tests {
         let command: updates_api::HostCommand = "gate".parse().unwrap();
         for action in [
             TaskKind::Check {
+                withheld: None,
                 listing: true,
                 fix: None,
             },

@@ -13,7 +13,7 @@ use system::Machine;
 use updates_api::HostCommand;
 use updates_api::api::{
     FailureCause, FixBuilds, FixLookup, FixRequest, HostRules, NodeUpdateSpec, Part, Phase,
-    RebootNeed, RollbackForecast, RollbackTarget, Tristate,
+    RebootNeed, RollbackForecast, RollbackTarget, Tristate, WithheldKernels,
 };
 use updates_api::{BootId, FoundUpdate, K3sUpdate, PackageName, PatchName, TransactionId};
 
@@ -58,8 +58,13 @@ impl TaskUnit {
 #[serde(rename_all = "camelCase", tag = "kind")]
 pub(super) enum TaskKind {
     /// A task that checks whether the host needs a reboot. The task also lists the available
-    /// updates if `listing` is true.
-    Check { listing: bool, fix: Option<FixTask> },
+    /// updates if `listing` is true. `withheld` is `None` during a transaction, whose kernel the
+    /// controller has not judged yet.
+    Check {
+        listing: bool,
+        fix: Option<FixTask>,
+        withheld: Option<WithheldKernels>,
+    },
     /// A task that runs a hook command, such as the health check that must pass before the node is
     /// uncordoned.
     Gate { command: HostCommand },

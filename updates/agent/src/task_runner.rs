@@ -13,8 +13,9 @@ use jiff::tz::TimeZone;
 use k3s::K3sHost;
 use system::{Context as _, Error, ErrorKind, Machine, Result, Systemd};
 use tokio::time::Instant;
-use updates_api::api::{HostRules, Phase, RebootNeed, RollbackTrigger};
+use updates_api::api::{HostRules, Phase, RebootNeed, RollbackTrigger, WithheldKernels};
 use updates_api::{FoundUpdate, HostCommand, K3sUpdate, PackageName, PatchName, TransactionId};
+use updates_packages::rollback::is_part_of_kernel;
 use updates_packages::{
     FindManager, PackageManager, ReadyKernel, RebootSentinel, RebootStatus, ResolvedUpdate,
     needs_reboot, reboot_blocker,
@@ -49,6 +50,8 @@ const SCOPE_MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time after which an inhibitor lock defers a reboot. The value is below one minute, which is
 /// the shortest `timeouts.reboot`.
 const INHIBITOR_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for which a check waits for the lock that an exiting host guard holds briefly.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A task that changes or prepares the k3s installation of a host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -272,14 +275,16 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         };
 
         let output = match &task.action {
-            TaskKind::Check { listing, fix } => {
+            TaskKind::Check {
+                listing,
+                fix,
+                withheld,
+            } => {
                 self.record_start(None)?;
-                // An administrator may have booted or removed the kernel that caused a protection.
-                if task.phase.is_none()
-                    && let Some(_lock) = rollback::try_lock(&self.host)?
-                    && let Err(e) = rollback::release_kernels(&self.host, self.find_manager).await
+                if let Some(withheld) = withheld
+                    && let Err(e) = Box::pin(self.settle_kernels(rules, withheld)).await
                 {
-                    tracing::warn!("cannot restore the default kernel: {}", e.chain());
+                    tracing::warn!("cannot select the default kernel: {}", e.chain());
                 }
 
                 let mut result = self.check_updates(*listing, rules).await;
@@ -385,6 +390,19 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         output.map(TaskResult::Done)
     }
 
+    /// Applies the controller's verdicts on an idle host. An administrator may also have booted or
+    /// removed the kernel that caused a protection.
+    async fn settle_kernels(&self, rules: &HostRules, withheld: &WithheldKernels) -> Result<()> {
+        let lock = tokio::time::timeout(LOCK_TIMEOUT, rollback::wait_for_lock(&self.host));
+        let _lock = lock
+            .await
+            .context("an update task or a rollback is in progress")??;
+
+        let manager = self.manager().ok();
+        kernel::withhold(&self.host, manager.as_deref(), rules, withheld).await?;
+        rollback::release_kernels(&self.host, self.find_manager).await
+    }
+
     /// Reboots the host, or returns `Refused` if the host might not boot again. A rollback skips that
     /// check, because the controller has already decided. Inhibitor locks always apply.
     async fn reboot(
@@ -409,6 +427,10 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             return inhibited(reason);
         }
 
+        // The boot checks ignore a withheld kernel.
+        if let BootTarget::New { kernel, .. } = target {
+            updates_boot::readmit(&self.host, |release| release == kernel).await?;
+        }
         if !rolls_back && let Some(blocker) = self.find_reboot_blocker(rules).await {
             tracing::error!("refusing to reboot the host: {blocker}");
             return Ok(TaskResult::Refused(shorten_text(&blocker)));
@@ -580,6 +602,12 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
         let mut failure = None;
         if !packages.is_empty() {
             let manager = self.manager()?;
+            // A rolled-back kernel that awaits its removal would count as installed. The update
+            // could then neither roll that kernel back, nor keep it from being removed.
+            if task.phase.is_some() {
+                Box::pin(updates_packages::rollback::finish(&self.host, &*manager)).await;
+            }
+
             match manager
                 .download_allowed(
                     &self.host,
@@ -662,6 +690,8 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
             .transaction;
 
         kernel::protect(&self.host, rules).await?;
+        let is_requested = |release: &str| allowed.iter().any(|p| is_part_of_kernel(p, release));
+        updates_boot::readmit(&self.host, is_requested).await?;
         if let Some(id) = id
             && let Err(e) =
                 updates_packages::rollback::prepare(&self.host, &*manager, id, &transaction).await

@@ -7,6 +7,7 @@ use k3s::K3sHost;
 use system::Machine;
 use updates_api::api::{
     HostRules, K3sRequest, PackageSelection, Phase, UpdateListing, UpdateTransaction,
+    WithheldKernels,
 };
 use updates_api::{FoundUpdate, HostPath, K3sUpdate, PackageName, TransactionId};
 use updates_packages::{
@@ -90,9 +91,17 @@ pub(super) struct CheckHistory {
     pub failed: bool,
     /// The last update at whose end the listing was expired.
     pub expired_for: Option<TransactionId>,
+    /// The withheld kernels that a check has passed to the host since the last transaction.
+    pub withheld: Option<WithheldKernels>,
 }
 
 impl CheckHistory {
+    /// Returns true if a check must pass `withheld` to the host. `holds_kernel` is true if smartup
+    /// overrides the default kernel, so that the host can still withhold other kernels.
+    pub(super) fn lacks_verdict(&self, withheld: &WithheldKernels, holds_kernel: bool) -> bool {
+        (holds_kernel || !withheld.is_empty()) && self.withheld.as_ref() != Some(withheld)
+    }
+
     /// Requires a new listing, once for each update. An administrator may have downgraded a package
     /// since the listing that followed the installation.
     pub(super) fn expire_listing(&mut self, update: &TransactionId) {
@@ -358,6 +367,7 @@ mod tests {
             listed: Some((at(0), Some(at(-100)))),
             failed: false,
             expired_for: None,
+            withheld: None,
         };
         assert_eq!(due(&history, "a", fingerprint(1, false), 24 * 60 - 1), None);
         assert_eq!(
@@ -447,6 +457,7 @@ mod tests {
             listed: Some((at(0), None)),
             failed: false,
             expired_for: None,
+            withheld: None,
         };
         assert!(!history.may_lag(None), "nothing was installed");
         assert!(
@@ -549,6 +560,7 @@ mod tests {
             listed: Some((at(0), None)),
             failed: false,
             expired_for: None,
+            withheld: None,
         };
         let in_phase = |history: &CheckHistory, phase, minutes| {
             check_due(

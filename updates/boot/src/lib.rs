@@ -29,4 +29,4 @@ pub use loader::Loader;
 pub use loader::fuzzing;
 pub use record::{Stage, State, state};
 pub use setup::{Kernels, Setup, inspect, kept_kernels, kernels};
-pub use trial::{arm, confirm, disarm, protect, release, restore, revert};
+pub use trial::{arm, confirm, disarm, protect, readmit, release, restore, revert, withhold};

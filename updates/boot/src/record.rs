@@ -1,5 +1,7 @@
 //! The durable record of smartup's override, and the state that follows from the record.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use system::{Context as _, Machine, Result};
 
@@ -49,8 +51,10 @@ pub(crate) struct Record {
     pub confirmed: String,
     /// The ID of the boot during which `confirmed` was chosen.
     pub confirmed_in: String,
-    /// The release of a kernel that has failed its trial, or was rolled back.
-    pub rejected: Option<String>,
+    /// The releases that get no trial. A fallback or a rollback adds its kernel, until the next
+    /// [`crate::withhold`] replaces the set.
+    #[serde(default)]
+    pub withheld: BTreeSet<String>,
     pub trial: Option<Trial>,
     pub own_default: crate::loader::OwnDefault,
 }
@@ -130,7 +134,8 @@ impl Record {
         match self.stage(machine)? {
             Some(Stage::Running | Stage::Disarmed | Stage::Armed) => return Ok(self),
             Some(Stage::BootFailed | Stage::Unconfirmed) => {
-                self.rejected = self.trial.as_ref().map(|trial| trial.kernel.clone());
+                self.withheld
+                    .extend(self.trial.as_ref().map(|trial| trial.kernel.clone()));
             }
             None => {}
         }
@@ -145,7 +150,7 @@ impl Record {
     pub fn accept_running_kernel(&mut self, machine: &Machine) -> Result<()> {
         self.confirmed = machine.kernel_release();
         self.confirmed_in = boot_id(machine)?;
-        self.rejected.take_if(|kernel| *kernel == self.confirmed);
+        self.withheld.remove(&self.confirmed);
         self.trial = None;
         Ok(())
     }
@@ -156,8 +161,9 @@ pub(crate) fn boot_id(machine: &Machine) -> Result<String> {
     Ok(id.context("cannot read the boot ID")?.trim().to_owned())
 }
 
-/// Returns the state of the host. A fallback is reported until the next [`crate::protect`], or
-/// until [`crate::release`] finds that the failed kernel is removed.
+/// Returns the state of the host. A fallback is reported until the next [`crate::protect`],
+/// [`crate::arm`] or [`crate::withhold`], or until [`crate::release`]
+/// finds that the failed kernel is removed.
 ///
 /// # Errors
 /// Fails if the record or the identity of the current boot cannot be read.

@@ -1,5 +1,7 @@
 //! Describes the boot configuration of a host. Changes nothing.
 
+use std::collections::BTreeSet;
+
 use system::{Machine, Result};
 
 use crate::loader::{Loader, Menu};
@@ -60,8 +62,8 @@ pub async fn inspect(machine: &Machine) -> Result<Setup> {
 pub struct Kernels {
     /// The kernel that smartup keeps as the default.
     pub confirmed: Option<String>,
-    /// The kernel that has failed its trial or was rolled back, and gets no further trial.
-    pub rejected: Option<String>,
+    /// The kernels that get no trial, and that `confirmed` keeps from booting.
+    pub withheld: BTreeSet<String>,
     /// The kernel that the administrator has made the default instead of a newer kernel.
     pub pinned: Option<String>,
 }
@@ -79,7 +81,7 @@ pub fn kernels(machine: &Machine) -> Result<Kernels> {
     Ok(Kernels {
         pinned: menu.as_ref().and_then(Menu::pinned).map(str::to_owned),
         confirmed: record.as_ref().map(|record| record.confirmed.clone()),
-        rejected: record.and_then(|record| record.rejected),
+        withheld: record.map(|record| record.withheld).unwrap_or_default(),
     })
 }
 

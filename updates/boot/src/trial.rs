@@ -1,5 +1,6 @@
 //! The operations that change which kernel boots next.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -53,7 +54,7 @@ pub async fn arm(machine: &Machine, kernel: &str, timeout: Duration, extend: &st
         is_selected: false,
     };
     machine.fs.remove_file(STARTED)?;
-    boot.record.rejected.take_if(|rejected| rejected == kernel);
+    boot.record.withheld.remove(kernel);
     boot.record.trial = Some(trial.clone());
     boot.record.save(machine)?;
 
@@ -98,7 +99,7 @@ pub async fn confirm(machine: &Machine) -> Result<()> {
 
     if let Some(mut boot) = Override::load(machine)?.filter(Override::is_on_trial) {
         // After `revert`, the running kernel must not become the default again.
-        if boot.record.rejected != Some(machine.kernel_release()) {
+        if !boot.record.withheld.contains(&machine.kernel_release()) {
             boot.record.accept_running_kernel(machine)?;
         }
         boot.record.trial = None;
@@ -121,14 +122,55 @@ pub async fn revert(machine: &Machine, kernel: &str) -> Result<()> {
     }
 
     if machine.kernel_release() != kernel {
-        boot.record.rejected = Some(machine.kernel_release());
+        boot.record.withheld.insert(machine.kernel_release());
     }
     kernel.clone_into(&mut boot.record.confirmed);
     boot.record.confirmed_in = boot_id(machine)?;
     boot.apply().await
 }
 
-/// Removes the override unless an untried or failed kernel would become the default. Cancels a
+/// Replaces the releases that get no trial, and ends the report of a fallback. The default kernel
+/// does not change, because only a trial ends the override. Does nothing without an override, or
+/// during a trial.
+///
+/// # Errors
+/// Fails if the boot configuration cannot be read or changed.
+pub async fn withhold(machine: &Machine, kernels: BTreeSet<String>) -> Result<()> {
+    let Some(mut boot) = Override::load(machine)?.filter(|boot| !boot.is_on_trial()) else {
+        return Ok(());
+    };
+    boot.forget_trial().await?;
+
+    // The rollback of the running kernel is not complete before the reboot.
+    let running = machine.kernel_release();
+    boot.record.withheld.retain(|kernel| *kernel == running);
+    boot.record.withheld.extend(kernels);
+    boot.record.save(machine)
+}
+
+/// Makes the withheld releases for which `is_requested` returns true available for another trial.
+///
+/// # Errors
+/// Fails if the boot configuration cannot be read or changed.
+pub async fn readmit(machine: &Machine, is_requested: impl Fn(&str) -> bool) -> Result<()> {
+    let Some(mut boot) = Override::load(machine)?.filter(|boot| !boot.is_on_trial()) else {
+        return Ok(());
+    };
+    if !boot
+        .record
+        .withheld
+        .iter()
+        .any(|kernel| is_requested(kernel))
+    {
+        return Ok(());
+    }
+
+    boot.forget_trial().await?;
+    boot.record.withheld.retain(|kernel| !is_requested(kernel));
+    boot.record.save(machine)
+}
+
+/// Removes the override unless an untried or withheld kernel would become the default. Cancels a
 /// trial that has not started, and leaves a running trial alone.
 ///
 /// # Errors
@@ -139,11 +181,15 @@ pub async fn release(machine: &Machine) -> Result<()> {
     };
 
     let unconfirmed = boot.unconfirmed_kernels()?;
-    boot.record
-        .rejected
-        .take_if(|kernel| !unconfirmed.contains(kernel));
+    let Record {
+        withheld, trial, ..
+    } = &mut boot.record;
+    withheld.retain(|kernel| unconfirmed.contains(kernel));
     let has_fallen_back = matches!(boot.stage, Some(Stage::BootFailed | Stage::Unconfirmed));
-    if !has_fallen_back || boot.record.rejected.is_none() {
+    let is_installed = trial
+        .as_ref()
+        .is_some_and(|trial| withheld.contains(&trial.kernel));
+    if !has_fallen_back || !is_installed {
         boot.forget_trial().await?;
     }
 
@@ -156,7 +202,7 @@ pub async fn release(machine: &Machine) -> Result<()> {
 
 /// Restores the host's own boot configuration, because smartup will run no further trial.
 ///
-/// If the newest kernel has failed or is incomplete, the confirmed kernel stays the default until a
+/// If the newest kernel is withheld or incomplete, the confirmed kernel stays the default until a
 /// later kernel is installed. The result is then a message for the administrator.
 ///
 /// # Errors
@@ -173,11 +219,11 @@ pub async fn restore(machine: &Machine) -> Result<Option<String>> {
 
     let Record {
         confirmed,
-        rejected,
+        withheld,
         ..
     } = &boot.record;
     let failed = boot.unconfirmed_kernels()?.pop().filter(|newest| {
-        rejected.as_ref() == Some(newest)
+        withheld.contains(newest)
             || boot
                 .menu
                 .check_complete(machine, newest, confirmed)
@@ -239,7 +285,7 @@ impl<'a> Override<'a> {
             None => Record {
                 confirmed: machine.kernel_release(),
                 confirmed_in: boot_id(machine)?,
-                rejected: None,
+                withheld: BTreeSet::new(),
                 trial: None,
                 own_default: OwnDefault::default(),
             },

@@ -131,6 +131,8 @@ scenarios! {
     standby_is_never_ready,
     suspended_node_is_off,
     trial_timer_and_quorum,
+    unban_a_kernel,
+    unban_a_rolled_back_kernel,
     trial_timer_after_quorum_returns,
     update_without_a_drain,
     webhook_on_the_updated_node,

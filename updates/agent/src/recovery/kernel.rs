@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use k3s::K3sHost;
 use system::{Error, Machine, Result};
-use updates_api::api::{HostRules, Trial, TrialBoots, TrialState};
+use updates_api::api::{HostRules, Trial, TrialBoots, TrialState, WithheldKernels};
 use updates_boot::{Stage, State};
-use updates_packages::PackageTransaction;
+use updates_packages::{PackageManager, PackageTransaction};
 
 use crate::state_dir::{StateDir, binary_path};
 use crate::task::{BootTarget, shorten_text};
@@ -119,6 +119,21 @@ pub(crate) async fn protect(machine: &Machine, rules: &HostRules) -> Result<()> 
         None => updates_boot::protect(machine).await,
         Some(_) => Ok(()),
     }
+}
+
+/// Replaces the host's withheld kernels with the controller's. Also keeps a kernel that smartup has
+/// not installed from becoming the default, if the host supports a trial boot of that kernel later.
+pub(crate) async fn withhold(
+    machine: &Machine,
+    manager: Option<&dyn PackageManager>,
+    rules: &HostRules,
+    withheld: &WithheldKernels,
+) -> Result<()> {
+    let releases = updates_packages::withheld_releases(machine, manager, withheld).await?;
+    if !releases.is_empty() && updates_boot::state(machine)? == State::Unprotected {
+        protect(machine, rules).await?;
+    }
+    updates_boot::withhold(machine, releases).await
 }
 
 /// Configures the boot loader, so that the next boot starts `target`.

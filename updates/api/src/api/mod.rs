@@ -45,7 +45,7 @@ pub use reason::{Reason, State};
 pub use recovery::{
     BootStatus, CheckGroup, HostLimits, RecordState, Retrial, RetrialKind, Rollback,
     RollbackForecast, RollbackOutcome, RollbackRecord, RollbackTrigger, Rollbacks, Trial,
-    TrialBoots, TrialState,
+    TrialBoots, TrialState, WithheldKernels,
 };
 pub use resource_check::ResourceCheck;
 pub use rollout_status::{ClusterReport, PublishedRolloutStatus};

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::download::{DownloadProgress, DownloadRequest};
 use super::fix::{FixLookup, FixRequest};
 use super::listing::UpdateListing;
-use super::recovery::{BootStatus, RollbackForecast, RollbackRecord};
+use super::recovery::{BootStatus, RollbackForecast, RollbackRecord, WithheldKernels};
 use super::schema;
 use super::settings::HostRules;
 use super::transaction::{
@@ -58,6 +58,9 @@ pub struct NodeUpdateSpec {
     /// Settings for the update agent, copied from `spec.host` of the `UpdateManager`.
     #[serde(default, skip_serializing_if = "HostRules::is_default")]
     pub host: HostRules,
+    /// Banned and suspect kernels, which boot only if `transaction` installs or names them.
+    #[serde(default, skip_serializing_if = "WithheldKernels::is_empty")]
+    pub withheld_kernels: WithheldKernels,
     /// Next k3s release for this node, derived from `spec.k3sVersion` of the `UpdateManager`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "K3sRequest")]
@@ -103,6 +106,7 @@ impl NodeUpdateSpec {
             requested_stage,
             check: check.into(),
             host: HostRules::default(),
+            withheld_kernels: WithheldKernels::default(),
             k3s: None,
             fix: None,
             download: None,

@@ -1,5 +1,7 @@
 //! Trial boots and package rollbacks, which return a host to its state before a bad update.
 
+use std::collections::BTreeSet;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -45,6 +47,27 @@ pub struct HostLimits {
     pub only_server: bool,
 }
 
+/// Banned and suspect kernels. A host that supports trial boots keeps its previous kernel as the
+/// default, and requires no reboot for these kernels.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+pub struct WithheldKernels {
+    /// Versions of kernel packages.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[schemars(with = "Vec<PackageName>")]
+    pub packages: BTreeSet<PackageName>,
+    /// Kernel releases, as printed by `uname -r`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[schemars(with = "Vec<String>")]
+    pub releases: BTreeSet<String>,
+}
+
+impl WithheldKernels {
+    /// Returns true if no kernel is withheld.
+    pub fn is_empty(&self) -> bool {
+        self.packages.is_empty() && self.releases.is_empty()
+    }
+}
+
 /// Protection of a host against a kernel that does not boot.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -53,7 +76,7 @@ pub struct BootStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub no_fallback: Option<String>,
-    /// Trial boot that is in progress or has failed. Unset after the kernel is confirmed.
+    /// Trial boot that is in progress or has failed. Unset after the end of the update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Trial")]
     pub trial: Option<Trial>,

@@ -39,6 +39,10 @@ fn stage(machine: &Machine) -> Option<Stage> {
     }
 }
 
+fn withheld(machine: &Machine) -> Vec<String> {
+    kernels(machine).unwrap().withheld.into_iter().collect()
+}
+
 /// Returns a machine that can make only `limit` changes to files.
 fn interrupted(machine: &Machine, limit: usize) -> Machine {
     let (mut machine, count) = (machine.clone(), AtomicUsize::new(0));
@@ -103,13 +107,73 @@ async fn a_failed_kernel_is_held_back_until_it_is_removed() {
 
         protect(&machine).await.unwrap();
         assert!(restore(&machine).await.unwrap().is_some());
-        assert_eq!(kernels(&machine).unwrap().rejected.unwrap(), NEW);
+        assert_eq!(withheld(&machine), [NEW]);
         assert_eq!(host.reboot(), OLD);
 
         host.install(&[OLD]);
         release(&machine).await.unwrap();
         assert_eq!(state(&machine).unwrap(), State::Unprotected);
         assert_eq!(host.read("/etc/kernel/postinst.d/zzz-smartup"), "");
+    }
+}
+
+#[tokio::test]
+async fn a_verdict_replaces_the_mark_of_a_fallback_and_keeps_the_default() {
+    for loader in LOADERS {
+        let (host, machine) = on_trial(loader).await;
+        assert_eq!(host.reboot(), OLD);
+        assert_eq!(withheld(&machine), [NEW]);
+
+        for verdict in [vec![], vec![NEW.to_owned()], vec![]] {
+            withhold(&machine, verdict.iter().cloned().collect())
+                .await
+                .unwrap();
+            release(&machine).await.unwrap();
+            assert_eq!(host.reboot(), OLD);
+            assert_eq!((withheld(&machine), stage(&machine)), (verdict, None));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_withheld_kernel_can_pass_a_second_trial() {
+    for loader in LOADERS {
+        for has_verdict in [false, true] {
+            let (host, machine) = on_trial(loader).await;
+            host.write(STARTED, "");
+            assert_eq!(host.reboot(), OLD);
+            if has_verdict {
+                withhold(&machine, [NEW.to_owned()].into()).await.unwrap();
+            }
+
+            arm(&machine, NEW, LIMIT, EXTEND).await.unwrap();
+            assert_eq!(stage(&machine), Some(Stage::Armed));
+            assert_eq!(host.reboot(), NEW);
+            assert_eq!(stage(&machine), Some(Stage::Running));
+
+            withhold(&machine, [NEW.to_owned()].into()).await.unwrap();
+            confirm(&machine).await.unwrap();
+            assert_eq!(state(&machine).unwrap(), State::Unprotected);
+            assert_eq!(host.reboot(), NEW);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_kernel_that_is_installed_again_after_its_rollback_awaits_a_trial() {
+    for loader in LOADERS {
+        let (host, machine) = on_trial(loader).await;
+        revert(&machine, OLD).await.unwrap();
+        assert_eq!(host.reboot(), OLD);
+
+        protect(&machine).await.unwrap();
+        readmit(&machine, |kernel| kernel == LATER).await.unwrap();
+        assert_eq!(withheld(&machine), [NEW]);
+        readmit(&machine, |kernel| kernel == NEW).await.unwrap();
+
+        assert_eq!(host.reboot(), OLD);
+        assert_eq!(state(&machine).unwrap(), State::Protected);
+        assert!(withheld(&machine).is_empty());
     }
 }
 

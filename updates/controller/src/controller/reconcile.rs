@@ -7,12 +7,13 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::ObjectMeta;
 use updates_api::api::{
-    ALL_NODES_LISTED, BUDGETS_RESPECTED, NODES_AVAILABLE, NOTIFICATIONS_DELIVERED, NodeStatus,
-    NodeUpdate, NodeUpdateSpec, Reason, RolloutStatuses, State, Suspect, UPDATES_ALLOWED,
-    UpdateManagerSpec, UpdateManagerStatus, make_condition,
+    ALL_NODES_LISTED, BUDGETS_RESPECTED, CanaryStatus, NODES_AVAILABLE, NOTIFICATIONS_DELIVERED,
+    NodeStatus, NodeUpdate, NodeUpdateSpec, Reason, RolloutStatuses, State, Suspect,
+    UPDATES_ALLOWED, UpdateManagerSpec, UpdateManagerStatus, Version, WithheldKernels,
+    make_condition,
 };
-use updates_api::names;
 use updates_api::upgrade_plan::{ObservedPlan, PlanProgress, UpgradePlanStatus, plan_status};
+use updates_api::{UpdateImpact, names};
 use updates_planner::node_status::{self, desired_specs, manager_conditions, summarize_nodes};
 
 use super::executor::{NodeDecisions, UpdateEvent, suspect_found};
@@ -83,6 +84,35 @@ impl PendingWrites {
     }
 }
 
+/// Returns the banned and the suspect kernels. Exclusions do not count, because an administrator who
+/// excludes kernels installs them by other means, and expects the next boot to start them.
+fn withheld_kernels(spec: &UpdateManagerSpec, canary: &CanaryStatus) -> WithheldKernels {
+    let mut withheld = WithheldKernels::default();
+    withheld
+        .packages
+        .extend(spec.banned_packages.iter().cloned());
+    withheld.releases.extend(
+        canary
+            .active_suspects()
+            .filter_map(|suspect| suspect.kernel.clone()),
+    );
+    for version in canary
+        .active_suspects()
+        .flat_map(|suspect| &suspect.versions)
+    {
+        match version {
+            Version::Package(package) => withheld.packages.extend([package.clone()]),
+            Version::Kernel(release) => withheld.releases.extend([release.clone()]),
+            _ => {}
+        }
+    }
+
+    withheld
+        .packages
+        .retain(|package| UpdateImpact::of_package(package.name()) == Some(UpdateImpact::Kernel));
+    withheld
+}
+
 /// Computes the pending writes. `decided` contains the next step of each node. `rollout` is the k3s
 /// upgrade plan, or `None` to leave the rollout unchanged.
 pub(super) fn plan_writes(
@@ -114,6 +144,14 @@ pub(super) fn plan_writes(
     if let Some(fix) = fix.filter(|fix| now < fix.request.expires_at()) {
         for (_, spec) in desired.iter_mut().filter(|(name, _)| fix.selects(name)) {
             spec.fix = Some(fix.request.clone());
+        }
+    }
+
+    // An invalid spec must not release a kernel.
+    if let Some((spec, manager)) = spec.zip(manager) {
+        let withheld = withheld_kernels(spec, &manager.status.standings.canary);
+        for spec in desired.values_mut() {
+            spec.withheld_kernels.clone_from(&withheld);
         }
     }
 
@@ -510,6 +548,29 @@ mod tests {
             plans: BTreeMap::new(),
             cluster_reports: Vec::new(),
         }
+    }
+
+    #[test]
+    fn hosts_receive_only_the_kernels_among_the_bans_and_suspects() {
+        let spec = serde_json::json!({ "bannedPackages": ["linux-image-6.1-amd64=1", "vim=9"] });
+        let suspect = serde_json::json!({
+            "node": "h1", "transaction": "0123456789abcdef",
+            "versions": ["linux-image-6.2-amd64=1", "bash=5", Version::of_kernel("6.3-amd64")],
+            "failure": { "reason": "RebootFailed", "message": "no boot", "at": now() },
+        });
+        let mut canary = CanaryStatus::default();
+        canary
+            .suspects
+            .push(serde_json::from_value(suspect).unwrap());
+
+        let withheld = withheld_kernels(&serde_json::from_value(spec).unwrap(), &canary);
+        assert_eq!(
+            serde_json::json!(withheld),
+            serde_json::json!({
+                "packages": ["linux-image-6.1-amd64=1", "linux-image-6.2-amd64=1"],
+                "releases": ["6.3-amd64"],
+            })
+        );
     }
 
     #[test]

@@ -2,15 +2,19 @@
 //! kernel.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use jiff::Timestamp;
 use system::{Context as _, Machine, Result};
 use uapi_version::strverscmp;
+use updates_api::api::WithheldKernels;
+use updates_api::{BannedPackages, PackageName};
 use updates_boot::{Kernels, flavor, supersedes};
 
 use crate::PackageManager;
+use crate::rollback::rules::is_part_of_kernel;
 
 /// The directories that contain one subdirectory per installed kernel, named after the kernel
 /// release.
@@ -130,12 +134,12 @@ pub(crate) fn newest_since_boot(host: &Machine, running: &RunningKernel) -> Opti
 }
 
 /// Returns the kernels that a reboot by smartup could start: those that were installed since the
-/// boot or still wait for their trial, unless they have failed or another kernel is pinned.
+/// boot or still wait for their trial, unless they are withheld or another kernel is pinned.
 fn boot_candidates(host: &Machine, running: &RunningKernel) -> impl Iterator<Item = String> {
     // An unreadable boot configuration must not hide a new kernel.
     let Kernels {
         confirmed,
-        rejected,
+        withheld,
         pinned,
     } = updates_boot::kernels(host).unwrap_or_else(|e| {
         tracing::warn!("{}", e.chain());
@@ -153,13 +157,50 @@ fn boot_candidates(host: &Machine, running: &RunningKernel) -> impl Iterator<Ite
         .into_iter()
         .filter(move |(release, at)| since_boot.contains(at) || awaits_trial(release))
         .map(|(release, _)| release)
-        // Trying an older kernel next would replace the record of the failed kernel.
-        .filter(move |release| {
-            rejected
-                .as_ref()
-                .is_none_or(|bad| strverscmp(release, bad).is_gt())
-        })
+        .filter(move |release| !withheld.contains(release))
         .filter(move |release| pinned.as_ref().is_none_or(|pin| pin == release))
+}
+
+/// Returns the installed releases that `withheld` names, and that supersede the running kernel.
+///
+/// # Errors
+/// Fails if the package database cannot be queried.
+pub async fn withheld_releases(
+    host: &Machine,
+    manager: Option<&dyn PackageManager>,
+    withheld: &WithheldKernels,
+) -> Result<BTreeSet<String>> {
+    let running = host.kernel_release();
+    let installed = installed_kernels(host)
+        .into_iter()
+        .map(|(release, _)| release);
+    let newer: Vec<_> = installed
+        .filter(|release| supersedes(release, &running))
+        .collect();
+
+    let builds = match manager {
+        Some(manager) if !newer.is_empty() && !withheld.packages.is_empty() => {
+            manager.installed(host).await?
+        }
+        _ => BTreeSet::new(),
+    };
+    Ok(select_withheld(newer, &builds, withheld))
+}
+
+/// Compares the installed `builds`, because a later build can have the release of a withheld build.
+fn select_withheld(
+    releases: Vec<String>,
+    builds: &BTreeSet<PackageName>,
+    withheld: &WithheldKernels,
+) -> BTreeSet<String> {
+    let packages: BannedPackages<'_> = withheld.packages.iter().collect();
+    let is_withheld = |release: &String| {
+        withheld.releases.contains(release)
+            || builds
+                .iter()
+                .any(|build| packages.includes(build) && is_part_of_kernel(build, release))
+    };
+    releases.into_iter().filter(is_withheld).collect()
 }
 
 /// Returns the release and the installation time of each installed kernel. Skips module directories
@@ -324,6 +365,37 @@ mod tests {
             ["6.1.0-9-amd64"]
         );
         assert!(unused_kernel(&host, &kernel).is_some());
+    }
+
+    #[test]
+    fn only_the_named_releases_and_builds_are_withheld() {
+        let builds = |names: [&str; 3]| names.map(|name| name.parse().unwrap()).into();
+        let withheld = WithheldKernels {
+            packages: builds([
+                "linux-image-6.2-amd64=1",
+                "linux-image-6.3-amd64=1",
+                "kernel-core-6.5-1.el9.x86_64",
+            ]),
+            releases: ["6.4-amd64".to_owned()].into(),
+        };
+        let installed = builds([
+            "linux-image-6.2-amd64:amd64=1",
+            "linux-image-6.3-amd64=2",
+            "kernel-core-6.5-1.el9.x86_64",
+        ]);
+        let releases = [
+            "6.2-amd64",
+            "6.3-amd64",
+            "6.4-amd64",
+            "6.5-1.el9.x86_64",
+            "6.5-2.el9.x86_64",
+        ];
+
+        let found = select_withheld(releases.map(str::to_owned).into(), &installed, &withheld);
+        assert_eq!(
+            Vec::from_iter(found),
+            ["6.2-amd64", "6.4-amd64", "6.5-1.el9.x86_64"]
+        );
     }
 
     #[test]

@@ -181,10 +181,14 @@ fn combine_statuses(distribution: RebootStatus, sentinel: RebootStatus) -> Reboo
 }
 
 fn sentinel_file_reason(host: &Machine) -> Option<String> {
-    let path = REBOOT_SENTINELS
+    let mut present = REBOOT_SENTINELS
         .into_iter()
-        .find(|path| host.fs.metadata(path).is_ok())?;
+        .filter(|path| host.fs.metadata(path).is_ok());
+    present.find_map(|path| describe_sentinel(host, path))
+}
 
+/// Returns `None` if only the packages of withheld kernels have requested the reboot.
+fn describe_sentinel(host: &Machine, path: &str) -> Option<String> {
     let packages = host
         .fs
         .read_to_string(format!("{path}.pkgs"))
@@ -193,12 +197,23 @@ fn sentinel_file_reason(host: &Machine) -> Option<String> {
     packages.sort_unstable();
     packages.dedup();
 
-    let requested_by = if packages.is_empty() {
-        String::new()
-    } else {
-        format!(" (requested by {})", packages.join(", "))
-    };
-    Some(format!("{path} exists{requested_by}"))
+    if packages.is_empty() {
+        return Some(format!("{path} exists"));
+    }
+
+    // An unreadable boot configuration must not hide a request. A rolled-back kernel that is still
+    // running requires the reboot.
+    let mut withheld = updates_boot::kernels(host)
+        .map(|kernels| kernels.withheld)
+        .unwrap_or_default();
+    withheld.remove(&host.kernel_release());
+    packages.retain(|name| {
+        !withheld
+            .iter()
+            .any(|release| name.ends_with(&format!("-{release}")))
+    });
+
+    (!packages.is_empty()).then(|| format!("{path} exists (requested by {})", packages.join(", ")))
 }
 
 /// Converts the result of `test -e` on a sentinel file to a reboot status. The test must run on the
@@ -270,6 +285,45 @@ mod tests {
                 "{distribution:?} {sentinel:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_withheld_kernel_requires_no_reboot() {
+        let root = tempfile::tempdir().unwrap();
+        let host = Machine::at(root.path());
+        let write = |path: &str, text: &str| {
+            host.fs
+                .create_dir_all(Path::new(path).parent().unwrap())
+                .unwrap();
+            host.fs.write(path, text).unwrap();
+        };
+        let running = RunningKernel {
+            release: "6.1-amd64".into(),
+            ..RunningKernel::detect(&host).unwrap()
+        };
+        write("/proc/sys/kernel/random/boot_id", "b");
+        write("/proc/cmdline", "");
+        write("/usr/lib/modules/6.1-amd64/kernel", "");
+        write("/usr/lib/modules/6.2-amd64/kernel", "");
+        host.fs.create_dir("/run").unwrap();
+        request_reboot(&host, "linux-image-6.2-amd64").unwrap();
+
+        for (withheld, is_required) in [("6.3-amd64", true), ("6.2-amd64", false)] {
+            let record = serde_json::json!({
+                "confirmed": "6.1-amd64", "confirmedIn": "b", "withheld": [withheld],
+                "ownDefault": { "value": "", "overrides": [] }
+            });
+            write("/var/lib/smartup/boot/state.json", &record.to_string());
+
+            assert_eq!(sentinel_file_reason(&host).is_some(), is_required);
+            assert_eq!(
+                kernel_status(&host, &running) != KernelStatus::Current,
+                is_required
+            );
+        }
+
+        request_reboot(&host, "dbus").unwrap();
+        assert!(sentinel_file_reason(&host).is_some());
     }
 
     #[tokio::test]

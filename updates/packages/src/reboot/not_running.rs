@@ -110,9 +110,9 @@ impl InstalledPackages<'_> {
 
         let kernels = updates_boot::kernels(self.host);
         let kernels = kernels.unwrap_or_default();
-        let remedy = if kernels.rejected.as_deref() == Some(release) {
-            "The new kernel did not pass its trial boot or was rolled back, so smartup does not \
-             boot it again. Wait for a later kernel, or remove the package"
+        let remedy = if kernels.withheld.contains(release) {
+            "The new kernel is suspect or banned. Wait for a later kernel, or allow another trial \
+             boot with `smartup updates unban VERSION`"
         } else if installed_at < running.booted && kernels.confirmed.is_none() {
             "The last boot did not start the new kernel. Correct the default entry of the boot \
              loader, and reboot the host"
@@ -235,9 +235,9 @@ mod tests {
         write("/proc/sys/kernel/random/boot_id", "b");
         write("/proc/cmdline", "");
 
-        for (rejected, advice) in [(None, "requires a reboot"), (Some("6.2"), "a later kernel")] {
+        for (withheld, advice) in [("6.3", "requires a reboot"), ("6.2", "a later kernel")] {
             let record = serde_json::json!({
-                "confirmed": "6.1", "confirmedIn": "b", "rejected": rejected,
+                "confirmed": "6.1", "confirmedIn": "b", "withheld": [withheld],
                 "ownDefault": { "value": "", "overrides": [] }
             });
             write("/var/lib/smartup/boot/state.json", &record.to_string());

@@ -19,7 +19,7 @@ use updates_api::api::{RecordState, RollbackForecast, RollbackRecord, RollbackTr
 use updates_api::{PackageName, TransactionId};
 
 use self::record::{Record, Records};
-use self::rules::{is_part_of_kernel, migrates_data, previous_builds};
+use self::rules::{migrates_data, previous_builds};
 use crate::prepare::cache::{CACHE_LIMIT, cached_paths};
 use crate::prepare::store;
 
@@ -27,7 +27,7 @@ use crate::{
     AvailableUpgrades, Downgrade, Downgrader, PackageManager, PackageTransaction, request_reboot,
 };
 
-pub use self::rules::only_adds_kernel;
+pub use self::rules::{is_part_of_kernel, only_adds_kernel};
 pub use crate::prepare::store::path as stored_path;
 
 /// The directories on the host that contain the records and the package files.

@@ -156,7 +156,7 @@ pub fn only_adds_kernel(update: &PackageTransaction, release: &str) -> bool {
 }
 
 /// Returns true if `package` has the image or the modules of the kernel with the given `uname -r`.
-pub(super) fn is_part_of_kernel(package: &PackageName, release: &str) -> bool {
+pub fn is_part_of_kernel(package: &PackageName, release: &str) -> bool {
     let name = package.name();
     if name.starts_with("linux-headers-") || name.starts_with("linux-tools-") {
         return false;

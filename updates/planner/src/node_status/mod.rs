@@ -135,6 +135,9 @@ pub fn desired_specs<'a>(
                 requested_stage: policy,
                 check,
                 host,
+                withheld_kernels: before
+                    .map(|b| b.withheld_kernels.clone())
+                    .unwrap_or_default(),
                 k3s,
                 fix: None,
                 download,
