@@ -57,6 +57,8 @@ pub(super) struct Judge {
     pub notified: Timestamp,
     /// The end of the period in which a sweep injects its fault.
     pub faults_until: Timestamp,
+    /// The last time at which the script allowed a controller to run.
+    pub last_controller: Timestamp,
     /// The hosts that have had a problem of their own since their update started.
     pub troubled: BTreeSet<HostId>,
     /// The workloads that have not recovered from smartup's last eviction, by index.

@@ -5,6 +5,7 @@ mod concurrency;
 mod fixes;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -14,6 +15,9 @@ use super::judge::{Debt, Invariant, Violation};
 use super::model::{Model, manager};
 use super::truth::{Effect, Versions};
 use crate::{HostId, NAMES, State};
+
+/// The time without a controller that justifies a rollback: almost the default `timeouts.verify`.
+const LASTING_OUTAGE: Duration = Duration::from_secs(19 * 60);
 
 impl Model {
     fn violate(&mut self, now: Timestamp, invariant: Invariant, text: String) {
@@ -30,7 +34,17 @@ impl Model {
             .debts
             .retain(|app, debt| workloads.ready_pods(*app) < debt.ready);
 
+        if !self.lacks_controller {
+            self.judge.last_controller = now;
+        }
+        let is_abandoned = self.judge.last_controller + LASTING_OUTAGE <= now;
+
         for (id, host) in &self.hosts {
+            // Without a controller, nothing can show that an updated node works.
+            let phase = host.phase.as_deref().unwrap_or_default();
+            if is_abandoned && !["Confirming", "Recovering", "Finalizing"].contains(&phase) {
+                self.judge.troubled.insert(*id);
+            }
             if host.is_out() {
                 self.judge.last_out.insert(*id, now);
             }
