@@ -55,8 +55,9 @@ impl GuardOrders {
 
         let has_installed = (t.host_modified || t.phase == Phase::Installing)
             && t.packages.iter().any(|package| !package.is_k3s_update());
-        // Any other phase follows the node checks, or the controller's decision to roll back.
+        // Any other phase follows the node checks, or the controller's verdict that they have failed.
         let awaits_verdict = t.rollback.is_none()
+            && !t.isolating
             && matches!(
                 t.phase,
                 Phase::ReleasingVip

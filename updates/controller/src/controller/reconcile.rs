@@ -555,6 +555,7 @@ mod tests {
         let spec = serde_json::json!({ "bannedPackages": ["linux-image-6.1-amd64=1", "vim=9"] });
         let suspect = serde_json::json!({
             "node": "h1", "transaction": "0123456789abcdef",
+            "kernel": "6.2-amd64",
             "versions": ["linux-image-6.2-amd64=1", "bash=5", Version::of_kernel("6.3-amd64")],
             "failure": { "reason": "RebootFailed", "message": "no boot", "at": now() },
         });
@@ -568,7 +569,7 @@ mod tests {
             serde_json::json!(withheld),
             serde_json::json!({
                 "packages": ["linux-image-6.1-amd64=1", "linux-image-6.2-amd64=1"],
-                "releases": ["6.3-amd64"],
+                "releases": ["6.2-amd64", "6.3-amd64"],
             })
         );
     }

@@ -143,6 +143,7 @@ fn the_guard_watches_an_unverified_installation() {
         (Phase::Installing, true, Rollbacks::Automatic, Some(true)),
         (Phase::Installing, false, Rollbacks::Automatic, Some(false)),
         (Phase::Draining, false, Rollbacks::Automatic, Some(false)),
+        (Phase::Isolating, true, Rollbacks::Automatic, None),
         (Phase::Confirming, true, Rollbacks::Automatic, None),
         (Phase::Recovering, true, Rollbacks::Automatic, None),
         (Phase::Broken, true, Rollbacks::Automatic, None),
