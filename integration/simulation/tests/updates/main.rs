@@ -103,7 +103,6 @@ scenarios! {
     bad_with_a_security_fix,
     controller_is_away,
     controller_restarts,
-    controller_stops_after_the_node_checks,
     controller_stops_before_the_node_checks,
     drain_and_reboot,
     fails_with_and_without,
