@@ -147,6 +147,7 @@ impl Model {
             }
         }
 
+        let host = self.hosts.get_mut(&id).unwrap();
         let trial = &node_update(state, id)["status"]["boot"]["trial"];
         let postponed = trial["fallbackPostponed"].as_str();
         if postponed != host.fallback_postponed.as_deref() {
@@ -161,7 +162,6 @@ impl Model {
         }
 
         let is_cordoned = state.node(name).unwrap()["spec"]["unschedulable"] == true;
-        let host = self.hosts.get_mut(&id).unwrap();
         if is_cordoned != std::mem::replace(&mut host.is_cordoned, is_cordoned) {
             let text = if is_cordoned { "cordon" } else { "uncordon" };
             self.timeline.change(state.now, id, text);
