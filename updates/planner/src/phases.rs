@@ -1081,10 +1081,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// Returns the ban or the suspect that prevents the reboot. A requested reboot ignores both.
     fn reboot_hold(&self) -> Option<Permission> {
         let hold = self.ctx.rules.node_scope(self.node).reboot_hold;
-        let t = self.transaction;
-        hold.filter(|hold| {
-            t.request.is_none() && (t.retrial.is_none() || *hold == Permission::Banned)
-        })
+        hold.filter(|_| self.transaction.request.is_none())
     }
 
     /// Returns the reason to abort an update that has not modified the host or booted its kernel

@@ -119,6 +119,7 @@ scenarios! {
     pdb_during_a_rollback,
     pinned_application_fails_anyway,
     power_cut_during_an_installation,
+    repair_during_the_second_trial,
     repair_during_the_wait,
     repair_of_a_broken_node,
     second_broken_node,

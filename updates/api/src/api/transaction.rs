@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::Reason;
 use super::baseline::Baseline;
 use super::change::VersionChange;
-use super::recovery::{CheckGroup, HostLimits, Retrial, Rollback, RollbackOutcome};
+use super::recovery::{CheckGroup, HostLimits, Retrial, RetrialKind, Rollback, RollbackOutcome};
 use super::schema;
 use super::settings::Reboots;
 use crate::node_request::RollbackTarget;
@@ -315,6 +315,13 @@ pub struct UpdateTransaction {
 }
 
 impl UpdateTransaction {
+    /// Returns true if the update repeats an update whose rollback did not help an application.
+    pub fn is_reinstallation(&self) -> bool {
+        self.retrial
+            .as_ref()
+            .is_some_and(|r| r.kind == RetrialKind::Reinstallation)
+    }
+
     /// Returns the administrator's request for a rollback, which can also arrive while the
     /// transaction is `Broken`. Returns `None` for an automatic rollback.
     pub fn rollback_request(&self) -> Option<&NodeRequest> {

@@ -119,11 +119,17 @@ pub(super) fn schedule(suspect: &mut Suspect, input: &PlanInput<'_>, now: Timest
         && failed.is_none()
         && own.is_some_and(|node| has_listing(node) && !can_try(node, suspect));
 
+    // The trial of a part of the versions would release the other versions untested.
+    let (packages, _) = own.map(|node| lacking(node, suspect)).unwrap_or_default();
+    let is_able = |node: &NodeInput<'_>| {
+        let (listed, _) = lacking(node, suspect);
+        can_try(node, suspect) && packages.iter().all(|package| listed.contains(package))
+    };
     let best = |is_allowed: &dyn Fn(&NodeInput<'_>) -> bool| {
         let able = input
             .nodes
             .iter()
-            .filter(|node| can_try(node, suspect) && is_allowed(node));
+            .filter(|node| is_able(node) && is_allowed(node));
         let rank = |node: &&NodeInput<'_>| {
             let is_away = !node.ready || !hold_reasons(input.spec, &node.node, now).is_empty();
             (is_away, node.name() != suspect.node, node.server)
@@ -150,7 +156,13 @@ pub(super) fn schedule(suspect: &mut Suspect, input: &PlanInput<'_>, now: Timest
         }
         Ruling::Repeat(delay) => {
             let other = failed.is_none().then(|| best(&|_| true)).flatten();
-            (other.or(Some(&suspect.node)), delay)
+            // A suspect package that no node lacks ends by itself, but a suspect kernel does not.
+            let has_kernel = suspect
+                .versions
+                .iter()
+                .any(|v| matches!(v, Version::Kernel(_)));
+            let is_pending = failed.is_some() || !has_kernel;
+            (other.or(is_pending.then_some(suspect.node.as_str())), delay)
         }
         Ruling::OtherNode(delay) => {
             // Pods on a broken node can still count as available in their PDBs.
@@ -213,6 +225,17 @@ pub(crate) fn blames_host(t: &UpdateTransaction, ctx: &PlanContext<'_, '_>) -> b
     own.any(|s| {
         last_result(s) == Some(AttemptResult::InstallFailed)
             && matches!(ruling(&s.attempts), Ruling::OtherNode(_))
+    })
+}
+
+/// Returns true if `t` is a trial that repeats an inconclusive attempt.
+pub(crate) fn follows_inconclusive_attempt(
+    t: &UpdateTransaction,
+    ctx: &PlanContext<'_, '_>,
+) -> bool {
+    let mut attempts = ctx.canary.suspects.iter().flat_map(|s| &s.attempts);
+    t.retrial.as_ref().is_some_and(|retrial| {
+        attempts.any(|a| a.transaction == retrial.of && a.result == AttemptResult::Inconclusive)
     })
 }
 

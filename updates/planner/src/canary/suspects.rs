@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::TransactionId;
 use updates_api::api::{
-    Attempt, AttemptResult, CanaryStatus, Phase, Reason, RecordState, RollbackRecord,
+    Attempt, AttemptResult, CanaryStatus, Phase, Reason, Reboots, RecordState, RollbackRecord,
     RollbackTrigger, Suspect, UpdateFailure, UpdateTransaction, Version,
 };
 
@@ -61,6 +61,15 @@ fn blaming_failure(node: &NodeInput<'_>, t: &UpdateTransaction) -> Option<Update
     let is_broken = t.phase == Phase::Broken;
     let blames = match t.failure.as_ref().map(|failure| &failure.reason) {
         _ if !t.host_modified && !t.rebooted => false,
+        // A trial that has missed its reboot cannot release the versions that it leaves installed.
+        Some(_)
+            if t.retrial.is_some()
+                && t.reboot == Reboots::Always
+                && t.phase == Phase::Finalizing
+                && !node.has_rebooted(t) =>
+        {
+            true
+        }
         // A host that refused to reboot has not tried the versions.
         Some(Reason::RebootFailed) => is_broken || t.rollback.is_some() || node.has_rebooted(t),
         Some(Reason::NodeNotReady | Reason::PlanFailed) => true,
@@ -190,7 +199,10 @@ fn exonerate(
         .as_ref()
         .is_some_and(|rollback| rollback.fell_back);
     let is_removed = |version: &Version| match (version, restored.filter(|_| !fell_back)) {
-        (Version::Package(package), Some(record)) => record.packages.contains(package),
+        (Version::Package(package), Some(record)) => {
+            // An earlier update can have installed the kernel that this update has booted.
+            record.packages.contains(package) || t.rebooted && versions::is_kernel(version)
+        }
         _ => {
             versions::is_kernel(version)
                 || t.kernel.as_deref().map(Version::of_kernel).as_ref() == Some(version)

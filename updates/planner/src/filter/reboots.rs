@@ -23,7 +23,13 @@ pub(crate) fn hold(
 
 /// Returns true if a reboot of `node` would activate a suspect version.
 fn is_suspect(node: &NodeInput<'_>, results: &CanaryStatus) -> bool {
-    results.active_suspects().any(|suspect| {
+    // A trial exists to boot the versions of its own experiment.
+    let retrial = node.transaction().and_then(|t| t.retrial.as_ref());
+    let mut others = results
+        .active_suspects()
+        .filter(|suspect| retrial.is_none_or(|r| r.of != suspect.transaction));
+
+    others.any(|suspect| {
         let kernel = versions::pending_kernel(node);
         // The failed update itself may have installed the kernel.
         if suspect.node == node.name() && kernel.is_some() && !is_undone(node, suspect) {

@@ -3,7 +3,7 @@
 
 use jiff::SignedDuration;
 use updates_api::api::{
-    CheckGroup, Outcome, Phase, Reason, RetrialKind, RollbackOutcome, UpdateTransaction, Work,
+    CheckGroup, Outcome, Phase, Reason, RollbackOutcome, UpdateTransaction, Work,
 };
 use updates_api::{Fault, NodeCordon, UpdateImpact, Verdict};
 
@@ -11,6 +11,7 @@ use super::{
     ActiveUpdate, CHECK_HEALTH, HISTORY_TIMEOUT, RESTART_TIME, recovery, settle_time,
     truncate_message, wait_until,
 };
+use crate::canary::experiment;
 use crate::input::JobState;
 use crate::plan::{NextStep, PlanAction};
 use crate::versions;
@@ -140,13 +141,9 @@ impl ActiveUpdate<'_, '_> {
 
         // An alert is no evidence against the update, but the next node is a canary again.
         let alert = self.ctx.alert_hold().filter(|_| t.failure.is_none());
-        let is_reinstallation = t
-            .retrial
-            .as_ref()
-            .is_some_and(|r| r.kind == RetrialKind::Reinstallation);
         let is_ignored = |fault: Fault| {
             let is_unchanged = !t.host_modified && !t.rebooted;
-            is_unchanged || fault == Fault::Application && is_reinstallation
+            is_unchanged || fault == Fault::Application && t.is_reinstallation()
         };
 
         match (self.node.health, alert) {
@@ -216,12 +213,12 @@ impl ActiveUpdate<'_, '_> {
         self.report_wait(checks, CHECK_HEALTH)
     }
 
-    /// Returns true if a fault of untested versions has lasted longer than a start explains. A second
-    /// trial that is equally slow shows that the host only needs the time.
+    /// Returns true if a fault of untested versions has lasted longer than a start explains. If the
+    /// next trial is equally slow, the host only needs the time.
     fn is_unexplained(&self, fault: Fault) -> bool {
         let t = self.transaction;
         t.phase == Phase::Verifying
-            && t.retrial.is_none()
+            && !experiment::follows_inconclusive_attempt(t, self.ctx)
             && (fault == Fault::Network || !self.is_starting())
             && self.time_in_phase() >= RESTART_TIME
             && t.work == Work::Install

@@ -465,7 +465,7 @@ impl ActiveUpdate<'_, '_> {
     /// Returns the step of a node that has passed the checks before the uncordon.
     pub(super) fn after_verification(&self) -> NextStep {
         let t = self.transaction.clone();
-        if t.unproven && t.retrial.is_none() && t.rollback.is_none() && !self.has_harmed() {
+        if t.unproven && !t.is_reinstallation() && t.rollback.is_none() && !self.has_harmed() {
             let message = "a check failed for minutes, and then passed without a rollback";
             let failed = self.failed(Reason::HealthCheckFailed, message);
             if failed.failure != t.failure {

@@ -31,8 +31,8 @@ pub(super) async fn run_job(
     at: Timestamp,
 ) -> kube::Result<JobObservation> {
     let mut name = job_name(&transaction.id, transaction.phase);
-    if transaction.rollback.is_some() {
-        // A rollback runs the hooks again, possibly more than once.
+    if transaction.isolating || transaction.rollback.is_some() || transaction.failure.is_some() {
+        // A failed update runs the hooks again, possibly more than once.
         name = format!("{name}-{}", transaction.since.0.as_second());
     }
 

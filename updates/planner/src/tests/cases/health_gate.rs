@@ -241,7 +241,7 @@ fn a_check_that_passes_after_minutes_needs_a_trial_unless_a_boot_explains_the_de
         after_wait(Fault::Driver, json!({ "rebooted": true })),
         passed
     );
-    assert_eq!(after_wait(Fault::Driver, retrial), passed);
+    assert_eq!(after_wait(Fault::Driver, retrial), failed);
 }
 
 #[test]
