@@ -238,6 +238,7 @@ async fn run_agent(pod: &PodContext) -> Result<()> {
     let stop = stop_on_signal()?;
     let clients = updates_runtime::ClusterClients::in_cluster()?;
     let health = updates_agent::AgentHealth::new(&pod.version);
+    updates_runtime::health_server::serve_payload().await?;
     health.heartbeat.serve().await?;
 
     // The pod shares the PID namespace of the host.

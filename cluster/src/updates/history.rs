@@ -57,6 +57,10 @@ impl PastUpdate {
             }
             _ => outcome,
         };
+        let outcome = match &run.skipped_checks {
+            Some(checks) => format!("{outcome}; skipped checks: {checks}"),
+            None => outcome,
+        };
         let outcome = match &run.operation {
             Some(operation) => format!("{operation}: {outcome}"),
             None => outcome,

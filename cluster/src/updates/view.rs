@@ -231,6 +231,12 @@ fn describe_progress(canary: &CanaryStatus, reports: &Reports) -> Vec<String> {
         if let Some(wait) = transaction.and_then(|t| t.waiting_for.as_ref()) {
             lines.push(format!("On {node}: the update is waiting: {wait}"));
         }
+
+        lines.extend(
+            spec.disrupted
+                .waits()
+                .map(|wait| format!("On {node}: not recovered from the drain: {}", wait.message)),
+        );
     }
 
     for deferred in &canary.awaiting_reboot {
@@ -326,7 +332,15 @@ fn describe_host_needs(reports: &Reports) -> Vec<String> {
         }
     }
 
-    for (node, (_, report)) in all_reported(reports) {
+    for (node, (spec, report)) in all_reported(reports) {
+        if let Some(checks) = spec.skipped_checks(report) {
+            let need = format!("these checks did not verify the latest update: {checks}");
+            needs
+                .entry(need.replace(char::is_control, " "))
+                .or_default()
+                .push(node);
+        }
+
         let errors = report.packages.iter().flat_map(UpdateListing::errors);
         let errors = errors.chain(report.patches.iter().filter_map(|p| p.error.as_ref()));
         let blocked = report.packages.iter().flat_map(|listing| &listing.blocked);

@@ -184,8 +184,8 @@ impl UpgradeGate {
         };
         let baseline = self.poll(node, "health baseline", round).await?;
 
-        if let Some(skipped) = &baseline.skipped_probes {
-            let message = format!("skipping the probes that fail before the upgrade: {skipped}");
+        if let Some(skipped) = &baseline.skipped_checks {
+            let message = format!("skipping the checks that fail before the upgrade: {skipped}");
             (node.report)(RunEvent::Warning {
                 message,
                 hint: None,
@@ -206,8 +206,9 @@ impl UpgradeGate {
         let spec = self.settings.clone().unwrap_or_default();
         let deadline = Instant::now() + timeout;
         let round = async |gate: &mut HealthGate| {
-            // The host has already uncordoned its node. This scope includes the node checks.
-            match gate.compare(&spec, baseline, Scope::Workloads).await {
+            // The host has already uncordoned its node. Nothing protects the workloads during the
+            // next upgrade, so their pods on all nodes must recover first.
+            match gate.compare(&spec, baseline, Scope::Cluster).await {
                 Verdict::Passed => Round::Done(()),
                 Verdict::Failed(_, checks) | Verdict::Unknown(checks)
                     if Instant::now() >= deadline =>

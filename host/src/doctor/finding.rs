@@ -329,6 +329,13 @@ pub const CHECKS: &[DoctorCheck] = &[
             `availability.scaleDns` in cluster.yaml. Skipped on agent nodes and etcd-only servers.",
     },
     DoctorCheck {
+        name: "update-checks",
+        scope: CheckScope::Cluster,
+        description: "Warns if a health check was skipped for the latest update of a node, because \
+            the check already failed before the update. Skipped on agent nodes and etcd-only \
+            servers.",
+    },
+    DoctorCheck {
         name: "etcd-members",
         scope: CheckScope::Cluster,
         description: "Checks that every etcd member is healthy and responds within 4 seconds. \

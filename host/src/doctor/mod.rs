@@ -16,6 +16,7 @@ pub mod port_probe;
 mod redundancy;
 mod snapshots;
 mod system_pods;
+mod update_checks;
 mod vrrp;
 
 use std::path::Path;
@@ -66,6 +67,7 @@ enum DoctorProbe {
     Api,
     Nodes,
     SystemPods,
+    UpdateChecks,
     Etcd,
 }
 
@@ -117,6 +119,7 @@ impl DoctorProbe {
             Self::Api => &["api", "clock-offset"],
             Self::Nodes => &["nodes", "node-ip"],
             Self::SystemPods => &["system-pods", "redundancy"],
+            Self::UpdateChecks => &["update-checks"],
             Self::Etcd => &["etcd-members", "etcd-space", "etcd-defrag"],
         }
     }
@@ -214,8 +217,12 @@ impl DoctorProbe {
             Self::AgentToken | Self::Secrets | Self::ApiCertificate | Self::Etcd if server => {
                 Ok(())
             }
-            Self::Snapshots | Self::SystemPods if examined.runs_api() => Ok(()),
-            Self::Snapshots | Self::SystemPods | Self::HealthEndpoint if server => {
+            Self::Snapshots | Self::SystemPods | Self::UpdateChecks if examined.runs_api() => {
+                Ok(())
+            }
+            Self::Snapshots | Self::SystemPods | Self::UpdateChecks | Self::HealthEndpoint
+                if server =>
+            {
                 Err("this check does not apply to a witness (etcd-only server)")
             }
             _ if examined.membership.is_some() => Err("this check runs only on servers"),
@@ -295,6 +302,7 @@ impl DoctorProbe {
             Self::Api => api_findings(examined).await,
             Self::Nodes => node_findings(examined).await,
             Self::SystemPods => system_pod_findings(examined).await,
+            Self::UpdateChecks => update_check_findings(examined).await,
             Self::Etcd if k3s.uses_sqlite()? => Ok(vec![etcd::sqlite_warning()]),
             Self::Etcd => Ok(etcd::check_etcd(
                 k3s,
@@ -574,6 +582,11 @@ async fn system_pod_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
         Err(e) => found.push(DoctorFinding::unknown("redundancy", e.chain(), e.hint)),
     }
     Ok(found)
+}
+
+async fn update_check_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
+    let client = k3s::api_client(&examined.k3s, &examined.kubeconfig()?, None).await?;
+    update_checks::check_skipped(&client).await
 }
 
 async fn keepalived_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {

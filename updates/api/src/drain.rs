@@ -44,14 +44,16 @@ pub struct DrainObservation {
 /// Obstacle to the update of a node. Each variant contains a message that identifies the obstacle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PodBlocker {
-    /// A `PodDisruptionBudget` that allows no eviction. The message also names the pod.
+    /// A `PodDisruptionBudget` that allows no eviction, or a workload or resource that has not
+    /// recovered from an earlier drain. The message also names the pod.
     Budget(String),
     /// A pod that must not be disrupted, and therefore blocks the update of its node.
     Pod(String),
     /// A pod that cannot be evicted with the drain options in the spec. The message includes the
     /// reason.
     Unevictable(String),
-    /// A pod whose `PodDisruptionBudget` requires a replacement that no other node can run.
+    /// A pod whose `PodDisruptionBudget` requires a replacement that no other node can run, or a
+    /// workload or resource whose recovery from an earlier drain is overdue.
     Irreplaceable(String),
     /// A condition that normally ends by itself, such as a running Job or a terminating pod.
     Transient(String),

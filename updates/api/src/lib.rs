@@ -4,6 +4,7 @@
 pub mod api;
 mod bans;
 mod builds;
+mod disrupted;
 mod drain;
 pub mod edit;
 mod maintenance_window;
@@ -29,6 +30,7 @@ pub use builds::k3s_update::K3sUpdate;
 pub use builds::package::{BannedPackages, PackageName};
 pub use builds::publication_dates::PublicationDates;
 pub use builds::seen::{FoundUpdate, SeenUpdates};
+pub use disrupted::{Disrupted, DisruptedResources, DisruptedWorkload, RecoveryWait};
 pub use drain::{DrainObservation, NodeCordon, PodBlocker};
 pub use maintenance_window::blackout::{Blackout, describe_blackouts};
 pub use maintenance_window::schedule::CronSchedule;

@@ -66,6 +66,9 @@ pub const AGENT_DAEMON_SET: &str = "smartup-agent";
 pub const AGENT_VERSION_FILE: &str = "agent-version.json";
 /// Port on which the operator's pods serve probes and metrics.
 pub const METRICS_PORT: u16 = 8080;
+/// Port on which the update agents respond to probe pods. A `NetworkPolicy` can open this port
+/// without exposing the metrics.
+pub const PROBE_PORT: u16 = 8082;
 /// Port of the status page, on the loopback address of the controller pod that is the leader.
 pub const STATUS_PAGE_PORT: u16 = 8081;
 

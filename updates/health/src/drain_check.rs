@@ -1,14 +1,15 @@
 //! Finds the pods that block the update of a node.
 
 use crate::compare::is_pod_ready;
+use crate::recovery::{EarlierDrains, RecoveryCheck, Released, is_urgent};
 use jiff::{SignedDuration, Timestamp};
-use k3s::{DrainProgress, DrainRules, PodName};
+use k3s::{DrainProgress, DrainRules, DrainSession, PodName};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
 use system::Clock;
 use updates_api::api::{DrainSettings, UpdateManagerSpec, UpdateTransaction};
-use updates_api::{DrainObservation, PodBlocker, WindowDuration, names};
+use updates_api::{DrainObservation, PodBlocker, RecoveryWait, WindowDuration, names};
 
 /// Converts the drain settings, which mirror the options of `kubectl drain`, to the rules of the
 /// `k3s` crate.
@@ -32,7 +33,7 @@ fn drain_rules(drain: &DrainSettings, clock: &Clock) -> DrainRules {
 /// The label selector for the controller's own pods.
 const CONTROLLER_SELECTOR: &str = "app.kubernetes.io/component=controller";
 
-/// Returns the rules for the drain of a transaction in the phase `Draining`.
+/// Returns the rules for the drain of a transaction.
 ///
 /// The controller's pods are evicted last, so that the controller does not stop while other
 /// evictions are in flight. They stay if no controller pod is ready on another node. A pod that was
@@ -67,6 +68,11 @@ pub async fn session_rules(
         drain_rules(drain, clock).within(timeout.unsigned_abs(), elapsed.unsigned_abs());
     // A forced reboot would kill the pods that wait behind a blocked eviction.
     rules.blocked_first = !spec.drain.force_reboot;
+    // Every pod that may leave a faulty node leaves at once.
+    if is_urgent(transaction) {
+        rules.blocked_first = false;
+        rules.job_timeout = std::time::Duration::ZERO;
+    }
 
     let params = ListParams::default().labels(CONTROLLER_SELECTOR);
     let pods = Api::<Pod>::namespaced(client.clone(), names::NAMESPACE)
@@ -90,6 +96,83 @@ pub async fn session_rules(
     Ok(rules)
 }
 
+/// A drain that also waits for the recovery from earlier drains, unless `disableEviction` is set.
+pub struct NodeDrain {
+    session: DrainSession,
+    ignores_budgets: bool,
+    /// True after the first round. Resources then no longer delay the drain, because its own
+    /// evictions can make them unhealthy.
+    has_started: bool,
+    released: Released,
+}
+
+impl NodeDrain {
+    /// Creates a drain. Nothing is changed until the first call to [`Self::advance`].
+    pub fn new(client: &Client, node: &str, rules: &DrainRules) -> Self {
+        Self {
+            session: DrainSession::new(client, node, rules),
+            ignores_budgets: rules.disable_eviction,
+            has_started: false,
+            released: Released::new(),
+        }
+    }
+
+    /// Evicts the pods that can be evicted now, and returns the remaining work.
+    ///
+    /// # Errors
+    /// Fails as [`DrainSession::advance`] does, or if the pods on the node cannot be listed.
+    pub async fn advance(
+        &mut self,
+        check: RecoveryCheck<'_>,
+        earlier: &EarlierDrains<'_>,
+    ) -> system::Result<DrainProgress> {
+        if self.ignores_budgets {
+            return self.session.advance().await;
+        }
+        if let Some(wait) = earlier.resources.filter(|_| !self.has_started) {
+            return Ok(DrainProgress {
+                budget_blocked: vec![describe_wait(wait)],
+                ..DrainProgress::default()
+            });
+        }
+
+        let pods = check.protected_pods(earlier, &mut self.released).await;
+        let pods = pods.map_err(|e| k3s::api_failure("cannot list the pods on the node", &e))?;
+        self.session.protect(
+            pods.into_iter()
+                .map(|pod| (pod.name, pod.message))
+                .collect(),
+        );
+        self.has_started = true;
+        self.session.advance().await
+    }
+}
+
+fn describe_wait(wait: &RecoveryWait) -> String {
+    format!("the drain waits for the recovery of {}", wait.message)
+}
+
+/// Returns the blockers that result from earlier drains. An overdue recovery prevents the cordon.
+async fn recovery_blockers(
+    check: RecoveryCheck<'_>,
+    earlier: &EarlierDrains<'_>,
+) -> kube::Result<Vec<PodBlocker>> {
+    let pods = check.protected_pods(earlier, &mut Released::new()).await?;
+    let pods = pods.into_iter().map(|pod| (pod.message, pod.is_overdue));
+    let resources = earlier
+        .resources
+        .map(|w| (describe_wait(w), w.is_overdue(check.now)));
+
+    let blockers = pods.chain(resources).map(|(message, is_overdue)| {
+        if is_overdue && !earlier.is_urgent {
+            PodBlocker::Irreplaceable(message)
+        } else {
+            PodBlocker::Budget(message)
+        }
+    });
+    Ok(blockers.collect())
+}
+
 /// Returns true if a pod is assigned to the given node.
 fn is_on_node(pod: &Pod, node: &str) -> bool {
     pod.spec.as_ref().and_then(|s| s.node_name.as_deref()) == Some(node)
@@ -105,6 +188,7 @@ pub async fn observe_pods(
     node: &str,
     spec: &UpdateManagerSpec,
     drain: Option<&DrainSettings>,
+    earlier: &EarlierDrains<'_>,
     clock: &Clock,
 ) -> kube::Result<DrainObservation> {
     let at = clock.now();
@@ -140,6 +224,15 @@ pub async fn observe_pods(
             .map(PodBlocker::Irreplaceable),
     );
     blockers.extend(found.rejected.into_iter().map(PodBlocker::Budget));
+    if drain.is_some_and(|drain| !drain.disable_eviction) {
+        let check = RecoveryCheck {
+            client,
+            node,
+            spec,
+            now: at,
+        };
+        blockers.extend(recovery_blockers(check, earlier).await?);
+    }
     blockers.extend(found.jobs.into_iter().map(PodBlocker::Transient));
 
     Ok(DrainObservation {
@@ -223,6 +316,7 @@ mod tests {
             "h1",
             &spec,
             Some(&spec.drain),
+            &EarlierDrains::default(),
             &Clock::default(),
         )
         .await
@@ -238,6 +332,7 @@ mod tests {
             "h1",
             &spec,
             Some(&spec.drain),
+            &EarlierDrains::default(),
             &Clock::default(),
         )
         .await

@@ -1,18 +1,23 @@
 //! The health gate, which every disruption of a node must pass. [`HealthGate`] collects the
 //! observations, and [`compare`] decides. [`drain_check`] finds the pods that block a drain.
+//! [`recovery`] tracks the workloads and resources that a drain has disrupted.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
 pub mod compare;
 pub mod drain_check;
 mod network_probe;
+mod probe_evidence;
 mod probe_pods;
+mod probe_policy;
 mod probe_targets;
 mod queries;
+pub mod recovery;
 mod resources;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::compare::{Comparison, ProbeResults, Scope, Snapshot, node_state};
@@ -28,7 +33,6 @@ use updates_api::api::{Baseline, Probe};
 pub use self::network_probe::{ProbeRequest, run_probe};
 use self::probe_pods::Prober;
 pub use self::probe_pods::{container_security_context, pod_security_context};
-pub use self::queries::workloads;
 
 /// The timeout for all queries of one snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -76,6 +80,14 @@ impl HealthGate {
         }
     }
 
+    /// Manages the probe pods with `client`, which must have no read timeout below 15 seconds. The
+    /// API can then report which admission webhook has rejected a pod.
+    #[must_use]
+    pub fn with_pod_client(mut self, client: Client) -> Self {
+        self.prober.pod_client = client;
+        self
+    }
+
     /// Returns the current state of the node and its workloads as a baseline.
     ///
     /// # Errors
@@ -96,10 +108,19 @@ impl HealthGate {
         scope: Scope,
     ) -> Verdict {
         self.enter(Some(scope));
+        if self
+            .progress
+            .take_if(|last| last.observed_at.elapsed() >= MAX_GAP)
+            .is_some()
+        {
+            self.prober.reset();
+        }
         if let Some(last) = &self.progress {
             let workloads = match scope {
                 Scope::Node => 0,
-                Scope::Workloads => u32::try_from(baseline.workloads.len()).unwrap_or(u32::MAX),
+                Scope::Workloads | Scope::Cluster => {
+                    u32::try_from(baseline.workloads.len()).unwrap_or(u32::MAX)
+                }
             };
             let interval = (last.started_at.elapsed() / 120)
                 .max(INTERVAL_PER_WORKLOAD.saturating_mul(workloads))
@@ -116,8 +137,11 @@ impl HealthGate {
 
         let now = Instant::now();
         let (mut comparison, started_at) = match self.progress.take() {
-            Some(last) if now - last.observed_at < MAX_GAP => (last.comparison, last.started_at),
-            _ => (Comparison::new(scope), now),
+            Some(last) => (last.comparison, last.started_at),
+            None => (
+                Comparison::new(scope, spec.timeouts.workloads.get().unsigned_abs()),
+                now,
+            ),
         };
         let elapsed = now - started_at;
         let verdict = comparison.observe(baseline, &snapshot, &spec.excluded_checks, elapsed);
@@ -182,14 +206,25 @@ impl HealthGate {
         let csi = Api::<CSINode>::all(client.clone())
             .get_opt(&self.node)
             .await?;
-        let (network_policies, workloads) = tokio::try_join!(
+        let (now, excluded) = (self.clock.now(), &spec.excluded_checks);
+        let (network_policies, local) = tokio::try_join!(
             queries::network_policies(client),
-            queries::workloads(client, &self.node, baseline, self.clock.now()),
+            queries::local_pods(client, &self.node, excluded, now),
         )?;
-        let resources = if self.scope == Some(Scope::Node) {
-            Vec::new()
-        } else {
-            resources::unhealthy_resources(client, &spec.health_checks).await
+
+        let mut owners: BTreeSet<_> = match baseline {
+            Some(baseline) => baseline.workloads.iter().map(|w| w.owner.clone()).collect(),
+            None => local.iter().map(|(owner, _)| owner.clone()).collect(),
+        };
+        owners.retain(|owner| !queries::is_excluded(owner, excluded));
+        let (workloads, failed_queries) =
+            queries::workloads(client, &self.node, owners, &local, now).await;
+
+        let resources = match self.scope {
+            Some(Scope::Node | Scope::Workloads) => Vec::new(),
+            None | Some(Scope::Cluster) => {
+                resources::unhealthy_resources(client, &spec.health_checks).await
+            }
         };
 
         Ok(Snapshot {
@@ -200,6 +235,7 @@ impl HealthGate {
                 || !spec.node_metadata_during.is_empty(),
             network_policies,
             workloads,
+            failed_queries,
             resources,
         })
     }

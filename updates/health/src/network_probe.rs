@@ -16,8 +16,8 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use updates_api::api::Probe;
 
-use updates_api::names::METRICS_PORT;
-use updates_runtime::health_server::{PAYLOAD_BYTES, PAYLOAD_PATH};
+use updates_api::names::PROBE_PORT;
+use updates_runtime::health_server::PAYLOAD_BYTES;
 
 /// The timeout of a single connection or lookup.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -107,7 +107,7 @@ async fn reach_any(agents: &[IpAddr], message: &str) -> ProbeResult {
         return ProbeResult::Unknown("no other node is ready".into());
     }
 
-    let reach = |agent: IpAddr| Box::pin(repeat(move || exchange((agent, METRICS_PORT).into())));
+    let reach = |agent: IpAddr| Box::pin(repeat(move || exchange((agent, PROBE_PORT).into())));
     let first = select_ok(agents.iter().copied().map(reach)).await;
     result_of(first.map(drop), message)
 }
@@ -115,7 +115,7 @@ async fn reach_any(agents: &[IpAddr], message: &str) -> ProbeResult {
 /// Sends and receives more than a full-size packet, so that a wrong MTU also fails.
 async fn exchange(agent: SocketAddr) -> io::Result<()> {
     let padding = "x".repeat(PAYLOAD_BYTES);
-    let request = format!("GET {PAYLOAD_PATH} HTTP/1.1\r\nhost: pod\r\npadding: {padding}\r\n\r\n");
+    let request = format!("GET / HTTP/1.1\r\nhost: pod\r\npadding: {padding}\r\n\r\n");
 
     let mut stream = TcpStream::connect(agent).await?;
     stream.write_all(request.as_bytes()).await?;
@@ -134,17 +134,19 @@ async fn resolve_api_service() -> io::Result<()> {
 }
 
 /// Repeats `attempt` until [`REQUIRED_SUCCESSES`] consecutive attempts succeed. Returns the first
-/// error after [`RETRY_TIMEOUT`].
+/// repeated error after [`RETRY_TIMEOUT`]. On a busy host, the successes alone can take that long.
 async fn repeat<F: Future<Output = io::Result<()>>>(attempt: impl Fn() -> F) -> io::Result<()> {
     let started_at = Instant::now();
     let mut successes = 0;
+    let mut has_failed = false;
     while successes < REQUIRED_SUCCESSES {
         let result = tokio::time::timeout(ATTEMPT_TIMEOUT, attempt()).await;
         match result.unwrap_or_else(|timeout| Err(timeout.into())) {
             Ok(()) => successes += 1,
-            Err(error) if started_at.elapsed() >= RETRY_TIMEOUT => return Err(error),
+            Err(error) if has_failed && started_at.elapsed() >= RETRY_TIMEOUT => return Err(error),
             Err(_) => {
                 successes = 0;
+                has_failed = true;
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
@@ -167,6 +169,19 @@ mod tests {
                 .ok_or_else(|| io::Error::other("refused"))
         };
         repeat(attempt).await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_late_error_on_a_busy_host_passes() {
+        let count = Cell::new(0);
+        let attempt = || async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            match count.replace(count.get() + 1) {
+                8 => Err(io::Error::other("lost")),
+                _ => Ok(()),
+            }
+        };
+        assert!(repeat(attempt).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,5 @@
-//! Runs rounds of probe pods: one pod on the observed node, and one pod on another node.
+//! Runs rounds of probe pods: one pod on the observed node, and one pod on another node. After an
+//! unsuccessful round, a third pod repeats the probes between other nodes.
 
 use std::time::Duration;
 
@@ -12,14 +13,19 @@ use updates_api::api::Probe;
 use updates_api::names;
 
 use super::network_probe::ProbeRequest;
+use super::probe_evidence::{Circumstances, FailureStreaks};
+use super::probe_policy;
 use super::probe_targets::{self, AgentPod};
 
 /// The time that a probe pod has to start and finish.
 const POD_TIMEOUT: Duration = Duration::from_secs(45);
+/// The time that the API has to create a probe pod. By default, the API server waits 10 s for an
+/// admission webhook, and then names the webhook in its response.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time after which a successful round is repeated.
 const SUCCESS_TTL: Duration = Duration::from_secs(20);
 /// The delay after an unsuccessful round grows by one second per round, up to this limit.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(15);
 /// The number of rounds in which a probe must fail before the baseline omits the probe.
 const BASELINE_ROUNDS: u32 = 3;
 /// The label of a probe pod that contains the UID of the observed node.
@@ -28,21 +34,45 @@ const NODE_LABEL: &str = "maintenance.virtuozzo.io/probed-node";
 /// Creates the probe pods for a node, and collects their results.
 pub(super) struct Prober {
     client: Client,
+    /// The client that creates and reads the probe pods.
+    pub(super) pod_client: Client,
     /// The image for a cluster without the operator.
     fallback_image: Option<String>,
     running: Option<Round>,
     /// The number of consecutive unsuccessful rounds.
     failed_rounds: u32,
+    streaks: FailureStreaks,
     latest: Option<(Instant, ProbeResults)>,
+}
+
+/// The task of a pod in a round.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// The pod probes from the observed node.
+    Outbound,
+    /// The pod probes the observed node from another node.
+    Inbound,
+    /// The pod probes from another node, without the observed node.
+    Control,
+}
+
+impl Role {
+    /// Returns the probe that has no result if the pod does not run.
+    fn probe(self) -> Probe {
+        match self {
+            Self::Outbound | Self::Control => Probe::PodStart,
+            Self::Inbound => Probe::Inbound,
+        }
+    }
 }
 
 struct Round {
     api: Api<Pod>,
     started_at: Instant,
-    /// The names of the unfinished pods, each with the probe that the pod must report.
-    pods: Vec<(Probe, String)>,
+    /// The names of the unfinished pods, each with its role.
+    pods: Vec<(Role, String)>,
     results: ProbeResults,
-    was_dns_down: bool,
+    circumstances: Circumstances,
     /// The peer whose probe waits for the update agent of the observed node to become ready.
     waiting_peer: Option<AgentPod>,
 }
@@ -50,10 +80,12 @@ struct Round {
 impl Prober {
     pub(super) fn new(client: Client, fallback_image: Option<String>) -> Self {
         Self {
+            pod_client: client.clone(),
             client,
             fallback_image,
             running: None,
             failed_rounds: 0,
+            streaks: FailureStreaks::default(),
             latest: None,
         }
     }
@@ -62,6 +94,7 @@ impl Prober {
     pub(super) fn reset(&mut self) {
         self.running = None;
         self.failed_rounds = 0;
+        self.streaks = FailureStreaks::default();
         self.latest = None;
     }
 
@@ -99,7 +132,10 @@ impl Prober {
             round.start_waiting_peer(&self.client, node).await?;
             round.collect_results().await?;
         }
-        if let Some(round) = self.running.take_if(|round| round.pods.is_empty()) {
+        if let Some(mut round) = self.running.take_if(|round| round.pods.is_empty()) {
+            round.circumstances.explain(&mut round.results);
+            self.streaks
+                .confirm(&mut round.results, round.started_at, Instant::now());
             self.failed_rounds = if all_passed(&round.results) {
                 0
             } else {
@@ -129,13 +165,24 @@ impl Prober {
         };
 
         let mut round = Round {
-            api: Api::namespaced(self.client.clone(), namespace),
+            api: Api::namespaced(self.pod_client.clone(), namespace),
             started_at: Instant::now(),
             pods: Vec::new(),
             results: ProbeResults::new(),
-            was_dns_down: probe_targets::is_dns_down(&self.client).await?,
+            circumstances: Circumstances {
+                control: ProbeResults::new(),
+                dns: probe_targets::dns_pods(&self.client, &node.name_any()).await?,
+                runs_api: config::Role::runs_api(node.labels()),
+            },
             waiting_peer: None,
         };
+
+        if agent.is_some()
+            && let Err(error) = probe_policy::allow_probes(&self.client).await
+        {
+            let error = k3s::describe_api_error(&error);
+            tracing::warn!("cannot update the NetworkPolicy for the probes: {error}");
+        }
 
         let fallback = self.fallback_image.clone().map(|image| AgentPod {
             node: node.name_any(),
@@ -160,9 +207,14 @@ impl Prober {
         }
 
         let request = ProbeRequest::Outbound(peers.iter().filter_map(|p| p.address).collect());
-        round
-            .create(Probe::PodStart, &probe_pod(node, &local, &request)?)
-            .await;
+        if let Err(error) = round
+            .create(Role::Outbound, &probe_pod(node, &local, &request)?)
+            .await
+        {
+            let result = self.explain_rejection(node, error).await?;
+            round.results.insert(Probe::PodStart, result);
+            return Ok(round);
+        }
 
         // Each round uses another peer, because a peer can have its own problems.
         let peer = peers.iter().cycle().zip(0..=self.failed_rounds).last();
@@ -175,7 +227,7 @@ impl Prober {
             }
             (Some((peer, _)), Some(address)) => {
                 let pod = probe_pod(node, peer, &ProbeRequest::Inbound(address))?;
-                round.create(Probe::Inbound, &pod).await;
+                round.create_inbound(&pod).await;
             }
             (Some((peer, _)), None) => {
                 round.waiting_peer = Some(peer.clone());
@@ -185,19 +237,62 @@ impl Prober {
             (None, _) => {}
         }
 
+        if let Some((peer, _)) =
+            peer.filter(|(peer, _)| peer.address.is_some() && self.failed_rounds > 0)
+        {
+            let others = peers.iter().filter(|other| other.node != peer.node);
+            let request = ProbeRequest::Outbound(others.filter_map(|p| p.address).collect());
+            // Without this comparison, a failure counts.
+            if let Err(error) = round
+                .create(Role::Control, &probe_pod(node, peer, &request)?)
+                .await
+            {
+                tracing::debug!("{}", error.message);
+            }
+        }
         Ok(round)
+    }
+
+    /// Returns the result for a probe pod that was not created. Fails during an outage of the API,
+    /// which also rejects pods.
+    async fn explain_rejection(&self, node: &Node, error: Rejection) -> kube::Result<ProbeResult> {
+        Api::<Node>::all(self.client.clone())
+            .get(&node.name_any())
+            .await?;
+        Ok(if error.is_outage {
+            ProbeResult::Unknown(error.message)
+        } else {
+            ProbeResult::Prevented(error.message)
+        })
     }
 }
 
 impl Round {
-    async fn create(&mut self, probe: Probe, pod: &Pod) {
-        match self.api.create(&PostParams::default(), pod).await {
-            Ok(pod) => self.pods.push((probe, pod.name_any())),
-            Err(error) => {
-                let error = k3s::describe_api_error(&error);
-                let unknown = ProbeResult::Unknown(format!("cannot create a probe pod: {error}"));
-                self.results.insert(probe, unknown);
+    async fn create(&mut self, role: Role, pod: &Pod) -> Result<(), Rejection> {
+        let params = PostParams::default();
+        let request = tokio::time::timeout(CREATE_TIMEOUT, self.api.create(&params, pod));
+        let (cause, is_outage) = match request.await {
+            Ok(Ok(pod)) => {
+                self.pods.push((role, pod.name_any()));
+                return Ok(());
             }
+            Ok(Err(error)) => {
+                let is_rejected = matches!(&error, kube::Error::Api(status) if !matches!(status.code, 401 | 429 | 502 | 503));
+                (k3s::describe_api_error(&error), !is_rejected)
+            }
+            Err(_) => ("timed out; check the admission webhooks".into(), false),
+        };
+
+        Err(Rejection {
+            message: format!("cannot create a probe pod: {cause}"),
+            is_outage,
+        })
+    }
+
+    async fn create_inbound(&mut self, pod: &Pod) {
+        if let Err(error) = self.create(Role::Inbound, pod).await {
+            self.results
+                .insert(Probe::Inbound, ProbeResult::Unknown(error.message));
         }
     }
 
@@ -212,30 +307,34 @@ impl Round {
         if let Some(address) = agent.and_then(|agent| agent.address) {
             let pod = probe_pod(node, peer, &ProbeRequest::Inbound(address))?;
             self.waiting_peer = None;
-            self.create(Probe::Inbound, &pod).await;
+            self.create_inbound(&pod).await;
         }
         Ok(())
     }
 
     /// Records the results of the pods that have finished or timed out, and deletes those pods.
     async fn collect_results(&mut self) -> kube::Result<()> {
-        for (probe, name) in self.pods.clone() {
+        for (role, name) in self.pods.clone() {
             let pod = self.api.get_opt(&name).await?;
             let is_late = self.started_at.elapsed() >= POD_TIMEOUT;
-            if let Some(results) = results_of(pod.as_ref(), probe, is_late) {
-                self.results.extend(results);
+            if let Some(results) = results_of(pod.as_ref(), role.probe(), is_late) {
+                match role {
+                    Role::Control => self.circumstances.control = results,
+                    Role::Outbound | Role::Inbound => self.results.extend(results),
+                }
                 self.pods.retain(|(_, other)| *other != name);
                 delete_pod(&self.api, &name).await;
             }
         }
-
-        if self.was_dns_down
-            && let Some(result @ ProbeResult::Failed(_)) = self.results.get_mut(&Probe::Dns)
-        {
-            *result = ProbeResult::Unknown("no pod of the cluster DNS is ready".into());
-        }
         Ok(())
     }
+}
+
+/// The reason why a probe pod was not created.
+struct Rejection {
+    message: String,
+    /// True if the API server did not process the request. A failed webhook gives the status 500.
+    is_outage: bool,
 }
 
 fn all_passed(results: &ProbeResults) -> bool {

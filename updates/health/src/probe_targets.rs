@@ -76,11 +76,28 @@ pub(super) async fn peers(client: &Client, node: &str) -> kube::Result<Vec<Agent
     }
 }
 
-/// Returns true if the cluster DNS has pods, but none of them is ready.
-pub(super) async fn is_dns_down(client: &Client) -> kube::Result<bool> {
+/// The pods of the cluster DNS.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct DnsPods {
+    /// True if the cluster DNS has pods, but none of them is ready.
+    pub(super) are_down: bool,
+    /// True if one of the pods is on the observed node.
+    pub(super) has_local_pod: bool,
+}
+
+/// Returns the state of the cluster DNS, relative to `node`.
+pub(super) async fn dns_pods(client: &Client, node: &str) -> kube::Result<DnsPods> {
     let api = Api::<Pod>::namespaced(client.clone(), "kube-system");
     let pods = api
         .list(&ListParams::default().labels("k8s-app=kube-dns"))
         .await?;
-    Ok(!pods.items.is_empty() && !pods.iter().any(is_pod_ready))
+
+    let is_local = |pod: &Pod| {
+        pod.metadata.deletion_timestamp.is_none()
+            && pod.spec.as_ref().and_then(|s| s.node_name.as_deref()) == Some(node)
+    };
+    Ok(DnsPods {
+        are_down: !pods.items.is_empty() && !pods.iter().any(is_pod_ready),
+        has_local_pod: pods.iter().any(is_local),
+    })
 }

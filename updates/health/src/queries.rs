@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::compare::{PodState, Workload, WorkloadSpec, pod_state, workload_of};
+use crate::compare::{FailedQuery, PodState, Workload, WorkloadSpec, pod_state, workload_of};
+use futures::StreamExt as _;
 use futures::future::try_join_all;
-use futures::{StreamExt as _, TryStreamExt as _};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -15,8 +15,10 @@ use kube::{Client, ResourceExt as _};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use updates_api::api::{Baseline, WorkloadName};
-use updates_api::names;
+use updates_api::api::WorkloadName;
+use updates_api::{CheckPattern, names};
+
+use crate::probe_policy;
 
 /// The number of pods per response. The controller has little memory.
 const PAGE_SIZE: u32 = 200;
@@ -40,29 +42,60 @@ struct OwnerStatus {
     current_number_scheduled: Option<u32>,
 }
 
-/// Returns the workloads of `baseline` that still exist. Without a baseline, returns the workloads
-/// that have a pod on `node`. The operator is not a workload, because it reports for itself.
-pub async fn workloads(
+/// The pods on a node, each with its workload.
+pub(super) type LocalPods = Vec<(WorkloadName, PodState)>;
+
+/// Returns the pods on `node`, without the pods of excluded workloads. The operator is not a
+/// workload, because it reports for itself.
+pub(super) async fn local_pods(
     client: &Client,
     node: &str,
-    baseline: Option<&Baseline>,
+    excluded: &[CheckPattern],
     now: Timestamp,
-) -> kube::Result<Vec<Workload>> {
+) -> kube::Result<LocalPods> {
     let on_node = ListParams::default().fields(&format!("spec.nodeName={node}"));
-    let local = list_pods(&Api::all(client.clone()), on_node, node, now).await?;
+    let mut pods = list_pods(&Api::all(client.clone()), on_node, node, now).await?;
+    pods.retain(|(owner, _)| owner.namespace != names::NAMESPACE && !is_excluded(owner, excluded));
+    Ok(pods)
+}
 
-    let mut owners: BTreeSet<_> = match baseline {
-        Some(baseline) => baseline.workloads.iter().map(|w| w.owner.clone()).collect(),
-        None => local.iter().map(|(owner, _)| owner.clone()).collect(),
+/// Returns true if `excluded` matches the check of a workload.
+pub(super) fn is_excluded(owner: &WorkloadName, excluded: &[CheckPattern]) -> bool {
+    let check = owner.to_string();
+    excluded.iter().any(|pattern| pattern.matches(&check))
+}
+
+/// Returns the `owners` that still exist, and the owners that cannot be queried. `local` provides
+/// the pods of `DaemonSets` and the pods without a controller.
+pub(super) async fn workloads(
+    client: &Client,
+    node: &str,
+    owners: BTreeSet<WorkloadName>,
+    local: &[(WorkloadName, PodState)],
+    now: Timestamp,
+) -> (Vec<Workload>, Vec<FailedQuery>) {
+    let query = |name: WorkloadName| async move {
+        let result = workload(client, name.clone(), node, local, now).await;
+        (name, result)
     };
-    owners.retain(|owner| owner.namespace != names::NAMESPACE);
+    let results = futures::stream::iter(owners).map(query);
+    let results: Vec<_> = results.buffered(MAX_CONCURRENT_QUERIES).collect().await;
 
-    let found: Vec<_> = futures::stream::iter(owners)
-        .map(|owner| workload(client, owner, node, &local, now))
-        .buffered(MAX_CONCURRENT_QUERIES)
-        .try_collect()
-        .await?;
-    Ok(found.into_iter().flatten().collect())
+    let (mut found, mut failed) = (Vec::new(), Vec::new());
+    for (name, result) in results {
+        match result {
+            Ok(workload) => found.extend(workload),
+            Err(error) => failed.push(FailedQuery {
+                name,
+                message: format!(
+                    "cannot query the workload: {}",
+                    k3s::describe_api_error(&error)
+                ),
+                is_transient: k3s::is_transient(&error),
+            }),
+        }
+    }
+    (found, failed)
 }
 
 /// Returns a workload with its pods, or `None` if the workload was deleted.
@@ -178,7 +211,10 @@ pub(super) async fn network_policies(client: &Client) -> kube::Result<String> {
 
     let mut specs = Vec::new();
     for (namespace, policies) in namespaces.into_iter().zip(try_join_all(lists).await?) {
-        specs.extend(policies.into_iter().map(|policy| (namespace, policy.spec)));
+        let of_users = policies
+            .into_iter()
+            .filter(|p| p.name_any() != probe_policy::NAME);
+        specs.extend(of_users.map(|policy| (namespace, policy.spec)));
     }
     Ok(digest(&json!(specs)))
 }

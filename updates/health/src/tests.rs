@@ -2,14 +2,19 @@
 
 use k3s_fake_api::FakeApi;
 use serde_json::{Value, json};
+use updates_api::Fault;
 
 use super::*;
 
-const WEB: &str = "/apis/apps/v1/namespaces/shop/deployments/web";
+pub(crate) const WEB: &str = "/apis/apps/v1/namespaces/shop/deployments/web";
 const WEB_POD: &str = "/api/v1/namespaces/shop/pods/web-abc-1";
 const PROBES: &str = "/api/v1/namespaces/kube-system/pods";
 
-fn owned_pod(name: &str, (api_version, kind, owner): (&str, &str, &str), policy: &str) -> Value {
+pub(crate) fn owned_pod(
+    name: &str,
+    (api_version, kind, owner): (&str, &str, &str),
+    policy: &str,
+) -> Value {
     json!({
         "metadata": {
             "name": name, "namespace": "shop", "uid": name, "creationTimestamp": "2026-01-01T00:00:00Z",
@@ -19,6 +24,12 @@ fn owned_pod(name: &str, (api_version, kind, owner): (&str, &str, &str), policy:
         "spec": { "nodeName": "h1", "restartPolicy": policy, "containers": [] },
         "status": { "conditions": [{ "type": "Ready", "status": "True" }] },
     })
+}
+
+fn break_pod(api: &FakeApi) {
+    api.change(WEB_POD, |pod| {
+        pod["status"]["conditions"][0]["status"] = json!("False");
+    });
 }
 
 /// Gives each new probe pod this container state.
@@ -86,10 +97,10 @@ async fn verdict_after(change: impl FnOnce(&FakeApi)) -> Verdict {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_missing_pod_fails_unless_its_owner_has_changed() {
+async fn a_broken_pod_fails_unless_its_owner_has_changed() {
     assert_eq!(verdict_after(|_| {}).await, Verdict::Passed);
     assert!(matches!(
-        verdict_after(|api| api.remove(WEB_POD)).await,
+        verdict_after(break_pod).await,
         Verdict::Failed(..)
     ));
 
@@ -100,7 +111,7 @@ async fn a_missing_pod_fails_unless_its_owner_has_changed() {
     ];
     for change in changes {
         let verdict = verdict_after(|api| {
-            api.remove(WEB_POD);
+            break_pod(api);
             change(api);
         });
         assert_eq!(verdict.await, Verdict::Passed);
@@ -112,7 +123,7 @@ async fn a_failed_probe_is_named() {
     let dns = verdict_after(|api| probes_report_dns(api, &json!({ "Failed": "timed out" })));
     assert_eq!(
         dns.await,
-        Verdict::Failed(updates_api::Fault::Network, "network/dns: timed out".into())
+        Verdict::Failed(Fault::Network, "network/dns: timed out".into())
     );
 
     let stuck = json!({ "waiting": { "reason": "ContainerCreating" } });
@@ -133,7 +144,6 @@ async fn every_failed_request_is_unknown() {
             "/apis/networking.k8s.io/v1/namespaces/kube-system/networkpolicies",
         ),
         ("GET", PROBES),
-        ("POST", PROBES),
     ] {
         let verdict = verdict_after(|api| api.fail(method, path, 500)).await;
         assert!(
@@ -141,6 +151,49 @@ async fn every_failed_request_is_unknown() {
             "{path}: {verdict:?}"
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rejected_probe_pod_is_a_failure_unless_the_api_is_unavailable() {
+    let verdict = verdict_after(|api| api.fail("POST", PROBES, 500)).await;
+    assert!(
+        matches!(verdict, Verdict::Failed(Fault::Component, _)),
+        "{verdict:?}"
+    );
+
+    let verdict = verdict_after(|api| api.fail("POST", PROBES, 503)).await;
+    assert!(matches!(verdict, Verdict::Unknown(_)), "{verdict:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_workload_that_cannot_be_queried_affects_only_its_own_check() {
+    let verdict = verdict_after(|api| {
+        api.fail("GET", WEB, 500);
+        probes_report_dns(api, &json!({ "Failed": "timed out" }));
+    });
+    assert!(matches!(verdict.await, Verdict::Failed(Fault::Network, _)));
+
+    let api = FakeApi::default();
+    api.put("/api/v1/nodes/h1", json!({ "metadata": { "uid": "u" } }));
+    api.put(
+        WEB_POD,
+        owned_pod("web-abc-1", ("apps/v1", "ReplicaSet", "web-abc"), "Always"),
+    );
+    api.fail("GET", WEB, 400);
+    let skipped = async |excluded: &[&str]| {
+        let spec = serde_json::from_value(json!({ "excludedChecks": excluded })).unwrap();
+        let mut gate = HealthGate::new(api.client(), Clock::default(), "h1", None);
+        gate.record_baseline(&spec).await.unwrap().skipped_checks
+    };
+
+    assert_eq!(skipped(&["pod-start", "*/shop/*"]).await, None);
+    assert!(!api.requests().contains(&format!("GET {WEB}")));
+    assert!(
+        skipped(&["pod-start"])
+            .await
+            .unwrap()
+            .starts_with("Deployment/shop/web: ")
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -292,6 +292,7 @@ mod tests {
           events: create
           secrets: get (smartup-notify only)
           configmaps: patch (smartup-rollout-status only)
+          networkpolicies: create,patch,delete (smartup-probes only)
         everywhere:
           nodes: get,list,watch,patch
           nodes/status: patch

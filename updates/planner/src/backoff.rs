@@ -354,6 +354,7 @@ mod tests {
         let delay_hours = |runs: &[(u32, bool, bool)]| {
             let run =
                 |(age, (packages, rebooted, failed)): (usize, &(u32, bool, bool))| UpdateRun {
+                    skipped_checks: None,
                     rollback: None,
                     transaction: "0123456789abcdef".parse().unwrap(),
                     started_at: Time(at(100 - i64::try_from(age).unwrap())),

@@ -165,6 +165,7 @@ pub(super) fn eligibility_of(
                 Eligibility::NotYet(WaitReason::for_reason(Reason::Suspect))
             }
             Some(Permission::Banned) => Eligibility::NotYet(WaitReason::for_reason(Reason::Banned)),
+            Some(Permission::DrainPostponed(until)) => wait_for_drain(until),
             Some(Permission::Soaking(until)) => wait_for_groups(scope, Some(until)),
             Some(Permission::WaitingForUpstream) => wait_for_groups(scope, None),
             Some(_) => Eligibility::NotYet(WaitReason::for_reason(Reason::NotApproved)),
@@ -177,6 +178,7 @@ pub(super) fn eligibility_of(
         Some(Permission::TooNew(due)) => {
             return Eligibility::NotYet(WaitReason::until(Reason::WaitingForStageDelay, Some(due)));
         }
+        Some(Permission::DrainPostponed(until)) => return wait_for_drain(until),
         Some(Permission::Soaking(until)) => return wait_for_groups(scope, Some(until)),
         Some(Permission::WaitingForUpstream) => return wait_for_groups(scope, None),
         Some(Permission::Suspect) => Reason::Suspect,
@@ -196,6 +198,10 @@ pub(super) fn eligibility_of(
     Eligibility::NotYet(WaitReason::for_reason(reason))
 }
 
+fn wait_for_drain(until: Option<Timestamp>) -> Eligibility {
+    Eligibility::NotYet(WaitReason::until(Reason::PodDisruptionBudget, until))
+}
+
 /// Returns the eligibility of a node that waits for earlier node groups or upstream clusters.
 /// `until` is the end of the wait, if known.
 fn wait_for_groups(scope: NodeScope<'_>, until: Option<Timestamp>) -> Eligibility {
@@ -213,10 +219,7 @@ pub(super) fn will_drain(
     rules: &UpdateFilter<'_>,
 ) -> bool {
     may_reboot(status, scope, rules)
-        || due_packages(status, scope, rules).any(|package| {
-            scope.group.reboot == Reboots::Always
-                || UpdateImpact::of_package(package.name()).is_some()
-        })
+        || due_packages(status, scope, rules).any(|package| scope.drains_for(package))
 }
 
 /// Returns the packages that are due on a node.
@@ -472,7 +475,9 @@ fn recheck_patch(
 /// item is still permitted.
 fn spec_change(item: &dyn std::fmt::Display, permission: Permission) -> Option<(Reason, String)> {
     let explanation = match permission {
-        Permission::Yes | Permission::AfterRequestedFix => return None,
+        Permission::Yes | Permission::AfterRequestedFix | Permission::DrainPostponed(_) => {
+            return None;
+        }
         Permission::Suspect => {
             return Some((Reason::Suspect, format!("{item} failed on another node")));
         }

@@ -84,6 +84,7 @@ mod tests {
     fn estimate_ignores_one_outlier() {
         let estimate = |took: &[i64]| {
             let run = |took: &i64| UpdateRun {
+                skipped_checks: None,
                 rollback: None,
                 transaction: "0123456789abcdef".parse().unwrap(),
                 started_at: Time(Timestamp::UNIX_EPOCH),

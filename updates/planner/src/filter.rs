@@ -1,5 +1,6 @@
 //! The rules of the `UpdateManager` spec, indexed for fast evaluation on thousands of nodes.
 
+mod drains;
 mod reboots;
 mod requested_fix;
 
@@ -8,10 +9,12 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::{
-    Approval, AvailableUpdate, CanaryStatus, Installer, StageDelays, UpdateManagerSpec, Version,
+    Approval, AvailableUpdate, CanaryStatus, Installer, Reboots, StageDelays, UpdateManagerSpec,
+    Version,
 };
-use updates_api::{BannedPackages, BootId, PackageName, PatchName, UpdateStage};
+use updates_api::{BannedPackages, BootId, PackageName, PatchName, UpdateImpact, UpdateStage};
 
+use self::drains::DrainHolds;
 use self::requested_fix::RequestedFix;
 use super::group_rules::{GroupRules, later};
 use super::input::{NodeInput, PlanInput};
@@ -34,6 +37,7 @@ pub(super) struct UpdateFilter<'a> {
     proven: &'a BTreeSet<Version>,
     /// The values of [`NodeScope::reboot_hold`], by node name.
     reboot_holds: HashMap<&'a str, Permission>,
+    pub(super) drains: DrainHolds<'a>,
     /// Rules for each node group, in the order of the spec.
     groups: Vec<GroupRules<'a>>,
     /// Update rules for the nodes that belong to no node group.
@@ -58,6 +62,8 @@ pub(super) struct NodeScope<'h> {
     /// `Banned` if a reboot would start a banned kernel. Otherwise, `Suspect` if a reboot would
     /// activate a suspect version.
     pub(super) reboot_hold: Option<Permission>,
+    /// `DrainPostponed` if the node installs only the updates that need no drain.
+    drain_hold: Option<Permission>,
     pub(super) fix: RequestedFix<'h>,
     /// The choice for each listed build, which a pass computes only once. `None` for a node that is
     /// not part of the input.
@@ -69,6 +75,11 @@ impl NodeScope<'_> {
     fn is_manual(&self) -> bool {
         self.group.approval == Approval::Manual
     }
+
+    /// Returns true if the installation of `package` is known to drain the node.
+    pub(super) fn drains_for(&self, package: &PackageName) -> bool {
+        self.group.reboot == Reboots::Always || UpdateImpact::of_package(package.name()).is_some()
+    }
 }
 
 /// Returns the suspect versions, and the versions whose canary is expected to reboot. A canary that
@@ -77,6 +88,7 @@ fn canary_holds<'a>(
     input: &PlanInput<'_>,
     canary: &'a CanaryStatus,
     reboot_holds: &HashMap<&str, Permission>,
+    drains: &DrainHolds<'_>,
     now: Timestamp,
 ) -> HashMap<&'a Version, Permission> {
     let is_available = |node: &NodeInput<'_>| {
@@ -93,6 +105,7 @@ fn canary_holds<'a>(
                 && is_available(node)
                 && !reboots::is_stalled(node, deferred)
                 && !reboot_holds.contains_key(node.name())
+                && !drains.is_blocked(node)
         })
     });
 
@@ -125,14 +138,16 @@ impl<'a> UpdateFilter<'a> {
         let reboot_holds: HashMap<_, _> = (input.nodes.iter())
             .filter_map(|node| Some((node.name(), reboots::hold(node, canary, &bans)?)))
             .collect();
+        let drains = DrainHolds::new(spec, input.nodes, now);
 
         Self {
             spec,
             patch_bans: spec.banned_patches.iter().copied().collect(),
             approved,
-            canary_holds: canary_holds(input, canary, &reboot_holds, now),
+            canary_holds: canary_holds(input, canary, &reboot_holds, &drains, now),
             proven: &canary.proven,
             reboot_holds,
+            drains,
             bans,
             groups: spec
                 .groups
@@ -156,11 +171,13 @@ impl<'a> UpdateFilter<'a> {
     /// Returns the stage and the group rules that apply to a node.
     pub(super) fn node_scope<'s>(&'s self, node: &NodeInput<'s>) -> NodeScope<'s> {
         let group = self.spec.groups.position_of(node.node.labels);
+        let fix = RequestedFix::of(node, self.now).unwrap_or_default();
         NodeScope {
+            drain_hold: self.drains.refusal(node, fix.is_released()),
             stage: node.update_stage(),
             group: self.groups.get(group).unwrap_or(&self.ungrouped),
             reboot_hold: self.reboot_holds.get(node.name()).copied(),
-            fix: RequestedFix::of(node, self.now).unwrap_or_default(),
+            fix,
             choices: self.choices.get(node.name()),
         }
     }
@@ -313,6 +330,7 @@ impl<'a> UpdateFilter<'a> {
                 Permission::Soaking(_) if node.fix.is_released() => None,
                 hold => Some(hold),
             })
+            .or_else(|| node.drain_hold.filter(|_| node.drains_for(&item.name)))
             .unwrap_or(Permission::Yes)
     }
 
@@ -341,5 +359,6 @@ impl<'a> UpdateFilter<'a> {
         node.reboot_hold
             .or(lacks_approval.then_some(Permission::NotApproved))
             .or_else(|| node.group.reboot_hold())
+            .or(node.drain_hold)
     }
 }

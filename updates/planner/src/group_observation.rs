@@ -331,7 +331,12 @@ impl<'a> GroupObservation<'a> {
         let decisions = LazyCell::new(|| selection::decide(packages, scope, ctx.rules));
         for (at, item) in packages.iter().enumerate() {
             if !item.name.is_k3s_update() {
-                let is_due = || decisions.get(at).map(|d| d.permission) == Some(Permission::Yes);
+                let is_due = || {
+                    matches!(
+                        decisions.get(at).map(|d| d.permission),
+                        Some(Permission::Yes | Permission::DrainPostponed(_))
+                    )
+                };
                 let lacks = could_install(&item.since, &is_due);
                 let known = self.packages.entry(&item.name).or_default();
                 known.lacks |= lacks;

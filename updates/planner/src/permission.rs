@@ -22,6 +22,9 @@ pub(super) enum Permission {
     NotApproved,
     /// A canary has installed the update, but has not rebooted yet.
     CanaryMustReboot,
+    /// The update needs a drain, which a `PodDisruptionBudget` or an unrecovered workload blocks.
+    /// Contains the time of the next attempt, or `None` if the node waits for the recovery.
+    DrainPostponed(Option<Timestamp>),
     /// Earlier groups have the update, but their soak time has not elapsed. Contains the end of the
     /// soak time.
     Soaking(Timestamp),

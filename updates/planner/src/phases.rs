@@ -736,7 +736,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     fn delayed_updates(&self) -> Option<updates_api::TransactionId> {
         let t = self.transaction;
         match &t.failure.as_ref()?.reason {
-            Reason::DownloadFailed | Reason::UpdatesSkipped => {
+            Reason::DownloadFailed | Reason::UpdatesSkipped | Reason::PodDisruptionBudget => {
                 Some(eligibility::digest_of(&t.packages, &t.patches))
             }
             // The failed versions are suspect or banned, so only a reboot waits.

@@ -277,15 +277,22 @@ fn nodes_awaiting_drain<'a>(
         return BTreeSet::new();
     }
 
-    let drained = queued.into_iter().filter(|(node, task)| match task {
+    let drained = queued
+        .into_iter()
+        .filter(|(node, task)| will_drain(node, *task, ctx));
+    drained.map(|(node, _)| node.name()).collect()
+}
+
+/// Returns true if `task`, or else the due update of a node, requires a drain.
+fn will_drain(node: &NodeInput<'_>, task: Option<NodeTask<'_>>, ctx: &PlanContext<'_, '_>) -> bool {
+    match task {
         Some(NodeTask::Request(request)) => request.drains(),
         Some(NodeTask::Plan(plan)) => plan.run.drain.is_some(),
         Some(NodeTask::Trial(_)) => false,
         None => node.status().is_some_and(|status| {
             eligibility::will_drain(status, ctx.rules.node_scope(node), ctx.rules)
         }),
-    });
-    drained.map(|(node, _)| node.name()).collect()
+    }
 }
 
 /// Sets the `order_hold` of each candidate, and returns the gate for the starts of this pass. Plans
@@ -480,6 +487,12 @@ fn start_hold(
             }
         }
         WindowGate::Always => {}
+    }
+
+    if let Some(until) = ctx.rules.drains.short_wait(node)
+        && will_drain(node, task, ctx)
+    {
+        return Some(WaitReason::until(Reason::PodDisruptionBudget, Some(until)));
     }
 
     let (reason, _) = match task {

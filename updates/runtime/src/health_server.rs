@@ -12,7 +12,7 @@ use prometheus_client::registry::{Registry, Unit};
 use system::Result;
 use tokio::time::Instant;
 
-use updates_api::names::METRICS_PORT;
+use updates_api::names::{METRICS_PORT, PROBE_PORT};
 
 use crate::probe_server::{self, ProbeResponse};
 
@@ -21,8 +21,6 @@ use crate::probe_server::{self, ProbeResponse};
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum interval between two heartbeats of an idle main loop.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// The path at which probe pods download [`PAYLOAD_BYTES`] bytes.
-pub const PAYLOAD_PATH: &str = "/payload";
 /// The size of a probe's request and response. The size exceeds a jumbo frame of 9000 bytes.
 pub const PAYLOAD_BYTES: usize = 10_000;
 
@@ -88,7 +86,6 @@ impl Heartbeat {
                 )
             }
             "/healthz" | "/readyz" => (StatusCode::OK, "ok\n".into()),
-            PAYLOAD_PATH => (StatusCode::OK, "x".repeat(PAYLOAD_BYTES)),
             "/metrics" => {
                 let mut text = String::new();
                 match prometheus_client::encoding::text::encode(&mut text, &self.registry) {
@@ -121,6 +118,18 @@ impl Heartbeat {
         }));
         Ok(())
     }
+}
+
+/// Starts a background task that responds to probe pods with [`PAYLOAD_BYTES`] bytes.
+///
+/// # Errors
+/// Fails if the port is in use.
+pub async fn serve_payload() -> Result<()> {
+    let listener = probe_server::listen(PROBE_PORT).await?;
+    tokio::spawn(probe_server::serve(listener, |_: &str| {
+        ProbeResponse::text(StatusCode::OK, "x".repeat(PAYLOAD_BYTES))
+    }));
+    Ok(())
 }
 
 /// Returns an empty metrics registry with the prefix `smartup_`.

@@ -8,6 +8,7 @@ use serde::Serialize;
 use system::Result;
 use updates_api::PodBlocker;
 use updates_api::api::{NodeUpdateStatus, UpdateManagerSpec};
+use updates_health::recovery::EarlierDrains;
 
 use crate::updates::client::{UpdateObjects, api_error};
 
@@ -63,9 +64,10 @@ pub(crate) async fn find_blockers(
 ) -> Result<Vec<Blocker>> {
     let client = objects.nodes.clone().into_client();
     let updates = objects.read_node_updates().await?;
+    let earlier = EarlierDrains::of(updates.iter().map(|update| &update.spec), None);
     let statuses: BTreeMap<_, _> = updates
-        .into_iter()
-        .filter_map(|u| Some((u.name_any(), u.status?)))
+        .iter()
+        .filter_map(|u| Some((u.name_any(), u.status.as_ref()?)))
         .collect();
 
     let check_node = async |(node, disruption): (&str, Disruption)| {
@@ -75,12 +77,14 @@ pub(crate) async fn find_blockers(
             node,
             spec,
             drain,
+            &earlier,
             &system::Clock::default(),
         )
         .await
         .map_err(|e| api_error(format!("cannot check the pods on node {node}"), e))?;
         let rebooted = statuses
             .get(node)
+            .copied()
             .filter(|_| disruption == Disruption::Reboot);
         Ok(blockers_of(node, spec, &pods.blockers, rebooted))
     };

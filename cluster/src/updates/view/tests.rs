@@ -272,10 +272,32 @@ fn shows_queue_positions_phases_and_retry_times() {
     the node is queued behind other nodes (position 1)
     an update is in progress: Draining
     the last update failed and will be retried: postinst of bash; waiting until Sat 2026-11-21 19:00 CET (Sat 2026-11-21 18:00 UTC)
-    a pod disruption budget blocks the drain: PodDisruptionBudget default/kept: pod web; waiting until Sat 2026-11-21 19:00 CET (Sat 2026-11-21 18:00 UTC)
+    a pod disruption budget or an unrecovered workload blocks the drain: PodDisruptionBudget default/kept: pod web; waiting until Sat 2026-11-21 19:00 CET (Sat 2026-11-21 18:00 UTC)
     no maintenance window is open
     the node has not recovered from its update
     ");
+}
+
+#[test]
+fn names_unrecovered_workloads_and_skipped_checks_after_the_update() {
+    let (id, at) = ("0123456789abcdef", now().timestamp());
+    let workload = json!({
+        "transaction": id, "owner": { "kind": "Deployment", "namespace": "shop", "name": "web" }, "ready": 2,
+        "wait": { "deadline": at, "message": "Deployment/shop/web: no image" },
+    });
+    let run = json!({
+        "transaction": id, "startedAt": at, "finishedAt": at, "packages": 1, "patches": 0, "rebooted": true,
+        "skippedChecks": "network/dns: refused",
+    });
+    let update = json!({ "spec": { "disrupted": { "workloads": [workload] } }, "status": { "history": [run] } });
+
+    let shown = show(json!({}), &reports_of([("n1", update)]));
+    for line in [
+        "On n1: not recovered from the drain: Deployment/shop/web: no image",
+        "On n1: these checks did not verify the latest update: network/dns: refused",
+    ] {
+        assert!(shown.contains(line), "{shown}");
+    }
 }
 
 #[test]

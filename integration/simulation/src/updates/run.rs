@@ -283,17 +283,23 @@ impl Run {
             return false;
         }
 
+        let waits = |id: HostId| {
+            let workloads = node_update(&state, id)["spec"]["disrupted"]["workloads"].as_array();
+            let waits = workloads.into_iter().flatten().map(|entry| &entry["wait"]);
+            waits.filter(|wait| !wait.is_null())
+        };
+
         // A broken node has no deadline, unless its guard still runs.
         let is_updating = |(id, host): (&HostId, &Host)| {
             host.phase.as_ref().is_some_and(|phase| phase != "Broken")
                 || !node_update(&state, *id)["spec"]["download"].is_null()
+                || waits(*id).any(|wait| wait["announced"].is_null())
         };
         let has_deadline =
             model.hosts.iter().any(is_updating) || self.processes.busy_hosts().next().is_some();
-        let is_unwell = model
-            .hosts
-            .values()
-            .any(|host| host.phase.is_some() || !host.harmed_by.is_empty());
+        let is_unwell = model.hosts.iter().any(|(id, host)| {
+            host.phase.is_some() || !host.harmed_by.is_empty() || waits(*id).next().is_some()
+        });
         let patience = match (has_deadline, is_unwell) {
             (true, _) => STUCK_TIMEOUT,
             (false, true) => REACTION_TIMEOUT,

@@ -62,7 +62,7 @@ impl Build {
     }
 
     pub fn needs_drain(&self) -> bool {
-        self.is_kernel() || self.requests_reboot
+        self.is_kernel() || self.requests_reboot || self.name == "containerd"
     }
 
     /// Returns true if a host can return from this build without a person.

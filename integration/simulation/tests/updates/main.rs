@@ -17,9 +17,9 @@ const DEFAULT_WEEKS: u64 = 8;
 
 /// The invariants that a random period may violate, with the findings that explain the violations.
 const KNOWN_IN_RANDOM_PERIODS: [(Invariant, &str); 3] = [
-    (Invariant::NoFalseBlame, "R1, S2, S3"),
-    (Invariant::HarmIsContained, "E2, P-1"),
-    (Invariant::FixesArrive, "R1, S3, U9"),
+    (Invariant::NoFalseBlame, "S3"),
+    (Invariant::HarmIsContained, "P-1"),
+    (Invariant::FixesArrive, "S3, P-1"),
 ];
 
 fn path(directory: &str) -> PathBuf {
@@ -101,6 +101,7 @@ scenarios! {
     bad_script,
     bad_update_on_a_single_node,
     bad_with_a_security_fix,
+    budget_blocks_the_drain,
     controller_is_away,
     controller_restarts,
     controller_stops_before_the_node_checks,

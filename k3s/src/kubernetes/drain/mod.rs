@@ -319,6 +319,8 @@ pub struct DrainSession {
     /// The pods that must be evicted before all others. `None` until the evictions start.
     first: Option<BTreeSet<PodName>>,
     surges: Surges,
+    /// The pods that must not be evicted now, each with the reason.
+    protected: BTreeMap<PodName, String>,
 }
 
 /// The retry state of a rejected eviction that may succeed later.
@@ -408,7 +410,14 @@ impl DrainSession {
             job_deadline: Instant::now() + rules.job_timeout,
             first: None,
             surges: Surges::new(client, rules.surge_timeout),
+            protected: BTreeMap::new(),
         }
+    }
+
+    /// Treats `pods` as if a `PodDisruptionBudget` blocked their eviction, until the next call. Each
+    /// value is the message for [`DrainProgress::budget_blocked`].
+    pub fn protect(&mut self, pods: BTreeMap<PodName, String>) {
+        self.protected = pods;
     }
 
     /// Refuses a drain that cannot finish. Otherwise, returns the obstacles that only delay it.
@@ -578,7 +587,8 @@ impl DrainSession {
     fn next_batch<'p>(&self, mut pods: Vec<&'p Pod>) -> Vec<&'p Pod> {
         let rank = |pod: &&Pod| {
             let name = PodName::of_pod(pod);
-            let is_first = self.first.iter().any(|first| first.contains(&name));
+            let is_first = self.first.iter().any(|first| first.contains(&name))
+                || self.rules.blocked_first && self.protected.contains_key(&name);
             (self.rules.last.contains(&name), !is_first)
         };
 
@@ -718,7 +728,12 @@ impl DrainSession {
             }
         }
 
-        let batch = self.next_batch(plan.evict);
+        let mut batch = self.next_batch(plan.evict);
+        batch.retain(|pod| {
+            let reason = self.protected.get(&PodName::of_pod(pod));
+            progress.budget_blocked.extend(reason.cloned());
+            reason.is_none()
+        });
         let batch = self.replace_pods(batch, &mut progress).await;
         let (mut refused, due): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|pod| self.awaits_retry(pod));

@@ -20,9 +20,10 @@ pub struct Baseline {
     pub at: Time,
     /// Probes that passed.
     pub probes: Vec<Probe>,
-    /// Probes that already failed, with their errors. These probes do not verify the update.
+    /// Checks that already failed or could not run, with their errors. These checks do not verify
+    /// the update.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub skipped_probes: Option<String>,
+    pub skipped_checks: Option<String>,
     /// Digest of the `NetworkPolicies` that can affect the probes.
     pub network_policies: String,
     /// Taints, bad node conditions and unhealthy resources that already existed.
@@ -46,15 +47,15 @@ pub struct WorkloadBaseline {
     pub pods: Vec<String>,
     /// Desired number of pods.
     pub replicas: usize,
-    /// Number of pods on any node that were not ready.
+    /// Number of desired pods on any node that were missing or not ready.
     pub unready: usize,
+    /// Number of pods on the node that were not ready.
+    pub local_unready: usize,
     /// Creation time of the newest pod. Newer pods count as replacements.
     #[schemars(schema_with = "schema::time_schema")]
     pub newest_pod: Time,
     /// True if a pod had recently restarted or changed its readiness.
     pub flapping: bool,
-    /// True if a pod uses a `PersistentVolumeClaim`.
-    pub stateful: bool,
 }
 
 impl Baseline {
@@ -63,7 +64,7 @@ impl Baseline {
         Self {
             at: Time(now),
             probes: Vec::new(),
-            skipped_probes: None,
+            skipped_checks: None,
             network_policies: String::new(),
             faults: Vec::new(),
             capacities: BTreeMap::new(),

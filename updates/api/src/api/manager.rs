@@ -207,8 +207,8 @@ pub struct UpdateManagerSpec {
     #[schemars(length(max = 256), extend("x-kubernetes-list-type" = "set"))]
     pub excluded_checks: Vec<CheckPattern>,
     /// Additional health checks on Kubernetes resources, such as database clusters. Each object
-    /// that was healthy before the update of a node must be healthy again before the update
-    /// completes. Longhorn volumes are checked without an entry in this list.
+    /// that was healthy before the drain of a node must be healthy again before the next drain.
+    /// Longhorn volumes are checked without an entry in this list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 32), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
     pub health_checks: Vec<ResourceCheck>,

@@ -10,6 +10,7 @@ use kube::CustomResource;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::Reason;
 use super::download::{DownloadProgress, DownloadRequest};
 use super::fix::{FixLookup, FixRequest};
 use super::listing::UpdateListing;
@@ -20,7 +21,7 @@ use super::transaction::{
     AgentProgress, RebootNeed, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction,
 };
 use crate::values::k3s_release;
-use crate::{BootId, NodePolicy, PackageName, PatchName, ServiceName, UpdateStage};
+use crate::{BootId, Disrupted, NodePolicy, PackageName, PatchName, ServiceName, UpdateStage};
 
 // The resource is namespaced so that a Role is enough for the update agents, and so that deleting
 // the namespace leaves nothing behind. The Node owns the object with the same name.
@@ -85,6 +86,9 @@ pub struct NodeUpdateSpec {
     /// updates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub plan_backoffs: Vec<PlanBackoff>,
+    /// Workloads and resources that have not recovered from a drain of this node.
+    #[serde(default, skip_serializing_if = "Disrupted::is_empty")]
+    pub disrupted: Disrupted,
 }
 
 impl NodeUpdate {
@@ -113,6 +117,7 @@ impl NodeUpdateSpec {
             transaction: None,
             retry: None,
             plan_backoffs: Vec::new(),
+            disrupted: Disrupted::default(),
         }
     }
 
@@ -125,6 +130,15 @@ impl NodeUpdateSpec {
         std::iter::once(&self.retry.as_ref()?.failure)
             .chain(recorded)
             .find(|failure| failure.at.0 >= requested)
+    }
+
+    /// Returns the health checks that were skipped for the current update, or else for the last
+    /// update.
+    pub fn skipped_checks<'a>(&'a self, status: &'a NodeUpdateStatus) -> Option<&'a str> {
+        match self.transaction.as_ref().filter(|t| t.baseline.is_some()) {
+            Some(transaction) => transaction.skipped_checks(),
+            None => status.history.first()?.skipped_checks.as_deref(),
+        }
     }
 
     /// Returns the backoff from the last failure of the same kind of work as `transaction`. An
@@ -141,14 +155,24 @@ impl NodeUpdateSpec {
     }
 
     /// Returns the `NodeUpdate` spec after the current update has finished. `backoff` is the
-    /// backoff that results from a failed update. `None` clears the previous backoff.
+    /// backoff that results from a failed update. `None` clears the previous backoff, except
+    /// for the backoff of a blocked drain after an update without a drain.
     #[must_use]
     pub fn after_update(&self, backoff: Option<UpdateBackoff>) -> Self {
         let mut after = self.clone();
+
+        // An update without a drain does not show that a blocked drain would succeed now.
+        let of_drain = self.retry.clone().filter(|retry| {
+            retry.failure.reason == Reason::PodDisruptionBudget
+                && self.transaction.as_ref().is_some_and(|t| {
+                    !t.drain_first && !t.rebooted && t.started_at < retry.not_before
+                })
+        });
+
         match after.transaction.take().map(|t| (t.plan, t.request)) {
             // A requested command or reboot is attempted only once, so no backoff applies.
             Some((None, Some(_))) => {}
-            None | Some((None, None)) => after.retry = backoff,
+            None | Some((None, None)) => after.retry = backoff.or(of_drain),
             Some((Some(run), _)) => {
                 after.plan_backoffs.retain(|known| known.plan != run.name);
                 after

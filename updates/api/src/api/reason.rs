@@ -188,7 +188,7 @@ words! {
         OperationInProgress,
         /// The server holds the VIP and is updated after the other servers.
         HoldsVirtualIP,
-        /// A pod disruption budget blocks the drain.
+        /// A pod disruption budget or an unrecovered workload blocks the drain.
         PodDisruptionBudget,
         /// A pod on the node blocks updates.
         BlockingPod,

@@ -399,7 +399,8 @@ pub struct PhaseTimeouts {
     pub reboot: WindowDuration,
     /// Timeout for the checks of an updated node before the uncordon. Defaults to `20m`.
     pub verify: WindowDuration,
-    /// Timeout for the workloads to recover after the uncordon. Defaults to `10m`, like the
+    /// Timeout for the pods on a node to become ready after the uncordon, and time after which a
+    /// workload that has not recovered from a drain is reported. Defaults to `10m`, like the
     /// progress deadline of a Deployment.
     pub workloads: WindowDuration,
     /// Initial backoff before a failed update is retried. The backoff doubles with each failure, up

@@ -365,6 +365,11 @@ impl UpdateTransaction {
         (plan || request) && self.rollback.is_none() && !self.isolating
     }
 
+    /// Returns the health checks that cannot verify this update, with their errors.
+    pub fn skipped_checks(&self) -> Option<&str> {
+        self.baseline.as_ref()?.skipped_checks.as_deref()
+    }
+
     /// Returns a human-readable description of the upgrade Plan or the request that this
     /// transaction runs. Returns `None` for a regular update.
     pub fn describe_operation(&self) -> Option<String> {
@@ -518,6 +523,10 @@ pub struct UpdateRun {
     pub requested_at: Option<Time>,
     /// True if the host was rebooted.
     pub rebooted: bool,
+    /// Health checks that did not verify the update, with their errors from before the update.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 1024))]
+    pub skipped_checks: Option<String>,
     /// Result of the rollback. Unset if the update needed no rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Rollback")]
@@ -545,6 +554,7 @@ impl UpdateRun {
                 .as_ref()
                 .map(|request| request.at.clone()),
             rebooted: transaction.rebooted || transaction.rollback.iter().any(|r| r.rebooted),
+            skipped_checks: transaction.skipped_checks().map(str::to_owned),
             rollback: transaction.rollback.clone(),
             failure: transaction.failure.clone(),
         }

@@ -56,7 +56,7 @@ use updates_runtime::{ClusterClients, PodContext, slot_leases};
 use self::alert_silences::SilenceKeeper;
 use self::channel_watch::ChannelWatch;
 pub use self::executor::{DeliveryFailure, HttpSender, NotifyRequest, WebhookSender};
-use self::executor::{ExecutionResult, Executor, NodeDecisions, UpdateEvent};
+use self::executor::{ExecutionResult, Executor, NodeDecisions, Recoveries, UpdateEvent};
 use self::k3s_rollout::{RolloutPlan, plan_rollout};
 use self::metrics::ControllerMetrics;
 use self::observed::{
@@ -445,16 +445,22 @@ impl LeadingController {
                 needs_watch_sync: decided.needs_watch_sync(&cluster),
                 status_delay: is_throttled.then_some(delay),
             };
-            Pace::after_pass(nodes, &pass)
+            let pace = Pace::after_pass(nodes, &pass);
+            let pause = Recoveries::max_pause(&cluster).map_or(pace.pause, |p| p.min(pace.pause));
+            Pace { pause, ..pace }
         };
 
-        if plan.is_empty() && decided.is_idle() {
+        let recovering = executor.recoveries.take_due(&cluster, now);
+        if plan.is_empty() && decided.is_idle() && recovering.is_empty() {
             return Ok(pace(false));
         }
 
         lease.ensure_held().await?;
         let mut executed = executor
             .execute_decisions(&cluster, &slots, &decided, now, || self.heartbeat.beat())
+            .await;
+        executor
+            .check_recoveries(&cluster, recovering, &mut executed)
             .await;
 
         let written = self

@@ -6,9 +6,7 @@ use updates_api::CheckPattern;
 use updates_api::api::{Baseline, Probe, WorkloadBaseline};
 
 use super::finding::{self, Finding};
-use super::snapshot::{
-    Placement, PodState, ProbeResult, ResourceFinding, Snapshot, Stability, Workload,
-};
+use super::snapshot::{ProbeResult, ResourceFinding, Snapshot, Stability, Workload};
 
 impl Snapshot {
     /// Records what works in this snapshot.
@@ -29,11 +27,16 @@ impl Snapshot {
         for (probe, result) in results {
             match result {
                 ProbeResult::Passed => probes.push(*probe),
-                ProbeResult::Unknown(error) if *probe == Probe::PodStart => {
+                ProbeResult::Unknown(error) | ProbeResult::Prevented(error)
+                    if *probe == Probe::PodStart =>
+                {
                     unknown.push(Finding::unknown(probe, error));
                 }
+                ProbeResult::Retrying(error) => unknown.push(Finding::unknown(probe, error)),
                 // Any other unknown result means that the target of the probe is already down.
-                ProbeResult::Failed(error) | ProbeResult::Unknown(error) => {
+                ProbeResult::Failed(error)
+                | ProbeResult::Prevented(error)
+                | ProbeResult::Unknown(error) => {
                     skipped.push(Finding::unknown(probe, error));
                 }
             }
@@ -49,6 +52,16 @@ impl Snapshot {
             }
         }
 
+        // The author of a pod chooses the owner's name, and must not be able to prevent a baseline.
+        for query in &self.failed_queries {
+            let findings = if query.is_transient {
+                &mut unknown
+            } else {
+                &mut skipped
+            };
+            findings.push(Finding::unknown(&query.name, &query.message));
+        }
+
         unknown.retain(|finding| !finding.is_excluded(excluded));
         skipped.retain(|finding| !finding.is_excluded(excluded));
         if !unknown.is_empty() {
@@ -59,7 +72,7 @@ impl Snapshot {
         Ok(Baseline {
             at: Time(now),
             probes,
-            skipped_probes: (!skipped.is_empty()).then(|| finding::describe(&skipped)),
+            skipped_checks: (!skipped.is_empty()).then(|| finding::describe(&skipped)),
             network_policies: self.network_policies.clone(),
             faults,
             capacities: self.node.capacities.clone(),
@@ -68,41 +81,22 @@ impl Snapshot {
     }
 }
 
-/// Adds the workloads that have arrived on the node or were redeployed since the baseline was
-/// recorded. The other workloads keep their earlier state, which an installation cannot have
-/// affected.
-pub fn add_workloads(baseline: &mut Baseline, workloads: &[Workload]) {
-    for current in workloads.iter().filter_map(record_workload) {
-        match baseline
-            .workloads
-            .iter_mut()
-            .find(|w| w.owner == current.owner)
-        {
-            Some(known) if known.revision == current.revision => {}
-            Some(known) => *known = current,
-            None => baseline.workloads.push(current),
-        }
-    }
-}
-
 /// Returns `None` if the workload has no working pod on the node.
 fn record_workload(workload: &Workload) -> Option<WorkloadBaseline> {
-    let works = |pod: &&PodState| pod.unready.is_none() && pod.stability != Stability::CrashLooping;
-    let all = || workload.pods.iter();
-    let local = all().filter(|pod| pod.placement == Placement::Local);
-    let pods: Vec<_> = local.filter(works).map(|pod| pod.name.clone()).collect();
-    if pods.is_empty() {
+    let (working, broken): (Vec<_>, Vec<_>) = workload.local_pods().partition(|pod| pod.works());
+    if working.is_empty() {
         return None;
     }
 
+    let all = || workload.pods.iter();
     Some(WorkloadBaseline {
         owner: workload.name.clone(),
-        revision: workload.spec.as_ref().map(|spec| spec.revision.clone()),
-        pods,
+        revision: workload.revision().cloned(),
+        pods: working.iter().map(|pod| pod.name.clone()).collect(),
         replicas: workload.replicas(),
-        unready: all().filter(|pod| !works(pod)).count(),
+        unready: workload.replicas().saturating_sub(workload.working_pods()),
+        local_unready: broken.len(),
         newest_pod: Time(all().map(|pod| pod.created).max()?),
-        stateful: all().any(|pod| pod.has_volume_claim),
         flapping: all().any(|pod| pod.stability != Stability::Steady),
     })
 }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use updates_api::api::{Baseline, Probe, WorkloadBaseline};
-use updates_api::{CheckPattern, Fault, Verdict};
+use jiff::Timestamp;
+use updates_api::api::{Baseline, Probe, WorkloadBaseline, WorkloadName};
+use updates_api::{CheckPattern, DisruptedResources, Fault, Verdict};
 
 use super::finding::{self, Finding, Severity};
 use super::snapshot::{ProbeResult, ResourceFinding, Snapshot, Workload};
@@ -11,6 +12,7 @@ use super::workloads::{self, PodHistory};
 
 /// Time for which checks must fail before the verdict is a failure. The caller's timeout can expire
 /// during an API outage or a long wait, and a single bad sample must not fail the update then.
+/// A network probe reports a failure only after several rounds, and needs no further delay.
 const MIN_FAILURE: Duration = Duration::from_secs(30);
 /// Time without a failed check after which earlier failures are forgotten. A crashing pod can be
 /// ready for a minute between two failures.
@@ -19,9 +21,6 @@ const FAILURE_TTL: Duration = Duration::from_secs(90);
 const DEFERRAL_DELAY: Duration = Duration::from_secs(90);
 /// The check that shows a full disk, which is the host's own problem.
 const DISK_PRESSURE: &str = "condition/DiskPressure";
-/// The prefix of the checks for degraded Longhorn volumes. A rebuild follows every drain and can
-/// take hours, so the update waits without failing.
-const LONGHORN_REBUILD: &str = "longhorn-degraded/";
 
 /// The checks that a comparison includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,8 +28,11 @@ pub enum Scope {
     /// The checks before the uncordon: probes, taints, conditions, CSI drivers, extended resources
     /// and `DaemonSets`.
     Node,
-    /// The checks after the uncordon: all node checks, workloads and resource health checks.
+    /// The checks after the uncordon: all node checks, and the pods on the node.
     Workloads,
+    /// All checks, including the pods on other nodes and the resource health checks, which never
+    /// give [`Verdict::Failed`]. For a caller that does not protect them during later disruptions.
+    Cluster,
 }
 
 /// An uninterrupted comparison with a baseline. Start a new comparison after an API outage or a
@@ -44,11 +46,12 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// Starts a comparison.
-    pub fn new(scope: Scope) -> Self {
+    /// Starts a comparison. A healthy pod is watched for at most half of `timeout`, so that the
+    /// comparison passes before the caller's deadline.
+    pub fn new(scope: Scope, timeout: Duration) -> Self {
         Self {
             scope,
-            history: PodHistory::default(),
+            history: PodHistory::new(timeout / 2),
             failing: None,
         }
     }
@@ -66,7 +69,7 @@ impl Comparison {
 
         let mut findings = match self.scope {
             Scope::Node => before_uncordon(baseline, snapshot, elapsed),
-            Scope::Workloads => self.after_uncordon(baseline, snapshot, elapsed),
+            Scope::Workloads | Scope::Cluster => self.after_uncordon(baseline, snapshot, elapsed),
         };
         findings.retain(|finding| !finding.is_excluded(excluded));
 
@@ -84,7 +87,9 @@ impl Comparison {
         findings.retain(|finding| finding.severity == severity);
         let message = finding::describe(&findings);
         match severity {
-            Severity::Failed(fault) if self.record_failure(elapsed) >= MIN_FAILURE => {
+            Severity::Failed(fault)
+                if fault == Fault::Network || self.record_failure(elapsed) >= MIN_FAILURE =>
+            {
                 Verdict::Failed(fault, message)
             }
             Severity::Failed(_) | Severity::Waiting => Verdict::Waiting(message),
@@ -110,21 +115,24 @@ impl Comparison {
     ) -> Vec<Finding> {
         let mut findings = check_probes(baseline, snapshot);
         findings.extend(check_node(baseline, snapshot));
+        findings.extend(check_queries(snapshot, |_| true));
 
-        for (before, now) in remaining_workloads(baseline, snapshot) {
-            let finding = self.history.check_recovered(before, now, elapsed);
-            let needs_node = snapshot.node.cordoned && workloads::has_unscheduled_pod(before, now);
-            findings.extend(match finding {
-                Some(_) if needs_node && workloads::is_serving_dns(now) => None,
-                Some(_) if needs_node => Some(Finding::unknown(
-                    &now.name,
-                    "a pod cannot be scheduled; uncordon the node",
-                )),
-                finding => finding,
-            });
+        let workloads = remaining_workloads(baseline, snapshot).filter(|(_, now)| {
+            !(snapshot.node.cordoned
+                && workloads::is_serving_dns(now)
+                && now.local_pods().next().is_none())
+        });
+        for (before, now) in workloads {
+            findings.extend(self.history.check_local_pods(before, now, elapsed));
+            if self.scope == Scope::Cluster && !now.name.is_daemon_set() {
+                findings.extend(self.history.check_all_pods(before, now, elapsed));
+            }
         }
 
-        findings.extend(check_resources(baseline, snapshot));
+        if self.scope == Scope::Cluster {
+            let before = (baseline.at.0, baseline.faults.as_slice());
+            findings.extend(check_resources(before, &snapshot.resources));
+        }
         findings
     }
 }
@@ -136,6 +144,7 @@ fn before_uncordon(baseline: &Baseline, snapshot: &Snapshot, elapsed: Duration) 
     let mut others = check_node(baseline, snapshot);
     let daemon_sets = workloads().filter(|(_, now)| now.name.is_daemon_set());
     others.extend(daemon_sets.filter_map(|(before, now)| workloads::check_ready(before, now)));
+    others.extend(check_queries(snapshot, WorkloadName::is_daemon_set));
 
     // A pod that can only return to this node may provide DNS, an admission webhook, or a service
     // that a DaemonSet needs. All checks run again after the uncordon.
@@ -172,20 +181,39 @@ fn check_probes(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
         return vec![Finding::probes_running()];
     };
 
-    // A changed NetworkPolicy can block traffic that was allowed in the baseline.
-    let is_comparable = |probe: &&Probe| {
-        **probe == Probe::PodStart || snapshot.network_policies == baseline.network_policies
-    };
-    let probes = baseline.probes.iter().filter(is_comparable);
+    let has_new_policies = snapshot.network_policies != baseline.network_policies;
+    // The drain can have evicted the only pod of an admission webhook or of the cluster DNS.
+    let has_evicted_service = remaining_workloads(baseline, snapshot)
+        .any(|(before, now)| workloads::is_down_after_eviction(before, now));
+
+    let probes = baseline.probes.iter();
     probes
-        .filter_map(|probe| match results.get(probe)? {
-            ProbeResult::Passed => None,
-            ProbeResult::Failed(error) if *probe == Probe::PodStart => {
-                Some(Finding::failed(Fault::Component, probe, error))
-            }
-            ProbeResult::Failed(error) => Some(Finding::failed(Fault::Network, probe, error)),
-            ProbeResult::Unknown(error) => Some(Finding::unknown(probe, error)),
+        .filter_map(|probe| {
+            Some(match results.get(probe)? {
+                ProbeResult::Passed => return None,
+                ProbeResult::Retrying(error) => Finding::waiting(probe, error),
+                ProbeResult::Unknown(error) => Finding::unknown(probe, error),
+                ProbeResult::Prevented(error) if has_evicted_service => {
+                    Finding::unknown(probe, error)
+                }
+                ProbeResult::Prevented(error) => Finding::failed(Fault::Component, probe, error),
+                ProbeResult::Failed(error) if *probe == Probe::PodStart => {
+                    Finding::failed(Fault::Component, probe, error)
+                }
+                ProbeResult::Failed(error) if has_new_policies => {
+                    Finding::unknown(probe, format!("a NetworkPolicy has changed, and {error}"))
+                }
+                ProbeResult::Failed(error) => Finding::failed(Fault::Network, probe, error),
+            })
         })
+        .collect()
+}
+
+fn check_queries(snapshot: &Snapshot, includes: fn(&WorkloadName) -> bool) -> Vec<Finding> {
+    let queries = snapshot.failed_queries.iter();
+    queries
+        .filter(|query| includes(&query.name))
+        .map(|query| Finding::unknown(&query.name, &query.message))
         .collect()
 }
 
@@ -212,9 +240,14 @@ fn check_node(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
     new_faults.chain(losses).collect()
 }
 
-fn check_resources(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
-    let resources = snapshot.resources.iter();
+/// Returns the resources that were healthy at the time `at`, when only `faults` failed. A resource
+/// spans several nodes, so its state is no evidence against one node.
+fn check_resources(
+    (at, faults): (Timestamp, &[String]),
+    resources: &[ResourceFinding],
+) -> Vec<Finding> {
     resources
+        .iter()
         .filter_map(|resource| match resource {
             ResourceFinding::Unknown { check, message } => Some(Finding::unknown(check, message)),
             ResourceFinding::Unhealthy {
@@ -222,15 +255,19 @@ fn check_resources(baseline: &Baseline, snapshot: &Snapshot) -> Vec<Finding> {
                 created,
                 message,
             } => {
-                let was_healthy = *created < baseline.at.0 && !baseline.faults.contains(check);
-                was_healthy.then(|| {
-                    if check.starts_with(LONGHORN_REBUILD) {
-                        Finding::unknown(check, message)
-                    } else {
-                        Finding::failed(Fault::Application, check, message)
-                    }
-                })
+                (*created < at && !faults.contains(check)).then(|| Finding::unknown(check, message))
             }
         })
         .collect()
+}
+
+/// Describes the resources that have not recovered from a drain, or returns `None` if all have.
+pub(crate) fn describe_resources(
+    before: &DisruptedResources,
+    resources: &[ResourceFinding],
+    excluded: &[CheckPattern],
+) -> Option<String> {
+    let mut findings = check_resources((before.at.0, &before.faults), resources);
+    findings.retain(|finding| !finding.is_excluded(excluded));
+    (!findings.is_empty()).then(|| finding::describe(&findings))
 }

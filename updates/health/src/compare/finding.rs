@@ -8,6 +8,8 @@ use updates_api::{CheckPattern, Fault};
 
 /// Maximum number of checks that a message lists.
 const MAX_LISTED_CHECKS: usize = 4;
+/// Maximum length of a message in the API, in characters.
+const MAX_MESSAGE_CHARS: usize = 1024;
 
 /// Severity of a finding, from highest to lowest. See [`updates_api::Verdict`] for the meanings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,5 +65,6 @@ impl Finding {
 /// Returns a message that lists the first findings.
 pub(super) fn describe(findings: &[Finding]) -> String {
     let texts: Vec<_> = findings.iter().map(ToString::to_string).collect();
-    config::shorten_list(&texts, MAX_LISTED_CHECKS, "; ")
+    let message = config::shorten_list(&texts, MAX_LISTED_CHECKS, "; ");
+    message.chars().take(MAX_MESSAGE_CHARS).collect()
 }

@@ -12,10 +12,10 @@ mod snapshot;
 mod tests;
 mod workloads;
 
-pub use baseline::add_workloads;
+pub(crate) use comparison::describe_resources;
 pub use comparison::{Comparison, Scope};
 pub use objects::{is_pod_ready, node_state, pod_state, workload_of};
 pub use snapshot::{
-    NodeState, Placement, PodState, ProbeResult, ProbeResults, ResourceFinding, Snapshot,
-    Stability, Workload, WorkloadSpec,
+    FailedQuery, NodeState, Placement, PodState, ProbeResult, ProbeResults, ResourceFinding,
+    Snapshot, Stability, Workload, WorkloadSpec,
 };

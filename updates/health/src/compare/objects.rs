@@ -1,8 +1,10 @@
 //! Reduces Kubernetes objects to the values of a snapshot.
 
+use std::time::Duration;
+
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
-    Container, ContainerStatus, Node, NodeCondition, Pod, PodCondition,
+    Container, ContainerStateTerminated, ContainerStatus, Node, NodeCondition, Pod, PodCondition,
 };
 use k8s_openapi::api::storage::v1::CSINode;
 use kube::ResourceExt as _;
@@ -17,6 +19,11 @@ const FLAP_TTL: SignedDuration = SignedDuration::from_mins(10);
 const CRASH_LOOP_RUN: SignedDuration = SignedDuration::from_secs(30);
 /// Run time below which a container has no meaningful history.
 const MIN_RUN: SignedDuration = SignedDuration::from_secs(5);
+/// Time for which a pod must stay ready. A container without a readiness probe is ready until it
+/// exits. The kubelet's first restart backoff is also 10 s.
+pub(super) const MIN_READY: Duration = Duration::from_secs(10);
+/// Maximum length of an object name. The API does not limit the fields of an owner reference.
+const MAX_NAME_BYTES: usize = 253;
 /// Time that the kubelet needs to publish the result of a probe, in seconds.
 const STATUS_DELAY_SECONDS: i32 = 2;
 
@@ -101,6 +108,9 @@ pub fn workload_of(pod: &Pod) -> Option<WorkloadName> {
         }
     };
 
+    if kind.len().max(name.len()) > MAX_NAME_BYTES {
+        return None;
+    }
     Some(WorkloadName {
         kind,
         namespace: pod.namespace()?,
@@ -136,8 +146,11 @@ pub fn pod_state(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
 
     let statuses = || status.container_statuses.iter().flatten();
     let waiting = statuses().find_map(|c| c.state.as_ref()?.waiting.as_ref()?.reason.as_deref());
+    let is_starting = statuses()
+        .any(|c| c.started == Some(false) && started_at(c).is_some() && last_exit(c).is_none());
     let reason = match placement {
         Placement::Unscheduled => "not scheduled",
+        _ if is_starting => "startup probe",
         _ if statuses().any(|c| started_at(c).is_some() && !c.ready) => "readiness probe",
         _ => waiting.unwrap_or("not running"),
     };
@@ -163,11 +176,11 @@ pub fn pod_state(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
         created: pod.creation_timestamp()?.0,
         placement,
         unready: (!is_pod_ready(pod)).then(|| reason.to_owned()),
-        has_volume_claim: spec
-            .volumes
-            .iter()
-            .flatten()
-            .any(|v| v.persistent_volume_claim.is_some()),
+        node: spec.node_name.clone(),
+        is_starting,
+        // The clock of the node can be ahead.
+        is_settled: changed_at
+            .is_none_or(|at| now.duration_since(at.0).unsigned_abs() >= MIN_READY),
         restarts: statuses().fold(0, |sum, c| sum.saturating_add(c.restart_count)),
         stability: stabilities.max().unwrap_or(Stability::Steady),
         detection_seconds,
@@ -179,14 +192,16 @@ fn started_at(container: &ContainerStatus) -> Option<Timestamp> {
     Some(running.started_at.as_ref()?.0)
 }
 
+/// Returns the last exit of a container. The reason `Unknown` means that the host rebooted.
+fn last_exit(container: &ContainerStatus) -> Option<&ContainerStateTerminated> {
+    let exit = container.last_state.as_ref()?.terminated.as_ref();
+    exit.filter(|exit| exit.reason.as_deref() != Some("Unknown"))
+}
+
 fn stability(container: &ContainerStatus, now: Timestamp) -> Stability {
     let current_run = started_at(container).map(|at| now.duration_since(at));
 
-    // The reason `Unknown` means that the host rebooted.
-    let last = container.last_state.as_ref();
-    let last_run = last
-        .and_then(|state| state.terminated.as_ref())
-        .filter(|exit| exit.reason.as_deref() != Some("Unknown"))
+    let last_run = last_exit(container)
         .and_then(|exit| Some((exit.started_at.as_ref()?.0, exit.finished_at.as_ref()?.0)))
         .filter(|(_, finished)| now.duration_since(*finished) < FLAP_TTL)
         .map(|(started, finished)| finished.duration_since(started));

@@ -18,11 +18,24 @@ pub struct Snapshot {
     /// Workloads that have pods on the node, or had pods there in the baseline. A deleted workload
     /// is absent.
     pub workloads: Vec<Workload>,
+    /// Workloads whose state is unknown.
+    pub failed_queries: Vec<FailedQuery>,
     /// True if the update changes the node in ways that are reverted only with the uncordon:
     /// through hooks or `nodeMetadataDuring`.
     pub has_hooks: bool,
     /// Objects that do not pass a resource health check.
     pub resources: Vec<ResourceFinding>,
+}
+
+/// A workload that cannot be queried.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailedQuery {
+    /// Identity of the workload.
+    pub name: WorkloadName,
+    /// Description of the error.
+    pub message: String,
+    /// True if a later query can succeed.
+    pub is_transient: bool,
 }
 
 /// The properties of a node that pods depend on. The keys are check names.
@@ -44,6 +57,10 @@ pub enum ProbeResult {
     Passed,
     /// The probe failed with this error.
     Failed(String),
+    /// The probe failed with this error, but not yet in enough consecutive rounds.
+    Retrying(String),
+    /// The probe could not run, because a component that the probe needs has failed with this error.
+    Prevented(String),
     /// The probe proves nothing about the node, for this reason.
     Unknown(String),
 }
@@ -88,6 +105,39 @@ impl Workload {
     pub(super) fn replicas(&self) -> usize {
         self.spec.as_ref().map_or(self.pods.len(), |s| s.replicas)
     }
+
+    /// Returns the digest of the pod template, or `None` for a custom owner.
+    pub(crate) fn revision(&self) -> Option<&String> {
+        self.spec.as_ref().map(|spec| &spec.revision)
+    }
+
+    /// Returns the pods on the observed node.
+    pub(crate) fn local_pods(&self) -> impl Iterator<Item = &PodState> {
+        self.pods.iter().filter(|p| p.placement == Placement::Local)
+    }
+
+    /// Returns the number of pods that work.
+    pub(crate) fn working_pods(&self) -> usize {
+        self.pods.iter().filter(|pod| pod.works()).count()
+    }
+
+    /// Describes the missing pods if fewer than `before` pods have settled. A workload needs no more
+    /// pods than it desires.
+    pub(crate) fn shortfall(&self, before: usize) -> Option<String> {
+        let required = before.min(self.spec.as_ref().map_or(usize::MAX, |s| s.replicas));
+        let (settled, others): (Vec<_>, Vec<_>) =
+            self.pods.iter().partition(|p| p.works() && p.is_settled);
+        if settled.len() >= required {
+            return None;
+        }
+
+        let newest = others.into_iter().max_by_key(|pod| pod.created);
+        let cause = newest.map_or("a pod has not been replaced".into(), PodState::describe);
+        Some(format!(
+            "{} of {required} pods are ready, and {cause}",
+            settled.len()
+        ))
+    }
 }
 
 /// Desired state of a workload.
@@ -110,16 +160,37 @@ pub struct PodState {
     pub created: Timestamp,
     /// Location of the pod relative to the observed node.
     pub placement: Placement,
+    /// Name of the pod's node, or `None` if the pod is not scheduled.
+    pub node: Option<String>,
     /// Reason why the pod is not ready, e.g. `CrashLoopBackOff`. `None` if the pod is ready.
     pub unready: Option<String>,
-    /// True if the pod uses a `PersistentVolumeClaim`.
-    pub has_volume_claim: bool,
+    /// True if a container is still within the time that its startup probe allows.
+    pub is_starting: bool,
+    /// True if the readiness of the pod has not changed for 10 seconds.
+    pub is_settled: bool,
     /// Total number of container restarts.
     pub restarts: i32,
     /// Recent history of the pod.
     pub stability: Stability,
     /// Time that the pod's probes need to detect a failure, in seconds.
     pub detection_seconds: u32,
+}
+
+impl PodState {
+    /// Returns true if the pod is ready, and is not in a crash loop.
+    pub(crate) fn works(&self) -> bool {
+        self.unready.is_none() && self.stability != Stability::CrashLooping
+    }
+
+    /// Describes why the pod does not count as ready.
+    pub(super) fn describe(&self) -> String {
+        let reason = match &self.unready {
+            Some(reason) => reason,
+            None if self.works() => "starting",
+            None => "restarting",
+        };
+        format!("pod {} is not ready ({reason})", self.name)
+    }
 }
 
 /// Location of a pod relative to the observed node.

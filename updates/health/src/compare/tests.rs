@@ -21,7 +21,9 @@ fn pod(name: &str, placement: Placement, created: i64) -> PodState {
         created: at(created),
         placement,
         unready: None,
-        has_volume_claim: false,
+        node: None,
+        is_starting: false,
+        is_settled: true,
         restarts: 0,
         stability: Stability::Steady,
         detection_seconds: 33,
@@ -86,7 +88,10 @@ fn outcome(before: &Snapshot, scope: Scope, change: impl Fn(&mut Snapshot, u64))
     let baseline = before.to_baseline(&excluded, at(10)).unwrap();
     let baseline = serde_json::from_value(json!(baseline)).unwrap();
 
-    let (mut comparison, mut verdict) = (Comparison::new(scope), Verdict::Passed);
+    let (mut comparison, mut verdict) = (
+        Comparison::new(scope, Duration::from_secs(160)),
+        Verdict::Passed,
+    );
     for second in 0..100 {
         let mut now = before.clone();
         change(&mut now, second);
@@ -149,37 +154,107 @@ fn a_workload_must_get_its_pods_back_and_keep_them() {
     assert_eq!(slow, "Passed at 70");
 
     let missing = after(|pods, _| drop(pods.remove(0)));
-    assert!(
-        missing.contains("no replacement was created for 1 pod"),
-        "{missing}"
-    );
+    assert_eq!(missing, "Passed at 60");
 
     let late = after(|pods, second| pods[0].unready = (second > 30).then(|| "probe".into()));
     assert!(late.starts_with("Failed"), "{late}");
 
     let crashing = after(|pods, second| pods[0].restarts = i32::try_from(second / 20).unwrap());
-    assert!(!crashing.starts_with("Passed"), "{crashing}");
+    assert!(
+        crashing.ends_with("pod db-0 keeps restarting\")"),
+        "{crashing}"
+    );
 
-    let masked = after(|pods, _| {
+    let starting = after(|pods, _| {
         pods[0] = unready("db-0", Placement::Local, 20);
-        pods.push(pod("db-2", Placement::Remote, 20));
+        pods[0].is_starting = true;
     });
-    assert!(masked.starts_with("Failed"), "{masked}");
+    assert!(starting.starts_with("Waiting"), "{starting}");
+
+    let masked = outcome(&healthy(), Scope::Workloads, |s, _| {
+        let pods = vec![
+            unready("db-0", Placement::Local, 20),
+            pod("db-1", Placement::Remote, 0),
+            pod("db-2", Placement::Remote, 20),
+        ];
+        s.workloads[0] = workload("StatefulSet", "db", pods);
+    });
+    assert!(masked.starts_with("Failed(Application"), "{masked}");
+}
+
+#[test]
+fn a_pod_on_another_node_delays_only_the_scope_cluster() {
+    let moved =
+        |s: &mut Snapshot, _| s.workloads[0].pods[0] = unready("db-0", Placement::Remote, 20);
+    assert_eq!(outcome(&healthy(), Scope::Workloads, moved), "Passed at 33");
+    assert_eq!(
+        outcome(&healthy(), Scope::Cluster, moved),
+        "Unknown(\"StatefulSet/default/db: 1 of 2 pods are ready, and pod db-0 is not ready (broken)\")"
+    );
+}
+
+#[test]
+fn a_standby_is_no_failure_but_does_not_excuse_one() {
+    let mut before = healthy();
+    before.workloads[0].pods[1] = unready("db-1", Placement::Remote, 0);
+
+    for (standby, verdict) in [
+        (pod as fn(&str, Placement, i64) -> PodState, "Passed"),
+        (unready, "Failed"),
+    ] {
+        let found = outcome(&before, Scope::Workloads, |s, _| {
+            s.workloads[0].pods = vec![
+                unready("db-0", Placement::Local, 20),
+                standby("db-1", Placement::Remote, 0),
+            ];
+        });
+        assert!(found.starts_with(verdict), "{found}");
+    }
+}
+
+#[test]
+fn a_slow_probe_is_watched_for_half_of_the_timeout() {
+    let verdict = outcome(&healthy(), Scope::Workloads, |s, _| {
+        s.workloads[0].pods[0].detection_seconds = 1800;
+    });
+    assert_eq!(verdict, "Passed at 80");
+}
+
+#[test]
+fn a_rejected_probe_pod_fails_unless_the_drain_has_stopped_a_workload() {
+    let rejected = |s: &mut Snapshot, _| {
+        set_probe(s, Probe::PodStart, ProbeResult::Prevented("webhook".into()));
+    };
+    assert_eq!(
+        outcome(&healthy(), Scope::Node, rejected),
+        "Failed(Component, \"pod-start: webhook\")"
+    );
+
+    let evicted = outcome(&healthy(), Scope::Node, |s, second| {
+        rejected(s, second);
+        s.workloads[0].pods = vec![unready("db-0", Placement::Remote, 20)];
+    });
+    assert!(evicted.starts_with("Unknown"), "{evicted}");
+}
+
+#[test]
+fn a_new_network_policy_makes_a_failed_probe_unknown() {
+    let verdict = outcome(&healthy(), Scope::Node, |s, _| {
+        s.network_policies = "default-deny".into();
+        set_probe(s, Probe::Dns, ProbeResult::Failed("timed out".into()));
+    });
+    assert!(verdict.starts_with("Unknown"), "{verdict}");
 }
 
 #[test]
 fn unrelated_changes_pass() {
-    let changes: [fn(&mut Snapshot); 7] = [
+    let changes: [fn(&mut Snapshot); 6] = [
         |s| drop(s.workloads.remove(0)),
         |s| s.workloads[0] = workload("StatefulSet", "db", Vec::new()),
         |s| s.workloads[0].pods[1].unready = Some("its node is down".into()),
         |s| {
             s.workloads[0].spec.as_mut().unwrap().revision = "2".into();
             s.workloads[0].pods[0] = unready("db-0", Placement::Local, 20);
-        },
-        |s| {
-            s.network_policies = "default-deny".into();
-            set_probe(s, Probe::Dns, ProbeResult::Failed("timed out".into()));
         },
         |s| drop(s.probes.as_mut().unwrap().remove(&Probe::Pods)),
         |s| s.node.faults = ["taint/excluded-gpu".into()].into(),
@@ -225,7 +300,7 @@ fn a_spare_dns_replica_neither_blocks_an_update_nor_excuses_a_fault() {
         s.node.cordoned = true;
         s.workloads[0].pods[0] = unready("dns-c", Placement::Unscheduled, 20);
     };
-    assert!(outcome(&before, Scope::Workloads, drained).starts_with("Passed"));
+    assert!(outcome(&before, Scope::Cluster, drained).starts_with("Passed"));
 
     let with_broken_daemon_set = |s: &mut Snapshot, second| {
         drained(s, second);
@@ -243,7 +318,7 @@ fn an_unknown_result_neither_passes_nor_fails() {
         }];
     };
     assert_eq!(
-        outcome(&healthy(), Scope::Workloads, forbid),
+        outcome(&healthy(), Scope::Cluster, forbid),
         "Unknown(\"ceph: forbidden\")"
     );
 
@@ -334,41 +409,38 @@ fn the_history_of_a_pod_determines_its_stability() {
 }
 
 #[test]
-fn a_database_that_lacks_a_member_delays_the_next_node_without_a_failure() {
-    let mut before = healthy();
-    before.workloads[0].pods[0].has_volume_claim = true;
-    let waiting = "Waiting(\"StatefulSet/default/db: 1 of 2 pods are ready\")";
-
-    let redeployed = outcome(&before, Scope::Workloads, |s, _| {
+fn a_redeployed_or_scaled_database_delays_the_scope_cluster_for_a_limited_time() {
+    let redeployed = outcome(&healthy(), Scope::Cluster, |s, _| {
         s.workloads[0].spec.as_mut().unwrap().revision = "2".into();
         s.workloads[0].pods[0] = unready("db-0", Placement::Local, 20);
     });
-    assert_eq!(redeployed, waiting);
+    assert_eq!(redeployed, "Passed at 80");
 
-    let behind_broken_peer = outcome(&before, Scope::Workloads, |s, _| {
-        s.workloads[0].pods = vec![unready("db-1", Placement::Remote, 0)];
-    });
-    assert!(
-        behind_broken_peer.starts_with("Unknown"),
-        "{behind_broken_peer}"
-    );
-
+    let mut before = healthy();
     before.workloads[0].spec = None;
-    let slow_operator = outcome(&before, Scope::Workloads, |s, _| {
+    let scaled = outcome(&before, Scope::Cluster, |s, _| {
         drop(s.workloads[0].pods.remove(0));
     });
-    assert_eq!(slow_operator, waiting);
+    assert_eq!(scaled, "Passed at 80");
 }
 
 #[test]
-fn neither_a_longhorn_rebuild_nor_a_bad_sample_during_the_rebuild_is_a_failure() {
-    let verdict = outcome(&healthy(), Scope::Workloads, |s, second| {
-        let check = "longhorn-degraded/longhorn-system/a".into();
+fn an_unhealthy_resource_is_no_failure() {
+    let degraded = |s: &mut Snapshot, _| {
         s.resources = vec![ResourceFinding::Unhealthy {
-            check,
+            check: "postgres/db/a".into(),
             created: at(0),
             message: "degraded".into(),
         }];
+    };
+    assert!(outcome(&healthy(), Scope::Workloads, degraded).starts_with("Passed"));
+    assert!(outcome(&healthy(), Scope::Cluster, degraded).starts_with("Unknown"));
+}
+
+#[test]
+fn a_single_bad_sample_is_no_failure() {
+    let verdict = outcome(&healthy(), Scope::Node, |s, second| {
+        s.probes = None;
         s.workloads[1].pods[0].unready = (second > 95).then(|| "probe".into());
     });
     assert!(verdict.starts_with("Waiting(\"DaemonSet"), "{verdict}");

@@ -1,4 +1,5 @@
-//! Compares a workload with its baseline.
+//! Compares the pods of a workload on the observed node with their baseline. A pod on another node
+//! is no evidence for or against the node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,54 +8,68 @@ use updates_api::Fault;
 use updates_api::api::WorkloadBaseline;
 
 use super::finding::Finding;
+use super::objects::MIN_READY;
 use super::snapshot::{Placement, PodState, Workload};
 
-/// Time for which a pod must stay ready. A container without a readiness probe is ready until it
-/// exits. The kubelet's first restart backoff is also 10 s.
-const MIN_READY: Duration = Duration::from_secs(10);
 /// Time for which a pod must stay ready after a container has restarted during the comparison.
 const MIN_READY_AFTER_RESTART: Duration = Duration::from_secs(60);
-/// Time that a custom owner has to replace a pod. Afterwards, the owner counts as scaled down.
+/// Number of restarts during a comparison from which a pod fails, even while the pod is ready.
+const MAX_RESTARTS: u32 = 2;
+/// Time to wait for a replacement that has no node yet, and may therefore return to this node.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for which a stateful workload delays the next node if it lacks pods for a reason other than
-/// the update, such as a redeployment. The value equals the default of `timeouts.workloads`.
-const STATEFUL_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The readiness of pods during a comparison, by pod UID. Times count from its start.
-#[derive(Debug, Clone, Default)]
-pub(super) struct PodHistory(BTreeMap<String, PodRecord>);
+/// The readiness of pods during a comparison. Times count from its start.
+#[derive(Debug, Clone)]
+pub(super) struct PodHistory {
+    /// The records by pod UID.
+    pods: BTreeMap<String, PodRecord>,
+    /// The limit on every watch of a healthy pod.
+    max_watch: Duration,
+}
 
 #[derive(Debug, Clone, Copy)]
 struct PodRecord {
     restarts: i32,
-    has_restarted: bool,
+    observed_restarts: u32,
     ready_since: Option<Duration>,
     last_ready: Option<Duration>,
 }
 
 impl PodHistory {
+    pub(super) fn new(max_watch: Duration) -> Self {
+        Self {
+            pods: BTreeMap::new(),
+            max_watch,
+        }
+    }
+
     /// Adds an observation, and forgets the pods that no longer exist.
     pub(super) fn observe(&mut self, workloads: &[Workload], elapsed: Duration) {
         let record = |pod: &PodState| {
-            let before = self.0.get(&pod.uid);
+            let before = self.pods.get(&pod.uid);
             let is_restart = before.is_some_and(|b| b.restarts != pod.restarts);
             let since = before.filter(|_| !is_restart).and_then(|b| b.ready_since);
             let ready_at = pod.unready.is_none().then_some(elapsed);
             let record = PodRecord {
                 restarts: pod.restarts,
-                has_restarted: is_restart || before.is_some_and(|b| b.has_restarted),
+                observed_restarts: before.map_or(0, |b| b.observed_restarts)
+                    + u32::from(is_restart),
                 ready_since: ready_at.map(|now| since.unwrap_or(now)),
                 last_ready: ready_at.or(before.and_then(|b| b.last_ready)),
             };
             (pod.uid.clone(), record)
         };
 
-        self.0 = workloads.iter().flat_map(|w| &w.pods).map(record).collect();
+        self.pods = workloads
+            .iter()
+            .flat_map(Workload::local_pods)
+            .map(record)
+            .collect();
     }
 
     /// Returns true if `pod` has been observed for long enough to count as recovered.
     fn is_proven(&self, pod: &PodState, before: &WorkloadBaseline, elapsed: Duration) -> bool {
-        let Some(record) = self.0.get(&pod.uid) else {
+        let Some(record) = self.pods.get(&pod.uid) else {
             return false;
         };
 
@@ -64,79 +79,139 @@ impl PodHistory {
         } else {
             MIN_READY.max(Duration::from_secs(pod.detection_seconds.into()))
         };
+        let watch = watch.min(self.max_watch);
         if before.flapping {
             return record.last_ready.is_some_and(|at| at >= watch);
         }
 
-        let min_ready = if record.has_restarted {
-            MIN_READY_AFTER_RESTART
-        } else {
-            MIN_READY
+        let min_ready = match record.observed_restarts {
+            0 => MIN_READY,
+            _ => MIN_READY_AFTER_RESTART,
         };
         let ready_for = record.ready_since.map(|at| elapsed.saturating_sub(at));
-        elapsed >= watch && ready_for.is_some_and(|time| time >= min_ready)
+        elapsed >= watch && ready_for.is_some_and(|time| time >= min_ready.min(self.max_watch))
     }
 
-    /// Checks that a workload has its ready pods back, and that those pods stay ready.
-    pub(super) fn check_recovered(
+    fn keeps_restarting(&self, pod: &PodState) -> bool {
+        let record = self.pods.get(&pod.uid);
+        record.is_some_and(|record| record.observed_restarts >= MAX_RESTARTS)
+    }
+
+    /// Checks that the pods of a workload on the node are ready, and stay ready.
+    pub(super) fn check_local_pods(
         &self,
         before: &WorkloadBaseline,
         now: &Workload,
         elapsed: Duration,
     ) -> Option<Finding> {
-        if shortfall(before, now, |pod| self.is_proven(pod, before, elapsed)).is_some() {
-            let watching = Finding::waiting(&now.name, "checking that the pods stay ready");
-            return Some(check_ready(before, now).unwrap_or(watching));
+        if is_redeployed(before, now) {
+            return None;
         }
 
-        // The next drain can cost a database its quorum, regardless of why a member is missing.
-        let ready = now.pods.iter().filter(|pod| pod.unready.is_none()).count();
-        let desired = now.spec.as_ref().map_or(usize::MAX, |spec| spec.replicas);
-        let expected = before.replicas.saturating_sub(before.unready).min(desired);
-        if before.stateful
-            && !now.name.is_daemon_set()
-            && ready < expected
-            && elapsed < STATEFUL_TIMEOUT
+        let watched = now.local_pods();
+        let watched =
+            watched.filter(|p| before.pods.contains(&p.name) || is_replacement(p, before));
+        let (proven, unproven): (Vec<_>, Vec<_>) =
+            watched.partition(|pod| self.is_proven(pod, before, elapsed));
+        if (proven.is_empty() || !unproven.is_empty())
+            && let Some(finding) = check_ready(before, now)
         {
-            return Some(Finding::waiting(
-                &now.name,
-                format!("{ready} of {expected} pods are ready"),
-            ));
+            return Some(finding);
         }
 
-        let lacks_pods = now.spec.is_none() && now.replicas() < before.replicas;
-        (lacks_pods && elapsed < REPLACEMENT_TIMEOUT)
-            .then(|| Finding::waiting(&now.name, "a pod has not been replaced yet"))
+        let mut ready = unproven.into_iter().filter(|pod| pod.unready.is_none());
+        match ready.next() {
+            Some(pod) if self.keeps_restarting(pod) && !before.flapping => {
+                Some(failure(now, format!("pod {} keeps restarting", pod.name)))
+            }
+            Some(_) => Some(Finding::waiting(
+                &now.name,
+                "checking that the pods stay ready",
+            )),
+            None => (elapsed < REPLACEMENT_TIMEOUT.min(self.max_watch) && may_return(before, now))
+                .then(|| Finding::waiting(&now.name, "a pod has not been replaced yet")),
+        }
+    }
+
+    /// Checks that a workload has as many ready pods as before, on any node.
+    pub(super) fn check_all_pods(
+        &self,
+        before: &WorkloadBaseline,
+        now: &Workload,
+        elapsed: Duration,
+    ) -> Option<Finding> {
+        let detail = now.shortfall(ready_before(before))?;
+
+        // The baseline proves nothing about another pod template, and a custom owner can have scaled
+        // down. The next disruption can still cost a database its quorum.
+        let has_scaled = now.spec.is_none() && now.shortfall(now.pods.len()).is_none();
+        if is_redeployed(before, now) || has_scaled {
+            return (elapsed < self.max_watch).then(|| Finding::waiting(&now.name, detail));
+        }
+        Some(Finding::unknown(&now.name, detail))
     }
 }
 
-/// Checks that a workload has its ready pods back at this moment.
+/// Checks that the pods of a workload on the node are ready at this moment. An unready pod counts
+/// only if both the workload and the node have more unready pods than before. A standby is
+/// therefore no failure, wherever it runs.
 pub(super) fn check_ready(before: &WorkloadBaseline, now: &Workload) -> Option<Finding> {
-    let detail = shortfall(before, now, |pod| pod.unready.is_none())?;
-
-    // By default, a StatefulSet creates no pod while an earlier pod is not ready.
-    let is_recreated = |name: &String| now.pods.iter().any(|pod| pod.name == *name);
-    let is_broken_peer = |pod: &PodState| pod.unready.is_some() && !before.pods.contains(&pod.name);
-    if now.name.kind == "StatefulSet"
-        && !before.pods.iter().all(is_recreated)
-        && let Some(peer) = now.pods.iter().find(|pod| is_broken_peer(pod))
-    {
-        let detail = format!("{detail} while pod {} is not ready", peer.name);
-        return Some(Finding::unknown(&now.name, detail));
+    let ready = now.pods.iter().filter(|pod| pod.unready.is_none()).count();
+    if is_redeployed(before, now) || ready + before.unready >= now.replicas() {
+        return None;
+    }
+    if now.name.is_daemon_set() && now.pods.is_empty() {
+        return Some(failure(now, "the node has no pod".into()));
     }
 
-    let fault = if now.name.is_daemon_set() {
+    let unready: Vec<_> = now.local_pods().filter(|p| p.unready.is_some()).collect();
+    if unready.len() <= before.local_unready {
+        return None;
+    }
+
+    let rank = |pod: &&PodState| {
+        (
+            !pod.is_starting,
+            before.pods.contains(&pod.name),
+            pod.created,
+        )
+    };
+    let pod = unready.into_iter().max_by_key(rank)?;
+    Some(if pod.is_starting {
+        Finding::waiting(&now.name, pod.describe())
+    } else {
+        failure(now, pod.describe())
+    })
+}
+
+fn failure(workload: &Workload, detail: String) -> Finding {
+    let fault = if workload.name.is_daemon_set() {
         Fault::Component
     } else {
         Fault::Application
     };
-    Some(Finding::failed(fault, &now.name, detail))
+    Finding::failed(fault, &workload.name, detail)
+}
+
+/// Returns true if a workload lacks a pod that does not exist yet, or has no node yet.
+fn may_return(before: &WorkloadBaseline, now: &Workload) -> bool {
+    let desired = now.spec.as_ref().map_or(usize::MAX, |spec| spec.replicas);
+    now.working_pods() < ready_before(before).min(desired)
+        && (now.pods.len() < before.replicas.min(desired) || has_unscheduled_pod(before, now))
 }
 
 /// Returns true if the replacement of an evicted pod has no node.
 pub(super) fn has_unscheduled_pod(before: &WorkloadBaseline, now: &Workload) -> bool {
     let mut pods = now.pods.iter();
     pods.any(|pod| pod.placement == Placement::Unscheduled && is_replacement(pod, before))
+}
+
+/// Returns true if the pods of a workload have left the node, and no pod is ready yet.
+pub(super) fn is_down_after_eviction(before: &WorkloadBaseline, now: &Workload) -> bool {
+    !now.name.is_daemon_set()
+        && now.replicas() > 0
+        && now.pods.iter().all(|pod| pod.unready.is_some())
+        && now.local_pods().all(|pod| is_replacement(pod, before))
 }
 
 /// Returns true if the workload is the cluster DNS and has a ready pod. k3s spreads these pods
@@ -147,56 +222,14 @@ pub(super) fn is_serving_dns(workload: &Workload) -> bool {
         && workload.pods.iter().any(|pod| pod.unready.is_none())
 }
 
-fn is_replacement(pod: &PodState, before: &WorkloadBaseline) -> bool {
-    pod.created > before.newest_pod.0
+fn ready_before(before: &WorkloadBaseline) -> usize {
+    before.replicas.saturating_sub(before.unready)
 }
 
-/// Describes the pods that a workload has lost, or returns `None` if enough pods satisfy `counts`.
-///
-/// Pods that already ran on other nodes are ignored, so that neither their failure nor their
-/// recovery is attributed to this node.
-fn shortfall(
-    before: &WorkloadBaseline,
-    now: &Workload,
-    counts: impl Fn(&PodState) -> bool,
-) -> Option<String> {
-    // The baseline proves nothing about another pod template.
-    if now.spec.as_ref().map(|spec| &spec.revision) != before.revision.as_ref() {
-        return None;
-    }
+fn is_redeployed(before: &WorkloadBaseline, now: &Workload) -> bool {
+    now.revision() != before.revision.as_ref()
+}
 
-    let describe = |pod: &PodState| {
-        let reason = pod.unready.as_deref().unwrap_or("starting");
-        format!("pod {} is not ready ({reason})", pod.name)
-    };
-
-    // A pod that stayed or kept its name, as in a StatefulSet, has no substitute.
-    let mut same_name = now.pods.iter().filter(|p| before.pods.contains(&p.name));
-    if let Some(pod) = same_name.find(|pod| !counts(pod)) {
-        return Some(describe(pod));
-    }
-
-    let (unrelated, affected): (Vec<_>, Vec<_>) = now
-        .pods
-        .iter()
-        .partition(|pod| pod.placement == Placement::Remote && !is_replacement(pod, before));
-    let mut possible = now.replicas().saturating_sub(unrelated.len());
-    if now.replicas() < before.replicas {
-        // A scale-down can keep the pods that were already broken.
-        possible = possible.saturating_sub(before.unready);
-    }
-
-    let required = before.pods.len().min(possible);
-    let recovered = affected.iter().filter(|pod| counts(pod)).count();
-    if recovered >= required {
-        return None;
-    }
-
-    Some(match affected.into_iter().find(|pod| !counts(pod)) {
-        Some(pod) => describe(pod),
-        None => format!(
-            "no replacement was created for {}",
-            config::pluralize(required - recovered, "pod")
-        ),
-    })
+fn is_replacement(pod: &PodState, before: &WorkloadBaseline) -> bool {
+    pod.created > before.newest_pod.0
 }

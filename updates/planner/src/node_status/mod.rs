@@ -144,6 +144,7 @@ pub fn desired_specs<'a>(
                 transaction,
                 retry,
                 plan_backoffs,
+                disrupted: before.map(|b| b.disrupted.clone()).unwrap_or_default(),
             },
         ))
     };

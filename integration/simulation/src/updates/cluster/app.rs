@@ -123,6 +123,10 @@ impl App {
         self.behaviors.contains(&behavior)
     }
 
+    pub fn has_startup_probe(&self) -> bool {
+        self.start > self.probe
+    }
+
     /// Returns the number of ready pods that the PDB requires, or `None` without a PDB.
     pub fn required_pods(&self) -> Option<usize> {
         Some(self.replicas.saturating_sub(self.max_unavailable?))
@@ -158,7 +162,7 @@ impl App {
         };
         let mut container =
             json!({ "name": "main", "image": self.name, "readinessProbe": probe(self.probe) });
-        if self.start > self.probe {
+        if self.has_startup_probe() {
             container["startupProbe"] = probe(self.start * 2);
         }
 

@@ -39,6 +39,13 @@ impl Workloads {
             if node.is_connected {
                 pod.shown.container = pod.container.clone();
                 pod.shown.restarts = pod.restarts;
+                pod.shown.is_starting = match (&pod.container, pod.app()) {
+                    (Container::Running { started, .. }, Some(app)) => {
+                        let app = &self.apps[app];
+                        app.has_startup_probe() && now < *started + app.start
+                    }
+                    _ => false,
+                };
             } else if let Container::Running { is_ready, .. } = &mut pod.shown.container {
                 // The node controller marks the pods of an unreachable node.
                 *is_ready &= node.unready_since.is_none();

@@ -47,6 +47,8 @@ pub(crate) struct Shown {
     /// The state that the kubelet has last reported.
     pub container: Container,
     pub restarts: u32,
+    /// True if the container has not passed its startup probe yet.
+    pub is_starting: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -98,6 +100,7 @@ impl Pod {
                 deleted: None,
                 container: container.clone(),
                 restarts: 0,
+                is_starting: false,
             },
             container,
             published: None,
@@ -202,6 +205,7 @@ impl Pod {
             "containerStatuses": [{
                 "name": "main",
                 "ready": is_ready,
+                "started": phase == "Running" && !self.shown.is_starting,
                 "restartCount": self.shown.restarts,
                 "state": state,
             }],

@@ -191,9 +191,15 @@ pub(super) fn health_unknown(
         .baseline
         .as_ref()
         .filter(|_| before.baseline.is_none())?;
-    let probes = baseline.skipped_probes.as_ref()?;
+    let probes = baseline.skipped_checks.as_ref()?;
     let text = format!("these checks already fail and cannot verify the update: {probes}");
-    Some(update_event(node, after, "ChecksSkipped", text, None))
+    Some(update_event(
+        node,
+        after,
+        "ChecksSkipped",
+        text,
+        Some(Notice::Failed),
+    ))
 }
 
 /// Returns the event for versions that are suspect after a failed update.
@@ -327,8 +333,11 @@ pub(super) fn update_succeeded(
         ""
     };
 
+    let skipped = transaction.skipped_checks();
+    let skipped = skipped.map_or_else(String::new, |checks| format!("; skipped checks: {checks}"));
+
     let text = format!(
-        "update succeeded ({}{rebooted}) in {}",
+        "update succeeded ({}{rebooted}) in {}{skipped}",
         describe_work(transaction),
         describe_duration(now.duration_since(transaction.started_at.0))
     );

@@ -6,8 +6,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use tokio::time::Instant;
 use updates_api::Verdict;
-use updates_api::api::Baseline;
-use updates_api::api::{UpdateManagerSpec, UpdateTransaction};
+use updates_api::api::{Baseline, Probe, UpdateManagerSpec, UpdateTransaction};
 use updates_health::HealthGate;
 use updates_health::compare::Scope;
 use updates_runtime::ClusterClients;
@@ -72,7 +71,8 @@ impl HealthChecks {
                     clients.clock.clone(),
                     node,
                     None,
-                ),
+                )
+                .with_pod_client(clients.watch_client.clone()),
             };
             async move { (node.to_owned(), observe_node(gate, spec, transaction).await) }
         });
@@ -105,7 +105,10 @@ async fn observe_node(
     let (baseline, verdict) = match &transaction.baseline {
         Some(baseline) => (None, Some(gate.compare(spec, baseline, scope).await)),
         None => match gate.record_baseline(spec).await {
-            Ok(baseline) => (Some(baseline), None),
+            Ok(baseline) => match pod_start_failure(&baseline, spec, transaction) {
+                Some(message) => (None, Some(Verdict::Unknown(message))),
+                None => (Some(baseline), None),
+            },
             Err(checks) => (None, Some(Verdict::Unknown(checks))),
         },
     };
@@ -118,6 +121,25 @@ async fn observe_node(
     }
 }
 
+/// Returns the reason why an update must not start if no probe pod starts, because no network check
+/// could verify the update. An administrator's request may be the repair, and starts anyway.
+fn pod_start_failure(
+    baseline: &Baseline,
+    spec: &UpdateManagerSpec,
+    transaction: &UpdateTransaction,
+) -> Option<String> {
+    let mut excluded = spec.excluded_checks.iter();
+    let may_start = baseline.probes.contains(&Probe::PodStart)
+        || excluded.any(|pattern| pattern.matches(Probe::PodStart.as_str()))
+        || transaction.request.is_some();
+
+    let errors = baseline.skipped_checks.as_ref().filter(|_| !may_start)?;
+    Some(format!(
+        "{errors}. To update without the probes, add {} to excludedChecks",
+        Probe::PodStart
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
@@ -125,6 +147,26 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn an_update_needs_a_probe_pod_unless_the_check_is_excluded() {
+        let start = Timestamp::UNIX_EPOCH;
+        let transaction = json!({ "id": "0123456789abcdef", "reboot": "never", "phase": "Checking", "since": start, "startedAt": start });
+        let transaction = serde_json::from_value(transaction).unwrap();
+        let starts = |probes: &[Probe], excluded: &[&str]| {
+            let baseline = Baseline {
+                probes: probes.into(),
+                skipped_checks: Some("an error".into()),
+                ..Baseline::empty(start)
+            };
+            let spec = serde_json::from_value(json!({ "excludedChecks": excluded })).unwrap();
+            pod_start_failure(&baseline, &spec, &transaction).is_none()
+        };
+
+        assert!(!starts(&[Probe::Inbound], &["network/*"]));
+        assert!(starts(&[Probe::PodStart], &[]));
+        assert!(starts(&[], &["pod-start"]));
+    }
 
     #[tokio::test]
     async fn a_passed_check_is_new_only_once() {

@@ -17,6 +17,7 @@ mod notify;
 mod notify_url;
 mod phase_entry;
 mod plan_jobs;
+mod recoveries;
 mod stall_detector;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +26,7 @@ use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _};
 use jiff::{SignedDuration, Timestamp};
-use k3s::{DrainSession, OperationWatch};
+use k3s::OperationWatch;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use system::{Clock, Error, Result};
@@ -39,7 +40,8 @@ use updates_api::upgrade_plan::{
     DuePlan, ObservedPlan, PlanRelease, PlanRun, due_plan, node_label,
 };
 use updates_api::{DrainObservation, NodeRequest, TransactionId, UpdateSlot, names};
-use updates_health::drain_check;
+use updates_health::drain_check::{self, NodeDrain};
+use updates_health::recovery::{EarlierDrains, RecoveryCheck};
 use updates_planner::{
     AlertState, Ban, EtcdState, JobObservation, NextStep, OperationState, PlanAction, PlanInput,
     UpdatePlan, assess_nodes, node_status, plan_updates,
@@ -53,10 +55,10 @@ use self::health_checks::HealthChecks;
 use self::metadata_changes::MetadataChanges;
 use self::notifier::{Notifier, WebhookStatus};
 pub use self::notify::{DeliveryFailure, HttpSender, NotifyRequest, WebhookSender};
+pub(super) use self::recoveries::Recoveries;
 use self::stall_detector::StallDetector;
 use super::maintenance_conditions::{MaintenanceConditions, supports_conditions, write_conditions};
 use super::observed::{NodeView, ObservedCluster};
-use super::plan_watch::ReleasedPlan;
 
 /// The cache lifetime of a healthy etcd state and of the alert state.
 const CACHE_TTL: Duration = Duration::from_secs(5);
@@ -78,16 +80,17 @@ pub(super) struct Executor {
     clients: ClusterClients,
     drain_observations: BTreeMap<String, DrainObservation>,
     job_observations: BTreeMap<String, JobObservation>,
-    /// The transaction ID and the phase to which the cached drain and Job observations belong, by
-    /// node name.
-    observed_phases: BTreeMap<String, (TransactionId, Phase)>,
+    /// The transaction ID, the phase and the start of the phase to which the cached observations
+    /// belong, by node name.
+    observed_phases: BTreeMap<String, (TransactionId, Phase, Timestamp)>,
     health: HealthChecks,
     stalls: StallDetector,
-    drains: BTreeMap<String, (TransactionId, DrainSession)>,
+    drains: BTreeMap<String, (TransactionId, NodeDrain)>,
     /// The expiry time and the cached health of the etcd members. `None` if no result is cached.
     etcd: Option<(Instant, EtcdState)>,
     alerts: Option<(Instant, AlertState)>,
     operations: OperationWatch,
+    pub(super) recoveries: Recoveries,
     pub(super) notifier: Notifier,
 }
 
@@ -350,6 +353,7 @@ impl Executor {
             etcd: None,
             alerts: None,
             operations: OperationWatch::default(),
+            recoveries: Recoveries::default(),
             notifier: Notifier::new(clients.request_client.clone(), sender),
         }
     }
@@ -447,7 +451,14 @@ impl Executor {
     fn forget_earlier_phases(&mut self, cluster: &ObservedCluster) {
         let phases = cluster.updates.iter().filter_map(|(name, update)| {
             let transaction = update.spec.transaction.as_ref()?;
-            Some((name.clone(), (transaction.id.clone(), transaction.phase)))
+            Some((
+                name.clone(),
+                (
+                    transaction.id.clone(),
+                    transaction.phase,
+                    transaction.since.0,
+                ),
+            ))
         });
         let before = std::mem::replace(&mut self.observed_phases, phases.collect());
         let current = &self.observed_phases;
@@ -593,7 +604,7 @@ impl Executor {
                 },
                 action,
                 spec,
-                plans: &cluster.plans,
+                cluster,
                 request: node.request.as_ref(),
                 clock,
                 now,
@@ -640,6 +651,33 @@ impl Executor {
             .observe(&self.clients, spec, checked, &beat)
             .await;
         executed
+    }
+
+    /// Checks the recoveries of `nodes`, and adds the results to `executed`. An invalid spec lacks
+    /// the health checks, so the recoveries then stay unchanged.
+    pub(super) async fn check_recoveries(
+        &self,
+        cluster: &ObservedCluster,
+        nodes: Vec<&str>,
+        executed: &mut ExecutionResult,
+    ) {
+        let checks = nodes.into_iter().filter_map(|node| {
+            let uid = &cluster.nodes.get(node)?.uid;
+            let spec = &cluster.node_update_of(node, uid)?.spec;
+            Some(recoveries::check(
+                &self.clients.request_client,
+                api_writes::DecidedNode { node, uid, spec },
+                spec_of(cluster)?,
+                self.clients.clock.now(),
+            ))
+        });
+
+        let checks: Vec<_> = checks.collect();
+        let mut results = futures::stream::iter(checks).buffer_unordered(MAX_CONCURRENT_NODES);
+        while let Some(result) = results.next().await {
+            let event = executed.keep_failure(result).flatten();
+            executed.update_events.extend(event);
+        }
     }
 
     /// Acquires the required update slots in ascending order, provided that no slot has changed
@@ -739,7 +777,7 @@ struct NodeTransition<'a> {
     node: api_writes::DecidedNode<'a>,
     action: &'a PlanAction,
     spec: &'a UpdateManagerSpec,
-    plans: &'a BTreeMap<String, ReleasedPlan>,
+    cluster: &'a ObservedCluster,
     /// The request that is currently in the node's request annotation, if any. This request may be
     /// newer than the request in the transaction.
     request: Option<&'a NodeRequest>,
@@ -754,16 +792,19 @@ struct TransitionResult {
     result: Result<Option<UpdateEvent>>,
     observation: Option<DrainObservation>,
     job: Option<JobObservation>,
-    drain: Option<(TransactionId, DrainSession)>,
+    drain: Option<(TransactionId, NodeDrain)>,
 }
 
 impl NodeTransition<'_> {
     /// Returns a copy of the spec of the node's `NodeUpdate` with the given transaction.
     fn spec_with(&self, transaction: Option<UpdateTransaction>) -> NodeUpdateSpec {
-        NodeUpdateSpec {
-            transaction,
-            ..self.node.spec.clone()
+        let mut spec = self.node.spec.clone();
+        // A second trial continues the drain of the update that the trial replaces.
+        if let (Some(before), Some(after)) = (&spec.transaction, &transaction) {
+            spec.disrupted.transfer(&before.id, &after.id);
         }
+        spec.transaction = transaction;
+        spec
     }
 
     /// Returns the upgrade Plan that the node's update executes, if any.
@@ -778,6 +819,21 @@ impl NodeTransition<'_> {
             .unwrap_or(&self.spec.drain)
     }
 
+    /// Returns the entries of all nodes that restrict the drain of this node.
+    fn earlier_drains(&self) -> EarlierDrains<'_> {
+        let nodes = self.cluster.updates.values().map(|update| &update.spec);
+        EarlierDrains::of(nodes, self.node.spec.transaction.as_ref())
+    }
+
+    fn recovery_check<'c>(&'c self, client: &'c kube::Client) -> RecoveryCheck<'c> {
+        RecoveryCheck {
+            client,
+            node: self.node.node,
+            spec: self.spec,
+            now: self.clock.now(),
+        }
+    }
+
     /// Creates the Job of the update's upgrade Plan if the Job does not exist, and returns the
     /// state of the Job.
     async fn run_plan_job(
@@ -789,7 +845,11 @@ impl NodeTransition<'_> {
             return Ok(None);
         };
         let node = self.node.node;
-        let plan = self.plans.get(&run.name).map(|(plan, _)| plan.as_ref());
+        let plan = self
+            .cluster
+            .plans
+            .get(&run.name)
+            .map(|(plan, _)| plan.as_ref());
         let seen =
             plan_jobs::run_plan_job(client, node, (transaction, run), plan, self.clock.now()).await;
         seen.map(Some).map_err(|e| {
@@ -868,7 +928,7 @@ impl NodeTransition<'_> {
     async fn execute(
         self,
         client: &kube::Client,
-        drain: Option<(TransactionId, DrainSession)>,
+        drain: Option<(TransactionId, NodeDrain)>,
     ) -> TransitionResult {
         let node = self.node.node.to_owned();
         // Pass the UID, so that a recreated node with the same name is not changed.
@@ -882,8 +942,11 @@ impl NodeTransition<'_> {
             (PlanAction::ObservePods, transaction) => {
                 let drains = transaction.iter().any(UpdateTransaction::will_drain);
                 let settings = drains.then(|| self.drain_settings());
-                match drain_check::observe_pods(client, &node, self.spec, settings, self.clock)
-                    .await
+                let earlier = self.earlier_drains();
+                match drain_check::observe_pods(
+                    client, &node, self.spec, settings, &earlier, self.clock,
+                )
+                .await
                 {
                     Ok(found) => {
                         observation = Some(found);
@@ -897,7 +960,8 @@ impl NodeTransition<'_> {
             }
             (PlanAction::Evict, Some(transaction)) => {
                 match self.evict_pods(client, transaction, drain).await {
-                    Ok((found, session, event)) => {
+                    Ok(None) => Ok(None),
+                    Ok(Some((found, session, event))) => {
                         observation = Some(found);
                         drain_session = Some((transaction.id.clone(), session));
                         Ok(event)
@@ -973,17 +1037,32 @@ impl NodeTransition<'_> {
     }
 
     /// Runs one round of the node's drain. Reuses the drain session of the same transaction, if
-    /// any.
+    /// any. Returns `None` if the `NodeUpdate` has changed since the planner's decision.
     async fn evict_pods(
         &self,
         client: &kube::Client,
         transaction: &UpdateTransaction,
-        drain: Option<(TransactionId, DrainSession)>,
-    ) -> Result<(DrainObservation, DrainSession, Option<UpdateEvent>)> {
+        drain: Option<(TransactionId, NodeDrain)>,
+    ) -> Result<Option<(DrainObservation, NodeDrain, Option<UpdateEvent>)>> {
         let known = drain.filter(|(id, _)| *id == transaction.id);
         let mut session = if let Some((_, session)) = known {
             session
         } else {
+            // The record must outlast this controller, so it precedes the first eviction.
+            let before = &self.node.spec.disrupted;
+            let after = NodeUpdateSpec {
+                disrupted: self
+                    .recovery_check(client)
+                    .record(before, transaction)
+                    .await?,
+                ..self.node.spec.clone()
+            };
+            if after.disrupted != *before
+                && api_writes::write_spec(client, self.node, &after).await? == WriteResult::Stale
+            {
+                return Ok(None);
+            }
+
             // The controller that recorded the phase may have exited before applying
             // `nodeMetadataDuring`.
             self.apply_metadata_during(client, transaction).await?;
@@ -1002,17 +1081,23 @@ impl NodeTransition<'_> {
                     k3s::describe_api_error(&e)
                 ))
             })?;
-            DrainSession::new(client, self.node.node, &rules)
+            NodeDrain::new(client, self.node.node, &rules)
         };
 
         let at = self.clock.now();
-        let round = session.advance().await;
+        let round = session
+            .advance(self.recovery_check(client), &self.earlier_drains())
+            .await;
 
         let event = round.as_ref().ok().and_then(|round| {
             events::jobs_evicted(self.node.node, transaction, &round.evicted_jobs)
                 .or_else(|| events::surge_skipped(self.node.node, transaction, &round.not_replaced))
         });
-        Ok((drain_check::observation_after(round, at), session, event))
+        Ok(Some((
+            drain_check::observation_after(round, at),
+            session,
+            event,
+        )))
     }
 
     async fn change_phase(
@@ -1024,7 +1109,7 @@ impl NodeTransition<'_> {
         let node = self.node.node;
         let mut after = after.clone();
         if after.phase != before.phase {
-            phase_entry::observe(client, node, &mut after, self.now).await?;
+            phase_entry::observe(client, &mut after).await;
         }
 
         let is_draining = after.phase == Phase::PreparingDrain || after.phase.evicts();
@@ -1123,7 +1208,14 @@ impl NodeTransition<'_> {
             refused = refused.or(rejected);
         }
 
-        let after = self.node.spec.after_update(retry);
+        // The next node must see the waits when the update slot becomes free.
+        let mut after = self.node.spec.after_update(retry);
+        if spec_of(self.cluster).is_some() {
+            after.disrupted = self
+                .recovery_check(client)
+                .refresh(&after.disrupted, None)
+                .await;
+        }
         let result = api_writes::write_spec(client, self.node, &after).await?;
 
         let event = if result == WriteResult::Written {

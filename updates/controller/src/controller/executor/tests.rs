@@ -626,6 +626,24 @@ async fn act(
 }
 
 #[tokio::test]
+async fn a_second_trial_takes_over_the_record_of_the_drain() {
+    let first = transaction("PreparingTrial");
+    let (api, mut cluster) = cluster(&[("h1", Some(first.clone()))], &json!({}));
+    api.change(&update_path("h1"), |update| {
+        let resources = json!({ "transaction": first.id, "at": now(), "faults": [] });
+        update["spec"]["disrupted"] = json!({ "resources": resources });
+    });
+    let update = serde_json::from_value(api.get(&update_path("h1")).unwrap()).unwrap();
+    cluster.updates.insert("h1".into(), Arc::new(update));
+
+    let mut second = transaction("Checking");
+    second.id = "fedcba9876543210".parse().unwrap();
+    let action = PlanAction::SetTransaction(Box::new(second));
+    act(&mut new_executor(&api), &api, &mut cluster, action).await;
+    assert_eq!(Recoveries::max_pause(&cluster), None);
+}
+
+#[tokio::test]
 async fn a_download_takes_no_slot_and_is_cleared_by_a_withdrawal_or_a_start() {
     for last in [PlanAction::SetDownload(None), start(0)] {
         let (api, mut cluster) = cluster(&[("h1", None)], &json!({}));

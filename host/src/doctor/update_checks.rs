@@ -1,0 +1,107 @@
+//! The check `update-checks`: no health check was skipped for the latest update of a node.
+
+use std::collections::BTreeMap;
+
+use kube::api::{Api, ApiResource, DynamicObject, ListParams};
+use kube::{Client, ResourceExt as _};
+use system::Result;
+use updates_api::api::NodeUpdate;
+use updates_api::names;
+
+use super::finding::DoctorFinding;
+
+const CHECK: &str = "update-checks";
+/// The number of `NodeUpdates` per response. Each object lists all available packages.
+const PAGE_SIZE: u32 = 50;
+/// The maximum number of nodes that a finding names.
+const MAX_LISTED_NODES: usize = 5;
+
+/// Returns a warning for each distinct set of skipped checks.
+///
+/// # Errors
+/// Fails if the API is unreachable or rejects the request.
+pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>> {
+    let resource = ApiResource::erase::<NodeUpdate>(&());
+    let api = Api::<DynamicObject>::namespaced_with(client.clone(), names::NAMESPACE, &resource);
+    let mut params = ListParams::default().limit(PAGE_SIZE);
+
+    let mut skipped = BTreeMap::<String, Vec<String>>::new();
+    loop {
+        let page = match api.list(&params).await {
+            Ok(page) => page,
+            // The operator is not installed.
+            Err(kube::Error::Api(status)) if status.code == 404 => break,
+            Err(error) => return Err(k3s::api_failure("cannot list the NodeUpdates", &error)),
+        };
+
+        // `smartup updates status` reports an invalid object.
+        for update in page
+            .items
+            .into_iter()
+            .flat_map(DynamicObject::try_parse::<NodeUpdate>)
+        {
+            let status = update.status.as_ref();
+            if let Some(checks) = status.and_then(|status| update.spec.skipped_checks(status)) {
+                let checks = checks.replace(char::is_control, " ");
+                skipped.entry(checks).or_default().push(update.name_any());
+            }
+        }
+
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if params.continue_token.is_none() {
+            break;
+        }
+    }
+
+    if skipped.is_empty() {
+        return Ok(vec![DoctorFinding::ok(
+            CHECK,
+            "no update has skipped a health check",
+        )]);
+    }
+    let warnings = skipped.into_iter().map(|(checks, nodes)| {
+        let nodes = config::shorten_list(&nodes, MAX_LISTED_NODES, ", ");
+        DoctorFinding::warn(
+            CHECK,
+            format!("these checks did not verify the latest update of {nodes}: {checks}"),
+            "fix the cause before the next update, or add the checks to `excludedChecks` in the \
+             UpdateManager",
+        )
+    });
+    Ok(warnings.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use k3s_fake_api::FakeApi;
+    use serde_json::json;
+
+    use super::super::finding::DoctorVerdict;
+    use super::*;
+
+    #[tokio::test]
+    async fn warns_about_the_checks_that_the_latest_update_has_skipped() {
+        let api = FakeApi::default();
+        let found = check_skipped(&api.client()).await.unwrap();
+        assert_eq!(found[0].verdict, DoctorVerdict::Ok);
+
+        let at = "2026-11-21T12:00:00Z";
+        let run = json!({
+            "transaction": "0123456789abcdef", "startedAt": at, "finishedAt": at, "packages": 1, "patches": 0,
+            "rebooted": false, "skippedChecks": "network/pods: refused",
+        });
+        let update = json!({
+            "apiVersion": "maintenance.virtuozzo.io/v1", "kind": "NodeUpdate",
+            "spec": { "stage": "fast", "requestedStage": "fast", "check": "a" },
+            "status": { "agentVersion": "1", "reportedAt": at, "kernel": "6", "check": "a", "history": [run] },
+        });
+        api.put(
+            "/apis/maintenance.virtuozzo.io/v1/namespaces/vz-maintenance-operator/nodeupdates/h1",
+            update,
+        );
+
+        let found = check_skipped(&api.client()).await.unwrap();
+        assert_eq!(found[0].verdict, DoctorVerdict::Warn);
+        assert!(found[0].message.ends_with("h1: network/pods: refused"));
+    }
+}

@@ -1,0 +1,122 @@
+//! The record of what the drains of a node have disrupted, and what has not recovered yet.
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::TransactionId;
+use crate::api::{WorkloadName, schema};
+
+/// Workloads and resources that a drain of a node has disrupted. The controller stores an entry
+/// before the first eviction, and removes the entry after the recovery.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Disrupted {
+    /// Workloads that had ready pods on the node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 256))]
+    pub workloads: Vec<DisruptedWorkload>,
+    /// State of the Longhorn volumes and of `healthChecks` before the drain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "DisruptedResources")]
+    pub resources: Option<DisruptedResources>,
+}
+
+/// A workload whose other pods are not evicted until it has as many ready pods as before.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DisruptedWorkload {
+    /// ID of the update that drained the node.
+    pub transaction: TransactionId,
+    /// Owner of the pods.
+    pub owner: WorkloadName,
+    /// Digest of the pod template. Unset if the owner is a custom resource.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<String>,
+    /// Number of ready pods on all nodes before the drain.
+    pub ready: usize,
+    /// Wait for the recovery. Unset until the update has ended or is `Broken`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "RecoveryWait")]
+    pub wait: Option<RecoveryWait>,
+}
+
+/// The resources that postpone all drains until they are as healthy as before.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DisruptedResources {
+    /// ID of the update that drained the node.
+    pub transaction: TransactionId,
+    /// Time of the baseline. Newer objects are ignored.
+    #[schemars(schema_with = "schema::time_schema")]
+    pub at: Time,
+    /// Checks that already failed in the baseline.
+    pub faults: Vec<String>,
+    /// Wait for the recovery. Unset until the update has ended or is `Broken`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "RecoveryWait")]
+    pub wait: Option<RecoveryWait>,
+}
+
+/// A wait for the recovery from a drain.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RecoveryWait {
+    /// End of `timeouts.workloads`. Afterwards, the waiting nodes install the updates that need no
+    /// drain.
+    #[schemars(schema_with = "schema::time_schema")]
+    pub deadline: Time,
+    /// Name of the workload or resource, and its error.
+    #[schemars(length(max = 1024))]
+    pub message: String,
+    /// Up to 64 nodes with protected pods of the workload. Empty for resources.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64))]
+    pub nodes: Vec<String>,
+    /// True if the controller has announced that the deadline has passed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub announced: bool,
+}
+
+impl RecoveryWait {
+    /// Maximum length of `message`, in characters.
+    pub const MAX_MESSAGE_CHARS: usize = 1024;
+    /// Maximum length of `nodes`. The drain of any other node finds the protected pods itself.
+    pub const MAX_NODES: usize = 64;
+
+    /// Returns true if the deadline has passed.
+    pub fn is_overdue(&self, now: Timestamp) -> bool {
+        self.deadline.0 <= now
+    }
+}
+
+impl Disrupted {
+    /// Maximum length of `workloads`. By default, a node runs at most 110 pods.
+    pub const MAX_WORKLOADS: usize = 256;
+
+    /// Returns true if nothing has to recover.
+    pub fn is_empty(&self) -> bool {
+        self.workloads.is_empty() && self.resources.is_none()
+    }
+
+    /// Makes the entries of the update `from` belong to the update `to`.
+    pub fn transfer(&mut self, from: &TransactionId, to: &TransactionId) {
+        let workloads = self.workloads.iter_mut().map(|w| &mut w.transaction);
+        let resources = self.resources.iter_mut().map(|r| &mut r.transaction);
+        for id in workloads.chain(resources).filter(|id| **id == *from) {
+            id.clone_from(to);
+        }
+    }
+
+    /// Returns the waits for workloads.
+    pub fn workload_waits(&self) -> impl Iterator<Item = &RecoveryWait> {
+        self.workloads.iter().filter_map(|w| w.wait.as_ref())
+    }
+
+    /// Returns the wait for resources, which postpones the drains of all nodes.
+    pub fn resource_wait(&self) -> Option<&RecoveryWait> {
+        self.resources.as_ref()?.wait.as_ref()
+    }
+
+    /// Returns all waits.
+    pub fn waits(&self) -> impl Iterator<Item = &RecoveryWait> {
+        self.workload_waits().chain(self.resource_wait())
+    }
+}

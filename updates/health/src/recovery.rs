@@ -1,0 +1,300 @@
+//! Tracks the recovery of the workloads and resources that a drain has disrupted.
+//!
+//! A recovery is no evidence for or against an update. It only decides which pods a later drain may
+//! evict, like a `PodDisruptionBudget`.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use jiff::Timestamp;
+use k3s::PodName;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::Client;
+use system::{Error, Result};
+use updates_api::api::{NodeUpdateSpec, Phase, UpdateManagerSpec, UpdateTransaction, WorkloadName};
+use updates_api::{Disrupted, DisruptedResources, DisruptedWorkload, RecoveryWait, TransactionId};
+
+use crate::compare::{FailedQuery, PodState, Workload, describe_resources};
+use crate::{queries, resources};
+
+/// Returns true if the drain of `transaction` moves pods away from a faulty node.
+pub(crate) fn is_urgent(transaction: &UpdateTransaction) -> bool {
+    matches!(
+        transaction.phase,
+        Phase::Isolating | Phase::RollbackDraining
+    )
+}
+
+/// The entries of all nodes that restrict one drain.
+#[derive(Debug, Default)]
+pub struct EarlierDrains<'a> {
+    workloads: Vec<&'a DisruptedWorkload>,
+    /// The wait for resources with the earliest deadline.
+    pub(crate) resources: Option<&'a RecoveryWait>,
+    /// True if the drain moves pods away from a faulty node.
+    pub(crate) is_urgent: bool,
+}
+
+impl<'a> EarlierDrains<'a> {
+    /// Collects the entries that restrict the drain of `transaction`, or a future drain. The entries
+    /// of the transaction itself do not count. Resources do not keep pods on a faulty node.
+    pub fn of(
+        nodes: impl Iterator<Item = &'a NodeUpdateSpec> + Clone,
+        transaction: Option<&UpdateTransaction>,
+    ) -> Self {
+        let is_earlier = |id: &TransactionId| transaction.is_none_or(|t| t.id != *id);
+        let is_urgent = transaction.is_some_and(is_urgent);
+
+        let workloads = nodes.clone().flat_map(|node| &node.disrupted.workloads);
+        let resources = nodes.filter_map(|node| node.disrupted.resources.as_ref());
+        Self {
+            workloads: workloads.filter(|w| is_earlier(&w.transaction)).collect(),
+            resources: resources
+                .filter(|r| !is_urgent && is_earlier(&r.transaction))
+                .filter_map(|r| r.wait.as_ref())
+                .min_by_key(|wait| wait.deadline.0),
+            is_urgent,
+        }
+    }
+}
+
+/// A pod that must not be evicted, because its workload has not recovered.
+pub(crate) struct ProtectedPod {
+    pub(crate) name: PodName,
+    pub(crate) message: String,
+    pub(crate) is_overdue: bool,
+}
+
+/// The entries that no longer restrict a drain. The drain's own evictions must not revive them.
+pub(crate) type Released = BTreeSet<(String, WorkloadName)>;
+
+/// Observes recoveries at one point in time.
+#[derive(Clone, Copy)]
+pub struct RecoveryCheck<'a> {
+    /// The client for all queries.
+    pub client: &'a Client,
+    /// The node that is drained, or that has been drained.
+    pub node: &'a str,
+    /// The settings, which provide the exclusions, the health checks and the timeout.
+    pub spec: &'a UpdateManagerSpec,
+    /// The current time.
+    pub now: Timestamp,
+}
+
+/// The reason why a workload has not recovered.
+struct Shortfall<'w> {
+    message: String,
+    /// The pods that must not be evicted, or `None` if the pods are unknown.
+    protected: Option<Vec<&'w PodState>>,
+}
+
+/// The results of [`queries::workloads`].
+type Observed = (Vec<Workload>, Vec<FailedQuery>);
+
+impl RecoveryCheck<'_> {
+    /// Returns `before` with the entries for the drain of `transaction`. Store the result before the
+    /// first eviction. An earlier entry remains until its recovery.
+    ///
+    /// # Errors
+    /// Fails if the API is unavailable.
+    pub async fn record(
+        self,
+        before: &Disrupted,
+        transaction: &UpdateTransaction,
+    ) -> Result<Disrupted> {
+        let context = format!("cannot query the workloads on {}", self.node);
+        let local = self.local_pods().await;
+        let local = local.map_err(|e| k3s::api_failure(&context, &e))?;
+
+        // A drain skips DaemonSets, and nothing replaces a pod without a controller.
+        let owners = local
+            .iter()
+            .filter(|(owner, pod)| pod.works() && !owner.is_daemon_set() && owner.kind != "Pod");
+        let (found, failed) = self.query(owners.map(|(owner, _)| owner)).await;
+        if let Some(query) = failed.iter().find(|query| query.is_transient) {
+            return Err(Error::failed(format!("{}: {}", query.name, query.message)));
+        }
+
+        let mut after = self.refresh(before, Some(&transaction.id)).await;
+        for workload in found {
+            let revision = workload.revision().cloned();
+            let mut known = after.workloads.iter();
+            if !known.any(|w| w.owner == workload.name && w.revision == revision) {
+                after.workloads.push(DisruptedWorkload {
+                    transaction: transaction.id.clone(),
+                    revision,
+                    ready: workload.working_pods(),
+                    owner: workload.name,
+                    wait: None,
+                });
+            }
+        }
+        after.workloads.truncate(Disrupted::MAX_WORKLOADS);
+
+        if let (None, Some(baseline)) = (&after.resources, &transaction.baseline) {
+            after.resources = Some(DisruptedResources {
+                transaction: transaction.id.clone(),
+                at: baseline.at.clone(),
+                faults: baseline.faults.clone(),
+                wait: None,
+            });
+        }
+        Ok(after)
+    }
+
+    /// Returns `before` without the entries that have recovered, and with a current wait for the
+    /// others. The entries of the update `active` stay unchanged. A failed query is no recovery.
+    pub async fn refresh(self, before: &Disrupted, active: Option<&TransactionId>) -> Disrupted {
+        let is_active = |id: &TransactionId| Some(id) == active;
+        let ended = before.workloads.iter();
+        let ended = ended.filter(|entry| !is_active(&entry.transaction));
+        let observed = self.query(ended.map(|entry| &entry.owner)).await;
+
+        let mut after = before.clone();
+        after.workloads.retain_mut(|entry| {
+            if is_active(&entry.transaction) {
+                return true;
+            }
+            let Some(shortfall) = self.shortfall(entry, &observed) else {
+                return false;
+            };
+
+            let mut wait = self.continued(entry.wait.take(), &shortfall.message);
+            if let Some(pods) = shortfall.protected {
+                let nodes: BTreeSet<_> = pods.iter().filter_map(|pod| pod.node.clone()).collect();
+                wait.nodes = nodes.into_iter().take(RecoveryWait::MAX_NODES).collect();
+            }
+            entry.wait = Some(wait);
+            true
+        });
+
+        if let Some(entry) = after.resources.take_if(|r| !is_active(&r.transaction)) {
+            let found = resources::unhealthy_resources(self.client, &self.spec.health_checks).await;
+            let message = describe_resources(&entry, &found, &self.spec.excluded_checks);
+            after.resources = message.map(|message| DisruptedResources {
+                wait: Some(self.continued(entry.wait.clone(), &message)),
+                ..entry
+            });
+        }
+        after
+    }
+
+    /// Returns the pods on the node that must not be evicted now. Adds the entries that protect no
+    /// pod to `released`, and skips those entries.
+    pub(crate) async fn protected_pods(
+        self,
+        earlier: &EarlierDrains<'_>,
+        released: &mut Released,
+    ) -> kube::Result<Vec<ProtectedPod>> {
+        let key = |entry: &DisruptedWorkload| (entry.transaction.to_string(), entry.owner.clone());
+        let mut entries = earlier.workloads.clone();
+        entries.retain(|entry| !released.contains(&key(entry)));
+        if entries.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let local = self.local_pods().await?;
+        let owners = local.iter().map(|(owner, _)| owner);
+        let owners = owners.filter(|owner| entries.iter().any(|entry| entry.owner == **owner));
+        let observed = self.query(owners).await;
+
+        let mut protected = Vec::new();
+        for entry in entries {
+            let Some(shortfall) = self.shortfall(entry, &observed) else {
+                released.insert(key(entry));
+                continue;
+            };
+
+            let pods = local.iter().filter(|(owner, pod)| {
+                let known = shortfall.protected.as_ref();
+                *owner == entry.owner
+                    && known.is_none_or(|pods| pods.iter().any(|p| p.uid == pod.uid))
+            });
+            protected.extend(pods.map(|(owner, pod)| {
+                let name = PodName {
+                    namespace: owner.namespace.clone(),
+                    name: pod.name.clone(),
+                };
+                ProtectedPod {
+                    message: format!(
+                        "eviction of {name} waits for the recovery of {}",
+                        shortfall.message
+                    ),
+                    name,
+                    is_overdue: self.is_overdue(entry),
+                }
+            }));
+        }
+        Ok(protected)
+    }
+
+    async fn local_pods(self) -> kube::Result<queries::LocalPods> {
+        queries::local_pods(self.client, self.node, &self.spec.excluded_checks, self.now).await
+    }
+
+    /// Queries `owners`. An excluded workload is absent, like a deleted workload.
+    async fn query(self, owners: impl Iterator<Item = &WorkloadName>) -> Observed {
+        let owners =
+            owners.filter(|owner| !queries::is_excluded(owner, &self.spec.excluded_checks));
+        let owners = owners.cloned().collect();
+        queries::workloads(self.client, self.node, owners, &[], self.now).await
+    }
+
+    fn is_overdue(self, entry: &DisruptedWorkload) -> bool {
+        entry.wait.as_ref().is_some_and(|w| w.is_overdue(self.now))
+    }
+
+    /// Returns `None` if the workload has recovered, or was redeployed or deleted.
+    fn shortfall<'w>(
+        self,
+        entry: &DisruptedWorkload,
+        (found, failed): &'w Observed,
+    ) -> Option<Shortfall<'w>> {
+        if let Some(query) = failed.iter().find(|query| query.name == entry.owner) {
+            return Some(Shortfall {
+                message: format!("{}: {}", entry.owner, query.message),
+                protected: None,
+            });
+        }
+
+        let mut found = found.iter();
+        let workload =
+            found.find(|w| w.name == entry.owner && w.revision() == entry.revision.as_ref())?;
+        let is_overdue = self.is_overdue(entry);
+
+        // A custom owner that has created no replacement in time has scaled down.
+        let required = match workload.spec {
+            None if is_overdue => entry.ready.min(workload.pods.len()),
+            _ => entry.ready,
+        };
+        let detail = workload.shortfall(required)?;
+
+        // An eviction cannot harm a pod that has failed to start.
+        let pods = workload.pods.iter();
+        let pods = pods.filter(|pod| !is_overdue || pod.unready.is_none() || pod.is_starting);
+        Some(Shortfall {
+            message: format!("{}: {detail}", entry.owner),
+            protected: Some(pods.collect()),
+        })
+    }
+
+    /// Returns `wait` with a new message, or a new wait.
+    fn continued(self, wait: Option<RecoveryWait>, message: &str) -> RecoveryWait {
+        let deadline = self.now.saturating_add(self.spec.timeouts.workloads.get());
+        let wait = wait.unwrap_or(RecoveryWait {
+            deadline: Time(deadline.unwrap_or(Timestamp::MAX)),
+            message: String::new(),
+            nodes: Vec::new(),
+            announced: false,
+        });
+        RecoveryWait {
+            message: message
+                .chars()
+                .take(RecoveryWait::MAX_MESSAGE_CHARS)
+                .collect(),
+            ..wait
+        }
+    }
+}
