@@ -49,14 +49,15 @@ fn faults_are_detected_and_rolled_back() -> Result<()> {
 
         admin.spec(&json!({ "timeouts": { "verify": "1m" } }))?;
         update(&admin, agent, "other", 5, &drop_packets("tcp sport 9443"))?;
-        ensure_rolled_back(&admin, agent, 5).context("rollback without the API")
+        ensure_rolled_back(&admin, agent, 5, "suspect").context("rollback without the API")
     };
     run_all().with_context(|| admin.state())?;
     lab.down()
 }
 
 /// Installs `other=3`, and causes one fault after another while the update is being verified. The
-/// update must wait for each fault, although the node stays Ready.
+/// update must wait for each fault, although the node stays Ready. The repairs must not release the
+/// version.
 fn detect_faults(admin: &Admin<'_>, host: &Host) -> Result<()> {
     let wait_for = |cause: &str| {
         until(
@@ -78,6 +79,8 @@ fn detect_faults(admin: &Admin<'_>, host: &Host) -> Result<()> {
         )
     };
 
+    admin.spec(&json!({ "host": { "rollback": "manual" } }))?;
+
     // The workloads are repaired last, so that the checks cannot pass between two other faults.
     let large_packets = drop_packets(&format!("{VXLAN} meta length gt 1000"));
     admin.publish(
@@ -87,6 +90,11 @@ fn detect_faults(admin: &Admin<'_>, host: &Host) -> Result<()> {
         &format!("rm /srv/ready/*; {large_packets}"),
     )?;
     wait_for("network/pods")?;
+    until("the node is drained and Broken", WAIT_TIMEOUT, || {
+        let phase = &admin.update_of(host)?["spec"]["transaction"]["phase"];
+        let node = admin.get(&format!("node {}", host.name()))?;
+        Ok((phase == "Broken" && node["spec"]["unschedulable"] == true).then_some(()))
+    })?;
 
     // The existing pods are exempt, because the update agent reports through a Service.
     let old_pods = "$(ls /var/lib/cni/networks/cbr0 | grep ^10 | paste -sd,)";
@@ -113,8 +121,11 @@ fn detect_faults(admin: &Admin<'_>, host: &Host) -> Result<()> {
 
     host.sh(MAKE_READY)?;
     let run = admin.wait_for_update(host, &Value::Null)?;
-    ensure!(run["failure"].is_null(), "{run:#}");
-    Ok(())
+    ensure!(run["failure"]["reason"] == "HealthCheckFailed", "{run:#}");
+    ensure!(admin.withheld("suspect")? == ["other=3"]);
+
+    admin.release_suspects()?;
+    admin.spec(&json!({ "host": { "rollback": null } }))
 }
 
 /// Publishes a version on one host, and waits for the end of the update.
@@ -125,8 +136,9 @@ fn update(admin: &Admin<'_>, host: &Host, package: &str, number: u32, script: &s
     admin.wait_for_update(host, &before).map(drop)
 }
 
-fn ensure_rolled_back(admin: &Admin<'_>, host: &Host, number: u32) -> Result<()> {
-    let (run, bans) = (admin.last_run(host)?, admin.withheld("banned")?);
+/// Checks that `other` is restored, and that version `number` is in the `state` of a withheld version.
+fn ensure_rolled_back(admin: &Admin<'_>, host: &Host, number: u32, state: &str) -> Result<()> {
+    let (run, bans) = (admin.last_run(host)?, admin.withheld(state)?);
     ensure!(run["rollback"]["outcome"] == "Succeeded", "{run:#}");
     ensure!(version(host, "other")? == "2 installed");
     ensure!(
@@ -159,7 +171,7 @@ fn roll_back_a_version(admin: &Admin<'_>, host: &Host) -> Result<()> {
 
     admin.updates(&["suspend"])?;
     admin.updates(&["rollback", "--package", "other=3", "--yes"])?;
-    ensure_rolled_back(admin, host, 3)?;
+    ensure_rolled_back(admin, host, 3, "banned")?;
     ensure_refused(admin, host, "already rolled back")?;
     host.sh("mv /root/other_2.deb /srv/repo")?;
 

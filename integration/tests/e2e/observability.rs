@@ -300,10 +300,14 @@ fn rollout_shows_in_status_page_and_alerts() -> Result<()> {
     browser_shows(&lab, &page, &screenshots, &healthy)?;
 
     // The health check on h4 never passes. The earlier deadline avoids the wait for the default timeout of 20 minutes.
-    let deadline = Timestamp::now().strftime("%FT%TZ").to_string();
-    let patch = json!({ "spec": { "transaction": { "deadline": deadline } } });
-    admin.kubectl(&format!("patch nodeupdate h4 --type=merge -p '{patch}'"))?;
-    wait_for_phase(&admin, h4, "Broken")?;
+    until("h4 is Broken", WAIT_TIMEOUT, || {
+        let transaction = &admin.update_of(h4)?["spec"]["transaction"];
+        if transaction["phase"] == "Verifying" {
+            let patch = json!({ "spec": { "transaction": { "deadline": transaction["since"] } } });
+            admin.kubectl(&format!("patch nodeupdate h4 --type=merge -p '{patch}'"))?;
+        }
+        Ok((transaction["phase"] == "Broken").then_some(()))
+    })?;
     page.shows(&["Broken", "smartup updates unban"])?;
     let broken = ["heading \"Updates critical\"", "row \"h4 Broken"];
     browser_shows(&lab, &page, scratch.path(), &broken)?;

@@ -164,6 +164,31 @@ impl Fleet<'_> {
         )
     }
 
+    /// Waits until the history has `count` failed installations and no update is in progress. Then
+    /// ends the backoff of the nodes `failed`.
+    fn wait_for_failures(&self, count: usize, failed: &[usize]) -> Result<()> {
+        until("the trials have failed", WAIT_TIMEOUT, || {
+            let history = self.updates_json("history")?;
+            let runs = history.as_array().context("the history is no list")?;
+            let has_failed = |run: &Value| run["failure"]["reason"] == "InstallFailed";
+            ensure!(
+                runs.len() == count && runs.iter().all(has_failed),
+                "{history:#}"
+            );
+            Ok(Some(()))
+        })?;
+        self.admin.wait_until_unlocked()?;
+
+        for index in failed {
+            let patch = json!({ "spec": { "retry": null } });
+            self.admin.kubectl(&format!(
+                "patch nodeupdate {} --type=merge -p '{patch}'",
+                node(*index)
+            ))?;
+        }
+        Ok(())
+    }
+
     /// Waits for an Event with `reason`, and returns its message.
     fn wait_for_event(&self, reason: &str) -> Result<String> {
         until(&format!("an Event reports {reason}"), WAIT_TIMEOUT, || {
@@ -374,15 +399,10 @@ fn groups_wait_for_dead_nodes_and_failures() -> Result<()> {
         fleet.updates(&["resume"])?;
         fleet.wait_for_reason(0, "TooManyUnavailable")?;
 
-        // The canary fails, and no other node starts.
+        // Each node of the first group fails twice, and no other node starts.
         admin.spec(&json!({ "maxUnavailable": "40%" }))?;
+        fleet.wait_for_failures(4, &[0, 1])?;
         fleet.wait_for_reason(2, "Suspect")?;
-        admin.wait_until_unlocked()?;
-        let history = fleet.updates_json("history")?;
-        ensure!(
-            history[0]["failure"]["reason"] == "InstallFailed" && history[1].is_null(),
-            "{history:#}"
-        );
 
         fleet.override_progress(&[0, 1], &json!({}))?;
         admin.release_suspects()?;
@@ -418,8 +438,7 @@ fn a_ban_lasts_until_it_is_removed() -> Result<()> {
         let admin = &fleet.admin;
         fleet.override_progress(&[0], &json!({ "Installing": { "outcome": "Failed" } }))?;
         fleet.updates(&["resume"])?;
-        fleet.wait_for_result(0, Some("InstallFailed"))?;
-        admin.wait_until_unlocked()?;
+        fleet.wait_for_failures(2, &[0])?;
 
         let suspects = admin.withheld("suspect")?;
         ensure!(suspects.len() == 5, "{suspects:?}");

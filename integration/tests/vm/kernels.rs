@@ -49,7 +49,7 @@ pub fn kernel_that_fails_a_check_is_banned(node: &Node<'_>) -> Result<()> {
     node.admin
         .spec(&json!({ "host": host, "timeouts": { "verify": "2m" } }))?;
 
-    let run = node.wait_for_result(&node.start_update(&version)?)?;
+    let run = node.wait_for_both_failures(&node.start_update(&version)?)?;
     ensure!(run["failure"]["reason"] == "HealthCheckFailed", "{run:#}");
     node.ensure_rolled_back(&run)?;
     ensure!(node.is_banned(&version)?, "{version} is not banned");
@@ -89,20 +89,19 @@ pub fn controller_outage_bans_no_kernel(node: &Node<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Offers the version `bad` to the server too. Checks that only the VM tries the version, once.
+/// Offers the version `bad` to the server too. Checks that only the VM tries the version, twice.
 fn expect_fallback(node: &Node<'_>, bad: &str) -> Result<()> {
     let count_boots = || anyhow::Ok(node.vm.console()?.matches("Loading, please wait").count());
     let (boots, server_boot) = (count_boots()?, node.server.boot_id()?);
     node.server
         .run(["/root/release", METAPACKAGE, bad, "true"])?;
 
-    let run = node.wait_for_result(&node.start_update(bad)?)?;
-    ensure!(!run["failure"].is_null(), "{run:#}");
+    let run = node.wait_for_both_failures(&node.start_update(bad)?)?;
     node.ensure_rolled_back(&run)?;
     ensure!(node.is_banned(bad)?, "{bad} is not banned");
     ensure!(
-        count_boots()? == boots + 2,
-        "expected one trial and one fallback"
+        count_boots()? == boots + 4,
+        "expected two trials, each with a fallback"
     );
 
     let server = node.admin.update_of(node.server)?;

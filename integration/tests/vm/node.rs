@@ -131,6 +131,18 @@ impl<'a> Node<'a> {
         Ok(run.clone())
     }
 
+    /// Waits until the update `id` and its second trial have failed, and returns the second result.
+    pub fn wait_for_both_failures(&self, id: &Value) -> Result<Value> {
+        let first = self.wait_for_result(id)?;
+        let second = self.wait_for_result(&self.wait_for_transaction()?)?;
+        ensure!(
+            !first["failure"].is_null()
+                && first["failure"]["reason"] == second["failure"]["reason"],
+            "{first:#}\n{second:#}"
+        );
+        Ok(second)
+    }
+
     /// Waits for a state of the VM's `NodeUpdate`, and prints the phases meanwhile.
     pub fn wait_until(&self, description: &str, is_done: impl Fn(&Value) -> bool) -> Result<Value> {
         let (start, mut printed) = (now(), String::new());

@@ -101,10 +101,8 @@ pub fn during_installation(node: &Node<'_>) -> Result<()> {
     ensure!(node.running_kernel()? == node.old);
     let run = node.wait_for_result(&id)?;
     ensure!(run["failure"]["reason"] == "Crashed", "{run:#}");
-    node.ensure_healthy_on(&node.old)?;
 
-    // The kernel has not failed, so it gets its trial after a release.
-    node.admin.release_suspects()?;
+    // The kernel has not failed, so it gets its trial.
     node.updates(&["run", Vm::NAME])?;
     let run = node.wait_for_result(&node.wait_for_transaction()?)?;
     ensure!(run["failure"].is_null(), "{run:#}");

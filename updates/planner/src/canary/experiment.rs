@@ -4,13 +4,15 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    Attempt, AttemptResult, CheckGroup, NextTrial, NodeUpdateStatus, Phase, Reason, Reboots,
-    Retrial, RetrialKind, RollbackOutcome, Rollbacks, Suspect, UpdateTransaction, Version, Work,
+    Attempt, AttemptResult, CanaryStatus, CheckGroup, NextTrial, NodeUpdateStatus, Phase, Reason,
+    Reboots, Retrial, RetrialKind, RollbackOutcome, Rollbacks, Suspect, UpdateTransaction, Version,
+    Work,
 };
 use updates_api::{PackageName, PatchName, UpdateItem};
 
 use crate::context::PlanContext;
 use crate::eligibility::{self, listed_updates};
+use crate::filter::UpdateFilter;
 use crate::input::{NodeInput, PlanInput};
 use crate::node_status::hold_reasons;
 use crate::plan::Ban;
@@ -121,9 +123,16 @@ pub(super) fn schedule(suspect: &mut Suspect, input: &PlanInput<'_>, now: Timest
 
     // The trial of a part of the versions would release the other versions untested.
     let (packages, _) = own.map(|node| lacking(node, suspect)).unwrap_or_default();
+    let group_of = |node: &NodeInput<'_>| {
+        input
+            .spec
+            .map(|spec| spec.groups.position_of(node.node.labels))
+    };
     let is_able = |node: &NodeInput<'_>| {
         let (listed, _) = lacking(node, suspect);
-        can_try(node, suspect) && packages.iter().all(|package| listed.contains(package))
+        can_try(node, suspect)
+            && packages.iter().all(|package| listed.contains(package))
+            && own.is_none_or(|own| group_of(own) == group_of(node))
     };
     let best = |is_allowed: &dyn Fn(&NodeInput<'_>) -> bool| {
         let able = input
@@ -132,7 +141,12 @@ pub(super) fn schedule(suspect: &mut Suspect, input: &PlanInput<'_>, now: Timest
             .filter(|node| is_able(node) && is_allowed(node));
         let rank = |node: &&NodeInput<'_>| {
             let is_away = !node.ready || !hold_reasons(input.spec, &node.node, now).is_empty();
-            (is_away, node.name() != suspect.node, node.server)
+            (
+                is_away,
+                node.name() != suspect.node,
+                node.update_stage(),
+                node.server,
+            )
         };
         able.min_by_key(rank).map(NodeInput::name)
     };
@@ -252,6 +266,20 @@ pub(crate) fn due_trial<'i>(
                 Ruling::Repeat(_) | Ruling::OtherNode(_)
             )
             && can_try(node, suspect)
+            && (node.name() == suspect.node || would_be_due(node, suspect, ctx))
+    })
+}
+
+/// Returns true if the stage delays and the approvals allow `node` to install the suspect packages.
+fn would_be_due(node: &NodeInput<'_>, suspect: &Suspect, ctx: &PlanContext<'_, '_>) -> bool {
+    let no_results = CanaryStatus::default();
+    let rules = UpdateFilter::new(ctx.spec, ctx.input, &no_results, ctx.now);
+    let (packages, _) = lacking(node, suspect);
+
+    node.status().is_some_and(|status| {
+        let due: Vec<_> =
+            eligibility::due_packages(status, rules.node_scope(node), &rules).collect();
+        packages.iter().all(|package| due.contains(&package))
     })
 }
 

@@ -63,7 +63,11 @@ impl ActiveUpdate<'_, '_> {
 
         let message =
             self.with_failed_checks("timed out waiting for the host to return from the reboot");
-        self.give_up(self.failed(Reason::RebootFailed, &message), &message)
+        let mut t = self.failed(Reason::RebootFailed, &message);
+        if t.phase == Phase::Rebooting {
+            t.failed_checks = Some(CheckGroup::Node);
+        }
+        self.give_up(t, &message)
     }
 
     /// Returns the next step while the update agent has not reported the end of the phase.

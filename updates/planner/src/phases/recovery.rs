@@ -129,7 +129,10 @@ impl ActiveUpdate<'_, '_> {
         let (cause, failed_checks) = match trial.state {
             _ if self.transaction.kernel.as_ref() != Some(&trial.kernel) => return None,
             TrialState::BootFailed => ("the trial boot failed", Some(CheckGroup::Node)),
-            TrialState::Unconfirmed => ("the trial boot was not confirmed", None),
+            TrialState::Unconfirmed => (
+                "the trial boot was not confirmed",
+                self.transaction.failed_checks,
+            ),
             TrialState::Armed | TrialState::Running | TrialState::Disarmed => return None,
         };
         let booted = status.wrong_kernel(Some(&trial.kernel))?;
