@@ -472,7 +472,10 @@ impl ActiveUpdate<'_, '_> {
             let message = "a check failed for minutes, and then passed without a rollback";
             let failed = self.failed(Reason::HealthCheckFailed, message);
             if failed.failure != t.failure {
-                return self.move_to(failed, Phase::Verifying);
+                return match self.plan_rollback(failed) {
+                    Ok(t) => self.begin_rollback(t),
+                    Err(t) => self.move_to(*t, Phase::Verifying),
+                };
             }
         }
         if self.is_timer_running() {

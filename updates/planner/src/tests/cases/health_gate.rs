@@ -227,7 +227,7 @@ fn a_check_that_passes_after_minutes_needs_a_trial_unless_a_boot_explains_the_de
         })
     };
     let (failed, passed) = (
-        "h1 goes to Verifying Some(HealthCheckFailed)",
+        "h1 goes to RollingBack Some(HealthCheckFailed)",
         "h1 goes to Recovering None",
     );
     let retrial = json!({ "retrial": { "of": "1111111111111111", "kind": "Drained" } });
