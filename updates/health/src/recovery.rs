@@ -108,10 +108,17 @@ impl RecoveryCheck<'_> {
         let local = self.local_pods().await;
         let local = local.map_err(|e| k3s::api_failure(&context, &e))?;
 
+        // An installation before the drain can have broken a pod already.
+        let baseline = |owner: &WorkloadName| {
+            let mut known = transaction.baseline.iter().flat_map(|b| &b.workloads);
+            known.find(|before| before.owner == *owner)
+        };
         // A drain skips DaemonSets, and nothing replaces a pod without a controller.
-        let owners = local
-            .iter()
-            .filter(|(owner, pod)| pod.works() && !owner.is_daemon_set() && owner.kind != "Pod");
+        let owners = local.iter().filter(|(owner, pod)| {
+            (pod.works() || baseline(owner).is_some())
+                && !owner.is_daemon_set()
+                && owner.kind != "Pod"
+        });
         let (found, failed) = self.query(owners.map(|(owner, _)| owner)).await;
         if let Some(query) = failed.iter().find(|query| query.is_transient) {
             return Err(Error::failed(format!("{}: {}", query.name, query.message)));
@@ -122,10 +129,12 @@ impl RecoveryCheck<'_> {
             let revision = workload.revision().cloned();
             let mut known = after.workloads.iter();
             if !known.any(|w| w.owner == workload.name && w.revision == revision) {
+                let before = baseline(&workload.name).filter(|b| b.revision == revision);
+                let ready = before.map_or(0, |b| b.replicas.saturating_sub(b.unready));
                 after.workloads.push(DisruptedWorkload {
                     transaction: transaction.id.clone(),
                     revision,
-                    ready: workload.working_pods(),
+                    ready: workload.working_pods().max(ready),
                     owner: workload.name,
                     wait: None,
                 });

@@ -922,7 +922,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             return self.pass_obstacle(reason, message);
         }
         if self.transaction.phase == Phase::RollbackDraining {
-            return self.abandon_reboot(reason, message);
+            return self.postpone_reboot(message);
         }
 
         let mut t = self.failed(reason, message);

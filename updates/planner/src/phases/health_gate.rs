@@ -191,7 +191,7 @@ impl ActiveUpdate<'_, '_> {
 
         // A reboot clears what the bad version left in the kernel, such as packet filters.
         let is_drained = t.phase == Phase::RollbackVerifying;
-        if (is_late || is_drained) && self.may_reboot_for_rollback() {
+        if (is_late || is_drained) && t.phase != Phase::Broken && self.may_reboot_for_rollback() {
             return self.prepare_rollback_reboot(t.clone());
         }
         if is_late && t.phase != Phase::Broken {
@@ -264,7 +264,14 @@ impl ActiveUpdate<'_, '_> {
                 Phase::Recovering => CheckGroup::Workloads,
                 _ => CheckGroup::Node,
             });
+            // An unplanned boot can expose a fault too, so the rollback and the trials repeat it.
+            t.rebooted |= self.has_new_boot_id();
+
             t = match self.plan_rollback(t) {
+                // An eviction would cure the application, and prove nothing about the update.
+                Ok(t) if fault == Fault::Application && !t.drain_first && !t.rebooted => {
+                    return self.move_to(t, Phase::RollingBack);
+                }
                 Ok(t) => return self.begin_rollback(t),
                 Err(t) => *t,
             };

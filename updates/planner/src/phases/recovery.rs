@@ -72,6 +72,12 @@ impl ActiveUpdate<'_, '_> {
                 Some(RollbackOutcome::Pending) if t.phase == Phase::Broken => {
                     self.progress.map(|_| self.begin_rollback(t.clone()))
                 }
+                // The quorum allows the postponed reboot now.
+                Some(RollbackOutcome::Restored) if t.phase == Phase::Broken => {
+                    let may_reboot = self.is_locked() && self.ctx.quorum_hold(self.node).is_none();
+                    (may_reboot && self.needs_rollback_reboot(t))
+                        .then(|| self.prepare_rollback_reboot(t.clone()))
+                }
                 Some(_) => None,
             })
     }
@@ -358,11 +364,10 @@ impl ActiveUpdate<'_, '_> {
         let restored_in = record.and_then(|record| record.boot_id.as_ref());
         t.rollback.get_or_insert_default().rebooted = restored_in.is_some() && restored_in != boot;
 
-        // The guard was faster than the controller, so an outage may have ended by itself.
-        if record
-            .and_then(|r| r.trigger)
-            .is_some_and(|trigger| trigger != RollbackTrigger::Controller)
-        {
+        // An outage may have ended by itself if the guard was faster, or if the host has restarted.
+        let trigger = record.and_then(|record| record.trigger);
+        let is_own = trigger.is_none_or(|trigger| trigger == RollbackTrigger::Controller);
+        if !is_own || !t.rebooted && self.has_new_boot_id() {
             t.failed_checks = None;
         }
 
@@ -455,7 +460,19 @@ impl ActiveUpdate<'_, '_> {
         }
     }
 
-    pub(super) fn abandon_reboot(&self, reason: Reason, cause: &str) -> NextStep {
+    /// Returns the step into `Broken` for a restored host whose reboot must wait for other nodes.
+    pub(super) fn postpone_reboot(&self, cause: &str) -> NextStep {
+        let message = format!("the reboot of the restored host waits: {cause}");
+        let mut t = with_outcome(
+            without_evidence(self.transaction.clone()),
+            RollbackOutcome::Restored,
+            Some(&message),
+        );
+        t.rollback.get_or_insert_default().needs_reboot = true;
+        self.move_to(t, Phase::Broken)
+    }
+
+    fn abandon_reboot(&self, reason: Reason, cause: &str) -> NextStep {
         self.fail_rollback(reason, &format!("cannot reboot the restored host: {cause}"))
     }
 
