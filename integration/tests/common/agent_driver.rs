@@ -99,6 +99,7 @@ impl<'a> Node<'a> {
             !packages.is_empty() && ["Installing", "Verifying", "Finalizing"].contains(&phase),
         );
         self.patch(&json!({ "transaction": {
+            "work": if packages.is_empty() { "Reboot" } else { "Install" },
             "id": self.id(), "packages": packages, "reboot": "when-needed", "startedAt": now, "phase": phase, "since": now,
             "deadline": date(timeout_seconds)?, "bootId": self.host.boot_id()?, "hostModified": host_modified,
         }}))

@@ -145,7 +145,7 @@ fn certificate_renewal_rolling_upgrade_and_rollback() -> Result<()> {
 
     renews_certificates_without_a_drain(&admin, all).context("certificate renewal")?;
     upgrades_servers_before_agents(&admin, all).context("rolling upgrade")?;
-    rolls_back_and_bans_a_broken_release(&admin, all).context("rollback")
+    rolls_back_and_withholds_a_broken_release(&admin, all).context("rollback")
 }
 
 fn renews_certificates_without_a_drain(
@@ -229,7 +229,7 @@ fn upgrades_servers_before_agents(
     Ok(())
 }
 
-fn rolls_back_and_bans_a_broken_release(
+fn rolls_back_and_withholds_a_broken_release(
     admin: &Admin<'_>,
     all @ [server, agent]: [&Host; 2],
 ) -> Result<()> {
@@ -237,14 +237,17 @@ fn rolls_back_and_bans_a_broken_release(
         install_broken_release(host)?;
     }
     admin.spec(&json!({ "k3sVersion": BROKEN }))?;
-    let banned = until("the broken release is banned", ROLLOUT_TIMEOUT, || {
-        let spec = admin.get("updatemanager default")?["spec"].clone();
-        Ok(spec["bannedPackages"]
-            .as_array()
-            .and_then(|all| all.first().cloned()))
+
+    // A ban needs a second host, and agent nodes are upgraded only after the servers.
+    until("the release has failed twice", ROLLOUT_TIMEOUT * 2, || {
+        let manager = admin.get("updatemanager default")?;
+        let attempts = manager["status"]["canary"]["suspects"][0]["attempts"].as_array();
+        Ok(attempts.is_some_and(|all| all.len() == 2).then_some(()))
     })
     .with_context(|| admin.state())?;
-    ensure!(banned == "k3s=1.37.4+k3s1", "{banned}");
+    let suspects = admin.withheld("suspect")?;
+    ensure!(suspects == ["k3s=1.37.4+k3s1"], "{suspects:?}");
+
     admin.wait_until_unlocked()?;
     ensure!(versions(admin)?.values().all(|v| v == NEW));
     wait_for_healthy_cluster(&[server], &[agent])?;
