@@ -224,6 +224,8 @@ fn respects_approvals_budgets_and_cordons() -> Result<()> {
         let admin = &fleet.admin;
         admin.spec(&json!({
             "approval": "manual",
+            // Every package needs a drain, so a blocked drain postpones the whole update.
+            "reboot": "always",
             "nodeMetadataDuring": { "labels": { "away": "yes" } },
             "nodeMetadataAfter": { "labels": { "patched": "yes" } },
         }))?;
