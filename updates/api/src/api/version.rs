@@ -41,7 +41,7 @@ pub enum Version {
     },
 }
 
-/// Work that a [`NodeRequest`] asks for.
+/// Work that a [`NodeRequest`] specifies.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Display)]
 pub enum RequestKind {
     /// A command, with or without a reboot.

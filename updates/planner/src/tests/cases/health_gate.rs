@@ -145,8 +145,8 @@ fn a_ready_node_with_a_silent_update_agent_is_checked() {
     }
 }
 
-/// Returns a node that has installed a package with a way back, and has failed a check for
-/// `minutes`.
+/// Returns a node that has installed a package that can be rolled back, and has failed a check
+/// for `minutes`.
 fn failing(fault: Fault, minutes: i64, more: &Value) -> Host {
     let since = now() - SignedDuration::from_mins(minutes);
     let deadline = since + SignedDuration::from_mins(20);
