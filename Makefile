@@ -51,7 +51,7 @@ faults:
 
 ## Test: Count the simulated random years that violate each invariant (YEARS=10)
 years:
-	SIM_YEARS=$(or $(YEARS),10) cargo test --test updates -- --ignored --nocapture many_random_years
+	SIM_YEARS=$(or $(YEARS),10) cargo test --profile years -p integration-simulation --test updates -- --ignored --nocapture many_random_years
 
 ## Test: Run the core suite in the lab (uses sudo)
 core: lab
