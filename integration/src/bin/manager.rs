@@ -118,7 +118,11 @@ async fn run() -> Result<String> {
             json(&rollback::forecast(&host, manager, &available).await)
         }
         "rollback-records" => json(&rollback::records(&host)?),
-        "rollback-plan" => json(&rollback::plan(&host, manager, &stdin()?).await?.lines()),
+        "rollback-plan" => json(
+            &rollback::plan(&host, manager, &stdin()?, true)
+                .await?
+                .lines(),
+        ),
         "rollback" | "rollback-manually" => {
             let (trigger, is_manual) = (RollbackTrigger::Controller, command != "rollback");
             json(&rollback::execute(&host, manager, &stdin()?, trigger, is_manual).await?)
@@ -162,7 +166,10 @@ async fn update(
     rollback::fetch(host, manager, &transaction).await;
 
     rollback::prepare(host, manager, id, &transaction).await?;
-    manager.install(host, &transaction).await?;
+    if let Err(error) = manager.install(host, &transaction).await {
+        rollback::record_failure(host, manager, id, &error).await?;
+        return Err(error);
+    }
     manager.clean_cache(host, &transaction).await;
     Ok(transaction)
 }

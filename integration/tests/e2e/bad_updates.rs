@@ -45,7 +45,7 @@ fn faults_are_detected_and_rolled_back() -> Result<()> {
         detect_faults(&admin, agent).context("health checks")?;
         roll_back_a_version(&admin, agent).context("rollback of a version")?;
         roll_back_offline(&admin, agent).context("offline rollback")?;
-        refuse_without_the_previous_package(&admin, agent).context("impossible rollback")?;
+        roll_back_a_rebuilt_package(&admin, agent).context("rebuilt package")?;
 
         admin.spec(&json!({ "timeouts": { "verify": "1m" } }))?;
         update(&admin, agent, "other", 5, &drop_packets("tcp sport 9443"))?;
@@ -180,30 +180,30 @@ fn roll_back_a_version(admin: &Admin<'_>, host: &Host) -> Result<()> {
     Ok(())
 }
 
-fn refuse_without_the_previous_package(admin: &Admin<'_>, host: &Host) -> Result<()> {
+/// Updates a package whose installed version is in no cache and in no repository.
+fn roll_back_a_rebuilt_package(admin: &Admin<'_>, host: &Host) -> Result<()> {
     let before = admin.last_run(host)?;
     admin.spec(&json!({ "approval": "manual" }))?;
     admin.end_backoff(host)?;
     release(host, "risky", 2, "true")?;
     admin.updates(&["check"])?;
 
-    until(
-        "the plan predicts that no rollback is possible",
-        WAIT_TIMEOUT,
-        || {
-            let plan = admin.updates(&["plan"])?;
-            ensure!(
-                plan.contains("no package rollback") && plan.contains("no kernel fallback"),
-                "{plan}"
-            );
-            Ok(Some(()))
-        },
-    )?;
+    until("the plan predicts a rollback", WAIT_TIMEOUT, || {
+        let plan = admin.updates(&["plan"])?;
+        ensure!(
+            plan.contains(": automatic package rollback") && plan.contains("no kernel fallback"),
+            "{plan}"
+        );
+        Ok(Some(()))
+    })?;
 
     admin.spec(&json!({ "approval": null }))?;
     admin.wait_for_update(host, &before)?;
     ensure!(version(host, "risky")? == "2 installed");
-    ensure_refused(admin, host, "risky")
+
+    admin.updates(&["rollback", "--package", "risky=2", "--yes"])?;
+    ensure!(version(host, "risky")? == "1 installed");
+    admin.wait_until_unlocked()
 }
 
 fn roll_back_offline(admin: &Admin<'_>, host: &Host) -> Result<()> {

@@ -401,9 +401,9 @@ fn groups_wait_for_dead_nodes_and_failures() -> Result<()> {
         fleet.updates(&["resume"])?;
         fleet.wait_for_reason(0, "TooManyUnavailable")?;
 
-        // Each node of the first group fails twice, and no other node starts.
+        // One node of the first group fails twice, the other node once, and no further node starts.
         admin.spec(&json!({ "maxUnavailable": "40%" }))?;
-        fleet.wait_for_failures(4, &[0, 1])?;
+        fleet.wait_for_failures(3, &[0, 1])?;
         fleet.wait_for_reason(2, "Suspect")?;
 
         fleet.override_progress(&[0, 1], &json!({}))?;

@@ -359,6 +359,7 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                     *is_manual,
                 )
                 .await?;
+                rollback::ensure_removed(&self.host, &target.transaction, target.package.as_ref())?;
                 Ok(TaskOutput::RebootChecked {
                     reboot: self.reboot_need(rules).await,
                 })
@@ -485,13 +486,9 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                             updates_packages::rollback::forecast(&self.host, manager, &available)
                                 .await,
                         );
-                        Some(Ok(find_packages(
-                            &self.host,
-                            manager,
-                            available,
-                            &mut unreachable,
-                        )
-                        .await))
+                        let found =
+                            find_packages(&self.host, manager, available, &mut unreachable).await;
+                        Some(found.map_err(|e| shorten_text(&e.chain())))
                     }
                     Err(e) => Some(Err(shorten_text(&e.chain()))),
                 },
@@ -630,8 +627,12 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                             .iter()
                             .map(|e| format!("{}: {}", e.package, e.reason)),
                     );
-                    drain_first =
-                        kernel::requires_drain(&self.host, &task.rules, &transaction).await;
+                    drain_first = kernel::requires_drain(&self.host, &task.rules, &transaction)
+                        .await
+                        || task.phase.is_some()
+                            && manager
+                                .has_disruptive_trigger(&self.host, &transaction)
+                                .await?;
                 }
                 Err(e) => {
                     skipped.extend(packages.iter().cloned());
@@ -701,6 +702,15 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
 
         self.record_start(Some(transaction.clone()))?;
         if let Err(e) = manager.install(&self.host, &transaction).await {
+            if let Some(id) = id.filter(|_| e.kind != ErrorKind::Refused)
+                && let Err(record_error) =
+                    updates_packages::rollback::record_failure(&self.host, &*manager, id, &e).await
+            {
+                tracing::warn!(
+                    "cannot record the failed packages: {}",
+                    record_error.chain()
+                );
+            }
             if e.kind != ErrorKind::Refused
                 && let Err(recovery_error) = manager.recover(&self.host, Some(&transaction)).await
             {

@@ -9,7 +9,7 @@ use updates_api::api::{
     HostRules, K3sRequest, PackageSelection, Phase, UpdateListing, UpdateTransaction,
     WithheldKernels,
 };
-use updates_api::{FoundUpdate, HostPath, K3sUpdate, PackageName, TransactionId};
+use updates_api::{FoundUpdate, HostPath, K3sUpdate, PackageName, TransactionId, UpdateImpact};
 use updates_packages::{
     AvailableUpgrades, PackageManager, PackageUpgrade, REBOOT_SENTINELS, database_paths,
 };
@@ -250,13 +250,22 @@ pub(super) async fn find_packages(
     manager: &dyn PackageManager,
     available: AvailableUpgrades,
     unreachable: &mut Vec<String>,
-) -> Vec<FoundUpdate<PackageName>> {
+) -> system::Result<Vec<FoundUpdate<PackageName>>> {
     let failed = available.unreachable.iter();
     unreachable.extend(failed.map(|repository| shorten_text(&repository.to_string())));
 
     let mut found: Vec<_> = available.upgrades.into_iter().map(found_update).collect();
     if !manager.supports_partial_upgrades() {
         require_each_other(&mut found);
+    }
+    if !found.is_empty() {
+        let sources = manager.source_names(host).await?;
+        for FoundUpdate { name, source, .. } in &mut found {
+            *source = sources
+                .get(name.name())
+                .filter(|s| *s != name.name())
+                .cloned();
+        }
     }
 
     found.extend(available.blocked.into_iter().map(|entry| FoundUpdate {
@@ -275,11 +284,12 @@ pub(super) async fn find_packages(
             unreachable.push(shorten_text(&e.chain()));
         }
     }
-    found
+    Ok(found)
 }
 
 fn found_update(upgrade: PackageUpgrade) -> FoundUpdate<PackageName> {
     FoundUpdate {
+        disruptive_trigger: upgrade.impact != UpdateImpact::of_package(upgrade.package.name()),
         published: upgrade.published,
         security: upgrade.security,
         installed: upgrade.installed,
@@ -308,7 +318,7 @@ pub async fn check_packages(
 ) -> system::Result<UpdateListing<PackageName>> {
     let mut unreachable = Vec::new();
     let available = query_upgrades(host, manager, selection).await?;
-    let found = find_packages(host, manager, available, &mut unreachable).await;
+    let found = find_packages(host, manager, available, &mut unreachable).await?;
 
     let mut seen = StateDir::of(host).first_seen()?;
     Ok(UpdateListing {

@@ -53,7 +53,7 @@ pub use reboot::not_running::{ReplacedFiles, updates_not_running};
 pub use reboot::status::RebootStatus;
 pub use reboot::{REBOOT_SENTINELS, RebootSentinel, needs_reboot, request_reboot};
 pub use resolve::{DryRun, ExcludedPackage, ResolvedUpdate};
-pub use rollback::downgrader::{ConfigFiles, Downgrade, Downgrader};
+pub use rollback::downgrader::{ConfigFiles, Downgrade, Downgrader, HostConfig};
 pub use transaction::{
     AvailableUpgrades, BlockedUpgrade, PackageChange, PackageTransaction, PackageUpgrade,
     UnreachableRepository,

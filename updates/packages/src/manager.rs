@@ -199,6 +199,22 @@ pub trait PackageManager {
         Ok(None)
     }
 
+    /// Returns the name of the source package for the name of each package that is at least
+    /// partially installed, or nothing if the tool does not know the source packages.
+    async fn source_names(&self, _host: &Machine) -> Result<BTreeMap<String, String>> {
+        Ok(BTreeMap::new())
+    }
+
+    /// Returns true if a downloaded transaction activates a trigger of another package that can
+    /// disrupt pods, such as a restart of the network.
+    async fn has_disruptive_trigger(
+        &self,
+        _host: &Machine,
+        _transaction: &PackageTransaction,
+    ) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Returns the source packages of all installed builds, or nothing if the distribution's
     /// advisories do not name source packages.
     async fn source_packages(&self, _host: &Machine) -> Result<SourcePackages> {

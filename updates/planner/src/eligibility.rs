@@ -10,7 +10,7 @@ use updates_api::api::{
     UpdateListing, UpdateTransaction, Work,
 };
 use updates_api::upgrade_plan::PlanRun;
-use updates_api::{NodeRequest, PackageName, PatchName, TransactionId, UpdateImpact, WaitReason};
+use updates_api::{NodeRequest, PackageName, PatchName, TransactionId, WaitReason};
 
 use super::backoff;
 use super::filter::{NodeScope, UpdateFilter};
@@ -93,7 +93,7 @@ pub(super) fn due_digest(
     rules: &UpdateFilter<'_>,
 ) -> TransactionId {
     let scope = rules.node_scope(node);
-    let packages: Vec<_> = due_packages(status, scope, rules).cloned().collect();
+    let packages = next_packages(node, status, scope, rules);
     digest_of(&packages, due_patch(status, scope, rules).as_slice())
 }
 
@@ -117,10 +117,16 @@ pub(super) fn reboots_first(
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
 ) -> bool {
+    are_packages_stuck(node) && may_reboot(status, scope, rules)
+}
+
+/// Returns true if the host has skipped all packages of its last update, or keeps failing to download
+/// them.
+fn are_packages_stuck(node: &NodeInput<'_>) -> bool {
     let retry = node.spec().and_then(|spec| spec.retry.as_ref());
     let keeps_failing =
         retry.is_some_and(|r| r.failure.reason == Reason::DownloadFailed && r.failure_count > 1);
-    (were_updates_skipped(node) || keeps_failing) && may_reboot(status, scope, rules)
+    were_updates_skipped(node) || keeps_failing
 }
 
 /// Checks whether an update is due on a node.
@@ -219,7 +225,7 @@ pub(super) fn will_drain(
     rules: &UpdateFilter<'_>,
 ) -> bool {
     may_reboot(status, scope, rules)
-        || due_packages(status, scope, rules).any(|package| scope.drains_for(package))
+        || due_builds(status, scope, rules).any(|build| scope.drains_for(build))
 }
 
 /// Returns the packages that are due on a node.
@@ -228,8 +234,42 @@ pub(super) fn due_packages<'r>(
     scope: NodeScope<'r>,
     rules: &'r UpdateFilter<'_>,
 ) -> impl Iterator<Item = &'r PackageName> {
-    choices(status, scope, rules)
-        .filter_map(|(name, choice)| (choice != Choice::Omitted).then_some(name))
+    due_builds(status, scope, rules).map(|build| &build.name)
+}
+
+fn due_builds<'r>(
+    status: &'r NodeUpdateStatus,
+    scope: NodeScope<'r>,
+    rules: &'r UpdateFilter<'_>,
+) -> impl Iterator<Item = &'r AvailableUpdate<PackageName>> {
+    let listed = listed_updates(status.packages.as_ref()).iter();
+    listed
+        .zip(choices(status, scope, rules))
+        .filter_map(|(build, (_, choice))| (choice != Choice::Omitted).then_some(build))
+}
+
+/// Returns the due packages of the next update. The packages that no automatic rollback would undo
+/// wait until the others are installed, unless the host has skipped the others.
+fn next_packages(
+    node: &NodeInput<'_>,
+    status: &NodeUpdateStatus,
+    scope: NodeScope<'_>,
+    rules: &UpdateFilter<'_>,
+) -> Vec<PackageName> {
+    let due: Vec<_> = due_builds(status, scope, rules).collect();
+    let forecast = status.rollback_forecast.as_ref();
+    let is_final = |build: &AvailableUpdate<PackageName>| {
+        forecast.is_some_and(|forecast| forecast.excludes(build.name.name()))
+    };
+
+    let mut packages: Vec<_> = due.iter().map(|build| build.name.clone()).collect();
+    if due.iter().any(|build| is_final(build)) && !are_packages_stuck(node) {
+        let last = selection::groups::dependent_groups(&due, is_final);
+        if last.len() < packages.len() {
+            packages.retain(|package| !last.contains(package));
+        }
+    }
+    packages
 }
 
 /// Returns the listed builds of a node, each with its choice. Reuses the result of
@@ -271,7 +311,7 @@ pub(super) fn due_transaction(
     let mut packages = Vec::new();
     let mut patches = Vec::new();
     if !reboots_first(node, status, scope, rules) {
-        packages = due_packages(status, scope, rules).cloned().collect();
+        packages = next_packages(node, status, scope, rules);
         patches = due_patch(status, scope, rules).into_iter().collect();
     }
     UpdateTransaction {
@@ -342,9 +382,9 @@ pub(super) fn update_transaction(
             Work::Install
         },
         retrial: None,
-        drain_first: packages
+        drain_first: listed_updates(status.packages.as_ref())
             .iter()
-            .any(|p| UpdateImpact::of_package(p.name()).is_some()),
+            .any(|build| build.needs_drain() && packages.contains(&build.name)),
         packages,
         patches,
         plan: None,

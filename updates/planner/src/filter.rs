@@ -12,7 +12,7 @@ use updates_api::api::{
     Approval, AvailableUpdate, CanaryStatus, Installer, Reboots, StageDelays, UpdateManagerSpec,
     Version,
 };
-use updates_api::{BannedPackages, BootId, PackageName, PatchName, UpdateImpact, UpdateStage};
+use updates_api::{BannedPackages, BootId, PackageName, PatchName, UpdateStage};
 
 use self::drains::DrainHolds;
 use self::requested_fix::RequestedFix;
@@ -77,8 +77,8 @@ impl NodeScope<'_> {
     }
 
     /// Returns true if the installation of `package` is known to drain the node.
-    pub(super) fn drains_for(&self, package: &PackageName) -> bool {
-        self.group.reboot == Reboots::Always || UpdateImpact::of_package(package.name()).is_some()
+    pub(super) fn drains_for(&self, package: &AvailableUpdate<PackageName>) -> bool {
+        self.group.reboot == Reboots::Always || package.needs_drain()
     }
 }
 
@@ -330,7 +330,7 @@ impl<'a> UpdateFilter<'a> {
                 Permission::Soaking(_) if node.fix.is_released() => None,
                 hold => Some(hold),
             })
-            .or_else(|| node.drain_hold.filter(|_| node.drains_for(&item.name)))
+            .or_else(|| node.drain_hold.filter(|_| node.drains_for(item)))
             .unwrap_or(Permission::Yes)
     }
 

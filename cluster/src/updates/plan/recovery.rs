@@ -25,6 +25,8 @@ pub(super) struct NodeRecovery {
 #[serde(rename_all = "camelCase", tag = "status", content = "reason")]
 enum Recovery {
     Automatic,
+    /// The text names the packages that are installed last, in a separate update.
+    Partial(String),
     Manual(String),
     Unavailable(String),
     Unknown,
@@ -45,14 +47,16 @@ impl Recovery {
             (!names.is_empty()).then(|| shorten_names(&names))
         };
 
+        let missing = planned_among(&forecast.missing)
+            .map(|names| format!("{names} (no cache or repository has the installed version)"));
+        let manual =
+            planned_among(&forecast.manual).map(|names| format!("{names} (may migrate data)"));
+        let exceptions: Vec<_> = missing.into_iter().chain(manual).collect();
+
         if let Some(reason) = &forecast.unsupported {
             Self::Unavailable(reason.clone())
-        } else if let Some(names) = planned_among(&forecast.missing) {
-            Self::Unavailable(format!(
-                "no cache or repository has the installed version of {names}"
-            ))
-        } else if let Some(names) = planned_among(&forecast.manual) {
-            Self::Manual(format!("{names} may migrate data"))
+        } else if !exceptions.is_empty() {
+            Self::Partial(exceptions.join(" and "))
         } else if policy == Rollbacks::Manual {
             Self::Manual("spec.host.rollback is manual".into())
         } else {
@@ -73,6 +77,11 @@ impl Recovery {
     fn describe(&self, subject: &str) -> String {
         match self {
             Self::Automatic => format!("automatic {subject}"),
+            Self::Partial(packages) => {
+                format!(
+                    "no automatic {subject} for {packages}, which a separate update installs last"
+                )
+            }
             Self::Manual(reason) => format!("only manual {subject}: {reason}"),
             Self::Unavailable(reason) => format!("no {subject}: {reason}"),
             Self::Unknown => format!("{subject} is unknown until a check for updates succeeds"),
@@ -162,9 +171,9 @@ mod tests {
         insta::assert_snapshot!(format_recovery(&nodes).unwrap().trim(), @"
         Recovery from a bad update:
           h1: automatic package rollback
+          h2: no automatic package rollback for curl (no cache or repository has the installed version), which a separate update installs last
+          h3: no automatic package rollback for mariadb-server (may migrate data), which a separate update installs last
           h1, h2, h3, h4, h5: no kernel fallback: /boot is on LVM
-          h2: no package rollback: no cache or repository has the installed version of curl
-          h3: only manual package rollback: mariadb-server may migrate data
           h4: only manual package rollback: spec.host.rollback is manual
           h5: package rollback is unknown until a check for updates succeeds
         ");

@@ -80,7 +80,9 @@ fn select_on_node<'a>(
 
     match record.state {
         // Repeating the command must not undo the update before the bad one.
-        RecordState::Restored => Err("the latest update is already rolled back"),
+        RecordState::Restored if record.manual.is_empty() => {
+            Err("the latest update is already rolled back")
+        }
         RecordState::Unavailable => Err(record
             .message
             .as_deref()
@@ -88,9 +90,13 @@ fn select_on_node<'a>(
         RecordState::Available
         | RecordState::ManualOnly
         | RecordState::Running
+        | RecordState::Restored
         | RecordState::Failed => Ok(Some(NodeRollback {
             node: update.name_any(),
-            record: record.clone(),
+            record: RollbackRecord {
+                packages: record.remaining_packages().to_vec(),
+                ..record.clone()
+            },
             changes: describe_changes(status, record),
             is_idle: update.spec.transaction.is_none(),
         })),
@@ -105,16 +111,15 @@ fn record_with<'a>(
     let named: BannedPackages<'_> = std::iter::once(package).collect();
     let has_name = |build: &PackageName| build.name() == package.name();
 
-    let mut in_effect = status
-        .rollbacks
-        .iter()
-        .filter(|r| r.state != RecordState::Restored);
-    if let Some(record) = in_effect.find(|record| record.packages.iter().any(has_name)) {
-        return Ok(record
-            .packages
-            .iter()
-            .any(|build| named.includes(build))
-            .then_some(record));
+    for record in &status.rollbacks {
+        if record.missing.iter().any(|build| named.includes(build)) {
+            return Err("the host has no package file for the previous version");
+        }
+
+        let builds = record.remaining_packages();
+        if builds.iter().any(has_name) {
+            return Ok(builds.iter().any(|b| named.includes(b)).then_some(record));
+        }
     }
 
     let latest = status
@@ -147,7 +152,7 @@ fn describe_changes(status: &NodeUpdateStatus, record: &RollbackRecord) -> Vec<S
 
     // The history lacks an unfinished update, and some changes of a large update.
     let changes = record
-        .packages
+        .remaining_packages()
         .iter()
         .map(|build| match previous.get(build) {
             Some(previous) => format!("roll back {build} to {previous}"),

@@ -7,9 +7,9 @@ use async_trait::async_trait;
 use system::{Error, Machine, Result};
 use updates_api::PackageName;
 use updates_packages::rollback::stored_path;
-use updates_packages::{Downgrade, Downgrader, PackageTransaction};
+use updates_packages::{Downgrade, Downgrader, PackageManager as _, PackageTransaction};
 
-use super::database::{Database, file_name, file_size};
+use super::database::{Database, file_name, file_size, write_file};
 use super::manager::{ModelManager, known_revision};
 
 #[async_trait(?Send)]
@@ -56,6 +56,26 @@ impl Downgrader for ModelManager {
 
     async fn is_original(&self, host: &Machine, build: &PackageName, file: &Path) -> Result<bool> {
         Ok(host.fs.read_text(file)? == Some(build.to_string()))
+    }
+
+    fn can_rebuild(&self) -> bool {
+        self.repository.allows_rebuilds()
+    }
+
+    async fn rebuild(
+        &self,
+        host: &Machine,
+        build: &PackageName,
+        _successor: Option<&Path>,
+        directory: &str,
+    ) -> Result<PathBuf> {
+        if !self.installed(host).await?.contains(build) {
+            return Err(Error::failed(format!("{build} is not installed")));
+        }
+
+        let path = format!("{directory}/{}", file_name(build));
+        write_file(host, &path, &build.to_string(), host.now())?;
+        Ok(path.into())
     }
 
     async fn present_builds(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {

@@ -1,6 +1,6 @@
 //! Downloads, installs and repairs packages.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -401,6 +401,13 @@ impl PackageManager for ModelManager {
             "partially installed packages require manual repair: {}",
             partial.join(", ")
         )))
+    }
+
+    async fn source_names(&self, host: &Machine) -> Result<BTreeMap<String, String>> {
+        let builds = Database::read(host)?.builds.into_iter();
+        Ok(builds
+            .map(|(name, id)| (name, self.repository.build(&id).source.clone()))
+            .collect())
     }
 
     async fn source_packages(&self, host: &Machine) -> Result<SourcePackages> {

@@ -85,6 +85,7 @@ struct History {
     /// Each known build, with the revisions that offer the build.
     builds: BTreeMap<PackageName, (Arc<Build>, Range<u64>)>,
     is_unreachable: bool,
+    forbids_rebuilds: bool,
 }
 
 impl Repository {
@@ -132,6 +133,15 @@ impl Repository {
     /// Makes all refreshes and downloads succeed or fail.
     pub fn set_reachable(&self, is_reachable: bool) {
         self.history().is_unreachable = !is_reachable;
+    }
+
+    /// Makes the hosts unable to rebuild an installed package, like hosts with rpm.
+    pub fn forbid_rebuilds(&self) {
+        self.history().forbids_rebuilds = true;
+    }
+
+    pub(super) fn allows_rebuilds(&self) -> bool {
+        !self.history().forbids_rebuilds
     }
 
     /// Records a build that hosts have, without offering the build.

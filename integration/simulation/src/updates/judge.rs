@@ -65,6 +65,8 @@ pub(super) struct Judge {
     pub debts: BTreeMap<usize, Debt>,
     /// The last time at which each host was out.
     pub last_out: BTreeMap<HostId, Timestamp>,
+    /// The builds up to this time can be part of a search that has only one trial per window.
+    pub slow_search: Timestamp,
     pub window: Option<Window>,
 }
 

@@ -232,7 +232,7 @@ impl Model {
         if !newer.is_empty() {
             self.timeline
                 .change(now, id, format_args!("install {}", newer.join(" ")));
-            self.judge_installation(id, &before);
+            self.judge_installation(now, id, &before);
 
             let builds = self.builds.iter_mut().enumerate();
             for (index, build) in builds.filter(|(_, build)| newer.contains(&build.to_string())) {

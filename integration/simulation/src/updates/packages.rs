@@ -52,6 +52,10 @@ impl Packages {
         self.repository.drop_old_builds();
     }
 
+    pub fn forbid_rebuilds(&self) {
+        self.repository.forbid_rebuilds();
+    }
+
     /// Returns the function with which smartup finds the package manager of a host.
     pub fn finder(&self) -> impl Fn(&Machine) -> Result<Box<dyn PackageManager>> + use<> {
         let manager = self.manager.clone();

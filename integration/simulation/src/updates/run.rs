@@ -178,6 +178,7 @@ impl Run {
         match command {
             Command::Publish(build) => self.packages.publish(build),
             Command::DropOldBuilds => self.packages.drop_old_builds(),
+            Command::ForbidRebuilds => self.packages.forbid_rebuilds(),
             _ => {}
         }
 
@@ -191,7 +192,7 @@ impl Run {
                 });
                 delay = Duration::ZERO;
             }
-            Command::DropOldBuilds => delay = Duration::ZERO,
+            Command::DropOldBuilds | Command::ForbidRebuilds => delay = Duration::ZERO,
             Command::Set(patch) => write_manager(
                 &mut state,
                 "PATCH",

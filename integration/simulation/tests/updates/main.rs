@@ -15,13 +15,6 @@ const WEEKS_PER_YEAR: u64 = 52;
 /// The length of the random period in `cargo test`. A year takes minutes without optimization.
 const DEFAULT_WEEKS: u64 = 8;
 
-/// The invariants that a random period may violate, with the findings that explain the violations.
-const KNOWN_IN_RANDOM_PERIODS: [(Invariant, &str); 3] = [
-    (Invariant::NoFalseBlame, "S3"),
-    (Invariant::HarmIsContained, "P-1"),
-    (Invariant::FixesArrive, "S3, P-1"),
-];
-
 fn path(directory: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/updates")
@@ -125,6 +118,17 @@ scenarios! {
     repair_during_the_wait,
     repair_of_a_broken_node,
     rollback_waits_for_quorum,
+    search_after_boot,
+    search_among_many,
+    search_for_a_disconnect,
+    search_for_two,
+    search_is_interrupted,
+    search_keeps_the_database,
+    search_on_a_single_node,
+    search_spans_two_windows,
+    search_starts_with_the_kernel,
+    search_starts_with_the_script,
+    search_without_old_builds,
     second_broken_node,
     server_is_off_for_weeks,
     slow_boot,
@@ -165,51 +169,51 @@ fn sweep_bad_update() {
     check_sweep("bad-update.script", 6);
 }
 
-/// Runs a random period, and fails on a violation that is not known.
-fn check_random_period(seed: u64, weeks: u64) -> BTreeSet<Invariant> {
+/// Runs a random period, and returns the violated invariants. Prints the script and the timeline if
+/// there are any.
+fn run_random_period(seed: u64, weeks: u64) -> BTreeSet<Invariant> {
     let text = random_script(seed, weeks);
     let outcome = text.parse::<Script>().unwrap().run();
 
-    let is_known = |invariant: &Invariant| {
-        KNOWN_IN_RANDOM_PERIODS
-            .iter()
-            .any(|(known, _)| known == invariant)
-    };
-    let violated = violated(&outcome);
-    let is_unknown = !violated.iter().all(is_known);
-    if is_unknown || setting("SIM_SEED").is_some() {
+    if !outcome.violations.is_empty() || setting("SIM_SEED").is_some() {
         println!("{text}\n{}", outcome.timeline);
     }
-    assert!(
-        !is_unknown,
-        "seed {seed} violates {violated:?}; the output has its script and its timeline"
-    );
-    violated
+    violated(&outcome)
 }
 
 /// `SIM_SEED` and `SIM_WEEKS` select another period, and print its script and its timeline.
 #[test]
 fn random_weeks() {
     let weeks = setting("SIM_WEEKS").unwrap_or(DEFAULT_WEEKS);
-    check_random_period(setting("SIM_SEED").unwrap_or(1), weeks);
+    let violated = run_random_period(setting("SIM_SEED").unwrap_or(1), weeks);
+    assert!(violated.is_empty(), "{violated:?}");
 }
 
-/// Runs `SIM_YEARS` years with the seeds from 0, and prints how many years violate each invariant.
+/// Runs the script in the file `SIM_SCRIPT`, and prints its timeline.
+#[test]
+#[ignore = "needs SIM_SCRIPT"]
+fn custom_script() {
+    let outcome = read_script(std::env::var("SIM_SCRIPT").unwrap().as_ref()).run();
+    println!("{}", outcome.timeline);
+    assert!(outcome.violations.is_empty(), "{:?}", violated(&outcome));
+}
+
+/// Runs `SIM_YEARS` years with the seeds from `SIM_FIRST_SEED` or 0, and prints how many years violate each invariant.
 #[test]
 #[ignore = "takes a long time; run `make years`"]
 fn many_random_years() {
-    let (years, next_seed, started) = (
-        setting("SIM_YEARS").unwrap_or(10),
-        AtomicU64::new(0),
-        Instant::now(),
-    );
+    let years = setting("SIM_YEARS").unwrap_or(10);
+    let first = setting("SIM_FIRST_SEED").unwrap_or(0);
+    let (next_seed, started) = (AtomicU64::new(first), Instant::now());
     let run_years = || {
         let seeds = std::iter::repeat_with(|| next_seed.fetch_add(1, Ordering::Relaxed));
-        let results = seeds.take_while(|seed| *seed < years).flat_map(|seed| {
-            let violated = check_random_period(seed, WEEKS_PER_YEAR);
-            println!("seed {seed}: {violated:?}");
-            violated
-        });
+        let results = seeds
+            .take_while(|seed| *seed < first + years)
+            .flat_map(|seed| {
+                let violated = run_random_period(seed, WEEKS_PER_YEAR);
+                println!("seed {seed}: {violated:?}");
+                violated
+            });
         results.collect::<Vec<_>>()
     };
 
@@ -229,7 +233,8 @@ fn many_random_years() {
     });
 
     println!("{years} years in {:.0?}", started.elapsed());
-    for (invariant, count) in counts {
+    for (invariant, count) in &counts {
         println!("{invariant}: violated in {count} years");
     }
+    assert!(counts.values().all(|count| *count == 0));
 }

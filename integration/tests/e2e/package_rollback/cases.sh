@@ -141,16 +141,54 @@ run rollback
 is_restored
 rm repo/*-2-1.*
 
-echo '# A version that the repository has dropped does not block the update.'
-package slapd 1
-add repo/slapd*
-rm repo/slapd*
-package slapd 2
+echo '# The repository has dropped the installed versions. dpkg rebuilds them, and rpm rolls back the rest.'
+conffiles='/etc/kept /etc/changed /etc/equal /etc/deleted'
+for version in 1 2; do
+  package dropped $version '' "$conffiles /opt/diverted $([ $version = 2 ] || echo /etc/retired)"
+  package sibling $version dropped
+  package unrelated $version
+  [ $version = 2 ] || add repo/{dropped,sibling,unrelated}-*
+done
+echo edited > /etc/changed; echo 2 > /etc/equal; rm /etc/{deleted,retired} repo/dropped-1-*
+! is_apt || dpkg-divert --quiet --local --rename /opt/diverted
 publish
-contains "$(run rollback-forecast)" '{"missing":["slapd"],"manual":["slapd"]}'
+if is_apt; then
+  contains "$(run rollback-forecast)" '{}'
+  before=$(dpkg --verify dropped)
+  update
+  run rollback
+  has '1 1 1 1 1 edited 2' /opt/{dropped,sibling,unrelated,diverted.distrib} /etc/{kept,changed,equal}
+  [ ! -e /etc/deleted ]
+  [ ! -e /etc/retired ]
+  [ "$(dpkg --verify dropped | grep -v equal)" = "$(grep -v equal <<< "$before")" ]
+  [ "$(stat -c %a /var/cache/smartup/rollback/dropped_1%3a1.deb)" = 600 ]
+  update
+  has '2 2 edited 2' /opt/dropped /etc/{kept,changed,equal}
+  [ ! -e /etc/deleted ]
+else
+  contains "$(run rollback-forecast)" '{"missing":["dropped"]}'
+  update
+  contains "$(run rollback-plan)" 'no package file for dropped'
+  run rollback
+  has '2 2 1' /opt/{dropped,sibling,unrelated}
+fi
+rm repo/{dropped,sibling,unrelated}-*
+
+echo '# An automatic rollback leaves a database to the administrator.'
+for version in 1 2; do
+  package slapd $version
+  package client $version
+  [ $version = 2 ] || add repo/{slapd,client}-*
+done
+publish
+contains "$(run rollback-forecast)" '{"manual":["slapd"]}'
 update
-state_is Unavailable
-refuses rollback-manually 'no package file for slapd'
+run rollback
+has '2 1' /opt/{slapd,client}
+run rollback-manually
+has '1 1' /opt/{slapd,client}
+rm repo/client*
+update
 
 echo '# The host has kept the installed version. A database needs an administrator.'
 rm repo/slapd*
@@ -162,6 +200,45 @@ run rollback-manually
 has 2 /opt/slapd
 rm repo/slapd*
 is_apt || exit 0
+
+echo '# A package with a sysctl file needs a drain, and a failed script is recorded by name.'
+package handler 1
+echo 'interest-noawait /usr/lib/sysctl.d' > build/DEBIAN/triggers
+dpkg-deb -b build repo/handler-1-1.deb > /dev/null
+add repo/handler*
+package tuning 1
+mkdir -p build/usr/lib/sysctl.d
+echo '# Empty' > build/usr/lib/sysctl.d/50-tuning.conf
+dpkg-deb -b build repo/tuning-1-1.deb > /dev/null
+add repo/tuning*
+package tuning 2
+publish
+contains "$(run available)" '"impact":"network"'
+echo 'exit 1' > tuning-2.pre
+id=$((id + 1))
+refuses update 'cannot install packages'
+contains "$(run rollback-records)" '"failed":["tuning=1:2"]'
+rm repo/tuning*
+
+echo '# A rollback of ca-certificates restores the trusted CAs.'
+trusted() { ls /etc/ssl/certs/*.pem; }
+before=$(trusted)
+rm -rf build
+mkdir -p build/DEBIAN
+dpkg-query -L ca-certificates | tar -c --no-recursion -T - --ignore-failed-read 2> /dev/null | tar -xC build
+for member in config postinst postrm templates triggers; do cp /var/lib/dpkg/info/ca-certificates.$member build/DEBIAN/$member; done
+dpkg-query -s ca-certificates | sed '/^Status/d; s/^Version: /&9:/' > build/DEBIAN/control
+retired=$(ls build/usr/share/ca-certificates/mozilla | head -n 1)
+rm "build/usr/share/ca-certificates/mozilla/$retired"
+sed -i "s,mozilla/$retired\, ,," build/DEBIAN/config
+dpkg-deb -b build repo/ca-certificates.deb > /dev/null
+update
+[ "$(trusted)" != "$before" ]
+distrusted=$(ls build/usr/share/ca-certificates/mozilla | tail -n 1)
+sed -i "s,^mozilla/$distrusted,!&," /etc/ca-certificates.conf
+run rollback
+[ "$(trusted)" = "$(grep -vF "/${distrusted%.crt}.pem" <<< "$before")" ]
+rm repo/ca-certificates.deb
 
 echo '# The running kernel is removed only after another kernel has started.'
 running=linux-image-$(uname -r | tr A-Z_ a-z-)

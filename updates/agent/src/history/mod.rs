@@ -67,8 +67,13 @@ pub(super) fn record_result(host: &Machine, object: &NodeUpdate, history: &mut [
 
 /// Records on this host that a rollback has undone the packages of an update.
 pub(super) fn record_rollback(host: &Machine, id: &TransactionId) {
-    log_failure(edit_record(host, id, |record, _| {
-        mark_rolled_back(record.changes_mut());
+    log_failure(updates_packages::rollback::records(host).and_then(|all| {
+        let mut own = all.iter().filter(|rollback| rollback.transaction == *id);
+        own.try_for_each(|rollback| {
+            edit_record(host, id, |record, _| {
+                mark_rolled_back(record.changes_mut(), &rollback.packages);
+            })
+        })
     }));
 }
 
@@ -82,7 +87,7 @@ pub(super) fn apply_rollbacks(history: &mut [UpdateRun], rollbacks: &[RollbackRe
             .iter_mut()
             .find(|run| run.transaction == record.transaction)
         {
-            mark_rolled_back(&mut run.changes);
+            mark_rolled_back(&mut run.changes, &record.packages);
         }
     }
 }

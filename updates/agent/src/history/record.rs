@@ -155,11 +155,11 @@ pub(super) fn settle(change: &mut VersionChange, is_installed: bool, now: Timest
     }
 }
 
-/// Marks the changes of OS packages as undone. A rollback does not change k3s.
-pub(super) fn mark_rolled_back(changes: &mut [VersionChange]) {
+/// Marks the changes as undone whose new builds a rollback has `removed`.
+pub(super) fn mark_rolled_back(changes: &mut [VersionChange], removed: &[PackageName]) {
     for change in changes {
-        let is_k3s = change.to.as_ref().is_some_and(PackageName::is_k3s_update);
-        if !is_k3s && change.outcome != ChangeOutcome::NotInstalled {
+        let is_removed = change.to.as_ref().is_none_or(|to| removed.contains(to));
+        if is_removed && change.outcome != ChangeOutcome::NotInstalled {
             change.outcome = ChangeOutcome::RolledBack;
         }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use k3s::K3sHost;
 use system::{Error, Machine, Result};
-use updates_api::api::{RecordState, RollbackRecord, RollbackTrigger};
+use updates_api::api::{RollbackRecord, RollbackTrigger};
 use updates_api::{BannedPackages, PackageName};
 use updates_packages::{FindManager, RebootStatus, needs_reboot};
 
@@ -20,6 +20,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct LocalRollback {
     record: RollbackRecord,
+    package: Option<PackageName>,
     changes: Vec<String>,
 }
 
@@ -41,10 +42,12 @@ impl LocalRollback {
             host,
             &*manager,
             &record.transaction,
+            true,
         ))
         .await?;
         Ok(Self {
             record,
+            package: package.cloned(),
             changes: plan.lines(),
         })
     }
@@ -56,7 +59,7 @@ impl LocalRollback {
 
     /// Returns the package versions that the rollback removes.
     pub fn packages(&self) -> Vec<PackageName> {
-        self.record.packages.clone()
+        self.record.remaining_packages().to_vec()
     }
 
     /// Restores the packages without a drain. Returns the reason if the host needs a reboot.
@@ -88,6 +91,7 @@ impl LocalRollback {
             true,
         )
         .await?;
+        rollback::ensure_removed(host, update, self.package.as_ref())?;
 
         let reboot = needs_reboot(host, find_manager(host).ok().as_deref(), None).await;
         let reboot = reboot.unwrap_or_else(|e| RebootStatus::Unknown(e.chain()));
@@ -106,11 +110,20 @@ impl LocalRollback {
 /// Selects the update to undo from `records`, which start with the newest update.
 fn select(records: Vec<RollbackRecord>, package: Option<&PackageName>) -> Result<RollbackRecord> {
     let named: BannedPackages<'_> = package.into_iter().collect();
-    let found = records
-        .into_iter()
-        .find(|record| package.is_none() || record.packages.iter().any(|p| named.includes(p)));
+    let found = records.into_iter().find(|record| {
+        let mut builds = (record.packages.iter().chain(&record.missing)).chain(&record.manual);
+        package.is_none() || builds.any(|build| named.includes(build))
+    });
+    let is_selected = |builds: &[PackageName]| {
+        let mut builds = builds.iter();
+        builds.any(|build| package.is_none() || named.includes(build))
+    };
+
     let message = match (found, package) {
-        (Some(record), _) if record.state != RecordState::Restored => return Ok(record),
+        (Some(record), _) if is_selected(record.remaining_packages()) => return Ok(record),
+        (Some(record), Some(package)) if is_selected(&record.missing) => {
+            format!("the host has no package file for the version before {package}")
+        }
         (Some(record), _) => format!("update {} is already rolled back", record.transaction),
         (None, Some(package)) => format!("no recent update of this host installed {package}"),
         (None, None) => "this host has no update to roll back".to_owned(),
@@ -120,11 +133,16 @@ fn select(records: Vec<RollbackRecord>, package: Option<&PackageName>) -> Result
 
 #[cfg(test)]
 mod tests {
+    use updates_api::api::RecordState;
+
     use super::*;
 
     #[test]
     fn a_repeated_command_does_not_undo_an_earlier_update() {
         let record = |package: &str, state| RollbackRecord {
+            missing: Vec::new(),
+            manual: Vec::new(),
+            failed: Vec::new(),
             transaction: "0123456789abcdef".parse().unwrap(),
             packages: vec![package.parse().unwrap()],
             state,

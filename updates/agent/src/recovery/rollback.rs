@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use k3s::K3sHost;
-use system::{Context as _, ErrorKind, HostLock, Machine, Result};
-use updates_api::TransactionId;
+use system::{Context as _, Error, ErrorKind, HostLock, Machine, Result};
 use updates_api::api::{HostRules, RollbackRecord, RollbackTrigger};
+use updates_api::{BannedPackages, PackageName, TransactionId};
 use updates_packages::FindManager;
 
 use crate::connection::reconnect;
@@ -83,6 +83,27 @@ pub(crate) async fn roll_back(
         }
     }
     Ok(())
+}
+
+/// Fails if the rollback of `update` was partial, and has left the `package` that was requested.
+pub(crate) fn ensure_removed(
+    host: &Machine,
+    update: &TransactionId,
+    package: Option<&PackageName>,
+) -> Result<()> {
+    let Some(package) = package else {
+        return Ok(());
+    };
+
+    let named: BannedPackages<'_> = std::iter::once(package).collect();
+    let records = records(host)?;
+    let own = records.iter().filter(|r| r.transaction == *update);
+    if own.flat_map(|r| &r.packages).any(|p| named.includes(p)) {
+        return Ok(());
+    }
+    Err(Error::failed(format!(
+        "{package} is still installed, because it must stay with a package that cannot be rolled back"
+    )))
 }
 
 /// Starts the critical services that ran before `update`. Package scripts often restart only a

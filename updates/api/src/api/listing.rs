@@ -6,6 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::schema;
+use crate::{PackageName, UpdateImpact};
 
 /// Result of a check for updates.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -112,6 +113,14 @@ pub struct AvailableUpdate<T> {
     /// the same package also satisfies an entry.
     #[serde(default = "Vec::<T>::new", skip_serializing_if = "Vec::is_empty")]
     pub requires: Vec<T>,
+    /// Name of the source package. Unset if the name is that of the package, or for a new package.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 255))]
+    pub source: Option<String>,
+    /// True if the installation activates a dpkg trigger that can disrupt pods, so that the node is
+    /// drained first.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub disruptive_trigger: bool,
 }
 
 impl<T> AvailableUpdate<T> {
@@ -124,6 +133,8 @@ impl<T> AvailableUpdate<T> {
             installed: None,
             behind_since: None,
             requires: Vec::new(),
+            source: None,
+            disruptive_trigger: false,
         }
     }
 
@@ -132,6 +143,13 @@ impl<T> AvailableUpdate<T> {
     pub fn fix_since(&self) -> Option<Timestamp> {
         let earlier = self.security.as_ref()?.since.as_ref();
         Some(earlier.map_or(self.since.0, |earlier| earlier.0.min(self.since.0)))
+    }
+}
+
+impl AvailableUpdate<PackageName> {
+    /// Returns true if the node is drained before the installation or for its reboot.
+    pub fn needs_drain(&self) -> bool {
+        self.disruptive_trigger || UpdateImpact::of_package(self.name.name()).is_some()
     }
 }
 

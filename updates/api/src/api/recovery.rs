@@ -126,9 +126,19 @@ pub struct RollbackRecord {
     /// Package versions that a rollback removes, or has removed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub packages: Vec<PackageName>,
+    /// Package versions that no rollback removes, because the host lacks their previous versions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<PackageName>,
+    /// Package versions that an automatic rollback has left installed, because they may have
+    /// migrated data. `smartup updates rollback` removes these versions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub manual: Vec<PackageName>,
+    /// Package versions that the package manager could not unpack or configure.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed: Vec<PackageName>,
     /// Whether the rollback is possible, running or complete.
     pub state: RecordState,
-    /// Reason why the rollback is impossible, is not automatic, or has failed.
+    /// Reason why the rollback is impossible, partial or not automatic, or has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub message: Option<String>,
@@ -142,15 +152,25 @@ pub struct RollbackRecord {
     pub boot_id: Option<BootId>,
 }
 
+impl RollbackRecord {
+    /// Returns the package versions that an administrator can still roll back.
+    pub fn remaining_packages(&self) -> &[PackageName] {
+        match self.state {
+            RecordState::Restored => &self.manual,
+            _ => &self.packages,
+        }
+    }
+}
+
 choice! {
     /// State of the rollback of one update on its host.
     RecordState, "rollback state", "State of the rollback of one update on its host." {
         /// The host lacks the previous packages, or cannot install them.
         #[default]
         Unavailable = "Unavailable",
-        /// The host has the previous packages.
+        /// The host has the previous versions of `packages`.
         Available = "Available",
-        /// The host has the previous packages, but a package may have migrated its data.
+        /// The host has the previous packages, but each package may have migrated its data.
         ManualOnly = "ManualOnly",
         /// The rollback has started.
         Running = "Running",
@@ -254,10 +274,16 @@ choice! {
 /// Marks an update as a trial of suspect versions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Retrial {
-    /// ID of the failed update attempt that this trial repeats.
+    /// ID of the update attempt that last failed with the suspect versions.
     pub of: TransactionId,
     /// Conditions of the trial.
     pub kind: RetrialKind,
+    /// True if the trial installs all candidates, so that a failure repeats the last failure.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub repeats: bool,
+    /// True if the trial leaves other suspect versions for later trials.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub partial: bool,
 }
 
 choice! {
@@ -280,10 +306,18 @@ pub struct RollbackForecast {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub unsupported: Option<String>,
-    /// Names of the packages whose installed version is neither on the host nor in a repository.
+    /// Names of the packages whose installed version the host can neither obtain nor rebuild.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
     /// Names of the packages that migrate data, and are therefore never rolled back automatically.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub manual: Vec<String>,
+}
+
+impl RollbackForecast {
+    /// Returns true if no automatic rollback would undo the update of the package `name`.
+    pub fn excludes(&self, name: &str) -> bool {
+        let mut names = self.missing.iter().chain(&self.manual);
+        names.any(|excluded| excluded == name)
+    }
 }

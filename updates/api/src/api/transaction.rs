@@ -75,8 +75,9 @@ choice! {
         RollbackRebooting = "RollbackRebooting",
         /// The checks of `Verifying` run after a rollback.
         RollbackVerifying = "RollbackVerifying",
-        /// The rollback has helped, and the node stays drained while the update agent records the
-        /// update in the history. A second trial then replaces the transaction.
+        /// The node has passed its checks after a rollback or a trial, and stays drained while the
+        /// update agent records the update in the history. The next trial then replaces the
+        /// transaction.
         PreparingTrial = "PreparingTrial",
         /// The node did not pass its checks in time, and the checks continue. The node keeps any
         /// cordon. This phase has no timeout and lasts until the node is healthy or deleted.
@@ -207,7 +208,7 @@ pub struct UpdateTransaction {
     /// Kind of work.
     #[serde(default)]
     pub work: Work,
-    /// Failed update that this update repeats. Unset unless the versions are suspect.
+    /// Place of this update in the search for a bad package. Unset unless the versions are suspect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Retrial")]
     pub retrial: Option<Retrial>,

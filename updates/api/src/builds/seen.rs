@@ -32,6 +32,10 @@ pub struct FoundUpdate<T> {
     pub installed: Option<T>,
     /// Other builds that must be installed together with this build.
     pub requires: Vec<T>,
+    /// Name of the source package, if that name differs from the name of the package.
+    pub source: Option<String>,
+    /// True if the installation activates a dpkg trigger that can disrupt pods.
+    pub disruptive_trigger: bool,
     /// Cause and remedy, if something on the host prevents the update.
     pub blocked: Option<(BlockCause, String)>,
 }
@@ -44,6 +48,8 @@ impl<T> From<T> for FoundUpdate<T> {
             security: None,
             installed: None,
             requires: Vec::new(),
+            source: None,
+            disruptive_trigger: false,
             blocked: None,
         }
     }
@@ -190,6 +196,8 @@ impl SeenUpdates {
             security: sighting.fix.clone().or(found.security),
             installed: found.installed,
             requires: found.requires,
+            source: found.source,
+            disruptive_trigger: found.disruptive_trigger,
             ..AvailableUpdate::new(found.name, Time(sighting.first))
         }
     }

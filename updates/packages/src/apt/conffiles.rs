@@ -3,41 +3,46 @@
 
 use std::collections::BTreeSet;
 
-use system::{Context as _, Machine, Result};
+use system::{Context as _, Machine, Result, if_found};
 use updates_api::PackageName;
 
 use crate::ConfigFiles;
 use crate::apt::query;
 
-struct Conffile {
+pub(super) struct Conffile {
     package: String,
-    path: String,
+    pub path: String,
     /// The MD5 digest of the file as the package has shipped it.
     digest: String,
     /// True if the installed version no longer ships the file.
-    is_obsolete: bool,
+    pub is_obsolete: bool,
 }
 
 impl Conffile {
     /// Returns true if the update has added the file, and if the file was not edited since.
     async fn is_disposable(&self, host: &Machine, before: &ConfigFiles) -> Result<bool> {
-        if before.contains_key(&self.path) {
-            return Ok(false);
-        }
-        let out = host.run_monitored(&["md5sum", &self.path]).await?;
+        Ok(!before.contains_key(&self.path) && self.is_content_of(host, &self.path).await?)
+    }
+
+    /// Returns true if the file at `path` has the content that the package has shipped.
+    pub(super) async fn is_content_of(&self, host: &Machine, path: &str) -> Result<bool> {
+        let out = host.run_monitored(&["md5sum", path]).await?;
         Ok(out.success() && out.stdout.starts_with(&self.digest))
     }
 }
 
 async fn list(host: &Machine) -> Result<Vec<Conffile>> {
-    let format = ["${Package}\\n${Conffiles}\\n"];
-    let output = query(
-        host,
-        "list the configuration files",
-        &["dpkg-query", "-W", "-f"],
-        format,
-    )
-    .await?;
+    list_of(host, None).await
+}
+
+/// Returns the configuration files of the installed package `name`.
+pub(super) async fn of_package(host: &Machine, name: &str) -> Result<Vec<Conffile>> {
+    list_of(host, Some(name)).await
+}
+
+async fn list_of(host: &Machine, name: Option<&str>) -> Result<Vec<Conffile>> {
+    let command = ["dpkg-query", "-W", "-f", "${Package}\\n${Conffiles}\\n"];
+    let output = query(host, "list the configuration files", &command, name).await?;
 
     let mut files = Vec::new();
     let mut package = "";
@@ -70,6 +75,38 @@ pub(super) async fn existing(host: &Machine) -> Result<ConfigFiles> {
         }
     }
     Ok(owners)
+}
+
+/// Returns the content that a rebuilt package ships for an edited or deleted file whose original is
+/// unknown. The additional newline makes dpkg treat the host's file as edited. The content is still
+/// valid, because dpkg installs the substitute if the edit equals the file of the newer version.
+pub(super) fn substitute(edited: Option<Vec<u8>>) -> Vec<u8> {
+    let mut content = edited.unwrap_or_default();
+    content.push(b'\n');
+    content
+}
+
+/// Deletes the substitutes that dpkg has left for `packages`: as `.dpkg-dist` files, or in place of a
+/// deleted file that the newer version no longer had.
+pub(super) async fn delete_substitutes(
+    host: &Machine,
+    packages: &BTreeSet<PackageName>,
+    before: &ConfigFiles,
+) -> Result<()> {
+    let read = |path: &str| if_found(host.fs.read(path)).context(format!("cannot read {path}"));
+    let mut files = list(host).await?;
+    files.retain(|file| packages.iter().any(|p| p.name() == file.package));
+
+    for Conffile { path, .. } in &files {
+        let (current, shipped) = (read(path)?, format!("{path}.dpkg-dist"));
+        if !before.contains_key(path) && current == Some(substitute(None)) {
+            host.fs.remove_file(path)?;
+        }
+        if read(&shipped)? == Some(substitute(current)) {
+            host.fs.remove_file(shipped)?;
+        }
+    }
+    Ok(())
 }
 
 /// Restores the edited files of `packages` that the update has retired. dpkg-maintscript-helper(1)

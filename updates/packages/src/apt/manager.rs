@@ -1,14 +1,15 @@
 //! The implementation of [`PackageManager`] for apt.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use system::{Error, ErrorKind, Machine, Result};
 use updates_api::api::{FixBuilds, PackageSelection, SecurityFix};
 use updates_api::{CveId, FoundUpdate, PackageName};
 
-use super::{Apt, LISTS_LOCK, changelogs, kernels, listing, policy, refresh};
+use super::{Apt, LISTS_LOCK, changelogs, kernels, listing, policy, query, refresh, triggers};
 use crate::output::{command_error, query_owners};
+use crate::prepare::cache::cached_paths;
 use crate::prepare::locks::first_locked;
 use crate::{
     AvailableUpgrades, CacheDirectory, Downgrader, DownloadRetry, DryRun, PackageManager,
@@ -38,7 +39,9 @@ impl PackageManager for Apt {
         selection: &PackageSelection,
         known_fixes: &[(PackageName, SecurityFix)],
     ) -> Result<AvailableUpgrades> {
-        listing::available(host, selection, known_fixes).await
+        let mut available = listing::available(host, selection, known_fixes).await?;
+        triggers::mark_upgrades(host, &mut available.upgrades).await?;
+        Ok(available)
     }
 
     async fn installed(&self, host: &Machine) -> Result<BTreeSet<PackageName>> {
@@ -100,8 +103,8 @@ impl PackageManager for Apt {
     }
 
     async fn cache_directories(&self, host: &Machine) -> Result<Vec<CacheDirectory>> {
-        let query = ["apt-config", "shell", "DIRECTORY", "Dir::Cache::Archives/d"];
-        let out = host.run_monitored(&query).await?;
+        let argv = ["apt-config", "shell", "DIRECTORY", "Dir::Cache::Archives/d"];
+        let out = host.run_monitored(&argv).await?;
         let directory = out.stdout.split('\'').nth(1);
         let directory = directory.ok_or_else(|| command_error("locate the package cache", &out))?;
 
@@ -182,6 +185,27 @@ impl PackageManager for Apt {
     async fn removable_kernels(&self, host: &Machine) -> BTreeSet<String> {
         let old = kernels::old_kernels(host).await;
         old.into_iter().map(|package| package.release).collect()
+    }
+
+    async fn source_names(&self, host: &Machine) -> Result<BTreeMap<String, String>> {
+        let format = ["${Package} ${source:Package}\\n"];
+        let command = ["dpkg-query", "-W", "-f"];
+        let output = query(host, "list installed packages", &command, format).await?;
+
+        let pairs = output.lines().filter_map(|line| line.split_once(' '));
+        Ok(pairs
+            .map(|(name, source)| (name.to_owned(), source.to_owned()))
+            .collect())
+    }
+
+    async fn has_disruptive_trigger(
+        &self,
+        host: &Machine,
+        transaction: &PackageTransaction,
+    ) -> Result<bool> {
+        let builds = transaction.packages().cloned().collect();
+        let files = cached_paths(self, self, host, &builds).await?;
+        triggers::is_activated(host, transaction, &files).await
     }
 
     async fn source_packages(&self, host: &Machine) -> Result<SourcePackages> {

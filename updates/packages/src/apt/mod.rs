@@ -1,5 +1,6 @@
 //! Package operations with apt-get(8) and dpkg(1).
 
+mod certificates;
 mod changelogs;
 mod conffiles;
 mod control;
@@ -8,9 +9,11 @@ mod listing;
 mod manager;
 mod offer;
 mod policy;
+mod rebuild;
 mod refresh;
 mod requirements;
 mod rollback;
+mod triggers;
 mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +22,7 @@ use system::{CommandOutput, Error, Machine, Result};
 use updates_api::PackageName;
 
 use crate::output::{check_output, command_error, unexpected_output};
+use crate::prepare::failure_cause::FailedPackages;
 use crate::prepare::first_cause::first_cause;
 use crate::resolve::DryRun;
 use crate::{PackageChange, PackageTransaction};
@@ -300,7 +304,29 @@ async fn download_packages(host: &Machine, requested: &BTreeSet<PackageName>) ->
 async fn install_transaction(host: &Machine, transaction: &PackageTransaction) -> Result<()> {
     let requested = version_arguments(&transaction.wanted);
     let argv = apt_command(&["install"], requested.iter().map(String::as_str));
-    check_output("install packages", &host.run_monitored(&argv).await?)
+    let out = host.run_monitored(&argv).await?;
+    check_output("install packages", &out)
+        .map_err(|error| FailedPackages::attach(error, rejected_packages(&out)))
+}
+
+/// Returns the names of the packages that dpkg lists after an error. An entry is the name of a
+/// package, or the path of a file such as `/tmp/apt-dpkg-install-x/03-vim_9.0-1_amd64.deb`.
+fn rejected_packages(out: &CommandOutput) -> BTreeSet<String> {
+    let lines = out.stderr.lines().chain(out.stdout.lines());
+    let entries = lines
+        .skip_while(|line| *line != "Errors were encountered while processing:")
+        .skip(1)
+        .map_while(|line| line.strip_prefix(' '));
+
+    let name = |entry: &str| {
+        let file = entry.rsplit('/').next()?;
+        let file = match file.split_once('-') {
+            Some((_, rest)) if entry.contains("/apt-dpkg-install-") => rest,
+            _ => file,
+        };
+        file.split(['_', ':']).next().map(str::to_owned)
+    };
+    entries.filter_map(name).collect()
 }
 
 /// Runs the installation command `argv`, which names the builds in `requested`. Despite `Mark-Auto`,
@@ -678,5 +704,19 @@ mod tests {
         ");
         let half = "lab-half=2-1\thalf-configured\n";
         assert!(super::parse_installed(half).is_empty());
+    }
+
+    #[test]
+    fn names_the_packages_that_dpkg_rejects() {
+        let out = CommandOutput {
+            code: Some(100),
+            stdout: String::new(),
+            stderr: "Errors were encountered while processing:\n \
+                     /tmp/apt-dpkg-install-a1/03-vim-tiny_9.0-1_amd64.deb\n \
+                     /var/cache/apt/archives/0ad-data_1_all.deb\n libc6:amd64\nE: failed\n other\n"
+                .into(),
+        };
+        let names = Vec::from_iter(rejected_packages(&out));
+        assert_eq!(names, ["0ad-data", "libc6", "vim-tiny"]);
     }
 }

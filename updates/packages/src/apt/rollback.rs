@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use system::{Error, Machine, Result};
 use updates_api::PackageName;
 
-use super::conffiles;
+use super::{certificates, conffiles, rebuild};
 use crate::apt::kernels::removed_names;
 use crate::apt::{
     Apt, build_of_file, native_architecture, offered_sizes, query, rejection_reason,
@@ -16,7 +16,7 @@ use crate::apt::{
 use crate::output::check_output;
 use crate::prepare::store;
 use crate::rollback::rules::{migrates_data, outgoing_builds};
-use crate::{ConfigFiles, Downgrade, Downgrader, PackageTransaction};
+use crate::{ConfigFiles, Downgrade, Downgrader, HostConfig, PackageTransaction};
 
 const ACTION: &str = "roll back the packages";
 /// The arguments of apt-get that hide all repositories, and leave the cached metadata unchanged.
@@ -90,8 +90,40 @@ impl Downgrader for Apt {
         apply(host, downgrade).await
     }
 
-    async fn config_files(&self, host: &Machine) -> Result<ConfigFiles> {
-        conffiles::existing(host).await
+    async fn host_config(&self, host: &Machine) -> Result<HostConfig> {
+        Ok(HostConfig {
+            files: conffiles::existing(host).await?,
+            trusted_certificates: certificates::selection(host)?,
+            distrusted_certificates: BTreeSet::new(),
+        })
+    }
+
+    fn update_config(
+        &self,
+        host: &Machine,
+        changes: &PackageTransaction,
+        config: &mut HostConfig,
+    ) -> Result<()> {
+        // After an interrupted downgrade, the package's script may have disabled certificates too.
+        let outgoing = outgoing_builds(changes);
+        if outgoing.iter().any(|b| b.name() == certificates::PACKAGE) {
+            config.distrusted_certificates = certificates::distrusted(host)?;
+        }
+        Ok(())
+    }
+
+    fn can_rebuild(&self) -> bool {
+        true
+    }
+
+    async fn rebuild(
+        &self,
+        host: &Machine,
+        build: &PackageName,
+        successor: Option<&Path>,
+        directory: &str,
+    ) -> Result<PathBuf> {
+        rebuild::rebuild(host, build, successor, directory).await
     }
 }
 
@@ -173,9 +205,10 @@ async fn apply(host: &Machine, downgrade: Downgrade<'_>) -> Result<()> {
     let Downgrade {
         changes,
         update,
-        config_files: before,
+        config,
         is_resumed,
     } = downgrade;
+    let before = &config.files;
     conffiles::restore_retired(host, &changes.wanted, before)?;
     let changes = &repair_torn_packages(host, changes).await?;
     simulate(host, changes).await?;
@@ -201,7 +234,15 @@ async fn apply(host: &Machine, downgrade: Downgrade<'_>) -> Result<()> {
         let reinstall = ["dpkg", "--force-confdef,confold", "--install"];
         query(host, ACTION, &reinstall, incomplete.iter().map(store::path)).await?;
     }
-    Ok(())
+    conffiles::delete_substitutes(host, &changes.wanted, before).await?;
+
+    let mut names = changes.packages().map(PackageName::name);
+    match &config.trusted_certificates {
+        Some(selection) if names.any(|name| name == certificates::PACKAGE) => {
+            certificates::restore(host, selection, &config.distrusted_certificates).await
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Deletes the configuration files of the packages that the update has added and the rollback has

@@ -1,5 +1,6 @@
 //! Distinguishes a host's own problems from the faults of a package version.
 
+use std::collections::BTreeSet;
 use std::{error, fmt};
 
 use system::Error;
@@ -46,6 +47,33 @@ impl fmt::Display for LockHeld {
 }
 
 impl error::Error for LockHeld {}
+
+/// The source of an error for which the package manager has named packages.
+#[derive(Debug, derive_more::Display)]
+#[display("{cause}")]
+pub(crate) struct FailedPackages {
+    names: BTreeSet<String>,
+    cause: String,
+}
+
+impl error::Error for FailedPackages {}
+
+impl FailedPackages {
+    /// Returns the error of a command with the same text, and with the `names` of the packages.
+    pub(crate) fn attach(error: Error, names: BTreeSet<String>) -> Error {
+        let Some((action, cause)) = error.message.split_once(": ") else {
+            return error;
+        };
+        let cause = cause.to_owned();
+        Error::failed(action).because(Self { names, cause })
+    }
+
+    /// Returns the names that are attached to `error`, if any.
+    pub(crate) fn of(error: &Error) -> Option<&BTreeSet<String>> {
+        let failed: &Self = error::Error::source(error)?.downcast_ref()?;
+        Some(&failed.names).filter(|names| !names.is_empty())
+    }
+}
 
 /// Returns the cause of a failed operation, or `None` if a package version may be at fault.
 /// Package managers have no exit codes for these causes, so their output is the only evidence.

@@ -33,7 +33,7 @@ pub(crate) fn rpm_file_name(package: &PackageName) -> String {
 }
 
 /// Returns the size of a file in bytes, or `None` if the file does not exist.
-pub(crate) fn file_size(host: &Machine, path: &Path) -> Result<Option<u64>> {
+fn file_size(host: &Machine, path: &Path) -> Result<Option<u64>> {
     let metadata =
         if_found(host.fs.metadata(path)).context(format!("cannot read {}", path.display()))?;
     Ok(metadata.map(|metadata| metadata.len()))
@@ -47,6 +47,14 @@ pub(crate) fn sizes(host: &Machine, builds: &BTreeSet<PackageName>) -> Result<Si
         sizes.extend(size.map(|size| (build.clone(), size)));
     }
     Ok(sizes)
+}
+
+/// Returns the `builds` that are not in the store.
+pub(crate) fn absent(
+    host: &Machine,
+    builds: &BTreeSet<PackageName>,
+) -> Result<BTreeSet<PackageName>> {
+    Ok(builds - &sizes(host, builds)?.into_keys().collect())
 }
 
 /// Returns the size in bytes of each stored file by its device and inode.
@@ -77,10 +85,16 @@ pub(crate) fn add(host: &Machine, build: &PackageName, source: &Path) -> Result<
     store().context(format!("cannot keep {build} in {DIRECTORY}"))
 }
 
-/// Deletes everything except the builds in `groups` that fit into `limit` bytes.
-pub(crate) fn trim(host: &Machine, groups: &[BTreeSet<PackageName>], limit: u64) -> Result<()> {
-    let groups = groups.iter().map(|builds| sizes(host, builds));
-    let kept = within_limit(groups.collect::<Result<Vec<_>>>()?, limit);
+/// Deletes everything except the `pending` builds, and the other builds in `groups` that fit into
+/// `limit` bytes.
+pub(crate) fn trim(
+    host: &Machine,
+    pending: &BTreeSet<PackageName>,
+    groups: &[BTreeSet<PackageName>],
+    limit: u64,
+) -> Result<()> {
+    let groups = groups.iter().map(|builds| sizes(host, &(builds - pending)));
+    let kept = &within_limit(groups.collect::<Result<Vec<_>>>()?, limit) | pending;
     let kept: BTreeSet<_> = kept
         .iter()
         .map(|build| PathBuf::from(path(build)))
@@ -95,10 +109,7 @@ pub(crate) fn trim(host: &Machine, groups: &[BTreeSet<PackageName>], limit: u64)
 }
 
 /// Selects builds of at most `limit` bytes in total. Prefers earlier groups, and then small files.
-pub(crate) fn within_limit(
-    groups: impl IntoIterator<Item = Sizes>,
-    limit: u64,
-) -> BTreeSet<PackageName> {
+fn within_limit(groups: impl IntoIterator<Item = Sizes>, limit: u64) -> BTreeSet<PackageName> {
     let mut selected = BTreeSet::new();
     let mut room = limit;
     for group in groups {

@@ -4,13 +4,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use system::{Machine, Result};
+use serde::{Deserialize, Serialize};
+use system::{Error, Machine, Result};
 use updates_api::PackageName;
 
 use crate::PackageTransaction;
 
 /// A map from the path of a configuration file to the name of its package.
 pub type ConfigFiles = BTreeMap<String, String>;
+
+/// The parts of a host's configuration that a downgrade alone does not restore.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct HostConfig {
+    /// The configuration files that exist.
+    pub files: ConfigFiles,
+    /// The content of the file that selects the trusted CAs.
+    pub trusted_certificates: Option<String>,
+    /// The CAs that an administrator had disabled when the rollback started.
+    pub distrusted_certificates: BTreeSet<String>,
+}
 
 /// One attempt to undo an update.
 #[derive(Debug, Clone, Copy)]
@@ -19,8 +32,8 @@ pub struct Downgrade<'a> {
     pub changes: &'a PackageTransaction,
     /// The transaction of the update.
     pub update: &'a PackageTransaction,
-    /// The result of [`Downgrader::config_files`] before the update.
-    pub config_files: &'a ConfigFiles,
+    /// The result of [`Downgrader::host_config`] before the update.
+    pub config: &'a HostConfig,
     /// True if an earlier attempt has failed or was interrupted.
     pub is_resumed: bool,
 }
@@ -67,9 +80,39 @@ pub trait Downgrader {
     /// Makes changes that have passed [`Self::check`], also if packages are partially installed.
     async fn apply(&self, host: &Machine, downgrade: Downgrade<'_>) -> Result<()>;
 
-    /// Returns the existing configuration files, if a downgrade alone does not restore that set.
-    async fn config_files(&self, _host: &Machine) -> Result<ConfigFiles> {
-        Ok(ConfigFiles::new())
+    /// Returns the configuration that [`Self::apply`] restores.
+    async fn host_config(&self, _host: &Machine) -> Result<HostConfig> {
+        Ok(HostConfig::default())
+    }
+
+    /// Adds the administrator's changes since the update to `config`, before an attempt to apply
+    /// `changes`.
+    fn update_config(
+        &self,
+        _host: &Machine,
+        _changes: &PackageTransaction,
+        _config: &mut HostConfig,
+    ) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns true if the tool supports [`Self::rebuild`].
+    fn can_rebuild(&self) -> bool {
+        false
+    }
+
+    /// Builds the package file of the installed `build` from the files on the host, and returns its
+    /// path in the existing `directory`. `successor` is the file of the version that replaces `build`.
+    async fn rebuild(
+        &self,
+        _host: &Machine,
+        build: &PackageName,
+        _successor: Option<&Path>,
+        _directory: &str,
+    ) -> Result<PathBuf> {
+        Err(Error::refused(format!(
+            "cannot rebuild {build} with this package manager"
+        )))
     }
 
     /// Returns true if an update leaves `build` installed next to the new build.

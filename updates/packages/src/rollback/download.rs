@@ -1,6 +1,8 @@
-//! Fills the store with the original files of installed packages.
+//! Fills the store with the files of installed packages.
 
 use std::collections::BTreeSet;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -9,9 +11,9 @@ use updates_api::PackageName;
 
 use crate::download_space::check_cache_space;
 
-use crate::prepare::cache::{CACHE_LIMIT, cached_paths, paths_in};
+use crate::prepare::cache::{cached_paths, paths_in};
 use crate::prepare::store::{self, Sizes};
-use crate::{Downgrader, PackageManager};
+use crate::{Downgrader, PackageManager, PackageTransaction};
 
 /// Returns the download sizes of the `builds` that a repository offers.
 pub(super) async fn offered_sizes(
@@ -32,7 +34,7 @@ pub(super) async fn keep_cached(
     downgrader: &dyn Downgrader,
     builds: &BTreeSet<PackageName>,
 ) -> Result<()> {
-    let absent = builds - &store::sizes(host, builds)?.into_keys().collect();
+    let absent = store::absent(host, builds)?;
     let cached = cached_paths(manager, downgrader, host, &absent).await?;
     cached
         .iter()
@@ -40,7 +42,7 @@ pub(super) async fn keep_cached(
 }
 
 /// Stores verified files of the installed `builds`, from the cache or else from a repository.
-/// Skips the builds that are not offered or exceed the cache limit.
+/// Skips the builds that are not offered.
 pub(super) async fn obtain(
     host: &Machine,
     manager: &dyn PackageManager,
@@ -49,35 +51,21 @@ pub(super) async fn obtain(
     timeout: Duration,
 ) -> Result<()> {
     keep_cached(host, manager, downgrader, builds).await?;
-    let mut stored = Sizes::new();
-    for (build, size) in store::sizes(host, builds)? {
+    for build in store::sizes(host, builds)?.into_keys() {
         let path = store::path(&build);
-        if is_original(host, downgrader, &build, path.as_ref()).await? {
-            stored.insert(build, size);
-        } else {
+        if !is_original(host, downgrader, &build, path.as_ref()).await? {
             host.fs.remove_file(path)?;
         }
     }
 
-    let absent = builds - &stored.keys().cloned().collect();
-    let offered = offered_sizes(host, downgrader, &absent).await?;
-    let fitting = store::within_limit([stored, offered.clone()], CACHE_LIMIT);
-    let wanted = &absent & &fitting;
-    if wanted.is_empty() {
+    let offered = offered_sizes(host, downgrader, &store::absent(host, builds)?).await?;
+    if offered.is_empty() {
         return Ok(());
     }
-    check_cache_space(
-        host,
-        wanted.iter().filter_map(|build| offered.get(build)).sum(),
-    )?;
+    check_cache_space(host, offered.values().sum())?;
+    let wanted = offered.into_keys().collect();
 
-    // The next trim of the store deletes this directory.
-    let directory = format!("{}/partial", store::DIRECTORY);
-    host.fs.remove_tree(&directory)?;
-    host.fs
-        .create_dir_all(&directory)
-        .context(format!("cannot create {directory}"))?;
-
+    let directory = empty_directory(host, "partial")?;
     // After a failure, the directory can contain files that the tool has not authenticated.
     with_timeout(
         host,
@@ -92,6 +80,58 @@ pub(super) async fn obtain(
         }
     }
     Ok(())
+}
+
+/// Rebuilds the installed `builds` that the store lacks, and that `update` will replace. A failure
+/// affects only its package, and is logged.
+pub(super) async fn rebuild(
+    host: &Machine,
+    manager: &dyn PackageManager,
+    downgrader: &dyn Downgrader,
+    builds: &BTreeSet<PackageName>,
+    update: &PackageTransaction,
+) -> Result<()> {
+    let absent = store::absent(host, builds)?;
+    if absent.is_empty() || !downgrader.can_rebuild() {
+        return Ok(());
+    }
+
+    let new = update.packages().cloned().collect();
+    let downloaded = cached_paths(manager, downgrader, host, &new).await?;
+
+    // A rebuilt package can contain the secrets in an edited configuration file.
+    let directory = empty_directory(host, "rebuild")?;
+    let restrict = |path: &Path, mode| {
+        let restricted = host.fs.set_permissions(path, Permissions::from_mode(mode));
+        restricted.context(format!("cannot restrict {}", path.display()))
+    };
+    restrict(directory.as_ref(), 0o700)?;
+
+    for build in &absent {
+        let successor = downloaded
+            .iter()
+            .find(|(new, _)| new.is_same_package(build));
+        let successor = successor.map(|(_, file)| file.as_path());
+        match downgrader.rebuild(host, build, successor, &directory).await {
+            Ok(file) => {
+                restrict(&file, 0o600)?;
+                store::add(host, build, &file)?;
+                host.fs.remove_file(file)?;
+            }
+            Err(e) => tracing::warn!("cannot prepare the rollback of {build}: {}", e.chain()),
+        }
+    }
+    Ok(())
+}
+
+/// Creates a directory in the store. The next trim of the store deletes the directory.
+fn empty_directory(host: &Machine, name: &str) -> Result<String> {
+    let directory = format!("{}/{name}", store::DIRECTORY);
+    host.fs.remove_tree(&directory)?;
+    host.fs
+        .create_dir_all(&directory)
+        .context(format!("cannot create {directory}"))?;
+    Ok(directory)
 }
 
 /// Awaits a download. The wait counts as progress, because a hang must not fail the whole update.

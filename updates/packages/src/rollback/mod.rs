@@ -1,11 +1,12 @@
-//! Rolls back an update with the original files of the previous packages.
+//! Rolls back an update with the files of the previous packages.
 //!
-//! [`fetch`] obtains the files during the download, and [`prepare`] records the update before the
-//! installation. [`plan`] and [`execute`] need no network. A rollback covers a whole update, except
-//! for the packages that have been changed again since.
+//! [`fetch`] obtains or rebuilds the files during the download, and [`prepare`] records the update
+//! before the installation. [`plan`] and [`execute`] need no network. A rollback covers a whole
+//! update, except for the packages that have been changed again since, or that cannot be rolled back.
 
 pub(crate) mod downgrader;
 mod download;
+mod partial;
 mod record;
 pub(crate) mod rules;
 #[cfg(test)]
@@ -18,9 +19,11 @@ use system::{Context as _, Error, Machine, Result};
 use updates_api::api::{RecordState, RollbackForecast, RollbackRecord, RollbackTrigger};
 use updates_api::{PackageName, TransactionId};
 
+use self::partial::Obstacles;
 use self::record::{Record, Records};
 use self::rules::{migrates_data, previous_builds};
 use crate::prepare::cache::{CACHE_LIMIT, cached_paths};
+use crate::prepare::failure_cause::FailedPackages;
 use crate::prepare::store;
 
 use crate::{
@@ -41,8 +44,10 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 pub struct Plan {
     /// The previous builds to install, and the added packages to remove.
     pub changes: PackageTransaction,
-    /// The reason why only an administrator may start the rollback, if any.
-    pub manual_only: Option<String>,
+    /// The reasons why packages stay installed, or why the rollback can lose data.
+    warnings: Vec<String>,
+    /// The builds of the update that stay installed.
+    kept: BTreeSet<PackageName>,
     /// The added packages that a running or protected kernel needs. [`finish`] removes them.
     deferred: BTreeSet<PackageName>,
 }
@@ -57,7 +62,7 @@ impl Plan {
         let removed = self.changes.removed.iter().chain(&self.deferred);
         restored
             .chain(removed.map(|p| format!("remove {p}")))
-            .chain(self.manual_only.iter().map(|r| format!("warning: {r}")))
+            .chain(self.warnings.iter().map(|r| format!("warning: {r}")))
             .collect()
     }
 
@@ -97,40 +102,43 @@ pub async fn forecast(
     }
 }
 
-/// Returns the builds that neither the host nor a repository has, or that exceed the cache limit.
+/// Returns the builds that neither the host nor a repository has, and that the host cannot rebuild.
 async fn unobtainable(
     host: &Machine,
     manager: &dyn PackageManager,
     builds: &BTreeSet<PackageName>,
 ) -> Result<BTreeSet<PackageName>> {
     let downgrader = require_support(manager)?;
-
-    let mut sizes = store::sizes(host, builds)?;
-    for (build, path) in cached_paths(manager, downgrader, host, builds).await? {
-        sizes.extend(store::file_size(host, &path)?.map(|size| (build, size)));
+    if downgrader.can_rebuild() {
+        return Ok(BTreeSet::new());
     }
-    let absent = builds - &sizes.keys().cloned().collect();
-    sizes.extend(download::offered_sizes(host, downgrader, &absent).await?);
 
-    Ok(builds - &store::within_limit([sizes], CACHE_LIMIT))
+    let mut absent = store::absent(host, builds)?;
+    let cached = cached_paths(manager, downgrader, host, &absent).await?;
+    absent.retain(|build| !cached.contains_key(build));
+
+    let offered = download::offered_sizes(host, downgrader, &absent).await?;
+    absent.retain(|build| !offered.contains_key(build));
+    Ok(absent)
 }
 
-/// Keeps or downloads the files of the builds that `transaction` will replace. A download ends
-/// after 5 minutes. A failure is only logged, because it must not block the update.
+/// Keeps, downloads or rebuilds the files of the builds that `transaction` will replace. A download
+/// ends after 5 minutes. A failure is only logged, because it must not block the update.
 pub async fn fetch(host: &Machine, manager: &dyn PackageManager, transaction: &PackageTransaction) {
     let Some(downgrader) = manager.downgrader().filter(|_| !transaction.is_empty()) else {
         return;
     };
 
-    let fetched = async {
-        let previous = previous_builds(transaction);
-        let downloaded =
-            download::obtain(host, manager, downgrader, &previous, FETCH_TIMEOUT).await;
-        trim_store(host, manager, &Records::read(host)?, transaction).await?;
-        downloaded
-    };
-    if let Err(e) = fetched.await {
-        tracing::warn!("cannot prepare a rollback: {}", e.chain());
+    let previous = previous_builds(transaction);
+    let trim = async { trim_store(host, manager, &Records::read(host)?, transaction).await };
+    for result in [
+        download::obtain(host, manager, downgrader, &previous, FETCH_TIMEOUT).await,
+        download::rebuild(host, manager, downgrader, &previous, transaction).await,
+        trim.await,
+    ] {
+        if let Err(e) = result {
+            tracing::warn!("cannot prepare a rollback: {}", e.chain());
+        }
     }
 }
 
@@ -169,6 +177,31 @@ pub async fn prepare(
     trim_store(host, manager, &records, transaction).await
 }
 
+/// Records the packages that have caused `error` in the installation of the update `id`.
+///
+/// # Errors
+/// Fails if the package database cannot be queried, or if the record cannot be written.
+pub async fn record_failure(
+    host: &Machine,
+    manager: &dyn PackageManager,
+    id: &TransactionId,
+    error: &Error,
+) -> Result<()> {
+    let names = match FailedPackages::of(error) {
+        Some(names) => names.clone(),
+        None => manager.audit(host).await?.into_iter().collect(),
+    };
+
+    let mut records = Records::read(host)?;
+    let mut record = records.find(id)?.clone();
+    let builds = record.transaction.packages();
+    record.failed = builds
+        .filter(|b| names.contains(b.name()))
+        .cloned()
+        .collect();
+    records.save(host, &record)
+}
+
 async fn new_record(
     host: &Machine,
     manager: &dyn PackageManager,
@@ -176,7 +209,7 @@ async fn new_record(
 ) -> Result<Record> {
     let mut record = Record::new(id.clone(), host.kernel_release());
     match require_support(manager) {
-        Ok(downgrader) => record.conffiles = downgrader.config_files(host).await?,
+        Ok(downgrader) => record.config = downgrader.host_config(host).await?,
         Err(e) => {
             record.state = RecordState::Unavailable;
             record.message = Some(e.chain());
@@ -185,7 +218,7 @@ async fn new_record(
     Ok(record)
 }
 
-/// Limits the store. The rollback of `pending` has priority, followed by earlier and future updates.
+/// Limits the files in the store that the rollback of `pending` does not need.
 async fn trim_store(
     host: &Machine,
     manager: &dyn PackageManager,
@@ -195,11 +228,10 @@ async fn trim_store(
     let mut current = manager.installed(host).await?;
     current.extend(pending.packages().cloned());
 
-    let mut groups = vec![previous_builds(pending)];
-    groups.extend(records.needed_builds());
+    let mut groups: Vec<_> = records.needed_builds().collect();
     // The next update is more likely to need a rollback than the third most recent update.
-    groups.insert(groups.len().min(3), current);
-    store::trim(host, &groups, CACHE_LIMIT)
+    groups.insert(groups.len().min(2), current);
+    store::trim(host, &previous_builds(pending), &groups, CACHE_LIMIT)
 }
 
 /// Returns the last five updates, starting with the oldest. Only reads files.
@@ -210,42 +242,58 @@ pub fn records(host: &Machine) -> Result<Vec<RollbackRecord>> {
     Records::read(host)?.statuses(host)
 }
 
-/// Returns the changes that roll back the update `id`. Does not change the host.
+/// Returns the changes that roll back the update `id`. Does not change the host. Omits a package
+/// whose previous file is missing, and a package that migrates data unless `is_manual` is true.
 ///
 /// # Errors
-/// Returns `Refused` if the record or a package file is missing, or if the rollback would break
-/// another package. Returns `Failed` if the package database cannot be queried.
+/// Returns `Refused` if the record is missing, if only omitted packages remain, or if the rollback
+/// would break another package. Returns `Failed` if the package database cannot be queried.
 pub async fn plan(
     host: &Machine,
     manager: &dyn PackageManager,
     id: &TransactionId,
+    is_manual: bool,
 ) -> Result<Plan> {
     let downgrader = require_support(manager)?;
     let records = Records::read(host)?;
     let record = records.find(id)?;
 
     let present = downgrader.present_builds(host).await?;
-    let changes = rules::reverse(&record.transaction, &present);
-    let manual_only = rules::manual_only(&changes);
+    let mut changes = rules::reverse(&record.remaining_update(), &present);
     if changes.is_empty()
-        && record.trigger.is_none()
+        && matches!(record.state, RecordState::Available | RecordState::Restored)
         && !previous_builds(&record.transaction).is_empty()
     {
         return Err(Error::refused(
             "all packages of the update have been changed since",
         ));
     }
-    if let Some(reason) = record::missing_files(host, &changes.wanted)? {
-        return Err(Error::refused(reason));
-    }
 
     let deferred = kernels_in_use(host, &changes.removed)?;
+    changes.removed = &changes.removed - &deferred;
+    let obstacles = Obstacles::of(host, &changes)?;
     let mut plan = Plan {
-        changes,
-        manual_only,
+        warnings: obstacles.describe(),
+        kept: rules::outgoing_builds(&changes),
+        changes: obstacles.omit_from(&changes, is_manual),
         deferred,
     };
-    plan.changes.removed = &plan.changes.removed - &plan.deferred;
+
+    if plan.changes != changes {
+        plan.changes =
+            partial::consistent_part(host, manager, downgrader, &changes, &plan.changes).await?;
+
+        // A kernel of rpm can be left even if all other packages stay.
+        let has_effect = !rules::outgoing_builds(&plan.changes).is_empty()
+            || plan.deferred.iter().any(rules::is_rpm_kernel)
+            || record.state == RecordState::Running && !plan.changes.is_empty();
+        if !has_effect {
+            return Err(Error::refused(plan.warnings.join("; ")));
+        }
+    }
+    plan.kept = &plan.kept - &rules::outgoing_builds(&plan.changes);
+    plan.warnings.extend(record::describe_kept(&plan.kept));
+
     if plan.removes_kernel(&host.kernel_release())
         && !present.iter().any(|p| is_part_of_kernel(p, &record.kernel))
     {
@@ -271,8 +319,7 @@ pub async fn plan(
 /// previous kernel and requests a reboot.
 ///
 /// # Errors
-/// Returns `Refused` like [`plan`], and if a package migrates data while `is_manual` is false.
-/// Returns `Failed` if the package manager or a package script fails.
+/// Returns `Refused` like [`plan`], and `Failed` if the package manager or a package script fails.
 pub async fn execute(
     host: &Machine,
     manager: &dyn PackageManager,
@@ -282,21 +329,21 @@ pub async fn execute(
 ) -> Result<PackageTransaction> {
     let mut records = Records::read(host)?;
     let mut record = records.find(id)?.clone();
-    if record.state == RecordState::Restored {
+    if record.state == RecordState::Restored && (!is_manual || record.manual_builds().is_empty()) {
         return Ok(PackageTransaction::default());
     }
 
-    let is_resumed = record.trigger.is_some();
-    let is_approved = is_manual || record.state == RecordState::Running;
+    let is_resumed = matches!(record.state, RecordState::Running | RecordState::Failed);
+    let is_manual = is_manual || record.is_manual && record.state == RecordState::Running;
     let result = async {
         record.admit_attempt(trigger)?;
         manager.wait_until_idle(host).await?;
-        let plan = plan(host, manager, id).await?;
-        if let Some(reason) = plan.manual_only.as_ref().filter(|_| !is_approved) {
-            return Err(Error::refused(reason.clone()));
-        }
+        let plan = plan(host, manager, id, is_manual).await?;
 
-        record.start(trigger, plan.deferred.clone());
+        record.start(trigger, is_manual);
+        require_support(manager)?.update_config(host, &plan.changes, &mut record.config)?;
+        record.deferred.clone_from(&plan.deferred);
+        record.kept.clone_from(&plan.kept);
         records.save(host, &record)?;
 
         leave_kernel(host, &plan, &record.kernel).await?;
@@ -380,7 +427,7 @@ async fn apply(
     let downgrade = Downgrade {
         changes,
         update: &record.transaction,
-        config_files: &record.conffiles,
+        config: &record.config,
         is_resumed,
     };
     downgrader.apply(host, downgrade).await?;

@@ -7,9 +7,11 @@ use system::{Context as _, Error, Machine, Result};
 use updates_api::api::{RecordState, RollbackRecord, RollbackTrigger};
 use updates_api::{BootId, PackageName, TransactionId};
 
-use super::rules::{manual_only, outgoing_builds, previous_builds, reverse};
-use crate::prepare::store;
-use crate::{ConfigFiles, PackageTransaction};
+use super::partial::Obstacles;
+use super::rules::{
+    is_rpm_kernel, migrates_data, names, outgoing_builds, previous_builds, reverse,
+};
+use crate::{HostConfig, PackageTransaction};
 
 pub(super) const DIRECTORY: &str = "/var/lib/smartup/package-rollback";
 const FILE: &str = "records.json";
@@ -26,8 +28,16 @@ pub(super) struct Record {
     pub transaction: PackageTransaction,
     /// The release of the kernel that ran before the update.
     pub kernel: String,
-    /// The configuration files before the update.
-    pub conffiles: ConfigFiles,
+    /// The configuration before the update.
+    pub config: HostConfig,
+    /// The builds that the package manager could not unpack or configure.
+    pub failed: BTreeSet<PackageName>,
+    /// The builds that the rollback leaves installed.
+    pub kept: BTreeSet<PackageName>,
+    /// The builds that an earlier, partial rollback has removed.
+    undone: BTreeSet<PackageName>,
+    /// True if an administrator has started the rollback.
+    pub is_manual: bool,
     /// `Available` only means that no rollback has started. The package files can be missing.
     pub state: RecordState,
     pub message: Option<String>,
@@ -45,7 +55,11 @@ impl Record {
             id,
             transaction: PackageTransaction::default(),
             kernel,
-            conffiles: ConfigFiles::new(),
+            config: HostConfig::default(),
+            failed: BTreeSet::new(),
+            kept: BTreeSet::new(),
+            undone: BTreeSet::new(),
+            is_manual: false,
             state: RecordState::Available,
             message: None,
             trigger: None,
@@ -68,18 +82,42 @@ impl Record {
             .extend(attempt.removed.iter().cloned());
     }
 
-    pub(super) fn start(&mut self, trigger: RollbackTrigger, deferred: BTreeSet<PackageName>) {
+    pub(super) fn start(&mut self, trigger: RollbackTrigger, is_manual: bool) {
         if self.state != RecordState::Running {
             self.trigger = Some(trigger);
         }
         self.state = RecordState::Running;
         self.message = None;
-        self.deferred = deferred;
+        self.is_manual = is_manual;
+    }
+
+    /// Returns the builds that an automatic rollback has left to an administrator.
+    pub(super) fn manual_builds(&self) -> Vec<PackageName> {
+        let builds = self.kept.iter().filter(|build| migrates_data(build));
+        builds.filter(|_| !self.is_manual).cloned().collect()
     }
 
     pub(super) fn end(&mut self, error: Option<&Error>) {
         self.state = error.map_or(RecordState::Restored, |_| RecordState::Failed);
-        self.message = error.map(Error::chain);
+        self.message = error
+            .map(Error::chain)
+            .or_else(|| describe_kept(&self.kept));
+        if error.is_none() && !self.kept.is_empty() {
+            self.undone = &self
+                .transaction
+                .packages()
+                .cloned()
+                .collect::<BTreeSet<_>>()
+                - &self.kept;
+        }
+    }
+
+    /// Returns the part of the update that no rollback has undone. A later update may have installed
+    /// the other builds again.
+    pub(super) fn remaining_update(&self) -> PackageTransaction {
+        let mut update = self.transaction.clone();
+        update.changes.retain(|c| !self.undone.contains(&c.to));
+        update
     }
 
     /// Counts an interrupted attempt, and refuses the next attempt at the limit. A rollback that
@@ -104,22 +142,35 @@ impl Record {
         let mut packages: BTreeSet<_> = self.transaction.packages().cloned().collect();
         let mut state = self.state;
         let mut message = self.message.clone();
+        let mut missing = BTreeSet::new();
 
         if state == RecordState::Available {
             packages = &packages - superseded;
             let changes = reverse(&self.transaction, &packages);
-            if let Some(reason) = missing_files(host, &changes.wanted)? {
+            let obstacles = Obstacles::of(host, &changes)?;
+            let reasons = obstacles.describe();
+            message = (!reasons.is_empty()).then(|| reasons.join("; "));
+
+            let possible = obstacles.omit_from(&changes, true);
+            if !obstacles.missing.is_empty() && is_useless(&possible) {
                 state = RecordState::Unavailable;
-                message = Some(reason);
-            } else if let Some(reason) = manual_only(&changes) {
-                state = RecordState::ManualOnly;
-                message = Some(reason);
+            } else {
+                missing = &outgoing_builds(&changes) - &outgoing_builds(&possible);
+                let automatic = obstacles.omit_from(&changes, false);
+                if !obstacles.migrated.is_empty() && is_useless(&automatic) {
+                    state = RecordState::ManualOnly;
+                }
             }
+        } else if state == RecordState::Restored {
+            packages = &packages - &self.kept;
         }
 
         Ok(RollbackRecord {
             transaction: self.id.clone(),
-            packages: packages.into_iter().collect(),
+            packages: packages.difference(&missing).cloned().collect(),
+            missing: missing.into_iter().collect(),
+            manual: self.manual_builds(),
+            failed: self.failed.iter().cloned().collect(),
             state,
             message: message.as_deref().map(shorten),
             trigger: self.trigger,
@@ -157,7 +208,15 @@ impl Records {
             Some(known) => known.clone_from(record),
             None => self.0.push(record.clone()),
         }
-        self.0.drain(..self.0.len().saturating_sub(MAX_RECORDS));
+
+        // The failed trials of a search must not displace the updates that are still installed.
+        while self.0.len() > MAX_RECORDS {
+            let is_done = |r: &Record| {
+                r.state == RecordState::Restored && r.deferred.is_empty() && r.kept.is_empty()
+            };
+            let done = self.0.iter().take(MAX_RECORDS - 1).position(is_done);
+            self.0.remove(done.unwrap_or(0));
+        }
 
         let files = &host.fs;
         files
@@ -171,9 +230,8 @@ impl Records {
 
     /// Returns the builds that each remaining rollback needs, starting with the newest update.
     pub(super) fn needed_builds(&self) -> impl Iterator<Item = BTreeSet<PackageName>> {
-        let open = self.0.iter().filter(|r| r.state != RecordState::Restored);
-        open.rev()
-            .map(|record| previous_builds(&record.transaction))
+        let is_open = |r: &&Record| r.state != RecordState::Restored || !r.kept.is_empty();
+        (self.0.iter().filter(is_open).rev()).map(|record| previous_builds(&record.transaction))
     }
 
     pub(super) fn with_deferred_packages(&self) -> Vec<Record> {
@@ -203,16 +261,14 @@ impl Records {
     }
 }
 
-/// Returns a message that lists the `builds` that the store lacks, if any.
-pub(super) fn missing_files(
-    host: &Machine,
-    builds: &BTreeSet<PackageName>,
-) -> Result<Option<String>> {
-    let stored = store::sizes(host, builds)?;
-    let missing = builds.iter().filter(|build| !stored.contains_key(build));
-    let missing: Vec<_> = missing.map(ToString::to_string).collect();
-    Ok((!missing.is_empty())
-        .then(|| format!("the host has no package file for {}", missing.join(", "))))
+/// Returns true if `rollback` restores no package and leaves no kernel.
+fn is_useless(rollback: &PackageTransaction) -> bool {
+    rollback.changes.is_empty() && !rollback.removed.iter().any(is_rpm_kernel)
+}
+
+/// Returns a message that names the builds that a rollback leaves installed, if any.
+pub(super) fn describe_kept(kept: &BTreeSet<PackageName>) -> Option<String> {
+    (!kept.is_empty()).then(|| format!("the rollback does not include {}", names(kept).join(", ")))
 }
 
 pub(super) fn shorten(message: &str) -> String {

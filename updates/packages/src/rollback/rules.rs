@@ -35,17 +35,6 @@ pub(crate) fn migrates_data(package: &PackageName) -> bool {
             .any(|pattern| matches_wildcard(pattern, &name))
 }
 
-/// Returns the reason why the `changes` of a rollback need an administrator, if any.
-pub(super) fn manual_only(changes: &PackageTransaction) -> Option<String> {
-    let servers = names(outgoing_builds(changes).iter().filter(|p| migrates_data(p)));
-    (!servers.is_empty()).then(|| {
-        format!(
-            "{} may have migrated data; back up the data, and run `smartup updates rollback`",
-            servers.join(", ")
-        )
-    })
-}
-
 /// Returns the sorted names of the builds, without duplicates.
 pub(super) fn names<'a>(builds: impl IntoIterator<Item = &'a PackageName>) -> Vec<String> {
     let names: BTreeSet<_> = builds.into_iter().map(PackageName::name).collect();

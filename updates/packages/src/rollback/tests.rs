@@ -141,7 +141,11 @@ fn the_status_follows_the_store_and_later_updates() {
     };
     assert_eq!(states(), [Available, Available, ManualOnly]);
 
-    store::trim(&host, &all.needed_builds().collect::<Vec<_>>(), 29).unwrap();
+    let needed: Vec<_> = all.needed_builds().collect();
+    store::trim(&host, &builds("bb=1"), &needed, 20).unwrap();
+    assert_eq!(states(), [Available, Available, ManualOnly]);
+
+    store::trim(&host, &builds(""), &needed, 29).unwrap();
     assert_eq!(states(), [Unavailable, Available, ManualOnly]);
 }
 
@@ -161,12 +165,39 @@ fn a_rollback_that_crashes_the_host_is_not_resumed_forever() {
 }
 
 #[test]
-fn the_plan_warns_about_migrated_data() {
-    let changes = update("slapd=2>slapd=1");
-    let plan = Plan {
-        manual_only: rules::manual_only(&changes),
-        changes,
-        deferred: BTreeSet::new(),
-    };
-    assert!(plan.lines()[1].starts_with("warning: slapd may have migrated data"));
+fn a_missing_file_and_a_database_affect_only_their_own_packages() {
+    let root = tempfile::tempdir().unwrap();
+    let host = scripted(root.path(), &[]);
+    host.fs.write("/file", "").unwrap();
+    for build in builds("aa=1 slapd=1") {
+        store::add(&host, &build, "/file".as_ref()).unwrap();
+    }
+
+    let update = update("aa=1>aa=2 bb=1>bb=2 slapd=1>slapd=2");
+    let changes = rules::reverse(&update, &builds("aa=2 bb=2 slapd=2"));
+    let obstacles = Obstacles::of(&host, &changes).unwrap();
+    let restored = |is_manual| obstacles.omit_from(&changes, is_manual).wanted;
+    assert_eq!(restored(false), builds("aa=1"));
+    assert_eq!(restored(true), builds("aa=1 slapd=1"));
+
+    let reasons = obstacles.describe();
+    assert_eq!(reasons[0], "the host has no package file for bb=1");
+    assert!(reasons[1].starts_with("slapd may have migrated data"));
+}
+
+#[test]
+fn failed_trials_do_not_displace_an_installed_update() {
+    let root = tempfile::tempdir().unwrap();
+    let host = scripted(root.path(), &[]);
+    let id = |number: u8| number.to_string().repeat(16).parse().unwrap();
+
+    let mut all = Records::default();
+    for number in 0..9 {
+        let mut record = Record::new(id(number), String::new());
+        if number > 0 {
+            record.state = RecordState::Restored;
+        }
+        all.save(&host, &record).unwrap();
+    }
+    assert!(all.find(&id(0)).is_ok() && all.find(&id(8)).is_ok() && all.find(&id(4)).is_err());
 }

@@ -6,7 +6,7 @@ pub(crate) mod frontend;
 pub(crate) mod listing;
 mod rollback;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use system::{Error, Machine, Result};
 use updates_api::PackageName;
@@ -83,6 +83,20 @@ pub(crate) async fn installed_packages(host: &Machine) -> Result<BTreeSet<Packag
     check_output("list installed packages", &out)?;
     // rpm lists signing keys as packages without an architecture. `parse_line` skips such lines.
     Ok(out.stdout.lines().filter_map(parse_line).collect())
+}
+
+/// Returns the name of the source package for the name of each installed package.
+pub(crate) async fn source_names(host: &Machine) -> Result<BTreeMap<String, String>> {
+    let query = ["rpm", "-qa", "--qf", "%{NAME} %{SOURCERPM}\\n"];
+    let out = host.run_monitored(&query).await?;
+    check_output("list installed packages", &out)?;
+
+    // The file name of a source package is `NAME-VERSION-RELEASE.src.rpm`.
+    let parse = |line: &str| {
+        let (name, file) = line.split_once(' ')?;
+        Some((name.to_owned(), file.rsplitn(3, '-').nth(2)?.to_owned()))
+    };
+    Ok(out.stdout.lines().filter_map(parse).collect())
 }
 
 fn parse_line(line: &str) -> Option<PackageName> {

@@ -38,6 +38,10 @@ impl PackageManager for Zypper {
         rpm::installed_packages(host).await
     }
 
+    async fn source_names(&self, host: &Machine) -> Result<BTreeMap<String, String>> {
+        rpm::source_names(host).await
+    }
+
     async fn owners(
         &self,
         host: &Machine,

@@ -1,15 +1,16 @@
-//! Decides from the attempts of an experiment whether its versions are banned, released or tried
+//! Decides from the attempts of an experiment whether its candidates are banned, released or tried
 //! again. See "Failures" in docs/concepts/updates.md.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    Attempt, AttemptResult, CanaryStatus, CheckGroup, NextTrial, NodeUpdateStatus, Phase, Reason,
-    Reboots, Retrial, RetrialKind, RollbackOutcome, Rollbacks, Suspect, UpdateTransaction, Version,
-    Work,
+    Attempt, AttemptResult, AvailableUpdate, CanaryStatus, CheckGroup, NextTrial, NodeUpdateStatus,
+    Phase, Reason, Reboots, Retrial, RetrialKind, RollbackOutcome, Rollbacks, Suspect,
+    UpdateTransaction, Version, Work,
 };
-use updates_api::{PackageName, PatchName, UpdateItem};
+use updates_api::{PackageName, PatchName, UpdateItem, WindowGate, window_gate};
 
+use super::search;
 use crate::context::PlanContext;
 use crate::eligibility::{self, listed_updates};
 use crate::filter::UpdateFilter;
@@ -23,8 +24,12 @@ const COMMON_CAUSE_WINDOW: SignedDuration = SignedDuration::from_mins(15);
 pub(crate) const REPAIR_TIME: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// Delay after an inconclusive attempt, so that one outage does not spoil several trials.
 const INCONCLUSIVE_DELAY: SignedDuration = SignedDuration::from_hours(1);
-/// Number of inconclusive attempts after which an administrator must decide.
+/// Time between two trials that are outages, if no maintenance windows limit those trials.
+const OUTAGE_INTERVAL: SignedDuration = SignedDuration::from_hours(24);
+/// Number of inconclusive attempts after which an administrator must decide on the last candidates.
 const MAX_INCONCLUSIVE: usize = 3;
+/// Number of trials after which an administrator must decide. Four bad packages among 100 need 40.
+const MAX_TRIALS: u32 = 64;
 
 /// The evidence for a ban.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,33 +51,51 @@ enum Ruling {
     NoTrial,
 }
 
-fn ruling(attempts: &[Attempt]) -> Ruling {
-    let Some(last) = attempts.last() else {
-        return Ruling::NoTrial;
+/// Returns the latest attempts that have failed with the current candidates, newest first.
+fn failures(suspect: &Suspect) -> impl Iterator<Item = &Attempt> {
+    let attempts = suspect.attempts.iter().rev();
+    let mut is_same = true;
+    attempts
+        .filter(|attempt| attempt.result != AttemptResult::Passed)
+        .take_while(move |attempt| std::mem::replace(&mut is_same, attempt.repeats))
+}
+
+fn ruling(suspect: &Suspect) -> Ruling {
+    let last = suspect.attempts.last();
+    let Some(last) = last.filter(|_| !suspect.candidates.is_empty()) else {
+        return Ruling::Repeat(SignedDuration::ZERO);
     };
-    let alike = || attempts.iter().filter(|a| a.result == last.result);
+    let alike = || failures(suspect).filter(|a| a.result == last.result);
+    let results = suspect.attempts.iter().map(|attempt| attempt.result);
+    let total = results.filter(|result| *result == last.result).count();
     let elsewhere = || alike().filter(|a| a.node != last.node);
-    let is_repeated = alike().count() - elsewhere().count() > 1;
     let is_independent = |a: &Attempt| last.at.0.duration_since(a.at.0).abs() > COMMON_CAUSE_WINDOW;
 
     match last.result {
         AttemptResult::RollbackHelped if alike().count() > 1 => Ruling::Ban(BanCause::Rollback),
+        _ if suspect.trials >= MAX_TRIALS => Ruling::NoTrial,
         AttemptResult::InstallFailed if elsewhere().any(is_independent) => {
             Ruling::Ban(BanCause::Crash)
         }
-        AttemptResult::InstallFailed if is_repeated => Ruling::OtherNode(SignedDuration::ZERO),
-        AttemptResult::NodeBroken if alike().count() == 1 => Ruling::OtherNode(REPAIR_TIME),
-        AttemptResult::Inconclusive if alike().count() < MAX_INCONCLUSIVE => {
+        AttemptResult::InstallFailed if elsewhere().next().is_some() => {
+            Ruling::Repeat(COMMON_CAUSE_WINDOW)
+        }
+        AttemptResult::InstallFailed if alike().count() > 1 => {
+            Ruling::OtherNode(SignedDuration::ZERO)
+        }
+        AttemptResult::NodeBroken if total == 1 => Ruling::OtherNode(REPAIR_TIME),
+        AttemptResult::Inconclusive if total > 1 && !last.repeats => {
+            Ruling::Repeat(SignedDuration::ZERO)
+        }
+        AttemptResult::Inconclusive if total < MAX_INCONCLUSIVE => {
             Ruling::Repeat(INCONCLUSIVE_DELAY)
         }
-        AttemptResult::ApplicationBroken if alike().count() == 1 => {
-            Ruling::Repeat(SignedDuration::ZERO)
-        }
-        AttemptResult::Pending | AttemptResult::RollbackHelped | AttemptResult::InstallFailed => {
-            Ruling::Repeat(SignedDuration::ZERO)
-        }
-        AttemptResult::Passed
-        | AttemptResult::NodeBroken
+        AttemptResult::ApplicationBroken if total == 1 => Ruling::Repeat(SignedDuration::ZERO),
+        AttemptResult::Pending
+        | AttemptResult::Passed
+        | AttemptResult::RollbackHelped
+        | AttemptResult::InstallFailed => Ruling::Repeat(SignedDuration::ZERO),
+        AttemptResult::NodeBroken
         | AttemptResult::Inconclusive
         | AttemptResult::ApplicationBroken
         | AttemptResult::NotRolledBack => Ruling::NoTrial,
@@ -113,15 +136,35 @@ pub(super) fn schedule(suspect: &mut Suspect, input: &PlanInput<'_>, now: Timest
     let failed = own
         .and_then(NodeInput::transaction)
         .filter(|t| t.id == suspect.transaction);
-    let ruling = ruling(&suspect.attempts);
+    let ruling = ruling(suspect);
+    let running = input.nodes.iter().find(|node| {
+        let retrial = node.transaction().and_then(|t| t.retrial.as_ref());
+        retrial.is_some_and(|retrial| retrial.of == suspect.transaction)
+    });
 
-    // The repair after a crash has completed the installation, and the node has passed its checks.
+    // A repair has completed the installation, or only versions that need a banned version remain.
+    let has_no_fault = suspect.last_result() == Some(AttemptResult::InstallFailed)
+        || suspect.candidates.is_empty();
     suspect.released |= matches!(ruling, Ruling::Repeat(_))
-        && last_result(suspect) == Some(AttemptResult::InstallFailed)
+        && has_no_fault
         && failed.is_none()
+        && running.is_none()
         && own.is_some_and(|node| has_listing(node) && !can_try(node, suspect));
 
-    // The trial of a part of the versions would release the other versions untested.
+    // The other versions do not wait for an administrator or for another node. A trial that has only
+    // missed its reboot says nothing about those versions.
+    let is_untested =
+        |a: &Attempt| a.result == AttemptResult::NotRolledBack && a.failed_checks.is_none();
+    if matches!(ruling, Ruling::NoTrial | Ruling::OtherNode(_))
+        && !suspect.attempts.last().is_some_and(is_untested)
+        && failed.is_none_or(|t| {
+            t.rollback.is_some() || matches!(t.phase, Phase::Broken | Phase::Finalizing)
+        })
+    {
+        suspect.versions.clone_from(&suspect.candidates);
+    }
+
+    // A node that lacks only some of the versions would release the other versions untested.
     let (packages, _) = own.map(|node| lacking(node, suspect)).unwrap_or_default();
     let group_of = |node: &NodeInput<'_>| {
         input
@@ -150,16 +193,12 @@ pub(super) fn schedule(suspect: &mut Suspect, input: &PlanInput<'_>, now: Timest
         };
         able.min_by_key(rank).map(NodeInput::name)
     };
-    let running = input.nodes.iter().find(|node| {
-        let retrial = node.transaction().and_then(|t| t.retrial.as_ref());
-        retrial.is_some_and(|retrial| retrial.of == suspect.transaction)
-    });
 
     let (node, delay) = match ruling {
         _ if suspect.released => (None, SignedDuration::ZERO),
         Ruling::NoTrial => (None, SignedDuration::ZERO),
         Ruling::Ban(_) => {
-            let is_possible = suspect.versions.iter().any(|v| v.to_item().is_some());
+            let is_possible = suspect.candidates.iter().any(|v| v.to_item().is_some());
             (
                 is_possible.then_some(suspect.node.as_str()),
                 SignedDuration::ZERO,
@@ -171,11 +210,7 @@ pub(super) fn schedule(suspect: &mut Suspect, input: &PlanInput<'_>, now: Timest
         Ruling::Repeat(delay) => {
             let other = failed.is_none().then(|| best(&|_| true)).flatten();
             // A suspect package that no node lacks ends by itself, but a suspect kernel does not.
-            let has_kernel = suspect
-                .versions
-                .iter()
-                .any(|v| matches!(v, Version::Kernel(_)));
-            let is_pending = failed.is_some() || !has_kernel;
+            let is_pending = failed.is_some() || !suspect.has_kernel_release();
             (other.or(is_pending.then_some(suspect.node.as_str())), delay)
         }
         Ruling::OtherNode(delay) => {
@@ -183,7 +218,7 @@ pub(super) fn schedule(suspect: &mut Suspect, input: &PlanInput<'_>, now: Timest
             let has_pods = own.is_some_and(|node| node.ready)
                 && failed.is_some_and(|t| t.remaining_pods.is_some());
             let is_safe = |node: &NodeInput<'_>| {
-                last_result(suspect) != Some(AttemptResult::NodeBroken)
+                suspect.last_result() != Some(AttemptResult::NodeBroken)
                     || !has_pods && can_roll_back(node, suspect)
             };
             let is_new =
@@ -210,11 +245,11 @@ pub(crate) fn due_ban(ctx: &PlanContext<'_, '_>) -> Option<Ban> {
     ctx.input.spec?;
 
     ctx.canary.active_suspects().find_map(|suspect| {
-        let Ruling::Ban(cause) = ruling(&suspect.attempts) else {
+        let Ruling::Ban(cause) = ruling(suspect) else {
             return None;
         };
         let bans: Vec<UpdateItem> = suspect
-            .versions
+            .candidates
             .iter()
             .filter_map(Version::to_item)
             .collect();
@@ -223,12 +258,15 @@ pub(crate) fn due_ban(ctx: &PlanContext<'_, '_>) -> Option<Ban> {
             BanCause::Crash => "the installation failed on two hosts",
         };
 
+        let search = (suspect.trials > 1).then(|| format!("found in {} trials; ", suspect.trials));
+        let search = search.unwrap_or_default();
+
         // The history has the remaining lines and checks.
         let failure = suspect.failure.message.split(['\n', ';']).next()?;
         (!bans.is_empty()).then(|| Ban {
             bans,
             node: suspect.node.clone(),
-            message: format!("{evidence}: {failure:.200}"),
+            message: format!("{search}{evidence}: {failure:.200}"),
         })
     })
 }
@@ -237,8 +275,8 @@ pub(crate) fn due_ban(ctx: &PlanContext<'_, '_>) -> Option<Ban> {
 pub(crate) fn blames_host(t: &UpdateTransaction, ctx: &PlanContext<'_, '_>) -> bool {
     let mut own = ctx.canary.suspects.iter().filter(|s| s.transaction == t.id);
     own.any(|s| {
-        last_result(s) == Some(AttemptResult::InstallFailed)
-            && matches!(ruling(&s.attempts), Ruling::OtherNode(_))
+        s.last_result() == Some(AttemptResult::InstallFailed)
+            && matches!(ruling(s), Ruling::OtherNode(_))
     })
 }
 
@@ -261,13 +299,55 @@ pub(crate) fn due_trial<'i>(
     ctx.canary.active_suspects().find(|suspect| {
         let next = suspect.next_trial.as_ref();
         next.is_some_and(|next| next.node == node.name() && next.not_before.0 <= ctx.now)
-            && matches!(
-                ruling(&suspect.attempts),
-                Ruling::Repeat(_) | Ruling::OtherNode(_)
-            )
+            && matches!(ruling(suspect), Ruling::Repeat(_) | Ruling::OtherNode(_))
             && can_try(node, suspect)
+            && !has_had_outage(node, suspect, ctx)
             && (node.name() == suspect.node || would_be_due(node, suspect, ctx))
     })
+}
+
+/// Returns true if the next trial on `node` is an outage, and this window has already had a trial.
+fn has_had_outage(node: &NodeInput<'_>, suspect: &Suspect, ctx: &PlanContext<'_, '_>) -> bool {
+    let is_outage =
+        trial_kind(node, suspect, ctx) == RetrialKind::Serving && last_fault(suspect).is_some();
+    let last = suspect.attempts.last();
+    let Some(last) = last.filter(|_| is_outage && suspect.trials > 0) else {
+        return false;
+    };
+
+    let windows = ctx.rules.node_scope(node).group.windows;
+    match window_gate(windows, &[], last.at.0) {
+        WindowGate::Always => ctx.now.duration_since(last.at.0) < OUTAGE_INTERVAL,
+        WindowGate::Open(end) => ctx.now < end,
+        WindowGate::Closed(_) => false,
+    }
+}
+
+/// Returns the latest attempt in which the versions may have harmed a running node. A crash during a
+/// search does not make the remaining trials harmless.
+fn last_fault(suspect: &Suspect) -> Option<&Attempt> {
+    let mut attempts = suspect.attempts.iter();
+    attempts.rfind(|a| {
+        !matches!(
+            a.result,
+            AttemptResult::Passed | AttemptResult::InstallFailed
+        )
+    })
+}
+
+/// Returns the conditions under which the last failure can show again on `node`.
+pub(crate) fn trial_kind(
+    node: &NodeInput<'_>,
+    suspect: &Suspect,
+    ctx: &PlanContext<'_, '_>,
+) -> RetrialKind {
+    match last_fault(suspect).map(|last| (last.result, last.failed_checks)) {
+        Some((AttemptResult::ApplicationBroken, _)) => RetrialKind::Reinstallation,
+        Some((AttemptResult::NodeBroken, _)) => RetrialKind::Drained,
+        None | Some((_, Some(CheckGroup::Workloads))) => RetrialKind::Serving,
+        _ if ctx.has_other_schedulable_node(node) => RetrialKind::Drained,
+        _ => RetrialKind::Serving,
+    }
 }
 
 /// Returns true if the stage delays and the approvals allow `node` to install the suspect packages.
@@ -283,30 +363,23 @@ fn would_be_due(node: &NodeInput<'_>, suspect: &Suspect, ctx: &PlanContext<'_, '
     })
 }
 
-/// Returns a transaction in the `Checking` phase that repeats the last attempt of `suspect`.
+/// Returns a transaction in the `Checking` phase for the next trial of `suspect`.
 pub(crate) fn trial_transaction(
     node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     suspect: &Suspect,
     ctx: &PlanContext<'_, '_>,
 ) -> UpdateTransaction {
-    let (packages, patches) = lacking(node, suspect);
-    let last = suspect.attempts.last();
-    let kind = match last.map(|last| (last.result, last.failed_checks)) {
-        Some((AttemptResult::ApplicationBroken, _)) => RetrialKind::Reinstallation,
-        Some((AttemptResult::NodeBroken, _)) => RetrialKind::Drained,
-        Some((AttemptResult::InstallFailed, _) | (_, Some(CheckGroup::Workloads))) => {
-            RetrialKind::Serving
-        }
-        _ if ctx.has_other_schedulable_node(node) => RetrialKind::Drained,
-        _ => RetrialKind::Serving,
-    };
+    let has_kernel = suspect.kernel.is_some() && suspect.node == node.name();
+    let part = search::next_part(suspect, &lacking_builds(node, suspect), has_kernel);
+    let (_, patches) = lacking(node, suspect);
+    let kind = trial_kind(node, suspect, ctx);
 
     let reboot = ctx.rules.node_scope(node).group.reboot;
-    let repeats_boot = last.is_some_and(|last| last.after_boot)
+    let repeats_boot = suspect.attempts.iter().any(|attempt| attempt.after_boot)
         && reboot != Reboots::Never
         && kind != RetrialKind::Reinstallation;
-    let t = eligibility::update_transaction(node, status, packages, patches, ctx.now);
+    let t = eligibility::update_transaction(node, status, part.packages, patches, ctx.now);
     UpdateTransaction {
         drain_first: t.drain_first || kind == RetrialKind::Drained,
         reboot: if repeats_boot {
@@ -319,33 +392,44 @@ pub(crate) fn trial_transaction(
         retrial: Some(Retrial {
             of: suspect.transaction.clone(),
             kind,
+            repeats: part.repeats,
+            partial: part.partial,
         }),
         ..t
     }
 }
 
-fn last_result(suspect: &Suspect) -> Option<AttemptResult> {
-    suspect.attempts.last().map(|attempt| attempt.result)
-}
-
 /// Returns true if the last check for updates of a node has succeeded.
 pub(super) fn has_listing(node: &NodeInput<'_>) -> bool {
-    let listing = node.status().and_then(|status| status.packages.as_ref());
-    listing.is_none_or(|listing| listing.error.is_none() && listing.checked_at.is_some())
+    node.status().is_some_and(|status| {
+        let listing = status.packages.as_ref();
+        listing.is_none_or(|listing| listing.error.is_none() && listing.checked_at.is_some())
+    })
 }
 
-/// Returns the suspect packages and live patches that are available on `node`.
+/// Returns the suspect packages that are available on `node`.
+fn lacking_builds<'a>(
+    node: &NodeInput<'a>,
+    suspect: &Suspect,
+) -> Vec<&'a AvailableUpdate<PackageName>> {
+    let listed = listed_updates(node.status().and_then(|s| s.packages.as_ref())).iter();
+    listed
+        .filter(|item| {
+            suspect
+                .versions
+                .contains(&Version::Package(item.name.clone()))
+        })
+        .collect()
+}
+
+/// Returns the names of the suspect packages and live patches that are available on `node`.
 fn lacking(node: &NodeInput<'_>, suspect: &Suspect) -> (Vec<PackageName>, Vec<PatchName>) {
-    let status = node.status();
-    let packages = listed_updates(status.and_then(|s| s.packages.as_ref())).iter();
-    let packages = packages.map(|item| item.name.clone());
-    let patches = listed_updates(status.and_then(|s| s.patches.as_ref())).iter();
+    let packages = lacking_builds(node, suspect).into_iter();
+    let patches = listed_updates(node.status().and_then(|s| s.patches.as_ref())).iter();
     let patches = patches.map(|item| item.name);
 
     (
-        packages
-            .filter(|p| suspect.versions.contains(&Version::Package(p.clone())))
-            .collect(),
+        packages.map(|item| item.name.clone()).collect(),
         patches
             .filter(|p| suspect.versions.contains(&Version::Patch(*p)))
             .collect(),
@@ -367,34 +451,93 @@ fn can_roll_back(node: &NodeInput<'_>, suspect: &Suspect) -> bool {
         .and_then(|status| status.rollback_forecast.as_ref());
 
     forecast.is_some_and(|forecast| {
-        let is_final = |package: &PackageName| {
-            let mut names = forecast.missing.iter().chain(&forecast.manual);
-            package.is_k3s_update() || names.any(|name| name == package.name())
-        };
+        let is_final = |p: &PackageName| p.is_k3s_update() || forecast.excludes(p.name());
         forecast.unsupported.is_none() && patches.is_empty() && !packages.iter().any(is_final)
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use serde_json::json;
+    use updates_api::api::SecurityFix;
+
     use super::*;
 
-    /// Returns the ruling on attempts of the form `NODE:MINUTE:RESULT`.
-    fn ruling_on(attempts: &str) -> Ruling {
+    const ID: &str = "0123456789abcdef";
+
+    /// Returns a suspect with attempts of the form `NODE:MINUTE:RESULT`. The suffix `:part` marks an
+    /// attempt with other candidates than the previous failure.
+    fn suspect(attempts: &str, versions: &[String]) -> Suspect {
         let attempt = |text: &str| {
             let fields: Vec<_> = text.split(':').collect();
-            Attempt {
-                node: fields[0].into(),
-                transaction: "0123456789abcdef".parse().unwrap(),
-                at: Time(
-                    Timestamp::UNIX_EPOCH + SignedDuration::from_mins(fields[1].parse().unwrap()),
-                ),
-                result: fields[2].parse().unwrap(),
-                failed_checks: None,
-                after_boot: false,
-            }
+            let at = Timestamp::UNIX_EPOCH + SignedDuration::from_mins(fields[1].parse().unwrap());
+            json!({
+                "node": fields[0], "transaction": ID, "at": at, "result": fields[2],
+                "repeats": fields.len() == 3,
+            })
         };
-        ruling(&attempts.split(' ').map(attempt).collect::<Vec<_>>())
+        serde_json::from_value(json!({
+            "node": "a", "transaction": ID, "versions": versions, "candidates": versions,
+            "failure": { "reason": "HealthCheckFailed", "message": "", "at": Timestamp::UNIX_EPOCH },
+            "attempts": attempts.split(' ').map(attempt).collect::<Vec<_>>(),
+        }))
+        .unwrap()
+    }
+
+    fn ruling_on(attempts: &str) -> Ruling {
+        ruling(&suspect(attempts, &["aa=2".into()]))
+    }
+
+    /// Returns the bans and the number of trials for `count` groups. The first `fixes` groups are
+    /// security fixes, and the group at the position `bad` fails.
+    fn search(count: usize, fixes: usize, bad: usize) -> (Vec<String>, u32) {
+        let names: Vec<_> = (0..count).map(|at| format!("p{at:02}=2")).collect();
+        let mut builds: Vec<AvailableUpdate<PackageName>> = Vec::new();
+        for (at, name) in names.iter().enumerate() {
+            builds.push(AvailableUpdate {
+                security: (at < fixes).then(SecurityFix::default),
+                ..AvailableUpdate::new(name.parse().unwrap(), Time(Timestamp::UNIX_EPOCH))
+            });
+        }
+
+        let (mut suspect, mut bans) = (suspect("a:0:RollbackHelped", &names), Vec::new());
+        while !builds.is_empty() {
+            let part = search::next_part(&suspect, &Vec::from_iter(&builds), false);
+            let tried: BTreeSet<_> = part.packages.into_iter().map(Version::Package).collect();
+            let fails = tried.contains(&names[bad].parse().unwrap());
+
+            suspect.trials += 1;
+            suspect.attempts.push(Attempt {
+                result: [AttemptResult::Passed, AttemptResult::RollbackHelped][usize::from(fails)],
+                repeats: part.repeats,
+                ..suspect.attempts[0].clone()
+            });
+            if fails {
+                suspect.candidates.clone_from(&tried);
+            }
+
+            let is_ban = ruling(&suspect) == Ruling::Ban(BanCause::Rollback);
+            bans.extend(tried.iter().filter(|_| is_ban).map(ToString::to_string));
+            if is_ban || !fails {
+                suspect.candidates = &suspect.candidates - &tried;
+                builds.retain(|build| !tried.contains(&Version::Package(build.name.clone())));
+            }
+        }
+        (bans, suspect.trials)
+    }
+
+    #[test]
+    fn a_search_bans_only_the_bad_group_within_its_bound() {
+        for count in 1..=20_usize {
+            let bound = count.next_power_of_two().ilog2() + 3;
+            for (fixes, bad) in (0..=count).flat_map(|f| (0..count).map(move |bad| (f, bad))) {
+                let (bans, trials) = search(count, fixes, bad);
+                assert_eq!(bans, [format!("p{bad:02}=2")]);
+                assert!(trials <= bound, "{count} {fixes} {bad}: {trials}");
+            }
+        }
     }
 
     #[test]
@@ -418,7 +561,14 @@ mod tests {
                 "a:0:InstallFailed a:30:InstallFailed",
                 Ruling::OtherNode(now),
             ),
-            ("a:0:InstallFailed b:15:InstallFailed", Ruling::Repeat(now)),
+            (
+                "a:0:InstallFailed b:15:InstallFailed",
+                Ruling::Repeat(COMMON_CAUSE_WINDOW),
+            ),
+            (
+                "a:0:RollbackHelped a:5:RollbackHelped:part",
+                Ruling::Repeat(now),
+            ),
             (
                 "a:0:InstallFailed b:16:InstallFailed",
                 Ruling::Ban(BanCause::Crash),

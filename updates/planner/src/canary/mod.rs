@@ -3,4 +3,5 @@
 pub(super) mod experiment;
 pub(super) mod gate;
 pub(super) mod results;
+mod search;
 mod suspects;

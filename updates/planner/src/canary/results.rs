@@ -27,7 +27,7 @@ pub(crate) fn with_failures(input: &PlanInput<'_>, now: Timestamp) -> CanaryStat
     for node in input.nodes {
         record_manual_reboot(&mut results, node, now);
         if let Some(transaction) = node.transaction() {
-            suspects::record_failure(&mut results, node, transaction, input);
+            suspects::record_progress(&mut results, node, transaction, input);
         }
         suspects::record_local_rollbacks(&mut results.suspects, node, now);
     }

@@ -1,9 +1,9 @@
-//! The steps of an update that isolate a faulty node, roll its host back, and start a second trial.
+//! The steps of an update that isolate a faulty node, roll its host back, and start the next trial.
 
 use jiff::SignedDuration;
 use updates_api::api::{
-    CheckGroup, Outcome, Phase, Reason, Reboots, RecordState, Rollback, RollbackOutcome,
-    RollbackRecord, RollbackTrigger, Rollbacks, TrialState, UpdateTransaction,
+    CheckGroup, Outcome, Phase, Reason, Reboots, RecordState, RetrialKind, Rollback,
+    RollbackOutcome, RollbackRecord, RollbackTrigger, Rollbacks, TrialState, UpdateTransaction,
 };
 use updates_api::{Fault, NodeCordon, Verdict, WindowGate};
 
@@ -499,19 +499,35 @@ impl ActiveUpdate<'_, '_> {
             return self.move_to(t, Phase::Confirming);
         }
 
+        self.leave_checks(t)
+    }
+
+    /// Returns the step toward the uncordon, or toward the next trial while the node is drained.
+    fn leave_checks(&self, t: UpdateTransaction) -> NextStep {
+        let retrial = t.retrial.as_ref();
+
         // Only the checks that failed can show that the rollback has helped.
         let has_helped = t.rollback_outcome() == Some(RollbackOutcome::Restored)
             && t.failed_checks == Some(CheckGroup::Node);
-        match has_helped {
-            true if t.retrial.is_none() => self.move_to(concluded(t), Phase::PreparingTrial),
-            true => self.move_to(concluded(t), Phase::Recovering),
-            false => self.move_to(t, Phase::Recovering),
-        }
+        let has_next_trial = if has_helped {
+            // The second failure of a single package ends the experiment.
+            retrial.is_none_or(|r| r.partial || !r.repeats || t.packages.len() > 1)
+        } else {
+            t.failure.is_none()
+                && retrial.is_some_and(|r| r.partial && r.kind == RetrialKind::Drained)
+        };
+
+        let phase = if has_next_trial && self.ctx.has_other_schedulable_node(self.node) {
+            Phase::PreparingTrial
+        } else {
+            Phase::Recovering
+        };
+        self.move_to(if has_helped { concluded(t) } else { t }, phase)
     }
 
     pub(super) fn on_confirming(&self) -> NextStep {
         let phase = match self.trial_state() {
-            Some(TrialState::Disarmed) => Phase::Recovering,
+            Some(TrialState::Disarmed) => return self.leave_checks(self.transaction.clone()),
             Some(TrialState::Running) if self.is_past_deadline() => Phase::Broken,
             Some(TrialState::Running) => return self.keep_waiting(),
             _ => Phase::Verifying,
@@ -519,11 +535,12 @@ impl ActiveUpdate<'_, '_> {
         self.move_to(self.transaction.clone(), phase)
     }
 
-    /// Returns the step that replaces a rolled-back update with its second trial, while the node is
+    /// Returns the step that replaces an update with the next trial of its versions, while the node is
     /// still drained. If the trial cannot start now, the node serves until the scheduler starts it.
     pub(super) fn on_preparing_trial(&self) -> NextStep {
         let (t, node, ctx) = (self.transaction, self.node, self.ctx);
-        if !self.is_recorded() && !self.is_past_deadline() {
+        let is_ready = self.is_recorded() && experiment::due_ban(ctx).is_none();
+        if !is_ready && !self.is_past_deadline() {
             return self.keep_waiting();
         }
 
@@ -531,12 +548,14 @@ impl ActiveUpdate<'_, '_> {
         let is_open = !matches!(scope.group.gate, WindowGate::Closed(_))
             || scope.fix.is_released()
             || node.has_fresh_request(ctx.now);
-        let may_start = is_open
-            && self.is_recorded()
-            && hold_reasons(ctx.input.spec, &node.node, ctx.now).is_empty();
+        let may_start =
+            is_open && is_ready && hold_reasons(ctx.input.spec, &node.node, ctx.now).is_empty();
 
-        let suspect =
-            experiment::due_trial(node, ctx).filter(|s| may_start && s.transaction == t.id);
+        let suspect = experiment::due_trial(node, ctx).filter(|suspect| {
+            may_start
+                && suspect.attempt(&t.id).is_some()
+                && experiment::trial_kind(node, suspect, ctx) == RetrialKind::Drained
+        });
         match suspect.zip(self.status) {
             Some((suspect, status)) => {
                 let trial = UpdateTransaction {

@@ -2,6 +2,7 @@
 //! dependencies regardless of their age.
 
 mod graph;
+pub(crate) mod groups;
 
 use std::collections::HashMap;
 

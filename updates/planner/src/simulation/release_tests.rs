@@ -390,7 +390,9 @@ fn an_overdue_build_respects_untested_packages_approvals_bans_and_stops() {
 
     let stopped = daily_fixes(weekly_groups(), |cluster| {
         let canary = json!({ "suspects": [{
-            "versions": ["image-22=22"], "node": "fast", "transaction": "0123456789abcdef",
+            "versions": ["image-22=22"], "candidates": ["image-22=22"],
+            "node": "fast", "transaction": "0123456789abcdef",
+            "attempts": [{ "node": "fast", "transaction": "0123456789abcdef", "at": day(22), "result": "NotRolledBack" }],
             "failure": { "reason": "InstallFailed", "message": "", "at": day(22) },
         }]});
         cluster.simulation.standings.canary = serde_json::from_value(canary).unwrap();

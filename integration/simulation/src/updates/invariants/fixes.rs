@@ -142,6 +142,7 @@ impl Model {
                 .is_none_or(|at| *at < due_since);
             let late = missing.into_iter().find(|build| {
                 let must_wait = window.has_search
+                    || build.published <= self.judge.slow_search
                     || window.stopped.contains(&id)
                     || (build.needs_drain() && window.undrainable.contains(&id));
                 is_healthy && !must_wait && !self.needs_bad_build(build)

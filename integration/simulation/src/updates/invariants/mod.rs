@@ -105,7 +105,7 @@ impl Model {
     }
 
     /// Records an installation on a host that had the versions `before`.
-    pub(super) fn judge_installation(&mut self, id: HostId, before: &Versions) {
+    pub(super) fn judge_installation(&mut self, now: Timestamp, id: HostId, before: &Versions) {
         let installed = &self.hosts[&id].installed;
         let has_bad_build = self.builds.iter().any(|build| {
             build.effect.is_some()
@@ -117,6 +117,13 @@ impl Model {
             self.judge.troubled.insert(id);
             if let Some(window) = &mut self.judge.window {
                 window.has_search = true;
+            }
+
+            let mut apps = self.workloads.apps.iter();
+            if self.hosts.len() == 1
+                || apps.any(|app| app.pinned == Some(id) && app.has(Behavior::UsesHost))
+            {
+                self.judge.slow_search = now;
             }
         }
     }

@@ -101,8 +101,17 @@ impl Generator {
             self.add(at, "publish security kernel".into());
         }
 
+        // A point release replaces the old builds about every two months.
+        let is_point_release = self.happens(11);
+        if is_point_release {
+            for name in PACKAGES {
+                self.add(at, format!("publish {name}"));
+            }
+            self.add(at, "publish security wget needs=openssl".into());
+        }
+
         // A fixed version follows each bad build.
-        if self.happens(4) {
+        if self.happens(if is_point_release { 20 } else { 3 }) {
             let (name, effect) = if self.happens(30) {
                 ("kernel", self.pick(&["boot", "pod-network", "api"]))
             } else {
@@ -111,10 +120,14 @@ impl Generator {
             let fixed = at + self.rng.u64(WEEK_SECONDS..3 * WEEK_SECONDS);
             self.add(at, format!("publish security {name} breaks={effect}"));
             self.add(fixed, format!("publish security {name}"));
+
+            if self.happens(15) {
+                self.add(at, "publish resolver breaks=dns".into());
+                self.add(fixed, "publish resolver".into());
+            }
         }
 
-        // A point release replaces the old builds about every two months.
-        if self.happens(11) {
+        if is_point_release {
             self.add(at, "drop-old-builds".into());
         }
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use system::{ErrorKind, Machine, Result};
 use updates_api::api::{PackageSelection, RecordState, RollbackTrigger};
 use updates_api::{BannedPackages, PackageName, TransactionId};
-use updates_packages::{PackageManager, PackageTransaction, PackageUpgrade, rollback};
+use updates_packages::{Downgrader, PackageManager, PackageTransaction, PackageUpgrade, rollback};
 
 /// A version of a test package.
 #[derive(Debug, Clone, Copy, Default)]
@@ -254,7 +254,8 @@ impl Contract<'_> {
         Ok((id, rollback::records(host)?.pop().unwrap().state))
     }
 
-    /// A rollback needs the file of the old build. The host keeps the files that it has installed.
+    /// A rollback needs the file of the old build. The host keeps the files that it has installed,
+    /// and some tools rebuild any other file.
     async fn check_rollback(&self) -> Result<()> {
         let Self {
             host,
@@ -265,11 +266,20 @@ impl Contract<'_> {
             rollback::execute(host, manager, &id, RollbackTrigger::Controller, false).await
         };
 
-        let (id, state) = self.update("lab-fix", 2).await?;
+        if manager.downgrader().is_some_and(Downgrader::can_rebuild) {
+            let before = self.installed().await?;
+            roll_back(self.update("lab-fix", 2).await?.0).await?;
+            assert_eq!(self.installed().await?, before);
+            manager
+                .install(host, &self.download("lab-fix", 2).await?)
+                .await?;
+        } else {
+            let (id, state) = self.update("lab-fix", 2).await?;
+            assert_eq!(state, RecordState::Unavailable);
+            assert_eq!(roll_back(id).await.unwrap_err().kind, ErrorKind::Refused);
+        }
         let before = self.installed().await?;
-        assert_eq!(state, RecordState::Unavailable);
-        assert_eq!(roll_back(id).await.unwrap_err().kind, ErrorKind::Refused);
-        assert_eq!(self.installed().await?, before);
+        assert!(before.contains(&fixture.id("lab-fix", 2)));
 
         fixture.drop_build("lab-fix", 2);
         fixture.publish(&[needing("lab-fix", 3, "lab-added"), package("lab-added", 3)]);

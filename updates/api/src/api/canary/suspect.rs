@@ -1,4 +1,4 @@
-//! The experiment that decides whether the versions of a failed update are at fault.
+//! The experiment that decides which versions of a failed update are at fault.
 
 use std::collections::BTreeSet;
 
@@ -28,10 +28,18 @@ pub struct Suspect {
     pub node: String,
     /// ID of the update attempt that last failed.
     pub transaction: TransactionId,
-    /// Versions that the controller told the node to install, except for skipped, banned and
-    /// exonerated versions.
+    /// Versions that the controller told the node to install, except for skipped and banned
+    /// versions, and for those that have passed since.
     #[schemars(with = "Vec<Version>")]
     pub versions: BTreeSet<Version>,
+    /// The `versions` that can have caused the last failure. Empty after their ban, or after they
+    /// have passed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[schemars(with = "Vec<Version>")]
+    pub candidates: BTreeSet<Version>,
+    /// Number of trials that have a result. The first update does not count.
+    #[serde(default)]
+    pub trials: u32,
     /// Release of a kernel that remains installed on `node`, but does not run. A trial boots this
     /// kernel again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -72,6 +80,9 @@ pub struct Attempt {
     /// True if the host rebooted before the failure.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub after_boot: bool,
+    /// True if the attempt installed all candidates of the previous failure.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub repeats: bool,
 }
 
 choice! {
@@ -131,10 +142,25 @@ impl Suspect {
             .is_some_and(|next| next.node != self.node)
     }
 
+    /// Returns the attempt with the given ID.
+    pub fn attempt(&self, id: &TransactionId) -> Option<&Attempt> {
+        self.attempts.iter().find(|a| a.transaction == *id)
+    }
+
+    /// Returns the result of the latest attempt.
+    pub fn last_result(&self) -> Option<AttemptResult> {
+        self.attempts.last().map(|attempt| attempt.result)
+    }
+
+    /// Returns true if the boot of a kernel release is suspect.
+    pub fn has_kernel_release(&self) -> bool {
+        let mut versions = self.versions.iter();
+        versions.any(|version| matches!(version, Version::Kernel(_)))
+    }
+
     /// Returns the first five versions and the number of further versions.
     pub fn describe_versions(&self) -> String {
-        let versions: Vec<_> = self.versions.iter().map(ToString::to_string).collect();
-        config::shorten_list(&versions, MAX_LISTED_VERSIONS, ", ")
+        describe_list(&self.versions)
     }
 
     /// Returns the name of the first failed health check, or `None` if no named check failed.
@@ -155,8 +181,21 @@ impl Suspect {
         )
     }
 
+    fn describe_search(&self, node: &str) -> String {
+        let trial = self.trials.saturating_add(1);
+        match (self.trials, self.candidates.len()) {
+            (0, 1) if self.versions.len() == 1 => format!("A trial on node {node} decides"),
+            (0, _) => format!("Trials on node {node} search for the bad package"),
+            (_, 0) => format!("Trial {trial} on node {node} tests the remaining versions"),
+            _ => format!(
+                "Trial {trial} on node {node} searches for the bad package among {}",
+                describe_list(&self.candidates)
+            ),
+        }
+    }
+
     fn describe_next_step(&self) -> String {
-        let last = self.attempts.last().map(|attempt| attempt.result);
+        let last = self.last_result();
         if let Some(NextTrial { node, not_before }) = &self.next_trial {
             let date = not_before.0.strftime("%Y-%m-%d");
             return match last {
@@ -172,7 +211,7 @@ impl Suspect {
                         self.node
                     )
                 }
-                _ => format!("A trial on node {node} decides. No action is needed"),
+                _ => format!("{}. No action is needed", self.describe_search(node)),
             };
         }
 
@@ -197,4 +236,9 @@ impl Suspect {
             "{cause}. To try again on one node, run `smartup updates unban {version}`. {alternative}"
         )
     }
+}
+
+fn describe_list(versions: &BTreeSet<Version>) -> String {
+    let versions: Vec<_> = versions.iter().map(ToString::to_string).collect();
+    config::shorten_list(&versions, MAX_LISTED_VERSIONS, ", ")
 }

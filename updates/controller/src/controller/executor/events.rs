@@ -46,12 +46,17 @@ fn update_event(
     text: String,
     notice: Option<Notice>,
 ) -> UpdateEvent {
+    // A failure is the expected result of many trials. The ban announces the result of the search.
+    let is_routine = transaction.retrial.is_some()
+        && transaction.phase != Phase::Broken
+        && ["UpdateFailed", "RollbackStarted", "RolledBack"].contains(&reason);
+
     UpdateEvent {
         node: node.to_owned(),
         transaction: transaction.id.to_string(),
         reason,
         note: text,
-        notice,
+        notice: notice.filter(|_| !is_routine),
     }
 }
 
