@@ -91,8 +91,9 @@ impl NamespaceServices {
             return false;
         }
 
-        // These clients find the pod in the DNS. A notice does not reach the node's CoreDNS.
-        if service.cluster_ip.as_deref() == Some("None") || endpoint.hostname.is_some() {
+        // These clients need this very pod, and find it by its DNS name. A notice does not reach the
+        // node's CoreDNS. Other records of a headless Service identify no pod.
+        if endpoint.hostname.is_some() {
             return false;
         }
 
@@ -219,9 +220,10 @@ pub(super) mod tests {
             &both,
             &json!({"externalTrafficPolicy": "Local"})
         ));
-        assert!(!withdraws(&both, &json!({"clusterIP": "None"})));
+        assert!(withdraws(&both, &json!({"clusterIP": "None"})));
         both[1]["endpoints"][0]["hostname"] = json!("db-0");
         assert!(!withdraws(&both, &json!({})));
+        assert!(!withdraws(&both, &json!({"clusterIP": "None"})));
     }
 
     #[test]
