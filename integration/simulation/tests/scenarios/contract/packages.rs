@@ -228,7 +228,7 @@ impl Contract<'_> {
         assert_eq!(error.kind, ErrorKind::Failed);
         // zypper reports the failure in XML.
         assert!(
-            error.message.contains("lab-flaky") && !error.message.contains("</"),
+            error.chain().contains("lab-flaky") && !error.chain().contains("</"),
             "{error}"
         );
 
