@@ -72,11 +72,13 @@ pub use kubernetes::delete_node::{
     NodeDeletion, delete_node, delete_node_password, delete_node_with_password,
 };
 pub use kubernetes::drain::{
-    CORDON, CordonOwner, DrainObstacles, DrainOptions, DrainProgress, DrainResult, DrainRules,
-    DrainSession, PodName, SkipReason, cordon_node, drain_node, find_obstacles, is_cordoned_for,
-    is_probe_pod, preview_drain, tolerates, uncordon_for,
+    ADMISSION_UNCHECKED, Admission, CORDON, CordonOwner, DrainFailure, DrainObstacles,
+    DrainOptions, DrainProgress, DrainResult, DrainRules, DrainSession, PodName, SkipReason,
+    check_replacements, controller_of, cordon_node, drain_node, find_obstacles, is_cordoned_for,
+    is_probe_pod, may_run_on, preview_drain, tolerates, uncordon_for,
 };
 pub use kubernetes::joining_servers::{admit_servers, watch_joining_servers};
+pub use kubernetes::kured::{Kured, find_kured};
 pub use kubernetes::lease::{ClusterLease, LeaseHolder, OperationWatch};
 pub use kubernetes::node_addresses::{list_node_addresses, node_addresses, watch_nodes};
 pub use kubernetes::node_attributes::{changes_of_a_new_node, set_attributes};

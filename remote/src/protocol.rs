@@ -396,6 +396,8 @@ pub struct ClusterDescription {
     pub unicast: bool,
     /// True if the described server has a registries.yaml.
     pub has_registries: bool,
+    /// One warning for each other tool that reboots the nodes.
+    pub other_tools: Vec<String>,
 }
 
 /// A node in a [`ClusterDescription`].

@@ -154,6 +154,10 @@ pub async fn enable_from_config(
     }
 
     if let Ok(preview) = &mut preview {
+        for warning in &preview.warnings {
+            remote.console.warn(warning);
+        }
+
         // An unchanged operator takes over only the hosts that a plan would add.
         let outcomes = orchestrator.host_outcomes();
         let new = outcomes.filter(|(id, ..)| agreed.is_none() && !orchestrator.is_member(*id));

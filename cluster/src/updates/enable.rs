@@ -34,6 +34,10 @@ pub async fn prepare<'a>(
         hosts.console.warn(&warning);
     }
 
+    for warning in &preview.warnings {
+        hosts.console.warn(warning);
+    }
+
     if request.manifest.is_none() {
         if preview.has_custom_operator {
             hosts

@@ -586,7 +586,9 @@ async fn system_pod_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFindin
 
 async fn update_check_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {
     let client = k3s::api_client(&examined.k3s, &examined.kubeconfig()?, None).await?;
-    update_checks::check_skipped(&client).await
+    let mut found = update_checks::check_skipped(&client).await?;
+    found.extend(update_checks::check_kured(&client).await?);
+    Ok(found)
 }
 
 async fn keepalived_findings(examined: &ExaminedHost) -> Result<Vec<DoctorFinding>> {

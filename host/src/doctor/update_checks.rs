@@ -1,4 +1,5 @@
-//! The check `update-checks`: no health check was skipped for the latest update of a node.
+//! The check `update-checks`: no health check was skipped for the latest update of a node, and
+//! kured does not run.
 
 use std::collections::BTreeMap;
 
@@ -68,6 +69,16 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
              UpdateManager",
         )
     });
+    Ok(warnings.collect())
+}
+
+/// Returns a warning for each installation of kured.
+///
+/// # Errors
+/// Fails if the API is unreachable or rejects the request.
+pub(super) async fn check_kured(client: &Client) -> Result<Vec<DoctorFinding>> {
+    let found = k3s::find_kured(client).await?.into_iter();
+    let warnings = found.map(|kured| DoctorFinding::warn(CHECK, kured.describe(), kured.hint()));
     Ok(warnings.collect())
 }
 

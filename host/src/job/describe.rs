@@ -59,6 +59,7 @@ impl Job for DescribeCluster {
             env: BTreeMap::new(),
             unicast: false,
             has_registries: false,
+            other_tools: Vec::new(),
         };
         let Some(api) = self.api else {
             return Ok(description);
@@ -75,6 +76,9 @@ impl Job for DescribeCluster {
         description.unicast = vrrp.is_some_and(|vrrp| !vrrp.unicast.is_empty());
         description.env = shared_variables(&settings);
         description.has_registries = k3s.fs.exists(k3s::paths::REGISTRIES)?;
+
+        let kured = k3s::find_kured(&admin_client(k3s, None).await?).await?;
+        description.other_tools = kured.iter().map(k3s::Kured::warning).collect();
 
         Ok(description)
     }

@@ -51,6 +51,8 @@ pub struct EnablePreview {
     /// True if the current operator was installed from a manifest that the user passed, or by
     /// another tool, such as Helm or kubectl.
     pub has_custom_operator: bool,
+    /// The properties of the cluster that make updates less safe.
+    pub warnings: Vec<String>,
 }
 
 impl EnablePreview {
@@ -66,6 +68,7 @@ impl EnablePreview {
             spec,
             updates_crd: false,
             has_custom_operator: false,
+            warnings: Vec::new(),
         }
     }
 }
@@ -278,7 +281,18 @@ pub(super) async fn compare_with_cluster(
         changes.push(manager_change(comparable.as_ref(), &spec));
     }
 
+    let kured = k3s::find_kured(&objects.client).await?;
+    let mut warnings: Vec<_> = kured.iter().map(k3s::Kured::warning).collect();
+    if !installation.options.admission_policy {
+        warnings.push(
+            "before Kubernetes 1.30, the operator cannot check whether the API would admit the \
+             replacement of a pod that it evicts"
+                .into(),
+        );
+    }
+
     Ok(EnablePreview {
+        warnings,
         changes,
         spec,
         updates_crd,

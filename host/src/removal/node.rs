@@ -284,6 +284,7 @@ impl<'a> Removal<'a> {
             (true, true) => {
                 let rules = DrainRules {
                     force: options.force,
+                    checks_admission: !options.force,
                     ..DrainRules::default()
                 };
                 host.dry_run
@@ -588,6 +589,7 @@ async fn refuse_local_volumes(client: &Client, name: &str, force: bool) -> Resul
 async fn forecast_drain(client: &Client, name: &str, force: bool) -> Result<Vec<String>> {
     let rules = DrainRules {
         force,
+        checks_admission: !force,
         ..DrainRules::default()
     };
 
@@ -643,6 +645,7 @@ async fn drain_node(
 
     let rules = DrainRules {
         force: options.force,
+        checks_admission: !options.force,
         ..DrainRules::default()
     };
     let drain_options = DrainOptions {

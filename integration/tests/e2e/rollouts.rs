@@ -242,6 +242,14 @@ fn respects_approvals_budgets_and_cordons() -> Result<()> {
             "disruptionsAllowed": 0,
         });
         fleet.patch_status("pdb -n team-0 kept", &budget)?;
+        // Without a manager for `nodeName`, the pod counts as placed by the scheduler.
+        for pod in admin.items(&format!("pods -n team-0 -l {NODE_LABEL}=2"))? {
+            let patch = json!({ "metadata": { "managedFields": [{}] } });
+            admin.kubectl(&format!(
+                "patch pod -n team-0 {} --type=merge -p '{patch}'",
+                name(&pod)
+            ))?;
+        }
 
         let drains = json!({ "drainFirst": true });
         let held = json!({ "Downloading": drains, "Installing": { "outcome": "Running" } });

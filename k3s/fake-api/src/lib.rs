@@ -51,6 +51,7 @@ impl ApiRequest {
     /// Returns true if the request must not change anything.
     pub fn is_dry_run(&self) -> bool {
         self.query.contains("dryRun")
+            || self.path.ends_with("/selfsubjectaccessreviews")
             || self.body["dryRun"][0].is_string()
             || self.body["deleteOptions"]["dryRun"][0].is_string()
     }
@@ -261,6 +262,11 @@ impl Objects {
             !expected_version.is_null() && *expected_version != found["metadata"]["resourceVersion"]
         };
         match (method.as_str(), self.get(path)) {
+            ("POST", _) if path.ends_with("/selfsubjectaccessreviews") => (
+                201,
+                json!({ "spec": body["spec"], "status": { "allowed": true } }),
+            ),
+            ("POST", _) if path.ends_with("/pods") && request.is_dry_run() => (201, body.clone()),
             ("POST", _) => {
                 let path = format!(
                     "{path}/{}",

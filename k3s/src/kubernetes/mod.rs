@@ -9,6 +9,7 @@ pub(crate) mod delete_node;
 pub(crate) mod deprecated_apis;
 pub(crate) mod drain;
 pub(crate) mod joining_servers;
+pub(crate) mod kured;
 pub(crate) mod lease;
 pub(crate) mod node_addresses;
 pub(crate) mod node_attributes;

@@ -61,7 +61,7 @@ fn is_only_on(volume: &PersistentVolume, name: &str, nodes: &[Node]) -> bool {
 
 /// Returns true if the node selector term selects `node`, by the same rules as the scheduler. An
 /// empty term selects no node.
-fn selects(term: &NodeSelectorTerm, node: &Node) -> bool {
+pub(super) fn selects(term: &NodeSelectorTerm, node: &Node) -> bool {
     let expressions = term.match_expressions.as_deref().unwrap_or_default();
     let fields = term.match_fields.as_deref().unwrap_or_default();
     if expressions.is_empty() && fields.is_empty() {
@@ -106,7 +106,7 @@ fn lists_name(term: &NodeSelectorTerm, name: &str) -> bool {
 }
 
 /// Returns the required node affinity of a volume, or `None` if the volume has no such affinity.
-fn required_nodes(volume: &PersistentVolume) -> Option<&NodeSelector> {
+pub(super) fn required_nodes(volume: &PersistentVolume) -> Option<&NodeSelector> {
     let affinity = volume.spec.as_ref()?.node_affinity.as_ref()?;
     affinity.required.as_ref()
 }

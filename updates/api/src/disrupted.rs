@@ -1,6 +1,8 @@
 //! The record of what the drains of a node have disrupted, and what has not recovered yet.
 
-use jiff::Timestamp;
+use std::collections::BTreeSet;
+
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -20,6 +22,38 @@ pub struct Disrupted {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "DisruptedResources")]
     pub resources: Option<DisruptedResources>,
+    /// The last drain, if it failed after the eviction of a pod that no other node can run.
+    #[serde(
+        default,
+        rename = "failedDrain",
+        skip_serializing_if = "Option::is_none"
+    )]
+    #[schemars(with = "FailedDrain")]
+    pub failed_drain: Option<FailedDrain>,
+}
+
+/// A drain that caused an outage without an update. The drain is not repeated for a week, unless its
+/// cause changes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct FailedDrain {
+    /// Name of the drained node.
+    pub node: String,
+    /// Time of the failure.
+    #[schemars(schema_with = "schema::time_schema")]
+    pub at: Time,
+    /// UIDs of the workloads with a pod whose eviction was rejected.
+    #[schemars(with = "Vec<String>")]
+    pub rejected: BTreeSet<String>,
+    /// UIDs of the workloads with a pod that did not terminate.
+    #[schemars(with = "Vec<String>")]
+    pub terminating: BTreeSet<String>,
+}
+
+impl FailedDrain {
+    /// Returns true if less than a week has passed since the failure.
+    pub fn is_recent(&self, now: Timestamp) -> bool {
+        now.duration_since(self.at.0) < SignedDuration::from_hours(7 * 24)
+    }
 }
 
 /// A workload whose other pods are not evicted until it has as many ready pods as before.
@@ -91,9 +125,9 @@ impl Disrupted {
     /// Maximum length of `workloads`. By default, a node runs at most 110 pods.
     pub const MAX_WORKLOADS: usize = 256;
 
-    /// Returns true if nothing has to recover.
+    /// Returns true if there is no entry.
     pub fn is_empty(&self) -> bool {
-        self.workloads.is_empty() && self.resources.is_none()
+        self.workloads.is_empty() && self.resources.is_none() && self.failed_drain.is_none()
     }
 
     /// Makes the entries of the update `from` belong to the update `to`.

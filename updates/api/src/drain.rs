@@ -1,6 +1,6 @@
 //! The cordon of a node, and the pods that block the drain of a node.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 use crate::names::UPDATE_CORDON_REASON;
 
@@ -27,6 +27,35 @@ impl NodeCordon {
     }
 }
 
+/// A drain or a reboot of a node by another tool.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OtherMaintenance {
+    /// Name of the tool, for messages.
+    pub tool: String,
+    /// Time from which the node no longer counts as unavailable. `None` if the start is unknown.
+    pub until: Option<Timestamp>,
+}
+
+impl OtherMaintenance {
+    /// Time after which the tool has probably left its mark behind. A `Broken` node holds up other
+    /// nodes for the same time.
+    const MAX_DURATION: SignedDuration = SignedDuration::from_hours(24);
+
+    /// Returns the maintenance that `tool` started at `since`. `ttl` is the tool's own time limit.
+    pub fn new(tool: &str, since: Option<Timestamp>, ttl: Option<SignedDuration>) -> Self {
+        let duration = ttl.map_or(Self::MAX_DURATION, |ttl| ttl.min(Self::MAX_DURATION));
+        Self {
+            tool: tool.to_owned(),
+            until: since.and_then(|since| since.checked_add(duration).ok()),
+        }
+    }
+
+    /// Returns true if the node counts as unavailable.
+    pub fn is_active(&self, now: Timestamp) -> bool {
+        self.until.is_none_or(|until| now < until)
+    }
+}
+
 /// The controller's observation of the pods on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DrainObservation {
@@ -49,8 +78,8 @@ pub enum PodBlocker {
     Budget(String),
     /// A pod that must not be disrupted, and therefore blocks the update of its node.
     Pod(String),
-    /// A pod that cannot be evicted with the drain options in the spec. The message includes the
-    /// reason.
+    /// A pod that cannot be evicted with the drain options in the spec, or whose replacement the API
+    /// would reject. The message includes the reason.
     Unevictable(String),
     /// A pod whose `PodDisruptionBudget` requires a replacement that no other node can run, or a
     /// workload or resource whose recovery from an earlier drain is overdue.

@@ -1,9 +1,11 @@
 //! Finds the pods that block the update of a node.
 
 use crate::compare::is_pod_ready;
+use crate::queries;
 use crate::recovery::{EarlierDrains, RecoveryCheck, Released, is_urgent};
+use crate::shutdown::{check_remaining_pods, is_finished};
 use jiff::{SignedDuration, Timestamp};
-use k3s::{DrainProgress, DrainRules, DrainSession, PodName};
+use k3s::{DrainFailure, DrainProgress, DrainRules, DrainSession, PodName};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
@@ -31,7 +33,7 @@ fn drain_rules(drain: &DrainSettings, clock: &Clock) -> DrainRules {
 }
 
 /// The label selector for the controller's own pods.
-const CONTROLLER_SELECTOR: &str = "app.kubernetes.io/component=controller";
+pub const CONTROLLER_SELECTOR: &str = "app.kubernetes.io/component=controller";
 
 /// Returns the rules for the drain of a transaction.
 ///
@@ -66,11 +68,12 @@ pub async fn session_rules(
 
     let mut rules =
         drain_rules(drain, clock).within(timeout.unsigned_abs(), elapsed.unsigned_abs());
+    rules.started_at = Some(since);
     // A forced reboot would kill the pods that wait behind a blocked eviction.
-    rules.blocked_first = !spec.drain.force_reboot;
+    rules.is_ordered = !spec.drain.force_reboot;
     // Every pod that may leave a faulty node leaves at once.
     if is_urgent(transaction) {
-        rules.blocked_first = false;
+        rules.is_ordered = false;
         rules.job_timeout = std::time::Duration::ZERO;
     }
 
@@ -117,10 +120,15 @@ impl NodeDrain {
         }
     }
 
+    /// Returns the cause of the outage if the drain fails now. See [`DrainSession::outage_cause`].
+    pub fn outage_cause(&self) -> Option<&DrainFailure> {
+        self.session.outage_cause()
+    }
+
     /// Evicts the pods that can be evicted now, and returns the remaining work.
     ///
     /// # Errors
-    /// Fails as [`DrainSession::advance`] does, or if the pods on the node cannot be listed.
+    /// Fails as [`DrainSession::advance`] does.
     pub async fn advance(
         &mut self,
         check: RecoveryCheck<'_>,
@@ -136,8 +144,16 @@ impl NodeDrain {
             });
         }
 
-        let pods = check.protected_pods(earlier, &mut self.released).await;
-        let pods = pods.map_err(|e| k3s::api_failure("cannot list the pods on the node", &e))?;
+        let pods = match check.protected_pods(earlier, &mut self.released).await {
+            Ok(pods) => pods,
+            Err(error) => {
+                let error = k3s::describe_api_error(&error);
+                return Ok(DrainProgress {
+                    awaited: vec![format!("cannot list the pods on the node: {error}")],
+                    ..DrainProgress::default()
+                });
+            }
+        };
         self.session.protect(
             pods.into_iter()
                 .map(|pod| (pod.name, pod.message))
@@ -213,9 +229,29 @@ pub async fn observe_pods(
     }
 
     let found = match drain {
-        Some(drain) => k3s::find_obstacles(client, node, &drain_rules(drain, clock)).await?,
+        Some(drain) => {
+            let rules = DrainRules {
+                checks_admission: !earlier.is_rollback,
+                admission_exempt: excluded_pods(client, node, spec, at).await?,
+                recent_failure: earlier.recent_failure(node, at),
+                ..drain_rules(drain, clock)
+            };
+            k3s::find_obstacles(client, node, &rules).await?
+        }
         None => k3s::DrainObstacles::default(),
     };
+    if found.is_admission_unchecked {
+        tracing::warn!(node, "{}", k3s::ADMISSION_UNCHECKED);
+    }
+
+    // smartup's own reboot keeps such pods instead.
+    if drain.is_some() && spec.host.reboot_command.is_some() && !earlier.is_rollback {
+        let admission = check_remaining_pods(client, node).await?;
+        let rejected = admission.rejected.into_iter();
+        let rejected = rejected.filter(|message| !found.blocked.contains(message));
+        blockers.extend(rejected.map(PodBlocker::Unevictable));
+    }
+
     blockers.extend(found.blocked.into_iter().map(PodBlocker::Unevictable));
     blockers.extend(
         found
@@ -243,11 +279,24 @@ pub async fn observe_pods(
     })
 }
 
-fn is_finished(pod: &Pod) -> bool {
-    pod.status
-        .as_ref()
-        .and_then(|s| s.phase.as_deref())
-        .is_some_and(|phase| matches!(phase, "Succeeded" | "Failed"))
+/// Returns the pods on a node whose workload is in `excludedChecks`.
+async fn excluded_pods(
+    client: &Client,
+    node: &str,
+    spec: &UpdateManagerSpec,
+    now: Timestamp,
+) -> kube::Result<Vec<PodName>> {
+    if spec.excluded_checks.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let mut pods = queries::local_pods(client, node, &[], now).await?;
+    pods.retain(|(owner, _)| queries::is_excluded(owner, &spec.excluded_checks));
+    let names = pods.into_iter().map(|(owner, pod)| PodName {
+        namespace: owner.namespace,
+        name: pod.name,
+    });
+    Ok(names.collect())
 }
 
 /// Converts the result of one drain round to an observation for the planner.
@@ -304,10 +353,11 @@ mod tests {
             json!({ "metadata": { "labels": labels }, "spec": { "nodeName": "h1", "containers": [] } }),
         );
         api.on(|_, request| {
-            request.path.ends_with("/eviction").then(|| {
-                assert_eq!(request.body["deleteOptions"]["dryRun"], json!(["All"]));
-                (201, json!({ "kind": "Status", "status": "Success" }))
-            })
+            assert!(request.method == "GET" || request.is_dry_run());
+            request
+                .path
+                .ends_with("/eviction")
+                .then(|| (201, json!({ "kind": "Status", "status": "Success" })))
         });
         let spec: UpdateManagerSpec =
             serde_json::from_value(json!({ "blockingPods": ["app=long"] })).unwrap();
@@ -344,7 +394,9 @@ mod tests {
             )]
         );
         assert_eq!(found.left, 2);
-        assert!(api.changes().iter().all(|c| c.ends_with("/eviction")));
+        let is_dry_run =
+            |change: &String| change.ends_with("/eviction") || change.ends_with("/pods");
+        assert!(api.changes().iter().all(is_dry_run));
     }
 
     #[tokio::test]

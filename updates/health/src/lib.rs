@@ -14,6 +14,7 @@ mod probe_targets;
 mod queries;
 pub mod recovery;
 mod resources;
+pub mod shutdown;
 #[cfg(test)]
 mod tests;
 
@@ -32,7 +33,6 @@ use updates_api::api::{Baseline, Probe};
 
 pub use self::network_probe::{ProbeRequest, run_probe};
 use self::probe_pods::Prober;
-pub use self::probe_pods::{container_security_context, pod_security_context};
 
 /// The timeout for all queries of one snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -409,7 +409,11 @@ fn probe_pod(observed: &Node, host: &AgentPod, request: &ProbeRequest) -> kube::
     let pod = json!({
         "metadata": {
             "generateName": "smartup-probe-",
-            "labels": { "app.kubernetes.io/component": "probe", NODE_LABEL: uid },
+            "labels": {
+                "app.kubernetes.io/name": "smartup-operator",
+                "app.kubernetes.io/component": "probe",
+                NODE_LABEL: uid,
+            },
             "ownerReferences": [{ "apiVersion": "v1", "kind": "Node", "name": name, "uid": uid }],
         },
         "spec": {
@@ -438,7 +442,7 @@ fn probe_pod(observed: &Node, host: &AgentPod, request: &ProbeRequest) -> kube::
 }
 
 /// Returns the security context of a probe pod, for the Pod Security Standard `restricted`.
-pub fn pod_security_context() -> Value {
+fn pod_security_context() -> Value {
     json!({
         "runAsNonRoot": true,
         "runAsUser": 65534,
@@ -447,7 +451,7 @@ pub fn pod_security_context() -> Value {
 }
 
 /// Returns the security context of the container in a probe pod.
-pub fn container_security_context() -> Value {
+fn container_security_context() -> Value {
     json!({
         "allowPrivilegeEscalation": false,
         "readOnlyRootFilesystem": true,

@@ -14,7 +14,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Client;
 use system::{Error, Result};
 use updates_api::api::{NodeUpdateSpec, Phase, UpdateManagerSpec, UpdateTransaction, WorkloadName};
-use updates_api::{Disrupted, DisruptedResources, DisruptedWorkload, RecoveryWait, TransactionId};
+use updates_api::{
+    Disrupted, DisruptedResources, DisruptedWorkload, FailedDrain, RecoveryWait, TransactionId,
+};
 
 use crate::compare::{FailedQuery, PodState, Workload, describe_resources};
 use crate::{queries, resources};
@@ -35,6 +37,9 @@ pub struct EarlierDrains<'a> {
     pub(crate) resources: Option<&'a RecoveryWait>,
     /// True if the drain moves pods away from a faulty node.
     pub(crate) is_urgent: bool,
+    /// True if the drain belongs to a rollback. The update can be the reason why the API rejects pods.
+    pub(crate) is_rollback: bool,
+    failed: Vec<&'a FailedDrain>,
 }
 
 impl<'a> EarlierDrains<'a> {
@@ -47,6 +52,12 @@ impl<'a> EarlierDrains<'a> {
         let is_earlier = |id: &TransactionId| transaction.is_none_or(|t| t.id != *id);
         let is_urgent = transaction.is_some_and(is_urgent);
 
+        let is_rollback = transaction.is_some_and(|t| t.isolating || t.rollback.is_some());
+        let is_requested = transaction.is_some_and(|t| t.request.is_some());
+
+        let failed = nodes
+            .clone()
+            .filter_map(|node| node.disrupted.failed_drain.as_ref());
         let workloads = nodes.clone().flat_map(|node| &node.disrupted.workloads);
         let resources = nodes.filter_map(|node| node.disrupted.resources.as_ref());
         Self {
@@ -56,7 +67,27 @@ impl<'a> EarlierDrains<'a> {
                 .filter_map(|r| r.wait.as_ref())
                 .min_by_key(|wait| wait.deadline.0),
             is_urgent,
+            is_rollback,
+            failed: failed.filter(|_| !is_rollback && !is_requested).collect(),
         }
+    }
+
+    /// Drops the failed drains after which an administrator has requested an update.
+    #[must_use]
+    pub fn requested_at(mut self, request: Option<Timestamp>) -> Self {
+        self.failed
+            .retain(|failed| request.is_none_or(|at| at < failed.at.0));
+        self
+    }
+
+    /// Returns the cause of the last drain of `node`, if that drain must not be repeated yet.
+    pub(crate) fn recent_failure(&self, node: &str, now: Timestamp) -> Option<k3s::DrainFailure> {
+        let mut failed = self.failed.iter();
+        let failed = failed.find(|failed| failed.node == node && failed.is_recent(now))?;
+        Some(k3s::DrainFailure {
+            rejected: failed.rejected.clone(),
+            terminating: failed.terminating.clone(),
+        })
     }
 }
 
@@ -141,6 +172,7 @@ impl RecoveryCheck<'_> {
             }
         }
         after.workloads.truncate(Disrupted::MAX_WORKLOADS);
+        after.failed_drain = None;
 
         if let (None, Some(baseline)) = (&after.resources, &transaction.baseline) {
             after.resources = Some(DisruptedResources {

@@ -300,11 +300,13 @@ mod tests {
           engines,volumes: list
           cephclusters: list
           clusters: list
-          pods: list
+          pods: list,watch
           pods/eviction: create
           poddisruptionbudgets: list
           pods/status: patch
           persistentvolumeclaims: get
+          persistentvolumes: get
+          daemonsets: list,watch
           daemonsets,deployments,replicasets,statefulsets: get
           csinodes: get
           networkpolicies: list
@@ -334,7 +336,7 @@ mod tests {
             [
                 "cronjobs: get",
                 "jobs: get,create",
-                "pods: list,delete",
+                "pods: list,watch,delete",
                 "pods: get,create,delete"
             ]
         );
@@ -396,7 +398,8 @@ mod tests {
                 "daemonsets: get"
             ]
         );
-        for role in roles(&documents).filter(|d| d["metadata"]["name"] != "smartup-controller") {
+        let of_controller = [json!("smartup-controller"), json!("smartup-dry-runs")];
+        for role in roles(&documents).filter(|d| !of_controller.contains(&d["metadata"]["name"])) {
             assert!(
                 !rules(role)
                     .iter()
@@ -602,6 +605,44 @@ mod tests {
         let mut annotated = unlabeled.clone();
         annotated["metadata"]["annotations"] = json!({ "flannel.alpha.coreos.com/x": "" });
         assert!(is_admitted(&unlabeled, &annotated));
+    }
+
+    #[test]
+    fn the_permission_to_create_pods_follows_the_policy_that_limits_it_to_dry_runs() {
+        let kinds = |documents: Vec<Value>| {
+            let own = documents
+                .into_iter()
+                .filter(|d| d["metadata"]["name"] == "smartup-dry-runs");
+            own.map(|d| d["kind"].clone()).collect::<Vec<_>>()
+        };
+        assert!(kinds(documents(false)).is_empty());
+        assert_eq!(
+            kinds(documents(true)),
+            [
+                "ValidatingAdmissionPolicy",
+                "ValidatingAdmissionPolicyBinding",
+                "ClusterRole",
+                "ClusterRoleBinding"
+            ]
+        );
+
+        let policy = Policy::named("smartup-dry-runs");
+        let user = format!(
+            "system:serviceaccount:{}:smartup-controller",
+            names::NAMESPACE
+        );
+        for (namespace, is_dry_run, is_admitted) in [
+            ("default", true, true),
+            ("default", false, false),
+            (names::NAMESPACE, false, false),
+            (names::PROBE_NAMESPACE, false, true),
+        ] {
+            let request = json!({ "namespace": namespace, "dryRun": is_dry_run, "userInfo": { "username": user } });
+            assert_eq!(
+                policy.admits(&request, [&Value::Null, &json!({})]),
+                Some(is_admitted)
+            );
+        }
     }
 
     #[test]

@@ -55,6 +55,7 @@ pub(super) fn is_blocker(reason: &Reason) -> bool {
             | Reason::QuorumAtRisk
             | Reason::QuorumUnknown
             | Reason::TooManyUnavailable
+            | Reason::OperationInProgress
     )
 }
 

@@ -99,6 +99,13 @@ impl PlanContext<'_, '_> {
             return Some((Reason::TooManyUnavailable, message));
         }
 
+        if let Some(message) = others
+            .iter()
+            .find_map(|other| self.describe_other_tool(other))
+        {
+            return Some((Reason::TooManyUnavailable, message));
+        }
+
         let lost = set_aside.first()?.name();
         let available = others.iter().filter(|other| !other.is_broken()).count();
         let total = set_aside.len() + others.len() + 1;
@@ -108,6 +115,30 @@ impl PlanContext<'_, '_> {
             );
             (Reason::QuorumAtRisk, message)
         })
+    }
+
+    /// Returns the reason why other tools prevent the drain of a node whose update has started.
+    pub(super) fn other_tools_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
+        if let Some(message) = self.describe_other_tool(node) {
+            return Some((Reason::OperationInProgress, message));
+        }
+
+        let counted = || {
+            self.input
+                .nodes
+                .iter()
+                .filter(|n| !is_set_aside(n, self.now))
+        };
+        let message = counted().find_map(|other| self.describe_other_tool(other))?;
+        let unavailable = counted()
+            .filter(|other| self.slots.contains_key(other.name()) || !other.is_available(self.now));
+        let allowed = self.spec.max_unavailable.count_of(self.input.nodes.len());
+        (unavailable.count() > allowed).then_some((Reason::TooManyUnavailable, message))
+    }
+
+    fn describe_other_tool(&self, node: &NodeInput<'_>) -> Option<String> {
+        let tool = &node.other_tool(self.now)?.tool;
+        Some(format!("{} is in maintenance by {tool}", node.name()))
     }
 
     /// Returns true if a node other than `node` accepts new pods. A witness runs no applications.

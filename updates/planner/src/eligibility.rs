@@ -131,6 +131,7 @@ fn are_packages_stuck(node: &NodeInput<'_>) -> bool {
 
 /// Checks whether an update is due on a node.
 pub(super) fn eligibility_of(
+    node: &NodeInput<'_>,
     status: &NodeUpdateStatus,
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
@@ -171,7 +172,7 @@ pub(super) fn eligibility_of(
                 Eligibility::NotYet(WaitReason::for_reason(Reason::Suspect))
             }
             Some(Permission::Banned) => Eligibility::NotYet(WaitReason::for_reason(Reason::Banned)),
-            Some(Permission::DrainPostponed(until)) => wait_for_drain(until),
+            Some(Permission::DrainPostponed(until)) => wait_for_drain(node, until),
             Some(Permission::Soaking(until)) => wait_for_groups(scope, Some(until)),
             Some(Permission::WaitingForUpstream) => wait_for_groups(scope, None),
             Some(_) => Eligibility::NotYet(WaitReason::for_reason(Reason::NotApproved)),
@@ -184,7 +185,7 @@ pub(super) fn eligibility_of(
         Some(Permission::TooNew(due)) => {
             return Eligibility::NotYet(WaitReason::until(Reason::WaitingForStageDelay, Some(due)));
         }
-        Some(Permission::DrainPostponed(until)) => return wait_for_drain(until),
+        Some(Permission::DrainPostponed(until)) => return wait_for_drain(node, until),
         Some(Permission::Soaking(until)) => return wait_for_groups(scope, Some(until)),
         Some(Permission::WaitingForUpstream) => return wait_for_groups(scope, None),
         Some(Permission::Suspect) => Reason::Suspect,
@@ -204,8 +205,8 @@ pub(super) fn eligibility_of(
     Eligibility::NotYet(WaitReason::for_reason(reason))
 }
 
-fn wait_for_drain(until: Option<Timestamp>) -> Eligibility {
-    Eligibility::NotYet(WaitReason::until(Reason::PodDisruptionBudget, until))
+fn wait_for_drain(node: &NodeInput<'_>, until: Option<Timestamp>) -> Eligibility {
+    Eligibility::NotYet(WaitReason::until(node.drain_hold_reason(), until))
 }
 
 /// Returns the eligibility of a node that waits for earlier node groups or upstream clusters.

@@ -4,12 +4,14 @@ use config::Role;
 use jiff::{SignedDuration, Timestamp};
 use updates_api::api::Baseline;
 use updates_api::api::{
-    ClusterReport, NodeUpdateSpec, NodeUpdateStatus, Phase, RolloutStatuses, UpdateManagerSpec,
-    UpdateTransaction,
+    ClusterReport, NodeUpdateSpec, NodeUpdateStatus, Phase, Reason, RolloutStatuses,
+    UpdateManagerSpec, UpdateTransaction,
 };
 use updates_api::api::{RollbackRecord, Rollbacks};
 use updates_api::upgrade_plan::DuePlan;
-use updates_api::{DrainObservation, NodeCordon, NodeRequest, SlotLease, UpdateStage};
+use updates_api::{
+    DrainObservation, NodeCordon, NodeRequest, OtherMaintenance, SlotLease, UpdateStage,
+};
 use updates_api::{TransactionId, Verdict};
 
 use super::quorum_hold::EtcdState;
@@ -55,6 +57,8 @@ pub struct NodeInput<'a> {
     pub ready: bool,
     /// Transition time of the `Ready` condition. `None` if the node is ready or the time is unknown.
     pub unready_since: Option<Timestamp>,
+    /// The drain or reboot of the node by another tool, which may have expired.
+    pub other_maintenance: Option<&'a OtherMaintenance>,
     /// True if the node is a server, which is the k3s term for a control plane node.
     pub server: bool,
     /// Whether the node is cordoned, and whether smartup or someone else owns the cordon.
@@ -100,6 +104,25 @@ impl<'a> NodeInput<'a> {
 
     pub(super) fn transaction(&self) -> Option<&'a UpdateTransaction> {
         self.spec()?.transaction.as_ref()
+    }
+
+    /// Returns the maintenance by another tool that currently makes the node unavailable.
+    pub(super) fn other_tool(&self, now: Timestamp) -> Option<&'a OtherMaintenance> {
+        self.other_maintenance.filter(|other| other.is_active(now))
+    }
+
+    /// Returns true if the node is ready, and no other tool is taking it down.
+    pub(super) fn is_available(&self, now: Timestamp) -> bool {
+        self.ready && self.other_tool(now).is_none()
+    }
+
+    /// Returns the reason why the updates that need a drain wait.
+    pub(super) fn drain_hold_reason(&self) -> Reason {
+        let retry = self.spec().and_then(|spec| spec.retry.as_ref());
+        let reason = retry.map(|retry| retry.failure.reason.clone());
+        reason
+            .filter(Reason::blocks_only_drains)
+            .unwrap_or(Reason::PodDisruptionBudget)
     }
 
     /// Returns true if a user has requested the update of the node within the last hour.

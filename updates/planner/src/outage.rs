@@ -19,10 +19,12 @@ const BROKEN_GRACE_PERIOD: SignedDuration = SignedDuration::from_hours(24);
 /// Maximum number of nodes that a message lists.
 const MAX_LISTED_NODES: usize = 10;
 
-/// The unavailability of a node that is `Broken`, or that is not ready outside an update.
+/// The unavailability of a node that is `Broken`, or that is down or drained outside an update.
 struct Outage<'a> {
     node: &'a str,
     is_broken: bool,
+    /// The other tool that maintains the node.
+    tool: Option<&'a str>,
     /// Time from which the node is set aside. `None` if the start of the outage is unknown.
     set_aside_at: Option<Timestamp>,
 }
@@ -37,12 +39,14 @@ impl<'a> Outage<'a> {
             None if !node.ready => node
                 .unready_since
                 .and_then(|since| since.checked_add(UNREADY_GRACE_PERIOD).ok()),
-            _ => return None,
+            None => node.other_tool(now)?.until,
+            Some(_) => return None,
         };
 
         Some(Self {
             node: node.name(),
             is_broken: node.is_broken(),
+            tool: node.other_tool(now).map(|other| other.tool.as_str()),
             set_aside_at,
         })
     }
@@ -52,12 +56,12 @@ impl<'a> Outage<'a> {
     }
 
     fn describe(&self) -> String {
-        let state = if self.is_broken {
-            "Broken"
-        } else {
-            "not ready"
-        };
-        format!("{} is {state}", self.node)
+        let node = self.node;
+        match self.tool {
+            _ if self.is_broken => format!("{node} is Broken"),
+            Some(tool) => format!("{node} is in maintenance by {tool}"),
+            None => format!("{node} is not ready"),
+        }
     }
 
     fn describe_effect(&self, now: Timestamp) -> String {

@@ -481,12 +481,29 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             return step;
         }
 
+        if self.node.cordon != NodeCordon::Ours
+            && let Some((reason, message)) = self.ctx.other_tools_hold(self.node)
+        {
+            return self.abort_update(reason, &message);
+        }
+
         if self.node.cordon == NodeCordon::No {
             return if self.is_past_deadline() {
                 self.on_drain_timeout()
             } else {
                 NextStep::Act(PlanAction::Cordon)
             };
+        }
+
+        // The pods that only this node can run must not wait for a drain that cannot finish.
+        let force_reboot = self.ctx.spec.drain.force_reboot;
+        let blockers = self
+            .drain_observation()
+            .into_iter()
+            .flat_map(|o| &o.blockers);
+        let permanent = blockers.filter(|b| matches!(b, PodBlocker::Unevictable(_)));
+        if let Some((reason, message)) = blocked_by(permanent).filter(|_| !force_reboot) {
+            return self.abort_update(reason, &message);
         }
 
         match self.evict() {
@@ -736,9 +753,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     fn delayed_updates(&self) -> Option<updates_api::TransactionId> {
         let t = self.transaction;
         match &t.failure.as_ref()?.reason {
-            Reason::DownloadFailed | Reason::UpdatesSkipped | Reason::PodDisruptionBudget => {
-                Some(eligibility::digest_of(&t.packages, &t.patches))
-            }
+            Reason::DownloadFailed
+            | Reason::UpdatesSkipped
+            | Reason::PodDisruptionBudget
+            | Reason::DrainFailed => Some(eligibility::digest_of(&t.packages, &t.patches)),
             // The failed versions are suspect or banned, so only a reboot waits.
             reason if t.work == Work::Install && t.host_modified && backoff::is_harmful(reason) => {
                 Some(eligibility::digest_of(&[], &[]))

@@ -156,7 +156,7 @@ pub(super) fn schedule_updates<'a>(
                 .filter(|_| !in_progress.contains_key(node.name()));
             status.map(|status| {
                 let scope = ctx.rules.node_scope(node);
-                eligibility::eligibility_of(status, scope, ctx.rules)
+                eligibility::eligibility_of(node, status, scope, ctx.rules)
             })
         })
         .collect();
@@ -440,6 +440,9 @@ fn due_work<'a: 'i, 'i>(
     if !node.ready {
         return wait(Reason::NodeNotReady);
     }
+    if node.other_tool(ctx.now).is_some() {
+        return wait(Reason::OperationInProgress);
+    }
 
     if let Some(request) = request {
         return Ok((status, Some(NodeTask::Request(request))));
@@ -580,7 +583,9 @@ impl<'i> StartBudget<'i> {
         };
 
         let allowed = ctx.spec.max_unavailable.count_of(nodes.len());
-        let unavailable = counted().filter(|node| busy(node) || !node.ready).count();
+        let unavailable = counted()
+            .filter(|node| busy(node) || !node.is_available(ctx.now))
+            .count();
         let updating = counted().filter(|node| busy(node) && !node.is_broken());
 
         Self {

@@ -38,6 +38,7 @@ impl<'a> From<&'a SimulatedNode> for NodeInput<'a> {
             uid: &node.uid,
             ready: node.ready,
             unready_since: node.unready_since,
+            other_maintenance: None,
             server: node.server,
             cordon: node.cordon,
             run_requested: node.run_requested,

@@ -201,7 +201,7 @@ fn warnings(server: &SshHost, cluster: &ClusterDescription, roles: [&K3sConfig; 
         files.extend(paths.map(|path| (key, path)));
     }
 
-    let mut warnings = Vec::new();
+    let mut warnings = cluster.other_tools.clone();
     warnings.extend(ignored.iter().map(|(key, nodes)| {
         format!(
             "k3s ignores the unknown setting `{key}` on {}, so the config omits the setting",

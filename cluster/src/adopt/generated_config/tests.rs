@@ -36,6 +36,7 @@ fn node(number: u8, role: Role, flags: &str) -> DescribedNode {
 
 fn description(nodes: Vec<DescribedNode>) -> ClusterDescription {
     ClusterDescription {
+        other_tools: Vec::new(),
         port: "6443".parse().unwrap(),
         nodes,
         env: BTreeMap::new(),

@@ -209,6 +209,7 @@ impl Run {
                 model.workloads.apps[*app].image_only_on = Some(hosts);
             }
             Command::LoseConfig(app) => model.workloads.apps[*app].lacks_config = true,
+            Command::RejectPods(app) => model.workloads.apps[*app].is_rejected = true,
             Command::Repair(app) => model.workloads.repair(*app),
             Command::Suspend(host) => model.suspend(&mut state, *host),
             Command::PowerOff(host) => model.cut_power(&mut state, *host),

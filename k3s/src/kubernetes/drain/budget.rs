@@ -66,6 +66,10 @@ impl DisruptionBudget {
         covered
     }
 
+    pub(super) fn allows_disruption(&self) -> bool {
+        self.allowed > 0
+    }
+
     /// Returns true if the PDB allows an eviction once an additional pod is ready.
     pub(super) fn is_satisfied(&self) -> bool {
         self.healthy >= self.needed

@@ -1,9 +1,13 @@
 //! Drains a node as `kubectl drain` does. Pods are removed through the Eviction API, which respects
 //! each `PodDisruptionBudget`.
 
+mod admission;
 mod budget;
 mod cordon;
+mod order;
+mod placement;
 mod pod_filter;
+mod quota;
 mod surge;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +15,7 @@ use std::time::Duration;
 
 use config::shorten_list;
 use futures::StreamExt as _;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, DeleteParams, ListParams, Preconditions};
 use kube::core::Status;
 use kube::{Client, ResourceExt};
@@ -23,11 +27,16 @@ use tokio_util::sync::CancellationToken;
 use crate::kubernetes::api_error::{api_failure, describe_api_error, is_transient};
 use budget::DisruptionBudget;
 use cordon::{is_cordoned, uncordon_node};
-use pod_filter::{DrainBlocker, DrainPlan};
+use order::EvictionOrder;
+use pod_filter::{DrainBlocker, DrainPlan, workload_uid};
 use surge::{Surge, SurgeStep, Surges};
 
+pub use admission::{Admission, check_replacements};
 pub use cordon::{CORDON, CordonOwner, cordon_node, is_cordoned_for, uncordon_for};
-pub use pod_filter::{DrainRules, PodName, SkipReason, is_probe_pod, tolerates};
+pub use placement::may_run_on;
+pub use pod_filter::{
+    DrainFailure, DrainRules, PodName, SkipReason, controller_of, is_probe_pod, tolerates,
+};
 
 /// The options for [`drain_node`].
 #[derive(Debug, Clone)]
@@ -63,8 +72,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_CONCURRENT_EVICTIONS: usize = 8;
 /// The maximum number of pods that an error or progress message of a drain lists.
 const MAX_LISTED_PODS: usize = 5;
-/// The number of Nodes per response. The first page usually has a node for every replacement.
-const NODE_PAGE_SIZE: u32 = 50;
+/// The message for [`DrainObstacles::is_admission_unchecked`].
+pub const ADMISSION_UNCHECKED: &str =
+    "no permission to check whether the API would admit the replacements of the pods";
 
 /// Cordons a node, evicts its pods, and waits until the pods have terminated. Calls `report` with a
 /// progress message whenever the progress changes.
@@ -73,8 +83,8 @@ const NODE_PAGE_SIZE: u32 = 50;
 /// (as with `kubectl drain --delete-emptydir-data`), because any pod deletion loses that data. An
 /// eviction that a `PodDisruptionBudget` blocks is retried with backoff until the timeout.
 ///
-/// After the cordon, the drain waits for running Jobs ([`DrainRules::job_timeout`]), and then for
-/// blocked evictions ([`DrainRules::blocked_first`]). A pod whose Deployment has the annotation
+/// After the cordon, the drain waits for running Jobs ([`DrainRules::job_timeout`]), and then evicts
+/// the pods in stages ([`DrainRules::is_ordered`]). A pod whose Deployment has the annotation
 /// `smartup/surge` is evicted after its replacement is ready ([`DrainRules::surge_timeout`]).
 ///
 /// If the drain fails or is cancelled, smartup's cordon is removed, including a cordon from an
@@ -106,7 +116,13 @@ pub async fn drain_node(
         .await
         .map_err(|e| session.list_error(&e))?;
     let plan = DrainPlan::decide(&pods, None, &options.rules, rules.clock.now());
-    session.require_drainable(&plan).await?;
+    if session
+        .require_drainable(&plan)
+        .await?
+        .is_admission_unchecked
+    {
+        report(ADMISSION_UNCHECKED);
+    }
 
     let lost: Vec<String> = plan
         .evict
@@ -215,11 +231,11 @@ pub async fn find_obstacles(
 /// The obstacles to a node drain, and the number of pods to remove.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DrainObstacles {
-    /// One message for each pod that the drain rules allow neither to evict nor to skip. These pods
-    /// prevent the drain.
+    /// One message for each pod that the drain rules allow neither to evict nor to skip, or whose
+    /// replacement the API would reject. These pods prevent the drain.
     pub blocked: Vec<String>,
     /// One message for each pod whose `PodDisruptionBudget` requires a replacement that no other
-    /// node can run. These pods prevent the drain.
+    /// node can run, or that causes [`DrainRules::recent_failure`]. These pods prevent the drain.
     pub irreplaceable: Vec<String>,
     /// One message for each other eviction that the API currently rejects. The drain waits, because
     /// some operators relax a `PodDisruptionBudget` only after the cordon.
@@ -230,6 +246,8 @@ pub struct DrainObstacles {
     pub left: usize,
     /// The number of the `left` pods that are ready. A blocking pod counts as ready.
     pub ready: usize,
+    /// True if the client may not check whether the API would admit the replacements.
+    pub is_admission_unchecked: bool,
 }
 
 impl DrainObstacles {
@@ -307,7 +325,7 @@ pub struct DrainSession {
     client: Client,
     node: String,
     rules: DrainRules,
-    /// The UIDs of the pods that were on the node at the start of the drain, after the cordon.
+    /// The UIDs of the pods that were on the node after the cordon, and of their controllers.
     /// `None` until the drain has listed the pods for the first time.
     initial_uids: Option<BTreeSet<String>>,
     /// The retry state of each rejected eviction, by pod UID.
@@ -316,8 +334,10 @@ pub struct DrainSession {
     budgets: Vec<DisruptionBudget>,
     /// The end of the wait for running Jobs.
     job_deadline: Instant,
-    /// The pods that must be evicted before all others. `None` until the evictions start.
-    first: Option<BTreeSet<PodName>>,
+    /// `None` until the evictions start.
+    order: Option<EvictionOrder>,
+    /// The workloads that the last round waited for. `None` until a pinned pod is evicted.
+    outage: Option<DrainFailure>,
     surges: Surges,
     /// The pods that must not be evicted now, each with the reason.
     protected: BTreeMap<PodName, String>,
@@ -408,7 +428,8 @@ impl DrainSession {
             evicted: BTreeSet::new(),
             budgets: Vec::new(),
             job_deadline: Instant::now() + rules.job_timeout,
-            first: None,
+            order: None,
+            outage: None,
             surges: Surges::new(client, rules.surge_timeout),
             protected: BTreeMap::new(),
         }
@@ -420,6 +441,12 @@ impl DrainSession {
         self.protected = pods;
     }
 
+    /// Returns the cause if the drain fails now. Returns `None` if the drain has evicted no pod that
+    /// only this node can run.
+    pub fn outage_cause(&self) -> Option<&DrainFailure> {
+        self.outage.as_ref()
+    }
+
     /// Refuses a drain that cannot finish. Otherwise, returns the obstacles that only delay it.
     async fn require_drainable(&self, plan: &DrainPlan<'_>) -> Result<DrainObstacles> {
         let node = &self.node;
@@ -429,6 +456,10 @@ impl DrainSession {
             let cause = describe_api_error(&e);
             Error::failed(format!("cannot check the pods on {node}: {cause}"))
         })?;
+        if !obstacles.blocked.is_empty() {
+            let pods = shorten_list(&obstacles.blocked, MAX_LISTED_PODS, "; ");
+            return Err(Error::refused(format!("cannot drain {node}: {pods}")));
+        }
         if obstacles.irreplaceable.is_empty() {
             return Ok(obstacles);
         }
@@ -449,14 +480,21 @@ impl DrainSession {
             ready: plan.ready_pods(),
             ..DrainObstacles::default()
         };
-        if self.rules.disable_eviction || plan.evict.is_empty() {
+        if plan.evict.is_empty() {
             return Ok(found);
         }
 
-        let budgets = self.visible_budgets(&plan.evict).await?;
+        let budgets = if self.rules.disable_eviction {
+            Vec::new()
+        } else {
+            self.visible_budgets(&plan.evict).await?
+        };
         let irreplaceable = self.irreplaceable_pods(&plan.evict, &budgets).await?;
 
-        for (pod, reason) in self.rejected_evictions(&plan.evict).await? {
+        let rejected = self.rejected_evictions(&plan.evict).await?;
+        let repeated = self.repeated_failure(plan, &rejected).await?;
+
+        for (pod, reason) in rejected {
             let name = PodName::of_pod(pod);
             let blocking = budget::blocking_budgets(pod, &budgets);
             let is_resolved_by_surge = matches!(blocking[..], [one] if one.is_satisfied())
@@ -469,8 +507,47 @@ impl DrainSession {
             }
         }
 
-        found.irreplaceable = irreplaceable.into_values().collect();
+        found.irreplaceable = irreplaceable.into_values().chain(repeated).collect();
+
+        if self.rules.checks_admission {
+            let mut checked = plan.evict.clone();
+            checked.retain(|pod| !self.rules.admission_exempt.contains(&PodName::of_pod(pod)));
+            let admission = check_replacements(&self.client, &checked).await?;
+            found.blocked.extend(admission.rejected);
+            found.is_admission_unchecked = admission.is_unchecked;
+        }
         Ok(found)
+    }
+
+    /// Returns a message if the drain would take down a pinned pod, and then fail as it recently did.
+    async fn repeated_failure(
+        &self,
+        plan: &DrainPlan<'_>,
+        rejected: &[(&Pod, String)],
+    ) -> kube::Result<Option<String>> {
+        let Some(failure) = &self.rules.recent_failure else {
+            return Ok(None);
+        };
+
+        let mut rejected = rejected.iter().map(|(pod, _)| pod);
+        let mut pods = plan.evict.iter().chain(&plan.terminating);
+        let cause = rejected
+            .find(|pod| failure.rejected.contains(workload_uid(pod)))
+            .or_else(|| pods.find(|pod| failure.terminating.contains(workload_uid(pod))));
+        let Some(cause) = cause.map(|pod| PodName::of_pod(pod)) else {
+            return Ok(None);
+        };
+
+        let pinned = placement::pinned_pods(&self.client, &self.node, &plan.evict).await?;
+        let victim = pinned.iter().find(|pod| **pod != cause).or(pinned.first());
+        Ok(victim.map(|victim| {
+            format!(
+                "the last drain took down {victim}, which no other node can run, and then failed \
+                 because {cause} did not leave. To drain again before a week has passed, run \
+                 `smartup updates run {}`",
+                self.node
+            )
+        }))
     }
 
     /// Returns a message for each pod whose PDB requires a replacement that no other node can run.
@@ -485,18 +562,22 @@ impl DrainSession {
             unplaced.extend(replaced.into_iter().map(|pod| (budget, pod)));
         }
 
-        let nodes = Api::<Node>::all(self.client.clone());
-        let mut params = ListParams::default().limit(NODE_PAGE_SIZE);
-        while !unplaced.is_empty() {
-            let page = nodes.list(&params).await?;
-            for node in page.iter().filter(|node| node.name_any() != self.node) {
-                unplaced.retain(|(_, pod)| !pod_filter::may_run_on(pod, node));
-            }
+        let fits = |(_, pod): &(_, &Pod), node: &_| may_run_on(pod, node);
+        let mut unplaced =
+            placement::without_other_node(&self.client, &self.node, unplaced, fits).await?;
 
-            params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
-            if params.continue_token.is_none() {
-                break;
-            }
+        // Volumes count only if the drain itself would exhaust the PDB. An operator can relax a PDB
+        // that allows no disruption after the cordon.
+        for budget in budgets.iter().filter(|budget| budget.allows_disruption()) {
+            let mut local = budget.pods_to_replace(pods);
+            let pinned = placement::pinned_pods(&self.client, &self.node, &local).await?;
+            local.retain(|pod| pinned.contains(&PodName::of_pod(pod)));
+            unplaced.extend(
+                budget
+                    .pods_to_replace(&local)
+                    .into_iter()
+                    .map(|pod| (budget, pod)),
+            );
         }
 
         let found = unplaced.into_iter().map(|(budget, pod)| {
@@ -538,16 +619,16 @@ impl DrainSession {
     }
 
     /// Returns the reasons why the evictions cannot start yet. If there are none, determines the
-    /// pods that are evicted first.
+    /// order of the evictions.
     async fn prepare_evictions(&mut self, pods: &[&Pod]) -> Vec<String> {
         let jobs = describe_jobs(pods);
         if !jobs.is_empty() && Instant::now() < self.job_deadline {
             return jobs;
         }
 
-        match self.first_pods(pods).await {
-            Ok(first) => {
-                self.first = Some(first);
+        match self.eviction_order(pods).await {
+            Ok(order) => {
+                self.order = Some(order);
                 Vec::new()
             }
             Err(e) => vec![format!(
@@ -557,20 +638,37 @@ impl DrainSession {
         }
     }
 
-    /// Returns the pods whose eviction is blocked now, or will be blocked once other pods of the
-    /// same PDB are evicted.
-    async fn first_pods(&self, pods: &[&Pod]) -> kube::Result<BTreeSet<PodName>> {
-        let mut checked = pods.to_vec();
-        checked.retain(|pod| self.rules.blocked_first && !pod_filter::may_serve_other_pods(pod));
-        let rejected = self.rejected_evictions(&checked).await?;
-        let mut first: Vec<_> = rejected.into_iter().map(|(pod, _)| pod).collect();
+    async fn eviction_order(&self, pods: &[&Pod]) -> kube::Result<EvictionOrder> {
+        let mut order = EvictionOrder {
+            last: self.rules.last.iter().cloned().collect(),
+            ..EvictionOrder::default()
+        };
+        if !self.rules.is_ordered {
+            return Ok(order);
+        }
 
-        if first.len() < checked.len() && !self.rules.disable_eviction {
-            for budget in self.visible_budgets(&checked).await? {
-                first.extend(budget.pods_to_replace(&checked));
+        for (pod, _) in self.rejected_evictions(pods).await? {
+            let group = if pod_filter::may_serve_other_pods(pod) {
+                &mut order.waiting
+            } else {
+                &mut order.blocked
+            };
+            group.insert(PodName::of_pod(pod));
+        }
+
+        if order.blocked.len() < pods.len() && !self.rules.disable_eviction {
+            for budget in self.visible_budgets(pods).await? {
+                let replaced = budget.pods_to_replace(pods).into_iter();
+                order.blocked.extend(replaced.map(PodName::of_pod));
             }
         }
-        Ok(first.into_iter().map(PodName::of_pod).collect())
+
+        order.pinned = match placement::pinned_pods(&self.client, &self.node, pods).await {
+            // An agent node drains itself as the kubelet, which must not list the nodes.
+            Err(kube::Error::Api(status)) if status.code == 403 => BTreeSet::new(),
+            pinned => pinned?,
+        };
+        Ok(order)
     }
 
     async fn visible_budgets(&self, pods: &[&Pod]) -> kube::Result<Vec<DisruptionBudget>> {
@@ -582,19 +680,26 @@ impl DrainSession {
         }
     }
 
-    /// Returns the pods whose eviction is next. A blocked pod receives real eviction requests,
-    /// because some operators move a pod only after their webhook has seen such a request.
-    fn next_batch<'p>(&self, mut pods: Vec<&'p Pod>) -> Vec<&'p Pod> {
-        let rank = |pod: &&Pod| {
-            let name = PodName::of_pod(pod);
-            let is_first = self.first.iter().any(|first| first.contains(&name))
-                || self.rules.blocked_first && self.protected.contains_key(&name);
-            (self.rules.last.contains(&name), !is_first)
+    /// Returns the pods whose eviction is next, and adds the protected ones to `progress` instead.
+    fn next_batch<'p>(
+        &mut self,
+        plan: &DrainPlan<'p>,
+        progress: &mut DrainProgress,
+    ) -> Vec<&'p Pod> {
+        let Some(order) = &mut self.order else {
+            return Vec::new();
         };
+        if self.rules.is_ordered {
+            order.blocked.extend(self.protected.keys().cloned());
+        }
 
-        let lowest = pods.iter().map(rank).min();
-        pods.retain(|pod| Some(rank(pod)) == lowest);
-        pods
+        let mut batch = order.next_batch(&plan.evict, &plan.terminating);
+        batch.retain(|pod| {
+            let reason = self.protected.get(&PodName::of_pod(pod));
+            progress.budget_blocked.extend(reason.cloned());
+            reason.is_none()
+        });
+        batch
     }
 
     /// Returns the `pods` that do not wait for a replacement, and adds the others to `progress`.
@@ -711,29 +816,28 @@ impl DrainSession {
             self.rules.clock.now(),
         );
 
-        self.initial_uids
-            .get_or_insert_with(|| pods.iter().filter_map(ResourceExt::uid).collect());
+        self.initial_uids.get_or_insert_with(|| {
+            let workloads = pods.iter().map(|pod| workload_uid(pod).to_owned());
+            workloads
+                .chain(pods.iter().filter_map(ResourceExt::uid))
+                .collect()
+        });
         refuse_blocked(&self.node, &plan)?;
 
         let mut progress = DrainProgress {
             ready: Some(plan.ready_pods()),
-            skipped: plan.skipped,
+            skipped: plan.skipped.clone(),
             ..DrainProgress::default()
         };
 
-        if self.first.is_none() {
+        if self.order.is_none() {
             progress.awaited = self.prepare_evictions(&plan.evict).await;
             if !progress.awaited.is_empty() {
                 return Ok(progress);
             }
         }
 
-        let mut batch = self.next_batch(plan.evict);
-        batch.retain(|pod| {
-            let reason = self.protected.get(&PodName::of_pod(pod));
-            progress.budget_blocked.extend(reason.cloned());
-            reason.is_none()
-        });
+        let batch = self.next_batch(&plan, &mut progress);
         let batch = self.replace_pods(batch, &mut progress).await;
         let (mut refused, due): (Vec<_>, Vec<_>) =
             batch.into_iter().partition(|pod| self.awaits_retry(pod));
@@ -751,6 +855,9 @@ impl DrainSession {
                         }));
                     self.evicted.insert(PodName::of_pod(pod));
                     self.refused.remove(&uid);
+                    if self.order.iter().any(|order| order.starts_outage(pod)) {
+                        self.outage.get_or_insert_default();
+                    }
                     progress
                         .awaited
                         .push(format!("{} is being evicted", PodName::of_pod(pod)));
@@ -786,6 +893,23 @@ impl DrainSession {
             self.budgets = budgets.unwrap_or_default();
         }
 
+        self.report_waits(&refused, &plan.terminating, &mut progress);
+        Ok(progress)
+    }
+
+    /// Records the pods that a round waits for.
+    fn report_waits(
+        &mut self,
+        refused: &[&Pod],
+        terminating: &[&Pod],
+        progress: &mut DrainProgress,
+    ) {
+        if let Some(outage) = &mut self.outage {
+            let uids = |pods: &[&Pod]| pods.iter().map(|p| workload_uid(p).to_owned()).collect();
+            outage.rejected = uids(refused);
+            outage.terminating = uids(terminating);
+        }
+
         for pod in refused {
             if let Some(budget_blocked) = describe_blocking_budgets(pod, &self.budgets) {
                 progress.budget_blocked.push(budget_blocked);
@@ -800,12 +924,11 @@ impl DrainSession {
             }
         }
 
-        progress.awaited.extend(
-            plan.terminating
-                .into_iter()
-                .map(pod_filter::termination_reason),
-        );
-        Ok(progress)
+        let reasons = terminating
+            .iter()
+            .copied()
+            .map(pod_filter::termination_reason);
+        progress.awaited.extend(reasons);
     }
 
     /// Returns true if the eviction of `pod` was rejected and the retry delay has not elapsed.
@@ -955,6 +1078,8 @@ fn retry_delay(attempts: u32, retry_after: u32) -> Duration {
     backoff.max(Duration::from_secs(retry_after.min(60).into()))
 }
 
+#[cfg(test)]
+mod outage_tests;
 #[cfg(test)]
 mod surge_tests;
 #[cfg(test)]

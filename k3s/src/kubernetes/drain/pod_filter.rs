@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use derive_more::Display;
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Pod, Taint, Toleration};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt as _;
 use system::Clock;
 
@@ -45,9 +46,8 @@ pub enum SkipReason {
     /// The pod has succeeded or failed. No container is running, and keeping the pod preserves its
     /// logs.
     Finished,
-    /// The pod was scheduled after the cordon and tolerates the cordon, so every replacement could
-    /// return to the node.
-    Tolerates,
+    /// The pod arrived after the cordon, and every replacement could return to the node as well.
+    Returned,
     /// The drain skips the pod because the pod has been terminating for longer than
     /// [`DrainRules::skip_wait_for_delete`].
     TerminatingTooLong,
@@ -87,9 +87,17 @@ pub struct DrainRules {
     pub needed: Vec<PodName>,
     /// Pods that are evicted only after all other evictions have succeeded. Empty by default.
     pub last: Vec<PodName>,
-    /// If true (the default), the other pods keep running until the pods whose eviction is blocked
-    /// at the start of the drain have been evicted.
-    pub blocked_first: bool,
+    /// If true (the default), the pods whose eviction is blocked at the start of the drain leave
+    /// first, and the pods that no other node can run leave last. If false, all pods leave at once.
+    pub is_ordered: bool,
+    /// If true (the default), a pod blocks the drain if the API would reject its replacement.
+    pub checks_admission: bool,
+    /// Pods whose replacement is not checked. Empty by default.
+    pub admission_exempt: Vec<PodName>,
+    /// The start of a drain that this session resumes. Defaults to `None`.
+    pub started_at: Option<Timestamp>,
+    /// The cause of a recent failure of the drain. Defaults to `None`.
+    pub recent_failure: Option<DrainFailure>,
     /// The maximum time to wait for running Jobs before the first eviction. Defaults to 5 minutes,
     /// which lets short Jobs finish without using up a maintenance window.
     pub job_timeout: Duration,
@@ -98,6 +106,16 @@ pub struct DrainRules {
     pub surge_timeout: Duration,
     /// The clock that shows how long a pod has been terminating. Defaults to the system clock.
     pub clock: Clock,
+}
+
+/// The workloads that kept a drain from finishing after it had evicted a pod that no other node can
+/// run. Each entry is the UID of a controller, or of a pod without a controller.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DrainFailure {
+    /// The workloads with a pod whose eviction was rejected.
+    pub rejected: BTreeSet<String>,
+    /// The workloads with a pod that did not terminate.
+    pub terminating: BTreeSet<String>,
 }
 
 impl Default for DrainRules {
@@ -113,7 +131,11 @@ impl Default for DrainRules {
             pod_selector: None,
             needed: Vec::new(),
             last: Vec::new(),
-            blocked_first: true,
+            is_ordered: true,
+            checks_admission: true,
+            admission_exempt: Vec::new(),
+            started_at: None,
+            recent_failure: None,
             job_timeout: Duration::from_secs(300),
             surge_timeout: Duration::from_secs(150),
         }
@@ -168,8 +190,8 @@ const CORDONED: &str = "node.kubernetes.io/unschedulable";
 impl<'a> DrainPlan<'a> {
     /// Classifies pods as `kubectl drain` does (`pkg/drain/filters.go` in kubectl). Unlike kubectl,
     /// this function skips finished pods and also handles pods that arrive during the drain.
-    /// `initial_uids` contains the UIDs of the pods at the start of the drain, and is `None` in the
-    /// first round.
+    /// `initial_uids` contains the UIDs of the pods and of their controllers at the start of the
+    /// drain, and is `None` in the first round.
     pub(super) fn decide(
         pods: &'a [Pod],
         initial_uids: Option<&BTreeSet<String>>,
@@ -228,12 +250,16 @@ fn skip_reason(
 ) -> Option<SkipReason> {
     let annotations = pod.metadata.annotations.as_ref();
     let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
-    let late = initial_uids.is_some_and(|initial_uids| {
-        pod.metadata
-            .uid
-            .as_ref()
-            .is_none_or(|uid| !initial_uids.contains(uid))
-    });
+    let is_initial = |uid: &str| initial_uids.is_none_or(|uids| uids.contains(uid));
+    let is_late = !is_initial(pod.metadata.uid.as_deref().unwrap_or_default());
+    let created_at = pod.creation_timestamp();
+    let is_new = rules
+        .started_at
+        .zip(created_at)
+        .is_some_and(|(start, at)| at.0 > start);
+
+    let mut tolerations = pod.spec.iter().flat_map(|s| s.tolerations.iter().flatten());
+    let can_return = bypasses_scheduler(pod) || tolerations.any(tolerates_a_cordon);
 
     if rules.needed.contains(&PodName::of_pod(pod)) {
         Some(SkipReason::Needed)
@@ -245,27 +271,35 @@ fn skip_reason(
         Some(SkipReason::DaemonSet)
     } else if matches!(phase, Some("Succeeded" | "Failed")) {
         Some(SkipReason::Finished)
-    } else if late
-        && pod
-            .spec
-            .iter()
-            .filter_map(|s| s.tolerations.as_ref())
-            .flatten()
-            .any(tolerates_a_cordon)
-    {
-        Some(SkipReason::Tolerates)
+    } else if is_late && is_initial(workload_uid(pod)) || (is_late || is_new) && can_return {
+        Some(SkipReason::Returned)
     } else {
         None
     }
 }
 
-/// Returns the kind of the pod's controller, or `None` if the pod has no controller.
+/// Returns the pod's controller, or `None` if the pod has no controller.
+pub fn controller_of(pod: &Pod) -> Option<&OwnerReference> {
+    let mut owners = pod.owner_references().iter();
+    owners.find(|owner| owner.controller == Some(true))
+}
+
 fn controller_kind(pod: &Pod) -> Option<&str> {
-    let owners = pod.metadata.owner_references.iter().flatten();
-    owners
-        .into_iter()
-        .find(|o| o.controller == Some(true))
-        .map(|o| o.kind.as_str())
+    Some(&controller_of(pod)?.kind)
+}
+
+/// Returns the UID of the pod's controller, or of the pod itself if it has no controller.
+pub(super) fn workload_uid(pod: &Pod) -> &str {
+    let own = pod.metadata.uid.as_deref().unwrap_or_default();
+    controller_of(pod).map_or(own, |owner| &owner.uid)
+}
+
+/// Returns true if the pod was created with `nodeName`. The scheduler sets that field through the
+/// subresource `binding`, which the managed fields do not record.
+pub(super) fn bypasses_scheduler(pod: &Pod) -> bool {
+    let managers = pod.managed_fields().iter();
+    let mut fields = managers.filter_map(|manager| manager.fields_v1.as_ref());
+    fields.any(|fields| fields.0.pointer("/f:spec/f:nodeName").is_some())
 }
 
 /// Returns the name of the `ReplicaSet` from which a drain has released `pod`.
@@ -322,24 +356,6 @@ pub(super) fn is_ready(pod: &Pod) -> bool {
         .iter()
         .flat_map(|s| s.conditions.iter().flatten());
     conditions.any(|c| c.type_ == "Ready" && c.status == "True")
-}
-
-/// Returns false if a cordon, a taint or the `nodeSelector` keeps a replacement of `pod` off
-/// `node`. Kubernetes also taints a node that is not ready.
-pub(super) fn may_run_on(pod: &Pod, node: &Node) -> bool {
-    let tolerations = || pod.spec.iter().flat_map(|s| s.tolerations.iter().flatten());
-    let is_tolerated = |taint: &Taint| {
-        taint.effect == "PreferNoSchedule" || tolerations().any(|t| tolerates(t, taint))
-    };
-
-    let mut selector = pod
-        .spec
-        .iter()
-        .flat_map(|s| s.node_selector.iter().flatten());
-    selector.all(|(key, value)| node.labels().get(key) == Some(value))
-        && node.spec.as_ref().is_none_or(|spec| {
-            spec.unschedulable != Some(true) && spec.taints.iter().flatten().all(is_tolerated)
-        })
 }
 
 fn tolerates_a_cordon(t: &Toleration) -> bool {

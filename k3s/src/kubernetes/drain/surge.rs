@@ -110,7 +110,7 @@ fn template_hash(replica_set: &str) -> &str {
     replica_set.rsplit('-').next().unwrap_or(replica_set)
 }
 
-fn claim_names(pod: &Pod) -> Vec<&str> {
+pub(super) fn claim_names(pod: &Pod) -> Vec<&str> {
     let volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
     volumes
         .filter_map(|v| Some(v.persistent_volume_claim.as_ref()?.claim_name.as_str()))

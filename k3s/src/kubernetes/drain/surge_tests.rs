@@ -40,7 +40,7 @@ fn api() -> FakeApi {
     );
     api.put(
         REPLICA_SET,
-        json!({ "spec": { "replicas": 1, "selector": {} }, "status": { "replicas": 1, "availableReplicas": 1 } }),
+        json!({ "spec": { "replicas": 1, "selector": {}, "template": {} }, "status": { "replicas": 1, "availableReplicas": 1 } }),
     );
 
     api.on(|objects, request| {

@@ -8,7 +8,7 @@ use super::*;
 
 const NODE: &str = "/api/v1/nodes/h1";
 
-fn options() -> DrainOptions {
+pub(super) fn options() -> DrainOptions {
     DrainOptions {
         timeout: Duration::from_secs(60),
         rules: DrainRules::default(),
@@ -19,7 +19,7 @@ fn options() -> DrainOptions {
 
 /// Returns a fake API with a node that runs the `ReplicaSet` pods `web-1` and `web-2`, a
 /// `DaemonSet` pod and a static pod.
-fn api() -> FakeApi {
+pub(super) fn api() -> FakeApi {
     let api = FakeApi::default();
     api.put(NODE, json!({ "spec": {} }));
     for name in ["web-1", "web-2"] {
@@ -35,11 +35,11 @@ fn api() -> FakeApi {
     api
 }
 
-fn path(name: &str) -> String {
+pub(super) fn path(name: &str) -> String {
     format!("/api/v1/namespaces/default/pods/{name}")
 }
 
-fn pod(api: &FakeApi, name: &str, owner: &str) {
+pub(super) fn pod(api: &FakeApi, name: &str, owner: &str) {
     let owners =
         json!([{ "apiVersion": "v1", "kind": owner, "name": "o", "uid": "o", "controller": true }]);
     let labels = json!({ "app": name.split('-').next() });
@@ -60,7 +60,7 @@ fn bare(api: &FakeApi, name: &str) {
 
 /// Simulates evictions and the kubelet in the fake API. The first `refusals` evictions are rejected
 /// because of a PDB. Evicted pods are deleted once the pods have been listed `after` times.
-fn kubelet(api: &FakeApi, mut refusals: u32, mut after: u32) {
+pub(super) fn kubelet(api: &FakeApi, mut refusals: u32, mut after: u32) {
     api.on(move |objects, request| {
         if request.method == "GET" && request.path == "/api/v1/pods" {
             after = after.saturating_sub(1);
@@ -99,7 +99,7 @@ fn budget(api: &FakeApi, version: &str, name: &str) {
     );
 }
 
-fn cordoned(api: &FakeApi) -> (bool, Value) {
+pub(super) fn cordoned(api: &FakeApi) -> (bool, Value) {
     let node = api.get(NODE).unwrap();
     (
         node["spec"]["unschedulable"] == true,
@@ -112,7 +112,10 @@ fn names<'a>(pods: impl IntoIterator<Item = &'a PodName>) -> Vec<&'a str> {
 }
 
 /// Drains the node, and returns the result together with the progress messages.
-async fn drained(api: &FakeApi, options: &DrainOptions) -> (Result<DrainResult>, Vec<String>) {
+pub(super) async fn drained(
+    api: &FakeApi,
+    options: &DrainOptions,
+) -> (Result<DrainResult>, Vec<String>) {
     let messages = Arc::new(Mutex::new(Vec::new()));
     let outcome = drain_node(&api.client(), "h1", options, |text| {
         messages.lock().unwrap().push(text.to_owned());
@@ -384,6 +387,7 @@ async fn evicts_a_late_pod_unless_it_tolerates_the_cordon() {
         pod(&other, "late", "ReplicaSet");
         let mut late = other.get(&path("late")).unwrap();
         other.remove(&path("late"));
+        late["metadata"]["ownerReferences"][0]["uid"] = json!("another");
         late["spec"]["tolerations"] = if tolerates {
             json!([{ "operator": "Exists" }])
         } else {
@@ -401,7 +405,7 @@ async fn evicts_a_late_pod_unless_it_tolerates_the_cordon() {
         assert_eq!(
             done.skipped
                 .iter()
-                .any(|(p, s)| p.name == "late" && *s == SkipReason::Tolerates),
+                .any(|(p, s)| p.name == "late" && *s == SkipReason::Returned),
             tolerates
         );
     }
@@ -589,14 +593,14 @@ fn the_retry_delay_grows_to_ten_seconds_and_honors_retry_after() {
 }
 
 /// Rejects the eviction of the pod `name` for as long as the pod `user` exists.
-fn protect(api: &FakeApi, name: &'static str, user: &'static str) {
+pub(super) fn protect(api: &FakeApi, name: &'static str, user: &'static str) {
     api.on(move |objects, request| {
         (request.path == path(name) + "/eviction" && objects.get(&path(user)).is_some())
             .then(|| status(429, "disruption budget"))
     });
 }
 
-fn is_running(api: &FakeApi, name: &str) -> bool {
+pub(super) fn is_running(api: &FakeApi, name: &str) -> bool {
     api.get(&path(name))
         .is_some_and(|p| p["metadata"]["deletionTimestamp"].is_null())
 }
@@ -604,7 +608,7 @@ fn is_running(api: &FakeApi, name: &str) -> bool {
 #[tokio::test(start_paused = true)]
 async fn a_blocked_pod_holds_the_other_evictions_unless_it_may_serve_those_pods() {
     let claim = json!([{ "name": "v", "persistentVolumeClaim": { "claimName": "c" } }]);
-    for (owner, volumes, blocked_first, holds) in [
+    for (owner, volumes, is_ordered, holds) in [
         ("apps/v1", json!([]), true, true),
         ("apps/v1", json!([]), false, false),
         ("postgresql.cnpg.io/v1", claim, true, true),
@@ -618,7 +622,7 @@ async fn a_blocked_pod_holds_the_other_evictions_unless_it_may_serve_those_pods(
             p["spec"]["volumes"] = volumes;
         });
         let mut options = options();
-        options.rules.blocked_first = blocked_first;
+        options.rules.is_ordered = is_ordered;
 
         assert_eq!(drained(&api, &options).await.0.is_err(), holds, "{owner}");
         assert_eq!(is_running(&api, "web-2"), holds, "{owner}");
@@ -728,7 +732,7 @@ async fn evicts_the_last_pods_after_all_other_evictions() {
 }
 
 /// Returns an API with a second node, and a PDB that allows evicting one of the ready `web` pods.
-fn replicas(change: impl Fn(&mut Value)) -> FakeApi {
+pub(super) fn replicas(change: impl Fn(&mut Value)) -> FakeApi {
     let api = api();
     api.put(
         "/api/v1/nodes/h2",
@@ -768,6 +772,10 @@ async fn a_pinned_pod_is_irreplaceable_unless_it_may_serve_other_pods() {
 #[tokio::test(start_paused = true)]
 async fn nodes_are_listed_only_until_every_replacement_has_a_node() {
     let api = replicas(|p| p["spec"]["nodeSelector"] = json!({ "disk": "ssd" }));
+    api.change(
+        "/apis/policy/v1/namespaces/default/poddisruptionbudgets/web",
+        |b| b["status"]["disruptionsAllowed"] = json!(0),
+    );
     let mut disks = ["hdd", "ssd", "ssd"].into_iter();
     api.on(move |_, request| {
         let disk = (request.path == "/api/v1/nodes").then(|| disks.next())??;

@@ -10,7 +10,6 @@ use kube::CustomResource;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Reason;
 use super::download::{DownloadProgress, DownloadRequest};
 use super::fix::{FixLookup, FixRequest};
 use super::listing::UpdateListing;
@@ -163,7 +162,7 @@ impl NodeUpdateSpec {
 
         // An update without a drain does not show that a blocked drain would succeed now.
         let of_drain = self.retry.clone().filter(|retry| {
-            retry.failure.reason == Reason::PodDisruptionBudget
+            retry.failure.reason.blocks_only_drains()
                 && self.transaction.as_ref().is_some_and(|t| {
                     !t.drain_first && !t.rebooted && t.started_at < retry.not_before
                 })

@@ -256,3 +256,10 @@ impl Reason {
         meaning
     }
 }
+
+impl Reason {
+    /// Returns true if a node can still install the updates that need no drain after this failure.
+    pub fn blocks_only_drains(&self) -> bool {
+        matches!(self, Self::PodDisruptionBudget | Self::DrainFailed)
+    }
+}

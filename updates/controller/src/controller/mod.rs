@@ -13,6 +13,7 @@ mod k3s_rollout;
 mod maintenance_conditions;
 mod metrics;
 mod observed;
+mod other_tools;
 mod pacing;
 mod patch_alarms;
 mod plan_watch;
@@ -62,6 +63,7 @@ use self::metrics::ControllerMetrics;
 use self::observed::{
     ManagerView, NodeView, ObservedCluster, PartialNode, StoredUpdate, node_updates,
 };
+use self::other_tools::OtherTools;
 use self::pacing::{NodeStep, Pace, PassSummary};
 use self::patch_alarms::PatchAlarms;
 use self::plan_watch::PlanWatch;
@@ -191,6 +193,7 @@ struct LeadingController {
     updates: ObjectStore<NodeUpdate>,
     managers: ObjectStore<ManagerView>,
     slots: ObjectStore<Option<UpdateSlot>>,
+    other_tools: OtherTools,
     changed: Arc<Notify>,
     silences: SilenceKeeper,
     node_updates: Api<NodeUpdate>,
@@ -270,6 +273,7 @@ impl LeadingController {
             names::NAMESPACE,
             &ApiResource::erase::<UpdateManager>(&()),
         );
+        let other_tools = OtherTools::watch(watch_client, &config, &changed);
         let by_name = config.fields(&format!("metadata.name={}", names::INSTANCE));
         managers.follow_watch(
             "the UpdateManager",
@@ -279,6 +283,7 @@ impl LeadingController {
         );
 
         Self {
+            other_tools,
             nodes,
             updates,
             managers,
@@ -348,7 +353,7 @@ impl LeadingController {
     /// Returns the cluster state from the watch caches, without upgrade Plans and upstream
     /// clusters. Returns `None` until all watches have listed their objects.
     fn watched_cluster(&self) -> Option<ObservedCluster> {
-        Some(ObservedCluster {
+        self.other_tools.mark_nodes(ObservedCluster {
             manager: self.managers.current_objects()?.remove(names::INSTANCE),
             nodes: self.nodes.current_objects()?,
             updates: self.updates.current_objects()?,

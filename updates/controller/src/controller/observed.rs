@@ -15,7 +15,7 @@ use updates_api::api::{
     ClusterReport, FixRollout, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, Phase,
     StoredSnapshots, UpdateManagerSpec, UpdateManagerStatus,
 };
-use updates_api::{NodeCordon, NodeRequest, PublicationDates, names};
+use updates_api::{NodeCordon, NodeRequest, OtherMaintenance, PublicationDates, names};
 
 use super::maintenance_conditions::MaintenanceConditions;
 use super::plan_watch::ReleasedPlan;
@@ -45,6 +45,19 @@ pub(super) struct PartialStatus {
 }
 
 impl PartialStatus {
+    /// Returns the maintenance that another tool reports in the conditions of Kubernetes 1.37.
+    fn other_maintenance(&self) -> Option<OtherMaintenance> {
+        let condition = self.conditions.iter().find(|c| {
+            matches!(
+                c.type_.as_str(),
+                "MaintenanceInProgress" | "DrainInProgress"
+            ) && c.status == "True"
+                && c.reason != MaintenanceConditions::REASON
+        })?;
+        let tool = format!("the tool that has set the condition {}", condition.type_);
+        Some(OtherMaintenance::new(&tool, condition.changed_at, None))
+    }
+
     /// Returns the node's first `InternalIP` address.
     fn internal_address(&self) -> Option<String> {
         self.addresses
@@ -82,7 +95,7 @@ struct PartialAddress {
 const ETCD_LABEL: &str = "node-role.kubernetes.io/etcd";
 
 /// The parts of a Node that the controller caches.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 #[expect(
     clippy::struct_excessive_bools,
     reason = "the fields are independent flags"
@@ -94,6 +107,8 @@ pub(super) struct NodeView {
     pub(super) ready: bool,
     /// The transition time of the `Ready` condition, unless the condition is `True`.
     pub(super) unready_since: Option<Timestamp>,
+    /// The drain or reboot of the node by another tool.
+    pub(super) other_maintenance: Option<OtherMaintenance>,
     pub(super) server: bool,
     /// True if the node runs an etcd member.
     pub(super) etcd: bool,
@@ -126,6 +141,7 @@ impl NodeView {
             unready_since: ready
                 .filter(|c| c.status != "True")
                 .and_then(|c| c.changed_at),
+            other_maintenance: status.and_then(PartialStatus::other_maintenance),
             server: Role::of_node(labels) == Role::Server,
             etcd,
             runs_api: Role::runs_api(labels),

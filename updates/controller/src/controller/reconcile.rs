@@ -503,6 +503,7 @@ mod tests {
             labels,
             ready: true,
             unready_since: None,
+            other_maintenance: None,
             server: false,
             etcd: false,
             runs_api: false,

@@ -155,8 +155,8 @@ async fn the_other_pods_are_protected_until_the_workload_recovers() {
 async fn a_protected_pod_has_the_overrides_of_a_budget() {
     let cluster = Drained::new().await;
     let (own, later) = (transaction("a", cluster.now), transaction("b", cluster.now));
-    let rules = |blocked_first, disable_eviction| DrainRules {
-        blocked_first,
+    let rules = |is_ordered, disable_eviction| DrainRules {
+        is_ordered,
         disable_eviction,
         ..DrainRules::default()
     };

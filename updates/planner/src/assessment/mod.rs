@@ -335,7 +335,7 @@ impl Assessor<'_> {
             Permission::Suspect => return suspect_status(self.needs_person),
             Permission::NotApproved => (Reason::NotApproved, None),
             Permission::CanaryMustReboot => (Reason::WaitingForCanary, None),
-            Permission::DrainPostponed(until) => (Reason::PodDisruptionBudget, until),
+            Permission::DrainPostponed(until) => (self.node.drain_hold_reason(), until),
             Permission::Soaking(_) | Permission::WaitingForUpstream
                 if self.scope.group.is_upstream_unhealthy() =>
             {

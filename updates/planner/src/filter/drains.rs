@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use jiff::Timestamp;
-use updates_api::api::{Reason, UpdateManagerSpec};
+use updates_api::api::UpdateManagerSpec;
 
 use crate::input::NodeInput;
 use crate::permission::Permission;
@@ -74,7 +74,7 @@ impl<'a> DrainHolds<'a> {
         }
 
         let retry = node.spec()?.retry.as_ref()?;
-        let applies = retry.failure.reason == Reason::PodDisruptionBudget
+        let applies = retry.failure.reason.blocks_only_drains()
             && self.now < retry.not_before.0
             && node.transaction().is_none()
             && !has_requested_fix

@@ -42,7 +42,8 @@ impl<'i> GroupBudget<'i> {
         };
 
         for node in ctx.input.nodes {
-            let is_unavailable = (busy(node) || !node.ready) && !is_set_aside(node, ctx.now);
+            let is_unavailable =
+                (busy(node) || !node.is_available(ctx.now)) && !is_set_aside(node, ctx.now);
             let index = groups.position_of(node.node.labels);
             if let Some((nodes, unavailable)) = counts.get_mut(index) {
                 *nodes += 1;

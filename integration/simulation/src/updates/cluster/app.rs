@@ -40,6 +40,8 @@ pub(crate) enum Behavior {
     Webhook,
     /// The pods are unready on a host whose packages break applications.
     UsesHost,
+    /// The pods of a pinned application use `nodeName`, so they also start on a cordoned node.
+    NodeName,
 }
 
 /// A workload. An application has its own namespace.
@@ -66,6 +68,8 @@ pub(crate) struct App {
     pub image_only_on: Option<BTreeSet<HostId>>,
     /// True while a `ConfigMap` of the pods is missing.
     pub lacks_config: bool,
+    /// True while an admission policy rejects new pods.
+    pub is_rejected: bool,
     /// The name of the pod that has won the election.
     pub leader: Option<String>,
 }
@@ -87,6 +91,7 @@ impl App {
             behaviors: BTreeSet::new(),
             image_only_on: None,
             lacks_config: false,
+            is_rejected: false,
             leader: None,
         }
     }
@@ -167,7 +172,10 @@ impl App {
         }
 
         let mut spec = json!({ "containers": [container] });
-        if let Some(host) = self.pinned {
+        let mut metadata = json!({ "labels": labels, "ownerReferences": [owner] });
+        if self.has(Behavior::NodeName) {
+            metadata["managedFields"] = json!([{ "fieldsV1": { "f:spec": { "f:nodeName": {} } } }]);
+        } else if let Some(host) = self.pinned {
             spec["nodeSelector"] = json!({ "kubernetes.io/hostname": NAMES[host] });
         }
         if self.kind == Kind::StatefulSet {
@@ -179,7 +187,7 @@ impl App {
                 json!([{ "key": "node.kubernetes.io/unschedulable", "operator": "Exists" }]);
         }
 
-        json!({ "metadata": { "labels": labels, "ownerReferences": [owner] }, "spec": spec })
+        json!({ "metadata": metadata, "spec": spec })
     }
 
     /// Returns the path and the object of the workload, in a cluster with `nodes` nodes.

@@ -153,6 +153,10 @@ impl Workloads {
     /// Returns the node that the scheduler selects for a new pod of a workload.
     fn best_host(&self, index: usize) -> Option<HostId> {
         let app = &self.apps[index];
+        if app.has(Behavior::NodeName) {
+            return app.pinned;
+        }
+
         let is_controller = app.software == Software::Controller;
         let feasible = self.nodes.iter().filter(|(host, node)| {
             let is_permitted = if is_controller {
@@ -179,6 +183,14 @@ impl Workloads {
 
     /// Returns the reason why the API rejects a new pod in `namespace`.
     pub fn admission_error(&self, namespace: &str) -> Option<String> {
+        if self
+            .apps
+            .iter()
+            .any(|app| app.is_rejected && app.namespace == namespace)
+        {
+            return Some("the admission policy denied the request".into());
+        }
+
         let responds =
             |pod: &Pod| pod.is_ready() && pod.host().is_some_and(|host| self.has_pod_network(host));
         let (_, webhook) = self.apps.iter().enumerate().find(|(index, app)| {

@@ -88,11 +88,12 @@ impl Workloads {
         !changed.is_empty()
     }
 
-    /// Does what a person would do for an application: restores its image and its config, and
-    /// attends to its pods.
+    /// Does what a person would do for an application: restores its image, its config and its
+    /// admission, and attends to its pods.
     pub fn repair(&mut self, app: usize) {
         self.apps[app].image_only_on = None;
         self.apps[app].lacks_config = false;
+        self.apps[app].is_rejected = false;
         for pod in self.pods.iter_mut().filter(|pod| pod.app() == Some(app)) {
             pod.is_sealed = false;
         }

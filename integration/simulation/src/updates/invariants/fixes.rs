@@ -10,7 +10,7 @@ use jiff::Timestamp;
 
 use super::reported_status;
 use crate::updates::calendar::{CHECK_INTERVAL, DAY, HOUR, open_window};
-use crate::updates::cluster::Pod;
+use crate::updates::cluster::{Kind, Pod};
 use crate::updates::judge::{Invariant, Window};
 use crate::updates::model::{Host, Model};
 use crate::updates::truth::Build;
@@ -108,7 +108,8 @@ impl Model {
                     .pods_of(index)
                     .any(|pod| pod.is_sealed && pod.is_running())
                 || self.hosts.values().any(Host::is_out);
-            is_weak && (cannot_recover || ready == app.replicas)
+            (app.is_rejected && app.kind != Kind::DaemonSet)
+                || is_weak && (cannot_recover || ready == app.replicas)
         })
     }
 

@@ -27,6 +27,7 @@ pub(super) enum Command {
     ForbidRebuilds,
     LoseImage(usize),
     LoseConfig(usize),
+    RejectPods(usize),
     Repair(usize),
     /// Suspends the updates of a node.
     Suspend(HostId),
@@ -126,6 +127,7 @@ impl Script {
             "forbid-rebuilds" => Command::ForbidRebuilds,
             "lose-image" => Command::LoseImage(self.app(words.next()?)?),
             "lose-config" => Command::LoseConfig(self.app(words.next()?)?),
+            "reject-pods" => Command::RejectPods(self.app(words.next()?)?),
             "repair" => Command::Repair(self.app(words.next()?)?),
             "suspend" => Command::Suspend(host(words.next()?, &self.hosts)?),
             "power-off" => Command::PowerOff(host(words.next()?, &self.hosts)?),
@@ -190,6 +192,7 @@ impl Script {
             ("needs-person", Behavior::NeedsPerson),
             ("webhook", Behavior::Webhook),
             ("uses-host", Behavior::UsesHost),
+            ("node-name", Behavior::NodeName),
         ];
         for (flag, behavior) in behaviors {
             app.behaviors.extend(words.flag(flag).then_some(behavior));

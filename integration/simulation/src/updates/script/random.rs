@@ -25,7 +25,7 @@ const EFFECTS: [&str; 6] = [
     "application",
 ];
 /// The applications, each with its probability in percent.
-const APPS: [(&str, &str, u8); 8] = [
+const APPS: [(&str, &str, u8); 9] = [
     ("web", "replicas=3 pdb=1", 100),
     ("storage", "kind=daemonset uses-host", 100),
     ("db", "kind=statefulset replicas=3 pdb=1 start=1m", 50),
@@ -33,6 +33,7 @@ const APPS: [(&str, &str, u8); 8] = [
     ("source", "replicas=2 leader-only", 25),
     ("vault", "kind=statefulset replicas=3 needs-person", 15),
     ("zigbee", "pinned=a2", 30),
+    ("printer", "pinned=a1 node-name", 30),
     ("policy", "replicas=2 pdb=1 webhook", 25),
 ];
 
@@ -127,8 +128,9 @@ impl Generator {
             }
         }
 
+        // Nothing could identify a fix that leaves the repository before the next daily check.
         if is_point_release {
-            self.add(at, "drop-old-builds".into());
+            self.add(at + 2 * DAY_SECONDS, "drop-old-builds".into());
         }
     }
 
@@ -159,7 +161,10 @@ impl Generator {
         }
 
         if self.happens(3) {
-            let (loss, app) = (self.pick(&["lose-image", "lose-config"]), self.pick(&apps));
+            let (loss, app) = (
+                self.pick(&["lose-image", "lose-config", "reject-pods"]),
+                self.pick(&apps),
+            );
             let repaired = any_time + self.rng.u64(DAY_SECONDS..2 * WEEK_SECONDS);
             self.add(any_time, format!("{loss} {app}"));
             self.add(repaired, format!("repair {app}"));

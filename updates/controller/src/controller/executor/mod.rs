@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _};
 use jiff::{SignedDuration, Timestamp};
-use k3s::OperationWatch;
+use k3s::{DrainFailure, OperationWatch};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use system::{Clock, Error, Result};
@@ -39,7 +39,7 @@ use updates_api::names::UPDATE_CORDON_REASON;
 use updates_api::upgrade_plan::{
     DuePlan, ObservedPlan, PlanRelease, PlanRun, due_plan, node_label,
 };
-use updates_api::{DrainObservation, NodeRequest, TransactionId, UpdateSlot, names};
+use updates_api::{DrainObservation, FailedDrain, NodeRequest, TransactionId, UpdateSlot, names};
 use updates_health::drain_check::{self, NodeDrain};
 use updates_health::recovery::{EarlierDrains, RecoveryCheck};
 use updates_planner::{
@@ -70,6 +70,9 @@ const UNHEALTHY_ETCD_TTL: Duration = Duration::from_secs(1);
 const MAX_CONCURRENT_NODES: usize = 8;
 /// The delay before an upgrade Plan is retried on a node whose Plan label could not be set.
 const LABEL_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(4);
+/// The timeout for the check of the pods on a node. By default, the API server waits 10 s for each
+/// admission webhook.
+const POD_CHECK_TIMEOUT: Duration = Duration::from_secs(35);
 /// The maximum number of update slots acquired per pass, so that updates in progress are not
 /// delayed.
 const MAX_STARTS_PER_PASS: usize = 16;
@@ -293,6 +296,7 @@ fn input_nodes<'c>(
         uid: &node.uid,
         ready: node.ready,
         unready_since: node.unready_since,
+        other_maintenance: node.other_maintenance.as_ref(),
         server: node.server,
         cordon: node.cordon,
         run_requested: node.run_requested,
@@ -529,6 +533,7 @@ impl Executor {
         beat: impl Fn(),
     ) -> ExecutionResult {
         let client = &self.clients.request_client.clone();
+        let patient_client = &self.clients.watch_client.clone();
         let clock = &self.clients.clock.clone();
         let mut executed = ExecutionResult::default();
 
@@ -606,6 +611,11 @@ impl Executor {
                 spec,
                 cluster,
                 request: node.request.as_ref(),
+                patient_client,
+                outage: self
+                    .drains
+                    .get(name)
+                    .and_then(|(_, d)| d.outage_cause().cloned()),
                 clock,
                 now,
             };
@@ -781,6 +791,10 @@ struct NodeTransition<'a> {
     /// The request that is currently in the node's request annotation, if any. This request may be
     /// newer than the request in the transaction.
     request: Option<&'a NodeRequest>,
+    /// The cause of the outage if the node's drain fails now.
+    outage: Option<DrainFailure>,
+    /// A client without a short timeout, for requests that wait for admission webhooks.
+    patient_client: &'a kube::Client,
     clock: &'a Clock,
     /// The time of the planner's decision.
     now: Timestamp,
@@ -802,6 +816,20 @@ impl NodeTransition<'_> {
         // A second trial continues the drain of the update that the trial replaces.
         if let (Some(before), Some(after)) = (&spec.transaction, &transaction) {
             spec.disrupted.transfer(&before.id, &after.id);
+
+            let has_failed = before.failure.is_none()
+                && after
+                    .failure
+                    .iter()
+                    .any(|failure| failure.reason.blocks_only_drains());
+            if let Some(outage) = self.outage.clone().filter(|_| has_failed) {
+                spec.disrupted.failed_drain = Some(FailedDrain {
+                    node: self.node.node.to_owned(),
+                    at: Time(self.now),
+                    rejected: outage.rejected,
+                    terminating: outage.terminating,
+                });
+            }
         }
         spec.transaction = transaction;
         spec
@@ -822,7 +850,9 @@ impl NodeTransition<'_> {
     /// Returns the entries of all nodes that restrict the drain of this node.
     fn earlier_drains(&self) -> EarlierDrains<'_> {
         let nodes = self.cluster.updates.values().map(|update| &update.spec);
+        let node = self.cluster.nodes.get(self.node.node);
         EarlierDrains::of(nodes, self.node.spec.transaction.as_ref())
+            .requested_at(node.and_then(|node| node.run_requested))
     }
 
     fn recovery_check<'c>(&'c self, client: &'c kube::Client) -> RecoveryCheck<'c> {
@@ -943,11 +973,18 @@ impl NodeTransition<'_> {
                 let drains = transaction.iter().any(UpdateTransaction::will_drain);
                 let settings = drains.then(|| self.drain_settings());
                 let earlier = self.earlier_drains();
-                match drain_check::observe_pods(
-                    client, &node, self.spec, settings, &earlier, self.clock,
-                )
-                .await
-                {
+                let check = drain_check::observe_pods(
+                    self.patient_client,
+                    &node,
+                    self.spec,
+                    settings,
+                    &earlier,
+                    self.clock,
+                );
+                let timed_out =
+                    || kube::Error::Service("timed out; check the admission webhooks".into());
+                let checked = tokio::time::timeout(POD_CHECK_TIMEOUT, check).await;
+                match checked.unwrap_or_else(|_| Err(timed_out())) {
                     Ok(found) => {
                         observation = Some(found);
                         Ok(None)
@@ -1109,7 +1146,7 @@ impl NodeTransition<'_> {
         let node = self.node.node;
         let mut after = after.clone();
         if after.phase != before.phase {
-            phase_entry::observe(client, &mut after).await;
+            phase_entry::enter(client, node, &mut after).await;
         }
 
         let is_draining = after.phase == Phase::PreparingDrain || after.phase.evicts();

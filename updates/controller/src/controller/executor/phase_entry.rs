@@ -1,72 +1,71 @@
-//! The observations that the controller adds to a transaction at the start of a phase.
+//! The work of the controller at the start of a phase.
 
-use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
-use kube::api::{Api, PostParams};
-use serde_json::json;
-use updates_api::api::UpdateTransaction;
-use updates_api::names;
-use updates_health::{container_security_context, pod_security_context};
+use updates_api::api::{Phase, UpdateTransaction};
+use updates_health::shutdown;
 
-/// Completes a transaction that enters a phase that reboots the host.
-pub(super) async fn observe(client: &Client, transaction: &mut UpdateTransaction) {
+/// Completes a transaction that enters a new phase, and cleans up after its reboot.
+pub(super) async fn enter(client: &Client, node: &str, transaction: &mut UpdateTransaction) {
     if transaction.phase.reboots() {
-        transaction.keeps_pods = !admits_pods(client).await;
+        transaction.keeps_pods = !admits_replacements(client, node).await;
+    }
+
+    let may_have_rebooted = transaction.rebooted || transaction.rollback.is_some();
+    if may_have_rebooted
+        && matches!(transaction.phase, Phase::PreparingTrial | Phase::Finalizing)
+        && let Err(error) = shutdown::remove_leftovers(client, node, transaction.started_at.0).await
+    {
+        let error = k3s::describe_api_error(&error);
+        tracing::warn!(
+            node,
+            "cannot remove the pods that the shutdown has ended: {error}"
+        );
     }
 }
 
-/// Returns true if a dry run shows that the API admits a new pod. The drain may have evicted the
-/// only pod of an admission webhook.
-async fn admits_pods(client: &Client) -> bool {
-    let pod = json!({
-        "metadata": { "generateName": "smartup-probe-" },
-        "spec": {
-            "automountServiceAccountToken": false,
-            "securityContext": pod_security_context(),
-            "containers": [{
-                "name": "probe",
-                "image": "smartup:dry-run",
-                "resources": { "limits": { "cpu": "1m", "memory": "16Mi" } },
-                "securityContext": container_security_context(),
-            }],
-        },
-    });
-    let Ok(pod) = serde_json::from_value::<Pod>(pod) else {
-        return false;
+/// Returns true if dry runs show that each pod that the shutdown ends gets a replacement. The drain
+/// may have evicted the only pod of an admission webhook.
+async fn admits_replacements(client: &Client, node: &str) -> bool {
+    let cause = match shutdown::check_remaining_pods(client, node).await {
+        Ok(admission) if admission.is_unchecked => k3s::ADMISSION_UNCHECKED.to_owned(),
+        Ok(admission) if admission.rejected.is_empty() => return true,
+        Ok(admission) => admission.rejected.join("; "),
+        Err(error) => k3s::describe_api_error(&error),
     };
-
-    let dry_run = PostParams {
-        dry_run: true,
-        ..PostParams::default()
-    };
-    let pods = Api::<Pod>::namespaced(client.clone(), names::PROBE_NAMESPACE);
-    pods.create(&dry_run, &pod).await.is_ok()
+    tracing::warn!(node, "skipping the graceful shutdown: {cause}");
+    false
 }
 
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
     use k3s_fake_api::FakeApi;
+    use serde_json::json;
 
     use super::*;
 
     const START: Timestamp = Timestamp::UNIX_EPOCH;
 
-    async fn enter(api: &FakeApi) -> UpdateTransaction {
+    async fn keeps_pods(api: &FakeApi) -> bool {
         let mut transaction: UpdateTransaction = serde_json::from_value(json!({
             "id": "0123456789abcdef", "reboot": "when-needed", "phase": "Rebooting", "since": START, "startedAt": START,
         }))
         .unwrap();
-        observe(&api.client(), &mut transaction).await;
-        transaction
+        enter(&api.client(), "h1", &mut transaction).await;
+        transaction.keeps_pods
     }
 
     #[tokio::test]
     async fn a_reboot_keeps_the_pods_if_the_api_admits_no_replacement() {
         let api = FakeApi::default();
-        assert!(!enter(&api).await.keeps_pods);
+        let owner = json!({ "apiVersion": "apps/v1", "kind": "DaemonSet", "name": "agent", "uid": "u", "controller": true });
+        api.put(
+            "/api/v1/namespaces/operator/pods/agent-1",
+            json!({ "metadata": { "ownerReferences": [owner] }, "spec": { "nodeName": "h1", "containers": [] } }),
+        );
+        assert!(!keeps_pods(&api).await);
 
-        api.fail("POST", "/api/v1/namespaces/smartup-probes/pods", 500);
-        assert!(enter(&api).await.keeps_pods);
+        api.fail("POST", "/api/v1/namespaces/operator/pods", 422);
+        assert!(keeps_pods(&api).await);
     }
 }

@@ -84,6 +84,7 @@ fn cluster(
             labels: BTreeMap::new(),
             ready: true,
             unready_since: None,
+            other_maintenance: None,
             server: false,
             etcd: false,
             runs_api: false,

@@ -26,6 +26,15 @@ fn broken(name: &'static str, minutes: i64) -> Host {
     host(name, &json!({})).in_phase("Broken", &["b"], &fields)
 }
 
+/// Returns a ready node whose drain another tool started `minutes` ago.
+fn maintained(name: &'static str, minutes: i64) -> Host {
+    let other = updates_api::OtherMaintenance::new("kured", Some(ago(minutes)), None);
+    Host {
+        other_maintenance: Some(other),
+        ..host(name, &json!({}))
+    }
+}
+
 fn labeled(mut host: Host, key: &str, value: &str) -> Host {
     host.labels.insert(key.into(), value.into());
     host
@@ -80,6 +89,12 @@ fn one_unavailable_node_holds_up_the_others_only_for_a_while() {
             "TooManyUnavailable",
         ),
         ("Broken for a day", broken("h", DAY), "starts"),
+        (
+            "drained by kured",
+            maintained("h", DAY - 1),
+            "TooManyUnavailable",
+        ),
+        ("a forgotten lock", maintained("h", DAY), "starts"),
     ] {
         assert_eq!(first_step(&json!({}), &[due(), other], 2), step, "{case}");
     }

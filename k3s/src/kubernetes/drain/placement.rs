@@ -1,0 +1,106 @@
+//! Finds the pods whose replacement no other node can run.
+
+use std::collections::BTreeSet;
+
+use k8s_openapi::api::core::v1::{
+    Node, NodeSelector, PersistentVolume, PersistentVolumeClaim, Pod, Taint,
+};
+use kube::api::{Api, ListParams};
+use kube::{Client, ResourceExt as _};
+
+use super::pod_filter::{PodName, bypasses_scheduler, tolerates};
+use crate::kubernetes::volumes::{required_nodes, selects};
+
+/// The number of Nodes per response. The first page usually has a node for every replacement.
+const NODE_PAGE_SIZE: u32 = 50;
+
+/// Returns false if a cordon, a taint, `nodeName`, the `nodeSelector` or the required node affinity
+/// keeps a replacement of `pod` off `node`. Kubernetes also taints a node that is not ready.
+pub fn may_run_on(pod: &Pod, node: &Node) -> bool {
+    let spec = pod.spec.as_ref();
+    let tolerations = || spec.iter().flat_map(|s| s.tolerations.iter().flatten());
+    let is_tolerated = |taint: &Taint| {
+        taint.effect == "PreferNoSchedule" || tolerations().any(|t| tolerates(t, taint))
+    };
+
+    let mut selector = spec.iter().flat_map(|s| s.node_selector.iter().flatten());
+    let affinity = spec
+        .and_then(|s| s.affinity.as_ref()?.node_affinity.as_ref())
+        .and_then(|a| {
+            a.required_during_scheduling_ignored_during_execution
+                .as_ref()
+        });
+
+    !bypasses_scheduler(pod)
+        && selector.all(|(key, value)| node.labels().get(key) == Some(value))
+        && affinity.is_none_or(|affinity| is_selected(affinity, node))
+        && node.spec.as_ref().is_none_or(|spec| {
+            spec.unschedulable != Some(true) && spec.taints.iter().flatten().all(is_tolerated)
+        })
+}
+
+fn is_selected(selector: &NodeSelector, node: &Node) -> bool {
+    let mut terms = selector.node_selector_terms.iter();
+    terms.any(|term| selects(term, node))
+}
+
+/// Returns the `items` that fit on no node except `drained`. Lists only as many nodes as necessary.
+pub(super) async fn without_other_node<T>(
+    client: &Client,
+    drained: &str,
+    mut items: Vec<T>,
+    fits: impl Fn(&T, &Node) -> bool,
+) -> kube::Result<Vec<T>> {
+    let nodes = Api::<Node>::all(client.clone());
+    let mut params = ListParams::default().limit(NODE_PAGE_SIZE);
+
+    while !items.is_empty() {
+        let page = nodes.list(&params).await?;
+        for node in page.iter().filter(|node| node.name_any() != drained) {
+            items.retain(|item| !fits(item, node));
+        }
+
+        params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
+        if params.continue_token.is_none() {
+            break;
+        }
+    }
+    Ok(items)
+}
+
+/// Returns the *pinned* pods, which are down from their eviction until the uncordon of `drained`.
+/// Unlike [`may_run_on`], this function also considers the node affinity of volumes.
+pub(super) async fn pinned_pods(
+    client: &Client,
+    drained: &str,
+    pods: &[&Pod],
+) -> kube::Result<BTreeSet<PodName>> {
+    let mut items = Vec::new();
+    for pod in pods {
+        items.push((*pod, volume_selectors(client, pod).await?));
+    }
+
+    let pinned = without_other_node(client, drained, items, |(pod, volumes), node| {
+        may_run_on(pod, node) && volumes.iter().all(|volume| is_selected(volume, node))
+    });
+    let pinned = pinned.await?.into_iter();
+    Ok(pinned.map(|(pod, _)| PodName::of_pod(pod)).collect())
+}
+
+/// Returns the node affinity of each bound volume of a pod.
+async fn volume_selectors(client: &Client, pod: &Pod) -> kube::Result<Vec<NodeSelector>> {
+    let namespace = PodName::of_pod(pod).namespace;
+    let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &namespace);
+    let volumes = Api::<PersistentVolume>::all(client.clone());
+
+    let mut selectors = Vec::new();
+    for name in super::surge::claim_names(pod) {
+        let claim = claims.get_opt(name).await?;
+        if let Some(name) = claim.and_then(|claim| claim.spec?.volume_name)
+            && let Some(volume) = volumes.get_opt(&name).await?
+        {
+            selectors.extend(required_nodes(&volume).cloned());
+        }
+    }
+    Ok(selectors)
+}

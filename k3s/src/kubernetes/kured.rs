@@ -1,0 +1,99 @@
+//! Detects kured, which reboots nodes without regard to smartup.
+
+use k8s_openapi::api::apps::v1::DaemonSet;
+use kube::api::{Api, ListParams};
+use kube::{Client, ResourceExt as _};
+use system::Result;
+
+use super::api_error::api_failure;
+
+/// A `DaemonSet` that runs kured on at least one node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Kured {
+    namespace: String,
+    name: String,
+}
+
+impl Kured {
+    /// Returns a message that describes the risk.
+    pub fn describe(&self) -> String {
+        format!(
+            "kured runs in DaemonSet {}/{}, and can reboot a node while smartup updates another node",
+            self.namespace, self.name
+        )
+    }
+
+    /// Returns the remedy.
+    pub fn hint(&self) -> String {
+        format!(
+            "uninstall kured once smartup's updates are enabled, for example with `kubectl -n {} \
+             delete daemonset {}`",
+            self.namespace, self.name
+        )
+    }
+
+    /// Returns the risk and the remedy as one warning.
+    pub fn warning(&self) -> String {
+        format!("{}; {}", self.describe(), self.hint())
+    }
+}
+
+/// Returns the installations of kured in the cluster.
+///
+/// # Errors
+/// Fails if the `DaemonSets` cannot be listed.
+pub async fn find_kured(client: &Client) -> Result<Vec<Kured>> {
+    let api = Api::<DaemonSet>::all(client.clone());
+    let all = api.list(&ListParams::default()).await;
+    let all = all.map_err(|e| api_failure("cannot list the DaemonSets", &e))?;
+
+    let found = all.iter().filter(|set| runs_kured(set)).map(|set| Kured {
+        namespace: set.namespace().unwrap_or_default(),
+        name: set.name_any(),
+    });
+    Ok(found.collect())
+}
+
+/// The manifest and the chart of kured both name the container or the binary `kured`.
+fn runs_kured(set: &DaemonSet) -> bool {
+    let pod = set.spec.as_ref().and_then(|s| s.template.spec.as_ref());
+    let mut containers = pod.iter().flat_map(|pod| &pod.containers);
+    let has_pods = set
+        .status
+        .as_ref()
+        .is_none_or(|s| s.desired_number_scheduled > 0);
+
+    has_pods
+        && containers.any(|container| {
+            let program = container.command.iter().flatten().next();
+            container.name == "kured" || program.is_some_and(|path| path.ends_with("/kured"))
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use k3s_fake_api::FakeApi;
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn finds_kured_under_any_name_unless_it_has_no_pods() {
+        let api = FakeApi::default();
+        for (name, program, pods) in [
+            ("logs", "/usr/bin/fluent-bit", 3),
+            ("paused", "/usr/bin/kured", 0),
+            ("reboots", "/usr/bin/kured", 3),
+        ] {
+            let pod = json!({ "containers": [{ "name": "main", "command": [program] }] });
+            api.put(
+                &format!("/apis/apps/v1/namespaces/ops/daemonsets/{name}"),
+                json!({ "spec": { "template": { "spec": pod } }, "status": { "desiredNumberScheduled": pods } }),
+            );
+        }
+
+        let found = find_kured(&api.client()).await.unwrap();
+        let warnings: Vec<_> = found.iter().map(Kured::warning).collect();
+        insta::assert_snapshot!(warnings.concat(), @"kured runs in DaemonSet ops/reboots, and can reboot a node while smartup updates another node; uninstall kured once smartup's updates are enabled, for example with `kubectl -n ops delete daemonset reboots`");
+    }
+}
