@@ -2,6 +2,7 @@
 //! depend on the operator.
 
 mod api_endpoints;
+mod controllers;
 mod dead_nodes;
 pub(crate) mod dns;
 mod endpoint_slice;
@@ -87,7 +88,9 @@ async fn reconcile(
     } else {
         Nodes::new()
     });
-    dns::reconcile(&client, &nodes, settings.scale_dns).await
+    let is_settled = dns::reconcile(&client, &nodes, settings.scale_dns).await?;
+    controllers::spread(&client, &nodes).await?;
+    Ok(is_settled)
 }
 
 /// Returns a client with the administrator's credentials. `url` replaces the local API server.
