@@ -74,12 +74,15 @@ impl<'a> Server<'a> {
 
     /// Returns an administrator's client, which works only on the lab's network.
     pub async fn client(&self) -> Result<Client> {
+        Ok(Client::try_from(self.config().await?)?)
+    }
+
+    /// Returns the configuration of [`Self::client`].
+    pub async fn config(&self) -> Result<Config> {
         let address = self.0.ipv4().to_string();
         let text = self.0.read(KUBECONFIG)?.replace("127.0.0.1", &address);
         let kubeconfig = Kubeconfig::from_yaml(&text)?;
-        let config =
-            Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
-        Ok(Client::try_from(config)?)
+        Ok(Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?)
     }
 
     /// Applies the operator's manifest, and starts the controller with the credentials that its pod

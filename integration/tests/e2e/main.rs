@@ -14,6 +14,7 @@ mod contract;
 mod distributions;
 mod dnf;
 mod doctor;
+mod drains;
 mod drill;
 mod firewall;
 mod fix_lookup;
