@@ -656,6 +656,14 @@ impl Executor {
         }
 
         let checked = decided.health_checks(cluster);
+        // A DaemonSet waits up to 15 minutes before it replaces a failed pod, such as the update agent.
+        // That delay doubles with each pod that a shutdown rejects, so a search soon reaches it.
+        for (name, transaction) in &checked {
+            if transaction.phase.reboots() && cluster.nodes.get(*name).is_some_and(|n| n.ready) {
+                phase_entry::remove_leftovers(client, name, transaction).await;
+            }
+        }
+
         executed.has_new_result |= self
             .health
             .observe(&self.clients, spec, checked, &beat)

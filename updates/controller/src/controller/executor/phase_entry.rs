@@ -11,10 +11,14 @@ pub(super) async fn enter(client: &Client, node: &str, transaction: &mut UpdateT
     }
 
     let may_have_rebooted = transaction.rebooted || transaction.rollback.is_some();
-    if may_have_rebooted
-        && matches!(transaction.phase, Phase::PreparingTrial | Phase::Finalizing)
-        && let Err(error) = shutdown::remove_leftovers(client, node, transaction.started_at.0).await
-    {
+    if may_have_rebooted && matches!(transaction.phase, Phase::PreparingTrial | Phase::Finalizing) {
+        remove_leftovers(client, node, transaction).await;
+    }
+}
+
+/// Removes the pods that the reboots of a transaction have ended. A failure only causes a warning.
+pub(super) async fn remove_leftovers(client: &Client, node: &str, transaction: &UpdateTransaction) {
+    if let Err(error) = shutdown::remove_leftovers(client, node, transaction.started_at.0).await {
         let error = k3s::describe_api_error(&error);
         tracing::warn!(
             node,
