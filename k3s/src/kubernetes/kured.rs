@@ -65,8 +65,8 @@ fn runs_kured(set: &DaemonSet) -> bool {
 
     has_pods
         && containers.any(|container| {
-            let program = container.command.iter().flatten().next();
-            container.name == "kured" || program.is_some_and(|path| path.ends_with("/kured"))
+            let binary = container.command.iter().flatten().next();
+            container.name == "kured" || binary.is_some_and(|path| path.ends_with("/kured"))
         })
 }
 
@@ -80,12 +80,12 @@ mod tests {
     #[tokio::test]
     async fn finds_kured_under_any_name_unless_it_has_no_pods() {
         let api = FakeApi::default();
-        for (name, program, pods) in [
+        for (name, binary, pods) in [
             ("logs", "/usr/bin/fluent-bit", 3),
             ("paused", "/usr/bin/kured", 0),
             ("reboots", "/usr/bin/kured", 3),
         ] {
-            let pod = json!({ "containers": [{ "name": "main", "command": [program] }] });
+            let pod = json!({ "containers": [{ "name": "main", "command": [binary] }] });
             api.put(
                 &format!("/apis/apps/v1/namespaces/ops/daemonsets/{name}"),
                 json!({ "spec": { "template": { "spec": pod } }, "status": { "desiredNumberScheduled": pods } }),
