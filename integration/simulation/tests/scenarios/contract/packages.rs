@@ -275,8 +275,10 @@ impl Contract<'_> {
                 .await?;
         } else {
             let (id, state) = self.update("lab-fix", 2).await?;
+            let before = self.installed().await?;
             assert_eq!(state, RecordState::Unavailable);
             assert_eq!(roll_back(id).await.unwrap_err().kind, ErrorKind::Refused);
+            assert_eq!(self.installed().await?, before);
         }
         let before = self.installed().await?;
         assert!(before.contains(&fixture.id("lab-fix", 2)));
