@@ -282,11 +282,7 @@ impl<'a> Removal<'a> {
                 .dry_run
                 .record([format!("skip the drain of {name}, which is NotReady")]),
             (true, true) => {
-                let rules = DrainRules {
-                    force: options.force,
-                    checks_admission: !options.force,
-                    ..DrainRules::default()
-                };
+                let rules = drain_rules(options.force);
                 host.dry_run
                     .record(k3s::preview_drain(&self.client, name, &rules).await?);
             }
@@ -584,14 +580,19 @@ async fn refuse_local_volumes(client: &Client, name: &str, force: bool) -> Resul
     k3s_safety::removal::check_volumes(name, &volumes, force)
 }
 
-/// Refuses the removal if the node has pods that a drain cannot evict. Otherwise, returns the
-/// obstacles that can disappear, for example because another node joins before the removal.
-async fn forecast_drain(client: &Client, name: &str, force: bool) -> Result<Vec<String>> {
-    let rules = DrainRules {
+/// Returns the rules for the drain of a removal. `force` also evicts pods that get no replacement.
+fn drain_rules(force: bool) -> DrainRules {
+    DrainRules {
         force,
         checks_admission: !force,
         ..DrainRules::default()
-    };
+    }
+}
+
+/// Refuses the removal if the node has pods that a drain cannot evict. Otherwise, returns the
+/// obstacles that can disappear, for example because another node joins before the removal.
+async fn forecast_drain(client: &Client, name: &str, force: bool) -> Result<Vec<String>> {
+    let rules = drain_rules(force);
 
     let found = k3s::find_obstacles(client, name, &rules).await;
     let found = found.map_err(|e| {
@@ -643,11 +644,7 @@ async fn drain_node(
         total: 1,
     });
 
-    let rules = DrainRules {
-        force: options.force,
-        checks_admission: !options.force,
-        ..DrainRules::default()
-    };
+    let rules = drain_rules(options.force);
     let drain_options = DrainOptions {
         timeout: options.timeout,
         rules,

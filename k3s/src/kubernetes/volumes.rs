@@ -49,7 +49,7 @@ fn is_only_on(volume: &PersistentVolume, name: &str, nodes: &[Node]) -> bool {
     let terms = &selector.node_selector_terms;
     let selected: Vec<&str> = nodes
         .iter()
-        .filter(|node| terms.iter().any(|term| selects(term, node)))
+        .filter(|node| is_selected(selector, node))
         .filter_map(|node| node.metadata.name.as_deref())
         .collect();
     if selected.is_empty() {
@@ -59,9 +59,15 @@ fn is_only_on(volume: &PersistentVolume, name: &str, nodes: &[Node]) -> bool {
     selected == [name]
 }
 
+/// Returns true if any term of the node selector selects `node`.
+pub(super) fn is_selected(selector: &NodeSelector, node: &Node) -> bool {
+    let mut terms = selector.node_selector_terms.iter();
+    terms.any(|term| selects(term, node))
+}
+
 /// Returns true if the node selector term selects `node`, by the same rules as the scheduler. An
 /// empty term selects no node.
-pub(super) fn selects(term: &NodeSelectorTerm, node: &Node) -> bool {
+fn selects(term: &NodeSelectorTerm, node: &Node) -> bool {
     let expressions = term.match_expressions.as_deref().unwrap_or_default();
     let fields = term.match_fields.as_deref().unwrap_or_default();
     if expressions.is_empty() && fields.is_empty() {

@@ -9,7 +9,7 @@ use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
 
 use super::pod_filter::{PodName, bypasses_scheduler, tolerates};
-use crate::kubernetes::volumes::{required_nodes, selects};
+use crate::kubernetes::volumes::{is_selected, required_nodes};
 
 /// The number of Nodes per response. The first page usually has a node for every replacement.
 const NODE_PAGE_SIZE: u32 = 50;
@@ -37,11 +37,6 @@ pub fn may_run_on(pod: &Pod, node: &Node) -> bool {
         && node.spec.as_ref().is_none_or(|spec| {
             spec.unschedulable != Some(true) && spec.taints.iter().flatten().all(is_tolerated)
         })
-}
-
-fn is_selected(selector: &NodeSelector, node: &Node) -> bool {
-    let mut terms = selector.node_selector_terms.iter();
-    terms.any(|term| selects(term, node))
 }
 
 /// Returns the `items` that fit on no node except `drained`. Lists only as many nodes as necessary.

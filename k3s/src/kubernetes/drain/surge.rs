@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use system::{Result, RetryPolicy};
 use tokio::time::Instant;
 
-use super::pod_filter::{PodName, RELEASED_FROM, is_ready, released_from};
+use super::pod_filter::{PodName, RELEASED_FROM, controller_of, is_ready, released_from};
 use crate::kubernetes::api_error::{api_failure, describe_api_error, is_transient};
 
 /// The annotation with which a Deployment opts in. The value must be `true`.
@@ -93,8 +93,7 @@ impl Surge {
 
 /// Returns the name of the `ReplicaSet` that controls `pod`.
 fn replica_set_of(pod: &Pod) -> Option<&str> {
-    let mut owners = pod.owner_references().iter();
-    let owner = owners.find(|o| o.controller == Some(true) && o.kind == "ReplicaSet")?;
+    let owner = controller_of(pod).filter(|owner| owner.kind == "ReplicaSet")?;
     Some(&owner.name)
 }
 
