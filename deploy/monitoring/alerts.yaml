@@ -1,4 +1,4 @@
-# Prometheus alerting rules for smartup. blockingAlerts ignores these alerts, because their names start with Smartup.
+# Prometheus alerting rules for smartup. The UpdateManager setting alerts.blocking ignores these alerts, because their names start with Smartup.
 groups:
   - name: smartup
     rules:

@@ -50,7 +50,7 @@ Examples:
         #[arg(long)]
         pod_deletion: bool,
         /// Allow the operator to create Jobs in its namespace. Required for the update settings
-        /// `preDrainJob` and `postUpdateJob`
+        /// `hooks.preDrainJob` and `hooks.postUpdateJob`
         #[arg(long)]
         job_hooks: bool,
         /// Also run the Plan resources of Rancher's system-upgrade-controller that are in this

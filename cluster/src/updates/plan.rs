@@ -364,9 +364,9 @@ fn lacks_approval(
     let packages = &update.packages;
     let patches = &update.patches;
     let boot = &update.boot_id;
-    let is_approved = packages.iter().all(|p| spec.approved_packages.contains(p))
-        && patches.iter().all(|p| spec.approved_patches.contains(p))
-        && boot.iter().all(|b| spec.approved_reboots.contains(b));
+    let is_approved = packages.iter().all(|p| spec.approved.packages.contains(p))
+        && patches.iter().all(|p| spec.approved.patches.contains(p))
+        && boot.iter().all(|b| spec.approved.reboots.contains(b));
     approval == Approval::Manual && !is_approved
 }
 
@@ -584,7 +584,7 @@ mod tests {
         let mut manual_group = spec(Approval::Automatic, Approval::Manual);
         assert!(lacks_approval(&manual_group, &grouped, update));
         assert!(!lacks_approval(&manual_group, &ungrouped, update));
-        manual_group.approved_packages = serde_json::from_str(r#"["bash-5-1.noarch"]"#).unwrap();
+        manual_group.approved.packages = serde_json::from_str(r#"["bash-5-1.noarch"]"#).unwrap();
         assert!(!lacks_approval(&manual_group, &grouped, update));
     }
 

@@ -66,7 +66,7 @@ pub async fn share_rollout_status(
     apply_object(objects, READER, &reader_binding(named(READER)), &report).await?;
     apply_object(objects, READER, &token_secret(named(READER)), &report).await?;
 
-    let patch = json!({ "spec": { "shareRolloutStatus": true } });
+    let patch = json!({ "spec": { "rollout": { "shareStatus": true } } });
     objects.patch(&objects.managers, INSTANCE, &patch).await?;
 
     if objects.dry_run {

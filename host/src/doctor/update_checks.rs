@@ -65,8 +65,8 @@ pub(super) async fn check_skipped(client: &Client) -> Result<Vec<DoctorFinding>>
         DoctorFinding::warn(
             CHECK,
             format!("these checks did not verify the latest update of {nodes}: {checks}"),
-            "fix the cause before the next update, or add the checks to `excludedChecks` in the \
-             UpdateManager",
+            "fix the cause before the next update, or add the checks to `healthChecks.excluded` \
+             in the UpdateManager",
         )
     });
     Ok(warnings.collect())

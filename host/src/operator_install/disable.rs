@@ -226,7 +226,8 @@ async fn suspend_and_await_updates(objects: &ApiObjects<'_>) -> Result<()> {
     };
 
     let params = PatchParams::default();
-    let suspend = Patch::Merge(json!({ "spec": { "suspend": true, "abortOnSuspend": true } }));
+    let suspend =
+        Patch::Merge(json!({ "spec": { "suspend": true, "suspension": { "abort": true } } }));
     let suspended = objects.retry_request("suspending updates", async || {
         match managers.patch(names::INSTANCE, &params, &suspend).await {
             Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),

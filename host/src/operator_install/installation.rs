@@ -326,12 +326,14 @@ async fn has_custom_operator(
     Ok(false)
 }
 
-/// Returns the fields of `spec` that `other` also has.
+/// Returns the fields of `spec` that `other` also has, at every level of nesting.
 fn fields_of(spec: &Value, other: &Value) -> Value {
-    let fields = spec.as_object().into_iter().flatten();
-    let shared = fields.filter(|(key, _)| other.get(key.as_str()).is_some());
-    shared
-        .map(|(key, value)| (key.clone(), value.clone()))
+    let Value::Object(fields) = spec else {
+        return spec.clone();
+    };
+    fields
+        .iter()
+        .filter_map(|(key, value)| Some((key.clone(), fields_of(value, other.get(key.as_str())?))))
         .collect()
 }
 
@@ -440,6 +442,14 @@ struct PermissionSettings {
     #[serde(deserialize_with = "lenient")]
     drain: DrainMethod,
     #[serde(deserialize_with = "lenient")]
+    hooks: HookJobs,
+}
+
+/// The hooks for which the controller creates Jobs.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct HookJobs {
+    #[serde(deserialize_with = "lenient")]
     pre_drain_job: Option<String>,
     #[serde(deserialize_with = "lenient")]
     post_update_job: Option<String>,
@@ -460,7 +470,7 @@ fn controller_permissions(managers: &[&Value]) -> ManifestOptions {
         pod_deletion: specs.iter().any(|spec| spec.drain.disable_eviction),
         job_hooks: specs
             .iter()
-            .any(|spec| spec.pre_drain_job.is_some() || spec.post_update_job.is_some()),
+            .any(|spec| spec.hooks.pre_drain_job.is_some() || spec.hooks.post_update_job.is_some()),
         ..ManifestOptions::default()
     }
 }
@@ -482,7 +492,7 @@ mod tests {
         assert_eq!(permissions(&[]), (false, false));
         assert_eq!(permissions(&[empty.clone(), deletes]), (true, false));
         assert_eq!(
-            permissions(&[json!({ "postUpdateJob": "go-on" }), empty]),
+            permissions(&[json!({ "hooks": { "postUpdateJob": "go-on" } }), empty]),
             (false, true)
         );
     }
@@ -503,16 +513,25 @@ mod tests {
 
     #[test]
     fn the_diff_contains_only_changed_fields() {
-        let before = json!({ "suspend": true, "reboot": "never", "settleTime": "5m" });
+        let before = json!({ "suspend": true, "reboot": "never", "k3sVersion": "patch" });
         let after = json!({ "suspend": true, "reboot": "always" });
         assert_eq!(
             manager_change(Some(&before), &after).diff.as_deref(),
-            Some("-reboot: \"never\"\n+reboot: \"always\"\n-settleTime: \"5m\"\n")
+            Some("-k3sVersion: \"patch\"\n-reboot: \"never\"\n+reboot: \"always\"\n")
         );
         assert_eq!(manager_change(None, &Value::Null).diff, None);
         assert_eq!(
             fields_of(&before, &after),
             json!({ "suspend": true, "reboot": "never" })
+        );
+    }
+
+    #[test]
+    fn a_manifest_is_compared_only_with_the_nested_fields_that_it_sets() {
+        let current = json!({ "rollout": { "fitWindow": false, "shareStatus": true } });
+        assert_eq!(
+            fields_of(&current, &json!({ "rollout": { "fitWindow": true } })),
+            json!({ "rollout": { "fitWindow": false } })
         );
     }
 

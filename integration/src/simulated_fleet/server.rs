@@ -95,7 +95,7 @@ impl<'a> Server<'a> {
             "spec": {
                 "suspend": true,
                 "maxUnavailable": max_unavailable,
-                "download": { "maxConcurrent": max_unavailable },
+                "rollout": { "download": { "maxConcurrent": max_unavailable } },
                 "stageDelays": { "fast": 0, "slow": 0, "stable": 0 },
             },
         });

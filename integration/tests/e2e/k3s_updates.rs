@@ -57,8 +57,8 @@ fn install_broken_release(host: &Host) -> Result<()> {
     host.write("/etc/smartup/k3s-mirror", 0o644, "/srv/k3s\n")
 }
 
-/// Creates the `CronJob`s for `preDrainJob` and `postUpdateJob`, and grants the controller
-/// permission to run Jobs from them.
+/// Creates the `CronJob`s for `hooks.preDrainJob` and `hooks.postUpdateJob`, and grants the
+/// controller permission to run Jobs from them.
 fn allow_jobs(admin: &Admin<'_>) -> Result<()> {
     let job = |name: &str| {
         let container = json!({
@@ -81,7 +81,9 @@ fn allow_jobs(admin: &Admin<'_>) -> Result<()> {
         .write("/root/jobs.json", 0o600, jobs.to_string())?;
     admin.kubectl("apply -f /root/jobs.json")?;
     // Updates stay suspended until the controller has permission to create the Jobs.
-    admin.spec(&json!({ "suspend": true, "preDrainJob": "pause", "postUpdateJob": "go-on" }))?;
+    admin.spec(
+        &json!({ "suspend": true, "hooks": { "preDrainJob": "pause", "postUpdateJob": "go-on" } }),
+    )?;
     control
         .run(
             "enable-updates",

@@ -226,8 +226,10 @@ fn respects_approvals_budgets_and_cordons() -> Result<()> {
             "approval": "manual",
             // Every package needs a drain, so a blocked drain postpones the whole update.
             "reboot": "always",
-            "nodeMetadataDuring": { "labels": { "away": "yes" } },
-            "nodeMetadataAfter": { "labels": { "patched": "yes" } },
+            "hooks": { "nodeMetadata": {
+                "during": { "labels": { "away": "yes" } },
+                "after": { "labels": { "patched": "yes" } },
+            } },
         }))?;
 
         // The stages determine the order. A user has cordoned node 1, and node 2 has a PDB.
@@ -400,7 +402,7 @@ fn groups_wait_for_dead_nodes_and_failures() -> Result<()> {
         }
         let groups =
             ["dev", "prod"].map(|name| json!({ "name": name, "nodeSelector": { "tier": name } }));
-        admin.spec(&json!({ "groups": groups, "topologyKeys": ["rack"] }))?;
+        admin.spec(&json!({ "groups": groups, "rollout": { "topologyKeys": ["rack"] } }))?;
         fleet.override_progress(&[0, 1], &json!({ "Installing": { "outcome": "Failed" } }))?;
 
         // A dead node counts toward `maxUnavailable`.

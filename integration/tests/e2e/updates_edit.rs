@@ -490,7 +490,7 @@ fn check_invalid_objects(host: &Host) -> Result<()> {
 
     host.sh("smartup updates suspend --abort")?;
     let stopped = spec(host)?;
-    assert_eq!(stopped["abortOnSuspend"], true);
+    assert_eq!(stopped["suspension"]["abort"], true);
     assert_eq!(stopped["maintenanceWindows"], windows);
     Ok(())
 }

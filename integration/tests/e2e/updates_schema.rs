@@ -76,8 +76,7 @@ fn api_server_accepts_crds_and_rejects_invalid_specs() -> Result<()> {
         "bannedPackages": ["bash-4.2.46-34.vl7.x86_64", "vim-minimal-2:8.0.1763-19.el8_6.4.x86_64", "libc6:amd64=2.36-9+deb12u10"],
         "bannedPatches": ["123-4-r5"],
         "suspend": true,
-        "suspendStorageNodes": false,
-        "storageNodeSelector": { "storage": "yes" },
+        "suspension": { "storageNodes": false, "storageNodeSelector": { "storage": "yes" } },
     });
     for spec in [&json!({}), &full] {
         kubectl(host, &["apply", "-f", "-"], &manager(spec))?.map_err(anyhow::Error::msg)?;
@@ -89,7 +88,7 @@ fn api_server_accepts_crds_and_rejects_invalid_specs() -> Result<()> {
         serde_json::to_value(&stored.spec)?["bannedPackages"],
         full["bannedPackages"]
     );
-    assert!(stored.spec.suspend && !stored.spec.suspend_storage_nodes);
+    assert!(stored.spec.suspend && !stored.spec.suspension.storage_nodes);
     let columns =
         host.sh("k3s kubectl -n vz-maintenance-operator get updatemanagers | head -n 1")?;
     assert_eq!(
@@ -143,8 +142,8 @@ fn check_invalid_specs(host: &Host) -> Result<()> {
         ("bannedPatches", json!({ "bannedPatches": ["123-4-5"] })),
         ("suspend", json!({ "suspend": "yes" })),
         (
-            "nodeMetadataBefore",
-            json!({ "nodeMetadataBefore": { "labels": { "state": "not this!" } } }),
+            "hooks.nodeMetadata.before",
+            json!({ "hooks": { "nodeMetadata": { "before": { "labels": { "state": "not this!" } } } } }),
         ),
     ] {
         let result = kubectl(

@@ -18,7 +18,7 @@ pub struct Disrupted {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 256))]
     pub workloads: Vec<DisruptedWorkload>,
-    /// State of the Longhorn volumes and of `healthChecks` before the drain.
+    /// State of the Longhorn volumes and of `healthChecks.resources` before the drain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "DisruptedResources")]
     pub resources: Option<DisruptedResources>,

@@ -42,7 +42,8 @@ pub enum ManagerEdit {
     /// Suspends updates for the cluster, and aborts the updates that have not modified their host
     /// yet.
     SuspendAndAbort,
-    /// Resumes updates for the cluster by clearing `suspend`, `suspendUntil` and `abortOnSuspend`.
+    /// Resumes updates for the cluster by clearing `suspend`, `suspension.until` and
+    /// `suspension.abort`.
     Resume,
     /// Approves a package or live patch for installation with `approval: manual`.
     Approve(UpdateItem),
@@ -141,36 +142,36 @@ fn apply_edit(spec: &mut UpdateManagerSpec, edit: &ManagerEdit) -> Result<String
             spec.suspend = true;
             "updates suspended for the cluster".into()
         }
-        ManagerEdit::SuspendAndAbort if spec.suspend && spec.abort_on_suspend => {
-            "updates are already suspended for the cluster, with abortOnSuspend set".into()
+        ManagerEdit::SuspendAndAbort if spec.suspend && spec.suspension.abort => {
+            "updates are already suspended for the cluster, with suspension.abort set".into()
         }
         ManagerEdit::SuspendAndAbort => {
-            (spec.suspend, spec.abort_on_suspend) = (true, true);
+            (spec.suspend, spec.suspension.abort) = (true, true);
             "updates suspended for the cluster; aborting updates that have not modified their host"
                 .into()
         }
         ManagerEdit::SuspendUntil(end) => {
-            (spec.suspend, spec.abort_on_suspend) = (false, false);
-            spec.suspend_until = Some(Time(*end));
+            (spec.suspend, spec.suspension.abort) = (false, false);
+            spec.suspension.until = Some(Time(*end));
             format!("updates suspended for the cluster until {}", in_utc(*end))
         }
         ManagerEdit::Resume
-            if spec.suspend || spec.abort_on_suspend || spec.suspend_until.is_some() =>
+            if spec.suspend || spec.suspension.abort || spec.suspension.until.is_some() =>
         {
-            (spec.suspend, spec.abort_on_suspend) = (false, false);
-            spec.suspend_until = None;
+            (spec.suspend, spec.suspension.abort) = (false, false);
+            spec.suspension.until = None;
             "updates resumed".into()
         }
         ManagerEdit::Resume => "updates are not suspended for the cluster".into(),
         ManagerEdit::Approve(item @ UpdateItem::Package(name)) => {
-            add_once(&mut spec.approved_packages, name, item, "approved")
+            add_once(&mut spec.approved.packages, name, item, "approved")
         }
         ManagerEdit::Approve(item @ UpdateItem::Patch(name)) => {
-            add_once(&mut spec.approved_patches, name, item, "approved")
+            add_once(&mut spec.approved.patches, name, item, "approved")
         }
         ManagerEdit::ApproveReboot(boot) => {
             let reboot = format!("reboot of the host with boot ID {boot}");
-            add_once(&mut spec.approved_reboots, boot, reboot, "approved")
+            add_once(&mut spec.approved.reboots, boot, reboot, "approved")
         }
     })
 }

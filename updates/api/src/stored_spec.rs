@@ -3,7 +3,7 @@
 //! The CRD cannot check every rule, for example whether a time zone exists, so a stored spec can be
 //! invalid. Such a spec must still be shown and edited.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 
 use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
@@ -19,8 +19,7 @@ pub struct StoredSpec {
     pub valid: UpdateManagerSpec,
     /// The reason why the spec is invalid, or `None` if the whole spec is valid.
     pub error: Option<String>,
-    /// The invalid entries of each list, by field name.
-    invalid_entries: BTreeMap<String, Vec<Value>>,
+    invalid_windows: Vec<Value>,
 }
 
 impl StoredSpec {
@@ -36,35 +35,54 @@ impl StoredSpec {
             Err(e) => e.to_string(),
         };
 
-        let mut fields = stored.as_object().cloned().unwrap_or_default();
-        let mut invalid_entries = BTreeMap::new();
-        fields.retain(|field, value| {
-            if parse_field(field, value).is_none()
-                && let Value::Array(entries) = value
-            {
-                let is_invalid = |entry: &mut Value| parse_field(field, &json!([entry])).is_none();
-                invalid_entries.insert(field.clone(), entries.extract_if(.., is_invalid).collect());
-            }
-            parse_field(field, value).is_some()
-        });
-
+        let path = ["maintenanceWindows"];
+        let invalid_windows = entries(stored, &path).filter(|entry| !is_valid_entry(&path, entry));
+        let valid = valid_part(&[], stored).and_then(|spec| parse_field(&[], &spec));
         Self {
-            valid: UpdateManagerSpec::deserialize(&Value::Object(fields)).unwrap_or_default(),
+            valid: valid.unwrap_or_default(),
             error: Some(error),
-            invalid_entries,
+            invalid_windows: invalid_windows.cloned().collect(),
         }
     }
 
     /// Returns the entries of `maintenanceWindows` that are not valid windows.
     pub fn invalid_windows(&self) -> &[Value] {
-        let entries = self.invalid_entries.get("maintenanceWindows");
-        entries.map_or(&[], Vec::as_slice)
+        &self.invalid_windows
     }
 }
 
-/// Parses a spec that has only one field. Returns `None` if the value is invalid.
-fn parse_field(field: &str, value: &Value) -> Option<UpdateManagerSpec> {
-    UpdateManagerSpec::deserialize(&json!({ field: value })).ok()
+/// Returns `value`, the field at `path` of a spec, without its invalid settings and list entries.
+/// Returns `None` if no valid value remains.
+fn valid_part(path: &[&str], value: &Value) -> Option<Value> {
+    let part: Value = match value {
+        Value::Array(list) => {
+            let valid = list.iter().filter(|entry| is_valid_entry(path, entry));
+            valid.cloned().collect()
+        }
+        // The fields of the spec and of its groups are independent. A deeper object is one setting,
+        // because that object can have required fields.
+        Value::Object(fields) if path.len() < 2 => fields
+            .iter()
+            .filter_map(|(field, value)| {
+                Some((field.clone(), valid_part(&child_path(path, field), value)?))
+            })
+            .collect(),
+        _ => value.clone(),
+    };
+    parse_field(path, &part).is_some().then_some(part)
+}
+
+/// Parses a spec that has only the field at `path`. Returns `None` if the value is invalid.
+fn parse_field(path: &[&str], value: &Value) -> Option<UpdateManagerSpec> {
+    let mut spec = value.clone();
+    for &field in path.iter().rev() {
+        spec = json!({ field: spec });
+    }
+    UpdateManagerSpec::deserialize(&spec).ok()
+}
+
+fn is_valid_entry(path: &[&str], entry: &Value) -> bool {
+    parse_field(path, &json!([entry])).is_some()
 }
 
 /// Returns the fields of a merge patch that changes the spec `stored` from its valid settings
@@ -81,25 +99,48 @@ pub(crate) fn changed_fields(
     let Some(Value::Object(mut changed)) = diff_patch(&before, &json!(after)) else {
         return Map::new();
     };
-
-    for (field, value) in changed.iter_mut().filter(|(_, value)| value.is_array()) {
-        let old: HashSet<_> = entries(before.get(field)).collect();
-        let new: HashSet<_> = entries(Some(&*value)).collect();
-        let remains = |entry: &&Value| {
-            parse_field(field, &json!([entry]))
-                .is_none_or(|spec| entries(json!(spec).get(field)).all(|e| new.contains(e)))
-        };
-
-        let kept = entries(stored.get(field)).filter(remains);
-        let added = entries(Some(&*value)).filter(|entry| !old.contains(entry));
-        let list = kept.chain(added).cloned().collect();
-        *value = Value::Array(list);
-    }
+    keep_stored_entries(&mut changed, &[], stored, &before);
     changed
 }
 
-fn entries(list: Option<&Value>) -> impl Iterator<Item = &Value> {
-    list.and_then(Value::as_array).into_iter().flatten()
+/// Rebuilds each list in `changed`, the object at `path` of a merge patch, from the entries of the
+/// spec `stored`. `before` has the valid settings of that spec.
+fn keep_stored_entries(
+    changed: &mut Map<String, Value>,
+    path: &[&str],
+    stored: &Value,
+    before: &Value,
+) {
+    for (field, value) in changed {
+        let path = child_path(path, field);
+        match value {
+            Value::Object(group) => keep_stored_entries(group, &path, stored, before),
+            Value::Array(list) => {
+                let old: HashSet<_> = entries(before, &path).collect();
+                let new: HashSet<_> = list.iter().collect();
+                let remains = |entry: &&Value| {
+                    parse_field(&path, &json!([entry]))
+                        .is_none_or(|spec| entries(&json!(spec), &path).all(|e| new.contains(e)))
+                };
+
+                let kept = entries(stored, &path).filter(remains);
+                let added = list.iter().filter(|entry| !old.contains(entry));
+                let rebuilt: Vec<Value> = kept.chain(added).cloned().collect();
+                *list = rebuilt;
+            }
+            _ => {}
+        }
+    }
+}
+
+fn child_path<'a>(path: &[&'a str], field: &'a str) -> Vec<&'a str> {
+    path.iter().copied().chain([field]).collect()
+}
+
+/// Returns the entries of the list at `path` of `spec`. A missing list has no entries.
+fn entries<'a>(spec: &'a Value, path: &[&str]) -> std::slice::Iter<'a, Value> {
+    let list = path.iter().fold(spec, |value, field| &value[*field]);
+    list.as_array().map_or(&[][..], Vec::as_slice).iter()
 }
 
 #[cfg(test)]
@@ -119,6 +160,24 @@ mod tests {
         assert!(spec.error.is_some());
         assert_eq!(spec.invalid_windows(), [window("Europe/Berlni")]);
         let valid = json!({ "maintenanceWindows": [window("UTC")], "suspend": true });
+        assert_eq!(spec.valid, serde_json::from_value(valid).unwrap());
+    }
+
+    #[test]
+    fn an_invalid_setting_does_not_affect_the_rest_of_its_group() {
+        let silences = json!({ "alertmanagerUrl": "http://alertmanager" });
+        let spec = StoredSpec::parse(&json!({
+            "suspension": { "until": "soon", "storageNodes": false },
+            "approved": { "packages": ["bash", "bash=1"] },
+            "alerts": { "blocking": { "exclude": "a" }, "silences": silences },
+        }));
+
+        assert!(spec.error.is_some());
+        let valid = json!({
+            "suspension": { "storageNodes": false },
+            "approved": { "packages": ["bash=1"] },
+            "alerts": { "silences": silences },
+        });
         assert_eq!(spec.valid, serde_json::from_value(valid).unwrap());
     }
 }

@@ -210,7 +210,7 @@ pub async fn observe_pods(
     let at = clock.now();
     let mut blockers = Vec::new();
 
-    for selector in &spec.blocking_pods {
+    for selector in &spec.rollout.blocking_pods {
         let on_node = ListParams::default()
             .fields(&format!("spec.nodeName={node}"))
             .labels(selector.as_str());
@@ -221,7 +221,7 @@ pub async fn observe_pods(
             .find(|pod| !is_finished(pod) && !k3s::is_probe_pod(pod));
         blockers.extend(running.map(|pod| {
             PodBlocker::Pod(format!(
-                "pod {}/{} matches the blockingPods selector {selector}",
+                "pod {}/{} matches the rollout.blockingPods selector {selector}",
                 pod.namespace().unwrap_or_default(),
                 pod.name_any()
             ))
@@ -279,19 +279,19 @@ pub async fn observe_pods(
     })
 }
 
-/// Returns the pods on a node whose workload is in `excludedChecks`.
+/// Returns the pods on a node whose workload is in `healthChecks.excluded`.
 async fn excluded_pods(
     client: &Client,
     node: &str,
     spec: &UpdateManagerSpec,
     now: Timestamp,
 ) -> kube::Result<Vec<PodName>> {
-    if spec.excluded_checks.is_empty() {
+    if spec.health_checks.excluded.is_empty() {
         return Ok(Vec::new());
     }
 
     let mut pods = queries::local_pods(client, node, &[], now).await?;
-    pods.retain(|(owner, _)| queries::is_excluded(owner, &spec.excluded_checks));
+    pods.retain(|(owner, _)| queries::is_excluded(owner, &spec.health_checks.excluded));
     let names = pods.into_iter().map(|(owner, pod)| PodName {
         namespace: owner.namespace,
         name: pod.name,
@@ -360,7 +360,7 @@ mod tests {
                 .then(|| (201, json!({ "kind": "Status", "status": "Success" })))
         });
         let spec: UpdateManagerSpec =
-            serde_json::from_value(json!({ "blockingPods": ["app=long"] })).unwrap();
+            serde_json::from_value(json!({ "rollout": { "blockingPods": ["app=long"] } })).unwrap();
         let found = observe_pods(
             &api.client(),
             "h1",
@@ -390,7 +390,7 @@ mod tests {
         assert_eq!(
             found.blockers,
             [PodBlocker::Pod(
-                "pod n/job2 matches the blockingPods selector app=long".into()
+                "pod n/job2 matches the rollout.blockingPods selector app=long".into()
             )]
         );
         assert_eq!(found.left, 2);

@@ -97,7 +97,7 @@ impl HealthGate {
 
         let now = self.clock.now();
         let snapshot = self.snapshot(spec, None).await?;
-        snapshot.to_baseline(&spec.excluded_checks, now)
+        snapshot.to_baseline(&spec.health_checks.excluded, now)
     }
 
     /// Compares the current state with `baseline`. A failed query gives [`Verdict::Unknown`].
@@ -144,7 +144,8 @@ impl HealthGate {
             ),
         };
         let elapsed = now - started_at;
-        let verdict = comparison.observe(baseline, &snapshot, &spec.excluded_checks, elapsed);
+        let verdict =
+            comparison.observe(baseline, &snapshot, &spec.health_checks.excluded, elapsed);
         self.progress = Some(ComparisonProgress {
             comparison,
             started_at,
@@ -189,7 +190,7 @@ impl HealthGate {
         let client = &self.client;
         let node = Api::<Node>::all(client.clone()).get(&self.node).await?;
 
-        let mut excluded = spec.excluded_checks.iter();
+        let mut excluded = spec.health_checks.excluded.iter();
         let skips_probes = excluded.any(|pattern| pattern.matches(Probe::PodStart.as_str()))
             || baseline.is_some_and(|baseline| baseline.probes.is_empty());
         let probes = match baseline {
@@ -206,7 +207,7 @@ impl HealthGate {
         let csi = Api::<CSINode>::all(client.clone())
             .get_opt(&self.node)
             .await?;
-        let (now, excluded) = (self.clock.now(), &spec.excluded_checks);
+        let (now, excluded) = (self.clock.now(), &spec.health_checks.excluded);
         let (network_policies, local) = tokio::try_join!(
             queries::network_policies(client),
             queries::local_pods(client, &self.node, excluded, now),
@@ -223,16 +224,16 @@ impl HealthGate {
         let resources = match self.scope {
             Some(Scope::Node | Scope::Workloads) => Vec::new(),
             None | Some(Scope::Cluster) => {
-                resources::unhealthy_resources(client, &spec.health_checks).await
+                resources::unhealthy_resources(client, &spec.health_checks.resources).await
             }
         };
 
         Ok(Snapshot {
             node: node_state(&node, csi.as_ref()),
             probes,
-            has_hooks: spec.post_update_job.is_some()
+            has_hooks: spec.hooks.post_update_job.is_some()
                 || spec.host.post_update_command.is_some()
-                || !spec.node_metadata_during.is_empty(),
+                || !spec.hooks.node_metadata.during.is_empty(),
             network_policies,
             workloads,
             failed_queries,

@@ -212,8 +212,10 @@ impl RecoveryCheck<'_> {
         });
 
         if let Some(entry) = after.resources.take_if(|r| !is_active(&r.transaction)) {
-            let found = resources::unhealthy_resources(self.client, &self.spec.health_checks).await;
-            let message = describe_resources(&entry, &found, &self.spec.excluded_checks);
+            let found =
+                resources::unhealthy_resources(self.client, &self.spec.health_checks.resources)
+                    .await;
+            let message = describe_resources(&entry, &found, &self.spec.health_checks.excluded);
             after.resources = message.map(|message| DisruptedResources {
                 wait: Some(self.continued(entry.wait.clone(), &message)),
                 ..entry
@@ -272,13 +274,19 @@ impl RecoveryCheck<'_> {
     }
 
     async fn local_pods(self) -> kube::Result<queries::LocalPods> {
-        queries::local_pods(self.client, self.node, &self.spec.excluded_checks, self.now).await
+        queries::local_pods(
+            self.client,
+            self.node,
+            &self.spec.health_checks.excluded,
+            self.now,
+        )
+        .await
     }
 
     /// Queries `owners`. An excluded workload is absent, like a deleted workload.
     async fn query(self, owners: impl Iterator<Item = &WorkloadName>) -> Observed {
         let owners =
-            owners.filter(|owner| !queries::is_excluded(owner, &self.spec.excluded_checks));
+            owners.filter(|owner| !queries::is_excluded(owner, &self.spec.health_checks.excluded));
         let owners = owners.cloned().collect();
         queries::workloads(self.client, self.node, owners, &[], self.now).await
     }

@@ -1,4 +1,4 @@
-//! Evaluates `spec.healthChecks` and the built-in checks for Longhorn volumes.
+//! Evaluates `spec.healthChecks.resources` and the built-in checks for Longhorn volumes.
 
 #[cfg(test)]
 mod tests;
@@ -165,7 +165,9 @@ fn evaluate(check: &ResourceCheck, object: &DynamicObject) -> Option<ResourceFin
         )),
         Err(error) => Some(ResourceFinding::Unknown {
             check: object_check(name, object),
-            message: format!("cannot evaluate the expression in spec.healthChecks: {error}"),
+            message: format!(
+                "cannot evaluate the expression in spec.healthChecks.resources: {error}"
+            ),
         }),
     }
 }

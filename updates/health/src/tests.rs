@@ -181,7 +181,8 @@ async fn a_workload_that_cannot_be_queried_affects_only_its_own_check() {
     );
     api.fail("GET", WEB, 400);
     let skipped = async |excluded: &[&str]| {
-        let spec = serde_json::from_value(json!({ "excludedChecks": excluded })).unwrap();
+        let spec =
+            serde_json::from_value(json!({ "healthChecks": { "excluded": excluded } })).unwrap();
         let mut gate = HealthGate::new(api.client(), Clock::default(), "h1", None);
         gate.record_baseline(&spec).await.unwrap().skipped_checks
     };

@@ -16,7 +16,7 @@ pub struct ManifestOptions {
     /// `drain.disableEviction` needs this permission.
     pub pod_deletion: bool,
     /// True if the controller may create Jobs, and therefore arbitrary pods, in the operator's
-    /// namespace. Only `preDrainJob` and `postUpdateJob` need this permission.
+    /// namespace. Only `hooks.preDrainJob` and `hooks.postUpdateJob` need this permission.
     pub job_hooks: bool,
     /// The namespace in which the controller runs upgrade Plans (`upgrade.cattle.io`). `None`
     /// disables upgrade Plans.

@@ -43,10 +43,10 @@ impl PlanContext<'_, '_> {
         }
     }
 
-    /// Returns the reason why `blockingAlerts` prevents updates from starting or continuing, or
+    /// Returns the reason why `alerts.blocking` prevents updates from starting or continuing, or
     /// `None` if no alert blocks updates.
     pub(super) fn alert_hold(&self) -> Option<(Reason, String)> {
-        self.spec.blocking_alerts.as_ref()?;
+        self.spec.alerts.blocking.as_ref()?;
         let message = match self.input.alerts {
             AlertState::Quiet => return None,
             AlertState::Firing(alerts) => format!("alerts are firing: {}", alerts.join(", ")),

@@ -1,7 +1,7 @@
 //! Downloads ahead of an update: which node downloads next, and when a download allows a start.
 //!
-//! A download holds no update slot. Alerts, etcd quorum, `fitWindow` and `maxUnavailable` do not
-//! block a download, because a download does not disrupt the node.
+//! A download holds no update slot. Alerts, etcd quorum, `rollout.fitWindow` and `maxUnavailable`
+//! do not block a download, because a download does not disrupt the node.
 
 use jiff::SignedDuration;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -29,7 +29,7 @@ pub(super) fn may_download(
 ) -> bool {
     let scope = ctx.rules.node_scope(node);
     let is_closed = matches!(scope.group.gate, WindowGate::Closed(_));
-    if is_closed && !requested && !ctx.spec.download.outside_window {
+    if is_closed && !requested && !ctx.spec.rollout.download.outside_window {
         return false;
     }
     let mut packages = eligibility::due_packages(status, scope, ctx.rules);
@@ -55,7 +55,7 @@ impl DownloadBudget {
     /// allows no new download.
     pub(super) fn new(ctx: &PlanContext<'_, '_>, starts: bool) -> Self {
         let nodes = ctx.input.nodes.iter();
-        let limit = usize::try_from(ctx.spec.download.max_concurrent).unwrap_or(usize::MAX);
+        let limit = usize::try_from(ctx.spec.rollout.download.max_concurrent).unwrap_or(usize::MAX);
         Self {
             running: nodes.filter(|node| is_downloading(node)).count(),
             limit: if starts { limit } else { 0 },

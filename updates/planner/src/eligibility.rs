@@ -455,12 +455,12 @@ pub(super) fn cancel_reason(
     scope: NodeScope<'_>,
     rules: &UpdateFilter<'_>,
 ) -> Option<(Reason, String)> {
-    if rules.spec.suspend && rules.spec.abort_on_suspend {
+    if rules.spec.suspend && rules.spec.suspension.abort {
         return Some((
             Reason::ClusterSuspended,
-            "updates are suspended with abortOnSuspend, and this update had not modified the host \
-             yet"
-            .into(),
+            "updates are suspended with suspension.abort, and this update had not modified the \
+             host yet"
+                .into(),
         ));
     }
     if transaction.retrial.is_some() {

@@ -129,9 +129,9 @@ impl<'a> UpdateFilter<'a> {
     ) -> Self {
         let standings = input.standings;
         let approved = ApprovedItems {
-            packages: spec.approved_packages.iter().collect(),
-            patches: spec.approved_patches.iter().copied().collect(),
-            boots: spec.approved_reboots.iter().collect(),
+            packages: spec.approved.packages.iter().collect(),
+            patches: spec.approved.patches.iter().copied().collect(),
+            boots: spec.approved.reboots.iter().collect(),
         };
 
         let bans = spec.blocked_packages();

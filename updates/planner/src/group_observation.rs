@@ -29,7 +29,7 @@ use crate::node_status::{hold_reasons, is_agent_silent};
 /// input node, which is true if the last update harmed the node.
 pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> RolloutStatuses {
     let groups = &ctx.spec.groups;
-    let clusters = &ctx.spec.upstream_clusters;
+    let clusters = &ctx.spec.rollout.upstream_clusters;
     let before = ctx.input.standings;
 
     if ctx.input.spec.is_none() {
@@ -40,7 +40,7 @@ pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Roll
         return unknown;
     }
     let has_order = !groups.is_empty() || !clusters.is_empty();
-    if !has_order && !ctx.spec.share_rollout_status {
+    if !has_order && !ctx.spec.rollout.share_status {
         return RolloutStatuses::default();
     }
 
@@ -74,7 +74,8 @@ pub(super) fn observe_groups(ctx: &PlanContext<'_, '_>, harmed: &[bool]) -> Roll
             .collect(),
         cluster: ctx
             .spec
-            .share_rollout_status
+            .rollout
+            .share_status
             .then(|| cluster_status(&all, ctx)),
     }
 }

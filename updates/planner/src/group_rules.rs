@@ -93,7 +93,7 @@ impl<'a> GroupRules<'a> {
             reboot: group.and_then(|g| g.reboot).unwrap_or(spec.reboot),
             earlier: {
                 let own = find_group_status(&standings.groups, group.map(|group| &group.name));
-                let clusters = spec.upstream_clusters.iter().map(|cluster| {
+                let clusters = spec.rollout.upstream_clusters.iter().map(|cluster| {
                     let status =
                         find_group_status(&standings.upstream_clusters, Some(&cluster.name));
                     (cluster.soak_time, status, Precedence::Upstream)

@@ -41,7 +41,7 @@ pub struct PlanInput<'a> {
     /// Whether a smartup operation is in progress on the cluster. Must be current if a server may
     /// be updated next.
     pub operation: &'a OperationState,
-    /// State of the blocking alerts. Must be current if the spec sets `blockingAlerts`.
+    /// State of the blocking alerts. Must be current if the spec sets `alerts.blocking`.
     pub alerts: &'a AlertState,
 }
 
@@ -194,8 +194,8 @@ pub enum AlertState {
     Unknown(String),
 }
 
-/// The controller's observation of a Job that an update waits for: `preDrainJob`, `postUpdateJob`
-/// or the Job of an upgrade Plan.
+/// The controller's observation of a Job that an update waits for: `hooks.preDrainJob`,
+/// `hooks.postUpdateJob` or the Job of an upgrade Plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JobObservation {
     /// Time when the controller observed the Job.

@@ -182,7 +182,7 @@ fn settle_time(transaction: &UpdateTransaction, ctx: &PlanContext<'_, '_>) -> Si
         .plan
         .as_ref()
         .map_or(0, |run| run.settle_seconds);
-    delay_of(ctx.spec.settle_time).max(SignedDuration::from_secs(of_plan.into()))
+    delay_of(ctx.spec.health_checks.settle_time).max(SignedDuration::from_secs(of_plan.into()))
 }
 
 /// The planner's view of a node with an update in progress, from which the next step is determined.
@@ -427,7 +427,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// or if no Job is configured. The Job runs after the pre-drain command, so the Job can rely on
     /// the command.
     fn on_pre_drain_job(&self) -> NextStep {
-        let job = self.ctx.spec.pre_drain_job.as_ref();
+        let job = self.ctx.spec.hooks.pre_drain_job.as_ref();
         match job.map_or(&JobState::Done, |_| self.job_state()) {
             JobState::Done => self.begin_drain(self.transaction.clone()),
             JobState::Failed(message) => self.abort_update(Reason::PreDrainFailed, message),
@@ -705,6 +705,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         let job = self
             .ctx
             .spec
+            .hooks
             .post_update_job
             .as_ref()
             .filter(|_| !t.recovering);
@@ -788,7 +789,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// hooks or the drain.
     fn continue_without_vip(&self, t: UpdateTransaction) -> NextStep {
         let spec = self.ctx.spec;
-        let has_hook = spec.host.pre_drain_command.is_some() || spec.pre_drain_job.is_some();
+        let has_hook = spec.host.pre_drain_command.is_some() || spec.hooks.pre_drain_job.is_some();
         // The pre-drain hooks of an earlier drain are still in effect.
         let is_prepared =
             self.node.cordon == NodeCordon::Ours && (t.isolating || t.retrial.is_some());
@@ -1106,8 +1107,8 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     /// yet, or `None` if the update may continue.
     fn cancel_reason(&self) -> Option<(Reason, String)> {
         match self.ctx.input.spec {
-            Some(spec) if spec.suspend && spec.abort_on_suspend && self.awaits_kernel_reboot() => {
-                let message = "updates are suspended with abortOnSuspend, and the host has not \
+            Some(spec) if spec.suspend && spec.suspension.abort && self.awaits_kernel_reboot() => {
+                let message = "updates are suspended with suspension.abort, and the host has not \
                                booted the new kernel";
                 Some((Reason::ClusterSuspended, message.into()))
             }

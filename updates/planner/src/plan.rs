@@ -55,8 +55,8 @@ pub enum PlanAction {
         /// `spec.retry`.
         retry: UpdateBackoff,
     },
-    /// Starts the update: creates the Lease of the slot, applies `nodeMetadataBefore` to the node,
-    /// and writes the transaction. The same write clears `spec.download`.
+    /// Starts the update: creates the Lease of the slot, applies `hooks.nodeMetadata.before` to the
+    /// node, and writes the transaction. The same write clears `spec.download`.
     Start {
         /// Number of the update slot to acquire.
         slot: u32,
@@ -88,7 +88,7 @@ pub enum PlanAction {
     /// Uncordons the node, and removes smartup's cordon annotation.
     Uncordon,
     /// Ends the update: removes the transaction and sets `spec.retry` in one write. After a
-    /// successful update, also applies `nodeMetadataAfter` to the node.
+    /// successful update, also applies `hooks.nodeMetadata.after` to the node.
     Finish {
         /// Backoff after a failure, or `None` if the next update needs no delay.
         retry: Option<UpdateBackoff>,

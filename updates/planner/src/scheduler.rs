@@ -164,7 +164,8 @@ pub(super) fn schedule_updates<'a>(
     let harmed = harmed_nodes(ctx, &eligibilities);
     let standings = group_observation::observe_groups(ctx, &harmed);
     let held_wave = group_observation::first_held_wave(ctx, &standings);
-    let fleet = ctx.spec.fit_window.then(|| estimate::of_fleet(nodes));
+    let fit_window = ctx.spec.rollout.fit_window;
+    let fleet = fit_window.then(|| estimate::of_fleet(nodes));
 
     let mut next = Vec::with_capacity(nodes.len());
     let mut candidates = Vec::new();
@@ -468,7 +469,7 @@ fn due_work<'a: 'i, 'i>(
 
 /// Returns the reason why the maintenance windows or the health of the cluster prevent a node from
 /// starting an update, or `None` if neither does. A `requested` node ignores the windows. `fleet`
-/// is the cluster-wide estimate of the update duration if `fitWindow` is set.
+/// is the cluster-wide estimate of the update duration if `rollout.fitWindow` is set.
 fn start_hold(
     node: &NodeInput<'_>,
     task: Option<NodeTask<'_>>,

@@ -98,7 +98,7 @@ pub fn simulate_updates(
 
     // Simulated downloads take no time, so a limit would only add rounds.
     let mut spec = spec.clone();
-    spec.download.max_concurrent = u32::MAX;
+    spec.rollout.download.max_concurrent = u32::MAX;
     let mut simulation = Simulation {
         spec: &spec,
         standings,

@@ -255,7 +255,7 @@ Examples:
     ///
     /// Run the command against the staging cluster. It prints a kubeconfig that can read only the
     /// staging cluster's rollout status. Keep the output secret. In the production cluster, store
-    /// the kubeconfig in a Secret, and add the staging cluster to `upstreamClusters` in the
+    /// the kubeconfig in a Secret, and add the staging cluster to `rollout.upstreamClusters` in the
     /// UpdateManager resource.
     #[command(after_help = "\
 Examples:

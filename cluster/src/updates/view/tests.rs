@@ -78,7 +78,7 @@ fn an_invalid_report_makes_only_its_node_unknown() {
 
 #[test]
 fn an_invalid_manager_is_shown_without_a_controller() {
-    let spec = json!({ "suspend": true, "fitWindow": "perhaps" });
+    let spec = json!({ "suspend": true, "rollout": { "fitWindow": "perhaps" } });
     let manager = json!({ "spec": spec, "status": { "nodes": 7 } });
     let shown = show(manager, &Reports::new());
     for text in ["nodes is unknown", "Updates are suspended", "perhaps"] {

@@ -74,7 +74,7 @@ async fn the_settings_of_the_update_manager_apply() {
             "{}/{INSTANCE}",
             UpdateManager::url_path(&(), Some(NAMESPACE))
         ),
-        json!({ "metadata": { "name": INSTANCE }, "spec": { "excludedChecks": ["taint/*"] } }),
+        json!({ "metadata": { "name": INSTANCE }, "spec": { "healthChecks": { "excluded": ["taint/*"] } } }),
     );
     run_bad_upgrade(&api).await.unwrap();
 }

@@ -19,10 +19,10 @@ pub struct RolloutStatuses {
     /// group.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<GroupStatus>,
-    /// Last known rollout status of each cluster in `spec.upstreamClusters`.
+    /// Last known rollout status of each cluster in `spec.rollout.upstreamClusters`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstream_clusters: Vec<GroupStatus>,
-    /// Rollout status that this cluster publishes. Present only if `spec.shareRolloutStatus` is
+    /// Rollout status that this cluster publishes. Present only if `spec.rollout.shareStatus` is
     /// true.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "GroupStatus")]

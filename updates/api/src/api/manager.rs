@@ -25,6 +25,8 @@ use crate::{
     PatchName, PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
 };
 
+// Do not skip the serialization of a group of settings that has its defaults. An edit would then
+// delete the whole group, including the fields that this version does not know.
 /// Cluster-wide settings for automatic node updates.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, CustomResource)]
 #[serde(rename_all = "camelCase")]
@@ -46,10 +48,6 @@ use crate::{
     printcolumn = r#"{"name":"Suspended","type":"integer","jsonPath":".status.summary.suspended"}"#,
     printcolumn = r#"{"name":"Unknown","type":"integer","jsonPath":".status.summary.unknown"}"#,
     printcolumn = r#"{"name":"Age","type":"date","jsonPath":".metadata.creationTimestamp"}"#
-)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "each field is an independent user setting"
 )]
 pub struct UpdateManagerSpec {
     /// Maintenance windows in which updates may start. An update that has started continues after
@@ -87,26 +85,13 @@ pub struct UpdateManagerSpec {
     #[schemars(with = "K3sTarget")]
     pub k3s_version: Option<K3sTarget>,
     /// If true, no new update starts on any node. Updates in progress continue, unless
-    /// `abortOnSuspend` is also true. Defaults to false.
+    /// `suspension.abort` is also true. Defaults to false.
     #[serde(default)]
     pub suspend: bool,
-    /// Time before which no new update starts on any node, e.g. `2028-01-04T08:00:00Z`. If
-    /// `suspend` is true, updates stay suspended after this time.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(schema_with = "schema::time_schema")]
-    pub suspend_until: Option<Time>,
-    /// If this field and `suspend` are both true, updates that have not modified their host yet are
-    /// aborted, and their nodes are uncordoned. This includes updates that have only installed a new
-    /// kernel. Other updates run to completion. Defaults to false.
+    /// Settings for a timed suspension, for the emergency stop, and for the suspension of storage
+    /// nodes.
     #[serde(default)]
-    pub abort_on_suspend: bool,
-    /// If true, no update starts on storage nodes (see `storageNodeSelector`). Defaults to true.
-    #[serde(default = "default_true")]
-    pub suspend_storage_nodes: bool,
-    /// Labels that identify storage nodes. A node must have all of the labels. If empty, the nodes
-    /// that run a Virtuozzo Storage (`vstorage`) service are the storage nodes.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub storage_node_selector: BTreeMap<String, String>,
+    pub suspension: SuspensionSettings,
     /// Maximum number of nodes that may be updating or not ready at the same time. The value is a
     /// number or a percentage of all nodes, e.g. `10%`. A percentage is rounded down, with a
     /// minimum of 1. Servers are always updated one at a time. A node no longer counts after it has
@@ -114,26 +99,14 @@ pub struct UpdateManagerSpec {
     /// Defaults to 1.
     #[serde(default = "one_node")]
     pub max_unavailable: IntOrPercent,
-    /// Node label keys that define failure domains, e.g. `topology.kubernetes.io/zone`. An update
-    /// does not start while another node in the same domain counts against `maxUnavailable`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 8), extend("x-kubernetes-list-type" = "set"))]
-    pub topology_keys: Vec<MetadataKey>,
     /// Node groups in rollout order. A group receives an update only after all preceding groups
     /// have installed the update. Nodes that match no group are updated last.
     #[serde(default, skip_serializing_if = "NodeGroups::is_empty")]
     #[schemars(with = "Vec<NodeGroup>", length(max = 64))]
     pub groups: NodeGroups,
-    /// Other clusters, such as a staging cluster, that must install an update before this cluster
-    /// does. Each upstream cluster must set `shareRolloutStatus`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 16))]
-    pub upstream_clusters: Vec<UpstreamCluster>,
-    /// If true, the controller publishes the rollout status of this cluster in the `ConfigMap`
-    /// `smartup-rollout-status`. Clusters that list this cluster in `upstreamClusters` read that
-    /// status. Defaults to false.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub share_rollout_status: bool,
+    /// Additional conditions for the start of an update, and settings for downloads.
+    #[serde(default)]
+    pub rollout: RolloutSettings,
     /// Days to wait after an update is published, per stage.
     #[serde(default)]
     pub stage_delays: StageDelays,
@@ -141,30 +114,14 @@ pub struct UpdateManagerSpec {
     /// that mark security updates. If the delay in `stageDelays` is shorter, that delay applies.
     #[serde(default)]
     pub security_delays: SecurityDelays,
-    /// If true, an update starts only if it is expected to finish before the maintenance window
-    /// closes. The estimate is based on the duration of previous updates. Defaults to false.
-    #[serde(default)]
-    pub fit_window: bool,
     /// Approval mode. With `automatic`, all due updates are installed. With `manual`, only the
-    /// entries of `approvedPackages`, `approvedPatches` and `approvedReboots` are allowed. Defaults
-    /// to `automatic`.
+    /// entries of `approved` are allowed. Defaults to `automatic`.
     #[serde(default)]
     pub approval: Approval,
-    /// Package versions that may be installed if `approval` is `manual`. `smartup updates approve`
-    /// adds entries to this list.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 4096), extend("x-kubernetes-list-type" = "set"))]
-    pub approved_packages: Vec<PackageName>,
-    /// Live patches that may be installed if `approval` is `manual`. `smartup updates approve` adds
-    /// entries to this list.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 4096), extend("x-kubernetes-list-type" = "set"))]
-    pub approved_patches: Vec<PatchName>,
-    /// Boot IDs of the hosts that may be rebooted if `approval` is `manual` and there is nothing to
-    /// install. The `NodeUpdate` of each node reports the boot ID in `status.bootId`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 8192), extend("x-kubernetes-list-type" = "set"))]
-    pub approved_reboots: Vec<BootId>,
+    /// Updates and reboots that are allowed if `approval` is `manual`. `smartup updates approve`
+    /// adds entries to these lists.
+    #[serde(default)]
+    pub approved: ApprovedUpdates,
     /// Reboot policy. `never` disables reboots. `when-needed` reboots a host that reports a pending
     /// reboot. `always` also reboots after every update that installs packages. Defaults to
     /// `when-needed`.
@@ -173,97 +130,46 @@ pub struct UpdateManagerSpec {
     /// Settings for the update agent on each host.
     #[serde(default)]
     pub host: HostRules,
-    /// Settings for downloading packages. A node downloads its due packages before its update
-    /// starts, and does not count toward `maxUnavailable` during the download.
-    #[serde(default)]
-    pub download: DownloadSettings,
     /// Settings for draining a node.
     #[serde(default)]
     pub drain: DrainSettings,
-    /// Name of a `CronJob` in the operator's namespace. Before a node is drained, the controller
-    /// creates a Job from the template of the `CronJob`, with the node name in the environment
-    /// variable `NODE_NAME`. The update is aborted unless the Job succeeds within
-    /// `timeouts.preDrain`. After you set this field, run `smartup enable-updates` to allow the
-    /// controller to create Jobs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "CronJobName")]
-    pub pre_drain_job: Option<CronJobName>,
-    /// Name of a `CronJob` in the operator's namespace. At the end of every update, including an
-    /// aborted update, the controller creates a Job from the template of the `CronJob`, with the
-    /// node name in the environment variable `NODE_NAME`. The controller waits up to 5 minutes for
-    /// the Job. A failed Job does not fail the update. After you set this field, run
-    /// `smartup enable-updates` to allow the controller to create Jobs.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "CronJobName")]
-    pub post_update_job: Option<CronJobName>,
+    /// Jobs, node labels and node annotations that accompany the update of each node. For commands
+    /// on the host, see `host.preDrainCommand` and `host.postUpdateCommand`.
+    #[serde(default)]
+    pub hooks: HookSettings,
     /// Timeouts for the phases of an update. Each value is a duration in hours and minutes, e.g.
     /// `1h30m`, up to `168h`.
     #[serde(default)]
     pub timeouts: PhaseTimeouts,
-    /// Names of the checks that do not have to pass after an update, e.g. `Deployment/staging/*` or
-    /// `resource/nvidia.com/gpu`. A `*` matches any text. Excluding `pod-start` disables the probe
-    /// pods, and therefore all network checks.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 256), extend("x-kubernetes-list-type" = "set"))]
-    pub excluded_checks: Vec<CheckPattern>,
-    /// Additional health checks on Kubernetes resources, such as database clusters. Each object
-    /// that was healthy before the drain of a node must be healthy again before the next drain.
-    /// Longhorn volumes are checked without an entry in this list.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 32), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
-    pub health_checks: Vec<ResourceCheck>,
-    /// Minimum time for which the health checks continue after the uncordon, e.g. `10m` or
-    /// `1h30m`. Defaults to no wait.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "WindowDuration")]
-    pub settle_time: Option<WindowDuration>,
-    /// Prometheus alerts that block updates. While a matching alert is firing, no update starts,
-    /// and a finished update proves no version. Disabled if unset.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "BlockingAlerts")]
-    pub blocking_alerts: Option<BlockingAlerts>,
-    /// Silences the alerts for a node in Alertmanager while the node is updating. Disabled if
-    /// unset.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "AlertSilences")]
-    pub silences: Option<AlertSilences>,
+    /// Settings for the checks that a node and its workloads must pass after an update.
+    #[serde(default)]
+    pub health_checks: HealthCheckSettings,
+    /// Settings for Prometheus alerts and Alertmanager silences.
+    #[serde(default)]
+    pub alerts: AlertSettings,
     /// PEM-encoded CA certificates for connections to Prometheus, Alertmanager and the notification
     /// webhook. The controller trusts these certificates in addition to the Mozilla root
     /// certificates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "CaBundle")]
     pub ca_bundle: Option<CaBundle>,
-    /// Pod label selectors, e.g. `runtime=long,cost=expensive`. An update does not start on a node
-    /// that runs a pod that matches any of the selectors.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = 64))]
-    pub blocking_pods: Vec<PodSelector>,
     /// Sends notifications to the webhook in the key `url` of the Secret `smartup-notify` in the
     /// operator's namespace. Disabled if unset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "NotifySettings")]
     pub notify: Option<NotifySettings>,
-    /// Labels and annotations to set on a node when its update starts.
-    #[serde(default, skip_serializing_if = "NodeMetadata::is_empty")]
-    pub node_metadata_before: NodeMetadata,
-    /// Labels and annotations to set on a node before it is drained. The previous values are
-    /// restored when the node is uncordoned.
-    #[serde(default, skip_serializing_if = "NodeMetadata::is_empty")]
-    pub node_metadata_during: NodeMetadata,
-    /// Labels and annotations to set on a node after a successful update.
-    #[serde(default, skip_serializing_if = "NodeMetadata::is_empty")]
-    pub node_metadata_after: NodeMetadata,
 }
 
 impl UpdateManagerSpec {
-    /// Returns true if `suspend` or `suspendUntil` suspends the cluster at `now`.
+    /// Returns true if `suspend` or `suspension.until` suspends the cluster at `now`.
     pub fn is_suspended(&self, now: Timestamp) -> bool {
-        self.suspend || self.suspend_until.as_ref().is_some_and(|end| now < end.0)
+        let until = self.suspension.until.as_ref();
+        self.suspend || until.is_some_and(|end| now < end.0)
     }
 
     /// Returns the end of a cluster-wide suspension, or `None` if no end is set.
     pub fn suspension_end(&self) -> Option<Timestamp> {
-        let end = self.suspend_until.as_ref()?;
+        let end = self.suspension.until.as_ref()?;
         (!self.suspend).then_some(end.0)
     }
 
@@ -271,10 +177,6 @@ impl UpdateManagerSpec {
     pub fn blocked_packages(&self) -> BannedPackages<'_> {
         BannedPackages::new(&self.banned_packages, &self.excluded_packages)
     }
-}
-
-fn default_true() -> bool {
-    true
 }
 
 fn one_node() -> IntOrPercent {
@@ -292,42 +194,188 @@ impl Default for UpdateManagerSpec {
             excluded_packages: Vec::new(),
             k3s_version: None,
             suspend: false,
-            suspend_until: None,
-            abort_on_suspend: false,
-            suspend_storage_nodes: true,
-            storage_node_selector: BTreeMap::new(),
+            suspension: SuspensionSettings::default(),
             max_unavailable: IntOrPercent::ONE,
-            topology_keys: Vec::new(),
             groups: NodeGroups::default(),
-            upstream_clusters: Vec::new(),
-            share_rollout_status: false,
+            rollout: RolloutSettings::default(),
             stage_delays: StageDelays::default(),
             security_delays: SecurityDelays::default(),
-            fit_window: false,
             approval: Approval::default(),
-            approved_packages: Vec::new(),
-            approved_patches: Vec::new(),
-            approved_reboots: Vec::new(),
+            approved: ApprovedUpdates::default(),
             reboot: Reboots::default(),
             host: HostRules::default(),
-            download: DownloadSettings::default(),
             drain: DrainSettings::default(),
-            pre_drain_job: None,
-            post_update_job: None,
+            hooks: HookSettings::default(),
             timeouts: PhaseTimeouts::default(),
-            excluded_checks: Vec::new(),
-            health_checks: Vec::new(),
-            settle_time: None,
-            blocking_alerts: None,
-            silences: None,
+            health_checks: HealthCheckSettings::default(),
+            alerts: AlertSettings::default(),
             ca_bundle: None,
-            blocking_pods: Vec::new(),
             notify: None,
-            node_metadata_before: NodeMetadata::default(),
-            node_metadata_during: NodeMetadata::default(),
-            node_metadata_after: NodeMetadata::default(),
         }
     }
+}
+
+/// Settings for suspending updates, in addition to `suspend`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct SuspensionSettings {
+    /// Time before which no new update starts on any node, e.g. `2028-01-04T08:00:00Z`. If
+    /// `suspend` is true, updates stay suspended after this time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub until: Option<Time>,
+    /// If this field and `suspend` are both true, updates that have not modified their host yet are
+    /// aborted, and their nodes are uncordoned. This includes updates that have only installed a
+    /// new kernel. Other updates run to completion. Defaults to false.
+    pub abort: bool,
+    /// If true, no update starts on storage nodes (see `suspension.storageNodeSelector`). Defaults
+    /// to true.
+    pub storage_nodes: bool,
+    /// Labels that identify storage nodes. A node must have all of the labels. If empty, the nodes
+    /// that run a Virtuozzo Storage (`vstorage`) service are the storage nodes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub storage_node_selector: BTreeMap<String, String>,
+}
+
+impl Default for SuspensionSettings {
+    fn default() -> Self {
+        Self {
+            until: None,
+            abort: false,
+            storage_nodes: true,
+            storage_node_selector: BTreeMap::new(),
+        }
+    }
+}
+
+/// Additional conditions for the start of an update, and settings for downloads.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RolloutSettings {
+    /// Node label keys that define failure domains, e.g. `topology.kubernetes.io/zone`. An update
+    /// does not start while another node in the same domain counts against `maxUnavailable`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 8), extend("x-kubernetes-list-type" = "set"))]
+    pub topology_keys: Vec<MetadataKey>,
+    /// If true, an update starts only if it is expected to finish before the maintenance window
+    /// closes. The estimate is based on the duration of previous updates. Defaults to false.
+    pub fit_window: bool,
+    /// Pod label selectors, e.g. `runtime=long,cost=expensive`. An update does not start on a node
+    /// that runs a pod that matches any of the selectors.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64))]
+    pub blocking_pods: Vec<PodSelector>,
+    /// Other clusters, such as a staging cluster, that must install an update before this cluster
+    /// does. Each upstream cluster must set `rollout.shareStatus`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    pub upstream_clusters: Vec<UpstreamCluster>,
+    /// If true, the controller publishes the rollout status of this cluster in the `ConfigMap`
+    /// `smartup-rollout-status`. Clusters that list this cluster in `rollout.upstreamClusters` read
+    /// that status. Defaults to false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub share_status: bool,
+    /// Settings for downloading packages. A node downloads its due packages before its update
+    /// starts, and does not count toward `maxUnavailable` during the download.
+    pub download: DownloadSettings,
+}
+
+/// Updates and reboots that are allowed with `approval: manual`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ApprovedUpdates {
+    /// Package versions that may be installed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 4096), extend("x-kubernetes-list-type" = "set"))]
+    pub packages: Vec<PackageName>,
+    /// Live patches that may be installed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 4096), extend("x-kubernetes-list-type" = "set"))]
+    pub patches: Vec<PatchName>,
+    /// Boot IDs of the hosts that may be rebooted if there is nothing to install. The `NodeUpdate`
+    /// of each node reports the boot ID in `status.bootId`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 8192), extend("x-kubernetes-list-type" = "set"))]
+    pub reboots: Vec<BootId>,
+}
+
+/// Jobs, node labels and node annotations that accompany the update of each node.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct HookSettings {
+    /// Name of a `CronJob` in the operator's namespace. Before a node is drained, the controller
+    /// creates a Job from the template of the `CronJob`, with the node name in the environment
+    /// variable `NODE_NAME`. The update is aborted unless the Job succeeds within
+    /// `timeouts.preDrain`. After you set this field, run `smartup enable-updates` to allow the
+    /// controller to create Jobs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "CronJobName")]
+    pub pre_drain_job: Option<CronJobName>,
+    /// Name of a `CronJob` in the operator's namespace. At the end of every update, including an
+    /// aborted update, the controller creates a Job from the template of the `CronJob`, with the
+    /// node name in the environment variable `NODE_NAME`. The controller waits up to 5 minutes for
+    /// the Job. A failed Job does not fail the update. After you set this field, run
+    /// `smartup enable-updates` to allow the controller to create Jobs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "CronJobName")]
+    pub post_update_job: Option<CronJobName>,
+    /// Labels and annotations to set on a node before, during and after its update.
+    pub node_metadata: NodeMetadataHooks,
+}
+
+/// Labels and annotations to set on a node before, during and after its update.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct NodeMetadataHooks {
+    /// Labels and annotations to set on a node when its update starts.
+    #[serde(skip_serializing_if = "NodeMetadata::is_empty")]
+    pub before: NodeMetadata,
+    /// Labels and annotations to set on a node before it is drained. The previous values are
+    /// restored when the node is uncordoned.
+    #[serde(skip_serializing_if = "NodeMetadata::is_empty")]
+    pub during: NodeMetadata,
+    /// Labels and annotations to set on a node after a successful update.
+    #[serde(skip_serializing_if = "NodeMetadata::is_empty")]
+    pub after: NodeMetadata,
+}
+
+/// Settings for the checks after an update.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct HealthCheckSettings {
+    /// Names of the checks that do not have to pass after an update, e.g. `Deployment/staging/*` or
+    /// `resource/nvidia.com/gpu`. A `*` matches any text. Excluding `pod-start` disables the probe
+    /// pods, and therefore all network checks.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 256), extend("x-kubernetes-list-type" = "set"))]
+    pub excluded: Vec<CheckPattern>,
+    /// Additional health checks on Kubernetes resources, such as database clusters. Each object
+    /// that was healthy before the drain of a node must be healthy again before the next drain.
+    /// Longhorn volumes are checked without an entry in this list.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 32), extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))]
+    pub resources: Vec<ResourceCheck>,
+    /// Minimum time for which the health checks continue after the uncordon, e.g. `10m` or
+    /// `1h30m`. Defaults to no wait.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "WindowDuration")]
+    pub settle_time: Option<WindowDuration>,
+}
+
+/// Settings for Prometheus alerts and Alertmanager silences.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct AlertSettings {
+    /// Prometheus alerts that block updates. While a matching alert is firing, no update starts,
+    /// and a finished update proves no version. Disabled if unset.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "BlockingAlerts")]
+    pub blocking: Option<BlockingAlerts>,
+    /// Silences the alerts for a node in Alertmanager while the node is updating. Disabled if
+    /// unset.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "AlertSilences")]
+    pub silences: Option<AlertSilences>,
 }
 
 /// Observed update status of the cluster.

@@ -34,8 +34,9 @@ pub use fix::{FixBuilds, FixLookup, FixRequest, FixRollout};
 pub use group_status::{GroupReboots, GroupStatus, GroupUpdates, RolloutStatuses};
 pub use listing::{AvailableUpdate, BlockCause, BlockedUpdate, SecurityFix, UpdateListing};
 pub use manager::{
-    ItemsStatus, K3sRollout, NodeStatus, NodeSummary, NotificationTest, UpdateManager,
-    UpdateManagerSpec, UpdateManagerStatus,
+    AlertSettings, ApprovedUpdates, HealthCheckSettings, HookSettings, ItemsStatus, K3sRollout,
+    NodeMetadataHooks, NodeStatus, NodeSummary, NotificationTest, RolloutSettings,
+    SuspensionSettings, UpdateManager, UpdateManagerSpec, UpdateManagerStatus,
 };
 pub use node_update::{
     K3sRequest, MAX_HISTORY_LEN, NodeUpdate, NodeUpdateSpec, NodeUpdateStatus, PlanBackoff,

@@ -10,7 +10,7 @@ use crate::values::pattern_types::{ApiVersion, DnsLabel, ObjectName, PodSelector
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ResourceCheck {
-    /// Name of the health check. Messages and `excludedChecks` refer to each object as
+    /// Name of the health check. Messages and `healthChecks.excluded` refer to each object as
     /// `NAME/NAMESPACE/OBJECT`, or as `NAME/OBJECT` if the resource is cluster-scoped.
     pub name: DnsLabel,
     /// API group and version of the resource, e.g. `postgresql.cnpg.io/v1`.

@@ -18,7 +18,7 @@ pub struct PublishedRolloutStatus {
 /// Result of reading the rollout status of an upstream cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterReport {
-    /// Name of the cluster in `spec.upstreamClusters`.
+    /// Name of the cluster in `spec.rollout.upstreamClusters`.
     pub name: crate::GroupName,
     /// Rollout status of the upstream cluster, or the reason why the status is unavailable.
     pub status: Result<GroupStatus, String>,

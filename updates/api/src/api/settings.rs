@@ -390,7 +390,7 @@ pub struct PhaseTimeouts {
     /// Defaults to `30m`.
     pub drain: WindowDuration,
     /// Timeout for moving the VIP to another server. The same timeout applies again to the
-    /// pre-drain hooks, `host.preDrainCommand` and `preDrainJob`. Defaults to `5m`.
+    /// pre-drain hooks, `host.preDrainCommand` and `hooks.preDrainJob`. Defaults to `5m`.
     pub pre_drain: WindowDuration,
     /// Maximum time that an installation may run without progress. An installation that exceeds
     /// this time counts as a crash. Defaults to `30m`.

@@ -190,14 +190,35 @@ fn api_matches_the_virtuozzo_manual() {
     let spec = r#"{"maintenanceWindows":[{"duration":"1h30m","schedule":"0 1 * * 1-5"}],"bannedPackages":["bash-4.2.46-34.vl7.x86_64"],
         "bannedPatches":["123-4-r5"],"suspend":true}"#;
     let spec: UpdateManagerSpec = serde_json::from_str(spec).unwrap();
-    assert!(spec.suspend && spec.suspend_storage_nodes);
-    assert!(
-        serde_json::from_str::<UpdateManagerSpec>("{}").unwrap()
-            == UpdateManagerSpec {
-                suspend_storage_nodes: true,
-                ..Default::default()
-            }
-    );
+    assert!(spec.suspend && spec.suspension.storage_nodes);
+}
+
+/// Returns a spec in which each object that has a default is present, but sets no value.
+fn empty_groups(schema: &Value) -> Value {
+    let fields = schema["properties"].as_object().into_iter().flatten();
+    fields
+        .filter(|(_, field)| field["default"].is_object())
+        .map(|(name, field)| (name.clone(), empty_groups(field)))
+        .collect()
+}
+
+#[test]
+fn an_absent_and_an_empty_group_of_settings_have_the_same_defaults() {
+    let (_, root) = schemas().remove(0);
+    let empty = empty_groups(&root["properties"]["spec"]);
+    assert!(empty["rollout"]["download"].is_object(), "{empty}");
+
+    for spec in [serde_json::json!({}), empty] {
+        let spec: UpdateManagerSpec = serde_json::from_value(spec).unwrap();
+        assert_eq!(spec, UpdateManagerSpec::default());
+    }
+}
+
+#[test]
+fn the_spec_has_at_most_25_top_level_fields() {
+    let (_, root) = schemas().remove(0);
+    let fields = root["properties"]["spec"]["properties"].as_object();
+    assert!(fields.unwrap().len() <= 25);
 }
 
 fn pattern(value: &Value) -> Vec<regex::Regex> {

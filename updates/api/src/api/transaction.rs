@@ -302,8 +302,8 @@ pub struct UpdateTransaction {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 1024))]
     pub waiting_for: Option<String>,
-    /// Previous values of the node labels and annotations that `nodeMetadataDuring` overwrote. The
-    /// controller restores these values when it uncordons the node.
+    /// Previous values of the node labels and annotations that `hooks.nodeMetadata.during`
+    /// overwrote. The controller restores these values when it uncordons the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overwritten_metadata: Vec<OverwrittenMetadata>,
     /// Pods that were still on the node when `drain.forceReboot` or a rollback ended the drain.
@@ -393,7 +393,7 @@ choice! {
 
 // Stored here instead of on the Node, because a kubelet can write all annotations of its Node but
 // only some labels.
-/// Previous value of a node label or annotation that `nodeMetadataDuring` overwrote.
+/// Previous value of a node label or annotation that `hooks.nodeMetadata.during` overwrote.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct OverwrittenMetadata {

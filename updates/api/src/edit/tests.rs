@@ -7,7 +7,6 @@ use super::*;
 
 const WINDOWS: &str = "maintenanceWindows";
 const SUSPEND: &str = "suspend";
-const SUSPEND_UNTIL: &str = "suspendUntil";
 
 fn window(schedule: &str, duration: &str, zone: Option<&str>) -> MaintenanceWindow {
     MaintenanceWindow {
@@ -158,7 +157,7 @@ fn the_emergency_stop_works_with_an_invalid_spec() {
     let edited = apply_edits(&manager, &[ManagerEdit::SuspendAndAbort]).unwrap();
     assert_eq!(
         edited.patch.unwrap()["spec"],
-        json!({ "suspend": true, "abortOnSuspend": true })
+        json!({ "suspend": true, "suspension": { "abort": true } })
     );
 }
 
@@ -269,11 +268,11 @@ fn suspend_with_abort_sets_both_fields_and_resume_clears_both() {
         edited.patch.map(|patch| patch["spec"].clone())
     };
     let (active, suspended) = (json!({}), json!({ "suspend": true }));
-    let aborting = json!({ "suspend": true, "abortOnSuspend": true });
+    let aborting = json!({ "suspend": true, "suspension": { "abort": true } });
     assert_eq!(patch(&active, SuspendAndAbort).as_ref(), Some(&aborting));
     assert_eq!(
         patch(&suspended, SuspendAndAbort),
-        Some(json!({ "abortOnSuspend": true }))
+        Some(json!({ "suspension": { "abort": true } }))
     );
     assert_eq!(patch(&aborting, SuspendAndAbort), None);
     assert_eq!(patch(&aborting, Suspend), None);
@@ -281,7 +280,7 @@ fn suspend_with_abort_sets_both_fields_and_resume_clears_both() {
     assert_eq!(patch(&suspended, Resume), Some(json!({ "suspend": false })));
     assert_eq!(
         patch(&aborting, Resume),
-        Some(json!({ "suspend": false, "abortOnSuspend": false }))
+        Some(json!({ "suspend": false, "suspension": { "abort": false } }))
     );
 }
 
@@ -291,18 +290,35 @@ fn approvals_are_appended_once() {
     let edits = ["bash-5-1.noarch", "1-2-r3"].map(|i| ManagerEdit::Approve(i.parse().unwrap()));
     let edits = [edits.to_vec(), vec![ManagerEdit::ApproveReboot(boot)]].concat();
     let before =
-        json!({ "spec": { "approvedPackages": ["a-1-1.noarch"], "approvedPatches": ["1-2-r3"] } });
+        json!({ "spec": { "approved": { "packages": ["a-1-1.noarch"], "patches": ["1-2-r3"] } } });
     let edited = apply_edits(&before, &edits).unwrap();
     let boots = json!(["6a8e1b6c-0b0e-4b0e-9d3b-0123456789ab"]);
     assert_eq!(
         edited.patch.unwrap()["spec"],
-        json!({ "approvedPackages": ["a-1-1.noarch", "bash-5-1.noarch"], "approvedReboots": boots })
+        json!({ "approved": { "packages": ["a-1-1.noarch", "bash-5-1.noarch"], "reboots": boots } })
     );
     insta::assert_snapshot!(edited.messages.join("\n"), @"
     bash-5-1.noarch approved
     1-2-r3 is already approved
     reboot of the host with boot ID 6a8e1b6c-0b0e-4b0e-9d3b-0123456789ab approved
     ");
+}
+
+#[test]
+fn an_edit_preserves_the_rest_of_a_group() {
+    let before = json!({ "spec": {
+        "suspension": { "until": "2027-01-04T08:00:00Z", "storageNodes": true, "unknown": 1 },
+        "approved": { "packages": ["invalid", "bash=1"] },
+    } });
+    let approve = ManagerEdit::Approve("bash=2".parse().unwrap());
+    let edited = apply_edits(&before, &[ManagerEdit::Resume, approve]).unwrap();
+    assert_eq!(
+        merged(before, edited.patch.as_ref())["spec"],
+        json!({
+            "suspension": { "storageNodes": true, "unknown": 1 },
+            "approved": { "packages": ["invalid", "bash=1", "bash=2"] },
+        })
+    );
 }
 
 #[test]
@@ -328,10 +344,13 @@ fn timed_and_indefinite_suspensions_replace_each_other() {
     };
     let indefinite = json!({ SUSPEND: true });
     let timed = patch(&indefinite, ManagerEdit::SuspendUntil(end));
-    assert_eq!(timed, json!({ SUSPEND: false, SUSPEND_UNTIL: end }));
+    assert_eq!(
+        timed,
+        json!({ SUSPEND: false, "suspension": { "until": end } })
+    );
     assert_eq!(patch(&timed, ManagerEdit::Suspend), indefinite);
     let resumed = patch(&timed, ManagerEdit::Resume);
-    assert_eq!(resumed, json!({ SUSPEND_UNTIL: null }));
+    assert_eq!(resumed, json!({ "suspension": { "until": null } }));
 
     let label = |value: &str, edit| {
         let labels = [(SUSPEND_LABEL.to_owned(), value.to_owned())].into();

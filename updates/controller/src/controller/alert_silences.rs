@@ -46,7 +46,7 @@ impl DesiredSilences {
             .iter()
             .filter(|(name, _)| needs_silence(cluster, name));
         Some(Self {
-            settings: spec.silences.clone()?,
+            settings: spec.alerts.silences.clone()?,
             ca_bundle: spec.ca_bundle.clone(),
             nodes: nodes
                 .map(|(name, node)| {

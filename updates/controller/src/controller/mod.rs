@@ -373,8 +373,9 @@ impl LeadingController {
         let spec = cluster.manager.as_ref().and_then(|m| m.spec.as_ref().ok());
         let ca_bundle = spec.and_then(|spec| spec.ca_bundle.as_ref());
         let plans = plans.map_or_else(BTreeMap::new, |plans| plans.current(ca_bundle));
-        let cluster_reports =
-            spec.map_or_else(Vec::new, |spec| upstream.current(&spec.upstream_clusters));
+        let cluster_reports = spec.map_or_else(Vec::new, |spec| {
+            upstream.current(&spec.rollout.upstream_clusters)
+        });
         Some(ObservedCluster {
             plans,
             cluster_reports,

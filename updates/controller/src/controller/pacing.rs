@@ -106,7 +106,7 @@ fn poll_interval(node: NodeStep<'_>) -> Option<Duration> {
                 wait.reason,
                 Reason::QuorumAtRisk | Reason::QuorumUnknown | Reason::OperationInProgress
             );
-            // The health checks are repeated during `settleTime`.
+            // The health checks are repeated during `healthChecks.settleTime`.
             (is_held || node.phase == Some(Phase::Recovering)).then_some(POLL_INTERVAL)
         }
         NextStep::Act(_) | NextStep::UpToDate => None,

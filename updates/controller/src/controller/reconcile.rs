@@ -356,7 +356,7 @@ fn blocked_reason(
     let spec = manager.spec.as_ref().ok().filter(|s| s.is_suspended(now))?;
     let cause = spec.suspension_end().map_or_else(
         || "spec.suspend is true".to_owned(),
-        |end| format!("spec.suspendUntil is {end}"),
+        |end| format!("spec.suspension.until is {end}"),
     );
     let message = format!("{cause}. To resume updates, run `smartup updates resume`");
     Some(("ClusterSuspended", message))

@@ -21,7 +21,7 @@ pub struct Snapshot {
     /// Workloads whose state is unknown.
     pub failed_queries: Vec<FailedQuery>,
     /// True if the update changes the node in ways that are reverted only with the uncordon:
-    /// through hooks or `nodeMetadataDuring`.
+    /// through hooks or `hooks.nodeMetadata.during`.
     pub has_hooks: bool,
     /// Objects that do not pass a resource health check.
     pub resources: Vec<ResourceFinding>,

@@ -68,7 +68,8 @@ impl Drained {
         let mut drained = Self {
             client: api.client(),
             api,
-            spec: serde_json::from_value(json!({ "healthChecks": [check] })).unwrap(),
+            spec: serde_json::from_value(json!({ "healthChecks": { "resources": [check] } }))
+                .unwrap(),
             h1: NodeUpdateSpec::new(UpdateStage::Fast, NodePolicy::Auto, "a"),
             now: "2099-01-01T00:00:00Z".parse().unwrap(),
         };
@@ -176,7 +177,7 @@ async fn a_change_of_the_workload_ends_the_wait_but_a_failed_query_does_not() {
             c.api
                 .change(WEB, |web| web["spec"]["template"]["spec"] = json!({}));
         },
-        |c| c.spec.excluded_checks = vec!["*/shop/*".parse().unwrap()],
+        |c| c.spec.health_checks.excluded = vec!["*/shop/*".parse().unwrap()],
     ];
     for change in changes {
         let mut cluster = Drained::new().await;

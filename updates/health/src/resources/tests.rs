@@ -13,7 +13,7 @@ fn recipe(heading: &str, changes: &Value) -> ResourceCheck {
     let block = section.split("```").nth(1).unwrap();
     let config: Value = serde_saphyr::from_str(block.strip_prefix("yaml").unwrap()).unwrap();
 
-    let mut written = config["updates"]["healthChecks"][0].clone();
+    let mut written = config["updates"]["healthChecks"]["resources"][0].clone();
     apply_merge_patch(&mut written, changes);
     let check: ResourceCheck = serde_json::from_value(written.clone()).unwrap();
     assert_eq!(json!(check), written);

@@ -201,7 +201,7 @@ pub fn hold_reasons(
         Some(spec) => vec![
             (spec.is_suspended(now), Reason::ClusterSuspended),
             (
-                spec.suspend_storage_nodes && serves_storage(spec, node),
+                spec.suspension.storage_nodes && serves_storage(spec, node),
                 Reason::StorageNode,
             ),
         ],
@@ -229,11 +229,12 @@ pub fn hold_end(
 }
 
 fn serves_storage(spec: &UpdateManagerSpec, node: &StatusInput<'_>) -> bool {
-    if spec.storage_node_selector.is_empty() {
+    if spec.suspension.storage_node_selector.is_empty() {
         node.report()
             .is_some_and(|report| !report.storage_services.is_empty())
     } else {
-        spec.storage_node_selector
+        spec.suspension
+            .storage_node_selector
             .iter()
             .all(|(key, value)| node.labels.get(key) == Some(value))
     }

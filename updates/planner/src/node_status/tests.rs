@@ -264,7 +264,9 @@ fn hold_reasons_list_node_reasons_before_cluster_reasons() {
         &[(SUSPENDED, "x"), (POLICY, "no"), ("disk", "hdd")],
         serde_json::Value::Null,
     )];
-    let spec = spec(json!({ "suspend": true, "storageNodeSelector": { "disk": "hdd" } }));
+    let spec = spec(
+        json!({ "suspend": true, "suspension": { "storageNodeSelector": { "disk": "hdd" } } }),
+    );
     let all = [
         Reason::ManuallySuspended,
         Reason::InvalidStage,
@@ -293,10 +295,10 @@ fn detects_storage_nodes_by_service_or_label_unless_disabled() {
     };
     assert_eq!(held(json!({})), "service");
     assert_eq!(
-        held(json!({ "storageNodeSelector": { "a": "1", "b": "2" } })),
+        held(json!({ "suspension": { "storageNodeSelector": { "a": "1", "b": "2" } } })),
         "label"
     );
-    assert_eq!(held(json!({ "suspendStorageNodes": false })), "");
+    assert_eq!(held(json!({ "suspension": { "storageNodes": false } })), "");
 }
 
 #[test]
@@ -437,13 +439,23 @@ fn k3s_is_pending_even_if_the_host_installs_its_own_packages() {
 fn a_suspension_expires_only_if_every_hold_has_an_end() {
     let (soon, later) = ("2026-11-22T00:00:00Z", "2026-11-23T00:00:00Z");
     let (expired, timed) = ("until-20261121T120000Z", "until-20261122T000000Z");
-    let both = json!({ "suspend": true, "suspendUntil": soon });
+    let both = json!({ "suspend": true, "suspension": { "until": soon } });
     for (label, settings, holds, end) in [
-        (expired, json!({ "suspendUntil": NOW }), 0, None),
+        (expired, json!({ "suspension": { "until": NOW } }), 0, None),
         (timed, json!({}), 1, Some(soon)),
-        (timed, json!({ "suspendUntil": later }), 2, Some(later)),
+        (
+            timed,
+            json!({ "suspension": { "until": later } }),
+            2,
+            Some(later),
+        ),
         (timed, both, 2, None),
-        ("until-monday", json!({ "suspendUntil": soon }), 2, None),
+        (
+            "until-monday",
+            json!({ "suspension": { "until": soon } }),
+            2,
+            None,
+        ),
     ] {
         let hosts = [host("h1", &[(SUSPENDED, label)], json!({}))];
         let (spec, node) = (spec(settings), nodes(&hosts)[0]);

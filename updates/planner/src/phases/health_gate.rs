@@ -133,7 +133,7 @@ impl ActiveUpdate<'_, '_> {
 
         // The post-update hooks come first, because they revert the pre-drain hooks.
         if self.time_in_phase() < HISTORY_TIMEOUT {
-            let job = self.ctx.spec.post_update_job.as_ref();
+            let job = self.ctx.spec.hooks.post_update_job.as_ref();
             if job.is_some() && *self.job_state() == JobState::Running {
                 return self.run_job(job);
             }
@@ -158,7 +158,7 @@ impl ActiveUpdate<'_, '_> {
             (Some(Verdict::Passed), None) => {
                 match t.since.0.checked_add(settle_time(t, self.ctx)) {
                     Ok(until) if self.ctx.now < until => {
-                        self.report_wait("the end of settleTime", wait_until(until))
+                        self.report_wait("the end of healthChecks.settleTime", wait_until(until))
                     }
                     _ => self.move_to(recovery::concluded(t.clone()), Phase::Finalizing),
                 }

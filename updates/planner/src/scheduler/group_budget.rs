@@ -133,7 +133,7 @@ fn domains_of<'i>(
     node: &NodeInput<'i>,
     ctx: &PlanContext<'_, '_>,
 ) -> impl Iterator<Item = (usize, &'i str)> {
-    let keys = ctx.spec.topology_keys.iter().enumerate();
+    let keys = ctx.spec.rollout.topology_keys.iter().enumerate();
     let labels = node.node.labels;
     keys.filter_map(|(index, key)| Some((index, labels.get(key.as_str())?.as_str())))
 }

@@ -291,7 +291,7 @@ fn a_fix_pulls_in_the_oldest_permitted_dependency() {
     );
     assert!(installs(json!({ "excludedPackages": ["lib"] })).is_empty());
 
-    let approved = json!({ "approval": "manual", "approvedPackages": ["ssh=3", "lib=2"] });
+    let approved = json!({ "approval": "manual", "approved": { "packages": ["ssh=3", "lib=2"] } });
     assert_eq!(installs(approved), ["44: lib=2 ssh=3"]);
 }
 
@@ -379,7 +379,7 @@ fn an_overdue_build_respects_untested_packages_approvals_bans_and_stops() {
 
     let mut manual = weekly_groups();
     manual["groups"][0]["approval"] = json!("manual");
-    manual["approvedPackages"] = json!(["linux=4", "image-4=4"]);
+    manual["approved"] = json!({ "packages": ["linux=4", "image-4=4"] });
 
     let mut banned = weekly_groups();
     banned["bannedPackages"] = json!(["image-22=22"]);

@@ -157,7 +157,7 @@ fn decided_during(alerts: &AlertState, spec: &Value, hosts: &[Host]) -> String {
 /// Returns copies of `hosts` in which each idle host has downloaded its due packages.
 fn with_finished_downloads(spec: &UpdateManagerSpec, hosts: &[Host]) -> Vec<Host> {
     let mut spec = spec.clone();
-    spec.download.max_concurrent = u32::MAX;
+    spec.rollout.download.max_concurrent = u32::MAX;
     // The downloads happened before any update started.
     let mut idle = hosts.to_vec();
     for host in &mut idle {
@@ -292,7 +292,7 @@ fn describe_plan(decision: UpdatePlan<'_>) -> String {
 
 #[test]
 fn an_alert_that_fires_during_the_download_leaves_the_node_untouched() {
-    let spec = json!({ "blockingAlerts": { "prometheusUrl": "http://prometheus:9090" } });
+    let spec = json!({ "alerts": { "blocking": { "prometheusUrl": "http://prometheus:9090" } } });
     let firing = AlertState::Firing(vec!["Smoke".into()]);
     let decide = |phase: &str, touched: bool| {
         let h1 = host("h1", &lacks(&["a"]))
@@ -317,7 +317,7 @@ fn suspend_aborts_only_with_abort_on_suspend_and_only_before_the_host_is_modifie
                 &json!({ "hostModified": phase == "Installing" }),
             )
             .reports("Done", &json!({}));
-        let spec = json!({ "suspend": suspend, "abortOnSuspend": abort });
+        let spec = json!({ "suspend": suspend, "suspension": { "abort": abort } });
         decided(&spec, &[h1])
     };
     let unaffected = decide(false, false, "Downloading");
@@ -705,7 +705,7 @@ fn waits_for_the_delays_before_and_after_the_drain() {
 
 #[test]
 fn runs_the_pre_drain_and_post_update_jobs() {
-    let spec = json!({ "preDrainJob": "pause", "postUpdateJob": "go-on" });
+    let spec = json!({ "hooks": { "preDrainJob": "pause", "postUpdateJob": "go-on" } });
     let decide = |phase, late, job: Option<(i64, JobState)>| {
         let ago = |minutes| now() - SignedDuration::from_mins(minutes);
         let deadline = now() + SignedDuration::from_mins(if late { -1 } else { 1 });

@@ -135,7 +135,7 @@ fn production_waits_for_the_soak_time_of_development() {
 /// Returns true if a node starts to download its package after the upstream cluster has reported
 /// `updates`. An error means that the upstream cluster is unreachable.
 fn follows_upstream(updates: Result<Value, String>) -> bool {
-    let spec = json!({ "upstreamClusters": [{ "name": "dev", "soakTime": "24h" }] });
+    let spec = json!({ "rollout": { "upstreamClusters": [{ "name": "dev", "soakTime": "24h" }] } });
     let spec: UpdateManagerSpec = serde_json::from_value(spec).unwrap();
     let long_ago = now() - SignedDuration::from_hours(100);
     let status = updates.map(|updates| {
@@ -224,7 +224,7 @@ fn later_groups_wait_for_a_node_that_failed() {
 fn updates_one_node_per_rack_at_a_time() {
     let nodes = ["r1", "r1", "r1", "r2", "r2"].iter().zip(1..);
     let nodes = nodes.map(|(rack, n)| node(&format!("n{n}"), &[("rack", rack)], json!({})));
-    let spec = json!({ "topologyKeys": ["rack", "zone"], "maxUnavailable": 5 });
+    let spec = json!({ "rollout": { "topologyKeys": ["rack", "zone"] }, "maxUnavailable": 5 });
     insta::assert_snapshot!(forecast(spec.clone(), nodes.clone().collect()), @r"
     0:00 n1
     1:00 n4 n2

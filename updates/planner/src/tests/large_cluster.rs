@@ -138,7 +138,7 @@ impl Cluster {
     fn finish_downloads(&mut self) {
         let mut unlimited = self.spec.clone();
         if let Some(spec) = &mut unlimited {
-            spec.download.max_concurrent = u32::MAX;
+            spec.rollout.download.max_concurrent = u32::MAX;
         }
 
         let (steps, _) = self.plan(unlimited.as_ref());
@@ -186,10 +186,10 @@ fn reports_which_nodes_start_and_why_the_others_wait() {
         r"{}",
         r#"{"maxUnavailable":"3%"}"#,
         r#"{"maintenanceWindows":[{"schedule":"0 13 * * *","duration":"1h"}]}"#,
-        r#"{"maintenanceWindows":[{"schedule":"0 12 * * *","duration":"30m"}],"fitWindow":true}"#,
-        r#"{"maintenanceWindows":[{"schedule":"45 11 * * *","duration":"30m"}],"fitWindow":true}"#,
-        r#"{"abortOnSuspend":true}"#,
-        r#"{"suspend":true,"abortOnSuspend":true}"#,
+        r#"{"maintenanceWindows":[{"schedule":"0 12 * * *","duration":"30m"}],"rollout":{"fitWindow":true}}"#,
+        r#"{"maintenanceWindows":[{"schedule":"45 11 * * *","duration":"30m"}],"rollout":{"fitWindow":true}}"#,
+        r#"{"suspension":{"abort":true}}"#,
+        r#"{"suspend":true,"suspension":{"abort":true}}"#,
         r#"{"approval":"manual"}"#,
         r#"{"stageDelays":{"fast":101,"slow":101,"stable":99}}"#,
         r#"{"bannedPackages":["package-0-1-1.noarch","package-1-1-1.noarch","package-2-1-1.noarch"]}"#,
@@ -199,10 +199,10 @@ fn reports_which_nodes_start_and_why_the_others_wait() {
     {}: a103 starts in 0, 9 Queued, 1 WaitingForCanary, 94 WaitingForEarlierStage
     {"maxUnavailable":"3%"}: a103 starts in 0, 10 WaitingForCanary, 94 WaitingForEarlierStage
     {"maintenanceWindows":[{"schedule":"0 13 * * *","duration":"1h"}]}: 105 WindowClosed
-    {"maintenanceWindows":[{"schedule":"0 12 * * *","duration":"30m"}],"fitWindow":true}: a103 starts in 0, 9 Queued, 1 WaitingForCanary, 94 WaitingForEarlierStage
-    {"maintenanceWindows":[{"schedule":"45 11 * * *","duration":"30m"}],"fitWindow":true}: 105 WindowTooShort
-    {"abortOnSuspend":true}: a103 starts in 0, 9 Queued, 1 WaitingForCanary, 94 WaitingForEarlierStage
-    {"suspend":true,"abortOnSuspend":true}: 105 ClusterSuspended
+    {"maintenanceWindows":[{"schedule":"0 12 * * *","duration":"30m"}],"rollout":{"fitWindow":true}}: a103 starts in 0, 9 Queued, 1 WaitingForCanary, 94 WaitingForEarlierStage
+    {"maintenanceWindows":[{"schedule":"45 11 * * *","duration":"30m"}],"rollout":{"fitWindow":true}}: 105 WindowTooShort
+    {"suspension":{"abort":true}}: a103 starts in 0, 9 Queued, 1 WaitingForCanary, 94 WaitingForEarlierStage
+    {"suspend":true,"suspension":{"abort":true}}: 105 ClusterSuspended
     {"approval":"manual"}: 105 NotApproved
     {"stageDelays":{"fast":101,"slow":101,"stable":99}}: a10 starts in 0, 49 Queued, 2 WaitingForCanary, 53 WaitingForStageDelay
     {"bannedPackages":["package-0-1-1.noarch","package-1-1-1.noarch","package-2-1-1.noarch"]}: 105 Banned
@@ -282,7 +282,7 @@ fn a_request_overrides_a_blackout_but_not_a_timed_suspension() {
     assert_eq!(cluster.decided(), "a50 starts in 0, 104 WindowClosed");
 
     let end = serde_json::from_str(r#""2030-01-01T00:00:00Z""#).unwrap();
-    cluster.edit(|spec| spec.suspend_until = end);
+    cluster.edit(|spec| spec.suspension.until = end);
     let decided = cluster.decided();
     assert!(!decided.contains("starts"), "{decided}");
 }

@@ -286,8 +286,8 @@ pub(super) fn surge_skipped(
         .then(|| update_event(node, transaction, "SurgeSkipped", messages.join("; "), None))
 }
 
-/// Returns the event for a failed `postUpdateJob`. Returns `None` if the Job has not failed. Also
-/// returns `None` for a `preDrainJob`, whose failure aborts the update.
+/// Returns the event for a failed `hooks.postUpdateJob`. Returns `None` if the Job has not failed.
+/// Also returns `None` for a `hooks.preDrainJob`, whose failure aborts the update.
 pub(super) fn post_update_job_failed(
     node: &str,
     transaction: &UpdateTransaction,
@@ -298,7 +298,7 @@ pub(super) fn post_update_job_failed(
             if matches!(transaction.phase, Phase::Recovering | Phase::Finalizing) =>
         {
             let text = format!(
-                "the node is schedulable again, but postUpdateJob did not succeed: {error}"
+                "the node is schedulable again, but hooks.postUpdateJob did not succeed: {error}"
             );
             Some(update_event(
                 node,
@@ -312,7 +312,7 @@ pub(super) fn post_update_job_failed(
     }
 }
 
-/// Returns the event for a node whose `nodeMetadataDuring` the API server rejected.
+/// Returns the event for a node whose `hooks.nodeMetadata.during` the API server rejected.
 pub(super) fn metadata_rejected(
     node: &str,
     transaction: &UpdateTransaction,

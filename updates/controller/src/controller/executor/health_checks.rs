@@ -128,14 +128,14 @@ fn pod_start_failure(
     spec: &UpdateManagerSpec,
     transaction: &UpdateTransaction,
 ) -> Option<String> {
-    let mut excluded = spec.excluded_checks.iter();
+    let mut excluded = spec.health_checks.excluded.iter();
     let may_start = baseline.probes.contains(&Probe::PodStart)
         || excluded.any(|pattern| pattern.matches(Probe::PodStart.as_str()))
         || transaction.request.is_some();
 
     let errors = baseline.skipped_checks.as_ref().filter(|_| !may_start)?;
     Some(format!(
-        "{errors}. To update without the probes, add {} to excludedChecks",
+        "{errors}. To update without the probes, add {} to healthChecks.excluded",
         Probe::PodStart
     ))
 }
@@ -159,7 +159,8 @@ mod tests {
                 skipped_checks: Some("an error".into()),
                 ..Baseline::empty(start)
             };
-            let spec = serde_json::from_value(json!({ "excludedChecks": excluded })).unwrap();
+            let spec = serde_json::from_value(json!({ "healthChecks": { "excluded": excluded } }))
+                .unwrap();
             pod_start_failure(&baseline, &spec, &transaction).is_none()
         };
 

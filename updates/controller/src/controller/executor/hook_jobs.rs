@@ -1,4 +1,4 @@
-//! Hook Jobs of a node's update: `preDrainJob` and `postUpdateJob`.
+//! Hook Jobs of a node's update: `hooks.preDrainJob` and `hooks.postUpdateJob`.
 
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec};

@@ -1,5 +1,5 @@
 //! Changes to a node's labels and annotations during an update, as specified by
-//! `nodeMetadataBefore`, `nodeMetadataDuring` and `nodeMetadataAfter`.
+//! `hooks.nodeMetadata.before`, `hooks.nodeMetadata.during` and `hooks.nodeMetadata.after`.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,7 @@ impl MetadataChanges {
         changes
     }
 
-    /// Returns the changes that restore the values that `nodeMetadataDuring` overwrote.
+    /// Returns the changes that restore the values that `hooks.nodeMetadata.during` overwrote.
     pub(super) fn restore(overwritten: &[OverwrittenMetadata]) -> Self {
         Self {
             labels: former_values(overwritten, MetadataKind::Label),

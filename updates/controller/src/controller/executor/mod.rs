@@ -393,7 +393,7 @@ impl Executor {
             .iter()
             .any(|(name, next)| starts_update(next) || depends_on_alerts(cluster, name));
         let rules = spec
-            .and_then(|s| s.blocking_alerts.as_ref())
+            .and_then(|s| s.alerts.blocking.as_ref())
             .filter(|_| needs_alerts);
         let updates_server = preliminary
             .nodes
@@ -900,15 +900,16 @@ impl NodeTransition<'_> {
         })
     }
 
-    /// Starts a node's update by applying `nodeMetadataBefore` and writing the transaction to the
-    /// `NodeUpdate`. The node already holds an update slot, so only one of two competing
+    /// Starts a node's update by applying `hooks.nodeMetadata.before` and writing the transaction
+    /// to the `NodeUpdate`. The node already holds an update slot, so only one of two competing
     /// controllers gets this far.
     async fn start_update(
         &self,
         client: &kube::Client,
         transaction: &UpdateTransaction,
     ) -> Result<Option<UpdateEvent>> {
-        let metadata = MetadataChanges::default().with_metadata(&self.spec.node_metadata_before);
+        let metadata =
+            MetadataChanges::default().with_metadata(&self.spec.hooks.node_metadata.before);
         let refused = api_writes::patch_node_metadata(client, self.node, &metadata).await?;
         let after = NodeUpdateSpec {
             download: None,
@@ -1109,7 +1110,7 @@ impl NodeTransition<'_> {
             }
 
             // The controller that recorded the phase may have exited before applying
-            // `nodeMetadataDuring`.
+            // `hooks.nodeMetadata.during`.
             self.apply_metadata_during(client, transaction).await?;
             let settings = (self.spec, self.drain_settings());
             let rules = drain_check::session_rules(
@@ -1159,7 +1160,7 @@ impl NodeTransition<'_> {
 
         let is_draining = after.phase == Phase::PreparingDrain || after.phase.evicts();
         if is_draining && after.overwritten_metadata.is_empty() {
-            let metadata = &self.spec.node_metadata_during;
+            let metadata = &self.spec.hooks.node_metadata.during;
             after.overwritten_metadata = metadata_changes::find_overwritten(client, node, metadata)
                 .await
                 .map_err(|e| {
@@ -1205,8 +1206,8 @@ impl NodeTransition<'_> {
             .or_else(|| refused.map(|error| events::metadata_rejected(node, &after, &error))))
     }
 
-    /// Applies `nodeMetadataDuring` to the node, limited to the keys whose previous values were
-    /// recorded. Returns the API server's message if the change is rejected.
+    /// Applies `hooks.nodeMetadata.during` to the node, limited to the keys whose previous values
+    /// were recorded. Returns the API server's message if the change is rejected.
     async fn apply_metadata_during(
         &self,
         client: &kube::Client,
@@ -1214,7 +1215,7 @@ impl NodeTransition<'_> {
     ) -> Result<Option<String>> {
         let metadata = MetadataChanges::overwrite(
             &transaction.overwritten_metadata,
-            &self.spec.node_metadata_during,
+            &self.spec.hooks.node_metadata.during,
         );
         api_writes::patch_node_metadata(client, self.node, &metadata).await
     }
@@ -1245,7 +1246,7 @@ impl NodeTransition<'_> {
 
         if transaction.failure.is_none() {
             let mut metadata =
-                MetadataChanges::default().with_metadata(&self.spec.node_metadata_after);
+                MetadataChanges::default().with_metadata(&self.spec.hooks.node_metadata.after);
             let labels = transaction.plan.iter().flat_map(|run| &run.labels);
             let labels = labels.map(|(name, value)| (name.clone(), Some(value.clone())));
             metadata.labels.extend(labels);

@@ -130,7 +130,7 @@ fn announce(node: &str, disrupted: &mut Disrupted, now: Timestamp) -> Option<Upd
         reason: "RecoveryOverdue",
         note: format!(
             "not recovered from the drain: {}. Drains that would cause more damage wait for the \
-             recovery. To stop waiting, add the name to excludedChecks",
+             recovery. To stop waiting, add the name to healthChecks.excluded",
             config::shorten_list(&messages, MAX_LISTED, "; ")
         ),
         notice: Some(Notice::Failed),

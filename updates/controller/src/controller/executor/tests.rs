@@ -205,7 +205,10 @@ async fn a_ban_is_written_before_any_other_action() {
 
 #[tokio::test]
 async fn rejected_node_metadata_does_not_block_an_update() {
-    let spec = json!({ "nodeMetadataBefore": { "labels": { "a": "b" } }, "nodeMetadataAfter": { "annotations": { "c": "d" } } });
+    let spec = json!({ "hooks": { "nodeMetadata": {
+        "before": { "labels": { "a": "b" } },
+        "after": { "annotations": { "c": "d" } },
+    } } });
     let (api, cluster) = cluster(
         &[("h1", None), ("h2", Some(transaction("Finalizing")))],
         &spec,
@@ -511,7 +514,7 @@ async fn prometheus_is_queried_only_before_and_after_the_node_is_changed() {
         .await;
         let (api, cluster) = cluster(
             &[("h1", Some(transaction(phase)))],
-            &json!({ "blockingAlerts": { "prometheusUrl": url } }),
+            &json!({ "alerts": { "blocking": { "prometheusUrl": url } } }),
         );
         let slots = [UpdateSlot {
             number: 0,
@@ -528,7 +531,8 @@ async fn prometheus_is_queried_only_before_and_after_the_node_is_changed() {
 
 #[tokio::test]
 async fn node_labels_are_restored_after_an_update() {
-    let spec = json!({ "nodeMetadataDuring": { "labels": { "state": "away", "new": "yes" } } });
+    let metadata = json!({ "during": { "labels": { "state": "away", "new": "yes" } } });
+    let spec = json!({ "hooks": { "nodeMetadata": metadata } });
     let (api, cluster) = cluster(&[("h1", Some(transaction("Checking")))], &spec);
     let node = node_path("h1");
     api.change(&node, |node| {

@@ -426,7 +426,7 @@ fn a_rescue_with_the_old_kernel_fails_the_update() {
         h1.update.spec.transaction = Some(transaction);
 
         let mut cluster = Cluster::new();
-        cluster.spec.share_rollout_status = true;
+        cluster.spec.rollout.share_status = true;
         cluster.pass(&[h1]);
         cluster.pass(&[host("h1", &json!({}))]);
         assert_eq!(cluster.suspects(), [package("a")]);

@@ -396,7 +396,7 @@ fn update_does_not_boot_a_kernel_that_was_banned_after_its_installation() {
 fn emergency_stop_aborts_the_drain_for_an_installed_kernel() {
     let installed = json!({ "hostModified": true, "kernel": "6.2" });
     let h1 = host("h1", &json!({})).in_phase("Draining", &["kernel"], &installed);
-    let halted = json!({ "suspend": true, "abortOnSuspend": true });
+    let halted = json!({ "suspend": true, "suspension": { "abort": true } });
     assert_eq!(
         decided(&halted, &[drained(h1)]),
         "h1 goes to Verifying Some(ClusterSuspended)"

@@ -26,7 +26,7 @@ fn due(name: &'static str) -> Host {
 fn closed_window(outside_window: bool) -> Value {
     json!({
         "maintenanceWindows": [{ "schedule": "0 14 * * *", "duration": "1h" }],
-        "download": { "outsideWindow": outside_window },
+        "rollout": { "download": { "outsideWindow": outside_window } },
     })
 }
 
@@ -192,7 +192,7 @@ fn closed_window_allows_a_download_only_with_outside_window() {
 
 #[test]
 fn max_concurrent_limits_downloads_in_the_order_of_priority() {
-    let spec = json!({ "download": { "maxConcurrent": 1 } });
+    let spec = json!({ "rollout": { "download": { "maxConcurrent": 1 } } });
     let step = |h1: Host, h2: Host| next_steps(&spec, &[h1, h2]);
     let running = |name| due(name).downloading(&["a"], 5);
     let obsolete = |name| due(name).downloading(&["old"], 5);
@@ -232,7 +232,7 @@ fn downloads_and_updates_do_not_wait_for_each_other() {
         next_steps(&json!({}), &[slow, due("h1").downloaded()]),
         format!("h0 Downloading; {STARTS}")
     );
-    let spec = json!({ "blockingAlerts": { "prometheusUrl": "http://prometheus:9090" } });
+    let spec = json!({ "alerts": { "blocking": { "prometheusUrl": "http://prometheus:9090" } } });
     let firing = AlertState::Firing(vec!["Smoke".into()]);
     assert_eq!(
         next_steps_during(&firing, &spec, &[due("h1").downloaded(), due("h2")]),

@@ -108,7 +108,7 @@ fn an_aborted_drain_waits_for_the_evicted_pods() {
         cordon: NodeCordon::Ours,
         ..h1
     };
-    let halt = json!({ "suspend": true, "abortOnSuspend": true });
+    let halt = json!({ "suspend": true, "suspension": { "abort": true } });
     assert_eq!(
         decided(&halt, &[h1]),
         "h1 goes to Recovering Some(ClusterSuspended)"
@@ -117,10 +117,14 @@ fn an_aborted_drain_waits_for_the_evicted_pods() {
 
 #[test]
 fn the_checks_continue_during_the_settle_time() {
-    let fields = json!({ "hostModified": true, "waitingFor": "the end of settleTime" });
+    let fields =
+        json!({ "hostModified": true, "waitingFor": "the end of healthChecks.settleTime" });
     let decide = |settle: &str, health| {
         let h1 = host("h1", &json!({})).in_phase("Recovering", &[], &fields);
-        decided(&json!({ "settleTime": settle }), &[Host { health, ..h1 }])
+        decided(
+            &json!({ "healthChecks": { "settleTime": settle } }),
+            &[Host { health, ..h1 }],
+        )
     };
     assert_eq!(decide("2h", Some(Verdict::Passed)), "h1 Updating");
     assert_eq!(decide("1h", None), "h1 CheckHealth");

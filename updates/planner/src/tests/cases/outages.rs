@@ -179,7 +179,10 @@ fn a_server_that_is_set_aside_still_counts_for_the_quorum() {
 fn a_node_that_is_set_aside_uses_no_group_or_topology_budget() {
     let group = json!({ "name": "a", "nodeSelector": { "rack": "a" }, "maxUnavailable": 1 });
     for (mut spec, wait) in [
-        (json!({ "topologyKeys": ["rack"] }), "TopologyBusy"),
+        (
+            json!({ "rollout": { "topologyKeys": ["rack"] } }),
+            "TopologyBusy",
+        ),
         (json!({ "groups": [group] }), "Queued"),
     ] {
         spec["maxUnavailable"] = json!(9);
@@ -197,7 +200,7 @@ fn a_node_that_is_set_aside_uses_no_group_or_topology_budget() {
 #[test]
 fn a_node_that_is_set_aside_leaves_its_group_healthy() {
     let groups = json!([{ "name": "dev", "nodeSelector": { "env": "dev" } }]);
-    let spec = json!({ "groups": groups, "shareRolloutStatus": true });
+    let spec = json!({ "groups": groups, "rollout": { "shareStatus": true } });
     let spec: UpdateManagerSpec = serde_json::from_value(spec).unwrap();
 
     for (dev, is_group_healthy, is_cluster_healthy) in [

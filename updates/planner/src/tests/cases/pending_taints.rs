@@ -45,7 +45,7 @@ fn pods_avoid_only_the_nodes_that_are_drained_soon() {
 #[test]
 fn an_alert_removes_the_taints_only_after_the_rollout_has_stalled() {
     let alerts = AlertState::Firing(vec!["NodeDown".into()]);
-    let spec = json!({ "blockingAlerts": { "prometheusUrl": "http://prometheus" } });
+    let spec = json!({ "alerts": { "blocking": { "prometheusUrl": "http://prometheus" } } });
     for (minutes, expected) in [(9, "h1"), (10, "")] {
         let hosts = [updated(minutes), host("h1", &lacks(&["linux-image"]))];
         assert_eq!(tainted(&alerts, &spec, &hosts), expected);
