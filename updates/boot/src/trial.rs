@@ -98,7 +98,7 @@ pub async fn confirm(machine: &Machine) -> Result<()> {
     disarm(machine).await?;
 
     if let Some(mut boot) = Override::load(machine)?.filter(Override::is_on_trial) {
-        // After `revert`, the running kernel must not become the default again.
+        // After `revert` and `restore`, the running kernel must not become the default again.
         if !boot.record.withheld.contains(&machine.kernel_release()) {
             boot.record.accept_running_kernel(machine)?;
         }
@@ -202,14 +202,26 @@ pub async fn release(machine: &Machine) -> Result<()> {
 
 /// Restores the host's own boot configuration, because smartup will run no further trial.
 ///
-/// If the newest kernel is withheld or incomplete, the confirmed kernel stays the default until a
-/// later kernel is installed. The result is then a message for the administrator.
+/// A kernel on trial has not passed its checks, and is withheld. Its timer no longer reboots the
+/// host. If the newest kernel is withheld or incomplete, the confirmed kernel stays the default until
+/// a later kernel is installed. The result is then a message for the administrator.
 ///
 /// # Errors
 /// Fails if the boot configuration cannot be read or changed.
 pub async fn restore(machine: &Machine) -> Result<Option<String>> {
     if !machine.fs.exists(RECORD)? || machine.dry_run.skips("restore the boot configuration") {
         return Ok(None);
+    }
+
+    if let Some(mut boot) = Override::load(machine)?
+        && (boot.is_on_trial() || boot.stage == Some(Stage::Armed))
+    {
+        let record = &mut boot.record;
+        let kernel = record.trial.as_ref().map(|trial| trial.kernel.clone());
+        record.withheld.extend(kernel);
+        // Otherwise, the running kernel would count as the administrator's choice after the trial.
+        record.confirmed_in = boot_id(machine)?;
+        record.save(machine)?;
     }
 
     confirm(machine).await?;
@@ -243,7 +255,8 @@ pub async fn restore(machine: &Machine) -> Result<Option<String>> {
         units::create_file(machine, Path::new(path), &hook, 0o755)?;
     }
     Ok(Some(format!(
-        "kernel {confirmed} stays the default until a kernel after the failed {failed} is installed"
+        "kernel {failed} has not passed a trial boot, so kernel {confirmed} stays the default until \
+         a later kernel is installed"
     )))
 }
 

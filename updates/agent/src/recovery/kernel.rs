@@ -152,7 +152,8 @@ pub(crate) async fn select(
 
     if let Some(reason) = no_fallback(machine, rules).await {
         tracing::info!("booting kernel {kernel} without a trial: {reason}");
-        // The setting may have changed since the installation.
+        // The setting may have changed since the installation, or since a trial was armed.
+        updates_boot::confirm(machine).await?;
         return updates_boot::restore(machine).await.map(drop);
     }
 

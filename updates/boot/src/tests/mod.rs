@@ -222,6 +222,29 @@ async fn a_restored_host_boots_an_untried_kernel_only_if_it_is_complete() {
 }
 
 #[tokio::test]
+async fn a_restored_host_does_not_accept_a_kernel_on_trial() {
+    for loader in LOADERS {
+        for limit in 0.. {
+            let (host, machine) = on_trial(loader).await;
+            let is_done = restore(&interrupted(&machine, limit)).await.is_ok();
+            let notice = restore(&machine).await.unwrap();
+
+            assert!(notice.is_some());
+            assert_eq!(host.read(TIMER), "");
+            assert_eq!(host.reboot(), OLD);
+            if is_done {
+                break;
+            }
+        }
+
+        let (host, machine) = updated(loader).await;
+        arm(&machine, NEW, LIMIT, EXTEND).await.unwrap();
+        assert!(restore(&machine).await.unwrap().is_some());
+        assert_eq!(host.reboot(), OLD);
+    }
+}
+
+#[tokio::test]
 async fn the_settings_of_the_administrator_survive() {
     for (loader, name, value, pinned) in [
         (Loader::Grub, "saved_entry", "1>1", Some(OLD)),
