@@ -88,6 +88,7 @@ pub use kubernetes::probe::ApiProbe;
 pub use kubernetes::volumes::volumes_on;
 pub use removal::credentials::{erase_credentials, known_tokens, stop_all_units};
 pub use removal::handover::Handover;
+pub use removal::mounts::{check_identity_storage, check_reset_storage};
 pub use removal::pod_routes::PodRoutes;
 pub use removal::remove::{check_k3s_record, undo_k3s};
 pub use secrets::bootstrap_token::{create_bootstrap_token, revoke_bootstrap_tokens};

@@ -15,6 +15,26 @@ use crate::{K3sHost, Origin};
 /// create.
 const STANDARD_UNITS: [&str; 3] = ["k3s-server.service", "k3s-agent.service", "k3s.service"];
 
+/// Paths that k3s and its containers leave behind, from the innermost to the outermost.
+pub(crate) const CREATED_BY_K3S: [&str; 16] = [
+    "/etc/rancher/k3s/k3s.yaml",
+    "/etc/rancher/k3s",
+    "/etc/rancher/node",
+    "/etc/rancher",
+    "/etc/cni",
+    DEFAULT_DATA,
+    "/var/lib/rancher",
+    KUBELET,
+    "/var/lib/cni",
+    "/var/log/pods",
+    "/var/log/containers",
+    "/run/k3s",
+    "/run/flannel",
+    "/opt/cni",
+    "/usr/libexec/kubernetes",
+    "/etc/systemd/logind.conf.d/99-kubelet.conf",
+];
+
 /// Returns the data directory of k3s.
 pub fn data(k3s: &K3sHost) -> PathBuf {
     k3s.installation()

@@ -22,6 +22,7 @@ pub async fn reset_this_host(
     job: ResetHost,
     agreed: bool,
 ) -> Result<Option<Vec<UndoneChange>>> {
+    k3s::check_identity_storage(&local.k3s).await?;
     let host = Host::open(
         &local.k3s,
         EventReporter::default(),

@@ -207,6 +207,7 @@ async fn identify_host(
     }
 
     *k3s = Box::pin(k3s.rediscover()).await?;
+    k3s::check_identity_storage(k3s).await?;
 
     if let Some(expected) = cluster {
         // A cluster that smartup did not set up has a CA, but no recorded API address.

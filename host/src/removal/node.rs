@@ -428,6 +428,7 @@ pub async fn leave_cluster(
     let (membership, name) = leaving_server(k3s)?;
     let (client, target) = find_own_member(k3s, &membership, &name).await?;
 
+    k3s::check_reset_storage(k3s).await?;
     let reverts = plan_reverts(k3s, host, ResetMode::Removed, options.packages)?;
     let routes = k3s::PodRoutes::of(k3s, Some(membership.network()))?;
 

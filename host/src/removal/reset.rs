@@ -45,8 +45,8 @@ pub enum ResetMode {
 /// Reverts smartup's changes on this host.
 ///
 /// # Errors
-/// Refuses if another run or operation is in progress, or if etcd would lose its quorum. Fails if a
-/// change cannot be reverted.
+/// Refuses if another run or operation is in progress, if the storage of k3s does not respond, or if
+/// etcd would lose its quorum. Fails if a change cannot be reverted.
 pub async fn reset_host(
     k3s: &K3sHost,
     host: &Host,
@@ -55,6 +55,7 @@ pub async fn reset_host(
 ) -> Result<Vec<UndoneChange>> {
     let lock = lock_for_changes(host, HostLock::PATH)?;
     check_journal(host)?;
+    k3s::check_reset_storage(k3s).await?;
 
     // A damaged membership must not prevent a forced reset.
     let saved = Membership::load(k3s).ok().flatten();

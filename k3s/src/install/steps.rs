@@ -313,25 +313,6 @@ struct DataStep {
     k3s: K3sHost,
 }
 
-/// Paths that k3s and its containers leave behind, from the innermost to the outermost.
-const CREATED_BY_K3S: [&str; 16] = [
-    "/etc/rancher/k3s/k3s.yaml",
-    "/etc/rancher/k3s",
-    "/etc/rancher/node",
-    "/etc/rancher",
-    "/etc/cni",
-    paths::DEFAULT_DATA,
-    "/var/lib/rancher",
-    paths::KUBELET,
-    "/var/lib/cni",
-    "/var/log/pods",
-    "/var/log/containers",
-    "/run/k3s",
-    "/run/flannel",
-    "/opt/cni",
-    "/usr/libexec/kubernetes",
-    "/etc/systemd/logind.conf.d/99-kubelet.conf",
-];
 /// The directory that the kubelet creates for its logind drop-in. A reset keeps other drop-ins.
 const LOGIND_DROP_INS: &str = "/etc/systemd/logind.conf.d";
 
@@ -361,7 +342,8 @@ impl Step for DataStep {
             host.journal.record(UndoRecord::Directory { path })?;
         }
 
-        let record = crate::removal::remove::SetupRecord::observe(&self.k3s, &CREATED_BY_K3S)?;
+        let record =
+            crate::removal::remove::SetupRecord::observe(&self.k3s, &paths::CREATED_BY_K3S)?;
         host.journal.record(record.to_undo()?)
     }
 }

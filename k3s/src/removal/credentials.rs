@@ -98,9 +98,9 @@ pub async fn erase_credentials(
 ) -> Result<UndoneChange> {
     let data_dir = paths::data(k3s);
     stop_pods(k3s).await?;
+    remove_mounts_and_network(k3s, &data_dir).await?;
     let table = MountTable::read(&host.fs, &data_dir, false)?;
     let mut kept = external_storage(&host.fs, &table)?;
-    remove_mounts_and_network(k3s, &table).await?;
 
     let mut linked = Vec::new();
     if let Some(installation) = k3s.installation() {
@@ -110,7 +110,7 @@ pub async fn erase_credentials(
     let mut obsolete = vec![PathBuf::from(paths::KUBECONFIG), "/etc/rancher/node".into()];
     obsolete.extend(data_to_erase(&host.fs, &data_dir)?);
     for path in obsolete {
-        host.fs.remove_tree(&path)?;
+        table.remove_around_storage(&host.fs, &path)?;
         linked.retain(|target| !target.starts_with(&path));
     }
 

@@ -1,12 +1,34 @@
-//! Finds the mounts and the linked storage of k3s, and detaches the mounts.
+//! Finds the mounts and the linked storage of k3s, and detaches the mounts of the pods.
+//!
+//! An access to an unreachable network file system can block its thread beyond SIGKILL. A child
+//! process with a timeout therefore makes the first access.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use system::{Context as _, FileSystem, Result, unescape_mount_field};
+use system::{Context as _, Error, FileSystem, Machine, Result, unescape_mount_field};
 
 use crate::K3sHost;
-use crate::paths::KUBELET;
+use crate::paths::{self, KUBELET};
+
+const MOUNT_TABLE: &str = "/proc/self/mountinfo";
+
+/// The time that a file system has to respond to a query, or to write its data during an unmount.
+const STORAGE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The prefixes of the file system types that wait for a server or for a process.
+const REMOTE_TYPES: [&str; 8] = ["9p", "afs", "ceph", "cifs", "fuse", "lustre", "nfs", "smb"];
+
+/// The directories that identify the cluster of a host, relative to the data directory.
+const IDENTITY_DIRECTORIES: [&str; 6] = [
+    "",
+    "agent",
+    "server",
+    "server/db",
+    "server/db/etcd",
+    "server/tls",
+];
 
 /// Directories below which k3s and its pods create mounts, in addition to the data directory.
 const MOUNTS: [&str; 3] = ["/run/k3s", KUBELET, "/run/flannel"];
@@ -46,15 +68,9 @@ pub(crate) struct MountTable {
 impl MountTable {
     /// Reads the current mount table. `data_dir` does not have to exist.
     pub(crate) fn read(fs: &FileSystem, data_dir: &Path, is_exclusive: bool) -> Result<Self> {
-        let data_dir = if fs.exists(data_dir)? {
-            resolve(fs, data_dir)?
-        } else {
-            data_dir.to_owned()
-        };
-
         Ok(Self {
             mounts: list_mounts(fs)?,
-            data_dir,
+            data_dir: resolve_if_present(fs, data_dir)?,
             is_exclusive,
         })
     }
@@ -76,14 +92,109 @@ impl MountTable {
             .collect())
     }
 
-    /// Returns true if `mount` is in a part of the data directory that k3s owns.
-    fn is_data_mount(&self, mount: &str) -> bool {
-        if self.is_exclusive {
-            is_below(mount, std::slice::from_ref(&self.data_dir))
-        } else {
-            belongs_to_k3s(Path::new(mount), &self.data_dir)
+    /// Returns true if the canonical `path` is a mount point.
+    pub(crate) fn is_mounted(&self, path: &Path) -> bool {
+        self.mounts.iter().any(|mount| Path::new(mount) == path)
+    }
+
+    /// Returns the innermost mount point that is or contains `directory`, or `None` for the root file
+    /// system. `directory` does not have to exist.
+    pub(crate) fn containing(&self, fs: &FileSystem, directory: &Path) -> Result<Option<PathBuf>> {
+        let resolved = resolve_if_present(fs, directory)?;
+        let mount = resolved.ancestors().find(|path| self.is_mounted(path));
+        Ok(mount
+            .filter(|mount| mount.parent().is_some())
+            .map(Path::to_owned))
+    }
+
+    /// Returns the administrator's mounts in the parts of the data directory that k3s owns.
+    fn storage(&self) -> impl Iterator<Item = &Path> {
+        let runtime = RUNTIME_DIRECTORIES.map(|name| self.data_dir.join(name));
+        let is_owned = move |mount: &str| {
+            if self.is_exclusive {
+                is_below(mount, std::slice::from_ref(&self.data_dir))
+            } else {
+                belongs_to_k3s(Path::new(mount), &self.data_dir)
+            }
+        };
+
+        self.mounts
+            .iter()
+            .filter(move |mount| is_owned(mount) && !is_below(mount, &runtime))
+            .map(Path::new)
+    }
+
+    /// Removes `path` like [`FileSystem::remove_tree`], except for the administrator's mounts in the
+    /// data directory. Those stay mounted, so that no reset can reach the files that they hide.
+    /// Returns true if anything was removed.
+    pub(crate) fn remove_around_storage(&self, fs: &FileSystem, path: &Path) -> Result<bool> {
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+            return fs.remove_tree(path);
+        };
+
+        let resolved = resolve_if_present(fs, parent)?.join(name);
+        if self.storage().any(|mount| resolved.starts_with(mount)) {
+            return Ok(false);
+        }
+        if self.is_mounted(&resolved) || !self.storage().any(|mount| mount.starts_with(&resolved)) {
+            return fs.remove_tree(path);
+        }
+
+        let mut has_removed = false;
+        for entry in fs.entries(path)? {
+            has_removed |= self.remove_around_storage(fs, &entry)?;
+        }
+        Ok(has_removed)
+    }
+}
+
+/// Checks that the directories that identify the cluster of this host can be read without blocking.
+///
+/// # Errors
+/// Refuses if a directory is on a network file system that does not respond within 30 seconds.
+pub async fn check_identity_storage(k3s: &K3sHost) -> Result<()> {
+    let data_dir = paths::data(k3s);
+    require_response(k3s, &IDENTITY_DIRECTORIES.map(|name| data_dir.join(name))).await
+}
+
+/// Checks that the directories that a reset reads or changes can be accessed without blocking. A
+/// reset does not access pod volumes or other mounts in the data directory.
+///
+/// # Errors
+/// Refuses if a directory is on a network file system that does not respond within 30 seconds.
+pub async fn check_reset_storage(k3s: &K3sHost) -> Result<()> {
+    check_identity_storage(k3s).await?;
+
+    let mut directories = vec![paths::images(k3s), paths::data(k3s).join("data")];
+    directories.extend(paths::CREATED_BY_K3S.map(PathBuf::from));
+    directories.extend(custom_volume_directories(k3s));
+    require_response(k3s, &directories).await
+}
+
+/// Queries the file system of each directory, if the host has a network file system. The directories
+/// do not have to exist.
+async fn require_response(machine: &Machine, directories: &[PathBuf]) -> Result<()> {
+    let table = machine.fs.read_text(MOUNT_TABLE)?.unwrap_or_default();
+    let has_remote = table
+        .lines()
+        .filter_map(|line| line.split_once(" - "))
+        .any(|(_, kind)| REMOTE_TYPES.iter().any(|prefix| kind.starts_with(prefix)));
+    if !has_remote {
+        return Ok(());
+    }
+
+    for directory in directories {
+        // An NFS client responds to stat(2) from its cache, but sends statfs(2) to the server.
+        let args = [Path::new("--file-system"), directory.as_path()];
+        if let Err(e) = machine.run("stat", &args, STORAGE_TIMEOUT).await {
+            let message = format!("the storage of {} does not respond", directory.display());
+            return Err(Error::refused(message).because(e).hint(
+                "restore access to the storage, or unmount the storage lazily. Then run the same \
+                 command again",
+            ));
         }
     }
+    Ok(())
 }
 
 /// Returns the mounted or linked storage in a data directory for which the journal has no record.
@@ -109,12 +220,9 @@ pub(crate) fn find_mounts_and_links(
     names: &[&Path],
 ) -> Result<BTreeMap<PathBuf, PathBuf>> {
     let data_dir = table.data_dir.as_path();
-    let runtime = RUNTIME_DIRECTORIES.map(|name| data_dir.join(name));
     let mut found: BTreeMap<PathBuf, PathBuf> = table
-        .mounts
-        .iter()
-        .filter(|mount| table.is_data_mount(mount) && !is_below(mount, &runtime))
-        .map(|mount| (PathBuf::from(mount), PathBuf::from(mount)))
+        .storage()
+        .map(|mount| (mount.to_owned(), mount.to_owned()))
         .collect();
 
     for name in names {
@@ -146,8 +254,8 @@ pub(crate) fn belongs_to_k3s(path: &Path, data_dir: &Path) -> bool {
 /// Returns the mount points of the host, in the order of the mount table.
 fn list_mounts(fs: &FileSystem) -> Result<Vec<String>> {
     let table = fs
-        .read_to_string("/proc/self/mountinfo")
-        .context("cannot read /proc/self/mountinfo")?;
+        .read_to_string(MOUNT_TABLE)
+        .context(format!("cannot read {MOUNT_TABLE}"))?;
     Ok(table
         .lines()
         .filter_map(|l| l.split_whitespace().nth(4))
@@ -162,18 +270,17 @@ pub(crate) fn find_unmounted(
     targets: &[PathBuf],
 ) -> Result<Option<PathBuf>> {
     let table = MountTable::read(fs, data_dir, false)?;
-    let is_mounted = |path: &Path| table.mounts.iter().any(|mount| Path::new(mount) == path);
 
     for target in targets {
         let is_data = [data_dir, table.data_dir.as_path()]
             .into_iter()
             .any(|root| target.as_path() == root || belongs_to_k3s(target, root));
-        if !is_data || is_mounted(target) {
+        if !is_data || table.is_mounted(target) {
             continue;
         }
 
         // The mount table lists canonical paths.
-        if !fs.exists(target)? || !is_mounted(&resolve(fs, target)?) {
+        if !fs.exists(target)? || !table.is_mounted(&resolve(fs, target)?) {
             return Ok(Some(target.clone()));
         }
     }
@@ -183,6 +290,14 @@ pub(crate) fn find_unmounted(
 pub(crate) fn resolve(fs: &FileSystem, path: &Path) -> Result<PathBuf> {
     fs.canonicalize(path)
         .context(format!("cannot resolve {}", path.display()))
+}
+
+fn resolve_if_present(fs: &FileSystem, path: &Path) -> Result<PathBuf> {
+    if fs.exists(path)? {
+        resolve(fs, path)
+    } else {
+        Ok(path.to_owned())
+    }
 }
 
 /// Returns the directories below which a kubelet with a custom `root-dir` mounts volumes. Invalid
@@ -207,16 +322,15 @@ fn custom_volume_directories(k3s: &K3sHost) -> Vec<PathBuf> {
         })
 }
 
-/// The mount points that a reset detaches, in the order of the mount table.
-pub(crate) struct K3sMounts {
-    /// The volumes, root file systems and network namespaces of the pods.
-    pub(crate) pods: Vec<String>,
-    /// The other mounts in the data directory.
-    pub(crate) data: Vec<String>,
-}
+/// Returns the mount points of the volumes, root file systems and network namespaces of the pods.
+/// Parents precede their children.
+fn pod_mounts(k3s: &K3sHost, data_dir: &Path) -> Result<Vec<String>> {
+    let MountTable {
+        mut mounts,
+        data_dir,
+        ..
+    } = MountTable::read(&k3s.fs, data_dir, false)?;
 
-/// Returns the mount points that a reset detaches.
-pub(crate) fn k3s_mounts(k3s: &K3sHost, table: &MountTable) -> Result<K3sMounts> {
     // The mount table lists canonical paths, so resolve symlinks before comparing.
     let mut directories = Vec::new();
     for directory in MOUNTS
@@ -229,27 +343,31 @@ pub(crate) fn k3s_mounts(k3s: &K3sHost, table: &MountTable) -> Result<K3sMounts>
         }
     }
 
-    directories.extend(RUNTIME_DIRECTORIES.map(|name| table.data_dir.join(name)));
+    directories.extend(RUNTIME_DIRECTORIES.map(|name| data_dir.join(name)));
 
-    let (mut pods, mut data) = (Vec::new(), Vec::new());
-    for mount in &table.mounts {
-        if is_below(mount, &directories) || mount.starts_with(CNI_NETNS_PREFIX) {
-            pods.push(mount.clone());
-        } else if table.is_data_mount(mount) {
-            data.push(mount.clone());
-        }
-    }
-    Ok(K3sMounts { pods, data })
+    mounts.retain(|mount| is_below(mount, &directories) || mount.starts_with(CNI_NETNS_PREFIX));
+    mounts.sort();
+    Ok(mounts)
 }
 
-pub(crate) fn unmount_all(k3s: &K3sHost, mounts: &[String]) -> Result<()> {
-    // Unmount the innermost mounts first. The host's own mounts, such as a disk at
-    // /var/lib/rancher/k3s, stay mounted.
-    for mount in mounts.iter().rev() {
-        k3s.detach_mount(mount)
-            .context(format!("cannot unmount {mount}"))?;
+/// Lazily unmounts everything that k3s has mounted for the pods.
+pub(crate) async fn unmount_pods(k3s: &K3sHost, data_dir: &Path) -> Result<()> {
+    // A lazy unmount includes the nested mounts, whose paths can lead through unreachable storage.
+    for mount in pod_mounts(k3s, data_dir)? {
+        // With these flags, umount(8) neither resolves the path nor runs a helper.
+        let args = ["-lci", mount.as_str()];
+        let result = k3s.run("umount", &args, STORAGE_TIMEOUT).await;
+
+        // The kernel detaches a mount before it writes the remaining data, so a timeout is harmless.
+        let has_succeeded = result.as_ref().is_ok_and(system::CommandOutput::success);
+        if !has_succeeded && list_mounts(&k3s.fs)?.contains(&mount) {
+            // Another mount can cover the path. A later removal refuses a reachable mount point.
+            let output = result.map_err(|e| e.within(format!("cannot unmount {mount}")))?;
+            tracing::warn!("cannot unmount {mount}: {}", output.last_lines(1));
+        }
+
         if mount.starts_with(CNI_NETNS_PREFIX) {
-            let _ = k3s.fs.remove_file(mount);
+            let _ = k3s.fs.remove_file(&mount);
         }
     }
     Ok(())
@@ -266,7 +384,6 @@ fn is_below(mount: &str, directories: &[PathBuf]) -> bool {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::paths;
 
     pub(crate) fn write_mounts(fs: &FileSystem, mounts: &[PathBuf]) {
         let lines: Vec<String> = mounts
@@ -312,7 +429,25 @@ pub(crate) mod tests {
         let volume = "/disk/pods/1/volumes/kubernetes.io~secret/keys";
         write_mounts(fs, &["/disk", "/disk/postgres", volume].map(PathBuf::from));
 
-        let table = MountTable::read(fs, &paths::data(&k3s), false).unwrap();
-        assert_eq!(k3s_mounts(&k3s, &table).unwrap().pods, [volume]);
+        assert_eq!(pod_mounts(&k3s, &paths::data(&k3s)).unwrap(), [volume]);
+    }
+
+    #[test]
+    fn a_removal_skips_mounted_storage_and_follows_no_link() {
+        let root = tempfile::tempdir().unwrap();
+        let (fs, data) = (&FileSystem::at(root.path()), Path::new("/data"));
+        for directory in ["/disk/server/db/etcd", "/disk/server/tls", "/disk/other"] {
+            fs.create_dir_all(directory).unwrap();
+        }
+        fs.symlink("/disk", data).unwrap();
+        write_mounts(fs, &["/disk/server/db".into()]);
+        let table = MountTable::read(fs, data, false).unwrap();
+        let remove = |path: &str| table.remove_around_storage(fs, Path::new(path)).unwrap();
+
+        assert!(!remove("/data/server/db/etcd"));
+        assert!(remove("/data/server") && remove("/data"));
+
+        assert!(!fs.exists("/disk/server/tls").unwrap());
+        assert!(fs.exists("/disk/server/db/etcd").unwrap() && fs.exists("/disk/other").unwrap());
     }
 }

@@ -1,6 +1,6 @@
 //! Removes the pods, network configuration and data that k3s created on a host.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use crate::K3sHost;
 use crate::paths::{self, KUBELET};
 use crate::removal::mounts::{
-    DIRECTORIES, MountTable, belongs_to_k3s, find_mounts_and_links, k3s_mounts,
-    movable_directories, resolve, unmount_all,
+    DIRECTORIES, MountTable, belongs_to_k3s, find_mounts_and_links, movable_directories, resolve,
+    unmount_pods,
 };
 use crate::removal::packet_filter::remove_rules;
 
@@ -46,6 +46,9 @@ pub(crate) struct SetupRecord {
     /// The directories of k3s that existed but were empty, such as those that the package
     /// k3s-selinux creates. A reset keeps these directories, and deletes their contents.
     empty: BTreeSet<PathBuf>,
+    /// The mount points that contained the data directory and the kubelet directory, by directory.
+    /// The root file system has no entry.
+    volumes: BTreeMap<PathBuf, PathBuf>,
 }
 
 impl SetupRecord {
@@ -61,10 +64,17 @@ impl SetupRecord {
             }
         }
 
-        // A reset detaches these mounts, and must keep the files that the mounts hide.
+        // A reset must keep the files that these mounts hide, even if a mount is gone by then.
         let table = MountTable::read(&k3s.fs, &data_dir, false)?;
         let mut mounts = table.below(&k3s.fs, &data_dir)?;
         mounts.extend(table.below(&k3s.fs, Path::new(KUBELET))?);
+
+        let mut volumes = BTreeMap::new();
+        for directory in [data_dir.as_path(), Path::new(KUBELET)] {
+            if let Some(mount) = table.containing(&k3s.fs, directory)? {
+                volumes.insert(directory.to_owned(), mount);
+            }
+        }
 
         let kubelet = k3s.fs.entries(KUBELET)?;
         let mut present = directory_leaves(&k3s.fs, &data_dir, &mounts)?;
@@ -91,6 +101,7 @@ impl SetupRecord {
             absent,
             present: present.into_iter().collect(),
             empty,
+            volumes,
             data_dir,
         })
     }
@@ -123,9 +134,19 @@ impl SetupRecord {
         MountTable::read(fs, &self.data_dir, is_exclusive)
     }
 
+    /// Returns the directories whose storage is no longer mounted. These directories now show the
+    /// files that the mount hid during the setup.
+    fn uncovered(&self, table: &MountTable) -> Vec<PathBuf> {
+        self.volumes
+            .iter()
+            .filter(|(_, mount)| !table.is_mounted(mount))
+            .map(|(directory, _)| directory.clone())
+            .collect()
+    }
+
     /// Returns the paths of the directories whose contents a reset keeps, because a mount
     /// point or a symlink in the data directory leads there, or because an earlier kubelet used the
-    /// directory. Call this method before [`unmount_all`].
+    /// directory.
     fn kept_storage(&self, fs: &FileSystem, table: &MountTable) -> Result<BTreeSet<PathBuf>> {
         let data_dir = &table.data_dir;
 
@@ -142,9 +163,16 @@ impl SetupRecord {
         let mut names: Vec<&Path> = movable_directories();
         names.extend(children);
 
-        let external = find_mounts_and_links(fs, table, &names)?;
+        // Any parent of a leaf can have become a link to unreachable storage.
+        let mut searched: BTreeSet<&Path> = names.iter().copied().collect();
+        searched.extend(leaves.iter().flat_map(|leaf| leaf.ancestors().skip(1)));
+        searched.remove(Path::new(""));
+        let searched: Vec<&Path> = searched.into_iter().collect();
+
+        let external = find_mounts_and_links(fs, table, &searched)?;
         let is_local = |path: &Path| !external.keys().any(|entry| path.starts_with(entry));
         let mut kept: BTreeSet<PathBuf> = external.values().cloned().collect();
+        kept.extend(self.uncovered(table));
 
         // A Btrfs subvolume is not in the mount table. A reset deletes a new subvolume.
         for name in names {
@@ -155,7 +183,7 @@ impl SetupRecord {
             }
         }
 
-        // The record also covers the mounts that an interrupted reset has detached.
+        // The record also covers the storage that was unmounted after the setup.
         for leaf in leaves {
             let path = data_dir.join(leaf);
             if is_local(&path) && fs.link_target(&path)?.is_none() && fs.is_dir(&path)? {
@@ -173,6 +201,10 @@ impl SetupRecord {
 
     /// Returns the paths that were added since the setup, in the order of their deletion.
     fn added_paths(self, fs: &FileSystem) -> Result<Vec<PathBuf>> {
+        let table = self.mount_table(fs)?;
+        let mounts = table.below(fs, &self.data_dir)?;
+        let uncovered = self.uncovered(&table);
+
         let mut paths = fs.entries(KUBELET)?;
         paths.retain(|path| !self.kubelet.iter().any(|name| path.ends_with(name)));
 
@@ -182,18 +214,20 @@ impl SetupRecord {
             paths.extend(DIRECTORIES.map(|directory| self.data_dir.join(directory)));
         } else {
             // The directory can contain images for an air-gapped host, for example.
-            let mut added = added_since(fs, &self.data_dir, &self.present)?;
+            let mut added = added_since(fs, &self.data_dir, &self.present, &mounts)?;
             added.retain(|path| belongs_to_k3s(path, &self.data_dir));
             paths.extend(added);
         }
 
         for directory in &self.empty {
-            if is_plain_path(fs, directory, &self.data_dir)? {
+            let is_mounted = mounts.iter().any(|mount| directory.starts_with(mount));
+            if !is_mounted && is_plain_path(fs, directory, &self.data_dir)? {
                 paths.extend(fs.entries(directory)?);
             }
         }
 
         paths.extend(self.absent);
+        paths.retain(|path| !uncovered.iter().any(|kept| path.starts_with(kept)));
         Ok(paths)
     }
 }
@@ -221,15 +255,17 @@ pub async fn undo_k3s(
 
     host.report_waiting("undo", "stopping the pods and deleting the k3s data");
     stop_pods(k3s).await?;
+    remove_mounts_and_network(k3s, &record.data_dir).await?;
+
     let table = record.mount_table(&host.fs)?;
     let kept = record.kept_storage(&host.fs, &table)?;
-    remove_mounts_and_network(k3s, &table).await?;
-
     let mut removed = 0;
     for path in record.added_paths(&host.fs)? {
-        removed += usize::from(host.fs.remove_tree(&path)?);
+        removed += usize::from(table.remove_around_storage(&host.fs, &path)?);
     }
-    clear_imported_images(k3s)?;
+    if !table.is_mounted(&table.data_dir.join("agent")) {
+        clear_imported_images(k3s)?;
+    }
 
     Ok(if let Some(change) = report_kept(&kept) {
         change
@@ -262,15 +298,11 @@ pub(crate) async fn stop_pods(machine: &Machine) -> Result<()> {
 }
 
 /// Removes the mounts, network interfaces and iptables rules of k3s, after [`stop_pods`].
-pub(crate) async fn remove_mounts_and_network(k3s: &K3sHost, table: &MountTable) -> Result<()> {
+pub(crate) async fn remove_mounts_and_network(k3s: &K3sHost, data_dir: &Path) -> Result<()> {
     // A network volume can need the iptables rules of a Service until the volume is unmounted.
-    let mounts = k3s_mounts(k3s, table)?;
-    unmount_all(k3s, &mounts.pods)?;
+    unmount_pods(k3s, data_dir).await?;
     remove_links(k3s).await?;
-    remove_rules(k3s).await?;
-
-    // These mounts can contain the iptables binaries. A retry also needs the mounts for its report.
-    unmount_all(k3s, &mounts.data)
+    remove_rules(k3s).await
 }
 
 /// Truncates the list of imported image archives, because the images have been deleted. The user
@@ -359,22 +391,23 @@ fn directory_leaves(
 }
 
 /// Returns the topmost paths that were added below `directory` since [`directory_leaves`] returned
-/// `present`. Skips a directory that has since become a symlink or a mount point.
+/// `present`. Skips the `mounts`, and each directory that has since become a symlink.
 fn added_since(
     fs: &FileSystem,
     directory: &Path,
     present: &BTreeSet<PathBuf>,
+    mounts: &BTreeSet<PathBuf>,
 ) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for path in fs
         .entries(directory)?
         .into_iter()
-        .filter(|path| !present.contains(path))
+        .filter(|path| !present.contains(path) && !mounts.contains(path))
     {
         if !present.iter().any(|leaf| leaf.starts_with(&path)) {
             found.push(path);
         } else if is_plain_directory(fs, &path)? {
-            found.extend(added_since(fs, &path, present)?);
+            found.extend(added_since(fs, &path, present, mounts)?);
         }
     }
     Ok(found)
@@ -598,7 +631,7 @@ mod tests {
         ] {
             write(path);
         }
-        let mut added = added_since(fs, data, &present).unwrap();
+        let mut added = added_since(fs, data, &present, &BTreeSet::new()).unwrap();
         added.sort();
         assert_eq!(
             added,
@@ -748,12 +781,34 @@ mod tests {
 
         let record = SetupRecord::observe(&k3s, &[]).unwrap();
         fs.create_dir_all(data.join("agent")).unwrap();
-        // These files appear when the reset detaches the mounts.
+        // These files appear when the storage is unmounted.
+        write_mounts(fs, &[]);
         for mount in &mounts {
             fs.write(mount.join("hidden"), "").unwrap();
         }
 
         assert_eq!(record.added_paths(fs).unwrap(), [data.join("agent")]);
+    }
+
+    #[test]
+    fn a_directory_whose_storage_was_unmounted_is_kept() {
+        let root = tempfile::tempdir().unwrap();
+        let k3s = K3sHost::at(root.path());
+        let (fs, data) = (&k3s.fs, paths::data(&k3s));
+        write_mounts(fs, &["/", "/var/lib/rancher", KUBELET].map(PathBuf::from));
+        let observe = || SetupRecord::observe(&k3s, &[paths::DEFAULT_DATA]).unwrap();
+        let (mounted, unmounted) = (observe(), observe());
+        fs.create_dir_all(data.join("server")).unwrap();
+        fs.create_dir_all(Path::new(KUBELET).join("pods")).unwrap();
+        assert!(mounted.added_paths(fs).unwrap().contains(&data));
+
+        write_mounts(fs, &[]);
+
+        assert_eq!(
+            kept_storage(&unmounted, fs),
+            BTreeSet::from([data, PathBuf::from(KUBELET)])
+        );
+        assert!(unmounted.added_paths(fs).unwrap().is_empty());
     }
 
     #[test]
@@ -828,6 +883,7 @@ mod tests {
             kept_storage(&record, &failing),
             BTreeSet::from([PathBuf::from("/unreachable"), data.join("storage")])
         );
+        assert_eq!(record.added_paths(&failing).unwrap(), [data.join("server")]);
     }
 
     #[test]
@@ -915,12 +971,6 @@ mod tests {
         ] {
             let expected: BTreeSet<PathBuf> =
                 names.into_iter().map(|name| data.join(name)).collect();
-            let mounts = k3s_mounts(&k3s, &record.mount_table(fs).unwrap())
-                .unwrap()
-                .data;
-            let detached: BTreeSet<PathBuf> = mounts.into_iter().map(PathBuf::from).collect();
-
-            assert_eq!(detached, expected);
             assert_eq!(kept_storage(&record, fs), expected);
         }
     }
@@ -938,12 +988,6 @@ mod tests {
         fs.symlink("/disk", &data).unwrap();
         write_mounts(fs, &["/disk/postgres".into(), "/disk/storage".into()]);
 
-        assert_eq!(
-            k3s_mounts(&k3s, &record.mount_table(fs).unwrap())
-                .unwrap()
-                .data,
-            ["/disk/storage"]
-        );
         assert_eq!(
             kept_storage(&record, fs),
             BTreeSet::from([PathBuf::from("/disk/storage")])

@@ -86,18 +86,20 @@ impl TreeRemoval {
         name: &CStr,
         ancestors: &[BorrowedFd<'_>],
     ) -> Result<(), RemovalError> {
-        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let child = match openat(directory, name, flags, Mode::empty()) {
-            Ok(child) => child,
-            // Depending on the kernel, opening a symbolic link fails with either error.
-            Err(Errno::NOTDIR | Errno::LOOP) => {
-                return match unlinkat(directory, name, AtFlags::empty()) {
-                    Err(Errno::BUSY) => Err(RemovalError::Mounted(path_of(directory, name))),
-                    result => Ok(result?),
-                };
-            }
-            Err(e) => return Err(e.into()),
+        // Unlike open(2), these calls do not access a file system that is mounted on the entry. That
+        // access would hang if the server of a network file system is unreachable.
+        let removed = match unlinkat(directory, name, AtFlags::REMOVEDIR) {
+            Err(Errno::NOTDIR) => unlinkat(directory, name, AtFlags::empty()),
+            removed => removed,
         };
+        match removed {
+            Err(Errno::NOTEMPTY | Errno::EXIST) => {}
+            Err(Errno::BUSY) => return Err(RemovalError::Mounted(path_of(directory, name))),
+            removed => return Ok(removed?),
+        }
+
+        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let child = openat(directory, name, flags, Mode::empty())?;
 
         // The check and the removal use the same descriptor, so a later mount over the directory
         // cannot redirect the removal.

@@ -327,9 +327,4 @@ impl Machine {
     pub fn kill_process(&self, pid: u32) -> io::Result<()> {
         self.os.kill_process(pid)
     }
-
-    /// Lazily unmounts the file system at `path`. Also succeeds if `path` is not a mount point.
-    pub fn detach_mount(&self, path: &str) -> io::Result<()> {
-        self.os.detach_mount(path)
-    }
 }

@@ -86,8 +86,6 @@ pub trait Os: Send + Sync {
     fn source_address(&self, destination: IpAddr) -> io::Result<IpAddr>;
     /// Kills a process if the process exists.
     fn kill_process(&self, pid: u32) -> io::Result<()>;
-    /// Lazily unmounts `path` if the path is a mount point.
-    fn detach_mount(&self, path: &str) -> io::Result<()>;
     /// Sends an entry in the native protocol to the systemd journal.
     fn log(&self, entry: &str) -> io::Result<()>;
 }
@@ -226,10 +224,6 @@ impl Os for LocalOs {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
             Err(e) => Err(e.into()),
         }
-    }
-
-    fn detach_mount(&self, path: &str) -> io::Result<()> {
-        platform::detach_mount(path)
     }
 
     fn log(&self, entry: &str) -> io::Result<()> {

@@ -3,8 +3,6 @@
 use std::fs::File;
 use std::io;
 
-use rustix::io::Errno;
-use rustix::mount::{UnmountFlags, unmount};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use rustix::time::{ClockId, clock_gettime};
@@ -24,15 +22,6 @@ pub fn total_memory() -> io::Result<u64> {
 /// Returns the time since the boot of this host in seconds, including any time in suspend.
 pub fn uptime() -> io::Result<i64> {
     Ok(clock_gettime(ClockId::Boottime).tv_sec)
-}
-
-/// Lazily unmounts the file system at `path` (`MNT_DETACH` in umount(2)). Also succeeds if `path`
-/// does not exist or is not a mount point.
-pub fn detach_mount(path: &str) -> io::Result<()> {
-    match unmount(path, UnmountFlags::DETACH) {
-        Ok(()) | Err(Errno::INVAL | Errno::NOENT) => Ok(()),
-        Err(e) => Err(e.into()),
-    }
 }
 
 /// Opens a non-blocking netlink socket to the netfilter subsystem of the kernel.

@@ -27,11 +27,6 @@ pub fn uptime() -> io::Result<i64> {
     Err(unsupported("reading the uptime"))
 }
 
-/// Always fails, because a lazy unmount requires Linux.
-pub fn detach_mount(_path: &str) -> io::Result<()> {
-    Err(unsupported("detaching a mount"))
-}
-
 /// Always fails, because netlink requires Linux.
 pub fn open_netfilter_socket() -> io::Result<File> {
     Err(unsupported("opening a netlink socket"))

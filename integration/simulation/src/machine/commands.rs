@@ -55,7 +55,8 @@ impl Commands for Process {
 
         // Later arguments contain times and tokens, which differ between runs.
         let operation = format!("{binary} {}", args[..args.len().min(3)].join(" "));
-        if binary.ends_with("-save") || args.iter().any(|arg| QUERY_ARGUMENTS.contains(arg)) {
+        let is_query = binary == "stat" || binary.ends_with("-save");
+        if is_query || args.iter().any(|arg| QUERY_ARGUMENTS.contains(arg)) {
             world
                 .query(*host, Layer::Command, operation)
                 .context(&context)?;
@@ -103,7 +104,7 @@ fn run(state: &mut State, host: HostId, binary: &str, args: &[&str]) -> Result<S
         .to_string()),
         ("ip", ["-j", .., "-6", "route", "show"]) => Ok("[]".into()),
         ("journalctl", ["--unit", unit, options @ ..]) => Ok(journal(state, host, unit, options)),
-        ("modprobe", ["--showconfig"]) | ("sync", _) => Ok(String::new()),
+        ("modprobe", ["--showconfig"]) | ("stat" | "sync" | "umount", _) => Ok(String::new()),
         _ => super::grub::run_tool(&state.hosts[host].disk, binary, args)
             .map_or_else(|| state.run_program(host, binary, args), Ok),
     }

@@ -171,11 +171,6 @@ impl Os for Process {
         self.world.change(self.host, Layer::Os, "kill")
     }
 
-    fn detach_mount(&self, path: &str) -> io::Result<()> {
-        self.world
-            .change(self.host, Layer::Os, format!("unmount {path}"))
-    }
-
     fn log(&self, entry: &str) -> io::Result<()> {
         self.world.state().hosts[self.host]
             .machine

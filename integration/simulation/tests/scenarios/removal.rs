@@ -564,26 +564,75 @@ fn a_reset_fails_until_the_pods_and_the_iptables_rules_are_gone() {
     disk.write_executable("/usr/sbin/iptables-save", "cannot acquire the lock");
     let bundled = format!("{DATA}/data/current/bin/aux/iptables-save");
     disk.write_executable(&bundled, "the bundled command failed");
-    let table = format!("2 1 8:2 / {DATA}/data rw - ext4 /dev/sdb rw\n");
-    disk.write("/proc/self/mountinfo", table);
-    let unmounts = |changes: &[String]| changes.iter().any(|change| change.contains("unmount"));
 
     for (cause, obstacle) in [
         ("process 70", "/proc/70"),
         ("the bundled command", bundled.as_str()),
         ("the lock", "/usr/sbin/iptables-save"),
     ] {
-        let changes = world.changes_of(async |w| {
-            let error = w.reset(A1, ResetMode::KeepQuorum).await.unwrap_err();
-            assert!(error.chain().contains(cause), "{error}");
-            Ok(())
-        });
-        assert!(disk.exists(DATA) && !unmounts(&changes), "{changes:#?}");
+        let error = world.run(reset_agent).unwrap_err();
+        assert!(error.chain().contains(cause), "{error}");
+        assert!(disk.exists(DATA));
         disk.remove(obstacle);
     }
 
-    let changes = world.changes_of(async |w| w.reset(A1, ResetMode::KeepQuorum).await);
-    assert!(!disk.exists(DATA) && unmounts(&changes), "{changes:#?}");
+    world.run(reset_agent).unwrap();
+    assert!(!disk.exists(DATA));
+}
+
+async fn reset_agent(world: &World) -> Result<()> {
+    world.reset(A1, ResetMode::KeepQuorum).await
+}
+
+fn mount_nfs(world: &World, host: HostId, mounts: &[&str]) {
+    let lines: Vec<String> = mounts
+        .iter()
+        .map(|mount| format!("2 1 0:50 / {mount} rw - nfs4 nas:/export rw"))
+        .collect();
+    world
+        .disk(host)
+        .write("/proc/self/mountinfo", lines.join("\n"));
+}
+
+#[test]
+fn a_reset_changes_nothing_while_the_storage_of_k3s_does_not_respond() {
+    for name in ["agent", "agent/images"] {
+        let world = World::cluster();
+        let directory = format!("{DATA}/{name}");
+        mount_nfs(&world, A1, &[directory.as_str()]);
+
+        let query = format!("stat --file-system {directory}");
+        world.fail(A1, Layer::Command, &query);
+        let error = world.run(reset_agent).unwrap_err();
+
+        assert_eq!(error.kind, ErrorKind::Refused, "{error}");
+        assert!(error.chain().contains(&directory), "{error}");
+        world.state().check_healthy(&NODES).unwrap();
+    }
+}
+
+#[test]
+fn a_reset_unmounts_only_pod_volumes_and_keeps_the_files_at_other_mounts() {
+    let world = World::cluster();
+    let (storage, volume) = (format!("{DATA}/storage"), "/var/lib/kubelet/pods/1/nfs");
+    let (file, nested) = (format!("{storage}/file"), format!("{volume}/nested"));
+    world.disk(A1).write(&file, "");
+    world.disk(A1).write(&nested, "");
+    mount_nfs(&world, A1, &[storage.as_str(), nested.as_str(), volume]);
+
+    // The volume is still mounted after the command has failed.
+    world.fail(A1, Layer::Command, "umount");
+    assert!(world.run(reset_agent).is_err());
+    assert!(world.disk(A1).exists(&nested));
+
+    let changes = world.changes_of(reset_agent);
+    let unmounted: Vec<&str> = changes
+        .iter()
+        .filter_map(|change| change.split_once("umount -lci ")?.1.split(' ').next())
+        .collect();
+    assert_eq!(unmounted, [volume, nested.as_str()]);
+    assert!(world.disk(A1).exists(&file));
+    assert!(!world.disk(A1).exists(format!("{DATA}/agent")));
 }
 
 #[test]

@@ -271,9 +271,6 @@ impl Os for TestHost {
     fn kill_process(&self, _: u32) -> io::Result<()> {
         Err(Unsupported.into())
     }
-    fn detach_mount(&self, _: &str) -> io::Result<()> {
-        Err(Unsupported.into())
-    }
     fn log(&self, _: &str) -> io::Result<()> {
         Ok(())
     }
