@@ -7,9 +7,9 @@ use std::path::Path;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use host::job::host::CollectSupport;
-use host::support::{Redactor, SupportFiles, collect_support, yaml_as_json};
+use host::support::{SupportFiles, collect_support, yaml_as_json};
 use jiff::Timestamp;
-use system::{Context as _, Error, Result};
+use system::{Context as _, Error, Redactor, Result};
 use tempfile::NamedTempFile;
 use tokio_util::sync::CancellationToken;
 

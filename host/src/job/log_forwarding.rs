@@ -4,9 +4,8 @@ use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
 use remote::protocol::FromNode;
+use system::Redactor;
 use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender};
-
-use crate::support::Redactor;
 
 struct LogDestination {
     /// The sender of messages to the workstation. The sender is weak, because `smartup node` exits

@@ -5,10 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use config::ManifestObject;
 use kube::api::DynamicObject;
 use serde_json::{Value, json};
-use system::{Result, StateChange};
+use system::{Redactor, Result, StateChange};
 
 use super::api::CHECKSUM;
-use crate::support::Redactor;
 
 /// The maximum total size of the diffs in bytes. The diffs travel in a single protocol message.
 const MAX_TOTAL_SIZE: usize = 1 << 20;

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use config::{Role, SnapshotSchedule};
 use k3s::{ENV_FILE, EnvFile, K3sHost, Origin, paths};
 use serde_json::Value;
-use system::{Error, Result, UnitCommand};
+use system::{Error, Redactor, Result, UnitCommand};
 
-use super::{CollectedFile, Redactor, pretty_json};
+use super::{CollectedFile, pretty_json};
 use crate::membership::Membership;
 use crate::secrets::pending_tokens_path;
 use crate::snapshot::schedule;

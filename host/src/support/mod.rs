@@ -6,7 +6,6 @@
 
 mod cluster_objects;
 mod host_files;
-mod redactor;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,11 +14,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use k3s::K3sHost;
 use serde::Serialize;
-use system::{Context as _, Error, Result};
+use system::{Context as _, Error, Redactor, Result};
 use tokio_util::sync::CancellationToken;
 
 pub use self::host_files::yaml_as_json;
-pub use self::redactor::Redactor;
 use crate::doctor::{ExaminedHost, examine_host};
 use crate::status::gather_status;
 

@@ -7,7 +7,8 @@ use std::ops::Range;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use regex::Regex;
-use system::{Context as _, Result};
+
+use crate::{Context as _, Result};
 
 /// The placeholder that replaces a secret.
 const REDACTED: &str = "(redacted)";
