@@ -1,6 +1,7 @@
 //! Formats the update history of the nodes.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use host::format_table;
 use jiff::tz::TimeZone;
@@ -32,6 +33,19 @@ impl PastUpdate {
                 change.outcome.to_string(),
             ]
         })
+    }
+
+    /// Returns the section with the output of the package manager, if the update has any.
+    fn output_section(&self, zone: &TimeZone) -> Option<String> {
+        // A compromised node must not send escape sequences to the terminal.
+        let lines = self.record.output()?.lines();
+        let lines: Vec<_> = lines.map(|l| l.replace(char::is_control, " ")).collect();
+        Some(format!(
+            "Last output of the package manager on {}, {}:\n  {}",
+            self.node,
+            time_format::local_and_utc(self.record.time(), zone),
+            lines.join("\n  ")
+        ))
     }
 
     /// Returns the cells of the update's row in the history table.
@@ -104,8 +118,8 @@ pub fn past_updates(nodes: Vec<NodeRecords>) -> Vec<PastUpdate> {
     all
 }
 
-/// Formats the history tables. `selected` contains the node names from the command line, and is
-/// empty for all nodes.
+/// Formats the history tables, and the newest output of the package manager on each node. `selected`
+/// contains the node names from the command line, and is empty for all nodes.
 pub fn format_history(all: &[PastUpdate], selected: &[String], zone: &TimeZone) -> String {
     match selected {
         _ if !all.is_empty() => {}
@@ -132,6 +146,12 @@ pub fn format_history(all: &[PastUpdate], selected: &[String], zone: &TimeZone) 
         let header = ["time", "node", "from", "to", "outcome"];
         let table = format_table(&header, changes);
         sections.push(format!("Package changes:\n{table}"));
+    }
+
+    let mut shown = BTreeSet::new();
+    for past in all {
+        let section = past.output_section(zone);
+        sections.extend(section.filter(|_| shown.insert(&past.node)));
     }
 
     let mut runs = all.iter().filter_map(|past| past.record.run());
@@ -248,5 +268,34 @@ mod tests {
             };
             assert_eq!(past.table_cells(&TimeZone::UTC).pop().unwrap(), outcome);
         }
+    }
+
+    #[test]
+    fn shows_the_newest_output_of_each_node() {
+        let past = |node: &str, output: &str| {
+            let record = json!({
+                "state": "Unfinished", "transaction": "0123456789abcdef",
+                "startedAt": "2026-11-21T01:00:00Z", "changes": [], "output": output,
+            });
+            PastUpdate {
+                node: node.into(),
+                record: serde_json::from_value(record).unwrap(),
+            }
+        };
+        let all = [
+            past("h1", "one\n\u{1b}two"),
+            past("h1", "older"),
+            past("h2", "three"),
+        ];
+
+        let text = format_history(&all, &[], &TimeZone::UTC);
+        insta::assert_snapshot!(text.split_once("\n\n").unwrap().1, @"
+        Last output of the package manager on h1, Sat 2026-11-21 01:00 UTC:
+          one
+           two
+
+        Last output of the package manager on h2, Sat 2026-11-21 01:00 UTC:
+          three
+        ");
     }
 }

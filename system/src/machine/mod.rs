@@ -167,6 +167,23 @@ impl Machine {
         self.commands.run_monitored(&argv, &self.progress).await
     }
 
+    /// Runs a command like [`Self::run_monitored`], and adds its output to
+    /// [`Self::recorded_output`].
+    ///
+    /// # Errors
+    /// See [`Self::run_monitored`].
+    pub async fn run_recorded<S: AsRef<str>>(&self, argv: &[S]) -> Result<CommandOutput> {
+        let argv: Vec<&str> = argv.iter().map(AsRef::as_ref).collect();
+        let progress = self.progress.recording();
+        self.commands.run_monitored(&argv, &progress).await
+    }
+
+    /// Returns the last 200 lines that the commands of [`Self::run_recorded`] have printed so far,
+    /// to stdout or stderr. The text can contain secrets.
+    pub fn recorded_output(&self) -> String {
+        self.progress.recorded_output()
+    }
+
     /// Returns a snapshot of the output and CPU counters of [`Self::run_monitored`], for detecting a
     /// hung command.
     pub fn progress_mark(&self) -> ProgressMark {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncRead;
 
-use super::progress::CommandProgress;
+use super::progress::{CommandProgress, MAX_LINE_BYTES};
 use crate::command::{CommandOutput, MAX_OUTPUT, PACKAGE_ENVIRONMENT, child_command};
 use crate::{Context as _, OutputTail, Result};
 
@@ -87,12 +87,26 @@ async fn read_output(
     progress: &CommandProgress,
 ) -> std::io::Result<()> {
     let Some(pipe) = pipe else { return Ok(()) };
+
+    // Only complete lines are recorded, so that stdout and stderr never mix within a line.
+    let mut line = Vec::new();
     tail.read_from(pipe, |written| {
         if written.contains(&b'\n') {
             progress.line_read();
         }
+        for part in written.split_inclusive(|byte| *byte == b'\n') {
+            line.extend_from_slice(part);
+            line.truncate(MAX_LINE_BYTES + 1);
+            if part.ends_with(b"\n") {
+                progress.record_line(&line);
+                line.clear();
+            }
+        }
     })
-    .await
+    .await?;
+
+    progress.record_line(&line);
+    Ok(())
 }
 
 /// A guard that kills a process group when dropped, unless the guard was disarmed.
@@ -142,6 +156,23 @@ mod tests {
             (out.code, out.stdout.as_str(), out.stderr.as_str()),
             (Some(3), "C noninteractive\n", "bad\n")
         );
+    }
+
+    #[tokio::test]
+    async fn records_the_last_complete_lines_of_recorded_commands() {
+        let host = Machine::local();
+        for script in [
+            "seq 300",
+            r"printf '%2000s\n\n5%%\r100%%\r\nE: no' secret >&2",
+        ] {
+            host.run_recorded(&["sh", "-c", script]).await.unwrap();
+        }
+        host.run_monitored(&["echo", "a query"]).await.unwrap();
+
+        let output = host.recorded_output();
+        assert!(output.starts_with("104\n"), "{output}");
+        let end = "\n300\n(a long line is omitted)\n100%\nE: no";
+        assert!(output.ends_with(end), "{output}");
     }
 
     #[tokio::test]

@@ -1,9 +1,9 @@
-//! Distinguishes a command that makes progress from a hung command.
+//! Distinguishes a command that makes progress from a hung command, and records its last lines.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::fs;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rustix::process::Pid;
 use tokio::time::Instant;
@@ -25,6 +25,11 @@ const TICKS_PER_SECOND: u128 = 100;
 /// progress. While waiting for a hung script, apt polls several times per second and uses 0.2% of a
 /// core (measured in the lab).
 const IDLE_DIVISOR: u128 = 50;
+/// The number of recorded lines, which is several screens of a terminal.
+const MAX_RECORDED_LINES: usize = 200;
+/// The maximum length of a recorded line, in bytes. A longer line is omitted, because a redactor
+/// would not recognize a truncated secret.
+pub(super) const MAX_LINE_BYTES: usize = 1024;
 
 impl ProgressMark {
     /// Returns true if the command made progress since `earlier`: the command printed a line, or
@@ -39,34 +44,80 @@ impl ProgressMark {
 
 /// The progress of the commands of [`crate::Machine::run_monitored`]. Clones share the counters.
 #[derive(Debug, Clone, Default)]
-pub struct CommandProgress(Arc<ProgressState>);
+pub struct CommandProgress {
+    state: Arc<ProgressState>,
+    /// True if the output of the command is recorded.
+    is_recording: bool,
+}
 
 #[derive(Debug, Default)]
 struct ProgressState {
     lines: AtomicU64,
     /// The PID of the running command whose progress is tracked, or 0 if no command is running.
     leader: AtomicI32,
+    /// The last lines of the recorded commands, oldest first.
+    recorded: Mutex<VecDeque<String>>,
 }
 
 impl CommandProgress {
     pub(crate) fn command_started(&self, leader: Option<Pid>) {
-        self.0.leader.store(
+        self.state.leader.store(
             leader.map_or(0, |pid| pid.as_raw_nonzero().get()),
             Ordering::Relaxed,
         );
     }
 
     pub(crate) fn command_ended(&self) {
-        self.0.leader.store(0, Ordering::Relaxed);
+        self.state.leader.store(0, Ordering::Relaxed);
     }
 
     /// Records that a command has printed a line.
     pub fn line_read(&self) {
-        self.0.lines.fetch_add(1, Ordering::Relaxed);
+        self.state.lines.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns a clone that also records the output of its commands.
+    pub(crate) fn recording(&self) -> Self {
+        Self {
+            is_recording: true,
+            ..self.clone()
+        }
+    }
+
+    /// Records a complete line of output. A progress bar leaves only its last state.
+    pub(super) fn record_line(&self, line: &[u8]) {
+        if !self.is_recording {
+            return;
+        }
+
+        let text = String::from_utf8_lossy(line);
+        let shown = if line.len() > MAX_LINE_BYTES {
+            "(a long line is omitted)"
+        } else {
+            text.trim_end().rsplit('\r').next().unwrap_or_default()
+        };
+        if shown.is_empty() {
+            return;
+        }
+
+        let mut lines = self.recorded_lines();
+        if lines.len() == MAX_RECORDED_LINES {
+            lines.pop_front();
+        }
+        lines.push_back(shown.to_owned());
+    }
+
+    pub(crate) fn recorded_output(&self) -> String {
+        self.recorded_lines().make_contiguous().join("\n")
+    }
+
+    fn recorded_lines(&self) -> MutexGuard<'_, VecDeque<String>> {
+        let lines = self.state.recorded.lock();
+        lines.unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn current_mark(&self) -> ProgressMark {
-        let leader = self.0.leader.load(Ordering::Relaxed);
+        let leader = self.state.leader.load(Ordering::Relaxed);
         let time = if leader == 0 {
             0
         } else {
@@ -74,7 +125,7 @@ impl CommandProgress {
         };
         ProgressMark {
             at: Instant::now(),
-            lines: self.0.lines.load(Ordering::Relaxed),
+            lines: self.state.lines.load(Ordering::Relaxed),
             time,
         }
     }

@@ -371,8 +371,48 @@ pub(super) fn reboot_need(
     }
 }
 
-/// Truncates a text to 1024 characters, the maximum length that the API accepts.
+/// Prepares a text for the API: removes the users, passwords and queries of URLs, and truncates the
+/// text to 1024 characters, the maximum length that the API accepts.
 pub(super) fn shorten_text(text: &str) -> String {
     const MAX_CHARS: usize = 1024;
-    text.chars().take(MAX_CHARS).collect()
+    cut_urls(text, &['?']).chars().take(MAX_CHARS).collect()
+}
+
+/// Removes the user and the password from each URL in `text`, and ends the URL before the first of
+/// the characters `ends`. Repository URLs can contain credentials in all these places.
+pub(super) fn cut_urls(text: &str, ends: &[char]) -> String {
+    let cut = |word: &str| {
+        let Some((scheme, rest)) = word.split_once("://") else {
+            return word.to_owned();
+        };
+
+        let (address, space) = rest.split_at(rest.trim_end().len());
+        let start = address.rfind('@').map_or(0, |at| at + 1);
+        let (end, mark) = address
+            .find(ends)
+            .map_or((address.len(), ""), |end| (end, "…"));
+        let shown = address.get(start..end).unwrap_or_default();
+        format!("{scheme}://{shown}{mark}{space}")
+    };
+    text.split_inclusive(char::is_whitespace).map(cut).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_has_no_repository_credentials() {
+        for (text, shown) in [
+            (
+                "get https://me:s3cret@repo/a\nnow",
+                "get https://repo/a\nnow",
+            ),
+            ("https://repo/a?s3cret failed", "https://repo/a… failed"),
+            ("https://me:s3?cret@repo/a", "https://…"),
+            ("ask root@host? no", "ask root@host? no"),
+        ] {
+            assert_eq!(shorten_text(text), shown);
+        }
+    }
 }

@@ -101,7 +101,7 @@ pub async fn run_task(
     let outcome = tokio::select! {
         biased;
         outcome = Box::pin(runner.execute(&task)) => outcome,
-        never = runner.signal_progress() => match never {},
+        never = runner.signal_progress(task.transaction.as_ref()) => match never {},
     };
 
     let started_log = state_dir.read_log(unit)?.filter(|j| j.task == task.at);
@@ -137,6 +137,7 @@ pub async fn run_task(
     } else {
         state_dir.write_log(unit, &log)?;
     }
+    history::record_output(host, task.transaction.as_ref(), &host.recorded_output());
     history::record_outcomes(host, find_manager, &task, &log).await;
 
     if matches!(
@@ -249,9 +250,11 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
     }
 
     /// Records the host uptime in the state directory whenever the running task makes progress.
-    /// Never returns.
-    async fn signal_progress(&self) -> std::convert::Infallible {
+    /// Also records the output of the update `id`, which a hung or crashed task could not do at its
+    /// end. Never returns.
+    async fn signal_progress(&self, id: Option<&TransactionId>) -> std::convert::Infallible {
         let mut before = self.host.progress_mark();
+        let mut recorded = String::new();
         loop {
             let mark = self.host.progress_mark();
             if mark.has_advanced_since(&before)
@@ -262,6 +265,12 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                 tracing::warn!("{}", e.chain());
             }
             before = mark;
+
+            let output = self.host.recorded_output();
+            if output != recorded {
+                history::record_output(&self.host, id, &output);
+                recorded = output;
+            }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

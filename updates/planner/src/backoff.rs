@@ -364,6 +364,7 @@ mod tests {
                     package_names: None,
                     changes: Vec::new(),
                     changes_omitted: false,
+                    output: None,
                     patches: 0,
                     operation: None,
                     requested_at: None,

@@ -164,6 +164,9 @@ Examples:
     Approve(WithDryRun<plan::ApproveCommand>),
     /// Show the past updates of each node, with old and new versions
     ///
+    /// For the latest failed update of each node, also shows the end of the package manager's
+    /// output.
+    ///
     /// Each host keeps its history, even after `smartup disable`. To read the history from
     /// the hosts, use a cluster config or --local. A kubeconfig provides only the last ten updates
     /// and the last 100 package changes of each node.

@@ -171,7 +171,9 @@ pub(super) fn merge(
         for mut run in recent.remove(node).unwrap_or_default() {
             let is_same = |record: &UpdateRecord| *record.transaction() == run.transaction;
             if let Some(index) = records.iter().position(is_same) {
-                run.changes = records.remove(index).changes().to_vec();
+                let stored = records.remove(index);
+                run.changes = stored.changes().to_vec();
+                run.output = run.output.or_else(|| stored.output().map(str::to_owned));
                 run.changes_omitted = false;
             }
             records.push(finished(run));

@@ -12,17 +12,17 @@ mod tests;
 use std::time::Duration;
 
 use k3s::K3sHost;
-use system::{Context as _, Machine, Result};
+use system::{Context as _, Machine, Redactor, Result};
 use updates_api::api::{NodeUpdate, RecordState, RollbackRecord, UpdateRun};
 use updates_api::{K3sUpdate, PackageName, TransactionId};
 use updates_packages::FindManager;
 
 pub use self::record::UpdateRecord;
-use self::record::{limit_changes, mark_rolled_back, settle};
+use self::record::{last_lines, limit_size, mark_rolled_back, settle};
 pub use self::store::StoredHistory;
 use self::store::edit_record;
 use super::connection::reconnect;
-use super::task::{HostTask, InstallItems, TaskKind, TaskLog};
+use super::task::{HostTask, InstallItems, TaskKind, TaskLog, cut_urls};
 
 /// The timeout for listing the installed packages, which normally takes less than a second.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,8 +47,23 @@ pub(super) fn record_request(host: &Machine, object: &NodeUpdate, action: &TaskK
     }
 }
 
-/// Records the result of an update that is finishing, and copies the changes from the host to the
-/// update's entry in `history`.
+/// Records the end of the package manager's `output` for an update, with secrets redacted. URLs
+/// keep only their host.
+pub(super) fn record_output(host: &Machine, id: Option<&TransactionId>, output: &str) {
+    let Some(id) = id.filter(|_| !output.is_empty()) else {
+        return;
+    };
+
+    log_failure(Redactor::new().and_then(|redactor| {
+        let redacted = redactor.redact(&cut_urls(output, &['/', '?']));
+        edit_record(host, id, |record, _| {
+            *record.output_mut() = Some(last_lines(&redacted).to_owned());
+        })
+    }));
+}
+
+/// Records the result of an update that is finishing. Copies the changes, and the output of a failed
+/// update, from the host to the update's entry in `history`.
 pub(super) fn record_result(host: &Machine, object: &NodeUpdate, history: &mut [UpdateRun]) {
     if let Some(transaction) = &object.spec.transaction
         && transaction.phase.records_history()
@@ -59,9 +74,10 @@ pub(super) fn record_result(host: &Machine, object: &NodeUpdate, history: &mut [
         log_failure(edit_record(host, &transaction.id, |record, _| {
             run.changes = std::mem::take(record.changes_mut());
             run.changes_omitted = false;
+            run.output = record.output_mut().take().filter(|_| run.failure.is_some());
             *record = UpdateRecord::Finished(Box::new(run.clone()));
         }));
-        limit_changes(history);
+        limit_size(history);
     }
 }
 

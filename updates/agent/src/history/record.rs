@@ -12,6 +12,8 @@ use updates_packages::PackageTransaction;
 /// Maximum number of changes in all history entries of a `NodeUpdate`. At about 200 bytes per
 /// change, a thousand nodes take 20 MB in etcd.
 const MAX_CHANGES_IN_STATUS: usize = 100;
+/// Maximum size of the output in a record, in bytes: about 30 lines of a package manager.
+const MAX_OUTPUT_BYTES: usize = 2048;
 
 /// The record of one update of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +29,9 @@ pub enum UpdateRecord {
         started_at: Time,
         /// Old and new versions of the packages.
         changes: Vec<VersionChange>,
+        /// Last lines that the package manager has printed, with secrets redacted.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        output: Option<String>,
     },
 }
 
@@ -67,6 +72,21 @@ impl UpdateRecord {
         match self {
             Self::Finished(run) => &mut run.changes,
             Self::Unfinished { changes, .. } => changes,
+        }
+    }
+
+    /// Returns the last lines of the package manager, unless the update has succeeded.
+    pub fn output(&self) -> Option<&str> {
+        match self {
+            Self::Finished(run) => run.output.as_deref(),
+            Self::Unfinished { output, .. } => output.as_deref(),
+        }
+    }
+
+    pub(super) fn output_mut(&mut self) -> &mut Option<String> {
+        match self {
+            Self::Finished(run) => &mut run.output,
+            Self::Unfinished { output, .. } => output,
         }
     }
 
@@ -165,9 +185,22 @@ pub(super) fn mark_rolled_back(changes: &mut [VersionChange], removed: &[Package
     }
 }
 
-/// Limits the changes in `history`, which starts with the newest update. Within an update, security
-/// fixes take precedence.
-pub(super) fn limit_changes(history: &mut [UpdateRun]) {
+/// Returns the last complete lines of `output` that fit in a record.
+pub(super) fn last_lines(mut output: &str) -> &str {
+    while output.len() > MAX_OUTPUT_BYTES {
+        output = output.split_once('\n').map_or("", |(_, rest)| rest);
+    }
+    output
+}
+
+/// Limits the size of `history`, which starts with the newest update. Only the newest output
+/// remains. Within an update, security fixes take precedence over other changes.
+pub(super) fn limit_size(history: &mut [UpdateRun]) {
+    let with_output = history.iter_mut().filter(|run| run.output.is_some());
+    for older in with_output.skip(1) {
+        older.output = None;
+    }
+
     let mut room = MAX_CHANGES_IN_STATUS;
     for run in history {
         if run.changes.len() > room {

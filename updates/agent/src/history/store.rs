@@ -81,6 +81,7 @@ pub(super) fn edit_record(
         transaction: id.clone(),
         started_at: Time(now),
         changes: Vec::new(),
+        output: None,
     });
     edit(&mut record, now);
 

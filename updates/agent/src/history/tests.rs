@@ -105,3 +105,43 @@ fn a_damaged_record_is_reported_and_the_oldest_record_makes_room() {
     old.set_modified(SystemTime::UNIX_EPOCH).unwrap();
     assert_eq!(counts(), (1, 0));
 }
+
+#[test]
+fn only_a_failed_update_keeps_the_end_of_the_output_without_secrets() {
+    let output = "Unpacking ssh (2) ...\n".repeat(150)
+        + "Get:1 https://me:s3cret@repo/s3cret/ssh.deb?s3cret\n\
+           \u{1b}[1mDB_PASSWORD=s3cret\nE: dpkg failed";
+    let failure = json!({ "reason": "InstallFailed", "message": "no", "at": AT });
+
+    let finish = |failure: &Value| {
+        let root = tempfile::tempdir().unwrap();
+        let host = &Machine::at(root.path());
+        let (object, mut run) = request(host, &json!(["ssh=2"]));
+        record_output(host, Some(&run.transaction), &output);
+
+        let earlier = UpdateRun {
+            transaction: "fedcba9876543210".parse().unwrap(),
+            output: Some("earlier".into()),
+            ..run.clone()
+        };
+        run.failure = parse(failure.clone());
+        let mut history = [run, earlier];
+        record_result(host, &object, &mut history);
+
+        let stored = StoredHistory::read(host).records.remove(0);
+        assert_eq!(stored.output(), history[0].output.as_deref());
+        history.map(|run| run.output)
+    };
+
+    assert_eq!(finish(&Value::Null), [None, Some("earlier".to_owned())]);
+
+    let [kept, earlier] = finish(&failure);
+    let kept = kept.unwrap();
+    assert_eq!(earlier, None);
+    assert!(
+        kept.starts_with("Unpacking") && kept.len() <= 2048,
+        "{kept}"
+    );
+    let end = "Get:1 https://repo…\n[1mDB_PASSWORD=(redacted)\nE: dpkg failed";
+    assert!(kept.ends_with(end), "{kept}");
+}

@@ -535,6 +535,11 @@ pub struct UpdateRun {
     /// Reason why the update failed or was aborted. Unset if the update succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<UpdateFailure>,
+    /// Last lines that the package manager printed during the installation, with secrets redacted.
+    /// Unset if the update succeeded. A `NodeUpdate` keeps only its latest output.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 2048))]
+    pub output: Option<String>,
 }
 
 impl UpdateRun {
@@ -558,6 +563,7 @@ impl UpdateRun {
             skipped_checks: transaction.skipped_checks().map(str::to_owned),
             rollback: transaction.rollback.clone(),
             failure: transaction.failure.clone(),
+            output: None,
         }
     }
 

@@ -304,7 +304,7 @@ async fn download_packages(host: &Machine, requested: &BTreeSet<PackageName>) ->
 async fn install_transaction(host: &Machine, transaction: &PackageTransaction) -> Result<()> {
     let requested = version_arguments(&transaction.wanted);
     let argv = apt_command(&["install"], requested.iter().map(String::as_str));
-    let out = host.run_monitored(&argv).await?;
+    let out = host.run_recorded(&argv).await?;
     check_output("install packages", &out)
         .map_err(|error| FailedPackages::attach(error, rejected_packages(&out)))
 }

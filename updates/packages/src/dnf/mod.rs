@@ -436,7 +436,7 @@ async fn install_transaction(
     let mut argv = upgrade_command(manager, host, &[], &installed, &transaction.wanted);
     argv.splice(1..1, local_key_options(host)?);
     argv.splice(1..1, words(&["-C", "-y"]));
-    let out = host.run_monitored(&argv).await?;
+    let out = host.run_recorded(&argv).await?;
     check_scriptlets(&out)?;
     check_output("install packages", &out)
 }

@@ -517,7 +517,7 @@ async fn install_files(host: &Machine, options: &[&str], files: Vec<String>) -> 
         .chain(options.iter().map(|&word| word.to_owned()))
         .chain(files)
         .collect();
-    let out = host.run_monitored(&argv).await?;
+    let out = host.run_recorded(&argv).await?;
     check_output("install packages", &out)?;
 
     let failures = script_failures(&out.stdout);

@@ -480,7 +480,7 @@ async fn download_packages(host: &Machine, requested: &BTreeSet<PackageName>) ->
 async fn install_transaction(host: &Machine, transaction: &PackageTransaction) -> Result<()> {
     save_recovery_files(host, transaction).await?;
     let out = host
-        .run_monitored(&install_command(&transaction.wanted))
+        .run_recorded(&install_command(&transaction.wanted))
         .await?;
     check_scriptlets(&out)?;
     if is_success(&out) {
