@@ -229,7 +229,7 @@ mod tests {
         my.yaml:2:1: unknown key 'host' in the config
            2 | host: []
              | ^^^^
-               hint: did you mean 'hosts'?
+               hint: did you mean 'hosts'? If not, move the key to `hosts[]`
         ");
     }
 }

@@ -180,6 +180,13 @@ mod tests {
     }
 
     #[test]
+    fn a_misplaced_field_gets_its_place_in_the_spec() {
+        let problems = parse("updates: {anyTime: true, securityOnly: true}").unwrap_err();
+        let hint = problems.0[0].hint.as_deref().unwrap();
+        assert!(hint.contains("`updates.host.packages`"), "{hint}");
+    }
+
+    #[test]
     fn the_schedule_includes_the_windows_of_groups() {
         let windows = json!([{ "schedule": "0 1 * * *", "duration": "2h" }]);
         let groups = json!([{ "name": "db", "maintenanceWindows": windows }, { "name": "web" }]);

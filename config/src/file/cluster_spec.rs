@@ -279,6 +279,7 @@ fn read_cluster(
     let mut reader = ValueReader {
         source,
         env,
+        schema: &|| rules.map_or_else(mapping_schema::<ClusterKeys>, json_schema),
         problems: Vec::new(),
     };
 

@@ -26,6 +26,7 @@ impl RegistriesConfig {
         let mut reader = ValueReader {
             source: text,
             env: &|_| None,
+            schema: &|| serde_json::Value::Null,
             problems: Vec::new(),
         };
         match tree::load_yaml(text) {

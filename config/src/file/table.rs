@@ -3,6 +3,8 @@
 use std::fmt::Display;
 use std::path::PathBuf;
 
+use serde_json::Value;
+
 use super::problem::{FileProblem, TextSpan, is_secret_key_name};
 use super::tree::{YamlKey, YamlNode, YamlValue};
 use crate::nearest_word;
@@ -13,6 +15,8 @@ use crate::payload::is_variable_name;
 pub(super) struct ValueReader<'a> {
     pub source: &'a str,
     pub env: &'a dyn Fn(&str) -> Option<String>,
+    /// Returns the JSON schema of the whole file, which is needed only after an unknown key.
+    pub schema: &'a dyn Fn() -> Value,
     pub problems: Vec<FileProblem>,
 }
 
@@ -46,14 +50,26 @@ impl ValueReader<'_> {
 
     /// Reports that the mapping `parent` has a key that is not one of `known`.
     pub fn report_unknown_key(&mut self, key: &YamlKey, parent: &str, known: &[&str]) {
+        let file_key = format!("{}File", key.name);
         let hint = if is_secret_key_name(&key.name) {
             "store secrets in separate files, and refer to them with `tokenFile`, \
              `vrrp.authPassFile` or `ssh.sudoPasswordFile`"
                 .to_owned()
-        } else if let Some(suggestion) = nearest_word(&key.name, known.iter().copied()) {
-            format!("did you mean '{suggestion}'?")
+        } else if known.contains(&file_key.as_str()) {
+            format!("store the value in a separate file, and refer to the file with `{file_key}`")
         } else {
-            format!("valid keys: {}", known.join(", "))
+            let similar = nearest_word(&key.name, known.iter().copied());
+            match (
+                similar,
+                describe_places(&(self.schema)(), &key.name, parent),
+            ) {
+                (Some(similar), None) => format!("did you mean '{similar}'?"),
+                (Some(similar), Some(places)) => {
+                    format!("did you mean '{similar}'? If not, move the key to {places}")
+                }
+                (None, Some(places)) => format!("move the key to {places}"),
+                (None, None) => format!("valid keys: {}", known.join(", ")),
+            }
         };
         let message = format!("unknown key '{}' in {parent}", key.name);
         self.report_with_hint(key.at, message, hint);
@@ -104,6 +120,46 @@ impl ValueReader<'_> {
             None => at,
         }
     }
+}
+
+/// Names the mappings of `schema` that accept `key`, or returns `None` if there are none. The
+/// mappings inside `parent` take precedence, and then the least nested mappings.
+fn describe_places(schema: &Value, key: &str, parent: &str) -> Option<String> {
+    const MAX_PLACES: usize = 3;
+
+    let mut paths = find_mappings(schema, key, "");
+    if paths.iter().any(|path| path.starts_with(parent)) {
+        paths.retain(|path| path.starts_with(parent));
+    }
+    paths.sort_by_key(|path| (!path.is_empty(), path.matches('.').count()));
+
+    let describe = |path: &String| match path.as_str() {
+        "" => "the top level".to_owned(),
+        path => format!("`{path}`"),
+    };
+    let places: Vec<_> = paths.iter().take(MAX_PLACES).map(describe).collect();
+    (!places.is_empty()).then(|| places.join(" or "))
+}
+
+/// Returns the path of each mapping in `schema` that accepts `key`, such as `hosts[].ssh`. `path` is
+/// the path of `schema` itself.
+fn find_mappings(schema: &Value, key: &str, path: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    for (name, field) in schema["properties"].as_object().into_iter().flatten() {
+        if name == key {
+            found.push(path.to_owned());
+        }
+        let inner = format!("{path}.{name}");
+        found.extend(find_mappings(field, key, inner.trim_start_matches('.')));
+    }
+
+    if let Some(items) = schema.get("items") {
+        found.extend(find_mappings(items, key, &format!("{path}[]")));
+    }
+    for variant in schema["anyOf"].as_array().into_iter().flatten() {
+        found.extend(find_mappings(variant, key, path));
+    }
+    found
 }
 
 /// The error for a variable reference that is malformed or names an unset variable.

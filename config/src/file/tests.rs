@@ -34,6 +34,7 @@ fn rules() -> UpdatesRules {
         "days": { "type": "integer", "minimum": 1.0, "maximum": 9.0 },
         "suspend": { "type": "boolean" },
         "selector": { "type": "object", "additionalProperties": text },
+        "notify": { "type": "object", "properties": { "template": text } },
     });
     UpdatesRules {
         schema: json!({ "type": "object", "properties": properties }),
@@ -762,6 +763,30 @@ fn rejects_images_and_registries_with_docker() {
         let message = error_text(text);
         assert!(message.contains("'a' uses docker"), "{message}");
     }
+}
+
+#[test]
+fn a_misplaced_key_gets_its_place_from_the_schema() {
+    let hints = [
+        "updates: {anyTime: true, template: a}",
+        "updates: {anyTime: true, timeZone: UTC}",
+        "maxUnavailable: 2",
+        "user: admin",
+        "vrrp: {dnsName: k8s}",
+        "role: server",
+    ]
+    .map(|line| {
+        let text = format!("vip: 10.0.0.10\nhosts: [{{host: a, role: server}}]\n{line}");
+        parse(&text).unwrap_err().0.remove(0).hint.unwrap()
+    });
+    assert_snapshot!(hints.join("\n"), @"
+    move the key to `updates.notify`
+    move the key to `updates.maintenanceWindows[]`
+    move the key to `updates`
+    move the key to `ssh` or `hosts[].ssh`
+    move the key to the top level
+    did you mean 'roles'? If not, move the key to `hosts[]`
+    ");
 }
 
 #[test]
