@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use clap::Args;
 use cluster::adopt::upstream_cluster::upstream_hosts;
-use cluster::apply::operator_setup::{install_operator, install_question};
-use cluster::config::input::read_file;
+use cluster::apply::operator_setup::{describe_windows, install_operator, install_question};
+use cluster::config::input::{read_file, read_notify_url};
 use cluster::config::updates_config::manager_manifest;
 use cluster::hosts::prompt_target;
 use cluster::hosts::set::HostSet;
 use cluster::target::Scope;
 use cluster::updates::enable::{prepare, summary};
-use config::SshDestination;
+use config::{SecretText, SshDestination};
 use host::job::operator::EnableUpdates;
 use host::operator_install::{EnableRequest, EnableResult, PlansRequest};
+use jiff::tz::TimeZone;
 use serde_json::Value;
 use system::{Error, Machine, Result};
 use updates_api::{MaintenanceWindow, PlanNamespace, upgrade_plan};
@@ -31,13 +32,17 @@ use crate::output::{self, ProgressDisplay};
 /// packages. With a cluster config, smartup first installs the operator's image on every host. The
 /// command finishes when the operator reports a status for every node.
 ///
-/// You must specify when updates can start: pass --window, --any-time or --update-manager, or add
-/// an `updates` key to the cluster config. The update settings are stored in a custom resource,
-/// the UpdateManager. If the cluster already has an UpdateManager, you can omit these flags. The
-/// command then upgrades the operator and keeps the settings.
+/// By default, the command proposes a maintenance window from 01:00 to 05:00 every night, in this
+/// machine's time zone. To choose another time, pass --window, --any-time or --update-manager, or
+/// add an `updates` key to the cluster config. The update settings are stored in a custom resource,
+/// the UpdateManager. If the cluster already has an UpdateManager, the command upgrades the operator
+/// and keeps the settings that you do not specify.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
+  # Allow updates every night, and send notifications to the webhook URL in a file
+  smartup enable-updates --notify webhook-url.txt
+
   # Allow updates on Saturdays from 02:00 to 06:00, Berlin time
   smartup enable-updates --window '0 2 * * 6' 4h --time-zone Europe/Berlin
 
@@ -77,6 +82,10 @@ pub struct EnableUpdatesCommand {
     /// Allow updates and reboots to start at any time. Removes all existing maintenance windows
     #[arg(long, conflicts_with = "update_manager")]
     any_time: bool,
+    /// File that contains the URL of the webhook for notifications, or - for stdin [default: keep
+    /// the current URL]
+    #[arg(long, value_name = "FILE")]
+    notify: Option<PathBuf>,
     /// Also run the system-upgrade-controller Plans in NAMESPACE. NAMESPACE defaults to
     /// system-upgrade. Plans run as root on the nodes [default: keep the current setting]
     #[arg(
@@ -129,7 +138,10 @@ impl EnableUpdatesCommand {
             }
         };
 
-        let request = self.request(hosts.config().and_then(|r| r.cluster.updates.as_ref()))?;
+        let request = EnableRequest {
+            notify_url: self.notify_url(&*hosts)?,
+            ..self.request(hosts.config().and_then(|r| r.cluster.updates.as_ref()))?
+        };
         if !dry_run && !self.confirm.yes {
             output::require_terminal()?;
         }
@@ -165,7 +177,28 @@ impl EnableUpdatesCommand {
             manifest: self.manifest.as_deref().map(read_file).transpose()?,
             update_manager: update_manager.or_else(|| config.map(manager_manifest)),
             windows,
+            local_zone: TimeZone::system()
+                .iana_name()
+                .and_then(|name| name.parse().ok()),
+            notify_url: None,
         })
+    }
+
+    /// Reads the URL for notifications from the file that `--notify` or the cluster config names.
+    fn notify_url(&self, hosts: &dyn HostSet) -> Result<Option<SecretText>> {
+        let config = hosts.config();
+        match (
+            &self.notify,
+            config.filter(|c| c.cluster.notify_url_file.is_some()),
+        ) {
+            (Some(_), Some(_)) => Err(Error::invalid(
+                "--notify cannot be used if the cluster config sets `updates.notify.urlFile`",
+            )
+            .hint("remove the flag, and edit the file that the config names instead")),
+            (Some(file), None) => read_notify_url(file).map(Some),
+            (None, Some(config)) => config.read_notify_url(),
+            (None, None) => Ok(None),
+        }
     }
 
     /// Returns the maintenance windows from `--window`, an empty list for `--any-time`, or `None`
@@ -188,10 +221,11 @@ impl EnableUpdatesCommand {
         request: EnableRequest,
         verbose: u8,
     ) -> Result<EnableResult> {
-        // The preview rejects a request without a schedule before any host gets the image.
         let (surveyed, preview) = prepare(hosts, &request).await?;
 
-        if !hosts.is_dry_run() && !self.confirm.yes {
+        if hosts.is_dry_run() || self.confirm.yes {
+            hosts.console.notice(&describe_windows(&preview));
+        } else {
             let target = match &self.server {
                 Some(server) => format!("the cluster of {server}"),
                 None => prompt_target::cluster(hosts),

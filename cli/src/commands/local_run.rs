@@ -16,9 +16,9 @@ use crate::exit;
 /// The next steps after `smartup init` has created a cluster at the address of this host.
 const SINGLE_NODE_STEPS: &str = "
 
-To see the node, and to install OS updates on Saturdays from 02:00 to 06:00 UTC, run as root:
+To see the node, and to install OS updates every night, run as root:
   k3s kubectl get nodes
-  smartup enable-updates --local --window '0 2 * * 6' 4h
+  smartup enable-updates --local
 To add servers later, list all hosts and a `vip` in cluster.yaml, and run `smartup apply`.";
 
 /// The next steps after `smartup init` has created a cluster with a VIP or a load balancer.

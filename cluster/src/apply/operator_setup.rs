@@ -9,7 +9,7 @@ use config::json::read_or_default;
 use host::job::operator::{
     EnableUpdates, GetOperatorBuild, InstallImage, PreviewTakeover, PreviewUpdates,
 };
-use host::operator_install::{EnablePreview, EnableRequest, EnableResult, PlansRequest};
+use host::operator_install::{EnablePreview, EnableRequest, EnableResult};
 use host::version::Build;
 use remote::orchestrator::{HostId, HostOutcome, Orchestrator};
 use system::{Error, EventReporter, Result, RunEvent, StateChange, StepOutcome};
@@ -19,6 +19,7 @@ use updates_api::StoredSpec;
 use super::report::OPERATOR_STEP;
 use crate::config::updates_config::{describe_schedule, manager_manifest, schedule_warnings};
 use crate::console::{HostProgress, relay_events, shorten_names};
+use crate::hosts::deployment::Deployment;
 use crate::hosts::prompt_target;
 use crate::hosts::remote::RemoteHosts;
 use crate::hosts::rollout::SurveyedHost;
@@ -55,7 +56,19 @@ pub fn install_question(preview: &EnablePreview) -> String {
          The operator disables the hosts' own automatic updates unless configured otherwise.\n\
          {}\n",
         lines.concat(),
-        describe_schedule(&preview.spec)
+        describe_windows(preview)
+    )
+}
+
+/// Describes when updates can start after the installation, and how to decline a proposed window.
+pub fn describe_windows(preview: &EnablePreview) -> String {
+    let schedule = describe_schedule(&preview.spec);
+    if !preview.proposes_window {
+        return schedule;
+    }
+    format!(
+        "{schedule}\nThis default window opens every night at 01:00. To choose another time, pass \
+         `--window CRON DURATION` or `--any-time`."
     )
 }
 
@@ -122,7 +135,7 @@ fn refuse_custom_operator(preview: EnablePreview) -> Result<EnablePreview> {
 /// # Errors
 /// Fails if the user cannot be prompted.
 pub async fn enable_from_config(
-    remote: &RemoteHosts,
+    remote: &Deployment,
     orchestrator: &mut Orchestrator,
     hosts: &mut dyn HostProgress,
     timeout: Option<Duration>,
@@ -137,14 +150,13 @@ pub async fn enable_from_config(
     };
 
     let request = EnableRequest {
-        plans: PlansRequest::Unchanged,
-        manifest: None,
         update_manager: Some(manager_manifest(spec)),
-        windows: None,
+        notify_url: remote.notify_url.clone(),
+        ..EnableRequest::default()
     };
 
     let mut preview = if agreed.is_none() && !orchestrator.is_member(id) {
-        Ok(EnablePreview::for_new_cluster(spec.clone()))
+        Ok(EnablePreview::for_new_cluster(spec.clone(), &request))
     } else {
         remote.call(server, &PreviewUpdates(request.clone())).await
     };
@@ -382,9 +394,13 @@ mod tests {
 
     use super::*;
 
+    fn preview_of(spec: serde_json::Value) -> EnablePreview {
+        EnablePreview::for_new_cluster(spec, &EnableRequest::default())
+    }
+
     #[test]
     fn the_prompt_shows_each_change_with_its_diff() {
-        let mut preview = EnablePreview::for_new_cluster(json!({}));
+        let mut preview = preview_of(json!({}));
         preview.changes[0].diff = Some("-suspend: true\n".into());
         let question = install_question(&preview);
         for change in &preview.changes {
@@ -395,18 +411,18 @@ mod tests {
 
     #[test]
     fn suspended_updates_are_not_reported_as_enabled() {
-        let notice = |spec| installed_notice(&EnablePreview::for_new_cluster(spec));
+        let notice = |spec| installed_notice(&preview_of(spec));
         assert!(notice(json!({})).starts_with("Automatic updates are enabled. "));
         assert_eq!(notice(json!({ "suspend": true })), NEXT_COMMAND);
 
-        let mut incomplete = EnablePreview::for_new_cluster(json!({}));
+        let mut incomplete = preview_of(json!({}));
         incomplete.updates_crd = true;
         assert_eq!(installed_notice(&incomplete), NEXT_COMMAND);
     }
 
     #[test]
     fn a_custom_operator_is_not_replaced() {
-        let preview = EnablePreview::for_new_cluster(json!({}));
+        let preview = preview_of(json!({}));
         let mut preview = refuse_custom_operator(preview).unwrap();
         preview.has_custom_operator = true;
         let error = refuse_custom_operator(preview).unwrap_err();

@@ -3,8 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use config::{ClusterSpec, file};
+use config::{ClusterSpec, SecretText, file};
 use system::{Context as _, Error, Result};
+use updates_api::WebUrl;
 
 use crate::config::updates_config::updates_rules;
 use crate::console::Console;
@@ -33,6 +34,35 @@ pub fn read_secret(path: &Path, description: &str) -> Result<String> {
             path.display()
         ))
         .map_err(into_invalid)
+}
+
+/// Reads the URL for notifications from a file, or from stdin for `-`.
+///
+/// # Errors
+/// Returns `Invalid` unless the file contains a single URL with a scheme that the controller
+/// supports. The error never contains the URL.
+pub fn read_notify_url(path: &Path) -> Result<SecretText> {
+    const SERVICES: [&str; 4] = ["slack", "generic", "generic+https", "generic+http"];
+
+    if path.to_string_lossy().contains("://") {
+        return Err(
+            Error::invalid("expected the path of a file instead of the notification URL")
+                .hint("store the URL in a file, and specify that file"),
+        );
+    }
+
+    let text = read_secret(path, "notification URL")?;
+    let url = text.trim();
+    let is_service = url.split_once("://").is_some_and(|(scheme, address)| {
+        SERVICES.contains(&scheme) && !address.is_empty() && !address.contains(char::is_whitespace)
+    });
+    if is_service || url.parse::<WebUrl>().is_ok() {
+        return Ok(SecretText(url.to_owned()));
+    }
+
+    let message = format!("invalid notification URL in {}", display_name(path));
+    Err(Error::invalid(message)
+        .hint("store a single URL that starts with https://, http://, slack:// or generic://"))
 }
 
 /// Sets the kind of the error to `Invalid`, which marks the error as caused by user input.
@@ -90,5 +120,34 @@ pub fn resolve_path(directory: &Path, path: &Path) -> PathBuf {
     match (path.strip_prefix("~"), std::env::home_dir()) {
         (Ok(rest), Some(home)) => home.join(rest),
         _ => directory.join(path),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_notification_url_is_validated_and_never_printed() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |text: &str| {
+            std::fs::write(file.path(), text).unwrap();
+            read_notify_url(file.path())
+        };
+
+        for url in ["https://chat/s3cret", "slack://a/b/s3cret"] {
+            assert_eq!(read(&format!("{url}\n")).unwrap().0, url);
+        }
+        for result in [
+            read(""),
+            read("chat/s3cret"),
+            read("smtp://s3cret@mail"),
+            read("https://chat/s3cret\nhttps://other"),
+            read_notify_url(Path::new("https://chat/s3cret")),
+        ] {
+            let error = result.unwrap_err();
+            assert_eq!(error.kind, system::ErrorKind::Invalid);
+            assert!(!error.chain_with_hint().contains("s3cret"), "{error}");
+        }
     }
 }

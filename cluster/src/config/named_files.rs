@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use config::{AuthPass, ClusterSpec, JoinToken, K3sSource, RegistriesConfig};
 use system::{Error, Result};
 
-use crate::config::input::{invalid_file, read_secret, resolve_path};
+use crate::config::input::{invalid_file, read_notify_url, read_secret, resolve_path};
 use crate::config::payload::PayloadFiles;
 
 /// Opens every file that the config names, and validates the formats that smartup knows. Never
@@ -28,6 +28,9 @@ pub fn check_named_files(cluster: &ClusterSpec, directory: &Path) -> Result<()> 
     if let Some(path) = secret_file(cluster.auth_pass_file.as_deref()) {
         let text = read_secret(&path, "VRRP password");
         results.push(text.and_then(|text| AuthPass::parse(&text).map(drop).map_err(Error::from)));
+    }
+    if let Some(path) = secret_file(cluster.notify_url_file.as_deref()) {
+        results.push(read_notify_url(&path).map(drop));
     }
 
     let mut registries: BTreeSet<PathBuf> = BTreeSet::new();

@@ -45,6 +45,8 @@ pub struct Deployment {
     /// The schedule for uploading etcd snapshots, with the credentials of its backup targets.
     /// `None` without backup targets.
     snapshot_schedule: Option<ScheduleWire>,
+    /// The content of the file that `updates.notify.urlFile` names.
+    pub notify_url: Option<config::SecretText>,
 }
 
 impl Deref for Deployment {
@@ -106,6 +108,8 @@ impl Deployment {
             snapshot_schedule = Some(ScheduleWire { schedule, keys });
         }
 
+        let notify_url = remote.read_notify_url()?;
+
         for file in files.values() {
             remote.offer(file.clone());
         }
@@ -116,6 +120,7 @@ impl Deployment {
             registries: all_registries,
             payload_files,
             snapshot_schedule,
+            notify_url,
         })
     }
 
@@ -136,7 +141,8 @@ impl Deployment {
 
     /// Returns the local paths of the files that hosts receive.
     pub fn file_paths(&self) -> impl Iterator<Item = PathBuf> {
-        let sources = self.payload_files.sources();
+        let url_file = self.cluster.notify_url_file.as_deref();
+        let sources = self.payload_files.sources().chain(url_file);
         let others = self.files.keys().chain(self.registries.keys()).cloned();
         others.chain(sources.map(|source| self.local_path(source)))
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use config::file::{ClusterSpec, HostSpec};
-use config::{AuthPass, HostOptions, JoinToken, K3sSource};
+use config::{AuthPass, HostOptions, JoinToken, K3sSource, SecretText};
 use host::snapshot::store::OpenStore;
 use k3s::http_client::HttpProxy;
 use remote::orchestrator::ListedHost;
@@ -14,7 +14,7 @@ use remote::transport::JobTransport;
 use remote::upload::LocalFile;
 use system::{Error, Result, RunMode};
 
-use crate::config::input::{load_cluster, read_secret, resolve_path};
+use crate::config::input::{load_cluster, read_notify_url, read_secret, resolve_path};
 use crate::console::Console;
 use crate::hosts::runner::{JobRunner, Origin};
 
@@ -149,6 +149,16 @@ impl RemoteHosts {
             },
             ..HostOptions::from_spec(&self.cluster, host)
         }
+    }
+
+    /// Reads the URL for notifications from the file that `updates.notify.urlFile` names, if any.
+    ///
+    /// # Errors
+    /// Returns `Invalid` if the file is unreadable or contains no valid URL.
+    pub fn read_notify_url(&self) -> Result<Option<SecretText>> {
+        let file = self.cluster.notify_url_file.as_ref();
+        file.map(|file| read_notify_url(&resolve_path(&self.directory, file)))
+            .transpose()
     }
 
     /// Opens the backup targets in cluster.yaml, and returns each target with its URL.

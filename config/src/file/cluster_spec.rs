@@ -192,6 +192,9 @@ pub struct ClusterSpec {
     /// The fields of the `UpdateManager` spec that the config sets. `None` if the config does not
     /// manage the operator.
     pub updates: Option<Value>,
+    /// The file that contains the URL of the webhook for notifications. If `None`, the cluster keeps
+    /// its URL.
+    pub notify_url_file: Option<PathBuf>,
     /// The manifests that smartup applies through the Kubernetes API.
     pub manifests: Vec<ManifestSpec>,
     /// The addresses of all servers that run the API, for unicast VRRP. An empty list selects
@@ -311,10 +314,11 @@ fn read_root(
 ) -> Option<ClusterSpec> {
     let mut keys: ClusterKeys = read_mapping(reader, root, "the config", "`vip: 10.0.0.10`")?;
 
-    let updates = keys
+    let (updates, notify_url_file) = keys
         .updates
         .zip(rules)
-        .map(|(table, rules)| read_updates(reader, table.0, rules));
+        .map(|(table, rules)| read_updates(reader, table.0, rules))
+        .unzip();
     let level = keys.inherited.take_level(reader, Scope::Shared);
     let shared = SharedSettings {
         api: keys.api.address,
@@ -360,6 +364,7 @@ fn read_root(
         snapshot_recipients: keys.snapshots.recipients,
         snapshot_schedule: keys.snapshots.schedule,
         updates,
+        notify_url_file: notify_url_file.flatten(),
         manifests: keys.manifests,
         unicast: peers,
         ssh: shared.all.ssh,

@@ -30,6 +30,7 @@ k3s:
 # updates:
 #   maintenanceWindows:
 #     - {schedule: "0 2 * * 6", duration: 4h, timeZone: Europe/Berlin}
+#   notify: {urlFile: webhook-url.txt}   # The file contains the URL of a webhook, for example from Slack.
 
 # DNS name of the VIP, for the API certificate and for `smartup kubeconfig`. Requires `vip`.
 # dnsName: k8s.example.org

@@ -167,8 +167,11 @@ const SECRET_KEY_SUFFIXES: [&str; 7] = [
     "secret",
 ];
 
-/// Suffixes of k3s settings and environment variables whose values can contain credentials.
-const SENSITIVE_SETTINGS: [&str; 6] = [
+/// Suffixes of keys, k3s settings and environment variables whose values can contain credentials.
+const SENSITIVE_SETTINGS: [&str; 9] = [
+    "notify",
+    "url",
+    "urlfile",
     "secret-key",
     "access-key",
     "access_key",

@@ -816,6 +816,31 @@ fn secrets_are_refused_and_not_printed() {
 }
 
 #[test]
+fn the_notification_url_comes_from_a_file() {
+    let with_notify = |notify: &str| {
+        format!(
+            "vip: 10.0.0.10\nhosts: [{{host: a, role: server}}]\n\
+             updates:\n  anyTime: true\n  notify:{notify}"
+        )
+    };
+
+    let cluster = parse(&with_notify(" {urlFile: hook.txt, template: a}")).unwrap();
+    assert_eq!(cluster.notify_url_file, Some(PathBuf::from("hook.txt")));
+    assert_eq!(
+        cluster.updates.unwrap()["notify"],
+        json!({ "template": "a" })
+    );
+
+    let text = error_text(&with_notify("\n    url: https://chat/s3cret"));
+    assert!(
+        text.contains("`urlFile`") && !text.contains("s3cret"),
+        "{text}"
+    );
+    let text = error_text(&with_notify(" https://chat/s3cret"));
+    assert!(!text.contains("s3cret"), "{text}");
+}
+
+#[test]
 fn the_schema_and_the_reader_know_the_same_keys() {
     let schema = json_schema(&rules());
     let known = |text: &str| {

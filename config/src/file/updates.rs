@@ -3,17 +3,22 @@
 //! The `updates` crate defines that spec and depends on this crate. The caller therefore provides
 //! the spec's schema and validation as [`UpdatesRules`].
 
+use std::path::PathBuf;
+
 use serde_json::{Map, Value, json};
 
 use super::problem::TextSpan;
 use super::table::{ValueReader, YamlTable, parse_flag};
 use super::tree::{YamlKey, YamlNode, YamlValue};
-use super::value::ConfigValue;
+use super::value::{ConfigValue, text_schema};
 
 /// The key under `updates` in cluster.yaml that allows updates without a maintenance window. The
 /// key is not part of the `UpdateManager` spec.
 const ANY_TIME: &str = "anyTime";
 const WINDOWS: &str = "maintenanceWindows";
+/// The key under `updates.notify` in cluster.yaml that names the file with the notification URL. The
+/// key is not part of the `UpdateManager` spec.
+const URL_FILE: &str = "urlFile";
 
 const EXAMPLE: &str = "`updates: {maintenanceWindows: [{schedule: \"0 2 * * 6\", duration: 4h}]}`";
 
@@ -39,6 +44,15 @@ impl UpdatesRules {
                                maintenanceWindows is not set.";
             let any_time = json!({ "type": "boolean", "description": description });
             fields.insert(ANY_TIME.to_owned(), any_time);
+        }
+
+        if let Some(Value::Object(fields)) = schema.pointer_mut("/properties/notify/properties") {
+            let mut url_file = text_schema();
+            url_file["description"] = "Path to a file that contains the URL of the webhook for \
+                                       notifications, relative to the config. If you remove this \
+                                       key, the cluster keeps its URL."
+                .into();
+            fields.insert(URL_FILE.to_owned(), url_file);
         }
 
         if let Value::Object(keywords) = &mut schema {
@@ -83,22 +97,31 @@ fn forbid_unknown_keys(schema: &mut Value) {
 }
 
 /// Converts the mapping `updates` to an `UpdateManager` spec with only the fields that the config
-/// sets. `anyTime: true` becomes an empty list of maintenance windows.
+/// sets. `anyTime: true` becomes an empty list of maintenance windows. Also returns the value of
+/// `notify.urlFile`.
 pub(super) fn read_updates(
     reader: &mut ValueReader<'_>,
     table: YamlTable,
     rules: &UpdatesRules,
-) -> Value {
+) -> (Value, Option<PathBuf>) {
     let at = table.at;
     let schema = rules.key_schema();
     let problems_before = reader.problems.len();
     let mut spec = Map::new();
+    let mut url_file = None;
 
     for (key, node) in table.into_entries() {
         let problems = reader.problems.len();
-        let Some(value) = read_field(reader, &key, &node, &schema, "updates") else {
+        let Some(mut value) = read_field(reader, &key, &node, &schema, "updates") else {
             continue;
         };
+        if key.name == "notify"
+            && let Some(Value::String(path)) =
+                value.as_object_mut().and_then(|n| n.remove(URL_FILE))
+        {
+            url_file = Some(PathBuf::from(path));
+        }
+
         // Validating each field separately gives the error a position.
         if key.name != ANY_TIME
             && reader.problems.len() == problems
@@ -129,7 +152,7 @@ pub(super) fn read_updates(
         );
     }
 
-    Value::Object(spec)
+    (Value::Object(spec), url_file)
 }
 
 /// Converts one entry of the YAML mapping at `path` to JSON. `schema` is the schema of the mapping.

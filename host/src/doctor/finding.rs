@@ -336,6 +336,12 @@ pub const CHECKS: &[DoctorCheck] = &[
             servers.",
     },
     DoctorCheck {
+        name: "notifications",
+        scope: CheckScope::Cluster,
+        description: "Warns if the operator is installed, but no notification target is set. \
+            Skipped on agent nodes and etcd-only servers.",
+    },
+    DoctorCheck {
         name: "etcd-members",
         scope: CheckScope::Cluster,
         description: "Checks that every etcd member is healthy and responds within 4 seconds. \

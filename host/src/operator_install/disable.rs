@@ -20,6 +20,8 @@ use super::api::ApiObjects;
 use super::has_admission_policies;
 use super::labels::{UpdateLabels, classify_labels};
 use super::manifest::{ManifestObject, OperatorManifest};
+use super::notify_secret::{read_secret, secret_object};
+use super::ownership::is_applied_by_smartup;
 use super::plans::current_namespace;
 use crate::disruption;
 use crate::operator_install::choose_manifest;
@@ -104,6 +106,13 @@ pub async fn disable_updates(
             .partition(|o| matches!(o.gvk.group.as_str(), "apps" | "batch"));
         delete_objects(&objects, workloads, &mut result).await?;
         delete_objects(&objects, others, &mut result).await?;
+
+        let read = async || read_secret(&objects.client).await;
+        let secret = objects.retry_request("reading the notification target", read);
+        let secret = secret.await?;
+        if secret.is_some_and(|secret| is_applied_by_smartup(&secret.metadata)) {
+            delete_objects(&objects, vec![&secret_object(None)], &mut result).await?;
+        }
 
         let old = objects.other_jobs(names::NAMESPACE, None).await?;
         delete_objects(&objects, old.iter().collect(), &mut result).await?;

@@ -81,6 +81,9 @@ pub async fn enable_updates(
             apply_plan_objects(&objects, namespace, &mut enabled).await?;
         }
         apply_manifest(&objects, manifest, &pods, &mut enabled).await?;
+        if let Some(secret) = &installation.notify_secret {
+            enabled.record_applied(secret, objects.apply(secret).await?);
+        }
         let previous_plans = installation.previous_plans.clone();
         if let Some(before) = previous_plans.filter(|old| options.plans.as_ref() != Some(old)) {
             revoke_plans(&objects, before, options, &mut enabled).await?;
@@ -94,8 +97,7 @@ pub async fn enable_updates(
             enabled.deleted.push(old.to_string());
         }
 
-        let file = installation.manager.as_ref();
-        let manager = update_manager(&objects, file, request, &mut enabled).await?;
+        let manager = update_manager(&objects, &installation, request, &mut enabled).await?;
 
         let reduced = installation.manifest_with_fewer_permissions(&objects, request);
         if let Some(reduced) = reduced.await? {
@@ -356,12 +358,12 @@ async fn last_lines(pods: &OperatorPods, pod: &str) -> String {
 /// `UpdateManager` changes only if the request contains a manifest or maintenance windows.
 async fn update_manager(
     objects: &ApiObjects<'_>,
-    file: Option<&OperatorManifest>,
+    installation: &Installation,
     request: &EnableRequest,
     enabled: &mut EnableResult,
 ) -> Result<ManifestObject> {
     let empty;
-    let file = if let Some(file) = file {
+    let file = if let Some(file) = &installation.manager {
         file
     } else {
         empty = empty_update_manager(objects).await?;
@@ -376,7 +378,7 @@ async fn update_manager(
             })
             .await?;
 
-        let windows = request.windows.as_deref();
+        let windows = installation.windows.as_deref();
         let windows = windows.filter(|_| object.is_kind(names::GROUP, "UpdateManager"));
         let replaces_spec = request.update_manager.is_some() || existing.is_none();
 

@@ -2,18 +2,20 @@
 
 use std::collections::BTreeSet;
 
+use config::SecretText;
 use config::json::{lenient, spec_of};
 use k3s::K3sHost;
 use kube::api::{Api, DynamicObject};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use system::{Error, Host, Machine, Result, StateChange};
-use updates_api::{MaintenanceWindow, PlanNamespace, names};
+use updates_api::{MaintenanceWindow, PlanNamespace, TimeZoneName, names};
 use updates_installer::ManifestOptions;
 
 use super::api::{ApiObjects, DryRun};
 use super::installed_build::installed_build;
 use super::manifest::{ManifestObject, OperatorManifest, is_marked_custom};
+use super::notify_secret::{NO_TARGET, NO_TARGET_HINT, has_url, secret_object};
 use super::ownership::is_applied_by_smartup;
 use super::plans::{PlansRequest, current_namespace};
 use super::{choose_manifest, has_admission_policies, read_custom_manifest};
@@ -21,9 +23,8 @@ use crate::disruption;
 use crate::operator_image::operator_image;
 use crate::version::{Build, refuse_downgrade};
 
-/// A request to install the operator, with the manifests, the maintenance windows and the setting
-/// for upgrade Plans.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// A request to install the operator. The default request keeps all existing settings.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct EnableRequest {
     /// The requested setting for upgrade Plans: unchanged, disabled, or enabled in one namespace.
     pub plans: PlansRequest,
@@ -36,6 +37,11 @@ pub struct EnableRequest {
     /// The maintenance windows that replace those of the `UpdateManager`. An empty list allows
     /// updates at any time, and `None` replaces nothing.
     pub windows: Option<Vec<MaintenanceWindow>>,
+    /// The time zone of the nightly window that a new `UpdateManager` gets if nothing specifies
+    /// when updates can start. `None` selects UTC.
+    pub local_zone: Option<TimeZoneName>,
+    /// The URL for notifications. `None` keeps the cluster's URL.
+    pub notify_url: Option<SecretText>,
 }
 
 /// The predicted result of installing the operator.
@@ -45,6 +51,8 @@ pub struct EnablePreview {
     pub changes: Vec<StateChange>,
     /// The spec of the `UpdateManager` after the installation.
     pub spec: Value,
+    /// True if `spec` has the nightly default window, because nothing specifies another schedule.
+    pub proposes_window: bool,
     /// True if an existing CRD changes. `spec` can then lack fields of the existing
     /// `UpdateManager`.
     pub updates_crd: bool,
@@ -58,19 +66,31 @@ pub struct EnablePreview {
 impl EnablePreview {
     /// Returns the preview of the operator installation for a cluster that does not exist yet.
     /// `spec` is the spec of the `UpdateManager`.
-    pub fn for_new_cluster(spec: Value) -> Self {
-        let changes = vec![
+    pub fn for_new_cluster(spec: Value, request: &EnableRequest) -> Self {
+        let mut changes = vec![
             StateChange::new("install the operator"),
             manager_change(None, &spec),
         ];
+        let mut warnings = Vec::new();
+        if request.notify_url.is_some() {
+            changes.push(StateChange::new(format!("create {}", secret_object(None))));
+        } else {
+            warnings.push(no_target_warning());
+        }
+
         Self {
             changes,
             spec,
+            proposes_window: false,
             updates_crd: false,
             has_custom_operator: false,
-            warnings: Vec::new(),
+            warnings,
         }
     }
+}
+
+fn no_target_warning() -> String {
+    format!("{NO_TARGET}; {NO_TARGET_HINT}")
 }
 
 /// A planned installation of the operator, which combines the request with the current state of the
@@ -82,6 +102,10 @@ pub(super) struct Installation {
     pub options: ManifestOptions,
     /// The manifest of the `UpdateManager`, from the request or from the server.
     pub manager: Option<OperatorManifest>,
+    /// The windows that replace those of the `UpdateManager`, from the request or by default.
+    pub windows: Option<Vec<MaintenanceWindow>>,
+    /// The Secret with the requested URL for notifications, if any.
+    pub notify_secret: Option<ManifestObject>,
     /// The namespace whose upgrade Plans the operator runs before the installation, or `None` if
     /// upgrade Plans are disabled.
     pub previous_plans: Option<PlanNamespace>,
@@ -93,8 +117,8 @@ impl Installation {
     /// Changes nothing.
     ///
     /// # Errors
-    /// Fails with an invalid-input error if nothing specifies when updates can start. Refuses if the
-    /// installed operator is newer than this binary, because older CRDs would drop newer settings.
+    /// Fails if a manifest is invalid. Refuses if the installed operator is newer than this binary,
+    /// because older CRDs would drop newer settings.
     pub async fn prepare(objects: &ApiObjects<'_>, request: &EnableRequest) -> Result<Self> {
         let read = async || installed_build(&objects.client).await;
         let installed = objects.retry_request("reading the operator's version", read);
@@ -112,7 +136,7 @@ impl Installation {
         let desired = desired.transpose()?.map(|manager| &manager.value.data);
 
         let current = current_manager(objects).await?;
-        require_schedule(request, desired.or(current.as_ref()))?;
+        let windows = choose_windows(request, desired.or(current.as_ref()))?;
         // The server's manifest never overrides an existing object.
         let desired = desired.filter(|_| custom_manager.is_some() || current.is_none());
 
@@ -143,10 +167,13 @@ impl Installation {
         let manifest = operator_manifest(objects.host, request, &options)?;
         manifest.job()?;
 
+        let notify_url = request.notify_url.as_ref();
         Ok(Self {
             manifest,
             options,
             manager,
+            windows,
+            notify_secret: notify_url.map(|url| secret_object(Some(url))),
             previous_plans,
             current_manager: current,
         })
@@ -200,7 +227,7 @@ impl Installation {
             (_, None) => Value::Null,
         };
 
-        if let Some(windows) = &request.windows {
+        if let Some(windows) = &self.windows {
             set_field(&mut spec, WINDOWS, json!(windows));
         }
         Ok(spec)
@@ -234,7 +261,8 @@ pub(super) async fn compare_with_cluster(
     let mut changes = Vec::new();
     let mut crds_change = false;
     let mut updates_crd = false;
-    for object in installation.manifest.in_order() {
+    let applied = installation.manifest.in_order();
+    for object in applied.iter().copied().chain(&installation.notify_secret) {
         let verb = match objects.dry_run(object).await? {
             DryRun::Unchanged => continue,
             DryRun::Create => "create",
@@ -291,10 +319,21 @@ pub(super) async fn compare_with_cluster(
         );
     }
 
+    // Only smartup's own operator reads the Secret.
+    let is_own = applied.iter().any(|o| o.name == names::AGENT_DAEMON_SET);
+    if is_own && request.notify_url.is_none() {
+        let read = async || has_url(&objects.client).await;
+        let has_target = objects.retry_request("reading the notification target", read);
+        if !has_target.await? {
+            warnings.push(no_target_warning());
+        }
+    }
+
     Ok(EnablePreview {
         warnings,
         changes,
         spec,
+        proposes_window: request.windows.is_none() && installation.windows.is_some(),
         updates_crd,
         has_custom_operator: has_custom_operator(objects, &installation.manifest).await?,
     })
@@ -385,16 +424,21 @@ fn set_field(object: &mut Value, key: &str, value: Value) {
     }
 }
 
-/// Requires an explicit decision on when updates can start. `manager` is the `UpdateManager` of a
-/// manifest or of the cluster, which counts as a decision even without maintenance windows.
-fn require_schedule(request: &EnableRequest, manager: Option<&Value>) -> Result<()> {
+/// Returns the windows that replace those of the `UpdateManager`, or `None` to keep its windows.
+/// `manager` is the `UpdateManager` of a manifest or of the cluster, which counts as a decision even
+/// without windows. Without any decision, updates can start every night from 01:00 to 05:00.
+fn choose_windows(
+    request: &EnableRequest,
+    manager: Option<&Value>,
+) -> Result<Option<Vec<MaintenanceWindow>>> {
     if request.windows.is_some() || manager.is_some() {
-        return Ok(());
+        return Ok(request.windows.clone());
     }
-    Err(Error::invalid("a maintenance window is required").hint(
-        "pass `--window CRON DURATION`, for example `--window '0 2 * * 6' 4h`. To allow updates \
-         and reboots at any time, pass `--any-time` instead",
-    ))
+    Ok(Some(vec![MaintenanceWindow {
+        schedule: "0 1 * * *".parse()?,
+        duration: "4h".parse()?,
+        time_zone: request.local_zone.clone(),
+    }]))
 }
 
 fn operator_manifest(
@@ -477,8 +521,6 @@ fn controller_permissions(managers: &[&Value]) -> ManifestOptions {
 
 #[cfg(test)]
 mod tests {
-    use system::ErrorKind;
-
     use super::*;
 
     #[test]
@@ -498,17 +540,21 @@ mod tests {
     }
 
     #[test]
-    fn a_new_update_manager_requires_an_explicit_schedule() {
-        let request = |windows| EnableRequest {
-            plans: PlansRequest::Unchanged,
-            manifest: None,
-            update_manager: None,
-            windows,
+    fn only_an_undecided_schedule_gets_the_nightly_window() {
+        let choose = |windows, manager: Option<&Value>| {
+            let request = EnableRequest {
+                windows,
+                local_zone: "Europe/Berlin".parse().ok(),
+                ..EnableRequest::default()
+            };
+            json!(choose_windows(&request, manager).unwrap())
         };
-        let error = require_schedule(&request(None), None).unwrap_err();
-        assert_eq!(error.kind, ErrorKind::Invalid);
-        assert!(require_schedule(&request(Some(Vec::new())), None).is_ok());
-        assert!(require_schedule(&request(None), Some(&json!({ "spec": {} }))).is_ok());
+
+        let nightly = choose(None, None);
+        assert_eq!(nightly[0]["schedule"], "0 1 * * *");
+        assert_eq!(nightly[0]["timeZone"], "Europe/Berlin");
+        assert_eq!(choose(Some(Vec::new()), None), json!([]));
+        assert_eq!(choose(None, Some(&json!({ "spec": {} }))), Value::Null);
     }
 
     #[test]

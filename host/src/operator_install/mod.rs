@@ -9,6 +9,7 @@ mod installation;
 mod installed_build;
 mod labels;
 mod manifest;
+pub(crate) mod notify_secret;
 mod ownership;
 mod plans;
 

@@ -28,9 +28,10 @@ const NON_PLAN_NAMESPACES: [&str; 4] = [
 
 /// The requested setting for the upgrade Plans that the operator runs: unchanged, none, or those of
 /// one namespace.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum PlansRequest {
     /// Keeps the current setting for upgrade Plans.
+    #[default]
     Unchanged,
     /// The operator runs no upgrade Plans.
     None,

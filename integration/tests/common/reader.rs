@@ -28,6 +28,10 @@ impl<'a> PageReader<'a> {
         let settings = format!("k3sArgs: [{}]", k3s_flags().join(", "));
         let common = [
             ("k3s: {version: v1.36.3+k3s1}", settings.as_str()),
+            (
+                "cat > webhook-url.txt",
+                "echo http://127.0.0.1:9/ > webhook-url.txt",
+            ),
             ("10.0.0.10", VIP),
             ("node1", "h1"),
             ("node2", "h2"),

@@ -23,15 +23,17 @@ pub fn hosts_with_planned_step(control: &Control<'_>, step: &str) -> Result<usiz
 /// Checks that `apply` installs the operator and creates the `UpdateManager` if cluster.yaml has
 /// the `updates` key. Then removes that key from cluster.yaml again.
 pub fn apply(control: &Control<'_>) -> Result<()> {
-    let without_schedule = control.run("enable-updates", &["--yes"])?;
-    ensure!(without_schedule.code == 2, "{without_schedule:?}");
+    let without_flags = control.run("enable-updates", &["--dry-run"])?;
+    for text in ["every night", "--notify"] {
+        ensure!(without_flags.stderr.contains(text), "{without_flags:?}");
+    }
 
     control.write_config(&yaml(UPDATES, &CLUSTER))?;
     ensure!(hosts_with_planned_step(control, "smart updates")? == 1);
     control.apply_ok(&[])?;
     control.ensure_converged()?;
 
-    // Without the key, the command succeeds only because the UpdateManager exists.
+    // Without the key, the command keeps the UpdateManager and proposes no window.
     control.write_config(&yaml("", &CLUSTER))?;
     let report = control.run("enable-updates", &["--dry-run", "-o", "json"])?;
     let report: Value = serde_json::from_str(&report.checked()?)?;

@@ -146,7 +146,7 @@ fn manage_updates_guides() -> Result<()> {
     let admin = Admin::enable(control)?;
     let reader = PageReader::on(&lab, laptop);
 
-    let [plan, approve, rest @ ..] = steps::<9>(include_str!(
+    let [plan, approve, rest @ ..] = steps::<8>(include_str!(
         "../../../docs/guides/updates/manage-updates.md"
     ))?;
     reader.run_page(&plan)?;
@@ -167,12 +167,7 @@ fn manage_updates_guides() -> Result<()> {
     reader.run_page(include_str!(
         "../../../docs/guides/operations/node-maintenance.md"
     ))?;
-    reader.run_page(include_str!("../../../docs/guides/migration/from-kured.md"))?;
-    admin.kubectl("delete secret smartup-notify")?;
-    let non_interactive = [
-        ("$ kubectl", "$ KUBE_EDITOR=true kubectl"),
-        ("$ cat >", "$ echo http://127.0.0.1:9/ >"),
-    ];
+    let non_interactive = [("$ kubectl", "$ KUBE_EDITOR=true kubectl")];
     reader.run_page_with(&rest.concat(), &non_interactive)?;
     reader.run_page(include_str!(
         "../../../docs/guides/updates/enable-updates.md"

@@ -15,7 +15,7 @@ const BRIDGE_CNI: &str = include_str!("../../fixtures/bridge-cni.yaml");
 /// The settings that every cluster config of this test shares. The packaged components of k3s are
 /// disabled, because the lab has few images, and the test's CNI plugin does not connect the nodes.
 const COMMON_SETTINGS: &str = "\
-updates: {suspend: true, anyTime: true}
+updates: {suspend: true, anyTime: true, notify: {urlFile: webhook-url.txt}}
 roles:
   server:
     k3s: {config: {disable: [coredns, local-storage, metrics-server, servicelb, traefik]}}";
@@ -55,6 +55,9 @@ fn a_cni_from_a_manifest_makes_the_nodes_ready() -> Result<()> {
 
     // The agent node finishes its start only if smartup disables the network policy controller.
     let control = Control::on(&lab, "h3", &config("k3sArgs: [--flannel-backend=none]"))?;
+    control
+        .host
+        .write("/root/webhook-url.txt", 0o600, "http://127.0.0.1:9/")?;
     let run = events(&control.apply(&["--events", "json"])?.checked()?)?;
     for host in [server, agent] {
         let warns = |event: &Value| {

@@ -103,8 +103,11 @@ fn check_apply_unit(lab: &Lab, host: &Host) -> Result<()> {
 /// Checks that the packaged CRD accepts the packaged `UpdateManager` without a warning.
 fn check_update_manager(host: &Host) -> Result<()> {
     // The packaged UpdateManager must not count as a decision to update at any time.
-    let unscheduled = smartup(host, &["enable-updates", "--yes", "--local"])?;
-    ensure!(unscheduled.code == 2, "{unscheduled:?}");
+    let unscheduled = smartup(host, &["enable-updates", "--dry-run", "--local"])?;
+    ensure!(
+        unscheduled.stderr.contains("every night"),
+        "{unscheduled:?}"
+    );
     let mut items = documents(&host.read(&format!("{MANIFESTS}/maintenance-operator.yaml"))?)?;
     items.retain(|item| item["kind"] == "Namespace" || item["kind"] == "CustomResourceDefinition");
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });

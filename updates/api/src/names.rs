@@ -84,3 +84,7 @@ pub const UPDATE_CORDON_REASON: &str = "update";
 pub const ROLLOUT_CONFIG_MAP: &str = "smartup-rollout-status";
 /// Name of the Secret that contains a kubeconfig for each upstream cluster, keyed by cluster name.
 pub const UPSTREAM_CLUSTERS: &str = "smartup-upstream-clusters";
+/// Name of the Secret in the operator's namespace that contains the URL for notifications.
+pub const NOTIFY_SECRET: &str = "smartup-notify";
+/// Key of the URL in [`NOTIFY_SECRET`].
+pub const NOTIFY_URL_KEY: &str = "url";

@@ -13,7 +13,7 @@ use cluster::upgrade::upgrade_releases::OfferedReleases;
 use config::Role;
 use futures::future::BoxFuture;
 use host::job::{CHANGES, Change, operator, removal, secrets, snapshot};
-use host::operator_install::{EnableRequest, PlansRequest};
+use host::operator_install::EnableRequest;
 use host::removal::node::RemovalPart;
 use host::removal::reset::ResetMode;
 use host::restart::RestartK3s;
@@ -175,10 +175,8 @@ impl Jobs {
         );
 
         let request = EnableRequest {
-            plans: PlansRequest::Unchanged,
-            manifest: None,
-            update_manager: None,
             windows: Some(Vec::new()),
+            ..EnableRequest::default()
         };
         self.assert_skips(
             S1,

@@ -8,7 +8,7 @@ use config::{ApiAddress, HostOptions, HostPayload, K3sConfig, K3sSource, Role};
 use host::job::operator::DisableUpdates;
 use host::job::single_host::SetUpHost;
 use host::job::snapshot::{BackUp, SaveSnapshot};
-use host::operator_install::{EnableRequest, PlansRequest};
+use host::operator_install::EnableRequest;
 use host::setup::{SetupRequest, VrrpChoice};
 use integration_simulation::{
     A1, DATA, HostId, K3S_VERSION, Layer, NODES, S1, S2, S3, State, Sweep, VIP, World, k3s_binary,
@@ -586,12 +586,7 @@ fn no_command_changes_a_host_of_another_cluster() {
             Box::pin(run_backup(&w.hosts()?, job)).await.map(drop)
         }),
         world.run(async |w| {
-            let request = EnableRequest {
-                plans: PlansRequest::Unchanged,
-                manifest: None,
-                update_manager: None,
-                windows: None,
-            };
+            let request = EnableRequest::default();
             Box::pin(enable::prepare(&w.hosts()?, &request))
                 .await
                 .map(drop)

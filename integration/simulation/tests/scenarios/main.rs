@@ -14,6 +14,7 @@ mod health;
 mod host_repairs;
 mod identity;
 mod invariants;
+mod operator;
 mod package_model;
 mod remedies;
 mod removal;

@@ -2,7 +2,7 @@
 //! version would.
 
 use host::job::operator::PreviewUpdates;
-use host::operator_install::{EnableRequest, PlansRequest};
+use host::operator_install::EnableRequest;
 use integration_simulation::{A1, HostId, NODES, S1, S2, World};
 use serde_json::{Value, json};
 use system::{ErrorKind, ErrorReason};
@@ -109,10 +109,8 @@ fn a_newer_state_format_is_refused_before_the_state_is_read() {
 fn a_newer_operator_is_not_replaced() {
     let world = cluster_with_operator(&format!("{NEWER}-1a2b3c4d5e6f"));
     let job = PreviewUpdates(EnableRequest {
-        plans: PlansRequest::Unchanged,
-        manifest: None,
-        update_manager: None,
         windows: Some(Vec::new()),
+        ..EnableRequest::default()
     });
 
     let result = world.run(async |world| {
