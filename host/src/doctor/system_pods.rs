@@ -133,7 +133,7 @@ fn awaits_cni(pod: &Pod, nodes: &[NodeInfo]) -> bool {
 fn start_problem(pod: &Pod, now: Timestamp) -> Option<String> {
     let status = pod.status.as_ref()?;
     let phase = status.phase.as_deref();
-    if pod.metadata.deletion_timestamp.is_some() || matches!(phase, Some("Succeeded" | "Failed")) {
+    if pod.metadata.deletion_timestamp.is_some() || k3s::is_pod_finished(pod) {
         return None;
     }
 

@@ -3,7 +3,7 @@
 use crate::compare::is_pod_ready;
 use crate::queries;
 use crate::recovery::{EarlierDrains, RecoveryCheck, Released, is_urgent};
-use crate::shutdown::{check_remaining_pods, is_finished};
+use crate::shutdown::check_remaining_pods;
 use jiff::{SignedDuration, Timestamp};
 use k3s::{DrainFailure, DrainProgress, DrainRules, DrainSession, PodName};
 use k8s_openapi::api::core::v1::Pod;
@@ -218,7 +218,7 @@ pub async fn observe_pods(
         let running = pods
             .items
             .iter()
-            .find(|pod| !is_finished(pod) && !k3s::is_probe_pod(pod));
+            .find(|pod| !k3s::is_pod_finished(pod) && !k3s::is_probe_pod(pod));
         blockers.extend(running.map(|pod| {
             PodBlocker::Pod(format!(
                 "pod {}/{} matches the rollout.blockingPods selector {selector}",

@@ -1,17 +1,10 @@
 //! Handles the pods that remain on a drained node, which a graceful shutdown ends.
 
 use jiff::Timestamp;
-use k3s::Admission;
+use k3s::{Admission, is_pod_finished};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, EvictParams, ListParams};
 use kube::{Client, ResourceExt as _};
-
-pub(crate) fn is_finished(pod: &Pod) -> bool {
-    pod.status
-        .as_ref()
-        .and_then(|s| s.phase.as_deref())
-        .is_some_and(|phase| matches!(phase, "Succeeded" | "Failed"))
-}
 
 async fn pods_on(client: &Client, node: &str) -> kube::Result<Vec<Pod>> {
     let params = ListParams::default().fields(&format!("spec.nodeName={node}"));
@@ -25,7 +18,7 @@ async fn pods_on(client: &Client, node: &str) -> kube::Result<Vec<Pod>> {
 /// Fails if the API is unavailable.
 pub async fn check_remaining_pods(client: &Client, node: &str) -> kube::Result<Admission> {
     let pods = pods_on(client, node).await?;
-    let running: Vec<_> = pods.iter().filter(|pod| !is_finished(pod)).collect();
+    let running: Vec<_> = pods.iter().filter(|pod| !is_pod_finished(pod)).collect();
     k3s::check_replacements(client, &running).await
 }
 
@@ -51,7 +44,7 @@ pub async fn remove_leftovers(client: &Client, node: &str, since: Timestamp) -> 
 fn is_leftover(pod: &Pod, since: Timestamp) -> bool {
     let is_replaced = k3s::controller_of(pod).is_some_and(|owner| owner.kind != "StatefulSet");
     let policy = pod.spec.as_ref().and_then(|s| s.restart_policy.as_deref());
-    let Some(status) = pod.status.as_ref().filter(|_| is_finished(pod)) else {
+    let Some(status) = pod.status.as_ref().filter(|_| is_pod_finished(pod)) else {
         return false;
     };
 

@@ -80,25 +80,11 @@ pub(crate) fn is_scalable(deployment: &Deployment) -> bool {
 /// `node.kubernetes.io/*` for cordons and failures, which are temporary and therefore ignored.
 pub(crate) fn eligible_nodes(deployment: &Deployment, nodes: &[Arc<Node>]) -> usize {
     let is_temporary = |taint: &Taint| taint.key.starts_with("node.kubernetes.io/");
-    let eligible = nodes.iter().filter(|n| fits(deployment, n, is_temporary));
+    let pod = pod_spec(deployment);
+    let eligible = nodes
+        .iter()
+        .filter(|node| pod.is_some_and(|pod| k3s::fits_node(pod, node, is_temporary)));
     eligible.count()
-}
-
-/// Returns true if the node matches the node selector, and the pods tolerate the taints of the node.
-fn fits(deployment: &Deployment, node: &Node, is_ignored: impl Fn(&Taint) -> bool) -> bool {
-    let Some(pod) = pod_spec(deployment) else {
-        return false;
-    };
-
-    let mut selector = pod.node_selector.iter().flatten();
-    let mut taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
-    selector.all(|(key, value)| node.labels().get(key) == Some(value))
-        && taints.all(|taint| {
-            let mut tolerations = pod.tolerations.iter().flatten();
-            taint.effect == "PreferNoSchedule"
-                || is_ignored(taint)
-                || tolerations.any(|toleration| k3s::tolerates(toleration, taint))
-        })
 }
 
 fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
@@ -147,9 +133,12 @@ impl ClusterDns<'_> {
 
     /// Returns the number of nodes on which a pod can start now.
     fn schedulable_nodes(&self) -> i32 {
+        let pod = pod_spec(&self.deployment);
         let schedulable = self.nodes.iter().filter(|node| {
             let info = k3s::NodeInfo::from_node(node);
-            info.is_ready() && !info.cordoned && fits(&self.deployment, node, |_| false)
+            info.is_ready()
+                && !info.cordoned
+                && pod.is_some_and(|pod| k3s::fits_node(pod, node, |_| false))
         });
         to_i32(schedulable.count())
     }

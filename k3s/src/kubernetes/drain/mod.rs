@@ -33,9 +33,9 @@ use surge::{Surge, SurgeStep, Surges};
 
 pub use admission::{Admission, check_replacements};
 pub use cordon::{CORDON, CordonOwner, cordon_node, is_cordoned_for, uncordon_for};
-pub use placement::may_run_on;
+pub use placement::{fits_node, may_run_on};
 pub use pod_filter::{
-    DrainFailure, DrainRules, PodName, SkipReason, controller_of, is_probe_pod, tolerates,
+    DrainFailure, DrainRules, PodName, SkipReason, controller_of, is_pod_finished, is_probe_pod,
 };
 
 /// The options for [`drain_node`].

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{
-    Node, NodeSelector, PersistentVolume, PersistentVolumeClaim, Pod, Taint,
+    Node, NodeSelector, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec, Taint,
 };
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt as _};
@@ -17,26 +17,33 @@ const NODE_PAGE_SIZE: u32 = 50;
 /// Returns false if a cordon, a taint, `nodeName`, the `nodeSelector` or the required node affinity
 /// keeps a replacement of `pod` off `node`. Kubernetes also taints a node that is not ready.
 pub fn may_run_on(pod: &Pod, node: &Node) -> bool {
-    let spec = pod.spec.as_ref();
-    let tolerations = || spec.iter().flat_map(|s| s.tolerations.iter().flatten());
+    let is_cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
+    let fits = |spec: &PodSpec| fits_node(spec, node, |_| false);
+
+    !is_cordoned && !bypasses_scheduler(pod) && pod.spec.as_ref().is_some_and(fits)
+}
+
+/// Returns true if `node` matches the `nodeSelector` and the required node affinity of a pod, and
+/// the pod tolerates each taint for which `is_ignored` returns false.
+pub fn fits_node(pod: &PodSpec, node: &Node, is_ignored: impl Fn(&Taint) -> bool) -> bool {
     let is_tolerated = |taint: &Taint| {
-        taint.effect == "PreferNoSchedule" || tolerations().any(|t| tolerates(t, taint))
+        let mut tolerations = pod.tolerations.iter().flatten();
+        taint.effect == "PreferNoSchedule"
+            || is_ignored(taint)
+            || tolerations.any(|t| tolerates(t, taint))
     };
 
-    let mut selector = spec.iter().flat_map(|s| s.node_selector.iter().flatten());
-    let affinity = spec
-        .and_then(|s| s.affinity.as_ref()?.node_affinity.as_ref())
-        .and_then(|a| {
-            a.required_during_scheduling_ignored_during_execution
-                .as_ref()
-        });
+    let mut taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
+    let mut selector = pod.node_selector.iter().flatten();
+    let affinity = pod.affinity.as_ref().and_then(|a| a.node_affinity.as_ref());
+    let required = affinity.and_then(|a| {
+        a.required_during_scheduling_ignored_during_execution
+            .as_ref()
+    });
 
-    !bypasses_scheduler(pod)
-        && selector.all(|(key, value)| node.labels().get(key) == Some(value))
-        && affinity.is_none_or(|affinity| is_selected(affinity, node))
-        && node.spec.as_ref().is_none_or(|spec| {
-            spec.unschedulable != Some(true) && spec.taints.iter().flatten().all(is_tolerated)
-        })
+    selector.all(|(key, value)| node.labels().get(key) == Some(value))
+        && required.is_none_or(|required| is_selected(required, node))
+        && taints.all(is_tolerated)
 }
 
 /// Returns the `items` that fit on no node except `drained`. Lists only as many nodes as necessary.

@@ -249,7 +249,6 @@ fn skip_reason(
     rules: &DrainRules,
 ) -> Option<SkipReason> {
     let annotations = pod.metadata.annotations.as_ref();
-    let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
     let is_initial = |uid: &str| initial_uids.is_none_or(|uids| uids.contains(uid));
     let is_late = !is_initial(pod.metadata.uid.as_deref().unwrap_or_default());
     let created_at = pod.creation_timestamp();
@@ -269,13 +268,19 @@ fn skip_reason(
         Some(SkipReason::Static)
     } else if controller_kind(pod) == Some("DaemonSet") {
         Some(SkipReason::DaemonSet)
-    } else if matches!(phase, Some("Succeeded" | "Failed")) {
+    } else if is_pod_finished(pod) {
         Some(SkipReason::Finished)
     } else if is_late && is_initial(workload_uid(pod)) || (is_late || is_new) && can_return {
         Some(SkipReason::Returned)
     } else {
         None
     }
+}
+
+/// Returns true if the pod has succeeded or failed. No container of such a pod starts again.
+pub fn is_pod_finished(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 /// Returns the pod's controller, or `None` if the pod has no controller.
@@ -368,7 +373,7 @@ fn tolerates_a_cordon(t: &Toleration) -> bool {
 }
 
 /// Returns true if the toleration `t` matches `taint`.
-pub fn tolerates(t: &Toleration, taint: &Taint) -> bool {
+pub(super) fn tolerates(t: &Toleration, taint: &Taint) -> bool {
     let [key, value, effect, taint_value] =
         [&t.key, &t.value, &t.effect, &taint.value].map(|s| s.as_deref().unwrap_or_default());
     let matches = match t.operator.as_deref() {

@@ -133,8 +133,7 @@ fn ready_condition(pod: &Pod) -> Option<&PodCondition> {
 pub fn pod_state(pod: &Pod, node: &str, now: Timestamp) -> Option<PodState> {
     let spec = pod.spec.as_ref()?;
     let status = pod.status.as_ref()?;
-    let is_finished = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
-    if is_finished || pod.metadata.deletion_timestamp.is_some() {
+    if k3s::is_pod_finished(pod) || pod.metadata.deletion_timestamp.is_some() {
         return None;
     }
 
