@@ -17,12 +17,18 @@ pub(crate) fn check_output(action: &str, out: &CommandOutput) -> Result<()> {
 }
 
 pub(crate) fn command_error(action: &str, out: &CommandOutput) -> Error {
+    let failure = describe_failure(action, out);
+    Error::failed(format!("{failure}: {}", first_cause(out)))
+}
+
+/// Describes a failed command without its cause, for example `cannot install (exit code 1)`.
+pub(crate) fn describe_failure(action: &str, out: &CommandOutput) -> String {
     let status = out.code.map_or_else(
         || "killed by a signal".to_owned(),
         |code| format!("exit code {code}"),
     );
 
-    Error::failed(format!("cannot {action} ({status}): {}", first_cause(out)))
+    format!("cannot {action} ({status})")
 }
 
 /// Returns the error for a line of package manager output that cannot be parsed.

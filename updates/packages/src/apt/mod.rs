@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use system::{CommandOutput, Error, Machine, Result};
 use updates_api::PackageName;
 
-use crate::output::{check_output, command_error, unexpected_output};
+use crate::output::{check_output, command_error, describe_failure, unexpected_output};
 use crate::prepare::failure_cause::FailedPackages;
 use crate::prepare::first_cause::first_cause;
 use crate::resolve::DryRun;
@@ -305,8 +305,15 @@ async fn install_transaction(host: &Machine, transaction: &PackageTransaction) -
     let requested = version_arguments(&transaction.wanted);
     let argv = apt_command(&["install"], requested.iter().map(String::as_str));
     let out = host.run_recorded(&argv).await?;
-    check_output("install packages", &out)
-        .map_err(|error| FailedPackages::attach(error, rejected_packages(&out)))
+    if out.success() {
+        return Ok(());
+    }
+
+    let source = FailedPackages {
+        names: rejected_packages(&out),
+        cause: first_cause(&out),
+    };
+    Err(Error::failed(describe_failure("install packages", &out)).because(source))
 }
 
 /// Returns the names of the packages that dpkg lists after an error. An entry is the name of a

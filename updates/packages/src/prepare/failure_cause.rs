@@ -52,22 +52,14 @@ impl error::Error for LockHeld {}
 #[derive(Debug, derive_more::Display)]
 #[display("{cause}")]
 pub(crate) struct FailedPackages {
-    names: BTreeSet<String>,
-    cause: String,
+    pub names: BTreeSet<String>,
+    /// The error in the output of the package manager.
+    pub cause: String,
 }
 
 impl error::Error for FailedPackages {}
 
 impl FailedPackages {
-    /// Returns the error of a command with the same text, and with the `names` of the packages.
-    pub(crate) fn attach(error: Error, names: BTreeSet<String>) -> Error {
-        let Some((action, cause)) = error.message.split_once(": ") else {
-            return error;
-        };
-        let cause = cause.to_owned();
-        Error::failed(action).because(Self { names, cause })
-    }
-
     /// Returns the names that are attached to `error`, if any.
     pub(crate) fn of(error: &Error) -> Option<&BTreeSet<String>> {
         let failed: &Self = error::Error::source(error)?.downcast_ref()?;
