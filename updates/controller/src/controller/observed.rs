@@ -421,6 +421,30 @@ mod tests {
     }
 
     #[test]
+    fn only_the_conditions_of_another_tool_make_a_node_unavailable() {
+        let day_later = "2026-11-22T11:00:00Z".parse::<Timestamp>().ok();
+        for (name, status, reason, until) in [
+            ("MaintenanceInProgress", "True", "Firmware", day_later),
+            ("DrainInProgress", "True", "Firmware", day_later),
+            ("DrainInProgress", "False", "Firmware", None),
+            ("MaintenancePlanned", "True", "Firmware", None),
+            (
+                "DrainInProgress",
+                "True",
+                MaintenanceConditions::REASON,
+                None,
+            ),
+        ] {
+            let condition = json!({ "type": name, "status": status, "reason": reason, "lastTransitionTime": "2026-11-21T11:00:00Z" });
+            let node = json!({ "metadata": { "name": "h1" }, "spec": {}, "status": { "conditions": [condition] } });
+            let view = NodeView::of(&serde_json::from_value::<PartialNode>(node).unwrap());
+
+            let found = view.other_maintenance.map(|other| other.until.unwrap());
+            assert_eq!(found, until, "{name} {status} {reason}");
+        }
+    }
+
+    #[test]
     fn an_invalid_status_affects_only_its_node() {
         let spec = NodeUpdateSpec::new(
             updates_api::UpdateStage::Fast,

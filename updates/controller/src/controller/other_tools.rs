@@ -162,9 +162,75 @@ fn upgrade_claims(pod: &ObjectMeta) -> Vec<Claim> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, from_value, json};
+    use std::collections::BTreeMap;
+    use std::time::Duration;
 
+    use k3s_fake_api::FakeApi;
+    use serde_json::{Value, from_value, json};
+    use updates_api::api::{NodeUpdate, NodeUpdateSpec};
+    use updates_api::{NodePolicy, UpdateStage};
+
+    use super::super::observed::{NodeView, PartialNode};
     use super::*;
+
+    const START: Timestamp = Timestamp::UNIX_EPOCH;
+
+    /// Returns the nodes h1 to h5. A user has cordoned h3, and the operator runs a Plan on h4.
+    fn cluster() -> ObservedCluster {
+        let nodes = ["h1", "h2", "h3", "h4", "h5"].map(|name| {
+            let spec = json!({ "unschedulable": name == "h3" });
+            let node: PartialNode =
+                from_value(json!({ "metadata": { "name": name }, "spec": spec })).unwrap();
+            (name.to_owned(), Arc::new(NodeView::of(&node)))
+        });
+
+        let plan =
+            json!({ "namespace": "system-upgrade", "name": "p", "version": "1", "hash": "h" });
+        let transaction = json!({
+            "id": "0123456789abcdef", "reboot": "never", "phase": "Installing", "since": START, "startedAt": START, "plan": plan,
+        });
+        let mut spec = NodeUpdateSpec::new(UpdateStage::Fast, NodePolicy::Auto, "");
+        spec.transaction = Some(from_value(transaction).unwrap());
+
+        ObservedCluster {
+            manager: None,
+            nodes: nodes.into(),
+            updates: [("h4".to_owned(), Arc::new(NodeUpdate::new("h4", spec)))].into(),
+            plans: BTreeMap::new(),
+            cluster_reports: Vec::new(),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_upgrade_pod_of_another_tool_makes_its_node_unavailable() {
+        let api = FakeApi::default();
+        for (namespace, name, node) in [
+            ("system-upgrade", "apply", "h1"),
+            ("tenant", "apply", "h2"),
+            ("upgrades", "apply", "h3"),
+            ("system-upgrade", "own", "h4"),
+        ] {
+            api.put(
+                &format!("/api/v1/namespaces/{namespace}/pods/{name}"),
+                json!({ "metadata": { "labels": { UPGRADED_NODE: node }, "creationTimestamp": START } }),
+            );
+        }
+
+        let changed = Arc::new(Notify::new());
+        let tools = OtherTools::watch(&api.client(), &watcher::Config::default(), &changed);
+        let marked = loop {
+            let change = tokio::time::timeout(Duration::from_secs(30), changed.notified());
+            change.await.unwrap();
+            if let Some(marked) = tools.mark_nodes(cluster()) {
+                break marked;
+            }
+        };
+
+        let upgrade = OtherMaintenance::new("system-upgrade-controller", Some(START), None);
+        let nodes = marked.nodes.values();
+        let found: Vec<_> = nodes.map(|node| node.other_maintenance.as_ref()).collect();
+        assert_eq!(found, [Some(&upgrade), None, Some(&upgrade), None, None]);
+    }
 
     fn holders(namespace: &str, lock: &Value) -> Vec<String> {
         let set =
