@@ -11,7 +11,10 @@ pub(super) async fn enter(client: &Client, node: &str, transaction: &mut UpdateT
     }
 
     let may_have_rebooted = transaction.rebooted || transaction.rollback.is_some();
-    if may_have_rebooted && matches!(transaction.phase, Phase::PreparingTrial | Phase::Finalizing) {
+    // The checks need the pods of all `DaemonSets`, which delay the replacement of a failed pod.
+    let needs_cleanup = transaction.phase.verifies()
+        || matches!(transaction.phase, Phase::PreparingTrial | Phase::Finalizing);
+    if may_have_rebooted && needs_cleanup {
         remove_leftovers(client, node, transaction).await;
     }
 }

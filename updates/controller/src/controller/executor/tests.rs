@@ -722,6 +722,53 @@ async fn a_finished_job_does_not_count_for_a_phase_that_starts_in_the_same_secon
     assert!(executor.job_observations.is_empty());
 }
 
+/// Adds a `DaemonSet` pod on h1 that a shutdown has rejected. Returns the request for its eviction.
+fn put_rejected_pod(api: &FakeApi, namespace: &str) -> String {
+    let path = format!("/api/v1/namespaces/{namespace}/pods/rejected");
+    let owner = json!({ "apiVersion": "apps/v1", "kind": "DaemonSet", "name": "d", "uid": "d", "controller": true });
+    let pod = json!({
+        "metadata": { "ownerReferences": [owner] },
+        "spec": { "nodeName": "h1", "restartPolicy": "Always", "containers": [] },
+        "status": { "phase": "Failed", "reason": "NodeShutdown" },
+    });
+    api.put(&path, pod);
+    format!("POST {path}/eviction")
+}
+
+#[tokio::test]
+async fn a_rejected_update_agent_is_evicted_when_its_node_is_back_from_a_reboot() {
+    for (phase, is_ready, is_evicted) in [
+        ("Rebooting", true, true),
+        ("RollbackRebooting", true, true),
+        ("Rebooting", false, false),
+        ("Installing", true, false),
+    ] {
+        let mut update = transaction(phase);
+        update.baseline = Some(updates_api::api::Baseline::empty(now()));
+        let (api, mut cluster) = cluster(&[("h1", Some(update))], &json!({}));
+        Arc::make_mut(cluster.nodes.get_mut("h1").unwrap()).ready = is_ready;
+        let eviction = put_rejected_pod(&api, names::NAMESPACE);
+
+        let mut executor = new_executor(&api);
+        act(&mut executor, &api, &mut cluster, PlanAction::CheckHealth).await;
+        assert_eq!(api.changes().contains(&eviction), is_evicted, "{phase}");
+    }
+}
+
+#[tokio::test]
+async fn a_rejected_pod_of_a_daemon_set_is_evicted_before_the_node_checks() {
+    let rebooted = |phase| UpdateTransaction {
+        rebooted: true,
+        ..transaction(phase)
+    };
+    let (api, mut cluster) = cluster(&[("h1", Some(rebooted("Rebooting")))], &json!({}));
+    let eviction = put_rejected_pod(&api, "monitoring");
+
+    let verify = PlanAction::SetTransaction(Box::new(rebooted("Verifying")));
+    act(&mut new_executor(&api), &api, &mut cluster, verify).await;
+    assert!(api.changes().contains(&eviction), "{:?}", api.changes());
+}
+
 #[test]
 fn an_unhealthy_etcd_is_queried_again_sooner() {
     let started = Instant::now();
