@@ -114,6 +114,7 @@ scenarios! {
     pdb_during_a_rollback,
     pinned_application_fails_anyway,
     pinned_pods_leave_last,
+    pod_tolerates_the_cordon,
     power_cut_during_an_installation,
     repair_during_the_second_trial,
     repair_during_the_wait,

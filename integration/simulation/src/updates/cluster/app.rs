@@ -42,6 +42,8 @@ pub(crate) enum Behavior {
     UsesHost,
     /// The pods of a pinned application use `nodeName`, so they also start on a cordoned node.
     NodeName,
+    /// The pods tolerate all taints, so they can return to a cordoned node.
+    ToleratesAll,
 }
 
 /// A workload. An application has its own namespace.
@@ -185,6 +187,8 @@ impl App {
         if self.software == Software::Controller {
             spec["tolerations"] =
                 json!([{ "key": "node.kubernetes.io/unschedulable", "operator": "Exists" }]);
+        } else if self.has(Behavior::ToleratesAll) {
+            spec["tolerations"] = json!([{ "operator": "Exists" }]);
         }
 
         json!({ "metadata": metadata, "spec": spec })

@@ -65,6 +65,7 @@ impl Workloads {
             };
             let timeout = match (self.apps[app].kind, self.apps[app].software) {
                 (Kind::DaemonSet, _) => continue,
+                _ if self.apps[app].has(Behavior::ToleratesAll) => continue,
                 (_, Software::Controller) => CONTROLLER_TOLERATION_TIMEOUT,
                 _ => TOLERATION_TIMEOUT,
             };
@@ -158,11 +159,12 @@ impl Workloads {
         }
 
         let is_controller = app.software == Software::Controller;
+        let tolerates_all = app.has(Behavior::ToleratesAll);
         let feasible = self.nodes.iter().filter(|(host, node)| {
             let is_permitted = if is_controller {
                 node.is_server
             } else {
-                !node.is_cordoned
+                tolerates_all || !node.is_cordoned
             };
             is_permitted
                 && node.unready_since.is_none()
@@ -176,7 +178,8 @@ impl Workloads {
                     .filter(|pod| pod.host() == Some(**host) && pod.app().is_some())
             };
             let siblings = local().filter(|pod| pod.app() == Some(index)).count();
-            (node.is_avoided && !is_controller, siblings, local().count())
+            let is_avoided = node.is_avoided && !is_controller && !tolerates_all;
+            (is_avoided, siblings, local().count())
         });
         best.map(|(host, _)| *host)
     }

@@ -132,8 +132,10 @@ impl Model {
         // An application that fails on the updated node is a reason for an experiment.
         let has_failing_pod = self.workloads.pods.iter().any(|pod| {
             let app = pod.app().map(|app| &self.workloads.apps[app]);
-            let is_tied =
-                app.is_some_and(|app| app.pinned == Some(id) && !app.has(Behavior::LeaderOnly));
+            let is_tied = app.is_some_and(|app| {
+                let has_returned = app.has(Behavior::ToleratesAll) && pod.host() == Some(id);
+                (app.pinned == Some(id) || has_returned) && !app.has(Behavior::LeaderOnly)
+            });
             is_tied && !pod.is_ready()
         });
 

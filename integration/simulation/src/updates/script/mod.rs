@@ -193,6 +193,7 @@ impl Script {
             ("webhook", Behavior::Webhook),
             ("uses-host", Behavior::UsesHost),
             ("node-name", Behavior::NodeName),
+            ("tolerates-all", Behavior::ToleratesAll),
         ];
         for (flag, behavior) in behaviors {
             app.behaviors.extend(words.flag(flag).then_some(behavior));

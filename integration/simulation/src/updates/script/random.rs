@@ -36,6 +36,15 @@ const APPS: [(&str, &str, u8); 9] = [
     ("printer", "pinned=a1 node-name", 30),
     ("policy", "replicas=2 pdb=1 webhook", 25),
 ];
+/// The applications that only a period with all applications has. `ledger` and `legacy` prevent
+/// the drains of their nodes, which leaves fewer nodes for the other incidents.
+const RARE_APPS: [(&str, &str); 3] = [
+    ("operator", "tolerates-all"),
+    ("ledger", "pdb=0 on=s2"),
+    ("legacy", "on=s3"),
+];
+/// A seed that is a multiple of this number selects all applications.
+const ALL_APPS_INTERVAL: u64 = 10;
 
 /// Returns the script of `weeks` random weeks on five nodes. The same seed gives the same script.
 pub fn random_script(seed: u64, weeks: u64) -> String {
@@ -47,11 +56,22 @@ pub fn random_script(seed: u64, weeks: u64) -> String {
     };
     let mut script = format!("# Seed {seed}\ncluster servers=3 agents=2\n");
 
+    let has_all_apps = seed.is_multiple_of(ALL_APPS_INTERVAL);
+    let mut apps = Vec::new();
     for (name, options, percent) in APPS {
-        if generator.happens(percent) {
-            writeln!(script, "app {name} {options}").unwrap();
-            generator.apps.push(name);
+        if generator.happens(percent) || has_all_apps {
+            apps.push((name, options));
         }
+    }
+    if has_all_apps {
+        apps.extend(RARE_APPS);
+        generator.add(0, "reject-pods legacy".into());
+        generator.add(generator.last_event / 2, "repair legacy".into());
+    }
+
+    for (name, options) in apps {
+        writeln!(script, "app {name} {options}").unwrap();
+        generator.apps.push(name);
     }
     for week in 0..weeks.saturating_sub(CALM_WEEKS) {
         generator.add_builds(week * WEEK_SECONDS);
