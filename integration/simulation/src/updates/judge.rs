@@ -5,6 +5,7 @@ use std::fmt;
 
 use jiff::Timestamp;
 
+use super::truth::{Build, Versions};
 use crate::HostId;
 
 /// A promise of smart updates. Scripts and timelines name an invariant by its number.
@@ -49,6 +50,15 @@ pub(super) struct Debt {
     pub ready: usize,
 }
 
+/// The effect of a missing `ConfigMap` of a `DaemonSet` on the last update of a host.
+#[derive(Debug, Default)]
+pub(super) struct Daemons {
+    /// The indexes of the `DaemonSets` whose pod could not start even before the update.
+    pub stuck_before: BTreeSet<usize>,
+    /// The versions that the host has rolled back from, because a further pod did not start.
+    pub suspects: Versions,
+}
+
 /// The memory of the checks.
 #[derive(Debug, Default)]
 pub(super) struct Judge {
@@ -67,6 +77,7 @@ pub(super) struct Judge {
     pub last_out: BTreeMap<HostId, Timestamp>,
     /// The builds up to this time can be part of a search that has only one trial per window.
     pub slow_search: Timestamp,
+    pub daemons: BTreeMap<HostId, Daemons>,
     pub window: Option<Window>,
 }
 
@@ -80,4 +91,18 @@ pub(super) struct Window {
     pub stopped: BTreeSet<HostId>,
     /// The hosts whose drain would have hurt a workload.
     pub undrainable: BTreeSet<HostId>,
+    /// The names and the versions of the builds that were suspect because of a `DaemonSet`.
+    pub suspects: BTreeSet<(String, u32)>,
+}
+
+impl Window {
+    /// Returns true if a suspect version has held `fix` or its dependency. A suspect version also
+    /// holds the older versions of its package.
+    pub fn withholds(&self, fix: &Build) -> bool {
+        self.suspects.iter().any(|(name, suspect)| {
+            let holds = |other: &str, version: u32| name == other && version <= *suspect;
+            let mut needs = fix.needs.iter();
+            holds(&fix.name, fix.version) || needs.any(|(other, version)| holds(other, *version))
+        })
+    }
 }

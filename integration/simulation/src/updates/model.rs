@@ -248,7 +248,7 @@ impl Model {
         if !older.is_empty() {
             self.timeline
                 .change(now, id, format_args!("roll back to {}", older.join(" ")));
-            self.judge_rollback(now, id);
+            self.judge_rollback(now, id, &before);
         }
     }
 

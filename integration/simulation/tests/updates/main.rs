@@ -99,6 +99,7 @@ scenarios! {
     controller_is_away,
     controller_restarts,
     controller_stops_before_the_node_checks,
+    daemon_loses_its_config,
     drain_and_reboot,
     fails_with_and_without,
     fault_does_not_return,

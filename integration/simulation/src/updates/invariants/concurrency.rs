@@ -10,6 +10,8 @@ impl Model {
     /// Checks the start of an update against `maxUnavailable`, and against the limit of one server.
     /// Only the updates of working hosts count, because an update of another host may never end.
     pub(in crate::updates) fn judge_start(&mut self, state: &State, id: HostId) {
+        self.record_daemons(id);
+
         let spec: UpdateManagerSpec =
             serde_json::from_value(manager(state)["spec"].clone()).unwrap();
         let others = self.hosts.iter().filter(|(other, host)| {

@@ -33,15 +33,18 @@ impl Model {
         let ids = || self.hosts.keys().copied();
         let stopped: Vec<_> = ids().filter(|id| self.must_wait(*id, now)).collect();
         let undrainable: Vec<_> = ids().filter(|id| self.has_protected_pod(*id)).collect();
+        let suspects = self.suspects_of_daemons();
 
         let window = self.judge.window.get_or_insert_with(|| Window {
             opened,
             has_search: false,
             stopped: BTreeSet::new(),
             undrainable: BTreeSet::new(),
+            suspects: BTreeSet::new(),
         });
         window.stopped.extend(stopped);
         window.undrainable.extend(undrainable);
+        window.suspects.extend(suspects);
     }
 
     /// Returns true if no update of a host is safe or possible now.
@@ -51,7 +54,8 @@ impl Model {
             let fails = host.is_faulty || !host.harmed_by.is_empty();
             host.is_out() || fails && host.broken_since.is_some()
         };
-        let lost = self.hosts.iter().filter(|(_, host)| is_lost(host));
+        let hosts = self.hosts.iter();
+        let lost = hosts.filter(|(other, host)| is_lost(host) || self.is_broken_by_daemon(**other));
         let out: Vec<_> = lost.map(|(id, _)| *id).collect();
 
         let is_recent = |other: &HostId| {
@@ -72,6 +76,7 @@ impl Model {
         self.lacks_controller
             || now < self.judge.faults_until
             || self.hosts[&id].is_suspended
+            || self.is_broken_by_daemon(id)
             || out.len() > 1
             || self.has_lost_pinned_applications()
             || out.iter().any(is_recent)
@@ -145,6 +150,7 @@ impl Model {
                 let must_wait = window.has_search
                     || build.published <= self.judge.slow_search
                     || window.stopped.contains(&id)
+                    || window.withholds(build)
                     || (build.needs_drain() && window.undrainable.contains(&id));
                 is_healthy && !must_wait && !self.needs_bad_build(build)
             });

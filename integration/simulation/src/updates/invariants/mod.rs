@@ -2,6 +2,7 @@
 //! out what smartup has reported.
 
 mod concurrency;
+mod daemons;
 mod fixes;
 
 use std::collections::BTreeMap;
@@ -128,7 +129,12 @@ impl Model {
         }
     }
 
-    pub(super) fn judge_rollback(&mut self, now: Timestamp, id: HostId) {
+    /// Checks a rollback on a host that had the versions `before`.
+    pub(super) fn judge_rollback(&mut self, now: Timestamp, id: HostId, before: &Versions) {
+        if self.has_lost_daemon(id) {
+            return self.record_suspects(id, before);
+        }
+
         // An application that fails on the updated node is a reason for an experiment.
         let has_failing_pod = self.workloads.pods.iter().any(|pod| {
             let app = pod.app().map(|app| &self.workloads.apps[app]);
