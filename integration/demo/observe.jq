@@ -1,0 +1,45 @@
+# Turns the NodeUpdates, the UpdateManager and the pods of the application into lines of the form KIND, KEY, NODE, TEXT, separated by tabs.
+# A fact has the same kind and key in each poll. The input is an array of the three API responses.
+
+def name: sub("[:=].*"; "");
+def count: "\(length) package\(if length == 1 then "" else "s" end)";
+def packages: if length <= 2 then map(name) | join(" and ") else count end;
+def summary: .message | split("\n")[0] | split(";")[0] | .[:100];
+
+# Counts the sets of source packages that must be installed together. The members of a set require the same source packages.
+def groups:
+  (map({key: (.name | name), value: (.source // (.name | name))}) | from_entries) as $source
+  | (reduce .[] as $build ({}; .[$source[$build.name | name]] += [$build.requires[]? | $source[name] // empty])) as $requires
+  | def extend: [.[], $requires[.[]][]] | unique;
+  [$requires | keys[] | [.] | until(. == extend; extend)] | unique | length;
+
+. as [$updates, $manager, $pods]
+| (
+  $updates.items[] | .metadata.name as $node | .status.history[]?
+  | if .failure == null then ["event", "\(.transaction)/end", $node, "passes its checks"]
+    elif .rollback.outcome == "Succeeded" then ["event", "\(.transaction)/end", $node, "is healthy after the rollback"]
+    else ["event", "\(.transaction)/end", $node, "ends its update with \(.failure.reason): \(.failure | summary)"]
+    end
+), (
+  $manager.spec.bannedPackages[]? | ["ban", ., "-", .]
+), (
+  $updates.items[] | .metadata.name as $node
+  | (.status.packages.available // [] | select(length > 0) | ["listing", length, $node, groups]),
+    (
+      .spec.transaction
+      | if . == null then ["idle", "-", $node, "-"]
+        else
+          ["phase", "\(.id)/\(.phase)/\(.since)", $node, "\(.phase) \(.waitingFor // "")"],
+          (select(.hostModified) | [if .retrial then "trial" else "event" end, .id, $node, "installs \(.packages // [] | packages)"]),
+          (select(.rollback and .failure) | ["event", "\(.id)/rollback", $node, "rolls back (\(.failure | summary))"]),
+          (select(.phase == "Broken") | ["event", "\(.id)/broken", $node, "is Broken"]),
+          # The node of the last trial is uncordoned in Recovering.
+          (
+            select(.retrial and .hostModified and (.phase | IN("Recovering", "Finalizing") | not))
+            | [$pods.items[] | select(.spec.nodeName == $node and (.status.phase | IN("Succeeded", "Failed") | not))]
+            | ["pods", "-", $node, length]
+          )
+        end
+    )
+)
+| @tsv
