@@ -100,6 +100,8 @@ arm64: lab-binaries
 macos:
 	.ci/check-macos
 
+# integration/demo/run numbers the other steps.
+demo: export SMARTUP_STEP = 1/5
 ## Lab: Show a cluster in containers (uses sudo; KEEP=1 keeps the cluster)
 demo: lab
 	@integration/demo/run $(if $(KEEP),--keep)
