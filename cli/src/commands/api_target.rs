@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use cluster::console::ProgressOptions;
+use cluster::hosts::cluster_nodes::resolve_node_names;
 use cluster::hosts::prompt_target;
 use cluster::hosts::remote::RemoteHosts;
 use cluster::hosts::set::HostSet;
@@ -58,8 +59,25 @@ impl ApiTargetArgs {
     /// # Errors
     /// Fails if the cluster is unreachable, or if smart updates are not enabled.
     pub async fn open_objects(&self, timeout: Duration) -> Result<UpdateObjects> {
-        let route = Box::pin(self.find_route(timeout)).await?;
+        let (route, _) = Box::pin(self.find_route(timeout)).await?;
         Box::pin(UpdateObjects::find(route, self.dry_run)).await
+    }
+
+    /// Connects like [`Self::open_objects`], and returns the node name for each of `names`. With a
+    /// cluster config, a name can also be a host in the config.
+    ///
+    /// # Errors
+    /// Fails if the cluster or such a host is unreachable, or if smart updates are not enabled.
+    pub async fn open_nodes(&self, names: &[String]) -> Result<(UpdateObjects, Vec<String>)> {
+        let (route, hosts) = Box::pin(self.find_route(REQUEST_TIMEOUT)).await?;
+        let objects = Box::pin(UpdateObjects::find(route, self.dry_run)).await?;
+        let Some(hosts) = hosts.filter(|_| !names.is_empty()) else {
+            return Ok((objects, names.to_vec()));
+        };
+
+        let nodes: Vec<_> = objects.node_labels().await?.into_keys().collect();
+        let names = Box::pin(resolve_node_names(&*hosts, &nodes, names)).await?;
+        Ok((objects, names))
     }
 
     /// Returns a Kubernetes API client, which also works without smart updates. `timeout` is the
@@ -68,7 +86,7 @@ impl ApiTargetArgs {
     /// # Errors
     /// Fails if the cluster is unreachable.
     pub async fn open_client(&self, timeout: Duration) -> Result<Client> {
-        let route = Box::pin(self.find_route(timeout)).await?;
+        let (route, _) = Box::pin(self.find_route(timeout)).await?;
         route.into_client()
     }
 
@@ -78,7 +96,7 @@ impl ApiTargetArgs {
     /// # Errors
     /// Fails if the cluster is unreachable, or if smart updates are not enabled.
     pub async fn open_shared(&self, timeout: Duration) -> Result<(UpdateObjects, String)> {
-        let route = Box::pin(self.find_route(timeout)).await?;
+        let (route, _) = Box::pin(self.find_route(timeout)).await?;
         let url = route.external_url(self.resolve()? == Target::Local)?;
         Ok((
             Box::pin(UpdateObjects::find(route, self.dry_run)).await?,
@@ -156,17 +174,21 @@ impl ApiTargetArgs {
         self.target.resolve(scope, self.kubeconfig.as_deref())
     }
 
-    async fn find_route(&self, timeout: Duration) -> Result<ApiRoute> {
+    /// Returns the route to the API, and the hosts if the target is a cluster config.
+    async fn find_route(&self, timeout: Duration) -> Result<(ApiRoute, Option<Box<RemoteHosts>>)> {
+        let mut hosts = None;
         let route = match self.resolve()? {
             Target::Config(file) => {
-                let remote = self.target.connect().load_hosts(&file, false)?;
-                ApiRoute::from_hosts(&remote).await?
+                let remote = Box::new(self.target.connect().load_hosts(&file, false)?);
+                let route = ApiRoute::from_hosts(&remote).await?;
+                hosts = Some(remote);
+                route
             }
             Target::Kubeconfig(paths) => {
                 ApiRoute::from_kubeconfigs(&paths, self.context.as_deref()).await?
             }
             Target::Local => ApiRoute::from_kubeconfigs(&[local_kubeconfig()?], None).await?,
         };
-        Ok(route.with_timeout(timeout))
+        Ok((route.with_timeout(timeout), hosts))
     }
 }

@@ -30,7 +30,7 @@ Examples:
   # Reboot three nodes without a prompt
   smartup reboot node1 node2 node3 --yes")]
 pub struct RebootCommand {
-    /// Names of the nodes to reboot
+    /// Nodes to reboot: node names, or hosts from the cluster config
     #[arg(value_name = "NODE", required = true)]
     nodes: Vec<String>,
     #[command(flatten)]

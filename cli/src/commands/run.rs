@@ -39,7 +39,7 @@ pub struct RunCommand {
     dry_run: DryRunArgs,
     #[command(flatten)]
     api: ApiTargetArgs,
-    /// Run only on these hosts (comma-separated). With --rolling, use the Kubernetes node names
+    /// Run only on these hosts (comma-separated). With --rolling, node names are also valid
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     only: Vec<String>,
     /// Run /etc/smartup/commands/NAME on the nodes as a rolling operation (requires the operator)

@@ -8,6 +8,7 @@ mod multi_host_progress;
 mod progress;
 pub mod reset;
 pub mod setup_report;
+mod status_lines;
 mod terminal;
 
 #[cfg(test)]
@@ -17,6 +18,7 @@ pub use dry_run::print_dry_run;
 pub use log_format::PlainLogFormat;
 pub use multi_host_progress::MultiHostProgress;
 pub use progress::ProgressDisplay;
+pub use status_lines::StatusLines;
 pub use terminal::Terminal;
 
 use std::io::{IsTerminal as _, Write as _};

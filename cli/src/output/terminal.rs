@@ -1,11 +1,13 @@
 //! Connects the operations of the `cluster` crate to the terminal.
 
+use std::io::Write as _;
+
 use cluster::console::{Console, HostProgress, ProgressOptions};
 use futures::future::LocalBoxFuture;
 use system::{Error, EventReporter, Result, RunMode};
 use tokio_util::sync::CancellationToken;
 
-use super::{EventFormat, MultiHostProgress, ProgressDisplay};
+use super::{EventFormat, LogWriter, MultiHostProgress, ProgressDisplay};
 use crate::{exit, signals};
 
 /// The console that writes to stderr, reads confirmations from stdin, and handles signals.
@@ -17,7 +19,9 @@ impl Console for Terminal {
     }
 
     fn warn(&self, message: &str) {
-        anstream::eprintln!("warning: {message}");
+        // The writer keeps live progress lines intact. A closed stderr must not stop the operation.
+        let text = anstream::adapter::strip_str(message);
+        let _ = LogWriter.write_all(format!("warning: {text}\n").as_bytes());
     }
 
     fn error(&self, error: &Error) {

@@ -18,6 +18,8 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// The interval between two attempts to list the nodes.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// The maximum number of node names in a hint.
+pub(crate) const MAX_NODES_IN_HINT: usize = 10;
 
 /// Lists the nodes of the cluster.
 ///
@@ -84,6 +86,34 @@ pub async fn query_node_name(hosts: &dyn HostSet, host: &HostSpec) -> Result<Nod
     let member = identify_host(hosts, host).await?.member;
     let name = member.and_then(|member| member.node);
     name.ok_or_else(|| Error::failed(format!("{} is not a member of any cluster", host.host)))
+}
+
+/// Replaces each of `names` that is a host in cluster.yaml with the node name of that host. The name
+/// of a node in `nodes` takes precedence, and an unknown name remains unchanged.
+///
+/// # Errors
+/// Fails if such a host is unreachable, or is not a member of this cluster.
+pub async fn resolve_node_names(
+    hosts: &dyn HostSet,
+    nodes: &[String],
+    names: &[String],
+) -> Result<Vec<String>> {
+    let mut resolved = Vec::new();
+    for name in names {
+        let host = hosts.all().iter().find(|host| host.host.as_str() == name);
+        let Some(host) = host.filter(|_| !nodes.contains(name)) else {
+            resolved.push(name.clone());
+            continue;
+        };
+
+        let node = query_node_name(hosts, host).await.map_err(|e| {
+            let known = config::shorten_list(nodes, MAX_NODES_IN_HINT, ", ");
+            e.within(format!("cannot determine the node name of host {name}"))
+                .hint(format!("specify one of these nodes instead: {known}"))
+        })?;
+        resolved.push(node.to_string());
+    }
+    Ok(resolved)
 }
 
 /// Waits until the named nodes are Ready.

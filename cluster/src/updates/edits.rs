@@ -5,6 +5,7 @@ use updates_api::edit::{EditRefusal, ManagerEdit, NodeEdit, apply_edits, edit_la
 use updates_api::names::INSTANCE;
 
 use super::client::UpdateObjects;
+use crate::hosts::cluster_nodes::MAX_NODES_IN_HINT;
 
 /// The maximum number of attempts to patch the `UpdateManager`. An attempt is repeated only after a
 /// conflict, which means that another client's change has succeeded.
@@ -104,9 +105,6 @@ pub(super) fn no_such_node(name: &str, known: &[&str]) -> Error {
     };
     Error::invalid(format!("node {name} not found")).hint(hint)
 }
-
-/// The maximum number of node names in the hint for an unknown node.
-const MAX_NODES_IN_HINT: usize = 10;
 
 #[cfg(test)]
 mod tests {

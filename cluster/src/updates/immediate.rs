@@ -12,7 +12,7 @@ use updates_api::names::{CHECK_ANNOTATION, INSTANCE, POLICY_LABEL, RUN_ANNOTATIO
 
 use super::client::{UpdateObjects, missing_manager};
 use super::edits::no_such_node;
-use super::plan::blockers_of_run;
+use super::plan::run_preview::preview_run;
 use super::stored::StoredManager;
 use super::view::current_obstacle;
 
@@ -43,15 +43,17 @@ pub async fn request_check(objects: &UpdateObjects, report: impl Fn(&str)) -> Re
     Ok(())
 }
 
-/// Requests an update of `nodes` that does not wait for a maintenance window. `report` receives a
-/// line for each node, which includes any reason that currently blocks the update.
+/// Requests an update of `nodes` that does not wait for a maintenance window. `confirm` receives
+/// the expected drains and reboots before anything changes. `report` receives a line for each node,
+/// which includes any reason that currently blocks the update.
 ///
 /// # Errors
-/// Fails if a node is unknown, if all updates are within their delay, or if an API request
-/// fails.
+/// Fails if a node is unknown, if all updates are within their delay, or if `confirm` or an API
+/// request fails.
 pub async fn request_update(
     objects: &UpdateObjects,
     nodes: &[String],
+    confirm: impl FnOnce(&str) -> Result<()>,
     report: impl Fn(&str),
 ) -> Result<()> {
     let mut manager = objects.read_manager().await?;
@@ -84,6 +86,8 @@ pub async fn request_update(
         .hint("add --package NAME or --cve ID to install one fix now"));
     }
 
+    confirm(&preview_run(objects, nodes, None).await?)?;
+
     let now = objects.api_time().await?;
     for node in nodes {
         // The patch changes only the annotation, so the patch needs no `resourceVersion`.
@@ -102,12 +106,6 @@ pub async fn request_update(
             Some(reason) => format!("{requested}; currently blocked: {reason}"),
         };
         report(&objects.describe_change(&change));
-    }
-
-    if objects.dry_run {
-        for blocker in blockers_of_run(objects, nodes).await? {
-            report(&blocker.to_string());
-        }
     }
 
     Ok(())

@@ -2,6 +2,7 @@
 
 pub(super) mod blockers;
 mod recovery;
+pub mod run_preview;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -146,22 +147,6 @@ impl PlanSources {
             locks: leases.items.iter().filter_map(UpdateSlot::of).collect(),
         })
     }
-}
-
-/// Returns the current blockers of the updates that `smartup updates run` would start on `nodes`.
-pub(super) async fn blockers_of_run(
-    objects: &UpdateObjects,
-    nodes: &[String],
-) -> Result<Vec<Blocker>> {
-    let mut sources = PlanSources::read(objects).await?;
-    let now = Timestamp::now();
-    for node in sources.nodes.iter_mut().filter(|n| nodes.contains(&n.name)) {
-        node.run_requested = Some(now);
-    }
-
-    let mut updates = ShownPlan::of(&sources, now).updates;
-    updates.retain(|planned| nodes.contains(&planned.node));
-    find_blockers(objects, &sources.spec, disruptions(&updates)).await
 }
 
 /// Returns the worst disruption of each node, including a reboot that an installation may require.

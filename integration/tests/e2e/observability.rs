@@ -72,9 +72,9 @@ fn start_rollout(admin: &Admin<'_>, nodes: [&Host; 4]) -> Result<()> {
     for host in nodes {
         admin.wait_for_available(host, &[&FIX.join("=")])?;
     }
-    admin.updates(&["run", "h3"])?;
+    admin.updates(&["run", "--yes", "h3"])?;
     admin.wait_for_update(h3, &Value::Null)?;
-    admin.updates(&["run", "h4"])?;
+    admin.updates(&["run", "--yes", "h4"])?;
     wait_for_phase(admin, h4, "Verifying")
 }
 

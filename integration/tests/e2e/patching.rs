@@ -130,16 +130,19 @@ fn check_missing_fixes(admin: &Admin<'_>, hosts: [&Host; 2]) -> Result<()> {
 }
 
 fn check_urgent_fix(admin: &Admin<'_>, hosts @ [server, agent]: [&Host; 2]) -> Result<()> {
+    let unconfirmed = updates(admin, &["run", "--all", "--cve", CVE])?;
+    ensure!(unconfirmed.code == 2, "{unconfirmed:?}");
+
     for (flag, target, result) in [
         ("--cve", "CVE-2026-1000", "unknown"),
         ("--package", "held", "failed"),
     ] {
-        let outcome = updates(admin, &["run", "--all", flag, target])?;
+        let outcome = updates(admin, &["run", "--yes", "--all", flag, target])?;
         let is_reported = outcome.stdout.contains(&format!("h2: {target}: {result}"));
         ensure!(outcome.code == 1 && is_reported, "{}", outcome.stderr);
     }
 
-    admin.updates(&["run", "--all", "--cve", CVE])?;
+    admin.updates(&["run", "--yes", "--all", "--cve", CVE])?;
     for host in hosts {
         for (package, expected) in [("urgent", 2), ("library", 2), ("login-server", 1)] {
             expect_version(host, package, expected)?;
@@ -167,7 +170,7 @@ fn check_superseded_update(admin: &Admin<'_>, hosts @ [_, agent]: [&Host; 2]) ->
     admin.updates(&["check"])?;
 
     let before = admin.last_run(agent)?;
-    admin.updates(&["run", agent.name()])?;
+    admin.updates(&["run", "--yes", agent.name()])?;
     admin.wait_for_update(agent, &before)?;
     expect_version(agent, "weekly", 2)
 }

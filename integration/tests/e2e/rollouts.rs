@@ -373,7 +373,7 @@ fn force_blocked_drain(fleet: &Fleet<'_>) -> Result<()> {
     }
 
     admin.spec(&json!({ "drain": { "forceReboot": true } }))?;
-    fleet.updates(&["run", &node(2)])?;
+    fleet.updates(&["run", "--yes", &node(2)])?;
     end_blocked_drain()?;
     fleet.wait_for_result(2, None)?;
     let message = fleet.wait_for_event("DrainIncomplete")?;
@@ -467,7 +467,7 @@ fn a_ban_lasts_until_it_is_removed() -> Result<()> {
 
         fleet.override_progress(&[0], &json!({}))?;
         run_on_suspects("unban")?;
-        fleet.updates(&["run", &node(0)])?;
+        fleet.updates(&["run", "--yes", &node(0)])?;
         let run = fleet.wait_for_result(0, None)?;
         ensure!(run["packages"] == 5, "{run:#}");
         fleet.admin.wait_until_idle()

@@ -107,7 +107,7 @@ impl<'a> Node<'a> {
 
         self.admin.release_suspects()?;
         self.updates(&["resume"])?;
-        self.updates(&["run", Vm::NAME])?;
+        self.updates(&["run", "--yes", Vm::NAME])?;
         self.wait_for_transaction()
     }
 

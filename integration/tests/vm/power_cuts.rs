@@ -103,7 +103,7 @@ pub fn during_installation(node: &Node<'_>) -> Result<()> {
     ensure!(run["failure"]["reason"] == "Crashed", "{run:#}");
 
     // The kernel has not failed, so it gets its trial.
-    node.updates(&["run", Vm::NAME])?;
+    node.updates(&["run", "--yes", Vm::NAME])?;
     let run = node.wait_for_result(&node.wait_for_transaction()?)?;
     ensure!(run["failure"].is_null(), "{run:#}");
     node.vm.sh("grep smartup.trial /proc/cmdline")?;

@@ -30,7 +30,7 @@ use super::args::DryRunArgs;
 /// stored in a custom resource, the UpdateManager, which you can also edit with kubectl.
 ///
 /// To get started, run `smartup enable-updates`. The subcommands need only the Kubernetes API and
-/// accept a kubeconfig.
+/// accept a kubeconfig. With a cluster config, NODE can also be the name of a host in the config.
 #[derive(Debug, Args)]
 pub struct UpdatesCommand {
     #[command(subcommand)]
@@ -195,8 +195,9 @@ Examples:
     Report(WithTarget<report::ReportCommand>),
     /// Update nodes now, without waiting for a maintenance window
     ///
-    /// The nodes are updated before any other waiting node. The request expires if the update
-    /// cannot start within one hour.
+    /// The command shows which nodes may be drained and rebooted, and prompts for confirmation. The
+    /// nodes are updated before any other waiting node. The request expires if the update cannot
+    /// start within one hour.
     ///
     /// Bans and exclusions still apply, and so does the delay of the node's stage (see `smartup
     /// updates set-stage`). A node also still waits while updates are suspended, or while a safety
@@ -217,8 +218,8 @@ Examples:
   # Install the newest OpenSSL on all nodes now
   smartup updates run --all --package openssl
 
-  # Fix one vulnerability on all nodes now
-  smartup updates run --all --cve CVE-2026-12345")]
+  # Fix one vulnerability on all nodes now, without a prompt
+  smartup updates run --all --cve CVE-2026-12345 --yes")]
     Run(WithDryRun<run::RunUpdateCommand>),
     /// Restore the package versions from before an update
     ///

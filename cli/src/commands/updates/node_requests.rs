@@ -2,7 +2,6 @@
 
 use std::process::ExitCode;
 
-use cluster::updates::client::REQUEST_TIMEOUT;
 use cluster::updates::node_requests::{format_results, preview_request, run_request, select_nodes};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use system::Result;
@@ -26,8 +25,8 @@ pub async fn run_node_request(
     output: OutputFormat,
     request: impl FnOnce(Time) -> NodeRequest,
 ) -> Result<ExitCode> {
-    let objects = target.open_objects(REQUEST_TIMEOUT).await?;
-    let nodes = select_nodes(&objects, nodes).await?;
+    let (objects, nodes) = target.open_nodes(nodes).await?;
+    let nodes = select_nodes(&objects, &nodes).await?;
     let request = request(Time(objects.api_time().await?));
     if objects.dry_run {
         return print_dry_run(preview_request(&objects, &nodes, &request).await?, output);

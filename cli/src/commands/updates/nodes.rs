@@ -1,7 +1,6 @@
 //! `smartup updates set-stage`, `suspend` and `resume`.
 
 use clap::Args;
-use cluster::updates::client::REQUEST_TIMEOUT;
 use cluster::updates::edits::{patch_manager, patch_node_labels};
 use jiff::civil::DateTime;
 use jiff::{Span, Timestamp, Unit, Zoned};
@@ -24,13 +23,8 @@ pub struct SetStageCommand {
 
 impl SetStageCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
-        patch_node_labels(
-            &target.open_objects(REQUEST_TIMEOUT).await?,
-            &self.nodes,
-            NodeEdit::Policy(self.policy),
-            print_line,
-        )
-        .await
+        let (objects, nodes) = target.open_nodes(&self.nodes).await?;
+        patch_node_labels(&objects, &nodes, NodeEdit::Policy(self.policy), print_line).await
     }
 }
 
@@ -101,11 +95,11 @@ async fn edit_cluster_or_nodes(
     cluster_edit: ManagerEdit,
     node_edit: NodeEdit,
 ) -> Result<()> {
-    let objects = target.open_objects(REQUEST_TIMEOUT).await?;
+    let (objects, nodes) = target.open_nodes(nodes).await?;
     if nodes.is_empty() {
         patch_manager(&objects, &[cluster_edit], print_line).await
     } else {
-        patch_node_labels(&objects, nodes, node_edit, print_line).await
+        patch_node_labels(&objects, &nodes, node_edit, print_line).await
     }
 }
 

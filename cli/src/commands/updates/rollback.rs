@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use clap::Args;
 use cluster::console::Console as _;
 use cluster::hosts::prompt_target;
-use cluster::updates::client::REQUEST_TIMEOUT;
 use cluster::updates::node_requests::format_results;
 use cluster::updates::rollback::RollbackPlan;
 use serde::Serialize;
@@ -49,8 +48,8 @@ impl RollbackCommand {
             return self.run_offline(machine, dry_run).await;
         }
 
-        let objects = match target.open_objects(REQUEST_TIMEOUT).await {
-            Ok(objects) => objects,
+        let (objects, nodes) = match target.open_nodes(&self.nodes).await {
+            Ok(opened) => opened,
             Err(error) if target.is_local() && self.names_only_this_host(machine).await => {
                 Terminal.warn(&format!(
                     "continuing without the Kubernetes API: {}",
@@ -67,7 +66,7 @@ impl RollbackCommand {
             }
         };
 
-        let plan = RollbackPlan::read(&objects, &self.nodes, self.package.as_ref()).await?;
+        let plan = RollbackPlan::read(&objects, &nodes, self.package.as_ref()).await?;
         if dry_run {
             return print_dry_run(plan.preview().await?, self.format.output);
         }

@@ -1,18 +1,20 @@
 //! `smartup updates run`: updates nodes now.
 
 use clap::{ArgGroup, Args};
-use cluster::updates::client::{REQUEST_TIMEOUT, UpdateObjects};
+use cluster::updates::client::UpdateObjects;
 use cluster::updates::fix::{check_outcomes, run_fix};
 use cluster::updates::immediate::request_update;
 use cluster::updates::node_requests::select_nodes;
+use cluster::updates::plan::run_preview::preview_run;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use system::Result;
-use updates_api::api::{FixRequest, FixRollout, NodeUpdate};
+use updates_api::api::{FixRequest, FixRollout};
 use updates_api::{CveId, NamePattern};
 
 use super::{parse_argument, print_line};
 use crate::commands::api_target::ApiTargetArgs;
-use crate::output::Terminal;
+use crate::commands::args::ConfirmArgs;
+use crate::output::{StatusLines, Terminal, require_confirmation};
 use crate::signals::stop_on_signal;
 
 #[derive(Debug, Args)]
@@ -32,43 +34,57 @@ pub struct RunUpdateCommand {
     #[arg(long, value_name = "ID", group = "fix", value_delimiter = ',')]
     #[arg(value_parser = |id: &str| parse_argument::<CveId>(&id.to_uppercase()))]
     cve: Vec<CveId>,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 impl RunUpdateCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<()> {
-        let objects = target.open_objects(REQUEST_TIMEOUT).await?;
+        let (objects, nodes) = target.open_nodes(&self.nodes).await?;
         if !self.package.is_empty() || !self.cve.is_empty() {
-            return self.install_fix(&objects).await;
+            return self.install_fix(target, &objects, nodes).await;
         }
 
-        request_update(&objects, &self.nodes, print_line).await?;
+        let effect = "This updates these nodes now, without waiting for a maintenance window";
+        let confirm = |preview: &str| self.announce(target, &objects, effect, preview);
+        request_update(&objects, &nodes, confirm, print_line).await?;
         if !objects.dry_run {
             anstream::println!("Run `smartup updates status --watch` to follow the progress.");
         }
         Ok(())
     }
 
-    async fn install_fix(self, objects: &UpdateObjects) -> Result<()> {
-        let nodes = select_nodes(objects, &self.nodes).await?;
-        let request = FixRequest {
+    /// Installs the requested fixes on `nodes`, or on all nodes if `nodes` is empty.
+    async fn install_fix(
+        &self,
+        target: &ApiTargetArgs,
+        objects: &UpdateObjects,
+        nodes: Vec<String>,
+    ) -> Result<()> {
+        let mut request = FixRequest {
             at: Time(objects.api_time().await?),
-            packages: self.package,
-            cves: self.cve,
+            packages: self.package.clone(),
+            cves: self.cve.clone(),
             install: false,
         };
+
+        let selected = select_nodes(objects, &nodes).await?;
+        let preview = preview_run(objects, &selected, Some(&request)).await?;
+        let targets = request.targets().collect::<Vec<_>>().join(", ");
+        let effect = format!("This installs the fix for {targets} now, on each node that lacks it");
+        self.announce(target, objects, &effect, &preview)?;
+
+        // The request must not age during the prompt.
+        request.at = Time(objects.api_time().await?);
         let rollout = FixRollout {
-            nodes: self.nodes.into_iter().collect(),
+            nodes: nodes.into_iter().collect(),
             request: request.clone(),
         };
-
-        let outcomes = run_fix(objects, rollout, &stop_on_signal()?, &Terminal).await?;
+        let mut display = StatusLines::start();
+        let show = move |lines| display.show(lines);
+        let outcomes = run_fix(objects, rollout, &stop_on_signal()?, &Terminal, show).await?;
         if objects.dry_run {
-            let targets = request.targets().collect::<Vec<_>>().join(", ");
-            let reports = objects.read_node_updates().await?;
-            for node in nodes {
-                let found = describe_available(&reports, &node, &request).unwrap_or_default();
-                anstream::println!("{node}: look up and install {targets}{found} (dry run)");
-            }
+            anstream::println!("requested {targets} (dry run)");
             return Ok(());
         }
 
@@ -77,16 +93,23 @@ impl RunUpdateCommand {
         }
         check_outcomes(&request, &outcomes)
     }
-}
 
-/// Names the versions of the requested packages that the last check of `node` found, if any.
-fn describe_available(reports: &[NodeUpdate], node: &str, request: &FixRequest) -> Option<String> {
-    let is_of_node = |report: &&NodeUpdate| report.metadata.name.as_deref() == Some(node);
-    let status = reports.iter().find(is_of_node)?.status.as_ref()?;
-    let available = status.packages.as_ref()?.available.iter();
-    let builds: Vec<_> = available
-        .filter(|u| request.packages.iter().any(|p| p.matches(u.name.name())))
-        .map(|u| u.name.to_string())
-        .collect();
-    (!builds.is_empty()).then(|| format!("; the last check found {}", builds.join(", ")))
+    /// Shows the drains and reboots. Prompts for confirmation, except with `--yes` or `--dry-run`.
+    fn announce(
+        &self,
+        target: &ApiTargetArgs,
+        objects: &UpdateObjects,
+        effect: &str,
+        preview: &str,
+    ) -> Result<()> {
+        let text = format!("{effect}:\n{preview}\n");
+        if objects.dry_run {
+            anstream::print!("{text}");
+        } else if self.confirm.yes {
+            anstream::eprint!("{text}");
+        } else {
+            require_confirmation(&target.describe_target()?, &text)?;
+        }
+        Ok(())
+    }
 }

@@ -189,8 +189,21 @@ pub(super) fn merge(
     nodes
 }
 
+/// Returns the node name for `name`, which is a node name or else a host in cluster.yaml.
+fn node_name(nodes: &[NodeRecords], name: &str) -> String {
+    let is_host = |n: &&NodeRecords| n.host.as_ref().is_some_and(|h| h.host.as_str() == name);
+    let found = nodes.iter().find(|n| n.node == name);
+    let found = found.or_else(|| nodes.iter().find(is_host));
+    found.map_or(name, |n| n.node.as_str()).to_owned()
+}
+
 /// Keeps the `selected` nodes, and the unreachable hosts that could be one of those nodes.
 pub(super) fn select(mut nodes: Vec<NodeRecords>, selected: &[String]) -> Result<Vec<NodeRecords>> {
+    let selected: Vec<_> = selected
+        .iter()
+        .map(|name| node_name(&nodes, name))
+        .collect();
+
     let is_unreachable = |node: &NodeRecords| !node.responded && !node.errors.is_empty();
     let names: Vec<_> = nodes.iter().map(|node| node.node.as_str()).collect();
     if let Some(unknown) = selected.iter().find(|name| !names.contains(&name.as_str()))

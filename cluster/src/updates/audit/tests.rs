@@ -113,3 +113,16 @@ fn an_unreachable_host_could_be_the_selected_node() {
     assert_eq!(names("h2"), ["192.0.2.2"]);
     assert!(select(vec![host("h1", &[])], &["h2".into()]).is_err());
 }
+
+#[test]
+fn a_host_of_the_config_selects_its_node() {
+    let config = "vip: 10.0.0.10\nhosts: [{host: node1, role: server}]";
+    let cluster = config::ClusterSpec::parse(config, |_| None).unwrap();
+    let aliased = NodeRecords {
+        host: cluster.hosts.first().cloned(),
+        ..host("h1", &[])
+    };
+
+    let nodes = select(vec![aliased, host("h2", &[])], &["node1".into()]).unwrap();
+    assert!(nodes.iter().map(|n| n.node.as_str()).eq(["h1"]));
+}

@@ -13,11 +13,11 @@ use kube::api::ListParams;
 use serde_json::json;
 use system::{Error, Result};
 use tokio_util::sync::CancellationToken;
-use updates_api::api::{FixRollout, NodeUpdate, Outcome, Phase};
+use updates_api::api::{FixRollout, Phase};
 use updates_api::names::{FIX_ANNOTATION, INSTANCE, NAMESPACE};
 
-use self::outcome::NodeProgress;
 pub use self::outcome::{FixOutcome, FixState, check_outcomes};
+use self::outcome::{NodeProgress, is_downloading};
 use super::client::{UpdateObjects, api_error};
 use super::node_requests::warn_about_outage;
 use crate::console::Console;
@@ -36,7 +36,8 @@ const API_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 /// Requests the fixes of `rollout`, and returns the outcome for each node and target after the
 /// rollout has finished or stalled. The request is then withdrawn. A dry run only
-/// validates the request, and returns no outcomes.
+/// validates the request, and returns no outcomes. After each poll, `show` receives one line for
+/// each node.
 ///
 /// # Errors
 /// Refuses if other fixes are being installed. Fails if an API request fails, or if `stop` is
@@ -46,6 +47,7 @@ pub async fn run_fix(
     mut rollout: FixRollout,
     stop: &CancellationToken,
     console: &dyn Console,
+    show: impl FnMut(Vec<String>),
 ) -> Result<Vec<FixOutcome>> {
     let (stored, _) = read_rollout(objects).await?;
     if let Some(other) = stored.filter(|s| rollout.request.at.0 < s.request.expires_at()) {
@@ -63,7 +65,7 @@ pub async fn run_fix(
         return Ok(Vec::new());
     }
 
-    let outcomes = follow(objects, &mut rollout, stop, console).await;
+    let outcomes = follow(objects, &mut rollout, stop, console, show).await;
     if let Err(e) = write_rollout(objects, &rollout, true).await {
         let message = "cannot withdraw the request, which stays valid for up to 24h";
         console.error(&Error::failed(message).because(e).hint(withdrawal_hint()));
@@ -111,8 +113,9 @@ async fn follow(
     rollout: &mut FixRollout,
     stop: &CancellationToken,
     console: &dyn Console,
+    mut show: impl FnMut(Vec<String>),
 ) -> Result<Vec<FixOutcome>> {
-    let mut outcomes: Vec<FixOutcome> = Vec::new();
+    let mut expects_outage = false;
     let mut active_at = Instant::now();
     let mut found_at = None;
     let mut failed_at = None;
@@ -133,7 +136,9 @@ async fn follow(
             Ok(observed) => observed,
             Err(e) => {
                 failed_polls += 1;
-                warn_about_outage(console, failed_polls, &e);
+                if !expects_outage {
+                    warn_about_outage(console, failed_polls, &e);
+                }
                 if failed_at.get_or_insert_with(Instant::now).elapsed() > API_TIMEOUT {
                     return Err(e);
                 }
@@ -141,13 +146,14 @@ async fn follow(
             }
         };
         failed_polls = 0;
+        expects_outage = observed.is_disrupted;
 
         if !observed.is_requested {
             return Err(Error::failed("the request has expired or was withdrawn")
                 .hint("run the command again"));
         }
 
-        let previous = std::mem::replace(&mut outcomes, observed.outcomes);
+        let outcomes = observed.outcomes;
         let has = |state| outcomes.iter().any(|outcome| outcome.state == state);
         let is_looking_up = has(FixState::LookingUp);
         if failed_at.take().is_some() || observed.is_busy || is_looking_up {
@@ -158,12 +164,7 @@ async fn follow(
             return Ok(outcomes.into_iter().map(FixOutcome::withdrawn).collect());
         }
 
-        // The caller prints the outcomes of the last poll as the result.
-        for (index, outcome) in outcomes.iter().enumerate() {
-            if previous.get(index) != Some(outcome) {
-                console.notice(&outcome.to_string());
-            }
-        }
+        show(observed.lines);
 
         if !rollout.request.install && has(FixState::Pending) {
             let waited = found_at.get_or_insert_with(Instant::now).elapsed();
@@ -178,6 +179,10 @@ async fn follow(
 /// The state of a rollout at one poll.
 struct Observation {
     outcomes: Vec<FixOutcome>,
+    /// The activity of each selected node.
+    lines: Vec<String>,
+    /// True if a node may be down for its update, and with it the API.
+    is_disrupted: bool,
     /// True if any node is downloading or updating, so that a waiting node may still start.
     is_busy: bool,
     /// True if the request is stored and has not expired.
@@ -195,6 +200,7 @@ async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observ
     let updates: BTreeMap<_, _> = updates.iter().map(|u| (u.name_any(), u)).collect();
 
     let mut outcomes = Vec::new();
+    let mut lines = Vec::new();
     for node in nodes.iter().filter(|n| rollout.selects(&n.name_any())) {
         let name = node.name_any();
         let progress = NodeProgress {
@@ -206,24 +212,24 @@ async fn observe(objects: &UpdateObjects, rollout: &FixRollout) -> Result<Observ
                 .and_then(|n| n.rpm_packages.reason.clone()),
             now,
         };
-        outcomes.extend(request.targets().map(|t| progress.outcome(&name, t)));
+        let own: Vec<_> = request
+            .targets()
+            .map(|t| progress.outcome(&name, t))
+            .collect();
+        lines.push(format!("{name}: {}", progress.activity(&own)));
+        outcomes.extend(own);
     }
 
     let stored = FixRollout::from_annotations(&manager.metadata.annotations.unwrap_or_default());
+    let transactions = updates.values().filter_map(|u| u.spec.transaction.as_ref());
+    let phases: Vec<_> = transactions.map(|t| t.phase).collect();
     Ok(Observation {
         outcomes,
-        is_busy: updates.values().any(|update| is_busy(update)),
+        lines,
+        is_disrupted: phases.iter().any(|phase| phase.disrupts()),
+        is_busy: phases.iter().any(|phase| *phase != Phase::Broken)
+            || updates.values().copied().any(is_downloading),
         is_requested: now < request.expires_at()
             && stored.is_some_and(|stored| stored.request.at == request.at),
     })
-}
-
-/// Returns true if a node has an unfinished download, or an update that will end by itself.
-fn is_busy(update: &NodeUpdate) -> bool {
-    let progress = update.status.as_ref().and_then(|s| s.download.as_ref());
-    let is_downloading = update.spec.download.as_ref().is_some_and(|request| {
-        progress.is_none_or(|p| p.id != request.id || p.outcome == Outcome::Running)
-    });
-    let transaction = update.spec.transaction.as_ref();
-    is_downloading || transaction.is_some_and(|t| t.phase != Phase::Broken)
 }

@@ -5,8 +5,8 @@ use std::fmt;
 use jiff::{SignedDuration, Timestamp};
 use system::{Error, Result};
 use updates_api::api::{
-    AvailableUpdate, BlockCause, FixBuilds, FixRequest, NodeUpdate, NodeUpdateStatus, Phase,
-    Reason, Tristate, UpdateFailure, UpdateListing,
+    AvailableUpdate, BlockCause, FixBuilds, FixRequest, NodeUpdate, NodeUpdateStatus, Outcome,
+    Phase, Reason, Tristate, UpdateFailure, UpdateListing,
 };
 use updates_api::{PackageName, UpdateImpact};
 
@@ -36,6 +36,20 @@ pub enum FixState {
     Unknown,
 }
 
+impl FixState {
+    fn describe(self) -> &'static str {
+        match self {
+            Self::LookingUp => "looking up the fix",
+            Self::Pending => "waiting",
+            Self::Installed => "installed",
+            Self::Unchanged => "unchanged",
+            Self::NotRunning => "not running",
+            Self::Failed => "failed",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
 /// The state of one requested package name or CVE ID on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FixOutcome {
@@ -58,17 +72,7 @@ impl FixOutcome {
 impl fmt::Display for FixOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (node, target, details) = (&self.node, &self.target, &self.details);
-        let state = match self.state {
-            FixState::LookingUp | FixState::Pending => {
-                return write!(f, "{node}: {target}: {details}");
-            }
-            FixState::Installed => "installed",
-            FixState::Unchanged => "unchanged",
-            FixState::NotRunning => "not running",
-            FixState::Failed => "failed",
-            FixState::Unknown => "unknown",
-        };
-        write!(f, "{node}: {target}: {state}: {details}")
+        write!(f, "{node}: {target}: {}: {details}", self.state.describe())
     }
 }
 
@@ -118,6 +122,27 @@ impl NodeProgress<'_> {
             state,
             details,
         }
+    }
+
+    /// Describes the node in a few words, given the `outcomes` of its targets. A waiting node names
+    /// no cause, because a normal update of another node is such a cause. The result of the command
+    /// names a cause that lasts.
+    pub(super) fn activity(&self, outcomes: &[FixOutcome]) -> String {
+        if let Some(t) = self.update.and_then(|u| u.spec.transaction.as_ref()) {
+            let failure = t.failure.as_ref().map(|failure| failure.reason.as_str());
+            let pods = t.waiting_for.as_deref().filter(|_| t.phase.evicts());
+            return match failure.or(pods) {
+                Some(cause) => format!("{} ({cause})", describe_phase(t)),
+                None => describe_phase(t).to_owned(),
+            };
+        }
+        if self.update.is_some_and(is_downloading) {
+            return "downloading".into();
+        }
+
+        let mut states: Vec<_> = outcomes.iter().map(|o| o.state.describe()).collect();
+        states.dedup();
+        states.join(", ")
     }
 
     fn verdict(&self, target: &str) -> Verdict {
@@ -249,6 +274,14 @@ impl NodeProgress<'_> {
     }
 }
 
+/// Returns true if a node has an unfinished download.
+pub(super) fn is_downloading(update: &NodeUpdate) -> bool {
+    let progress = update.status.as_ref().and_then(|s| s.download.as_ref());
+    update.spec.download.as_ref().is_some_and(|request| {
+        progress.is_none_or(|p| p.id != request.id || p.outcome == Outcome::Running)
+    })
+}
+
 /// Returns true if the code of `requested` may be in `other`. A kernel's metapackage contains no
 /// code, and a library such as `openssl-libs` has the version of its main package.
 fn may_share_code(requested: &PackageName, other: &PackageName) -> bool {
@@ -277,27 +310,35 @@ mod tests {
     const AT: &str = "2026-11-21T12:00:00Z";
     const CVE: &str = "CVE-2026-1000";
 
-    /// Returns the state of a node, and whether the command succeeds.
-    fn judge(mut builds: Value, mut listing: Value) -> (FixState, bool) {
+    /// Returns the `NodeUpdate` of a node that has looked up `builds`.
+    fn looked_up(mut builds: Value, mut listing: Value) -> NodeUpdate {
         builds["target"] = CVE.into();
         let fields = listing.as_object_mut().unwrap();
         fields.entry("available").or_insert(json!([]));
-        let update: NodeUpdate = serde_json::from_value(json!({
+        serde_json::from_value(json!({
             "metadata": {},
             "spec": { "stage": "fast", "requestedStage": "fast", "check": "a",
                       "fix": { "at": AT, "cves": [CVE], "install": true } },
             "status": { "agentVersion": "1", "reportedAt": AT, "kernel": "6", "check": "a",
                         "packages": listing, "fix": { "request": AT, "targets": [builds] } },
         }))
-        .unwrap();
+        .unwrap()
+    }
 
-        let progress = NodeProgress {
+    fn progress_of(update: &NodeUpdate) -> NodeProgress<'_> {
+        NodeProgress {
             request: update.spec.fix.as_ref().unwrap(),
-            update: Some(&update),
+            update: Some(update),
             is_ready: true,
-            wait: None,
+            wait: Some(Reason::from("TheCause".to_owned())),
             now: AT.parse().unwrap(),
-        };
+        }
+    }
+
+    /// Returns the state of a node, and whether the command succeeds.
+    fn judge(builds: Value, listing: Value) -> (FixState, bool) {
+        let update = looked_up(builds, listing);
+        let progress = progress_of(&update);
         let outcome = progress.outcome("n1", CVE);
         let state = outcome.state;
         (state, check_outcomes(progress.request, &[outcome]).is_ok())
@@ -345,6 +386,29 @@ mod tests {
             let update = json!({ "name": waiting, "since": AT });
             let blocked = json!({ "update": update, "cause": "NotRunning", "message": "m" });
             assert_eq!(judge(builds, json!({ "blocked": [blocked] })).0, state);
+        }
+    }
+
+    #[test]
+    fn only_the_result_names_the_cause_of_a_wait() {
+        let offered = json!({ "name": "ab=2", "installed": "ab=1", "since": AT });
+        let mut update = looked_up(
+            json!({ "missing": ["ab=2"] }),
+            json!({ "available": [offered] }),
+        );
+
+        let outcome = progress_of(&update).outcome("n1", CVE);
+        let outcomes = [outcome.clone(), outcome.clone()];
+        assert_eq!(progress_of(&update).activity(&outcomes), "waiting");
+        assert!(outcome.withdrawn().to_string().contains("TheCause"));
+
+        for (phase, activity) in [("Draining", "draining (n/db)"), ("Rebooting", "rebooting")] {
+            let transaction = json!({
+                "id": "0123456789abcdef", "reboot": "never", "startedAt": AT, "since": AT,
+                "phase": phase, "waitingFor": "n/db",
+            });
+            update.spec.transaction = serde_json::from_value(transaction).unwrap();
+            assert_eq!(progress_of(&update).activity(&outcomes), activity);
         }
     }
 }

@@ -1,10 +1,11 @@
 //! The preparation of the commands that install and use the operator.
 
 use cluster::apply::operator_setup::install_question;
+use cluster::hosts::cluster_nodes::resolve_node_names;
 use cluster::updates::enable;
 use config::SecretText;
 use host::operator_install::EnableRequest;
-use integration_simulation::World;
+use integration_simulation::{A1, NAMES, World};
 
 use crate::diagnosis::assert_contains;
 
@@ -44,4 +45,21 @@ fn the_preview_names_the_secret_but_not_the_url() {
         !shown.contains("s3cret") && !shown.contains("--notify"),
         "{shown}"
     );
+}
+
+#[test]
+fn a_host_of_the_config_stands_for_its_node() {
+    let world = World::cluster();
+    let resolve = |names: [&'static str; 2]| {
+        world.run(async |w| {
+            let (nodes, names) = (NAMES.map(str::to_owned), names.map(str::to_owned));
+            Box::pin(resolve_node_names(&w.hosts()?, &nodes, &names)).await
+        })
+    };
+    assert_eq!(resolve(["10.79.0.14", "s1"]).unwrap(), ["a1", "s1"]);
+
+    world.power_off(A1);
+    assert_eq!(resolve(["a1", "other"]).unwrap(), ["a1", "other"]);
+    let error = resolve(["10.79.0.14", "s1"]).unwrap_err();
+    assert_contains(&error.chain_with_hint(), "s1, s2");
 }
