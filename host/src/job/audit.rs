@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use system::{Error, Result};
 use updates_agent::StoredHistory;
 use updates_api::PackageName;
-use updates_api::api::{PackageSelection, UpdateListing};
+use updates_api::api::UpdateListing;
 
 use super::{Job, JobContext};
 
@@ -44,6 +44,7 @@ impl Job for ListMissingUpdates {
 
     async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
         let manager = updates_packages::detect(&context.k3s)?;
-        updates_agent::check_packages(&context.k3s, &*manager, &PackageSelection::default()).await
+        let check = updates_agent::check_packages(&context.k3s, &*manager, Vec::new(), |_| {});
+        Ok(check.await?.0)
     }
 }

@@ -234,7 +234,10 @@ fn check_available(tried: &ManagerClient<'_>) -> Result<()> {
     let (good, base) = match tried.kind {
         "apt" => (json!({}), json!({})),
         "pacman" => (Value::Null, Value::Null),
-        _ => (json!({ "names": ["CVE-2026-0001"] }), Value::Null),
+        _ => (
+            json!({ "names": ["CVE-2026-0001"], "count": 1, "severity": "important" }),
+            Value::Null,
+        ),
     };
     ensure!(
         fixes("lab-good") == good && fixes("lab-base") == base,

@@ -34,7 +34,7 @@ use super::task::{
     BootTarget, CheckResult, HostTask, InstallItems, RecoveryOutlook, TaskKind, TaskLog,
     TaskOutput, TaskResult, TaskUnit, host_uptime, reboot_need, shorten_text,
 };
-use super::update_check::{find_packages, query_upgrades};
+use super::update_check::{find_packages, name_fixes, query_upgrades};
 
 /// The interval between two checks for task progress, and for inhibitor locks.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -495,8 +495,11 @@ impl<K: AsyncFn(K3sTask) -> Result<()>> TaskRunner<'_, K> {
                             updates_packages::rollback::forecast(&self.host, manager, &available)
                                 .await,
                         );
-                        let found =
+                        let mut found =
                             find_packages(&self.host, manager, available, &mut unreachable).await;
+                        if let Ok(found) = &mut found {
+                            name_fixes(&self.host, manager, found).await;
+                        }
                         Some(found.map_err(|e| shorten_text(&e.chain())))
                     }
                     Err(e) => Some(Err(shorten_text(&e.chain()))),

@@ -6,10 +6,12 @@ use jiff::{SignedDuration, Timestamp};
 use k3s::K3sHost;
 use system::Machine;
 use updates_api::api::{
-    HostRules, K3sRequest, PackageSelection, Phase, UpdateListing, UpdateTransaction,
-    WithheldKernels,
+    FixBuilds, FixRequest, HostRules, K3sRequest, PackageSelection, Phase, UpdateListing,
+    UpdateTransaction, WithheldKernels,
 };
-use updates_api::{FoundUpdate, HostPath, K3sUpdate, PackageName, TransactionId, UpdateImpact};
+use updates_api::{
+    CveId, FoundUpdate, HostPath, K3sUpdate, PackageName, TransactionId, UpdateImpact,
+};
 use updates_packages::{
     AvailableUpgrades, PackageManager, PackageUpgrade, REBOOT_SENTINELS, database_paths,
 };
@@ -258,15 +260,6 @@ pub(super) async fn find_packages(
     if !manager.supports_partial_upgrades() {
         require_each_other(&mut found);
     }
-    if !found.is_empty() {
-        let sources = manager.source_names(host).await?;
-        for FoundUpdate { name, source, .. } in &mut found {
-            *source = sources
-                .get(name.name())
-                .filter(|s| *s != name.name())
-                .cloned();
-        }
-    }
 
     found.extend(available.blocked.into_iter().map(|entry| FoundUpdate {
         blocked: Some((entry.cause, shorten_text(&entry.message))),
@@ -284,7 +277,37 @@ pub(super) async fn find_packages(
             unreachable.push(shorten_text(&e.chain()));
         }
     }
+
+    if !found.is_empty() {
+        let sources = manager.source_names(host).await?;
+        for FoundUpdate { name, source, .. } in &mut found {
+            *source = sources
+                .get(name.name())
+                .filter(|s| *s != name.name())
+                .cloned();
+        }
+    }
     Ok(found)
+}
+
+/// Adds the CVE IDs that the repository metadata lacks to the security fixes in `found`. A failure
+/// leaves those IDs unknown, and must not stop the installation of the fixes.
+pub(super) async fn name_fixes(
+    host: &Machine,
+    manager: &dyn PackageManager,
+    found: &mut [FoundUpdate<PackageName>],
+) {
+    if found.iter().all(|update| update.security.is_none()) {
+        return;
+    }
+
+    let named = async {
+        StateDir::of(host).first_seen()?.restore_names(found);
+        manager.name_fixes(host, found).await
+    };
+    if let Err(e) = named.await {
+        tracing::warn!("the CVE IDs of some fixes are unknown: {}", e.chain());
+    }
 }
 
 fn found_update(upgrade: PackageUpgrade) -> FoundUpdate<PackageName> {
@@ -306,25 +329,48 @@ fn require_each_other(found: &mut [FoundUpdate<PackageName>]) {
     }
 }
 
-/// Lists the package updates that this host lacks, and installs nothing. If the update agent runs on
-/// the host, the updates have the dates that the update agent has recorded.
+/// Lists the package updates that this host lacks under its own policy, and installs nothing. If the
+/// update agent runs on the host, the updates have the dates that the update agent has recorded.
+///
+/// Also returns the builds that fix each of the `cves`. Without `cves`, the listing has the IDs of
+/// all fixes instead. `progress` receives a description of each slow step.
 ///
 /// # Errors
 /// Fails if the package manager fails, or if the recorded dates cannot be read.
 pub async fn check_packages(
     host: &K3sHost,
     manager: &dyn PackageManager,
-    selection: &PackageSelection,
-) -> system::Result<UpdateListing<PackageName>> {
+    cves: Vec<CveId>,
+    progress: impl Fn(&str),
+) -> system::Result<(UpdateListing<PackageName>, Vec<FixBuilds>)> {
+    progress("refreshing the package lists");
     let mut unreachable = Vec::new();
-    let available = query_upgrades(host, manager, selection).await?;
-    let found = find_packages(host, manager, available, &mut unreachable).await?;
+    let available = query_upgrades(host, manager, &PackageSelection::default()).await?;
+    let mut found = find_packages(host, manager, available, &mut unreachable).await?;
+
+    let builds = if cves.is_empty() {
+        if found.iter().any(|update| update.security.is_some()) {
+            progress("reading the CVE IDs of the security fixes");
+        }
+        name_fixes(host, manager, &mut found).await;
+        Vec::new()
+    } else {
+        progress("searching the changelogs or advisories");
+        let request = FixRequest {
+            at: host.now().into(),
+            packages: Vec::new(),
+            cves,
+            install: false,
+        };
+        manager.look_up_fixes(host, &request, &found).await?.targets
+    };
 
     let mut seen = StateDir::of(host).first_seen()?;
-    Ok(UpdateListing {
+    let listing = UpdateListing {
         unreachable,
         ..seen.list_packages(found, host.now())
-    })
+    };
+    Ok((listing, builds))
 }
 
 #[cfg(test)]

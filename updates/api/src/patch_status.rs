@@ -4,9 +4,11 @@ use std::fmt;
 
 use jiff::{SignedDuration, Timestamp};
 
-use crate::PackageName;
-use crate::api::{AvailableUpdate, BlockCause, BlockedUpdate, Reason, State, UpdateListing};
+use crate::api::{
+    AvailableUpdate, BlockCause, BlockedUpdate, Reason, SecurityFix, Severity, State, UpdateListing,
+};
 use crate::time_format::in_utc;
+use crate::{PackageName, advisory_name};
 
 /// Age after which a report or a check of an update agent is outdated. An update agent checks for
 /// updates every 24 hours (Virtuozzo's manual, section 7.4), and the check may take one hour.
@@ -140,8 +142,16 @@ pub struct MissingFix {
     pub build: PackageName,
     /// Build that the fix replaces, if known.
     pub installed: Option<PackageName>,
-    /// Vulnerability or advisory IDs. Empty if the distribution provides no IDs.
+    /// Name of the source package. The packages of one source share their fixes.
+    pub source: String,
+    /// Up to 16 vulnerability or advisory IDs.
     pub advisories: Vec<String>,
+    /// Number of IDs, including those that `advisories` omits. `None` if the IDs are unknown.
+    pub advisory_count: Option<u32>,
+    /// Highest rating by the distribution, if the distribution publishes ratings.
+    pub severity: Option<Severity>,
+    /// Date of the oldest fix in the changelog, if the changelog was read.
+    pub date: Option<Timestamp>,
     /// Time since which the host has lacked the oldest fix of the package.
     pub since: Timestamp,
     /// Cause and remedy, if something on the host prevents the fix.
@@ -152,15 +162,17 @@ impl MissingFix {
     /// Combines the builds of one package, oldest first. Returns `None` if no build is a fix.
     pub fn of_builds(builds: &[AvailableUpdate<PackageName>]) -> Option<Self> {
         let newest = builds.iter().rfind(|build| build.security.is_some())?;
-        let fixes = builds.iter().filter_map(|build| build.security.as_ref());
-        let mut advisories: Vec<_> = fixes.flat_map(|fix| &fix.names).cloned().collect();
-        advisories.sort_unstable();
-        advisories.dedup();
+        let fix = SecurityFix::combine(builds.iter().filter_map(|build| build.security.as_ref()));
+        let source = newest.source.as_deref().unwrap_or(newest.name.name());
 
         Some(Self {
             build: newest.name.clone(),
             installed: newest.installed.clone(),
-            advisories,
+            source: advisory_name(source).to_owned(),
+            advisories: fix.names,
+            advisory_count: fix.count,
+            severity: fix.severity,
+            date: fix.date.map(|date| date.0),
             since: builds.iter().filter_map(AvailableUpdate::fix_since).min()?,
             block: None,
         })

@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 
 use system::{Machine, Result};
 use updates_api::api::{BlockCause, FixBuilds, FixLookup, FixRequest};
-use updates_api::{FoundUpdate, NamePattern, PackageName, UpdateImpact, matches_wildcard};
+use updates_api::{
+    FoundUpdate, NamePattern, PackageName, UpdateImpact, advisory_name, matches_wildcard,
+};
 
 use crate::{PackageManager, SourcePackages};
 
 impl dyn PackageManager + '_ {
     /// Finds the builds for each target of `request`. `listed` contains the updates that the host
-    /// lacks. Uses the metadata of the last refresh, and installs nothing. A CVE lookup can
-    /// download about one package of each pending source package.
+    /// lacks. Uses the metadata of the last refresh, and installs nothing. With apt, a CVE
+    /// lookup downloads about one package of each pending source package.
     ///
     /// # Errors
     /// Fails if the package manager fails, or if it has no CVE data and the request has a CVE ID.
@@ -60,7 +62,7 @@ fn named_builds(
         let source = sources.get(build);
         std::iter::once(build.name())
             .chain(source.map(PackageName::name))
-            .chain(source.map(advisory_name))
+            .chain(source.map(|source| advisory_name(source.name())))
             .any(|other| matches_wildcard(name.as_str(), other))
     };
 
@@ -109,15 +111,6 @@ fn leaves_kernel_behind(builds: &FixBuilds) -> bool {
         is_kernel(new) || installed.any(|old| is_kernel(old) && old.cmp_version(new).is_ge())
     };
     !builds.missing.is_empty() && !builds.missing.iter().any(has_kernel)
-}
-
-/// Returns the name under which advisories list a source package. Signed kernels and Ubuntu's
-/// kernel metapackages have source packages of their own.
-pub(crate) fn advisory_name(source: &PackageName) -> &str {
-    match source.name() {
-        name if name.starts_with("linux-signed") || name.starts_with("linux-meta") => "linux",
-        name => name,
-    }
 }
 
 #[cfg(test)]

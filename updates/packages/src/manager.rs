@@ -39,9 +39,9 @@ pub struct DownloadRetry {
 /// `dyn PackageManager`, such as `download_allowed` and `install`, add the checks that all tools
 /// share. Each provided method describes a tool without the feature.
 ///
-/// Only [`Self::refresh`], [`Self::available`] and the downloads may contact a repository, so the
-/// result of a dry run remains valid until the next refresh. Every method fails if the tool fails,
-/// and no method has a timeout. A future can be dropped at any point, which kills the tool.
+/// Only [`Self::refresh`] and [`Self::available`] change the repository metadata, so the result of a
+/// dry run remains valid until the next refresh. Every method fails if the tool fails, and only the
+/// downloads of changelogs have a timeout. A future can be dropped at any point, which kills the tool.
 #[async_trait(?Send)]
 pub trait PackageManager {
     /// Returns the name of the tool, for example `apt` or `dnf5`.
@@ -219,6 +219,22 @@ pub trait PackageManager {
     /// advisories do not name source packages.
     async fn source_packages(&self, _host: &Machine) -> Result<SourcePackages> {
         Ok(SourcePackages::new())
+    }
+
+    /// Adds the IDs to the security fixes in `found` whose IDs are unknown, if the repository
+    /// metadata of the tool has no IDs. After a failure, `found` has the IDs that were readable.
+    async fn name_fixes(
+        &self,
+        _host: &Machine,
+        _found: &mut [FoundUpdate<PackageName>],
+    ) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns the command with which an administrator installs the security fixes without smartup,
+    /// or `None` if the tool does not know which updates are fixes.
+    fn manual_command(&self) -> Option<&'static str> {
+        None
     }
 
     /// Returns the builds that fix each of the `cves`. `listed` has the updates that the host lacks.

@@ -1,11 +1,14 @@
 //! The updates that a host lacks.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::schema;
+use crate::values::string_enum::choice;
 use crate::{PackageName, UpdateImpact};
 
 /// Result of a check for updates.
@@ -153,14 +156,52 @@ impl AvailableUpdate<PackageName> {
     }
 }
 
+choice! {
+    /// Rating of a security fix by the distribution, from the lowest to the highest.
+    Severity, "severity", "Rating of a security fix by the distribution." {
+        /// The vulnerability is hard to exploit, or has minimal consequences.
+        #[default]
+        Low = "low",
+        /// The vulnerability can be exploited in certain configurations.
+        Moderate = "moderate",
+        /// The vulnerability can easily compromise the host.
+        Important = "important",
+        /// A remote attacker can easily compromise the host.
+        Critical = "critical",
+    }
+}
+
+impl Severity {
+    /// Parses the rating of an advisory in any case. Returns `None` for an unrated advisory.
+    pub fn of_advisory(rating: &str) -> Option<Self> {
+        match rating.to_ascii_lowercase().as_str() {
+            // Amazon Linux uses this word.
+            "medium" => Some(Self::Moderate),
+            rating => rating.parse().ok(),
+        }
+    }
+}
+
 /// Security fixes in an update.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SecurityFix {
-    /// Up to 16 vulnerability or advisory IDs, e.g. `CVE-2026-12345`. Empty if the distribution
-    /// provides no IDs.
+    /// Up to 16 vulnerability or advisory IDs, e.g. `CVE-2026-12345`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16), inner(length(max = 64)))]
     pub names: Vec<String>,
+    /// Number of IDs, including those that `names` omits. Unset if the IDs are unknown, for example
+    /// because a changelog could not be downloaded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub count: Option<u32>,
+    /// Highest rating among the advisories. Unset if the repository publishes no rating.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Severity")]
+    pub severity: Option<Severity>,
+    /// Date of the oldest missing fix in the changelog of a Debian package. No delay counts from
+    /// this date, because a changelog entry can be written days before its publication.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "schema::time_schema")]
+    pub date: Option<Time>,
     /// Time since which the host has lacked a fix, if an older build first provided the fix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "schema::time_schema")]
@@ -171,21 +212,61 @@ pub struct SecurityFix {
 }
 
 impl SecurityFix {
-    /// Returns a security fix with the given vulnerability or advisory IDs. Drops IDs longer than
-    /// 64 bytes. Keeps only the last 16 IDs in lexicographic order, which favors the CVEs of recent
-    /// years.
+    /// Returns a security fix with exactly the given vulnerability or advisory IDs. Drops IDs longer
+    /// than 64 bytes. Keeps only the last 16 IDs in lexicographic order, which favors the CVEs of
+    /// recent years.
     pub fn named(names: impl IntoIterator<Item = String>) -> Self {
         const MAX_NAMES: usize = 16;
         const MAX_NAME_LENGTH: usize = 64;
-        let mut names: Vec<String> = names
-            .into_iter()
-            .filter(|n| n.len() <= MAX_NAME_LENGTH)
-            .collect();
-        names.sort_unstable();
+
+        let names: BTreeSet<_> = names.into_iter().collect();
+        let count = u32::try_from(names.len()).ok();
+        let mut names = Vec::from_iter(names);
+        names.retain(|name| name.len() <= MAX_NAME_LENGTH);
         names.drain(..names.len().saturating_sub(MAX_NAMES));
+
         Self {
             names,
+            count,
             ..Self::default()
         }
+    }
+
+    /// Combines the IDs, the ratings and the dates of several fixes. The number of IDs is a lower
+    /// bound, and is unknown if the IDs of any fix are unknown.
+    pub fn combine<'a>(fixes: impl IntoIterator<Item = &'a Self>) -> Self {
+        let fixes: Vec<_> = fixes.into_iter().collect();
+        let union = Self::named(fixes.iter().flat_map(|fix| &fix.names).cloned());
+        let counts: Option<Vec<_>> = fixes.iter().map(|fix| fix.count).collect();
+
+        Self {
+            count: counts.and_then(|counts| counts.into_iter().chain(union.count).max()),
+            severity: fixes.iter().filter_map(|fix| fix.severity).max(),
+            date: fixes.iter().filter_map(|fix| fix.date.clone()).min(),
+            ..union
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fix_counts_the_ids_that_it_omits_and_unknown_ids_stay_unknown() {
+        let ids = |range: std::ops::Range<u32>| range.map(|n| format!("CVE-2026-{n}"));
+        let many = SecurityFix::named(ids(1000..1300).chain(ids(1000..1001)));
+        assert_eq!((many.names.len(), many.count), (16, Some(300)));
+
+        let rated = SecurityFix {
+            severity: Severity::of_advisory("Medium"),
+            ..SecurityFix::named(ids(1299..1300))
+        };
+        let both = SecurityFix::combine([&many, &rated]);
+        assert_eq!(both.count, Some(300));
+        assert_eq!(both.severity, Some(Severity::Moderate));
+
+        let partial = SecurityFix::combine([&rated, &SecurityFix::default()]);
+        assert_eq!((partial.names, partial.count), (rated.names, None));
     }
 }

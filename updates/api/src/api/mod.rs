@@ -32,7 +32,9 @@ pub use condition::{
 pub use download::{DownloadProgress, DownloadRequest, DownloadSettings};
 pub use fix::{FixBuilds, FixLookup, FixRequest, FixRollout};
 pub use group_status::{GroupReboots, GroupStatus, GroupUpdates, RolloutStatuses};
-pub use listing::{AvailableUpdate, BlockCause, BlockedUpdate, SecurityFix, UpdateListing};
+pub use listing::{
+    AvailableUpdate, BlockCause, BlockedUpdate, SecurityFix, Severity, UpdateListing,
+};
 pub use manager::{
     AlertSettings, ApprovedUpdates, HealthCheckSettings, HookSettings, ItemsStatus, K3sRollout,
     NodeMetadataHooks, NodeStatus, NodeSummary, NotificationTest, RolloutSettings,

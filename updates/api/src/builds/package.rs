@@ -226,6 +226,16 @@ impl PackageName {
     }
 }
 
+/// Returns the name under which advisories list a source package. Signed kernels and Ubuntu's
+/// kernel metapackages have source packages of their own.
+pub fn advisory_name(source: &str) -> &str {
+    if source.starts_with("linux-signed") || source.starts_with("linux-meta") {
+        "linux"
+    } else {
+        source
+    }
+}
+
 /// Packages that must not be installed: banned builds, and all builds of excluded packages. A ban
 /// without an epoch or without a Debian architecture matches every epoch or architecture.
 #[derive(Debug, Default)]

@@ -1,32 +1,28 @@
-//! Finds CVE IDs in the changelogs inside Debian packages. apt's indexes contain no IDs, and
-//! `apt-get changelog` requires a server that mirrors do not provide.
+//! Finds CVE IDs in the changelogs of Debian packages, because apt's indexes contain no IDs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use system::{Error, Machine, Result};
-use updates_api::api::FixBuilds;
-use updates_api::{CveId, FoundUpdate, PackageName, UpdateImpact};
+use updates_api::api::{BlockCause, FixBuilds, SecurityFix};
+use updates_api::{CveId, FoundUpdate, PackageName, UpdateImpact, advisory_name};
 
+use super::changelog_reader::{Budget, Entry, Source, read_changelogs};
 use crate::SourcePackages;
-use crate::download_space::check_cache_space;
-use crate::fix_lookup::advisory_name;
 use crate::output::check_output;
 
-/// Downloads the build `$1`, and prints its changelog, if any. A native package has only
-/// `changelog.gz` (Debian Policy, section 12.7). The directory has a fixed name, so that the next
-/// run removes the file of a killed run.
-const READ_CHANGELOG: &str = r#"
-set -euo pipefail
-directory=/var/cache/smartup-changelog
-rm -rf $directory
-trap 'rm -rf $directory' EXIT
-install -d -o _apt $directory
-cd $directory
-apt-get -qq download "$1" >&2
-files=$(dpkg-deb --fsys-tarfile ./*.deb | tar -t | sort)
-file=$(grep -m1 -E 'usr/share/doc/[^/]+/changelog(\.Debian)?\.gz$' <<< "$files") || exit 0
-dpkg-deb --fsys-tarfile ./*.deb | tar -xO -- "$file" | gzip -dcf
-"#;
+/// The limits for naming the fixes in one check for updates. The size covers a kernel of about
+/// 100 MB, and the 10 MB that the other fixes of half a year take on Debian 12.
+const CHECK_BUDGET: Budget = Budget {
+    time: Duration::from_secs(120),
+    bytes: 256 << 20,
+};
+/// The limits for a lookup that an administrator has requested. The update agent stops a lookup
+/// after 10 minutes.
+const LOOKUP_BUDGET: Budget = Budget {
+    time: Duration::from_secs(8 * 60),
+    bytes: u64::MAX,
+};
 
 /// Prints the name of each installed package whose changelog contains the word `$1`.
 const SEARCH_INSTALLED: &str = r#"
@@ -50,6 +46,106 @@ pub(super) async fn installed_sources(host: &Machine) -> Result<SourcePackages> 
     Ok(out.stdout.lines().filter_map(parse).collect())
 }
 
+/// Adds the CVE IDs and the date to each security fix in `found` whose IDs are unknown. The IDs of a
+/// fix stay unknown if its changelog is unreadable, and the first such error is returned.
+pub(super) async fn name_fixes(
+    host: &Machine,
+    found: &mut [FoundUpdate<PackageName>],
+) -> Result<()> {
+    let listed: Vec<_> = found
+        .iter()
+        .filter(|update| !matches!(update.blocked, Some((BlockCause::NotRunning, _))))
+        .collect();
+    let unnamed: BTreeSet<_> = listed
+        .iter()
+        .filter(|update| (update.security.as_ref()).is_some_and(|fix| fix.count.is_none()))
+        .map(|update| update.name.clone())
+        .collect();
+    if unnamed.is_empty() {
+        return Ok(());
+    }
+
+    let installed = installed_sources(host).await?;
+    let mut sources = pending_sources(host, &listed).await?;
+    sources.retain(|source| {
+        source.updates().any(|update| {
+            let upgrades = upgrades_for(update, &listed);
+            upgrades.iter().any(|build| unnamed.contains(build))
+                && predecessor(update, &installed).is_some()
+        })
+    });
+    read_changelogs(host, &mut sources, CHECK_BUDGET).await;
+
+    let mut named = fixes_by_build(&sources, &listed, &installed);
+    let error = (sources.into_iter()).find_map(|source| source.changelog.err());
+    for update in found.iter_mut().filter(|u| unnamed.contains(&u.name)) {
+        if let (Some(fix), Some(details)) = (&mut update.security, named.remove(&update.name)) {
+            *fix = SecurityFix {
+                inherited: fix.inherited,
+                ..details
+            };
+        }
+    }
+    error.map_or(Ok(()), Err)
+}
+
+/// Returns the fixes that each upgrade provides according to the changelogs of `sources`. The
+/// upgrade of a kernel's metapackage provides the fixes of the kernel that it pulls in.
+fn fixes_by_build(
+    sources: &[Source<'_>],
+    listed: &[&FoundUpdate<PackageName>],
+    installed: &SourcePackages,
+) -> BTreeMap<PackageName, SecurityFix> {
+    let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for source in sources {
+        for update in source.updates() {
+            let fix = match (&source.changelog, predecessor(update, installed)) {
+                (Ok(entries), Some(old)) => describe_entries(&lacking_entries(entries, old)),
+                (Err(_), Some(_)) => Some(SecurityFix::default()),
+                (_, None) => None,
+            };
+            if let Some(fix) = fix {
+                for upgrade in upgrades_for(update, listed) {
+                    parts.entry(upgrade).or_default().push(fix.clone());
+                }
+            }
+        }
+    }
+
+    let parts = parts.into_iter();
+    parts
+        .map(|(build, fixes)| (build, SecurityFix::combine(&fixes)))
+        .collect()
+}
+
+/// Returns the IDs in `entries`, with the date of the oldest entry that has an ID, or else of the
+/// newest entry. Returns `None` without entries.
+fn describe_entries(entries: &[&Entry]) -> Option<SecurityFix> {
+    let oldest_fix = entries.iter().rfind(|entry| !entry.cves.is_empty());
+    let dated = oldest_fix.or(entries.first())?;
+    Some(SecurityFix {
+        date: dated.date.map(Into::into),
+        ..SecurityFix::named(entries.iter().flat_map(|entry| &entry.cves).cloned())
+    })
+}
+
+/// Returns the entries that an installed build lacks, given the build and its source package.
+fn lacking_entries<'a>(
+    entries: &'a [Entry],
+    (build, source): (&PackageName, &PackageName),
+) -> Vec<&'a Entry> {
+    // The changelog of a signed kernel continues with the entries of the unsigned source package,
+    // whose versions are those of the binary package.
+    let compare = |entry: &Entry| {
+        let is_own = entry.heading.name() == source.name();
+        (entry.heading).cmp_version(if is_own { source } else { build })
+    };
+
+    // The changelog of the backport `1-1~deb12u1` continues with the higher version `1-1`.
+    let later = entries.iter().take_while(|entry| compare(entry).is_ne());
+    later.filter(|entry| compare(entry).is_gt()).collect()
+}
+
 /// Returns the builds for each ID in `cves`. A package that cannot be downloaded makes the results
 /// incomplete, but does not hide the fixes in other packages.
 pub(super) async fn look_up(
@@ -59,13 +155,11 @@ pub(super) async fn look_up(
     installed: &SourcePackages,
 ) -> Result<Vec<FixBuilds>> {
     let mut results: Vec<_> = cves.iter().map(|id| FixBuilds::new(id.as_str())).collect();
-    for builds in builds_by_source(host, listed).await?.values() {
-        let changelog = read_changelog(host, builds).await;
+    let mut sources = pending_sources(host, listed).await?;
+    read_changelogs(host, &mut sources, LOOKUP_BUDGET).await;
+    for source in &sources {
         for result in &mut results {
-            match &changelog {
-                Ok(text) => add_builds(result, text, builds, listed, installed),
-                Err(e) => result.record_error(&e.chain()),
-            }
+            add_builds(result, source, listed, installed);
         }
     }
 
@@ -97,9 +191,9 @@ pub(super) async fn look_up(
 fn require_kernel(result: &mut FixBuilds, installed: &SourcePackages) {
     let builds = result.missing.iter().chain(&result.installed);
     let names: BTreeSet<_> = builds.map(PackageName::name).collect();
-    let affects_kernel = installed
-        .iter()
-        .any(|(build, source)| advisory_name(source) == "linux" && names.contains(build.name()));
+    let affects_kernel = installed.iter().any(|(build, source)| {
+        advisory_name(source.name()) == "linux" && names.contains(build.name())
+    });
     let has_kernel = names
         .iter()
         .any(|name| UpdateImpact::of_package(name) == Some(UpdateImpact::Kernel));
@@ -112,17 +206,13 @@ fn require_kernel(result: &mut FixBuilds, installed: &SourcePackages) {
     }
 }
 
-/// The pending builds of one source package with their sizes in bytes, from small to large.
-type SourceBuilds<'a> = Vec<(u64, &'a FoundUpdate<PackageName>)>;
-
 /// Groups the listed builds by the name and version of their source package.
-async fn builds_by_source<'a>(
+async fn pending_sources<'a>(
     host: &Machine,
     listed: &[&'a FoundUpdate<PackageName>],
-) -> Result<BTreeMap<String, SourceBuilds<'a>>> {
-    let mut groups: BTreeMap<_, SourceBuilds<'_>> = BTreeMap::new();
+) -> Result<Vec<Source<'a>>> {
     if listed.is_empty() {
-        return Ok(groups);
+        return Ok(Vec::new());
     }
 
     let mut argv = vec!["apt-cache".to_owned(), "show".to_owned()];
@@ -131,16 +221,15 @@ async fn builds_by_source<'a>(
     check_output("read package metadata", &out)?;
 
     let records: BTreeMap<_, _> = out.stdout.split("\n\n").filter_map(parse_record).collect();
+    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for &update in listed {
         let build = &update.name;
         let (source, size) = records
             .get(&format!("{}={}", build.name(), build.version()))
             .ok_or_else(|| Error::failed(format!("apt has no metadata for {build}")))?;
-        let builds = groups.entry(source.clone()).or_default();
-        builds.push((*size, update));
-        builds.sort_by_key(|(size, _)| *size);
+        groups.entry(source).or_default().push((*size, update));
     }
-    Ok(groups)
+    Ok(groups.into_values().map(Source::new).collect())
 }
 
 /// Parses a record of `apt-cache show` into `name=version`, and the source and size.
@@ -158,68 +247,34 @@ fn parse_record(record: &str) -> Option<(String, (String, u64))> {
     Some((format!("{name}={version}"), (source, size)))
 }
 
-/// Returns the changelog of a source package, or an empty text if no build contains a changelog.
-/// Many packages only link to the changelog of another package.
-async fn read_changelog(host: &Machine, builds: &SourceBuilds<'_>) -> Result<String> {
-    for (size, update) in builds {
-        check_cache_space(host, *size)?;
-
-        let build = update.name.to_string();
-        let argv = ["bash", "-c", READ_CHANGELOG, "bash", &build];
-        let out = host.run_monitored(&argv).await?;
-        check_output(&format!("read the changelog of {build}"), &out)?;
-        if out.stdout.lines().any(|line| parse_heading(line).is_some()) {
-            return Ok(out.stdout);
-        }
-    }
-    Ok(String::new())
-}
-
-/// Parses a heading such as `bash (5.2-1) unstable; urgency=medium` (deb-changelog(5)).
-fn parse_heading(line: &str) -> Option<PackageName> {
-    let (name, rest) = line.split_once(" (")?;
-    let (version, rest) = rest.split_once(") ")?;
-    let is_heading = !name.contains(' ') && rest.contains(';');
-    is_heading.then(|| format!("{name}={version}").parse().ok())?
-}
-
-/// Returns the newest changelog entry that names `cve`. An earlier fix may have been incomplete.
-fn newest_entry(changelog: &str, cve: &str) -> Option<PackageName> {
-    let (before, _) = changelog
-        .match_indices(cve)
-        .filter_map(|(at, _)| changelog.split_at_checked(at + cve.len()))
-        .find(|(_, after)| !after.starts_with(|c: char| c.is_ascii_digit()))?;
-    before.lines().rev().find_map(parse_heading)
-}
-
-/// Adds the builds of a source package to `result` if their `changelog` names the CVE ID.
+/// Adds the builds of a source package to `result` if their changelog names the CVE ID. The newest
+/// such entry counts, because an earlier fix may have been incomplete.
 fn add_builds(
     result: &mut FixBuilds,
-    changelog: &str,
-    builds: &SourceBuilds<'_>,
+    source: &Source<'_>,
     listed: &[&FoundUpdate<PackageName>],
     installed: &SourcePackages,
 ) {
-    let Some(entry) = newest_entry(changelog, &result.target) else {
-        return;
+    let cve = result.target.clone();
+    let names_cve = |entry: &Entry| entry.cves.contains(&cve);
+    let entries = match &source.changelog {
+        Ok(entries) if entries.iter().any(names_cve) => entries,
+        Ok(_) => return,
+        Err(e) => return result.record_error(&e.chain()),
     };
 
-    for (_, update) in builds {
-        let Some((old, source)) = predecessor(update, installed) else {
+    for update in source.updates() {
+        let Some(old @ (build, _)) = predecessor(update, installed) else {
             // A partially installed package is no evidence of a fix.
             let broken = update.installed.as_ref().map(|_| update.name.clone());
             result.missing.extend(broken);
             continue;
         };
 
-        // The changelog of a signed kernel continues with the entries of the unsigned source
-        // package, whose versions are those of the binary package.
-        let is_own_entry = entry.name() == source.name();
-        let current = if is_own_entry { source } else { old };
-        if entry.cmp_version(current).is_gt() {
+        if lacking_entries(entries, old).into_iter().any(names_cve) {
             result.missing.extend(upgrades_for(update, listed));
         } else {
-            result.installed.push(old.clone());
+            result.installed.push(build.clone());
         }
     }
 }
@@ -260,53 +315,107 @@ fn upgrades_for(
 
 #[cfg(test)]
 mod tests {
+    use super::super::changelog_reader::parse_entries;
     use super::*;
 
     const KERNEL: &str = "\
-linux-signed (6.1.9+1) stable-security; urgency=high
-
-  * Fix a leak (CVE-2026-10001) in a driver; complete the fix for CVE-2026-3000
-
-linux (6.1.8-2) stable-security; urgency=high
-
-  * CVE-2026-2000
-
-linux (6.1.8-1) stable-security; urgency=high
-
-  * CVE-2026-1000, CVE-2026-3000
+linux-signed (6.1.9+1) stable-security;
+CVE-2026-10001
+CVE-2026-3000
+ -- A <a@b>  Sat, 21 Nov 2026 10:00:00 +0000
+linux (6.1.8-2) stable-security;
+CVE-2026-2000
+ -- A <a@b>  Sun, 01 Nov 2026 10:00:00 +0000
+linux (6.1.8-1) stable-security;
+CVE-2026-1000
+CVE-2026-3000
+ -- A <a@b>  Thu, 01 Oct 2026 10:00:00 +0000
 ";
 
-    #[test]
-    fn a_kernel_fix_selects_the_metapackage_only_if_the_newest_installed_kernel_lacks_it() {
-        let build = |text: &str| text.parse::<PackageName>().unwrap();
+    fn build(text: &str) -> PackageName {
+        text.parse().unwrap()
+    }
+
+    fn source<'a>(update: &'a FoundUpdate<PackageName>, changelog: &str) -> Source<'a> {
+        let mut source = Source::new(vec![(0, update)]);
+        source.changelog = Ok(parse_entries(changelog.lines()));
+        source
+    }
+
+    /// Returns a new kernel, the upgrade of its metapackage, and the installed packages.
+    fn kernel_update() -> ([FoundUpdate<PackageName>; 2], SourcePackages) {
         let image = FoundUpdate::from(build("linux-image-6.1.0-9=6.1.9-1"));
         let meta = FoundUpdate {
             installed: Some(build("linux-image-generic=8")),
             requires: vec![image.name.clone()],
             ..build("linux-image-generic=9").into()
         };
-        let current = build("linux-image-6.1.0-8=6.1.8-1");
-        let previous = build("linux-image-6.1.0-7=6.1.7-1");
-        let installed = SourcePackages::from([
-            (current.clone(), build("linux-signed=6.1.8+1")),
-            (previous, build("linux-signed=6.1.7+1")),
-        ]);
+        let installed = [
+            ("linux-image-generic=8", "linux-meta=8"),
+            ("linux-image-6.1.0-8=6.1.8-1", "linux-signed=6.1.8+1"),
+            ("linux-image-6.1.0-7=6.1.7-1", "linux-signed=6.1.7+1"),
+        ];
+        let installed = installed.map(|(binary, source)| (build(binary), build(source)));
+        ([image, meta], installed.into())
+    }
+
+    #[test]
+    fn a_kernel_fix_selects_the_metapackage_only_if_the_newest_installed_kernel_lacks_it() {
+        let ([image, meta], installed) = kernel_update();
         let find = |cve| {
-            let (mut result, builds) = (FixBuilds::new(cve), vec![(0, &image)]);
-            add_builds(&mut result, KERNEL, &builds, &[&image, &meta], &installed);
+            let (mut result, source) = (FixBuilds::new(cve), source(&image, KERNEL));
+            add_builds(&mut result, &source, &[&image, &meta], &installed);
             (result.missing, result.installed)
         };
 
         for cve in ["CVE-2026-10001", "CVE-2026-2000", "CVE-2026-3000"] {
             assert_eq!(find(cve), (vec![meta.name.clone()], vec![]), "{cve}");
         }
+        let current = build("linux-image-6.1.0-8=6.1.8-1");
         assert_eq!(find("CVE-2026-1000"), (vec![], vec![current]));
         assert_eq!(find("CVE-2026-4000"), (vec![], vec![]));
     }
 
     #[test]
+    fn a_metapackage_has_the_ids_of_its_kernel_or_unknown_ids() {
+        let ([image, meta], installed) = kernel_update();
+        let mut sources = [
+            source(&image, KERNEL),
+            source(&meta, "linux-meta (9) stable;"),
+        ];
+        let fix_of = |sources: &[Source<'_>]| {
+            fixes_by_build(sources, &[&image, &meta], &installed).remove(&meta.name)
+        };
+
+        let fix = fix_of(&sources).unwrap();
+        let names = ["CVE-2026-10001", "CVE-2026-2000", "CVE-2026-3000"];
+        assert_eq!(fix.names, names);
+        assert_eq!(fix.date.unwrap().0.to_string(), "2026-11-01T10:00:00Z");
+
+        sources[0].changelog = Err(Error::failed("404"));
+        assert_eq!(fix_of(&sources).unwrap().count, None);
+        assert_eq!(fix_of(&sources[1..]).unwrap().count, Some(0));
+        assert_eq!(fix_of(&[source(&meta, "")]), None);
+    }
+
+    #[test]
+    fn a_backport_has_the_fixes_of_the_higher_version_that_it_is_based_on() {
+        let old = build("svg=2-1~deb12u1");
+        let update = FoundUpdate {
+            installed: Some(old.clone()),
+            ..build("svg=2-1~deb12u2").into()
+        };
+        let changelog = "svg (2-1~deb12u2) stable;\nsvg (2-1~deb12u1) stable;\n\
+                         svg (2-1) unstable;\nCVE-2023-1000";
+        let installed = SourcePackages::from([(old.clone(), old.clone())]);
+
+        let (mut result, source) = (FixBuilds::new("CVE-2023-1000"), source(&update, changelog));
+        add_builds(&mut result, &source, &[&update], &installed);
+        assert_eq!((result.missing, result.installed), (vec![], vec![old]));
+    }
+
+    #[test]
     fn kernel_headers_are_no_evidence_of_a_kernel_fix() {
-        let build = |text: &str| text.parse::<PackageName>().unwrap();
         let installed = SourcePackages::from([
             (build("linux-libc-dev=1"), build("linux=1")),
             (build("linux-firmware=1"), build("linux-firmware=1")),

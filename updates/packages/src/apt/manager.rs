@@ -212,6 +212,18 @@ impl PackageManager for Apt {
         changelogs::installed_sources(host).await
     }
 
+    async fn name_fixes(
+        &self,
+        host: &Machine,
+        found: &mut [FoundUpdate<PackageName>],
+    ) -> Result<()> {
+        changelogs::name_fixes(host, found).await
+    }
+
+    fn manual_command(&self) -> Option<&'static str> {
+        Some("apt-get upgrade --with-new-pkgs")
+    }
+
     async fn look_up_cves(
         &self,
         host: &Machine,

@@ -1,9 +1,9 @@
 //! Queries dnf or yum for the facts of a [`Catalog`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use system::{Machine, Result};
-use updates_api::api::BlockCause;
+use updates_api::api::{BlockCause, Severity};
 use updates_api::{CveId, PackageName};
 
 use crate::PackageTransaction;
@@ -12,7 +12,7 @@ use crate::dnf::version_locks::VersionLocks;
 use crate::dnf::{Dnf, SKIP_UNREACHABLE, binary_name, full_upgrade, run_query, run_wrapped_query};
 use crate::output::check_output;
 use crate::rpm::frontend::Policy;
-use crate::rpm::listing::catalog::{Builds, Catalog, WITHOUT_SYMBOLS, parse_builds};
+use crate::rpm::listing::catalog::{Builds, Catalog, Fixes, WITHOUT_SYMBOLS, parse_builds};
 
 /// Adds the updates, blocks and fixes to a catalog of installed builds. Returns the transaction of
 /// a full upgrade, or `None` if dnf refuses a full upgrade.
@@ -165,23 +165,20 @@ async fn query(
 
 /// Lists the security versions that are newer than the installed builds, even if no repository
 /// offers them. A version has CVE IDs, or else advisory IDs.
-async fn list_fixes(
-    manager: Dnf,
-    host: &Machine,
-    options: &[String],
-) -> Result<BTreeMap<PackageName, BTreeSet<String>>> {
+async fn list_fixes(manager: Dnf, host: &Machine, options: &[String]) -> Result<Fixes> {
     let (command, filters) = match manager {
         Dnf::Yum => ("updateinfo", ["security", "cves"]),
         Dnf::V5 => ("advisory", ["--security", "--with-cve"]),
         Dnf::V4 => ("updateinfo", ["--security", "--with-cve"]),
     };
 
-    let mut fixes = BTreeMap::new();
+    let mut fixes = Fixes::new();
     for filter in filters {
         let output = query(manager, host, options, &[command, "list", filter]).await?;
-        let mut named: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        for (id, build) in parse_advisories(&output) {
-            named.entry(build).or_default().insert(id.to_owned());
+        let mut named = Fixes::new();
+        for (id, severity, build) in parse_advisories(&output) {
+            let advisories = named.entry(build).or_default();
+            advisories.add([id.to_owned()], severity);
         }
         fixes.extend(named);
     }
@@ -198,17 +195,19 @@ pub(super) async fn has_advisories(manager: Dnf, host: &Machine) -> Result<bool>
 /// Parses the advisory list of dnf or yum. A line has the format
 /// `NAME Important/Sec. bash-5.2-2.x86_64`. dnf 5 prints a header and then lines in the format
 /// `NAME security Important bash-5.2-2.x86_64 2026-12-01 10:00:00`.
-fn parse_advisories(output: &str) -> Vec<(&str, PackageName)> {
+fn parse_advisories(output: &str) -> Vec<(&str, Option<Severity>, PackageName)> {
     output.lines().filter_map(parse_advisory_line).collect()
 }
 
-/// Parses the advisory or vulnerability ID and the package build from a line of the dnf or yum
-/// advisory list.
-fn parse_advisory_line(line: &str) -> Option<(&str, PackageName)> {
+/// Parses the advisory or vulnerability ID, the rating and the package build from a line of the dnf
+/// or yum advisory list.
+fn parse_advisory_line(line: &str) -> Option<(&str, Option<Severity>, PackageName)> {
     let mut words = line.split_whitespace();
     let name = words.next()?;
+    let rating = |word: &str| Severity::of_advisory(word.trim_end_matches("/Sec."));
+    let severity = words.clone().find_map(rating);
     let package = words.find_map(|word| word.parse::<PackageName>().ok())?;
-    Some((name, package))
+    Some((name, severity, package))
 }
 
 /// Lists the builds that fix `cve`. A line of the output starts with the advisory ID, and contains
@@ -246,14 +245,17 @@ mod tests {
             let all = parse_advisories(text);
             let lines: Vec<_> = all
                 .iter()
-                .map(|(name, package)| format!("{name} {package}"))
+                .map(|(name, severity, package)| format!("{name} {severity:?} {package}"))
                 .collect();
             lines.join("\n")
         };
         assert_eq!(
             parse_and_format(dnf4),
-            "LAB-2026-0001 lab-good-2-1.noarch\nLAB-2026-0003 lab-b-1:2-1.x86_64"
+            "LAB-2026-0001 Some(Important) lab-good-2-1.noarch\nLAB-2026-0003 None lab-b-1:2-1.x86_64"
         );
-        assert_eq!(parse_and_format(dnf5), "LAB-2026-0001 lab-good-2-1.noarch");
+        assert_eq!(
+            parse_and_format(dnf5),
+            "LAB-2026-0001 Some(Important) lab-good-2-1.noarch"
+        );
     }
 }

@@ -127,6 +127,13 @@ impl PackageManager for Dnf {
         reboot::status(*self, host).await.map(Some)
     }
 
+    fn manual_command(&self) -> Option<&'static str> {
+        Some(match self {
+            Self::Yum => "yum update --security",
+            Self::V4 | Self::V5 => "dnf upgrade --security",
+        })
+    }
+
     async fn look_up_cves(
         &self,
         host: &Machine,

@@ -112,6 +112,10 @@ impl PackageManager for Zypper {
         super::reboot_status(host).await.map(Some)
     }
 
+    fn manual_command(&self) -> Option<&'static str> {
+        Some("zypper patch --category security")
+    }
+
     async fn look_up_cves(
         &self,
         host: &Machine,

@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use roxmltree::{Document, Node};
 use system::{CommandOutput, Error, Machine, Result};
 use updates_api::PackageName;
+use updates_api::api::Severity;
 
 use crate::output::{check_output, check_scriptlets, command_error, unexpected_output};
 use crate::resolve::DryRun;
+use crate::rpm::listing::catalog::{Advisories, Fixes};
 use crate::rpm::{package_name, remove_recovery_files, save_recovery_files};
 use crate::{PackageChange, PackageTransaction, RebootStatus, UnreachableRepository};
 
@@ -161,11 +163,8 @@ fn is_success(out: &CommandOutput) -> bool {
         .is_some_and(|code| SUCCESS_EXIT_CODES.contains(&code))
 }
 
-/// A map from a security version to its CVE or patch IDs. The architecture is always `noarch`.
-type SecurityFixes = BTreeMap<PackageName, BTreeSet<String>>;
-
 /// Lists the security versions in the patches that the host needs.
-async fn list_security_fixes(host: &Machine) -> Result<SecurityFixes> {
+async fn list_security_fixes(host: &Machine) -> Result<Fixes> {
     let out = host
         .run_monitored(&zypper_command(&["--no-refresh", "list-patches"]))
         .await?;
@@ -175,7 +174,7 @@ async fn list_security_fixes(host: &Machine) -> Result<SecurityFixes> {
 
     let patches = parse_security_patches(&out.stdout)?;
     if patches.is_empty() {
-        return Ok(SecurityFixes::default());
+        return Ok(Fixes::new());
     }
 
     // zypper lists the packages of a patch only in plain text output, not in XML.
@@ -201,9 +200,9 @@ async fn list_security_fixes(host: &Machine) -> Result<SecurityFixes> {
     }
 }
 
-/// Returns a map from each needed security patch to the CVE IDs that the patch fixes. The XML
+/// Returns the CVE IDs and the rating of each needed security patch, by name. The XML
 /// output of zypper contains patches of all categories, regardless of the requested category.
-fn parse_security_patches(xml: &str) -> Result<BTreeMap<String, Vec<String>>> {
+fn parse_security_patches(xml: &str) -> Result<BTreeMap<String, Advisories>> {
     let document = parse_xml(xml)?;
     let patches = document.descendants().filter(|node| {
         node.has_tag_name("update")
@@ -215,7 +214,11 @@ fn parse_security_patches(xml: &str) -> Result<BTreeMap<String, Vec<String>>> {
             .descendants()
             .filter(|n| n.has_tag_name("issue") && n.attribute("type") == Some("cve"));
         let issues = issues.filter_map(|n| n.attribute("id").map(str::to_owned));
-        Some((patch.attribute("name")?.to_owned(), issues.collect()))
+        let advisories = Advisories {
+            ids: issues.collect(),
+            severity: patch.attribute("severity").and_then(Severity::of_advisory),
+        };
+        Some((patch.attribute("name")?.to_owned(), advisories))
     });
     Ok(named.collect())
 }
@@ -236,8 +239,8 @@ fn fixed_version(conflict: &str) -> Option<PackageName> {
 /// Parses the output of `zypper info -t patch` into the security fixes of each package. A patch
 /// starts with `Name : PATCH`. The outdated packages follow as `Conflicts : bash < 5.2-1`, or as
 /// `Conflicts : [2]` with one line per package.
-fn patched_packages(info: &str, patches: &BTreeMap<String, Vec<String>>) -> SecurityFixes {
-    let mut fixes = SecurityFixes::default();
+fn patched_packages(info: &str, patches: &BTreeMap<String, Advisories>) -> Fixes {
+    let mut fixes = Fixes::new();
     let mut current = None;
     for line in info.lines() {
         let (field, value) = line.split_once(" : ").unwrap_or(("", line));
@@ -245,19 +248,14 @@ fn patched_packages(info: &str, patches: &BTreeMap<String, Vec<String>>) -> Secu
             current = patches.get_key_value(value.trim());
         }
 
-        let Some((patch, issues)) = current else {
+        let Some((patch, Advisories { ids, severity })) = current else {
             continue;
         };
         let Some(package) = fixed_version(value) else {
             continue;
         };
-        let ids = fixes.entry(package).or_default();
-        ids.extend(
-            issues
-                .iter()
-                .chain(issues.is_empty().then_some(patch))
-                .cloned(),
-        );
+        let ids = ids.iter().chain(ids.is_empty().then_some(patch)).cloned();
+        fixes.entry(package).or_default().add(ids, *severity);
     }
     fixes
 }
@@ -557,9 +555,12 @@ mod tests {
         let patches =
             parse_security_patches(include_str!("../../fixtures/zypper-patches.xml")).unwrap();
         let info = include_str!("../../fixtures/zypper-patch-info.txt");
-        let ids = BTreeSet::from(["CVE-2026-0001", "CVE-2026-0002"].map(str::to_owned));
+        let advisories = || Advisories {
+            ids: BTreeSet::from(["CVE-2026-0001", "CVE-2026-0002"].map(str::to_owned)),
+            severity: Some(Severity::Important),
+        };
         let fixed = ["lab-good-2-1.noarch", "lab-plain-2-1.noarch"];
-        let expected = fixed.map(|name| (name.parse().unwrap(), ids.clone()));
+        let expected = fixed.map(|name| (name.parse().unwrap(), advisories()));
         assert_eq!(patched_packages(info, &patches), expected.into());
         assert_eq!(
             fixed_version("    python3.11.x86_64 < 3.11.9-1"),

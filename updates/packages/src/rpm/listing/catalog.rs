@@ -7,7 +7,7 @@ use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use system::Result;
 use updates_api::PackageName;
-use updates_api::api::BlockCause;
+use updates_api::api::{BlockCause, Severity};
 
 use super::capability::{Dependency, name_of, satisfies};
 use crate::output::unexpected_output;
@@ -27,6 +27,29 @@ const DEFAULT_PRIORITY: i32 = 99;
 
 /// The cause of a block, and a message with the remedy.
 pub(crate) type Block = (BlockCause, String);
+
+/// The advisories of each security version. The architecture of a version is arbitrary.
+pub(crate) type Fixes = BTreeMap<PackageName, Advisories>;
+
+/// The content of the advisories that name one version.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Advisories {
+    /// The CVE IDs, or else the advisory IDs.
+    pub ids: BTreeSet<String>,
+    /// The highest rating.
+    pub severity: Option<Severity>,
+}
+
+impl Advisories {
+    pub(crate) fn add(
+        &mut self,
+        ids: impl IntoIterator<Item = String>,
+        severity: Option<Severity>,
+    ) {
+        self.ids.extend(ids);
+        self.severity = self.severity.max(severity);
+    }
+}
 
 /// The metadata of builds.
 pub(crate) type Builds = BTreeMap<PackageName, Metadata>;
@@ -72,8 +95,7 @@ pub(crate) struct Catalog {
     pub successors: BTreeMap<PackageName, PackageName>,
     /// The builds that the host's configuration locks or excludes.
     pub blocks: BTreeMap<PackageName, Block>,
-    /// A map from each security version to its CVE or advisory IDs. The architecture is arbitrary.
-    pub fixes: BTreeMap<PackageName, BTreeSet<String>>,
+    pub fixes: Fixes,
     /// The priority of each repository that has one.
     pub priorities: BTreeMap<String, i32>,
 }

@@ -87,8 +87,8 @@ fn restore_fixes(catalog: &mut Catalog, known_fixes: &[(PackageName, SecurityFix
         let includes =
             |new: &PackageName| new.name() == build.name() && new.cmp_version(build).is_ge();
         if catalog.offered.keys().any(includes) && !catalog.fixes.keys().any(includes) {
-            let names = fix.names.iter().cloned().collect();
-            catalog.fixes.insert(build.clone(), names);
+            let advisories = catalog.fixes.entry(build.clone()).or_default();
+            advisories.add(fix.names.iter().cloned(), fix.severity);
         }
     }
 }

@@ -277,18 +277,13 @@ impl<'a> Selection<'a> {
     fn security(&self, new: &PackageName) -> Option<SecurityFix> {
         let missing = self.missing_fixes(self.installed(new)?);
         let included: Vec<_> = missing.filter(|fix| includes(new, fix)).collect();
-        let names = included
+        let advisories = included
             .iter()
             .filter_map(|fix| self.catalog.fixes.get(*fix));
         Some(SecurityFix {
             inherited: included.last()?.cmp_version(new).is_ne(),
-            ..SecurityFix::named(
-                names
-                    .flatten()
-                    .collect::<BTreeSet<_>>()
-                    .into_iter()
-                    .cloned(),
-            )
+            severity: advisories.clone().filter_map(|a| a.severity).max(),
+            ..SecurityFix::named(advisories.flat_map(|a| &a.ids).cloned())
         })
     }
 

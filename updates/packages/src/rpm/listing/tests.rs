@@ -2,7 +2,7 @@
 
 use updates_api::api::BlockCause;
 
-use super::catalog::{Catalog, Metadata};
+use super::catalog::{Advisories, Catalog, Metadata};
 use super::selection::{newest_allowed, select_updates};
 use crate::AvailableUpgrades;
 use crate::rpm::package_name;
@@ -33,7 +33,7 @@ fn catalog(rows: &[&str]) -> Catalog {
             match *flag {
                 "installed" => builds = &mut catalog.installed,
                 "candidate" => drop(catalog.candidates.insert(package)),
-                "fix" => drop(catalog.fixes.insert(package, [].into())),
+                "fix" => drop(catalog.fixes.insert(package, Advisories::default())),
                 "held" => drop(
                     catalog
                         .blocks
