@@ -206,7 +206,8 @@ impl OperatorCommand {
             OperatorAction::Controller { pod, plans } => {
                 let stop = stop_on_signal()?;
                 let clients = ClusterClients::in_cluster()?;
-                let controller = Controller::new(clients, Arc::new(HttpSender), pod.into());
+                let controller = Controller::new(clients, Arc::new(HttpSender), pod.into())
+                    .with_release_channels();
                 Box::pin(controller.listen().await?.run(plans.as_ref(), &stop)).await?;
             }
             OperatorAction::Agent(pod) => run_agent(&pod.into()).await?,

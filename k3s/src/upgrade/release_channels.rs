@@ -1,7 +1,7 @@
 //! The k3s release channels, which name the recommended release and the newest release of each
 //! minor version.
 
-use config::ReleaseReference;
+use config::{K3sVersion, ReleaseReference};
 use serde::Deserialize;
 use system::{Context as _, Error, Result};
 
@@ -92,6 +92,12 @@ impl ReleaseChannels {
     pub fn releases(&self) -> Vec<ReleaseReference> {
         let found = self.data.iter().filter(|c| c.is_minor_version());
         found.filter_map(|c| c.latest.parse().ok()).collect()
+    }
+
+    /// Returns the versions of [`Self::releases`].
+    pub fn latest_patches(&self) -> Vec<K3sVersion> {
+        let releases = self.releases();
+        releases.iter().map(|r| r.version().clone()).collect()
     }
 }
 

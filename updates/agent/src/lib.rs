@@ -733,6 +733,7 @@ impl NodeAgent {
         let [update, _] = reading.tasks();
         let observation = HostObservation {
             kernel: reading.k3s.kernel_release(),
+            distribution: updates_packages::distribution(&self.host),
             storage_services: reading.storage_services.clone(),
             is_image_based: ImageTool::detect(&self.host)?.is_some(),
             trial: reading.recovery.trial.clone(),

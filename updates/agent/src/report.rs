@@ -8,7 +8,7 @@ use updates_api::api::{
     NodeUpdateStatus, Outcome, Part, Phase, RebootNeed, RollbackRecord, StoredSnapshots, Trial,
     UpdateListing, UpdateRun, UpdateTransaction,
 };
-use updates_api::{BootId, PackageName, PatchName, ServiceName};
+use updates_api::{BootId, Distribution, PackageName, PatchName, ServiceName};
 
 use super::next_step::ProgressReport;
 use super::task::{RecoveryOutlook, TaskOutput, shorten_text};
@@ -24,6 +24,7 @@ const PROGRESS_INTERVAL: SignedDuration = SignedDuration::from_mins(1);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HostObservation {
     pub kernel: String,
+    pub distribution: Option<Distribution>,
     pub storage_services: Vec<String>,
     pub is_image_based: bool,
     pub trial: Option<Trial>,
@@ -116,6 +117,9 @@ pub(super) fn status_due(
         .reboot_inhibitor
         .clone_from(&input.observation.reboot_inhibitor);
     status.kernel.clone_from(&input.observation.kernel);
+    status
+        .distribution
+        .clone_from(&input.observation.distribution);
     status
         .storage_services
         .clone_from(&input.observation.storage_services);
@@ -320,6 +324,7 @@ mod tests {
     fn observation(kernel: &str, boot: u8) -> HostObservation {
         HostObservation {
             kernel: kernel.into(),
+            distribution: None,
             storage_services: vec![],
             is_image_based: false,
             trial: None,

@@ -24,6 +24,7 @@
 mod apt;
 mod binaries;
 mod detect;
+mod distribution;
 mod dnf;
 mod download_space;
 mod fix_lookup;
@@ -44,6 +45,7 @@ mod updater_policy;
 mod zypper;
 
 pub use detect::{FindManager, database_paths, detect, supported_managers};
+pub use distribution::distribution;
 pub use manager::{CacheDirectory, DownloadRetry, PackageManager, SourcePackages};
 pub use prepare::failure_cause::failure_cause;
 pub use ready_kernel::ReadyKernel;

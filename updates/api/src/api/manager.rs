@@ -21,8 +21,8 @@ use super::settings::{
 use crate::values::k3s_release;
 use crate::{
     BannedPackages, Blackout, BootId, CaBundle, CheckPattern, CronJobName, GroupName, IntOrPercent,
-    K3sTarget, MaintenanceWindow, MetadataKey, NamePattern, NodeGroup, NodeGroups, PackageName,
-    PatchName, PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
+    K3sTarget, MaintenanceWindow, MetadataKey, NamePattern, NodeGroup, NodeGroups, Notice,
+    PackageName, PatchName, PodSelector, UpdateStage, UpstreamCluster, WindowDuration,
 };
 
 // Do not skip the serialization of a group of settings that has its defaults. An edit would then
@@ -398,6 +398,10 @@ pub struct UpdateManagerStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "K3sRollout")]
     pub k3s: Option<K3sRollout>,
+    /// Newer k3s patch releases and ends of support, starting with the most urgent notice.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 16))]
+    pub notices: Vec<Notice>,
     /// Result of the last `smartup updates test-notification`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "NotificationTest")]

@@ -20,7 +20,9 @@ use super::transaction::{
     AgentProgress, RebootNeed, UpdateBackoff, UpdateFailure, UpdateRun, UpdateTransaction,
 };
 use crate::values::k3s_release;
-use crate::{BootId, Disrupted, NodePolicy, PackageName, PatchName, ServiceName, UpdateStage};
+use crate::{
+    BootId, Disrupted, Distribution, NodePolicy, PackageName, PatchName, ServiceName, UpdateStage,
+};
 
 // The resource is namespaced so that a Role is enough for the update agents, and so that deleting
 // the namespace leaves nothing behind. The Node owns the object with the same name.
@@ -225,6 +227,10 @@ pub struct NodeUpdateStatus {
     pub reported_at: Time,
     /// Version of the running kernel, as printed by `uname -r`.
     pub kernel: String,
+    /// Release of the Linux distribution. Unset for a rolling release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Distribution")]
+    pub distribution: Option<Distribution>,
     /// Value of `spec.check` that this status reflects.
     pub check: String,
     /// Available package updates. Unset if the host has no supported package manager.
@@ -317,6 +323,7 @@ impl NodeUpdateStatus {
             agent_version: String::new(),
             reported_at,
             kernel: String::new(),
+            distribution: None,
             check: String::new(),
             packages: None,
             patches: None,

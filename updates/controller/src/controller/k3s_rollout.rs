@@ -28,7 +28,7 @@ pub(super) struct RolloutPlan {
 pub(super) enum KnownChannels {
     /// The first query of the release channels has not finished yet.
     Pending,
-    /// No query of the k3s release channels has succeeded yet. The value is the error message of
+    /// No recent query of the k3s release channels has succeeded. The value is the error message of
     /// the last query.
     Unknown(String),
     /// The release channels were fetched successfully.
@@ -36,9 +36,10 @@ pub(super) enum KnownChannels {
 }
 
 impl KnownChannels {
-    fn releases(&self) -> Vec<ReleaseReference> {
+    /// Returns the latest release of each minor version, or nothing if the channels are unknown.
+    pub(super) fn latest_patches(&self) -> Vec<K3sVersion> {
         match self {
-            Self::Known(channels) => channels.releases(),
+            Self::Known(channels) => channels.latest_patches(),
             Self::Pending | Self::Unknown(_) => Vec::new(),
         }
     }
@@ -196,9 +197,7 @@ fn next_releases(
         return Ok(BTreeMap::new());
     }
 
-    let releases = channels.releases();
-    let offered = releases.iter().map(|release| release.version().clone());
-    let mut offered: Vec<K3sVersion> = offered.collect();
+    let mut offered = channels.latest_patches();
     offered.push(target.clone());
     let path = plan_upgrade_path(nodes, target, &offered).map_err(|e| match channels {
         KnownChannels::Unknown(reason) => e.because(reason.clone()),

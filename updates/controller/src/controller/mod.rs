@@ -12,6 +12,7 @@ mod http_client;
 mod k3s_rollout;
 mod maintenance_conditions;
 mod metrics;
+mod notices;
 mod observed;
 mod other_tools;
 mod pacing;
@@ -31,7 +32,7 @@ use std::sync::Arc;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use jiff::Timestamp;
-use k3s::ClusterLease;
+use k3s::{ClusterLease, ReleaseChannels};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Event, EventSource, Node, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
@@ -58,8 +59,9 @@ use self::alert_silences::SilenceKeeper;
 use self::channel_watch::ChannelWatch;
 pub use self::executor::{DeliveryFailure, HttpSender, NotifyRequest, WebhookSender};
 use self::executor::{ExecutionResult, Executor, NodeDecisions, Recoveries, UpdateEvent};
-use self::k3s_rollout::{RolloutPlan, plan_rollout};
+use self::k3s_rollout::{KnownChannels, RolloutPlan, plan_rollout};
 use self::metrics::ControllerMetrics;
+use self::notices::cluster_notices;
 use self::observed::{
     ManagerView, NodeView, ObservedCluster, PartialNode, StoredUpdate, node_updates,
 };
@@ -90,10 +92,12 @@ pub struct Controller {
     metrics: ControllerMetrics,
     heartbeat: Arc<Heartbeat>,
     serves_status_page: bool,
+    channels_url: Option<&'static str>,
 }
 
 impl Controller {
-    /// Creates a controller that sends its notifications through `sender`, and opens no port.
+    /// Creates a controller that sends its notifications through `sender`. The controller opens no
+    /// port, and does not query the k3s release channels.
     pub fn new(clients: ClusterClients, sender: Arc<dyn WebhookSender>, pod: PodContext) -> Self {
         let mut registry = metrics_registry();
         let metrics = ControllerMetrics::new(&mut registry);
@@ -105,7 +109,15 @@ impl Controller {
             pod,
             metrics,
             serves_status_page: false,
+            channels_url: None,
         }
+    }
+
+    /// Queries the official k3s release channels while this controller is the leader.
+    #[must_use]
+    pub fn with_release_channels(mut self) -> Self {
+        self.channels_url = Some(ReleaseChannels::URL);
+        self
     }
 
     /// Serves the probes and the metrics from now on, and the status page while this controller is
@@ -151,13 +163,14 @@ impl Controller {
             )
         });
 
+        let channels = ChannelWatch::new(self.channels_url, &leader.changed);
         let page = status_page::serve_page(clients, || leader.watched_cluster());
         let result = tokio::select! {
             biased;
             () = lease.until_lost() => Err(Error::failed(
                 "lost leadership: cannot renew the leader Lease",
             )),
-            () = leader.reconcile_loop(&lease, &mut executor, plans, stop) => Ok(()),
+            () = leader.reconcile_loop(&lease, &mut executor, plans, channels, stop) => Ok(()),
             never = page, if self.serves_status_page => match never {},
         };
 
@@ -208,7 +221,7 @@ struct LeadingController {
 /// unchanged.
 fn k3s_rollout(
     cluster: &ObservedCluster,
-    channels: &mut ChannelWatch,
+    channels: &KnownChannels,
     now: Timestamp,
 ) -> Option<RolloutPlan> {
     let manager = cluster.manager.as_ref()?;
@@ -216,9 +229,8 @@ fn k3s_rollout(
     let Some(target) = &spec.k3s_version else {
         return Some(RolloutPlan::default());
     };
-    let known = channels.current(spec.ca_bundle.as_ref());
     let before = manager.status.k3s.as_ref();
-    plan_rollout(target, &known, cluster, before, now)
+    plan_rollout(target, channels, cluster, before, now)
 }
 
 /// A pending creation or spec change of a node's `NodeUpdate`.
@@ -306,11 +318,11 @@ impl LeadingController {
         lease: &ClusterLease,
         executor: &mut Executor,
         mut plans: Option<PlanWatch>,
+        mut channels: ChannelWatch,
         stop: &CancellationToken,
     ) {
         let mut pace = Pace::STARTING;
         let mut throttle = StatusThrottle::default();
-        let mut channels = ChannelWatch::new(&self.changed);
         let mut upstream = UpstreamClusters::new(&self.client, &self.clock, &self.changed);
         let mut publisher = RolloutStatusPublisher::default();
         let mut alarms = PatchAlarms::default();
@@ -406,8 +418,12 @@ impl LeadingController {
         let started = Instant::now();
         let now = self.clock.now();
         let slots = executor::seen_slots(&slots);
-        let decided = executor.decide_next(&cluster, &slots, now).await;
-        let rollout = k3s_rollout(&cluster, channels, now);
+        let mut decided = executor.decide_next(&cluster, &slots, now).await;
+
+        let spec = cluster.manager.as_ref().and_then(|m| m.spec.as_ref().ok());
+        let channels = channels.current(spec.and_then(|spec| spec.ca_bundle.as_ref()));
+        decided.notices = cluster_notices(&cluster, &channels, now);
+        let rollout = k3s_rollout(&cluster, &channels, now);
         let mut plan = plan_writes(&cluster, &decided, rollout.as_ref(), now);
         self.metrics.passes.observe(started.elapsed().as_secs_f64());
 
@@ -423,7 +439,7 @@ impl LeadingController {
         {
             self.metrics.record_status(status);
         }
-        if let Some(spec) = cluster.manager.as_ref().and_then(|m| m.spec.as_ref().ok()) {
+        if let Some(spec) = spec {
             self.metrics.record_bans(spec);
         }
         self.metrics

@@ -328,6 +328,7 @@ fn manager_status(
         nodes: statuses,
         standings: standings.clone(),
         k3s: manager.status.k3s.clone(),
+        notices: decided.notices.clone(),
         notification_test: decided.webhook.test.clone(),
     }
 }

@@ -43,6 +43,7 @@ fn without_nodes(status: &UpdateManagerStatus) -> serde_json::Result<Value> {
         notification_test: status.notification_test.clone(),
         standings: status.standings.clone(),
         k3s: status.k3s.clone(),
+        notices: status.notices.clone(),
         conditions: status.conditions.clone(),
     })
 }

@@ -109,6 +109,8 @@ pub(super) struct NodeDecisions {
     pub(super) webhook: WebhookStatus,
     /// The message that names the unavailable nodes, if there are any.
     pub(super) outages: Option<String>,
+    /// The notices about k3s releases and the end of support. The reconcile pass adds the notices.
+    pub(super) notices: Vec<updates_api::Notice>,
     unlock: Vec<u32>,
     ban: Option<Ban>,
     /// The nodes on which the pending-drain taint must be added (true) or removed (false).
@@ -161,6 +163,7 @@ impl NodeDecisions {
             assessments,
             webhook,
             outages,
+            notices: Vec::new(),
             unlock,
             ban,
             conditions,

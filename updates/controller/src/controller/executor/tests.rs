@@ -112,6 +112,7 @@ fn decisions(nodes: impl IntoIterator<Item = (String, PlanAction)>) -> NodeDecis
         nodes,
         standings: RolloutStatuses::default(),
         outages: None,
+        notices: vec![],
         unlock: vec![],
         ban: None,
         taints: vec![],

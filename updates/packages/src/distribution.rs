@@ -1,0 +1,106 @@
+//! Reads the release of the distribution, and the end of its support.
+
+use jiff::civil::Date;
+use jiff::tz::TimeZone;
+use system::Machine;
+use updates_api::Distribution;
+
+/// The files with which Ubuntu Pro enables Expanded Security Maintenance.
+const ESM_SOURCES: [&str; 2] = [
+    "/etc/apt/sources.list.d/ubuntu-esm-infra.list",
+    "/etc/apt/sources.list.d/ubuntu-esm-infra.sources",
+];
+
+/// Returns the release in os-release(5). The end of support is `SUPPORT_END`, or else the date in
+/// the package distro-info-data. Returns `None` for a rolling release, which has no version, and if
+/// os-release is unreadable.
+pub fn distribution(host: &Machine) -> Option<Distribution> {
+    let read = |path: &str| host.fs.read_to_string(path).ok();
+    let os_release = read("/etc/os-release").or_else(|| read("/usr/lib/os-release"))?;
+    let field = |key: &str| {
+        let mut pairs = os_release.lines().filter_map(|line| line.split_once('='));
+        let (_, value) = pairs.find(|(name, _)| *name == key)?;
+        Some(value.trim_matches(['"', '\'']))
+    };
+
+    let name = format!("{} {}", field("NAME")?, field("VERSION_ID")?);
+    let end = field("SUPPORT_END").and_then(|date| date.parse::<Date>().ok());
+    let end = end.or_else(|| {
+        let table = read(&format!("/usr/share/distro-info/{}.csv", field("ID")?))?;
+        let has_esm = ESM_SOURCES.into_iter().any(|path| read(path).is_some());
+        listed_end(&table, field("VERSION_CODENAME")?, has_esm)
+    });
+
+    let end = end.and_then(|date| date.to_zoned(TimeZone::UTC).ok());
+    Some(Distribution {
+        name: name.chars().take(64).collect(),
+        support_end: end.map(|end| end.timestamp().into()),
+    })
+}
+
+/// Returns the last day of the security support for `series` in a table of distro-info-data. Debian
+/// LTS counts, because the regular security repository provides its fixes.
+fn listed_end(table: &str, series: &str, has_esm: bool) -> Option<Date> {
+    let mut lines = table.lines();
+    let header = lines.next()?;
+    let cell = |line: &str, column: &str| {
+        let mut cells = header.split(',').zip(line.split(','));
+        let (_, value) = cells.find(|(name, _)| *name == column)?;
+        Some(value.to_owned())
+    };
+
+    let row = lines.find(|line| cell(line, "series").as_deref() == Some(series))?;
+    let columns = ["eol", "eol-lts", "eol-server"].into_iter();
+    let columns = columns.chain(has_esm.then_some("eol-esm"));
+    columns
+        .filter_map(|column| cell(row, column)?.parse::<Date>().ok())
+        .max()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    const DEBIAN: &str = "\
+version,codename,series,created,release,eol,eol-lts,eol-elts
+11,Bullseye,bullseye,2019-07-06,2021-08-14,2024-08-14,2026-08-31,2031-06-30
+14,Forky,forky,2025-08-09
+";
+    const UBUNTU: &str = "\
+version,codename,series,created,release,eol,eol-server,eol-esm
+24.04 LTS,Noble Numbat,noble,2023-10-12,2024-04-25,2029-05-31,2029-05-31,2034-04-25
+";
+
+    #[test]
+    fn the_end_of_support_comes_from_the_host() {
+        let root = tempfile::tempdir().unwrap();
+        let write = |path: &str, text: &str| {
+            let path = root.path().join(path.trim_start_matches('/'));
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        };
+        write("/usr/share/distro-info/debian.csv", DEBIAN);
+        write("/usr/share/distro-info/ubuntu.csv", UBUNTU);
+
+        let end = |fields: &str| {
+            let os_release = format!("NAME=\"Some Linux\"\nVERSION_ID='1'\n{fields}");
+            write("/etc/os-release", &os_release);
+            let found = distribution(&Machine::at(root.path())).unwrap();
+            assert_eq!(found.name, "Some Linux 1");
+            (found.support_end).map_or_else(String::new, |end| end.0.strftime("%F").to_string())
+        };
+
+        assert_eq!(end("ID=rocky\nSUPPORT_END=\"2032-05-31\""), "2032-05-31");
+        assert_eq!(end("ID=debian\nVERSION_CODENAME=bullseye"), "2026-08-31");
+        assert_eq!(end("ID=debian\nVERSION_CODENAME=forky"), "");
+        assert_eq!(end("ID=sles"), "");
+        assert_eq!(end("ID=ubuntu\nVERSION_CODENAME=noble"), "2029-05-31");
+        write(ESM_SOURCES[1], "");
+        assert_eq!(end("ID=ubuntu\nVERSION_CODENAME=noble"), "2034-04-25");
+
+        write("/etc/os-release", "NAME=Arch\nID=arch");
+        assert_eq!(distribution(&Machine::at(root.path())), None);
+    }
+}
