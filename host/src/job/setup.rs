@@ -18,6 +18,7 @@ use system::{
     StateChange, StepOutcome, StepRun,
 };
 use tokio::time::Instant;
+use updates_agent::StoredHistory;
 
 use super::cluster::cluster_nodes;
 use super::describe::api_port;
@@ -54,7 +55,7 @@ async fn set_up(mut job: SetupJob, context: &mut JobContext) -> Result<()> {
 
     let is_first_adoption = k3s.is_adopted() && Membership::load(k3s)?.is_none();
     let upgrade = pending_upgrade(k3s, &job).await?;
-    if upgrade.is_some() {
+    if upgrade.is_some() || keeps_automatic_upgrade(k3s, &host, &job).await {
         // Only the upgrade replaces the binary. All other steps are checked with the installed
         // binary.
         job.options.k3s = K3sSource::File(k3s::paths::binary(k3s));
@@ -286,6 +287,34 @@ async fn pending_upgrade(k3s: &K3sHost, job: &SetupJob) -> Result<Option<StateCh
             format!("upgrade k3s from {installed} to {target}")
         })
     }))
+}
+
+/// Returns true if the operator has upgraded k3s beyond the version in cluster.yaml, and then warns.
+/// The setup keeps such a release, although it refuses any other downgrade.
+async fn keeps_automatic_upgrade(k3s: &K3sHost, host: &Host, job: &SetupJob) -> bool {
+    let releases = StoredHistory::read(k3s).k3s_releases();
+    if releases.is_empty() || job.options.k3s == K3sSource::Host {
+        return false;
+    }
+    let installed = k3s::version_of(k3s, &k3s::paths::binary(k3s)).await;
+    let Some(installed) = installed.filter(|installed| releases.contains(installed)) else {
+        return false;
+    };
+
+    // The version of a binary on the workstation is unknown if `apply` selects single hosts.
+    let desired = match &job.upgrade_to {
+        Some(target) => Some(target.clone()),
+        None => k3s::source_version(k3s, &job.options.k3s).await,
+    };
+    if desired.is_some_and(|desired| desired >= installed) {
+        return false;
+    }
+
+    host.reporter.warn(
+        format!("keeping k3s {installed}, which the operator has installed"),
+        Some("specify that release in cluster.yaml, so that new hosts also get it".to_owned()),
+    );
+    true
 }
 
 /// Runs the setup steps that change the host. A joining host waits for its join token after the

@@ -293,6 +293,24 @@ fn a_downgrade_or_a_skipped_minor_version_changes_no_host() {
 }
 
 #[test]
+fn apply_keeps_a_newer_release_that_the_operator_has_installed() {
+    let world = cluster_with("v1.36.1+k3s1");
+    let at = "2026-11-03T01:00:00Z";
+    let package = K3S_VERSION.replace('v', "k3s=");
+    let record = serde_json::json!({
+        "state": "Unfinished", "transaction": "0123456789abcdef", "startedAt": at,
+        "changes": [{ "to": package, "outcome": "Installed", "at": at }],
+    });
+    for host in NODES {
+        let path = "/var/log/smartup/updates/0123456789abcdef.json";
+        world.disk(host).write(path, record.to_string());
+    }
+
+    world.run(World::apply).unwrap();
+    check_version(&world.state(), K3S_VERSION).unwrap();
+}
+
+#[test]
 fn an_upgrade_across_two_minor_versions_resumes_after_a_kill() {
     let target = "v1.38.0+k3s1";
     let world = World::cluster();

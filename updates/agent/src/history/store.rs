@@ -3,11 +3,12 @@
 use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 
+use config::K3sVersion;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::{Deserialize, Serialize};
 use system::{Context as _, Machine, Result};
-use updates_api::TransactionId;
+use updates_api::{K3sUpdate, TransactionId};
 
 use super::record::UpdateRecord;
 
@@ -42,6 +43,17 @@ impl StoredHistory {
             }
         }
         history
+    }
+
+    /// Returns the k3s releases that the operator has installed or has tried to install.
+    pub fn k3s_releases(&self) -> Vec<K3sVersion> {
+        let changes = self.records.iter().flat_map(UpdateRecord::changes);
+        changes
+            .filter_map(|change| match K3sUpdate::of_package(change.to.as_ref()?)? {
+                K3sUpdate::Release(release) => Some(release),
+                K3sUpdate::Renewal => None,
+            })
+            .collect()
     }
 }
 
