@@ -1,10 +1,14 @@
 //! Jobs that report the installed and the missing updates of a host. The jobs need no cluster.
 
+use std::path::Path;
+
+use config::{K3sSource, K3sVersion};
+use k3s::ReleaseChannels;
 use serde::{Deserialize, Serialize};
-use system::{Error, Result};
+use system::{Error, Host, Result, RunEvent};
 use updates_agent::StoredHistory;
-use updates_api::PackageName;
-use updates_api::api::UpdateListing;
+use updates_api::api::{FixBuilds, UpdateListing};
+use updates_api::{CveId, Distribution, PackageName};
 
 use super::{Job, JobContext};
 
@@ -36,15 +40,86 @@ impl Job for GetUpdateHistory {
 /// A job that refreshes the package lists, and returns the updates that the host lacks under its
 /// own policy. The job installs nothing.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct ListMissingUpdates;
+pub struct CheckPackages {
+    /// The vulnerabilities to look up. If empty, the listing has the IDs of all fixes instead.
+    pub cves: Vec<CveId>,
+}
 
-impl Job for ListMissingUpdates {
-    type Output = UpdateListing<PackageName>;
+/// The result of [`CheckPackages`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PackageCheck {
+    /// The updates that the host lacks.
+    pub listing: UpdateListing<PackageName>,
+    /// The builds that fix each requested vulnerability.
+    pub cves: Vec<FixBuilds>,
+    /// The command with which an administrator installs the fixes. `None` if the host runs the
+    /// update agent, or if the package manager does not know which updates are fixes.
+    pub install_command: Option<String>,
+}
+
+impl Job for CheckPackages {
+    type Output = PackageCheck;
     const RUNS_IN_ANY_CLUSTER: bool = true;
 
-    async fn run(self, context: &mut JobContext) -> Result<Self::Output> {
-        let manager = updates_packages::detect(&context.k3s)?;
-        let check = updates_agent::check_packages(&context.k3s, &*manager, Vec::new(), |_| {});
-        Ok(check.await?.0)
+    async fn run(self, context: &mut JobContext) -> Result<PackageCheck> {
+        let (k3s, reporter) = (&context.k3s, &context.reporter);
+        let progress = |message: &str| {
+            reporter.report(RunEvent::Waiting {
+                step: "packages".to_owned(),
+                message: message.to_owned(),
+            });
+        };
+
+        let manager = updates_packages::detect(k3s)?;
+        let check = updates_agent::check_packages(k3s, &*manager, self.cves, progress);
+        let (listing, cves) = Box::pin(check).await?;
+
+        let has_agent = k3s.fs.exists(Path::new(Host::STATE).join(Host::UPDATES))?;
+        let command = manager.manual_command().filter(|_| !has_agent);
+        Ok(PackageCheck {
+            listing,
+            cves,
+            install_command: command.map(str::to_owned),
+        })
+    }
+}
+
+/// A job that returns the releases that the host runs. A host with k3s also queries the k3s release
+/// channels.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct GetReleases;
+
+/// The result of [`GetReleases`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct HostReleases {
+    /// The release of the distribution. `None` for a rolling release.
+    pub distribution: Option<Distribution>,
+    /// The version of the k3s binary. `None` if the host has no k3s binary that runs.
+    pub k3s: Option<K3sVersion>,
+    /// The latest k3s release of each minor version. Empty if the release server is unreachable.
+    pub latest_patches: Vec<K3sVersion>,
+}
+
+impl Job for GetReleases {
+    type Output = HostReleases;
+    const RUNS_IN_ANY_CLUSTER: bool = true;
+
+    async fn run(self, context: &mut JobContext) -> Result<HostReleases> {
+        let host = &context.k3s;
+        let mut releases = HostReleases {
+            distribution: updates_packages::distribution(host),
+            k3s: k3s::source_version(host, &K3sSource::Host).await,
+            latest_patches: Vec::new(),
+        };
+
+        if releases.k3s.is_some() {
+            match ReleaseChannels::of_host(host).await {
+                Ok(channels) => releases.latest_patches = channels.latest_patches(),
+                Err(e) => tracing::debug!("{}", e.chain()),
+            }
+        }
+        Ok(releases)
     }
 }

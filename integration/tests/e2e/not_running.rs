@@ -20,7 +20,7 @@ const KERNELS: &str = "mkdir -p /lib/modules/$(uname -r)/kernel /lib/modules/9$(
 
 fn report(host: &Host) -> Result<Value> {
     let text = smartup_ok(host, &["updates", "report", "--local", "-o", "json"])?;
-    Ok(serde_json::from_str::<Value>(&text)?[0].take())
+    Ok(serde_json::from_str::<Value>(&text)?["nodes"][0].take())
 }
 
 #[test]

@@ -58,8 +58,8 @@ fn updates(admin: &Admin<'_>, args: &[&str]) -> Result<Outcome> {
 
 fn report_of(admin: &Admin<'_>, host: &Host) -> Result<Value> {
     let outcome = updates(admin, &["report", host.name(), "-o", "json"])?;
-    let nodes: Value = serde_json::from_str(&outcome.stdout).context(outcome.stderr)?;
-    Ok(nodes[0].clone())
+    let report: Value = serde_json::from_str(&outcome.stdout).context(outcome.stderr)?;
+    Ok(report["nodes"][0].clone())
 }
 
 /// Returns the entry of `list` that replaces version 1 of `package`, or null.
@@ -130,6 +130,14 @@ fn check_missing_fixes(admin: &Admin<'_>, hosts: [&Host; 2]) -> Result<()> {
 }
 
 fn check_urgent_fix(admin: &Admin<'_>, hosts @ [server, agent]: [&Host; 2]) -> Result<()> {
+    let report = report_of(admin, agent)?;
+    let named = &entry(&report["missing"], "urgent")["advisories"];
+    ensure!(*named == json!([CVE]), "{report:#}");
+
+    let lookup = updates(admin, &["report", "--exit-code", "--cve", CVE])?;
+    ensure!(lookup.code == 3, "{lookup:?}");
+    expect_version(agent, "urgent", 1)?;
+
     let unconfirmed = updates(admin, &["run", "--all", "--cve", CVE])?;
     ensure!(unconfirmed.code == 2, "{unconfirmed:?}");
 

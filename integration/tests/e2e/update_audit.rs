@@ -62,12 +62,28 @@ fn reports_fixes_and_history_without_a_cluster() -> Result<()> {
     let database = host.read("/var/lib/dpkg/status")?;
     for target in [LOCAL, SSH] {
         let report = updates(host, &["report", target, "--exit-code"], 3)?;
-        let missing = fields(&report[0]["missing"], &["/from", "/to", "/reason"]);
+        let pointers = ["/from", "/to", "/reason", "/advisories/0"];
+        let missing = fields(&report["nodes"][0]["missing"], &pointers);
         let expected = json!([
-            ["lab-good=1-1", "lab-good=2-1", "NotInstalled"],
-            ["lab-held=1-1", "lab-held=2-1", "PackageHeld"],
+            [
+                "lab-good=1-1",
+                "lab-good=2-1",
+                "NotInstalled",
+                "CVE-2026-0001"
+            ],
+            [
+                "lab-held=1-1",
+                "lab-held=2-1",
+                "PackageHeld",
+                "CVE-2026-0002"
+            ],
         ]);
         ensure!(missing == expected, "{report:#}");
+
+        let cves = "--cve=CVE-2026-0001,CVE-2026-9999";
+        let answers = updates(host, &["report", target, cves], 1)?;
+        let expected = json!([["Affected"], ["Unknown"]]);
+        ensure!(fields(&answers, &["/state"]) == expected, "{answers:#}");
     }
     let csv = smartup_ok(host, &["updates", "report", LOCAL, "-o", "csv"])?;
     ensure!(csv.contains("\nh1,missing,lab-good,1-1,2-1,"), "{csv}");
@@ -88,14 +104,14 @@ fn reports_fixes_and_history_without_a_cluster() -> Result<()> {
 
     host.sh("rm /srv/fail && dpkg --configure -a")?;
     let report = updates(host, &["report", LOCAL, "--exit-code"], 0)?;
-    ensure!(report[0]["missingCount"] == 0, "{report:#}");
+    ensure!(report["nodes"][0]["missingCount"] == 0, "{report:#}");
 
     // Neither an unreachable host nor a failed check counts as zero missing fixes.
     let hosts = ["h1, role: server", "127.0.0.2, role: agent, ssh: {port: 1}"];
     control.write_config(&yaml("", &hosts))?;
     host.sh("systemctl stop repository")?;
     let report = updates(host, &["report", SSH, "--exit-code"], 1)?;
-    let nodes = fields(&report, &["/state", "/missingCount"]);
+    let nodes = fields(&report["nodes"], &["/state", "/missingCount"]);
     let unknown = json!(["Unknown", null]);
     ensure!(nodes == json!([unknown, unknown]), "{report:#}");
     updates(host, &["history", SSH], 1).map(drop)

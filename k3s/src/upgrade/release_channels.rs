@@ -1,11 +1,18 @@
 //! The k3s release channels, which name the recommended release and the newest release of each
 //! minor version.
 
+use std::time::Duration;
+
 use config::{K3sVersion, ReleaseReference};
 use serde::Deserialize;
 use system::{Context as _, Error, Result};
 
-use crate::http_client;
+use crate::K3sHost;
+use crate::http_client::{self, Destination, HttpError, HttpRequest};
+
+/// The timeout for a host's query of the release channels. The timeout is short, because it delays
+/// each report behind a firewall that drops the request.
+const HOST_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The k3s release channels, each with its newest release.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -55,6 +62,27 @@ impl ReleaseChannels {
         let client =
             http_client::for_release_channels().context("cannot create an HTTPS client")?;
         Self::fetch(&client, &url).await
+    }
+
+    /// Downloads the official release channels on a host, through the proxy of k3s.
+    ///
+    /// # Errors
+    /// Fails if the download fails or takes more than 5 s, or if the response is not a channel list.
+    pub async fn of_host(k3s: &K3sHost) -> Result<Self> {
+        let destination = Destination::Releases {
+            https_only: true,
+            proxy: k3s.http_proxy()?,
+        };
+        let download = async {
+            let request = HttpRequest::get(Self::URL);
+            let response = request.send(k3s.connector(), destination).await?;
+            Ok::<_, HttpError>(response.error_for_status()?.text().await?)
+        };
+
+        let context = "cannot read the k3s release channels";
+        let text = tokio::time::timeout(HOST_QUERY_TIMEOUT, download).await;
+        let text = text.context(context)?.context(context)?;
+        serde_json::from_str(&text).context(context)
     }
 
     /// Downloads the release channels from `url`.

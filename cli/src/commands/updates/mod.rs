@@ -178,15 +178,21 @@ Examples:
   # Print the history of one node as JSON
   smartup updates history node1 -o json")]
     History(WithTarget<history::HistoryCommand>),
-    /// Report the missing and the installed security fixes of each node
+    /// Report the missing security fixes, or whether the nodes are affected by a CVE
     ///
-    /// Shows since when and why each fix is missing, and when smartup installed the earlier fixes.
+    /// Shows one row for each source package, with its CVEs, its severity and the date of the fix.
+    /// Also reports a newer k3s patch release, and the end of support for the distribution or for
+    /// Kubernetes. JSON, YAML and CSV add the versions and the installed fixes.
+    ///
     /// With a cluster config or --local, the command also works without the operator and without a
     /// cluster. Each host then refreshes its package lists. The command installs nothing.
     ///
     /// The exit code is 1 if the fixes of a node are unknown, for example after a failed check.
     #[command(after_help = "\
 Examples:
+  # Find out which nodes are affected by a vulnerability
+  smartup updates report --cve CVE-2026-12345
+
   # Export the report of all hosts
   smartup updates report -f cluster.yaml -o csv > fixes.csv
 

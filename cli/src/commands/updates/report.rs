@@ -1,21 +1,31 @@
-//! `smartup updates report`: lists the missing and the installed security fixes.
+//! `smartup updates report`: lists the missing security fixes, or looks up vulnerabilities.
 
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
-use cluster::updates::audit::{NodeReport, format_csv, format_report, read_report};
+use cluster::updates::audit::{
+    AuditSources, CveState, format_csv, format_cve_answers, format_cve_csv, format_report,
+    look_up_cves, read_report,
+};
+use serde::Serialize;
 use system::{Error, Result};
+use updates_api::CveId;
 
+use super::parse_argument;
 use crate::commands::api_target::ApiTargetArgs;
 use crate::exit::success_code;
-use crate::output::{self, OutputFormat};
+use crate::output::{self, OutputFormat, Terminal};
 
 #[derive(Debug, Args)]
 pub struct ReportCommand {
     /// Names of the nodes to show [default: all nodes]
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
-    /// Exit with code 3 if a node lacks a security fix
+    /// Show whether the nodes are affected by this vulnerability (repeatable)
+    #[arg(long, value_name = "ID", value_delimiter = ',')]
+    #[arg(value_parser = |id: &str| parse_argument::<CveId>(&id.to_uppercase()))]
+    cve: Vec<CveId>,
+    /// Exit with code 3 if a node lacks a security fix, or runs a release whose support has ended
     #[arg(long)]
     exit_code: bool,
     #[command(flatten)]
@@ -33,22 +43,51 @@ enum ReportFormat {
 impl ReportCommand {
     pub async fn run(self, target: &ApiTargetArgs) -> Result<ExitCode> {
         let sources = Box::pin(target.open_audit()).await?;
-        let nodes = Box::pin(read_report(&sources, &self.nodes)).await?;
+        let is_vulnerable = if self.cve.is_empty() {
+            Box::pin(self.list_fixes(&sources)).await?
+        } else {
+            Box::pin(self.look_up(&sources)).await?
+        };
+        Ok(success_code(self.exit_code, is_vulnerable))
+    }
 
-        let print = |format| output::print_data(&nodes, format, |nodes| format_report(nodes));
-        match self.format.output {
-            ReportFormat::Table => print(OutputFormat::Table)?,
-            ReportFormat::Json => print(OutputFormat::Json)?,
-            ReportFormat::Yaml => print(OutputFormat::Yaml)?,
-            ReportFormat::Csv => anstream::println!("{}", format_csv(&nodes)),
-        }
+    /// Prints the report. Returns true if a node lacks a fix or receives no more fixes.
+    async fn list_fixes(&self, sources: &AuditSources) -> Result<bool> {
+        let report = read_report(sources, &self.nodes).await?;
+        self.print(&report, format_report, format_csv)?;
 
-        if sources.lacks_nodes || !nodes.iter().all(NodeReport::is_complete) {
+        if sources.lacks_nodes || !report.is_complete() {
             let message = "the report is incomplete: the fixes of at least one node are unknown";
             return Err(Error::failed(message)
                 .hint("resolve the reported errors, and run the command again"));
         }
-        let lacks_fixes = nodes.iter().any(NodeReport::lacks_fixes);
-        Ok(success_code(self.exit_code, lacks_fixes))
+        Ok(report.lacks_fixes())
+    }
+
+    /// Prints the state of each vulnerability. Returns true if a node does not run a fix.
+    async fn look_up(&self, sources: &AuditSources) -> Result<bool> {
+        let answers = look_up_cves(sources, &self.nodes, &self.cve, &Terminal).await?;
+        self.print(&answers, |a| format_cve_answers(a), |a| format_cve_csv(a))?;
+
+        if sources.lacks_nodes || answers.iter().any(|a| a.state == CveState::Unknown) {
+            let message = "cannot determine whether every node has the fix";
+            return Err(Error::failed(message)
+                .hint("look up the ID in the security tracker of your distribution"));
+        }
+        Ok(answers.iter().any(|a| a.state != CveState::Fixed))
+    }
+
+    fn print<T: Serialize>(
+        &self,
+        data: &T,
+        table: impl FnOnce(&T) -> String,
+        csv: impl FnOnce(&T) -> String,
+    ) -> Result<()> {
+        match self.format.output {
+            ReportFormat::Table => output::print_data(data, OutputFormat::Table, table),
+            ReportFormat::Json => output::print_data(data, OutputFormat::Json, table),
+            ReportFormat::Yaml => output::print_data(data, OutputFormat::Yaml, table),
+            ReportFormat::Csv => output::print_data(data, OutputFormat::Table, csv),
+        }
     }
 }

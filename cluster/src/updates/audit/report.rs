@@ -3,21 +3,42 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use host::job::audit::ListMissingUpdates;
+use host::job::audit::{GetReleases, HostReleases, PackageCheck};
 use jiff::Timestamp;
 use serde::Serialize;
 use system::Result;
 use updates_agent::UpdateRecord;
-use updates_api::api::{ChangeOutcome, Reason, State, UpdateListing};
-use updates_api::{FixReport, PackageName, PatchStatus};
+use updates_api::api::{ChangeOutcome, Reason, Severity, State, UpdateListing};
+use updates_api::{FixReport, NodeReleases, Notice, PackageName, PatchStatus};
 
 use super::sources::{AuditSources, NodeRecords};
 use crate::updates::plan::read_fix_reports;
 
+/// The security fixes of the selected nodes, and the notices about k3s and the end of support.
+#[derive(Debug, Serialize)]
+pub struct Report {
+    pub(super) nodes: Vec<NodeReport>,
+    pub(super) notices: Vec<Notice>,
+}
+
+impl Report {
+    /// Returns true if a node is known to lack a security fix, or no longer receives fixes.
+    pub fn lacks_fixes(&self) -> bool {
+        self.nodes.iter().any(|node| !node.missing.is_empty())
+            || self.notices.iter().any(Notice::needs_action)
+    }
+
+    /// Returns true if a recent check of each node has succeeded, and each history was readable.
+    pub fn is_complete(&self) -> bool {
+        let mut nodes = self.nodes.iter();
+        nodes.all(|node| node.missing_count.is_some() && node.errors.is_empty())
+    }
+}
+
 /// The security fixes of one node.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct NodeReport {
+pub(super) struct NodeReport {
     pub(super) node: String,
     pub(super) host: Option<String>,
     #[serde(flatten)]
@@ -30,6 +51,9 @@ pub struct NodeReport {
     /// False if `installed` has only the latest fixes, from the Kubernetes API.
     pub(super) history_from_host: bool,
     pub(super) errors: Vec<String>,
+    /// The command that installs the fixes on a host without the operator.
+    #[serde(skip)]
+    pub(super) install_command: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -38,11 +62,31 @@ pub(super) struct ShownStatus {
     pub reason: Option<Reason>,
     pub until: Option<Timestamp>,
     pub message: String,
+    /// The status that the table explains, if any. The end of a wait is omitted, because the
+    /// installation can be much later.
+    #[serde(skip)]
+    pub cause: Option<PatchStatus>,
+}
+
+impl ShownStatus {
+    /// Describes the status on a host where no operator waits to install anything.
+    fn remove_wait(&mut self) {
+        if self.state == State::Pending {
+            self.message = String::from("available, but not installed");
+            self.cause = None;
+        }
+    }
 }
 
 impl From<&PatchStatus> for ShownStatus {
     fn from(status: &PatchStatus) -> Self {
+        let mut cause = status.clone();
+        if let PatchStatus::Waiting { until, .. } = &mut cause {
+            *until = None;
+        }
+
         Self {
+            cause: (cause != PatchStatus::UpToDate).then_some(cause),
             state: status.state(),
             reason: status.reason().cloned(),
             until: status.until(),
@@ -57,11 +101,20 @@ pub(super) struct Fix {
     pub from: Option<PackageName>,
     pub to: PackageName,
     pub advisories: Vec<String>,
+    /// `None` if the IDs are unknown.
+    pub advisory_count: Option<u32>,
+    pub severity: Option<Severity>,
+    /// The date in the changelog.
+    pub date: Option<Timestamp>,
     pub missing_since: Option<Timestamp>,
 }
 
 #[derive(Debug, Serialize)]
 pub(super) struct MissingEntry {
+    pub source: String,
+    /// The remedy for a cause on the host, which the message of the status includes.
+    #[serde(skip)]
+    pub remedy: Option<String>,
     #[serde(flatten)]
     pub fix: Fix,
     #[serde(flatten)]
@@ -79,30 +132,29 @@ pub(super) struct InstalledEntry {
 }
 
 impl NodeReport {
-    /// Returns true if the node is known to lack a security fix.
-    pub fn lacks_fixes(&self) -> bool {
-        !self.missing.is_empty()
-    }
-
-    /// Returns true if a recent check has succeeded, and the history was readable.
-    pub fn is_complete(&self) -> bool {
-        self.missing_count.is_some() && self.errors.is_empty()
-    }
-
     pub(super) fn new(node: NodeRecords, report: FixReport) -> Self {
         let mut missing = Vec::new();
         for (fix, status) in report.fixes {
             let mut status = ShownStatus::from(&status);
-            if let Some((_, remedy)) = fix.block {
+            let (source, remedy) = (fix.source, fix.block.map(|(_, remedy)| remedy));
+            if let Some(remedy) = &remedy {
                 status.message = format!("{} ({remedy})", status.message);
             }
             let fix = Fix {
                 from: fix.installed,
                 to: fix.build,
                 advisories: fix.advisories,
+                advisory_count: fix.advisory_count,
+                severity: fix.severity,
+                date: fix.date,
                 missing_since: Some(fix.since),
             };
-            missing.push(MissingEntry { fix, status });
+            missing.push(MissingEntry {
+                source,
+                remedy,
+                fix,
+                status,
+            });
         }
         missing.sort_by_key(|entry| entry.fix.missing_since);
 
@@ -119,21 +171,29 @@ impl NodeReport {
             installed,
             history_from_host: node.responded,
             errors: [report.errors, node.errors].concat(),
+            install_command: None,
         }
     }
 
     /// Returns the report for a check that has just run without the operator.
-    pub(super) fn of_check(node: NodeRecords, check: Result<UpdateListing<PackageName>>) -> Self {
-        let listing = check.unwrap_or_else(|e| UpdateListing {
-            error: Some(e.chain_with_hint()),
-            ..UpdateListing::default()
+    pub(super) fn of_check(node: NodeRecords, check: Result<PackageCheck>) -> Self {
+        let check = check.unwrap_or_else(|e| PackageCheck {
+            listing: UpdateListing {
+                error: Some(e.chain_with_hint()),
+                ..UpdateListing::default()
+            },
+            ..PackageCheck::default()
         });
+        let listing = check.listing;
         // A new check is not outdated, regardless of the host's clock.
         let now = listing.checked_at.as_ref().map_or(Timestamp::MIN, |t| t.0);
         let mut report = Self::new(node, FixReport::of_listing(&listing, now));
 
-        // A fix without a known date has the time of the check, but may be much older.
-        for MissingEntry { fix, .. } in &mut report.missing {
+        report.install_command = check.install_command;
+        report.status.remove_wait();
+        for MissingEntry { fix, status, .. } in &mut report.missing {
+            status.remove_wait();
+            // A fix without a known date has the time of the check, but may be much older.
             fix.missing_since.take_if(|since| *since == now);
         }
         report
@@ -156,6 +216,9 @@ fn installed_fixes(record: &UpdateRecord) -> impl Iterator<Item = InstalledEntry
                 from: change.from.clone(),
                 to: change.to.clone()?,
                 advisories: security.names.clone(),
+                advisory_count: security.count,
+                severity: security.severity,
+                date: security.date.as_ref().map(|date| date.0),
                 missing_since: security.since.as_ref().map(|since| since.0),
             },
             installed_at: change.at.0,
@@ -169,21 +232,63 @@ fn installed_fixes(record: &UpdateRecord) -> impl Iterator<Item = InstalledEntry
 ///
 /// # Errors
 /// Fails like [`AuditSources::read_records`]. A failed check only makes its node unknown.
-pub async fn read_report(sources: &AuditSources, selected: &[String]) -> Result<Vec<NodeReport>> {
+pub async fn read_report(sources: &AuditSources, selected: &[String]) -> Result<Report> {
     let nodes = sources.read_records(selected).await?;
-    let mut planned = match &sources.api {
-        Some(api) => read_fix_reports(api).await?,
-        None => BTreeMap::new(),
-    };
+    let (mut planned, mut notices) = (BTreeMap::new(), Vec::new());
+    if let Some(api) = &sources.api {
+        planned = read_fix_reports(api).await?;
+        notices.clone_from(&api.read_manager().await?.status()?.notices);
+    }
 
     let nodes = nodes.into_iter().map(|n| (planned.remove(&n.node), n));
     let reports = nodes.map(async |(planned, node)| match planned {
-        Some(report) => NodeReport::new(node, report),
-        None if node.responded => {
-            let check = sources.call(node.host.as_ref(), ListMissingUpdates).await;
-            NodeReport::of_check(node, check)
-        }
-        None => NodeReport::of_check(node, Ok(UpdateListing::default())),
+        Some(report) => (NodeReport::new(node, report), None),
+        None if node.responded => check_host(sources, node).await,
+        None => (
+            NodeReport::of_check(node, Ok(PackageCheck::default())),
+            None,
+        ),
     });
-    Ok(futures::future::join_all(reports).await)
+    let reports = futures::future::join_all(reports).await;
+
+    let hosts = reports.iter();
+    let hosts = hosts.filter_map(|(n, releases)| Some((n.node.as_str(), releases.as_ref()?)));
+    notices.extend(host_notices(hosts, Timestamp::now()));
+    notices.sort_by_key(|notice| notice.kind);
+
+    let nodes = reports.into_iter().map(|(node, _)| node).collect();
+    Ok(Report { nodes, notices })
+}
+
+/// Checks a host that the operator does not know.
+async fn check_host(
+    sources: &AuditSources,
+    mut node: NodeRecords,
+) -> (NodeReport, Option<HostReleases>) {
+    let check = sources.check(&node, &[]).await;
+    let releases = sources.call(node.host.as_ref(), GetReleases).await;
+    if let Err(e) = &releases {
+        node.errors.push(e.chain_with_hint());
+    }
+    (NodeReport::of_check(node, check), releases.ok())
+}
+
+/// Returns the notices for hosts without the operator, given the name and the releases of each host.
+pub(super) fn host_notices<'a>(
+    hosts: impl Iterator<Item = (&'a str, &'a HostReleases)>,
+    now: Timestamp,
+) -> Vec<Notice> {
+    let (mut nodes, mut latest) = (Vec::new(), Vec::new());
+    for (node, releases) in hosts {
+        latest.extend_from_slice(&releases.latest_patches);
+        nodes.push(NodeReleases {
+            node,
+            k3s: releases.k3s.clone(),
+            distribution: releases.distribution.as_ref(),
+        });
+    }
+
+    let mut notices = Notice::of_support(&nodes, now);
+    notices.extend(Notice::of_k3s_patch(&nodes, &latest));
+    notices
 }

@@ -1,13 +1,15 @@
 //! Combines the recent history in the Kubernetes API with the complete history on the hosts.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use config::HostSpec;
 use host::job::Job;
-use host::job::audit::GetUpdateHistory;
+use host::job::audit::{CheckPackages, GetUpdateHistory, PackageCheck};
 use kube::ResourceExt as _;
-use system::{Error, ErrorReason, Result};
+use system::{Error, ErrorReason, EventReporter, Result, RunEvent};
 use updates_agent::{StoredHistory, UpdateRecord};
+use updates_api::CveId;
 use updates_api::api::UpdateRun;
 
 use crate::console::Console;
@@ -71,15 +73,37 @@ impl AuditSources {
         }
     }
 
+    /// Returns a host of the cluster config with its set, or this host if there is no cluster config.
+    fn find_host<'a>(
+        &'a self,
+        host: Option<&'a HostSpec>,
+    ) -> Result<(&'a (dyn HostSet + 'static), &'a HostSpec)> {
+        let hosts = self.hosts.as_deref();
+        hosts
+            .zip(host.or_else(|| hosts?.local()))
+            .ok_or_else(|| Error::failed("the node is not a host of the cluster config"))
+    }
+
     /// Runs a job on a host of the cluster config, or on this host if there is no cluster config.
     pub(super) async fn call<J: Job>(&self, host: Option<&HostSpec>, job: J) -> Result<J::Output> {
-        let hosts = self.hosts.as_deref();
-        match hosts.zip(host.or_else(|| hosts?.local())) {
-            Some((hosts, host)) => Box::pin(hosts.call(host, &job)).await,
-            None => Err(Error::failed(
-                "the node is not a host of the cluster config",
-            )),
-        }
+        let (hosts, host) = self.find_host(host)?;
+        Box::pin(hosts.call(host, &job)).await
+    }
+
+    /// Checks the packages of a node over SSH or locally, and shows the progress as notices.
+    pub(super) async fn check(&self, node: &NodeRecords, cves: &[CveId]) -> Result<PackageCheck> {
+        let (hosts, host) = self.find_host(node.host.as_ref())?;
+        let (console, name) = (Arc::clone(&hosts.console), node.node.clone());
+        let reporter = EventReporter::new(move |event| {
+            if let RunEvent::Waiting { message, .. } = event {
+                console.notice(&format!("{name}: {message}"));
+            }
+        });
+
+        let job = CheckPackages {
+            cves: cves.to_vec(),
+        };
+        Box::pin(hosts.run(host, &job, &reporter)).await
     }
 
     /// Returns the history of the `selected` nodes, sorted by name. An empty list selects all nodes.

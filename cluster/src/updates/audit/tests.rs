@@ -1,7 +1,11 @@
+use host::job::audit::{HostReleases, PackageCheck};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use system::Error;
+use system::{Error, Result};
+use updates_api::api::Reason;
+use updates_api::{FixReport, PatchStatus};
 
+use super::report::{NodeReport, host_notices};
 use super::sources::{merge, select};
 use super::*;
 
@@ -32,54 +36,207 @@ fn host(name: &str, records: &[Value]) -> NodeRecords {
     NodeRecords::from((name.to_owned(), history))
 }
 
+/// Returns the check of a host without the operator.
+fn check(mut listing: Value, cves: &Value) -> PackageCheck {
+    listing["checkedAt"] = CHECKED.into();
+    let fields = listing.as_object_mut().unwrap();
+    fields.entry("available").or_insert(json!([]));
+    parse(json!({ "listing": listing, "cves": cves, "installCommand": "apt-get upgrade" }))
+}
+
+fn checked(name: &str, records: &[Value], listing: Value) -> NodeReport {
+    NodeReport::of_check(host(name, records), Ok(check(listing, &json!([]))))
+}
+
+fn fix(package: &str, source: &str, security: &Value) -> Value {
+    json!({
+        "name": format!("{package}=2"), "installed": format!("{package}=1"), "source": source,
+        "since": CHECKED, "security": security,
+    })
+}
+
+fn report(nodes: Vec<NodeReport>) -> Report {
+    let notices = Vec::new();
+    Report { nodes, notices }
+}
+
 #[test]
 fn the_report_distinguishes_missing_installed_and_unknown() {
     let listing = json!({
-        "checkedAt": CHECKED,
-        "available": [{ "name": "tar=2", "installed": "tar=1", "since": CHECKED, "security": {} }],
+        "available": [fix("tar", "tar", &json!({}))],
         "blocked": [{
-            "update": { "name": "sudo=2", "installed": "sudo=1", "since": PUBLISHED, "security": {} },
+            "update": { "name": "sudo=2", "installed": "sudo=1", "since": PUBLISHED, "security": { "count": 0 } },
             "cause": "Held", "message": "remove the hold",
         }],
     });
-    let empty = json!({ "checkedAt": CHECKED, "available": [] });
-    let nodes = [
-        NodeReport::of_check(host("h1", &[update()]), Ok(parse(listing))),
-        NodeReport::of_check(host("h2", &[]), Ok(parse(empty))),
-        NodeReport::of_check(host("h3", &[]), Err(Error::failed("=1, \"2\""))),
-    ];
+    let nodes = || {
+        [
+            checked("h1", &[update()], listing.clone()),
+            checked("h2", &[], json!({})),
+            NodeReport::of_check(host("h3", &[]), Err(Error::failed("=1, \"2\""))),
+        ]
+    };
 
-    let verdicts = nodes.each_ref().map(|n| (n.is_complete(), n.lacks_fixes()));
+    let verdicts = nodes().map(|node| report(vec![node]));
+    let verdicts = verdicts.map(|report| (report.is_complete(), report.lacks_fixes()));
     assert_eq!(verdicts, [(true, true), (true, false), (false, false)]);
-    insta::assert_snapshot!(format_report(&nodes), @r#"
-    NODE   MISSING FIXES   CHECKED                    STATUS
-    h1     2               Sat 2026-11-21 01:00 UTC   1 of 2 fixes blocked: the package manager holds or locks the package
-    h2     0               Sat 2026-11-21 01:00 UTC   up to date
-    h3     unknown         unknown                    unknown: the check for updates failed
+
+    let report = report(nodes().into());
+    insta::assert_snapshot!(format_report(&report), @r#"
+    PACKAGE   FIX DATE     NODES   CVE
+    sudo      2026-11-01   h1      none named
+    tar       -            h1      unknown
+
+    unknown: the check for updates failed
+      on h3
+    blocked: the package manager holds or locks the package
+      sudo on h1
+      remove the hold
 
     h3: =1, "2"
 
-    Missing security fixes:
-    NODE   PACKAGE   FROM   TO   MISSING SINCE              STATUS
-    h1     sudo      1      2    Sun 2026-11-01 01:00 UTC   blocked: the package manager holds or locks the package (remove the hold)
-    h1     tar       1      2    unknown                    waiting: the update is available, but is not installed
-
-    Installed security fixes:
-    NODE   PACKAGE   FROM   TO   MISSING SINCE              INSTALLED
-    h1     ssh       1      2    Sun 2026-11-01 01:00 UTC   Tue 2026-11-03 01:00 UTC (the update succeeded)
-
-    The repositories list no CVE for some fixes. With the operator, `smartup updates run --all --cve ID` looks up a CVE and installs its fix.
+    2 security fixes (2 packages) are missing on h1.
+    The check of h3 is incomplete, so unlisted fixes may be missing.
+    No security fix is missing on h2.
+    Some CVEs of tar are unknown, because smartup could not read them.
+    The blocked fixes need the remedies above.
+    To install the fixes, run `sudo apt-get upgrade` on h1.
     "#);
-    insta::assert_snapshot!(format_csv(&nodes), @r#"
-    node,kind,package,old_version,new_version,advisories,missing_since,state,reason,until,message,installed_at,checked_at
-    h1,node,,,,,,Blocked,PackageHeld,,blocked: the package manager holds or locks the package,,2026-11-21T01:00:00Z
-    h1,missing,sudo,1,2,,2026-11-01T01:00:00Z,Blocked,PackageHeld,,blocked: the package manager holds or locks the package (remove the hold),,2026-11-21T01:00:00Z
-    h1,missing,tar,1,2,,,Pending,NotInstalled,,"waiting: the update is available, but is not installed",,2026-11-21T01:00:00Z
-    h1,installed,ssh,1,2,CVE-2026-1 CVE-2026-2,2026-11-01T01:00:00Z,,,,the update succeeded,2026-11-03T01:00:00Z,2026-11-21T01:00:00Z
-    h2,node,,,,,,UpToDate,,,up to date,,2026-11-21T01:00:00Z
-    h3,node,,,,,,Unknown,CheckFailed,,unknown: the check for updates failed,,
-    h3,error,,,,,,,,,"'=1, ""2""",,
+    insta::assert_snapshot!(format_csv(&report), @r#"
+    node,kind,package,old_version,new_version,advisories,advisory_count,severity,fix_date,missing_since,state,reason,until,message,installed_at,checked_at
+    h1,node,,,,,,,,,Blocked,PackageHeld,,blocked: the package manager holds or locks the package,,2026-11-21T01:00:00Z
+    h1,missing,sudo,1,2,,0,,,2026-11-01T01:00:00Z,Blocked,PackageHeld,,blocked: the package manager holds or locks the package (remove the hold),,2026-11-21T01:00:00Z
+    h1,missing,tar,1,2,,,,,,Pending,NotInstalled,,"available, but not installed",,2026-11-21T01:00:00Z
+    h1,installed,ssh,1,2,CVE-2026-1 CVE-2026-2,,,,2026-11-01T01:00:00Z,,,,the update succeeded,2026-11-03T01:00:00Z,2026-11-21T01:00:00Z
+    h2,node,,,,,,,,,UpToDate,,,up to date,,2026-11-21T01:00:00Z
+    h3,node,,,,,,,,,Unknown,CheckFailed,,unknown: the check for updates failed,,
+    h3,error,,,,,,,,,,,,"'=1, ""2""",,
     "#);
+}
+
+#[test]
+fn a_single_host_has_one_row_for_each_source_package_with_the_worst_first() {
+    let ids: Vec<_> = (1000..1016).map(|n| format!("CVE-2026-{n}")).collect();
+    let many = json!({ "names": ids, "count": 300, "date": PUBLISHED });
+    let rated = json!({ "names": ["CVE-2026-2000"], "count": 1, "severity": "critical", "date": INSTALLED });
+    let listing = json!({ "available": [
+        fix("libssl3", "openssl", &rated),
+        fix("linux-image-amd64", "linux-signed-amd64", &many),
+        fix("linux-libc-dev", "linux", &many),
+        fix("openssl", "openssl", &json!({})),
+    ] });
+
+    insta::assert_snapshot!(format_report(&report(vec![checked("h1", &[], listing)])), @"
+    PACKAGE   SEVERITY   FIX DATE     CVE
+    openssl   critical   2026-11-03   CVE-2026-2000 +?
+    linux     -          2026-11-01   CVE-2026-1015 CVE-2026-1014 CVE-2026-1013 CVE-2026-1012 +296
+
+    2 security fixes (4 packages) are missing on h1.
+    Some CVEs of openssl are unknown, because smartup could not read them.
+    To install the fixes, run `sudo apt-get upgrade` on h1.
+    ");
+}
+
+#[test]
+fn a_cluster_report_fits_100_columns_and_names_a_wait_once() {
+    let ids: Vec<_> = (0..16).map(|n| format!("CVE-2026-1000{n}")).collect();
+    let security = json!({ "names": ids, "count": 2000, "severity": "important" });
+    let node = |index: usize| {
+        let source = "golang-github-opencontainers-runc";
+        let fixes = [fix("runc", source, &security), fix("tar", "tar", &security)];
+        let listing = check(json!({ "available": fixes[..index.min(2)] }), &json!([])).listing;
+
+        let now = CHECKED.parse().unwrap();
+        let mut planned = FixReport::of_listing(&listing, now);
+        for (_, status) in &mut planned.fixes {
+            *status = PatchStatus::of(Reason::WindowClosed, Some(now));
+        }
+        NodeReport::new(host(&format!("worker-{index}.example"), &[]), planned)
+    };
+
+    let text = format_report(&report((0..40).map(node).collect()));
+    let (table, rest) = text.split_once("\n\n").unwrap();
+    assert!(table.lines().all(|line| line.len() <= 100), "{text}");
+    assert!(
+        table.contains("39 of 40") && table.contains("CVE-"),
+        "{text}"
+    );
+    assert_eq!(rest.matches("waiting").count(), 1, "{text}");
+    assert!(
+        !rest.contains("2026-11-21") && rest.ends_with("updates plan`."),
+        "{text}"
+    );
+}
+
+#[test]
+fn a_host_without_support_is_not_up_to_date() {
+    let releases: HostReleases = parse(json!({
+        "distribution": { "name": "Debian 11", "supportEnd": "2026-08-31T00:00:00Z" },
+        "k3s": "v1.36.3+k3s1", "latestPatches": ["v1.36.5+k3s1"],
+    }));
+    let report = Report {
+        nodes: vec![checked("h1", &[], json!({}))],
+        notices: host_notices([("h1", &releases)].into_iter(), CHECKED.parse().unwrap()),
+    };
+
+    assert!(report.is_complete() && report.lacks_fixes());
+    insta::assert_snapshot!(format_report(&report), @"
+    No security fix is missing on h1.
+    Support for Debian 11 ended on 2026-08-31, so upgrade or replace h1.
+    k3s v1.36.5+k3s1 is available for h1. Run `smartup upgrade --to v1.36.5+k3s1`.
+    ");
+}
+
+#[test]
+fn a_cve_is_fixed_only_with_evidence() {
+    use CveState::{Affected, Fixed, NotRunning, Unknown};
+    const CVE: &str = "CVE-2026-1000";
+
+    let answer = |node: &str, found: Result<PackageCheck>| {
+        CveAnswer::new(&CVE.parse().unwrap(), node, &found)
+    };
+    let looked_up = |mut builds: Value, listing: Value| {
+        builds["target"] = CVE.into();
+        check(listing, &json!([builds]))
+    };
+    let (has, lacks) = (
+        json!({ "installed": ["ssl=2"] }),
+        json!({ "missing": ["ssl=2"], "error": "e" }),
+    );
+    let old = json!({ "update": { "name": "ssl=2", "since": CHECKED }, "cause": "NotRunning", "message": "m" });
+
+    for (builds, listing, state) in [
+        (has.clone(), json!({}), Fixed),
+        (has.clone(), json!({ "blocked": [old] }), NotRunning),
+        (has.clone(), json!({ "unreachable": ["e"] }), Unknown),
+        (
+            json!({ "installed": ["ssl=2"], "error": "e" }),
+            json!({}),
+            Unknown,
+        ),
+        (json!({}), json!({}), Unknown),
+        (lacks.clone(), json!({}), Affected),
+    ] {
+        let found = answer("h1", Ok(looked_up(builds, listing)));
+        assert_eq!(found.state, state, "{found:?}");
+    }
+
+    let with_operator = PackageCheck {
+        install_command: None,
+        ..looked_up(lacks, json!({}))
+    };
+    let answers = [
+        answer("h1", Ok(looked_up(has.clone(), json!({})))),
+        answer("h2", Ok(looked_up(has, json!({})))),
+        answer("h3", Err(Error::failed("the node is not ready"))),
+        answer("h4", Ok(with_operator)),
+    ];
+    insta::assert_snapshot!(format_cve_answers(&answers), @"
+    CVE-2026-1000 on h4: affected: the fix is in ssl=2
+    CVE-2026-1000 on h3: unknown: the node is not ready
+    CVE-2026-1000 on h1, h2: fixed: the host has ssl=2
+    To install the fixes now, run `smartup updates run --all --cve CVE-2026-1000`.
+    ");
 }
 
 #[test]

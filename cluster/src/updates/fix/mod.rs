@@ -3,6 +3,7 @@
 //! The nodes first look up the builds. The installation is then released to all nodes together, so
 //! that the fastest lookup does not choose the canary.
 
+mod lookup;
 mod outcome;
 
 use std::collections::BTreeMap;
@@ -16,8 +17,10 @@ use tokio_util::sync::CancellationToken;
 use updates_api::api::{FixRollout, Phase};
 use updates_api::names::{FIX_ANNOTATION, INSTANCE, NAMESPACE};
 
+pub(super) use self::lookup::request_lookup;
 pub use self::outcome::{FixOutcome, FixState, check_outcomes};
 use self::outcome::{NodeProgress, is_downloading};
+pub(super) use self::outcome::{describe_builds, find_not_running};
 use super::client::{UpdateObjects, api_error};
 use super::node_requests::warn_about_outage;
 use crate::console::Console;
@@ -52,11 +55,7 @@ pub async fn run_fix(
     let (stored, _) = read_rollout(objects).await?;
     if let Some(other) = stored.filter(|s| rollout.request.at.0 < s.request.expires_at()) {
         if other.nodes != rollout.nodes || other.request.targets().ne(rollout.request.targets()) {
-            let targets = other.request.targets().collect::<Vec<_>>().join(", ");
-            return Err(
-                Error::refused(format!("a request for {targets} is in progress"))
-                    .hint(format!("wait for that request, or {}", withdrawal_hint())),
-            );
+            return Err(in_progress_error(&other));
         }
         rollout = other;
     }
@@ -66,11 +65,22 @@ pub async fn run_fix(
     }
 
     let outcomes = follow(objects, &mut rollout, stop, console, show).await;
-    if let Err(e) = write_rollout(objects, &rollout, true).await {
+    withdraw(objects, &rollout, console).await;
+    outcomes
+}
+
+fn in_progress_error(other: &FixRollout) -> Error {
+    let targets = other.request.targets().collect::<Vec<_>>().join(", ");
+    Error::refused(format!("a request for {targets} is in progress"))
+        .hint(format!("wait for that request, or {}", withdrawal_hint()))
+}
+
+/// Removes the request. A failure is only shown, so that the caller can still return its result.
+async fn withdraw(objects: &UpdateObjects, rollout: &FixRollout, console: &dyn Console) {
+    if let Err(e) = write_rollout(objects, rollout, true).await {
         let message = "cannot withdraw the request, which stays valid for up to 24h";
         console.error(&Error::failed(message).because(e).hint(withdrawal_hint()));
     }
-    outcomes
 }
 
 fn withdrawal_hint() -> String {

@@ -5,8 +5,8 @@ use std::fmt;
 use jiff::{SignedDuration, Timestamp};
 use system::{Error, Result};
 use updates_api::api::{
-    AvailableUpdate, BlockCause, FixBuilds, FixRequest, NodeUpdate, NodeUpdateStatus, Outcome,
-    Phase, Reason, Tristate, UpdateFailure, UpdateListing,
+    AvailableUpdate, BlockCause, BlockedUpdate, FixBuilds, FixRequest, NodeUpdate,
+    NodeUpdateStatus, Outcome, Phase, Reason, Tristate, UpdateFailure, UpdateListing,
 };
 use updates_api::{PackageName, UpdateImpact};
 
@@ -15,7 +15,7 @@ use crate::updates::node_requests::describe_phase;
 
 /// The time after which an idle node without a lookup counts as unknown. The update agent stops a
 /// check after 15 minutes.
-const LOOKUP_TIMEOUT: SignedDuration = SignedDuration::from_mins(16);
+pub(super) const LOOKUP_TIMEOUT: SignedDuration = SignedDuration::from_mins(16);
 
 /// The state of a requested fix on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -252,13 +252,7 @@ impl NodeProgress<'_> {
             return (FixState::Unchanged, "no such package is installed".into());
         }
 
-        let not_running = listing.blocked.iter().find(|blocked| {
-            let mut installed = builds.installed.iter();
-            blocked.cause == BlockCause::NotRunning
-                && installed.any(|build| may_share_code(build, &blocked.update.name))
-        });
-
-        if let Some(blocked) = not_running {
+        if let Some(blocked) = find_not_running(builds, listing) {
             (FixState::NotRunning, blocked.message.clone())
         } else if status.reboot.needed == Tristate::Yes {
             let details = format!("the host has {names}, but requires `smartup reboot`");
@@ -282,6 +276,18 @@ pub(super) fn is_downloading(update: &NodeUpdate) -> bool {
     })
 }
 
+/// Returns an update that is not running, and that may contain the installed fix of `builds`.
+pub fn find_not_running<'a>(
+    builds: &FixBuilds,
+    listing: &'a UpdateListing<PackageName>,
+) -> Option<&'a BlockedUpdate<PackageName>> {
+    listing.blocked.iter().find(|blocked| {
+        let mut installed = builds.installed.iter();
+        blocked.cause == BlockCause::NotRunning
+            && installed.any(|build| may_share_code(build, &blocked.update.name))
+    })
+}
+
 /// Returns true if the code of `requested` may be in `other`. A kernel's metapackage contains no
 /// code, and a library such as `openssl-libs` has the version of its main package.
 fn may_share_code(requested: &PackageName, other: &PackageName) -> bool {
@@ -296,7 +302,8 @@ fn describe_failure(failure: &UpdateFailure) -> String {
     format!("{}: {}", failure.reason, failure.message)
 }
 
-fn describe_builds(builds: &[PackageName]) -> String {
+/// Lists the builds, and truncates a long list.
+pub fn describe_builds(builds: &[PackageName]) -> String {
     let names: Vec<_> = builds.iter().map(ToString::to_string).collect();
     shorten_names(&names.iter().map(String::as_str).collect::<Vec<_>>())
 }

@@ -1,0 +1,162 @@
+//! Finds out whether each node is affected by a vulnerability, and installs nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use derive_more::Display;
+use host::job::audit::PackageCheck;
+use serde::Serialize;
+use system::{Error, Result};
+use updates_api::api::{BlockCause, FixBuilds, UpdateListing};
+use updates_api::{CveId, PackageName};
+
+use super::sources::{AuditSources, NodeRecords};
+use super::table::describe_manual_installation;
+use crate::console::{Console, shorten_names};
+use crate::updates::fix::{describe_builds, find_not_running, request_lookup};
+
+/// The state of a vulnerability on a node, from the worst to the best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Display)]
+pub enum CveState {
+    /// The node lacks the fix.
+    #[display("affected")]
+    Affected,
+    /// The fix is installed, but the old version may still be running.
+    #[display("not running")]
+    NotRunning,
+    /// There is no evidence for or against the fix. The node may be vulnerable.
+    #[display("unknown")]
+    Unknown,
+    /// The node has the fix.
+    #[display("fixed")]
+    Fixed,
+}
+
+/// The state of one vulnerability on one node.
+#[derive(Debug, Serialize)]
+pub struct CveAnswer {
+    pub(super) cve: CveId,
+    pub(super) node: String,
+    /// The state of the vulnerability.
+    pub state: CveState,
+    pub(super) message: String,
+    /// The command that installs the fix on a host without the operator.
+    #[serde(skip)]
+    install_command: Option<String>,
+}
+
+impl CveAnswer {
+    pub(super) fn new(cve: &CveId, node: &str, check: &Result<PackageCheck>) -> Self {
+        let (state, message) = match check {
+            Ok(check) => match check.cves.iter().find(|b| b.target == cve.as_str()) {
+                Some(builds) => judge(builds, &check.listing),
+                None => (CveState::Unknown, "the lookup has no result".to_owned()),
+            },
+            Err(e) => (CveState::Unknown, e.chain_with_hint()),
+        };
+
+        Self {
+            cve: cve.clone(),
+            node: node.to_owned(),
+            state,
+            message,
+            install_command: (check.as_ref().ok()).and_then(|check| check.install_command.clone()),
+        }
+    }
+}
+
+/// Returns the state and its evidence. Only a complete lookup that found the ID proves a fix.
+fn judge(builds: &FixBuilds, listing: &UpdateListing<PackageName>) -> (CveState, String) {
+    if !builds.missing.is_empty() {
+        let blocked = listing.blocked.iter().find(|blocked| {
+            let mut missing = builds.missing.iter();
+            blocked.cause != BlockCause::NotRunning && missing.any(|b| blocked.update.provides(b))
+        });
+        let remedy = blocked.map_or_else(String::new, |b| format!(" ({})", b.message));
+        let names = describe_builds(&builds.missing);
+        return (CveState::Affected, format!("the fix is in {names}{remedy}"));
+    }
+
+    if let Some(error) = builds.error.iter().chain(listing.errors()).next() {
+        (
+            CveState::Unknown,
+            format!("the lookup is incomplete: {error}"),
+        )
+    } else if builds.installed.is_empty() {
+        let message = "no changelog or advisory of the host's packages names this ID";
+        (CveState::Unknown, message.to_owned())
+    } else if let Some(blocked) = find_not_running(builds, listing) {
+        (CveState::NotRunning, blocked.message.clone())
+    } else {
+        let names = describe_builds(&builds.installed);
+        (CveState::Fixed, format!("the host has {names}"))
+    }
+}
+
+/// Looks up the `cves` on the `selected` nodes. An empty list selects all nodes. A host that the
+/// operator does not know runs the lookup itself.
+///
+/// # Errors
+/// Fails like [`AuditSources::read_records`], and refuses while the operator installs another
+/// requested fix. A failed lookup only makes its node unknown.
+pub async fn look_up_cves(
+    sources: &AuditSources,
+    selected: &[String],
+    cves: &[CveId],
+    console: &dyn Console,
+) -> Result<Vec<CveAnswer>> {
+    let nodes = sources.read_records(selected).await?;
+    let mut requested = match &sources.api {
+        Some(api) => {
+            let names = nodes.iter().map(|node| node.node.clone());
+            let names: BTreeSet<_> = names.filter(|_| !selected.is_empty()).collect();
+            Box::pin(request_lookup(api, names, cves, console)).await?
+        }
+        None => BTreeMap::new(),
+    };
+
+    let answer = async |node: &NodeRecords, requested: Option<Result<PackageCheck>>| {
+        let check = match requested {
+            Some(check) => check,
+            None if node.responded => sources.check(node, cves).await,
+            None => Err(Error::failed(node.errors.join("; ")).within("cannot query the host")),
+        };
+        let answers = cves.iter().map(|id| CveAnswer::new(id, &node.node, &check));
+        answers.collect::<Vec<_>>()
+    };
+    let answers = nodes.iter().map(|n| answer(n, requested.remove(&n.node)));
+    let answers = futures::future::join_all(answers).await;
+    Ok(answers.into_iter().flatten().collect())
+}
+
+/// Formats one line for each ID and result, starting with the worst result, and the next command.
+pub fn format_cve_answers(answers: &[CveAnswer]) -> String {
+    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for answer in answers {
+        let key = (&answer.cve, answer.state, &answer.message);
+        groups.entry(key).or_default().push(answer.node.as_str());
+    }
+
+    let mut lines = Vec::new();
+    for ((cve, state, message), nodes) in groups {
+        lines.push(format!(
+            "{cve} on {}: {state}: {message}",
+            shorten_names(&nodes)
+        ));
+    }
+
+    let affected = answers.iter().filter(|a| a.state == CveState::Affected);
+    let manual = affected
+        .clone()
+        .filter_map(|a| Some((a.node.as_str(), a.install_command.as_deref()?)));
+    lines.extend(describe_manual_installation(manual));
+
+    let automatic = affected.filter(|answer| answer.install_command.is_none());
+    let ids: BTreeSet<_> = automatic.map(|answer| answer.cve.as_str()).collect();
+    if !ids.is_empty() {
+        let ids = Vec::from_iter(ids).join(",");
+        lines.push(format!(
+            "To install the fixes now, run `smartup updates run --all --cve {ids}`."
+        ));
+    }
+    lines.join("\n")
+}
