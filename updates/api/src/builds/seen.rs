@@ -19,6 +19,9 @@ const SIGHTING_TTL: SignedDuration = SignedDuration::from_hours(30 * 24);
 /// 500 bytes for a typical build, the listing stays below etcd's limit of 1.5 MiB.
 const MAX_BUILDS: usize = 2000;
 
+/// Number of fixes in a listing that keep their IDs. The 16 CVE IDs of a fix take about 300 bytes.
+const MAX_NAMED_FIXES: usize = 500;
+
 /// An update that a check has found.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundUpdate<T> {
@@ -166,6 +169,13 @@ impl SeenUpdates {
         let blocked = listing.blocked.iter_mut();
         inherit_from(&mut history, blocked.map(|entry| &mut entry.update), now);
         self.track_until_running(&mut listing);
+
+        let blocked = listing.blocked.iter_mut().map(|entry| &mut entry.update);
+        let updates = listing.available.iter_mut().chain(blocked);
+        let fixes = updates.filter_map(|update| update.security.as_mut());
+        for fix in fixes.skip(MAX_NAMED_FIXES) {
+            fix.names.clear();
+        }
         listing
     }
 
@@ -431,5 +441,21 @@ mod tests {
         let mut found = [1, 2].map(|installed| fix(installed, SecurityFix::default()));
         seen.restore_names(&mut found);
         assert_eq!(found, [fix(1, named), fix(2, SecurityFix::default())]);
+    }
+
+    #[test]
+    fn an_oversized_listing_keeps_only_the_number_of_the_remaining_ids() {
+        let fixes = (0..=MAX_NAMED_FIXES).map(|version| FoundUpdate {
+            security: Some(SecurityFix::named(["CVE-2026-1000".to_owned()])),
+            ..build(0, version + 1)
+        });
+        let listing = SeenUpdates::default().list_packages(fixes.collect(), day(0));
+
+        let ids = |index: usize| {
+            let fix = listing.available[index].security.as_ref().unwrap();
+            (fix.names.len(), fix.count)
+        };
+        assert_eq!(ids(MAX_NAMED_FIXES - 1), (1, Some(1)));
+        assert_eq!(ids(MAX_NAMED_FIXES), (0, Some(1)));
     }
 }
