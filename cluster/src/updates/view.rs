@@ -472,7 +472,7 @@ fn node_row(
 
 fn describe_items(items: &ItemsStatus) -> String {
     let word = match (&items.status, &items.reason) {
-        (State::UpToDate, Some(Reason::NotSupported)) => "not supported",
+        (State::UpToDate, Some(Reason::CheckFailed)) => "not supported",
         (State::UpToDate, _) => "up to date",
         (State::Suspended, _) => "suspended",
         (State::Pending, _) => "pending",
@@ -492,7 +492,7 @@ pub(super) fn current_obstacle(
     node: Option<&NodeStatus>,
 ) -> Option<String> {
     if spec.is_suspended(jiff::Timestamp::now()) {
-        return Some(describe_reason(&Reason::ClusterSuspended));
+        return Some(describe_reason(&Reason::ManuallySuspended));
     }
 
     let entry = node?;
@@ -502,10 +502,10 @@ pub(super) fn current_obstacle(
 
     let non_blocking = [
         Reason::WindowClosed,
-        Reason::WindowTooShort,
+        Reason::WindowClosed,
         Reason::RetryLater,
-        Reason::Downloading,
-        Reason::WaitingForEarlierStage,
+        Reason::Queued,
+        Reason::WaitingForCanary,
         Reason::Queued,
     ];
     let first_reason = entry
@@ -564,7 +564,7 @@ fn describe_reason(reason: &Reason) -> String {
 /// conditions, and for unknown condition types.
 fn unmet_condition(condition: &Condition) -> Option<String> {
     // A suspension is already reported from the spec, and each suspect has its own line.
-    if [Reason::ClusterSuspended, Reason::Suspect]
+    if [Reason::ManuallySuspended, Reason::Suspect]
         .iter()
         .any(|reason| condition.reason == reason.as_str())
     {

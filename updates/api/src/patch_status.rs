@@ -40,26 +40,14 @@ impl PatchStatus {
     /// Classifies the reason why an update is not installed. `until` is the end of the wait.
     pub fn of(reason: Reason, until: Option<Timestamp>) -> Self {
         match reason {
-            Reason::NotReported
-            | Reason::AgentNotReporting
-            | Reason::CheckFailed
-            | Reason::CheckOutdated
-            | Reason::RepositoryUnreachable
-            | Reason::NotSupported => Self::Unknown(reason),
+            Reason::NotReported | Reason::CheckFailed => Self::Unknown(reason),
             // Such an attempt has a retry time, but can repeat forever.
-            Reason::UpdatesSkipped | Reason::RebootBlocked => Self::Blocked(reason),
+            Reason::BlockedOnHost | Reason::RebootBlocked => Self::Blocked(reason),
             Reason::Updating
-            | Reason::Downloading
             | Reason::Queued
-            | Reason::HoldsVirtualIP
-            | Reason::TopologyBusy
-            | Reason::OperationInProgress
-            | Reason::WindowTooShort
+            | Reason::Deferred
             | Reason::WaitingForCanary
-            | Reason::WaitingForEarlierStage
-            | Reason::WaitingForUpstream
-            | Reason::HostManaged
-            | Reason::NotInstalled => Self::Waiting { until, reason },
+            | Reason::HostManaged => Self::Waiting { until, reason },
             _ if until.is_some() => Self::Waiting { until, reason },
             _ => Self::Blocked(reason),
         }
@@ -96,26 +84,12 @@ impl PatchStatus {
 }
 
 fn is_suspension(reason: &Reason) -> bool {
-    matches!(
-        reason,
-        Reason::ManuallySuspended
-            | Reason::ClusterSuspended
-            | Reason::StorageNode
-            | Reason::InvalidStage
-            | Reason::InvalidSpec
-    )
+    matches!(reason, Reason::ManuallySuspended | Reason::InvalidSpec)
 }
 
 impl From<BlockCause> for PatchStatus {
-    fn from(cause: BlockCause) -> Self {
-        Self::Blocked(match cause {
-            BlockCause::Held => Reason::PackageHeld,
-            BlockCause::Pinned => Reason::PackagePinned,
-            BlockCause::Excluded => Reason::PackageExcluded,
-            BlockCause::RepositoryNotSelected => Reason::RepositoryNotSelected,
-            BlockCause::KeptBack => Reason::KeptBack,
-            BlockCause::NotRunning => Reason::NotRunning,
-        })
+    fn from(_: BlockCause) -> Self {
+        Self::Blocked(Reason::BlockedOnHost)
     }
 }
 
@@ -198,14 +172,17 @@ impl<T> BlockedUpdate<T> {
 impl<T> UpdateListing<T> {
     /// Returns the reason why the host may lack more updates than the listing contains.
     pub fn unchecked_reason(&self, now: Timestamp) -> Option<Reason> {
-        match &self.checked_at {
-            _ if self.error.is_some() => Some(Reason::CheckFailed),
-            None => Some(Reason::NotReported),
-            Some(at) if now.duration_since(at.0) > AGENT_REPORT_TIMEOUT => {
-                Some(Reason::CheckOutdated)
-            }
-            Some(_) => (!self.unreachable.is_empty()).then_some(Reason::RepositoryUnreachable),
+        if self.error.is_none() && !self.is_recent(now) {
+            return Some(Reason::NotReported);
         }
+        self.errors().next().map(|_| Reason::CheckFailed)
+    }
+
+    /// Returns true if the last check succeeded and is not outdated. The check can have missed a
+    /// repository.
+    pub fn is_recent(&self, now: Timestamp) -> bool {
+        let age = self.checked_at.as_ref().map(|at| now.duration_since(at.0));
+        self.error.is_none() && age.is_some_and(|age| age <= AGENT_REPORT_TIMEOUT)
     }
 
     /// Returns the errors of the check and of each repository.
@@ -257,7 +234,7 @@ pub struct FixReport {
 impl FixReport {
     /// Returns the report for a host without the schedule of a cluster.
     pub fn of_listing(listing: &UpdateListing<PackageName>, now: Timestamp) -> Self {
-        let available = PatchStatus::of(Reason::NotInstalled, None);
+        let available = PatchStatus::of(Reason::HostManaged, None);
         let with_status = |fix: MissingFix| {
             let blocked = fix
                 .block

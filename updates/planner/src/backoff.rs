@@ -14,49 +14,18 @@ const DOWNLOAD_RETRY_DELAY: SignedDuration = SignedDuration::from_mins(5);
 /// Maximum delay before a failed or deferred update of a node is retried.
 const MAX_RETRY_DELAY: SignedDuration = SignedDuration::from_hours(7 * 24);
 
-/// Returns true if `reason` means that the update itself failed, and false if the update was only
-/// deferred.
-pub(super) fn is_failure(reason: &Reason) -> bool {
-    matches!(
-        reason,
-        Reason::DownloadFailed | Reason::UpdatesSkipped | Reason::PlanFailed | Reason::HostProblem
-    ) || is_harmful(reason)
-}
-
-/// Returns true if `reason` means that the update harmed the node.
-pub(super) fn is_harmful(reason: &Reason) -> bool {
-    matches!(
-        reason,
-        Reason::InstallFailed
-            | Reason::Crashed
-            | Reason::Hung
-            | Reason::RebootFailed
-            | Reason::HealthCheckFailed
-            | Reason::RolledBack
-    )
-}
-
 /// Returns true if `reason` means that a drain or a reboot was prevented. A later harmful failure
 /// replaces such a reason, so the list must include every deferral that can follow an installation.
 pub(super) fn is_blocker(reason: &Reason) -> bool {
-    matches!(
-        reason,
-        Reason::PodDisruptionBudget
-            | Reason::BlockingPod
-            | Reason::DrainFailed
-            | Reason::PreDrainFailed
-            | Reason::PrecheckTimedOut
-            | Reason::PackageManagerLocked
-            | Reason::RebootInhibited
-            | Reason::RebootBlocked
-            | Reason::Suspect
-            | Reason::SpecChanged
-            | Reason::ClusterSuspended
-            | Reason::QuorumAtRisk
-            | Reason::QuorumUnknown
-            | Reason::TooManyUnavailable
-            | Reason::OperationInProgress
-    )
+    reason.is_withdrawal()
+        || reason.blocks_only_drains()
+        || matches!(
+            reason,
+            Reason::Deferred
+                | Reason::PackageManagerLocked
+                | Reason::RebootBlocked
+                | Reason::ClusterUnhealthy
+        )
 }
 
 /// Category of a failed update attempt. The count of attempts restarts when the category changes.
@@ -75,7 +44,7 @@ impl FailureKind {
     fn of(reason: &Reason) -> Self {
         match reason {
             Reason::PodDisruptionBudget => Self::BlockedByBudget,
-            _ if is_failure(reason) => Self::Failed,
+            _ if reason.is_failure() => Self::Failed,
             _ => Self::Deferred,
         }
     }
@@ -90,10 +59,7 @@ pub(super) fn backoff_after(
     now: Timestamp,
 ) -> Option<UpdateBackoff> {
     // An update that was aborted by a spec change or by a failure elsewhere needs no delay.
-    if matches!(
-        failure.reason,
-        Reason::SpecChanged | Reason::InvalidSpec | Reason::ClusterSuspended | Reason::Suspect
-    ) {
+    if failure.reason.is_withdrawal() {
         return before.cloned();
     }
     Some(next_backoff(failure, before, timeouts, now))
@@ -111,7 +77,7 @@ pub(super) fn next_backoff(
 
     // Downloads are retried within minutes, so their count would inflate the longer delays.
     let is_download =
-        |f: &UpdateFailure| matches!(f.reason, Reason::DownloadFailed | Reason::UpdatesSkipped);
+        |f: &UpdateFailure| matches!(f.reason, Reason::DownloadFailed | Reason::BlockedOnHost);
     let attempts = before
         .filter(|b| is_download(failure) || !is_download(&b.failure))
         .filter(|b| FailureKind::of(&b.failure.reason) == kind)
@@ -129,8 +95,8 @@ pub(super) fn next_backoff(
 
     // A harmful failure stays on record, because a deferred attempt does not fix the update.
     // `UpdatesSkipped` replaces the record, because skipped packages cannot harm the node.
-    let replaces_record = is_harmful(&failure.reason) || failure.reason == Reason::UpdatesSkipped;
-    match before.filter(|b| is_harmful(&b.failure.reason) && !replaces_record) {
+    let replaces_record = failure.reason.is_harmful() || failure.reason == Reason::BlockedOnHost;
+    match before.filter(|b| b.failure.reason.is_harmful() && !replaces_record) {
         Some(harm) => UpdateBackoff {
             failure: harm.failure.clone(),
             not_before,
@@ -285,11 +251,11 @@ mod tests {
             1
         );
         assert_eq!(
-            backoff(Reason::SpecChanged, Some(&failed)),
+            backoff(Reason::Banned, Some(&failed)),
             Some(failed.clone()),
             "the previous backoff still applies"
         );
-        assert_eq!(backoff(Reason::SpecChanged, None), None);
+        assert_eq!(backoff(Reason::Banned, None), None);
         let short = PhaseTimeouts {
             retry: "1h".parse().unwrap(),
             ..PhaseTimeouts::default()

@@ -52,7 +52,7 @@ impl PlanContext<'_, '_> {
             AlertState::Firing(alerts) => format!("alerts are firing: {}", alerts.join(", ")),
             AlertState::Unknown(error) => format!("cannot check for firing alerts: {error}"),
         };
-        Some((Reason::AlertsFiring, message))
+        Some((Reason::ClusterUnhealthy, message))
     }
 
     /// Returns the reason why a cluster operation prevents the update of a server from starting, or
@@ -71,7 +71,7 @@ impl PlanContext<'_, '_> {
                 format!("cannot check whether another cluster operation is in progress: {error}")
             }
         };
-        Some((Reason::OperationInProgress, message))
+        Some((Reason::Deferred, message))
     }
 
     /// Returns the reason why a server must not be taken down, or `None` if the node may be taken
@@ -96,14 +96,14 @@ impl PlanContext<'_, '_> {
 
         if let Some(unready) = others.iter().find(|other| !other.ready) {
             let message = format!("another server is not ready: {}", unready.name());
-            return Some((Reason::TooManyUnavailable, message));
+            return Some((Reason::ClusterUnhealthy, message));
         }
 
         if let Some(message) = others
             .iter()
             .find_map(|other| self.describe_other_tool(other))
         {
-            return Some((Reason::TooManyUnavailable, message));
+            return Some((Reason::ClusterUnhealthy, message));
         }
 
         let lost = set_aside.first()?.name();
@@ -113,14 +113,14 @@ impl PlanContext<'_, '_> {
             let message = format!(
                 "only {available} of {total} servers would remain, because {lost} is unavailable"
             );
-            (Reason::QuorumAtRisk, message)
+            (Reason::ClusterUnhealthy, message)
         })
     }
 
     /// Returns the reason why other tools prevent the drain of a node whose update has started.
     pub(super) fn other_tools_hold(&self, node: &NodeInput<'_>) -> Option<(Reason, String)> {
         if let Some(message) = self.describe_other_tool(node) {
-            return Some((Reason::OperationInProgress, message));
+            return Some((Reason::Deferred, message));
         }
 
         let counted = || {
@@ -133,7 +133,7 @@ impl PlanContext<'_, '_> {
         let unavailable = counted()
             .filter(|other| self.slots.contains_key(other.name()) || !other.is_available(self.now));
         let allowed = self.spec.max_unavailable.count_of(self.input.nodes.len());
-        (unavailable.count() > allowed).then_some((Reason::TooManyUnavailable, message))
+        (unavailable.count() > allowed).then_some((Reason::ClusterUnhealthy, message))
     }
 
     fn describe_other_tool(&self, node: &NodeInput<'_>) -> Option<String> {

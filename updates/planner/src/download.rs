@@ -87,7 +87,7 @@ impl DownloadBudget {
                 let timeout = ctx.spec.timeouts.download.get();
                 let deadline = request.since.0.checked_add(timeout).ok();
                 if deadline.is_none_or(|deadline| ctx.now < deadline) {
-                    let wait = WaitReason::until(Reason::Downloading, deadline);
+                    let wait = WaitReason::until(Reason::Queued, deadline);
                     return Some(NextStep::Wait(wait));
                 }
                 (Reason::DownloadFailed, "the download timed out")
@@ -97,7 +97,7 @@ impl DownloadBudget {
                 message.unwrap_or("the download failed"),
             ),
             Outcome::Done if installs_nothing(request, node, status, ctx) => (
-                Reason::UpdatesSkipped,
+                Reason::BlockedOnHost,
                 message.unwrap_or(phases::SKIPPED_MESSAGE),
             ),
             Outcome::Done => return None,
@@ -126,7 +126,7 @@ impl DownloadBudget {
             return if replaces_running {
                 NextStep::Act(PlanAction::SetDownload(None))
             } else {
-                NextStep::Wait(WaitReason::for_reason(Reason::Downloading))
+                NextStep::Wait(WaitReason::for_reason(Reason::Queued))
             };
         }
 

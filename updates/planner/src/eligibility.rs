@@ -106,7 +106,7 @@ pub(super) fn digest_of(packages: &[PackageName], patches: &[PatchName]) -> Tran
 pub(super) fn were_updates_skipped(node: &NodeInput<'_>) -> bool {
     node.spec()
         .and_then(|spec| spec.retry.as_ref())
-        .is_some_and(|retry| retry.failure.reason == Reason::UpdatesSkipped)
+        .is_some_and(|retry| retry.failure.reason == Reason::BlockedOnHost)
 }
 
 /// Returns true if the next update only reboots the node, although packages are due. A reboot does
@@ -198,7 +198,7 @@ pub(super) fn eligibility_of(
             (Some(l), _) if l.error.is_some() => Reason::CheckFailed,
             (_, Some(l)) if l.error.is_some() => Reason::CheckFailed,
             (Some(l), _) if l.checked_at.is_none() => Reason::NotReported,
-            (None, None) => Reason::NotSupported,
+            (None, None) => Reason::CheckFailed,
             _ => return Eligibility::Current,
         },
     };
@@ -213,9 +213,9 @@ fn wait_for_drain(node: &NodeInput<'_>, until: Option<Timestamp>) -> Eligibility
 /// `until` is the end of the wait, if known.
 fn wait_for_groups(scope: NodeScope<'_>, until: Option<Timestamp>) -> Eligibility {
     Eligibility::NotYet(if scope.group.is_upstream_unhealthy() {
-        WaitReason::for_reason(Reason::UpstreamUnhealthy)
+        WaitReason::for_reason(Reason::ClusterUnhealthy)
     } else {
-        WaitReason::until(Reason::WaitingForUpstream, until)
+        WaitReason::until(Reason::WaitingForCanary, until)
     })
 }
 
@@ -457,7 +457,7 @@ pub(super) fn cancel_reason(
 ) -> Option<(Reason, String)> {
     if rules.spec.suspend && rules.spec.suspension.abort {
         return Some((
-            Reason::ClusterSuspended,
+            Reason::ManuallySuspended,
             "updates are suspended with suspension.abort, and this update had not modified the \
              host yet"
                 .into(),
@@ -515,30 +515,29 @@ fn recheck_patch(
 /// Returns the reason and message for an item that may no longer be installed, or `None` if the
 /// item is still permitted.
 fn spec_change(item: &dyn std::fmt::Display, permission: Permission) -> Option<(Reason, String)> {
-    let explanation = match permission {
+    let (reason, explanation) = match permission {
         Permission::Yes | Permission::AfterRequestedFix | Permission::DrainPostponed(_) => {
             return None;
         }
-        Permission::Suspect => {
-            return Some((Reason::Suspect, format!("{item} failed on another node")));
-        }
-        Permission::CanaryMustReboot => {
-            let message = format!("another node must first reboot with {item}");
-            return Some((Reason::WaitingForCanary, message));
-        }
-        Permission::TooNew(due) => format!("is delayed until {due}"),
-        Permission::NotApproved => "is no longer approved".into(),
-        Permission::Soaking(until) => {
-            format!(
-                "is delayed until {until}, so that it runs in earlier node groups or upstream \
-                clusters first"
-            )
-        }
-        Permission::WaitingForUpstream => {
-            "must first be installed in earlier node groups or upstream clusters".into()
-        }
-        Permission::Banned => "is now banned or excluded".into(),
-        Permission::HostManaged => "is now managed by the host's own updater".into(),
+        Permission::Suspect => (Reason::Suspect, "failed on another node".into()),
+        Permission::CanaryMustReboot => (
+            Reason::WaitingForCanary,
+            "waits for the reboot of another node".into(),
+        ),
+        Permission::TooNew(due) => (
+            Reason::WaitingForStageDelay,
+            format!("is delayed until {due}"),
+        ),
+        Permission::NotApproved => (Reason::NotApproved, "is no longer approved".into()),
+        Permission::Soaking(_) | Permission::WaitingForUpstream => (
+            Reason::WaitingForCanary,
+            "must first run in earlier node groups or upstream clusters".into(),
+        ),
+        Permission::Banned => (Reason::Banned, "is now banned or excluded".into()),
+        Permission::HostManaged => (
+            Reason::HostManaged,
+            "is now managed by the host's own updater".into(),
+        ),
     };
-    Some((Reason::SpecChanged, format!("{item} {explanation}")))
+    Some((reason, format!("{item} {explanation}")))
 }

@@ -8,7 +8,7 @@ use std::hash::Hash;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use updates_api::api::{
-    GroupReboots, GroupStatus, GroupUpdates, Phase, Reason, RolloutStatuses, UpdateListing, Version,
+    GroupReboots, GroupStatus, GroupUpdates, Phase, RolloutStatuses, UpdateListing, Version,
 };
 use updates_api::{
     AGENT_REPORT_TIMEOUT, GroupName, PackageName, PatchName, UpstreamCluster, WindowDuration,
@@ -23,7 +23,7 @@ use super::input::NodeInput;
 use super::outage::is_set_aside;
 use super::permission::Permission;
 use super::selection;
-use crate::node_status::{hold_reasons, is_agent_silent};
+use crate::node_status::{Hold, hold_reasons, is_agent_silent};
 
 /// Returns the current rollout status of all groups and clusters. `harmed` has one entry for each
 /// input node, which is true if the last update harmed the node.
@@ -101,7 +101,7 @@ fn counts_for_group(node: &NodeInput<'_>, ctx: &PlanContext<'_, '_>) -> bool {
     let reasons = hold_reasons(ctx.input.spec, &node.node, ctx.now);
     reasons
         .iter()
-        .all(|reason| *reason == Reason::ClusterSuspended)
+        .all(|reason| *reason == Hold::ClusterSuspended)
         && !is_set_aside(node, ctx.now)
 }
 

@@ -100,7 +100,7 @@ pub fn plan_updates<'a>(input: &PlanInput<'a>, now: Timestamp) -> UpdatePlan<'a>
         {
             let first = *server.get_or_insert(node.name());
             if first != node.name() {
-                next = NextStep::Wait(WaitReason::for_reason(Reason::TooManyUnavailable));
+                next = NextStep::Wait(WaitReason::for_reason(Reason::ClusterUnhealthy));
             }
         }
 

@@ -5,11 +5,10 @@
 //! lost member of the quorum.
 
 use jiff::{SignedDuration, Timestamp};
-use updates_api::api::Reason;
 use updates_api::time_format::in_utc;
 
 use crate::input::{NodeInput, PlanInput};
-use crate::node_status::hold_reasons;
+use crate::node_status::{Hold, hold_reasons};
 
 /// Time for which a node that is not ready holds up other nodes. The time is three times the default
 /// of `timeouts.reboot`, and lets the evicted workloads settle on the remaining nodes.
@@ -31,8 +30,7 @@ struct Outage<'a> {
 
 impl<'a> Outage<'a> {
     fn of(node: &NodeInput<'a>, now: Timestamp) -> Option<Self> {
-        let is_suspended =
-            || hold_reasons(None, &node.node, now).contains(&Reason::ManuallySuspended);
+        let is_suspended = || hold_reasons(None, &node.node, now).contains(&Hold::NodeSuspended);
         let set_aside_at = match node.transaction() {
             Some(t) if node.is_broken() => t.since.0.checked_add(BROKEN_GRACE_PERIOD).ok(),
             None if !node.ready && is_suspended() => Some(Timestamp::MIN),

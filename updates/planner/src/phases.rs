@@ -54,7 +54,7 @@ pub(super) fn next<'i>(
         }
         if update.is_untouched() {
             return update.abort_update(
-                Reason::TooManyUnavailable,
+                Reason::ClusterUnhealthy,
                 "the node lost its update slot (a Lease that limits concurrent updates), and no \
                  other slot is free",
             );
@@ -273,7 +273,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             if self.agent_outcome() != Outcome::Done {
                 let message = self.agent_message("the update agent has not checked the host");
                 return if self.is_past_deadline() {
-                    self.abort_update(Reason::PrecheckTimedOut, &message)
+                    self.abort_update(Reason::Deferred, &message)
                 } else {
                     self.keep_waiting()
                 };
@@ -295,7 +295,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     fn check_pods(&self) -> Option<NextStep> {
         let Some(observation) = self.drain_observation() else {
             return Some(if self.is_past_deadline() {
-                self.abort_update(Reason::PrecheckTimedOut, "the pre-update checks timed out")
+                self.abort_update(Reason::Deferred, "the pre-update checks timed out")
             } else {
                 NextStep::Act(PlanAction::ObservePods)
             });
@@ -324,7 +324,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             transaction: &not_rebooted,
             ..*self
         };
-        Some(update.abort_update(Reason::RebootInhibited, inhibitor))
+        Some(update.abort_update(Reason::Deferred, inhibitor))
     }
 
     /// Returns the next step while the `prepare` or `upgrade` Job of an upgrade Plan runs. Calls
@@ -332,10 +332,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
     fn on_plan_job(&self, done: impl FnOnce() -> NextStep) -> NextStep {
         match self.job_state() {
             JobState::Done => done(),
-            JobState::Failed(message) => self.abort_update(Reason::PlanFailed, message),
-            JobState::Running if self.is_past_deadline() => {
-                self.abort_update(Reason::PlanFailed, "the Job of the upgrade Plan timed out")
-            }
+            JobState::Failed(message) => self.abort_update(Reason::CommandFailed, message),
+            JobState::Running if self.is_past_deadline() => self.abort_update(
+                Reason::CommandFailed,
+                "the Job of the upgrade Plan timed out",
+            ),
             JobState::Running => NextStep::Act(PlanAction::RunPlanJob),
         }
     }
@@ -349,7 +350,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         }
         match self.agent_outcome() {
             Outcome::Done if self.is_all_skipped() => {
-                self.abort_update(Reason::UpdatesSkipped, &self.agent_message(SKIPPED_MESSAGE))
+                self.abort_update(Reason::BlockedOnHost, &self.agent_message(SKIPPED_MESSAGE))
             }
             Outcome::Done => {
                 // The alerts are checked again, because the download may have taken an hour.
@@ -394,11 +395,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 self.continue_without_vip(self.transaction.clone())
             }
             Outcome::Failed | Outcome::Crashed => self.abort_update(
-                Reason::PreDrainFailed,
+                Reason::Deferred,
                 &self.agent_message("cannot move the VIP to another server"),
             ),
             _ if self.is_past_deadline() => self.abort_update(
-                Reason::PreDrainFailed,
+                Reason::Deferred,
                 &self.agent_message("timed out moving the VIP to another server"),
             ),
             _ => self.keep_waiting(),
@@ -412,11 +413,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         match self.agent_outcome() {
             Outcome::Done => self.on_pre_drain_job(),
             Outcome::Failed | Outcome::Crashed => self.abort_update(
-                Reason::PreDrainFailed,
+                Reason::Deferred,
                 &self.agent_message("cannot run the pre-drain command"),
             ),
             Outcome::Running if self.is_past_deadline() => self.abort_update(
-                Reason::PreDrainFailed,
+                Reason::Deferred,
                 &self.agent_message("the pre-drain command timed out"),
             ),
             Outcome::Running => self.keep_waiting(),
@@ -430,9 +431,9 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         let job = self.ctx.spec.hooks.pre_drain_job.as_ref();
         match job.map_or(&JobState::Done, |_| self.job_state()) {
             JobState::Done => self.begin_drain(self.transaction.clone()),
-            JobState::Failed(message) => self.abort_update(Reason::PreDrainFailed, message),
+            JobState::Failed(message) => self.abort_update(Reason::Deferred, message),
             JobState::Running if self.is_past_deadline() => {
-                self.abort_update(Reason::PreDrainFailed, "the pre-drain Job timed out")
+                self.abort_update(Reason::Deferred, "the pre-drain Job timed out")
             }
             JobState::Running => self.run_job(job),
         }
@@ -590,7 +591,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         }
         match self.agent_outcome() {
             Outcome::Done if self.is_all_skipped() => self.fail_with(
-                Reason::UpdatesSkipped,
+                Reason::BlockedOnHost,
                 &self.agent_message(SKIPPED_MESSAGE),
                 Phase::Verifying,
             ),
@@ -623,7 +624,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
                 Phase::Broken,
             ),
             Outcome::Running if self.has_started_install() => self.fail_with(
-                Reason::Hung,
+                Reason::Crashed,
                 &self.with_failed_checks("the installation stopped making progress"),
                 Phase::Broken,
             ),
@@ -755,11 +756,11 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         let t = self.transaction;
         match &t.failure.as_ref()?.reason {
             Reason::DownloadFailed
-            | Reason::UpdatesSkipped
+            | Reason::BlockedOnHost
             | Reason::PodDisruptionBudget
             | Reason::DrainFailed => Some(eligibility::digest_of(&t.packages, &t.patches)),
             // The failed versions are suspect or banned, so only a reboot waits.
-            reason if t.work == Work::Install && t.host_modified && backoff::is_harmful(reason) => {
+            reason if t.work == Work::Install && t.host_modified && reason.is_harmful() => {
                 Some(eligibility::digest_of(&[], &[]))
             }
             _ => None,
@@ -842,7 +843,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         let t = self.transaction;
         let Some(blocker) = &self.status?.reboot.blocked_by else {
             if self.reboot_hold() == Some(Permission::Banned) {
-                return Some(self.abort_update(Reason::SpecChanged, BANNED_KERNEL_MESSAGE));
+                return Some(self.abort_update(Reason::Banned, BANNED_KERNEL_MESSAGE));
             }
 
             let message = "the reboot would activate a suspect version";
@@ -870,7 +871,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             self.ctx.quorum_hold(self.node)
         } else {
             Some((
-                Reason::TooManyUnavailable,
+                Reason::ClusterUnhealthy,
                 "the node lost its update slot (a Lease that limits concurrent updates)".into(),
             ))
         };
@@ -919,7 +920,7 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
         // or reboot causes no harm, and must not hide the harm of the installation before it. A
         // host that was cut off only appeared not to start the installation.
         let is_superseded = |first: &Reason| {
-            backoff::is_blocker(first) && backoff::is_harmful(&reason)
+            backoff::is_blocker(first) && reason.is_harmful()
                 || *first == Reason::HostProblem && reason == Reason::RolledBack
         };
 
@@ -1110,10 +1111,10 @@ impl<'i, 'w> ActiveUpdate<'i, 'w> {
             Some(spec) if spec.suspend && spec.suspension.abort && self.awaits_kernel_reboot() => {
                 let message = "updates are suspended with suspension.abort, and the host has not \
                                booted the new kernel";
-                Some((Reason::ClusterSuspended, message.into()))
+                Some((Reason::ManuallySuspended, message.into()))
             }
             _ if self.awaits_kernel_reboot() && self.reboot_hold() == Some(Permission::Banned) => {
-                Some((Reason::SpecChanged, BANNED_KERNEL_MESSAGE.into()))
+                Some((Reason::Banned, BANNED_KERNEL_MESSAGE.into()))
             }
             _ if !self.is_untouched() || self.transaction.work == Work::Rollback => None,
             None => Some((
@@ -1172,7 +1173,7 @@ fn blocked_by<'b>(blockers: impl Iterator<Item = &'b PodBlocker>) -> Option<(Rea
     let all: Vec<_> = blockers.collect();
     let reason = match all.first()? {
         PodBlocker::Budget(_) | PodBlocker::Irreplaceable(_) => Reason::PodDisruptionBudget,
-        PodBlocker::Pod(_) => Reason::BlockingPod,
+        PodBlocker::Pod(_) => Reason::Deferred,
         PodBlocker::Unevictable(_) | PodBlocker::Transient(_) => Reason::DrainFailed,
     };
     let texts: Vec<_> = all.into_iter().map(PodBlocker::as_str).collect();

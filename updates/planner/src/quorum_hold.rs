@@ -40,7 +40,7 @@ impl EtcdState {
             Self::Voters(voters) if !voters.is_empty() => voters,
             Self::Unknown | Self::Voters(_) => {
                 let message = "cannot determine the health of the etcd members".to_owned();
-                return Some((Reason::QuorumUnknown, message));
+                return Some((Reason::ClusterUnhealthy, message));
             }
         };
 
@@ -59,7 +59,7 @@ impl EtcdState {
                  {needed} required)",
                 voters.len()
             );
-            (Reason::QuorumAtRisk, message)
+            (Reason::ClusterUnhealthy, message)
         })
     }
 }
@@ -100,15 +100,15 @@ mod tests {
         for (voters, h0) in [
             (vec![ok], None),
             (vec![ok, ok], None),
-            (vec![ok, down], Some(Reason::QuorumAtRisk)),
+            (vec![ok, down], Some(Reason::ClusterUnhealthy)),
             (vec![ok, ok, ok], None),
-            (vec![ok, ok, down], Some(Reason::QuorumAtRisk)),
+            (vec![ok, ok, down], Some(Reason::ClusterUnhealthy)),
             (vec![down, ok, ok], None),
             (vec![ok, ok, ok, ok], None),
-            (vec![ok, ok, ok, down], Some(Reason::QuorumAtRisk)),
+            (vec![ok, ok, ok, down], Some(Reason::ClusterUnhealthy)),
             (vec![ok, ok, ok, ok, down], None),
-            (vec![ok, ok, ok, down, down], Some(Reason::QuorumAtRisk)),
-            (vec![], Some(Reason::QuorumUnknown)),
+            (vec![ok, ok, ok, down, down], Some(Reason::ClusterUnhealthy)),
+            (vec![], Some(Reason::ClusterUnhealthy)),
         ] {
             assert_eq!(
                 etcd(&voters)
@@ -121,7 +121,7 @@ mod tests {
         insta::assert_snapshot!(etcd(&[ok, ok, down]).hold_reason("h0", |_| false).unwrap().1, @"etcd would lose quorum (3 members, 1 healthy without this server, 2 required)");
         assert_eq!(
             EtcdState::Unknown.hold_reason("h0", |_| false).unwrap().0,
-            Reason::QuorumUnknown
+            Reason::ClusterUnhealthy
         );
         assert_eq!(EtcdState::External.hold_reason("h0", |_| false), None);
     }

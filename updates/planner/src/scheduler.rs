@@ -11,7 +11,7 @@ use updates_api::api::{
     Version,
 };
 use updates_api::upgrade_plan::DuePlan;
-use updates_api::{NodeRequest, WaitReason, WindowGate};
+use updates_api::{NodeRequest, WaitReason, WindowGate, window_gate};
 
 use self::group_budget::GroupBudget;
 use super::canary::experiment;
@@ -179,7 +179,7 @@ pub(super) fn schedule_updates<'a>(
         let (status, task) = match due_work(node, eligibility, ctx) {
             Ok(work) => work,
             Err(reason) => {
-                if reason.as_ref().map(|wait| &wait.reason) == Some(&Reason::UpstreamUnhealthy) {
+                if reason.as_ref().map(|wait| &wait.reason) == Some(&Reason::ClusterUnhealthy) {
                     queued.push((node, None));
                 }
                 let obstacle = reason.map_or(NextStep::UpToDate, NextStep::Wait);
@@ -196,7 +196,7 @@ pub(super) fn schedule_updates<'a>(
         // The stored group status that the rules use can be older than the failure.
         let is_wave_held = task.is_none()
             && held_wave.is_some_and(|held| ctx.rules.node_scope(node).group.wave >= held);
-        let wave_hold = is_wave_held.then(|| WaitReason::for_reason(Reason::UpstreamUnhealthy));
+        let wave_hold = is_wave_held.then(|| WaitReason::for_reason(Reason::ClusterUnhealthy));
 
         candidates.push(UpdateCandidate {
             at,
@@ -233,7 +233,7 @@ pub(super) fn schedule_updates<'a>(
 
     let is_queued = |candidate: &&UpdateCandidate<'_, '_>| {
         let hold = candidate.hold.as_ref().map(|hold| &hold.reason);
-        !matches!(hold, Some(Reason::WindowClosed | Reason::WindowTooShort))
+        hold != Some(&Reason::WindowClosed)
     };
     let due = candidates.iter().filter(is_queued);
     queued.extend(due.map(|candidate| (candidate.node, candidate.task)));
@@ -359,7 +359,7 @@ fn order_candidates<'a: 'i, 'i>(
 /// Returns true if the last update harmed a node that has not recovered. A node without a due
 /// update no longer counts, for example because the harmful packages are now banned.
 fn is_harmed(spec: &NodeUpdateSpec, is_due: bool) -> bool {
-    let is_harmful = |failure: &UpdateFailure| backoff::is_harmful(&failure.reason);
+    let is_harmful = |failure: &UpdateFailure| failure.reason.is_harmful();
     let transaction = spec.transaction.as_ref();
     transaction
         .is_some_and(|t| t.phase == Phase::Broken || t.failure.as_ref().is_some_and(is_harmful))
@@ -401,16 +401,16 @@ fn due_work<'a: 'i, 'i>(
     // An administrator typically suspends updates first, and then rolls back.
     let is_rollback = ctx.input.spec.is_some() && request.is_some_and(|r| r.rollback.is_some());
     let holds = hold_reasons(ctx.input.spec, &node.node, ctx.now);
-    if let Some(reason) = holds.into_iter().next().filter(|_| !is_rollback) {
+    if let Some(hold) = holds.first().filter(|_| !is_rollback) {
         let end = hold_end(ctx.input.spec, &node.node, ctx.now);
-        return Err(Some(WaitReason::until(reason, end)));
+        return Err(Some(WaitReason::until(hold.reason(), end)));
     }
 
     let Some(status) = node.status() else {
         return wait(Reason::NotReported);
     };
     if is_agent_silent(status, ctx.now) {
-        return wait(Reason::AgentNotReporting);
+        return wait(Reason::NotReported);
     }
 
     let only_reboot = eligibility == Some(Eligibility::Reboot);
@@ -442,7 +442,7 @@ fn due_work<'a: 'i, 'i>(
         return wait(Reason::NodeNotReady);
     }
     if node.other_tool(ctx.now).is_some() {
-        return wait(Reason::OperationInProgress);
+        return wait(Reason::Deferred);
     }
 
     if let Some(request) = request {
@@ -487,7 +487,11 @@ fn start_hold(
             if duration
                 .is_some_and(|duration| !estimate::fits_windows(duration, remaining, group.windows))
             {
-                return Some(WaitReason::for_reason(Reason::WindowTooShort));
+                let opens = match window_gate(group.windows, &ctx.spec.blackouts, end) {
+                    WindowGate::Closed(opens) => opens,
+                    WindowGate::Open(_) | WindowGate::Always => Some(end),
+                };
+                return Some(WaitReason::until(Reason::WindowClosed, opens));
             }
         }
         WindowGate::Always => {}
@@ -503,7 +507,7 @@ fn start_hold(
         // The update that is rolled back may be the cause of the alerts and of the outages.
         Some(NodeTask::Request(request)) if request.rollback.is_some() => ctx.server_hold(node),
         _ if ctx.outages.halt.is_some() => {
-            return Some(WaitReason::for_reason(Reason::TooManyUnavailable));
+            return Some(WaitReason::for_reason(Reason::ClusterUnhealthy));
         }
         _ => ctx.cluster_hold(node),
     }?;
@@ -521,23 +525,18 @@ fn updates_hold(
 ) -> Option<WaitReason> {
     let retry = eligibility::active_backoff(node, status, ctx.rules).filter(|_| !requested);
     if let Some(retry) = retry {
-        let reason = &retry.failure.reason;
-        let reason = if backoff::is_failure(reason) && *reason != Reason::UpdatesSkipped {
-            Reason::RetryLater
-        } else {
-            reason.clone()
-        };
+        let reason = retry.failure.reason.clone();
         return Some(WaitReason::until(reason, Some(retry.not_before.0)));
     }
 
     let next_reboot = backoff::next_reboot_time(&status.history, &ctx.spec.timeouts)
         .filter(|at| only_reboot && !requested && *at > ctx.now);
     if next_reboot.is_some() {
-        return Some(WaitReason::until(Reason::RebootStillRequired, next_reboot));
+        return Some(WaitReason::until(Reason::Deferred, next_reboot));
     }
 
     let waits = ctx.rules.node_scope(node).group.is_upstream_unhealthy();
-    waits.then(|| WaitReason::for_reason(Reason::UpstreamUnhealthy))
+    waits.then(|| WaitReason::for_reason(Reason::ClusterUnhealthy))
 }
 
 /// Returns true if a request is currently valid, has not been attempted on this node, and has not
@@ -724,10 +723,10 @@ impl<'i> StartBudget<'i> {
                 step.clone()
             } else if self.blocked_by_outage {
                 let until = ctx.outages.next_change();
-                NextStep::Wait(WaitReason::until(Reason::TooManyUnavailable, until))
+                NextStep::Wait(WaitReason::until(Reason::ClusterUnhealthy, until))
             } else {
                 let reason = match () {
-                    () if passed_over == Some(index) => Reason::HoldsVirtualIP,
+                    () if passed_over == Some(index) => Reason::Queued,
                     () if behind_canary.contains(&index) => Reason::WaitingForCanary,
                     () => self
                         .group_hold(candidate, ctx)

@@ -150,17 +150,14 @@ pub fn current_fixes(
     let reasons: BTreeMap<_, _> = stored
         .nodes
         .iter()
-        .map(|node| (node.id.as_str(), &node.rpm_packages.reason))
+        .map(|node| (node.id.as_str(), &node.rpm_packages))
         .collect();
     for (name, next) in &mut plan.nodes {
-        if let Some(Some(
-            reason @ (Reason::AlertsFiring
-            | Reason::QuorumAtRisk
-            | Reason::QuorumUnknown
-            | Reason::OperationInProgress),
-        )) = reasons.get(name)
+        if let Some(items) = reasons.get(name)
+            && let Some(reason @ (Reason::ClusterUnhealthy | Reason::Deferred)) = &items.reason
         {
-            *next = NextStep::Wait(WaitReason::for_reason(reason.clone()));
+            let until = items.until.as_ref().map(|until| until.0);
+            *next = NextStep::Wait(WaitReason::until(reason.clone(), until));
         }
     }
 

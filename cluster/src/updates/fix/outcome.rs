@@ -167,7 +167,10 @@ impl NodeProgress<'_> {
             return self.without_lookup(status);
         };
         let Some(listing) = &status.packages else {
-            return (FixState::Unknown, Reason::NotSupported.clause());
+            return (
+                FixState::Unknown,
+                "the host has no supported package manager".into(),
+            );
         };
         if let Some(error) = &listing.error {
             return (FixState::Unknown, error.clone());

@@ -357,7 +357,7 @@ fn describes_the_obstacle_to_a_requested_update() {
     ");
     assert_eq!(
         obstacle(json!({ "suspend": true }), "due"),
-        describe_reason(&Reason::ClusterSuspended)
+        describe_reason(&Reason::ManuallySuspended)
     );
 }
 

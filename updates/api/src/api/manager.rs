@@ -504,14 +504,18 @@ pub struct ItemsStatus {
 }
 
 impl ItemsStatus {
-    /// Returns true if an update is past its delay, and the operator is responsible for the update.
+    /// Returns true if an update is past its delay, and the operator is able to install the update.
     pub fn has_due_work(&self) -> bool {
-        let is_idle = |reason: &Reason| {
-            reason.blocks_one_package()
-                || matches!(reason, Reason::WaitingForStageDelay | Reason::HostManaged)
-        };
-        matches!(self.status, State::Pending | State::Blocked)
-            && !self.reason.as_ref().is_some_and(is_idle)
+        let is_idle = matches!(
+            self.reason,
+            Some(
+                Reason::Banned
+                    | Reason::BlockedOnHost
+                    | Reason::WaitingForStageDelay
+                    | Reason::HostManaged
+            )
+        );
+        matches!(self.status, State::Pending | State::Blocked) && !is_idle
     }
 }
 

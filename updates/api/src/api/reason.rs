@@ -5,6 +5,8 @@ use std::fmt;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
+use crate::names::{INSTANCE, NAMESPACE};
+
 /// Defines a string enum for status values. An unknown value, such as a value from a later
 /// version, is preserved unchanged.
 macro_rules! words {
@@ -94,157 +96,73 @@ words! {
 }
 
 words! {
-    /// Machine-readable reason for the update state of a node, or for a failed update.
+    /// Machine-readable reason for the update state of a node, or for a failed update. Causes with
+    /// the same remedy share a reason, and a message has the details.
     Reason {
-        /// The node has the label maintenance.virtuozzo.io/suspend.
+        /// A label or a setting suspends updates.
         ManuallySuspended,
-        /// Updates are suspended for the cluster.
-        ClusterSuspended,
-        /// Updates are suspended on storage nodes.
-        StorageNode,
-        /// The node's stage label is not fast, slow, stable or auto.
-        InvalidStage,
-        /// The spec is invalid.
+        /// A setting or a stage label is invalid.
         InvalidSpec,
-        /// No maintenance window is open.
+        /// No maintenance window with enough time is open.
         WindowClosed,
-        /// The update agent has not reported yet.
-        NotReported,
-        /// The update agent has not reported for more than 25 hours.
-        AgentNotReporting,
-        /// The check for updates failed.
-        CheckFailed,
-        /// The last successful check for updates is more than 25 hours old.
-        CheckOutdated,
-        /// A package repository is unreachable or unusable.
-        RepositoryUnreachable,
-        /// The host has no supported tool for this kind of update.
-        NotSupported,
-        /// The package manager holds or locks the package.
-        PackageHeld,
-        /// A pin, a priority or the vendor selects another version.
-        PackagePinned,
-        /// The package manager or the host's update policy excludes the package.
-        PackageExcluded,
-        /// The update comes from a repository that is not selected.
-        RepositoryNotSelected,
-        /// The update requires a removal, or a package that cannot be installed.
-        KeptBack,
-        /// The update is installed, but the old version is still running.
-        NotRunning,
-        /// The update is available, but is not installed.
-        NotInstalled,
-        /// The host's own updater is responsible for the update.
-        HostManaged,
+        /// The update is still within its delay.
+        WaitingForStageDelay,
+        /// Other nodes, node groups or clusters must complete the update first.
+        WaitingForCanary,
+        /// The node is downloading its updates, or is queued behind other nodes.
+        Queued,
         /// An update is in progress.
         Updating,
-        /// The node has not recovered from its update.
-        Broken,
-        /// The available updates are still within the stage delay or the security delay.
-        WaitingForStageDelay,
-        /// The update is banned or excluded.
-        Banned,
         /// The update is waiting for approval.
         NotApproved,
-        /// The node is not ready.
-        NodeNotReady,
-        /// The update is not expected to finish before the maintenance window closes.
-        WindowTooShort,
-        /// The last update failed and will be retried.
-        RetryLater,
-        /// The host still requires a reboot after a recent reboot, so the next reboot is deferred.
-        RebootStillRequired,
-        /// The host must not reboot because it might not boot again, for example because its new
-        /// kernel has no initrd.
-        RebootBlocked,
-        /// A systemd inhibitor lock on the host defers the reboot.
-        RebootInhibited,
+        /// The update is banned or excluded.
+        Banned,
         /// The update failed on a node, and is withheld until it is released or banned.
         Suspect,
-        /// Another node must complete the update first.
-        WaitingForCanary,
-        /// The nodes of an earlier stage must complete the update first.
-        WaitingForEarlierStage,
-        /// An earlier node group or upstream cluster is unhealthy.
-        UpstreamUnhealthy,
-        /// An earlier node group or upstream cluster has not finished installing or soaking the
-        /// update.
-        WaitingForUpstream,
-        /// Blocking alerts are firing, or Prometheus is unreachable.
-        AlertsFiring,
-        /// Too many nodes are unavailable.
-        TooManyUnavailable,
-        /// Another node in the same failure domain is updating or not ready.
-        TopologyBusy,
-        /// The node is downloading its updates, or is waiting to download them.
-        Downloading,
-        /// The node is queued behind other nodes.
-        Queued,
-        /// Updating the server would cause etcd to lose quorum.
-        QuorumAtRisk,
-        /// The health of the etcd members is unknown.
-        QuorumUnknown,
-        /// Another cluster operation, such as an upgrade, is in progress.
-        OperationInProgress,
-        /// The server holds the VIP and is updated after the other servers.
-        HoldsVirtualIP,
-        /// A pod disruption budget or an unrecovered workload blocks the drain.
+        /// The operator does not manage the update.
+        HostManaged,
+        /// The update agent has not reported a recent check for updates.
+        NotReported,
+        /// The check for updates failed, or a package repository is unreachable.
+        CheckFailed,
+        /// Something on the host blocks a package.
+        BlockedOnHost,
+        /// The host might not boot again, so it must not reboot.
+        RebootBlocked,
+        /// The node is not ready.
+        NodeNotReady,
+        /// The node has not recovered from its update.
+        Broken,
+        /// Unavailable nodes, etcd or alerts make an update unsafe.
+        ClusterUnhealthy,
+        /// A pod, a hook, a lock or another operation has deferred the update.
+        Deferred,
+        /// A pod disruption budget or a workload that cannot lose a pod blocks the drain.
         PodDisruptionBudget,
-        /// A pod on the node blocks updates.
-        BlockingPod,
-        /// The pre-update checks timed out.
-        PrecheckTimedOut,
-        /// The update was aborted because the spec changed.
-        SpecChanged,
-        /// All due updates were skipped because they depend on updates that are not due, or because
-        /// the host rejected them.
-        UpdatesSkipped,
-        /// The download of the updates failed.
-        DownloadFailed,
-        /// The VIP did not move to another server, or a pre-drain hook failed.
-        PreDrainFailed,
         /// The node could not be drained.
         DrainFailed,
-        /// The installation failed.
-        InstallFailed,
+        /// The download of the updates failed.
+        DownloadFailed,
+        /// Another process was using the package manager.
+        PackageManagerLocked,
         /// The installation failed because of the host, for example because a disk is full.
         HostProblem,
-        /// The installation was deferred because another process was using the package manager.
-        PackageManagerLocked,
-        /// The host rebooted or the installer was killed during the installation.
+        /// The installation failed.
+        InstallFailed,
+        /// The host crashed or the installer stopped responding during the installation.
         Crashed,
-        /// The installation stopped making progress.
-        Hung,
-        /// The Job of an upgrade Plan failed.
-        PlanFailed,
-        /// The requested command failed.
-        CommandFailed,
         /// The host did not reboot, did not return in time, or did not boot the new kernel.
         RebootFailed,
         /// The node failed its health checks after the update.
         HealthCheckFailed,
         /// The host or an administrator rolled the update back.
         RolledBack,
-        /// The requested rollback failed.
-        RollbackFailed,
+        /// A requested command or rollback, or the Job of an upgrade Plan, failed.
+        CommandFailed,
     }
 }
 
 impl Reason {
-    /// Returns true if the reason concerns one package, so that other updates continue.
-    pub fn blocks_one_package(&self) -> bool {
-        matches!(
-            self,
-            Self::Banned
-                | Self::PackageHeld
-                | Self::PackagePinned
-                | Self::PackageExcluded
-                | Self::RepositoryNotSelected
-                | Self::KeptBack
-                | Self::NotRunning
-        )
-    }
-
     /// Returns the meaning in a form that can continue a sentence.
     pub fn clause(&self) -> String {
         let mut meaning = self.meaning().to_owned();
@@ -255,11 +173,99 @@ impl Reason {
         }
         meaning
     }
-}
 
-impl Reason {
+    /// Returns the instructions that remove this reason on `node`, as complete sentences.
+    pub fn remedy(&self, node: &str) -> String {
+        let then_run = |repair: &str| format!("{repair}, then run `smartup updates run {node}`.");
+        match self {
+            Self::ManuallySuspended => format!("Run `smartup updates resume {node}`."),
+            Self::InvalidSpec => {
+                format!("Run `kubectl -n {NAMESPACE} edit updatemanager {INSTANCE}`.")
+            }
+            Self::WindowClosed => "To update now, run `smartup updates run --all`.".into(),
+            Self::WaitingForStageDelay => {
+                "To install a package now, run `smartup updates run --all --package NAME`.".into()
+            }
+            Self::WaitingForCanary | Self::Queued | Self::Updating => {
+                "To follow the progress, run `smartup updates status --watch`.".into()
+            }
+            Self::NotApproved => {
+                "Run `smartup updates plan`, then `smartup updates approve`.".into()
+            }
+            Self::Banned => "Newer versions of a banned package are installed as usual.".into(),
+            Self::Suspect => "Trials find the bad package, and release the other packages.".into(),
+            Self::HostManaged => "Install the update with the host's package manager.".into(),
+            Self::NotReported => format!(
+                "Check the update agent on {node} with `kubectl -n {NAMESPACE} get pods -o wide`."
+            ),
+            Self::CheckFailed => format!(
+                "Repair the package repositories of {node}, then run `smartup updates check`."
+            ),
+            Self::BlockedOnHost => {
+                format!("Remove the cause on {node}, then run `smartup updates check`.")
+            }
+            Self::NodeNotReady => format!(
+                "Start or repair {node}. If the host is gone for good, run `smartup remove {node}`."
+            ),
+            Self::Broken => format!(
+                "Repair {node}. For the details of the update, run `smartup updates history {node}`."
+            ),
+            Self::ClusterUnhealthy => "Run `smartup doctor`, and repair what it reports.".into(),
+            Self::PodDisruptionBudget => {
+                then_run("Repair the workload, add a replica or relax its budget")
+            }
+            Self::RebootBlocked | Self::HostProblem => then_run("Repair the host"),
+            Self::Deferred
+            | Self::DrainFailed
+            | Self::DownloadFailed
+            | Self::PackageManagerLocked => then_run("Remove the cause"),
+            Self::InstallFailed
+            | Self::Crashed
+            | Self::RebootFailed
+            | Self::HealthCheckFailed
+            | Self::RolledBack
+            | Self::CommandFailed
+            | Self::Other(_) => format!("For details, run `smartup updates history {node}`."),
+        }
+    }
+
     /// Returns true if a node can still install the updates that need no drain after this failure.
     pub fn blocks_only_drains(&self) -> bool {
         matches!(self, Self::PodDisruptionBudget | Self::DrainFailed)
+    }
+
+    /// Returns true if an update with this failure was aborted because it is no longer permitted.
+    pub fn is_withdrawal(&self) -> bool {
+        matches!(
+            self,
+            Self::ManuallySuspended
+                | Self::InvalidSpec
+                | Self::WaitingForStageDelay
+                | Self::WaitingForCanary
+                | Self::NotApproved
+                | Self::Banned
+                | Self::Suspect
+                | Self::HostManaged
+        )
+    }
+
+    /// Returns true if the update itself failed, and false if the update was only deferred.
+    pub fn is_failure(&self) -> bool {
+        matches!(
+            self,
+            Self::DownloadFailed | Self::BlockedOnHost | Self::CommandFailed | Self::HostProblem
+        ) || self.is_harmful()
+    }
+
+    /// Returns true if the update harmed the node.
+    pub fn is_harmful(&self) -> bool {
+        matches!(
+            self,
+            Self::InstallFailed
+                | Self::Crashed
+                | Self::RebootFailed
+                | Self::HealthCheckFailed
+                | Self::RolledBack
+        )
     }
 }

@@ -415,7 +415,7 @@ pub(super) mod tests {
             backoff: UpdateBackoff {
                 due_digest: None,
                 failure: UpdateFailure {
-                    reason: Reason::PlanFailed,
+                    reason: Reason::CommandFailed,
                     message: String::new(),
                     at: k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(now),
                 },

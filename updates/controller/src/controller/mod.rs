@@ -458,6 +458,7 @@ impl LeadingController {
             let nodes = decided.nodes.iter().map(|(name, next)| NodeStep {
                 next,
                 phase: cluster.phase_of(name),
+                is_server: cluster.nodes.get(name).is_some_and(|node| node.server),
             });
             let pass = PassSummary {
                 decided_at: now,

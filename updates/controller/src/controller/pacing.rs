@@ -36,6 +36,7 @@ pub(super) struct NodeStep<'a> {
     pub(super) next: &'a NextStep,
     /// The phase of the node's update. `None` if no update is in progress.
     pub(super) phase: Option<Phase>,
+    pub(super) is_server: bool,
 }
 
 /// The cluster-wide facts about a successful reconcile pass that determine the delay before the
@@ -102,10 +103,10 @@ fn poll_interval(node: NodeStep<'_>) -> Option<Duration> {
     match node.next {
         NextStep::Act(PlanAction::Evict) => Some(DRAIN_INTERVAL),
         NextStep::Wait(wait) => {
-            let is_held = matches!(
-                wait.reason,
-                Reason::QuorumAtRisk | Reason::QuorumUnknown | Reason::OperationInProgress
-            );
+            // No watch reports the health of etcd, or the end of a cluster operation.
+            let is_held = node.is_server
+                && matches!(wait.reason, Reason::ClusterUnhealthy | Reason::Deferred)
+                && (wait.until.is_none() || node.phase.is_some());
             // The health checks are repeated during `healthChecks.settleTime`.
             (is_held || node.phase == Some(Phase::Recovering)).then_some(POLL_INTERVAL)
         }
@@ -154,7 +155,14 @@ mod tests {
     }
 
     fn pace(steps: &[NextStep], phase: Option<Phase>, pass: &PassSummary) -> Pace {
-        Pace::after_pass(steps.iter().map(|next| NodeStep { next, phase }), pass)
+        Pace::after_pass(
+            steps.iter().map(|next| NodeStep {
+                next,
+                phase,
+                is_server: true,
+            }),
+            pass,
+        )
     }
 
     #[test]
@@ -173,15 +181,27 @@ mod tests {
 
     #[test]
     fn only_state_without_a_watch_is_polled() {
-        for (reason, phase, pause) in [
-            (Reason::Queued, None, HEARTBEAT_INTERVAL),
-            (Reason::QuorumAtRisk, None, POLL_INTERVAL),
-            (Reason::QuorumUnknown, None, POLL_INTERVAL),
-            (Reason::OperationInProgress, None, POLL_INTERVAL),
-            (Reason::Updating, Some(Phase::Verifying), HEARTBEAT_INTERVAL),
-            (Reason::Updating, Some(Phase::Recovering), POLL_INTERVAL),
+        let draining = Some(Phase::Draining);
+        for (reason, until, phase, pause) in [
+            (Reason::Queued, None, None, HEARTBEAT_INTERVAL),
+            (Reason::ClusterUnhealthy, None, None, POLL_INTERVAL),
+            (Reason::ClusterUnhealthy, Some(600), draining, POLL_INTERVAL),
+            (Reason::Deferred, None, None, POLL_INTERVAL),
+            (Reason::Deferred, Some(600), None, HEARTBEAT_INTERVAL),
+            (
+                Reason::Updating,
+                Some(600),
+                Some(Phase::Verifying),
+                HEARTBEAT_INTERVAL,
+            ),
+            (
+                Reason::Updating,
+                Some(600),
+                Some(Phase::Recovering),
+                POLL_INTERVAL,
+            ),
         ] {
-            let steps = [wait(reason, Some(600))];
+            let steps = [wait(reason, until)];
             assert_eq!(pace(&steps, phase, &idle()).pause, pause, "{steps:?}");
         }
     }

@@ -64,7 +64,7 @@ impl Announcements {
 fn stop_cause(node: &NodeAssessment) -> Option<(&Reason, SignedDuration)> {
     match (&node.unchecked, node.status()) {
         // A new update agent reports no listing until its first check has finished.
-        (Some(reason @ (Reason::NotReported | Reason::NotSupported)), _) => {
+        (Some(reason @ (Reason::NotReported | Reason::CheckFailed)), _) => {
             Some((reason, GRACE_PERIOD))
         }
         (Some(reason), _) => Some((reason, SignedDuration::ZERO)),
@@ -72,8 +72,8 @@ fn stop_cause(node: &NodeAssessment) -> Option<(&Reason, SignedDuration)> {
             let is_expected = matches!(
                 reason,
                 Reason::ManuallySuspended
-                    | Reason::ClusterSuspended
-                    | Reason::StorageNode
+                    | Reason::ManuallySuspended
+                    | Reason::ManuallySuspended
                     | Reason::NotApproved
             );
             (!is_expected && !reason.blocks_one_package()).then_some((reason, GRACE_PERIOD))
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_cause_that_often_ends_by_itself_has_a_grace_period() {
-        for reason in [Reason::NotReported, Reason::AlertsFiring] {
+        for reason in [Reason::NotReported, Reason::ClusterUnhealthy] {
             assert_eq!(
                 announced(&node(reason), DAY, |_| 1),
                 [(30, Notice::Stopped)]
@@ -212,7 +212,7 @@ mod tests {
     fn a_held_fix_is_announced_only_when_it_is_overdue() {
         let held = NodeAssessment {
             oldest_missing_fix: Some(Timestamp::UNIX_EPOCH),
-            ..node(Reason::PackageHeld)
+            ..node(Reason::BlockedOnHost)
         };
         assert_eq!(
             announced(&held, 9 * DAY, |_| 1),

@@ -446,7 +446,7 @@ fn status_events(before: &UpdateManagerStatus, after: &UpdateManagerStatus) -> V
         if has_unreachable_repository(node) && !has_unreachable_repository(was) {
             events.push(EventRecord {
                 node: Some(node.id.clone()),
-                reason: Reason::RepositoryUnreachable.to_string(),
+                reason: Reason::CheckFailed.to_string(),
                 is_warning: true,
                 note: "a package repository is unreachable (see the NodeUpdate of this node for \
                      details)"
@@ -480,12 +480,12 @@ fn own_suspension(node: &NodeStatus) -> Option<Reason> {
     (node.rpm_packages.status == State::Suspended)
         .then(|| node.rpm_packages.reason.clone())
         .flatten()
-        .filter(|r| !matches!(r, Reason::ClusterSuspended | Reason::InvalidSpec))
+        .filter(|r| !matches!(r, Reason::ManuallySuspended | Reason::InvalidSpec))
 }
 
 /// Returns true if a package repository of the node is unreachable.
 fn has_unreachable_repository(node: &NodeStatus) -> bool {
-    node.rpm_packages.reason == Some(Reason::RepositoryUnreachable)
+    node.rpm_packages.reason == Some(Reason::CheckFailed)
 }
 
 #[cfg(test)]

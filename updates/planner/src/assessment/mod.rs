@@ -53,8 +53,9 @@ fn map_nodes<T>(
                 node,
                 rules: &rules,
                 scope: rules.node_scope(node),
-                suspension: hold
-                    .map(|reason| PatchStatus::of(reason, hold_end(input.spec, &node.node, now))),
+                suspension: hold.map(|hold| {
+                    PatchStatus::of(hold.reason(), hold_end(input.spec, &node.node, now))
+                }),
                 work: work_status(node, next, needs_person),
                 needs_person,
             })
@@ -69,7 +70,7 @@ fn work_status(node: &NodeInput<'_>, next: &NextStep, needs_person: bool) -> Opt
         (
             None,
             NextStep::Act(PlanAction::SetDownload(Some(_)) | PlanAction::FailDownload { .. }),
-        ) => Reason::Downloading,
+        ) => Reason::Queued,
         (None, NextStep::UpToDate | NextStep::Act(PlanAction::SetDownload(None))) => return None,
         (Some(_), _) | (None, NextStep::Act(_)) => Reason::Updating,
         (None, NextStep::Wait(wait)) if wait.reason == Reason::Suspect => {
@@ -149,7 +150,7 @@ impl Assessor<'_> {
         let assessment = self.assess();
         let available = self.package_builds().into_iter().filter_map(|package| {
             let status = match &assessment.packages {
-                PatchStatus::Unknown(reason) if *reason != Reason::RepositoryUnreachable => {
+                PatchStatus::Unknown(_) if !self.has_recent_listing() => {
                     assessment.packages.clone()
                 }
                 _ => self
@@ -191,17 +192,20 @@ impl Assessor<'_> {
     fn recent_report(&self) -> Result<&NodeUpdateStatus, Reason> {
         match self.node.status() {
             None => Err(Reason::NotReported),
-            Some(report) if is_agent_silent(report, self.rules.now) => {
-                Err(Reason::AgentNotReporting)
-            }
+            Some(report) if is_agent_silent(report, self.rules.now) => Err(Reason::NotReported),
             Some(report) => Ok(report),
         }
+    }
+
+    fn has_recent_listing(&self) -> bool {
+        let now = self.rules.now;
+        self.recent_report().is_ok() && self.listing().is_some_and(|l| l.is_recent(now))
     }
 
     fn unchecked_packages(&self) -> Option<Reason> {
         match self.recent_report().map(|report| &report.packages) {
             Err(reason) => Some(reason),
-            Ok(None) => Some(Reason::NotSupported),
+            Ok(None) => Some(Reason::CheckFailed),
             Ok(Some(listing)) => listing.unchecked_reason(self.rules.now),
         }
     }
@@ -244,11 +248,12 @@ impl Assessor<'_> {
         let next = packages.iter().filter_map(|package| package.any).min();
         let has_work = next == Some(Permission::Yes) || has_all_patches && self.work.is_some();
 
-        match self.unchecked_packages() {
-            // The updates from the other repositories are still installed.
-            None | Some(Reason::RepositoryUnreachable) if has_work => return self.due_status(),
-            Some(reason) => return PatchStatus::Unknown(reason),
-            None => {}
+        // If one repository is unreachable, the updates from the others are still installed.
+        if has_work && self.has_recent_listing() {
+            return self.due_status();
+        }
+        if let Some(reason) = self.unchecked_packages() {
+            return PatchStatus::Unknown(reason);
         }
 
         if let Some(requested) = next.filter(|_| self.scope.fix.is_released()) {
@@ -339,10 +344,10 @@ impl Assessor<'_> {
             Permission::Soaking(_) | Permission::WaitingForUpstream
                 if self.scope.group.is_upstream_unhealthy() =>
             {
-                (Reason::UpstreamUnhealthy, None)
+                (Reason::ClusterUnhealthy, None)
             }
-            Permission::Soaking(until) => (Reason::WaitingForUpstream, Some(until)),
-            Permission::WaitingForUpstream => (Reason::WaitingForUpstream, None),
+            Permission::Soaking(until) => (Reason::WaitingForCanary, Some(until)),
+            Permission::WaitingForUpstream => (Reason::WaitingForCanary, None),
             Permission::TooNew(until) => (Reason::WaitingForStageDelay, Some(until)),
             Permission::Banned => (Reason::Banned, None),
             Permission::AfterRequestedFix => (Reason::Queued, None),

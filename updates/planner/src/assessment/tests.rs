@@ -97,7 +97,7 @@ fn a_missing_fix_is_waiting_or_blocked() {
         (
             json!({ "suspend": true }),
             &due,
-            PatchStatus::Blocked(Reason::ClusterSuspended),
+            PatchStatus::Blocked(Reason::ManuallySuspended),
         ),
         (
             json!({ "host": { "installer": "host" } }),
@@ -107,12 +107,12 @@ fn a_missing_fix_is_waiting_or_blocked() {
         (
             json!({}),
             &blocked(&old, "Held"),
-            PatchStatus::Blocked(Reason::PackageHeld),
+            PatchStatus::Blocked(Reason::BlockedOnHost),
         ),
         (
             json!({}),
             &blocked(&old, "NotRunning"),
-            PatchStatus::Blocked(Reason::NotRunning),
+            PatchStatus::Blocked(Reason::BlockedOnHost),
         ),
     ] {
         let report = report(spec, packages);
@@ -127,13 +127,9 @@ fn a_failed_stale_or_partial_check_is_unknown_even_during_a_suspension() {
         (
             "checkedAt",
             json!("2026-11-20T10:59:59Z"),
-            Reason::CheckOutdated,
+            Reason::NotReported,
         ),
-        (
-            "unreachable",
-            json!(["vendor"]),
-            Reason::RepositoryUnreachable,
-        ),
+        ("unreachable", json!(["vendor"]), Reason::CheckFailed),
     ] {
         let mut packages = listing(&[]);
         packages[field] = value;
@@ -171,7 +167,7 @@ fn a_fix_that_awaits_a_reboot_is_blocked_only_if_reboots_are_disabled() {
         ),
         (
             json!({ "reboot": "never" }),
-            PatchStatus::Blocked(Reason::NotRunning),
+            PatchStatus::Blocked(Reason::BlockedOnHost),
         ),
     ] {
         let report = report_with(spec, json!({}), &packages, "yes");
@@ -184,16 +180,19 @@ fn a_held_ordinary_update_is_not_missing_but_a_kept_back_update_is() {
     let update = json!({ "name": "vim=2", "since": OLD });
     let status = |cause| report(json!({}), &blocked(&update, cause)).status;
     assert_eq!(status("Held"), PatchStatus::UpToDate);
-    assert_eq!(status("KeptBack"), PatchStatus::Blocked(Reason::KeptBack));
+    assert_eq!(
+        status("KeptBack"),
+        PatchStatus::Blocked(Reason::BlockedOnHost)
+    );
 }
 
 #[test]
 fn a_report_keeps_a_cause_that_only_the_controller_observes() {
-    let items = json!({ "status": "Blocked", "reason": "AlertsFiring" });
+    let items = json!({ "status": "Blocked", "reason": "ClusterUnhealthy" });
     let stored = json!({ "nodes": [{ "id": "h1", "readyKernel": items, "rpmPackages": items }] });
     let report = report_with(json!({}), stored, &listing(&[fix("ssl=2", OLD)]), "no");
     assert_eq!(
         report.fixes[0].1,
-        PatchStatus::Blocked(Reason::AlertsFiring)
+        PatchStatus::Blocked(Reason::ClusterUnhealthy)
     );
 }

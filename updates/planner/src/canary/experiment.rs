@@ -107,7 +107,7 @@ pub(super) fn result_of(t: &UpdateTransaction, policy: Rollbacks) -> AttemptResu
     use RollbackOutcome::{Failed, Impossible, Ineffective, Pending, Restored, Succeeded};
 
     let reason = t.failure.as_ref().map(|failure| &failure.reason);
-    let has_crashed = matches!(reason, Some(Reason::Crashed | Reason::Hung));
+    let has_crashed = reason == Some(&Reason::Crashed);
     let is_automatic = policy == Rollbacks::Automatic && t.rollback_request().is_none();
 
     match t.rollback_outcome() {

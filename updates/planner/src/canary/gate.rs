@@ -113,10 +113,8 @@ impl<'i> CanaryGate<'i> {
         let rank = Rank::of(node);
         versions.find_map(|version| {
             let first = *self.first.get(&version)?;
-            if first.stage < rank.stage {
-                return Some(Reason::WaitingForEarlierStage);
-            }
-            (first < rank && !self.proven.contains(&version)).then_some(Reason::WaitingForCanary)
+            let is_unproven = first < rank && !self.proven.contains(&version);
+            (first.stage < rank.stage || is_unproven).then_some(Reason::WaitingForCanary)
         })
     }
 

@@ -15,7 +15,6 @@ use updates_api::{TransactionId, WaitReason};
 
 use super::experiment;
 use super::suspects::{self, take_deferred};
-use crate::backoff;
 use crate::context::PlanContext;
 use crate::input::{NodeInput, PlanInput};
 use crate::plan::{NextStep, PlanAction};
@@ -143,7 +142,7 @@ fn record_completion(results: &mut CanaryStatus, node: &NodeInput<'_>, t: &Updat
             .is_none_or(|failure| match &failure.reason {
                 Reason::RebootFailed => true,
                 Reason::PackageManagerLocked => false,
-                reason => !backoff::is_failure(reason),
+                reason => !reason.is_failure(),
             });
     // With `reboot: never`, the operator would wait forever for the reboot.
     let awaits_reboot = t.reboot != Reboots::Never

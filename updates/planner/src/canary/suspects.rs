@@ -14,8 +14,8 @@ use super::experiment;
 use crate::eligibility::listed_updates;
 use crate::input::{NodeInput, PlanInput};
 use crate::selection::groups;
+use crate::versions;
 use crate::versions::{MAX_VERSIONS, fit_versions};
-use crate::{backoff, versions};
 
 /// Maximum number of suspects. Each contains a message of up to 1 KB.
 const MAX_SUSPECTS: usize = 64;
@@ -111,8 +111,11 @@ fn blaming_failure(node: &NodeInput<'_>, t: &UpdateTransaction) -> Option<Update
         }
         // A host that refused to reboot has not tried the versions.
         Some(Reason::RebootFailed) => is_broken || t.rollback.is_some() || node.has_rebooted(t),
-        Some(Reason::NodeNotReady | Reason::PlanFailed) => true,
-        Some(reason) if backoff::is_failure(reason) => backoff::is_harmful(reason),
+        Some(Reason::NodeNotReady) => true,
+        Some(Reason::CommandFailed) if t.plan.is_some() => true,
+        Some(reason) if reason.is_failure() && *reason != Reason::CommandFailed => {
+            reason.is_harmful()
+        }
         _ if is_broken => {
             return Some(UpdateFailure {
                 reason: Reason::Broken,
@@ -153,7 +156,7 @@ pub(super) fn record_progress(
         .failed_requests
         .extend(request.filter(|_| t.failure.is_some()));
 
-    let is_skipped = t.failure.iter().any(|f| f.reason == Reason::UpdatesSkipped);
+    let is_skipped = t.failure.iter().any(|f| f.reason == Reason::BlockedOnHost);
     if let Some(failure) = blaming_failure(node, t) {
         record_failure(results, node, t, failure, input);
     } else if t.phase == Phase::PreparingTrial && t.failure.is_none() {

@@ -181,31 +181,58 @@ fn check_token(spec: &UpdateManagerSpec, requested: Option<&str>) -> String {
         .fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
 }
 
+/// A label or a setting that prevents all automatic updates of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hold {
+    /// The node has the label [`SUSPEND_LABEL`].
+    NodeSuspended,
+    /// The label [`POLICY_LABEL`] is not fast, slow, stable or auto.
+    InvalidStage,
+    /// `suspend` or `suspendUntil` applies.
+    ClusterSuspended,
+    /// The node is a storage node, and the spec suspends storage nodes.
+    StorageNode,
+    /// The `UpdateManager` is missing or invalid.
+    InvalidSpec,
+}
+
+impl Hold {
+    /// Returns the reason that the status shows for this hold.
+    pub fn reason(self) -> Reason {
+        match self {
+            Self::NodeSuspended | Self::ClusterSuspended | Self::StorageNode => {
+                Reason::ManuallySuspended
+            }
+            Self::InvalidStage | Self::InvalidSpec => Reason::InvalidSpec,
+        }
+    }
+}
+
 /// Returns every reason why no update starts automatically on a node. The node status shows the
 /// first reason.
 pub fn hold_reasons(
     spec: Option<&UpdateManagerSpec>,
     node: &StatusInput<'_>,
     now: Timestamp,
-) -> Vec<Reason> {
+) -> Vec<Hold> {
     let suspension = node.labels.get(SUSPEND_LABEL);
     let by_label = [
         (
             suspension.is_some_and(|value| label_end(value).is_none_or(|end| now < end)),
-            Reason::ManuallySuspended,
+            Hold::NodeSuspended,
         ),
-        (node.requested_policy(spec).is_none(), Reason::InvalidStage),
+        (node.requested_policy(spec).is_none(), Hold::InvalidStage),
     ];
 
     let by_spec = match spec {
         Some(spec) => vec![
-            (spec.is_suspended(now), Reason::ClusterSuspended),
+            (spec.is_suspended(now), Hold::ClusterSuspended),
             (
                 spec.suspension.storage_nodes && serves_storage(spec, node),
-                Reason::StorageNode,
+                Hold::StorageNode,
             ),
         ],
-        None => vec![(true, Reason::InvalidSpec)],
+        None => vec![(true, Hold::InvalidSpec)],
     };
 
     by_label
@@ -276,15 +303,10 @@ pub fn node_status(
         number_of_packages_to_update: None,
     };
 
-    let mut ready_kernel = items(&assessment.patches);
-    if node.report().is_some_and(|report| report.patches.is_none()) {
-        ready_kernel.reason.get_or_insert(Reason::NotSupported);
-    }
-
     NodeStatus {
         id: node.name.to_owned(),
         kernel: node.report().map(|r| r.kernel.clone()),
-        ready_kernel,
+        ready_kernel: items(&assessment.patches),
         rpm_packages: ItemsStatus {
             number_of_packages_to_update: Some(assessment.available).filter(|n| *n > 0),
             ..items(&assessment.packages)

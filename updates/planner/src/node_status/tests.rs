@@ -212,18 +212,18 @@ fn reports_every_state_with_its_reason() {
     failed 6.1.0 "stable" {"status":"UpToDate"} {"reason":"CheckFailed","status":"Unknown"}
     labelled 6.1.0 "stable" {"reason":"ManuallySuspended","status":"Suspended"} {"numberOfPackagesToUpdate":1,"reason":"ManuallySuspended","status":"Suspended"}
     new  null {"reason":"NotReported","status":"Unknown"} {"reason":"NotReported","status":"Unknown"}
-    no-packages 6.1.0 "stable" {"status":"UpToDate"} {"reason":"NotSupported","status":"Unknown"}
-    no-patches 6.1.0 "stable" {"reason":"NotSupported","status":"UpToDate"} {"status":"UpToDate"}
-    nonsense 6.1.0 "stable" {"reason":"InvalidStage","status":"Suspended"} {"reason":"InvalidStage","status":"Suspended"}
-    old 6.1.0 "stable" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"reason":"Downloading","status":"Pending"}
-    partial 6.1.0 "stable" {"status":"UpToDate"} {"reason":"RepositoryUnreachable","status":"Unknown"}
-    partial-old 6.1.0 "stable" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"reason":"Downloading","status":"Pending"}
+    no-packages 6.1.0 "stable" {"status":"UpToDate"} {"reason":"CheckFailed","status":"Unknown"}
+    no-patches 6.1.0 "stable" {"reason":"CheckFailed","status":"UpToDate"} {"status":"UpToDate"}
+    nonsense 6.1.0 "stable" {"reason":"InvalidSpec","status":"Suspended"} {"reason":"InvalidSpec","status":"Suspended"}
+    old 6.1.0 "stable" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"reason":"Queued","status":"Pending"}
+    partial 6.1.0 "stable" {"status":"UpToDate"} {"reason":"CheckFailed","status":"Unknown"}
+    partial-old 6.1.0 "stable" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"reason":"Queued","status":"Pending"}
     patch 6.1.0 "stable" {"reason":"Updating","status":"Pending"} {"status":"UpToDate"}
-    silent 6.1.0 "stable" {"reason":"AgentNotReporting","status":"Unknown"} {"reason":"AgentNotReporting","status":"Unknown"}
-    storage 6.1.0 "stable" {"reason":"StorageNode","status":"Suspended"} {"reason":"StorageNode","status":"Suspended"}
+    silent 6.1.0 "stable" {"reason":"NotReported","status":"Unknown"} {"reason":"NotReported","status":"Unknown"}
+    storage 6.1.0 "stable" {"reason":"ManuallySuspended","status":"Suspended"} {"reason":"ManuallySuspended","status":"Suspended"}
     unlooked 6.1.0 "stable" {"status":"UpToDate"} {"reason":"NotReported","status":"Unknown"}
     young 6.1.0 "stable" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"reason":"WaitingForStageDelay","status":"Pending","until":"2027-01-01T00:00:00Z"}
-    young-fast 6.1.0 "fast" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"reason":"Downloading","status":"Pending"}
+    young-fast 6.1.0 "fast" {"status":"UpToDate"} {"numberOfPackagesToUpdate":1,"reason":"Queued","status":"Pending"}
     "#);
     let closed = spec(
         json!({ "maintenanceWindows": [{ "schedule": "0 1 * * *", "duration": "1h" }], "bannedPatches": ["123-4-r5"] }),
@@ -235,8 +235,8 @@ fn reports_every_state_with_its_reason() {
     "#);
     insta::assert_snapshot!(lines(Some(&spec(json!({ "suspend": true }))), &hosts[10..13]), @r#"
     labelled 6.1.0 "stable" {"reason":"ManuallySuspended","status":"Suspended"} {"numberOfPackagesToUpdate":2,"reason":"ManuallySuspended","status":"Suspended"}
-    new  null {"reason":"ClusterSuspended","status":"Suspended"} {"reason":"ClusterSuspended","status":"Suspended"}
-    storage 6.1.0 "stable" {"reason":"ClusterSuspended","status":"Suspended"} {"reason":"ClusterSuspended","status":"Suspended"}
+    new  null {"reason":"ManuallySuspended","status":"Suspended"} {"reason":"ManuallySuspended","status":"Suspended"}
+    storage 6.1.0 "stable" {"reason":"ManuallySuspended","status":"Suspended"} {"reason":"ManuallySuspended","status":"Suspended"}
     "#);
     insta::assert_snapshot!(lines(None, &hosts[..2]), @r#"
     current 6.1.0 "stable" {"reason":"InvalidSpec","status":"Suspended"} {"reason":"InvalidSpec","status":"Suspended"}
@@ -268,10 +268,10 @@ fn hold_reasons_list_node_reasons_before_cluster_reasons() {
         json!({ "suspend": true, "suspension": { "storageNodeSelector": { "disk": "hdd" } } }),
     );
     let all = [
-        Reason::ManuallySuspended,
-        Reason::InvalidStage,
-        Reason::ClusterSuspended,
-        Reason::StorageNode,
+        Hold::NodeSuspended,
+        Hold::InvalidStage,
+        Hold::ClusterSuspended,
+        Hold::StorageNode,
     ];
     assert_eq!(hold_reasons(Some(&spec), &nodes(&hosts)[0], now()), all);
 }
@@ -431,7 +431,7 @@ fn k3s_is_pending_even_if_the_host_installs_its_own_packages() {
     });
     let spec = spec(json!({ "host": { "installer": "host" } }));
     let lines = lines(Some(&spec), &hosts);
-    let pending: Vec<_> = lines.lines().map(|l| l.contains("Downloading")).collect();
+    let pending: Vec<_> = lines.lines().map(|l| l.contains("Queued")).collect();
     assert_eq!(pending, [false, true], "{lines}");
 }
 

@@ -48,7 +48,7 @@ impl ActiveUpdate<'_, '_> {
 
         match self.pending_checks() {
             Some(checks) if self.is_past_deadline() => self.abort_update(
-                Reason::PrecheckTimedOut,
+                Reason::Deferred,
                 &format!("cannot record what works before the update: {checks}"),
             ),
             _ => self.continue_checks(),

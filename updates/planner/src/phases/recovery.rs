@@ -8,7 +8,6 @@ use updates_api::api::{
 use updates_api::{Fault, NodeCordon, Verdict, WindowGate};
 
 use super::{ActiveUpdate, CHECK_HEALTH, RESTART_TIME, blocked_by, truncate_message, wait_until};
-use crate::backoff;
 use crate::canary::experiment;
 use crate::node_status::hold_reasons;
 use crate::plan::{NextStep, PlanAction};
@@ -201,7 +200,7 @@ impl ActiveUpdate<'_, '_> {
             .failure
             .iter()
             .map(|failure| &failure.reason);
-        reasons.any(|reason| backoff::is_harmful(reason) || *reason == Reason::NodeNotReady)
+        reasons.any(|reason| reason.is_harmful() || *reason == Reason::NodeNotReady)
     }
 
     /// Returns `t` with its automatic rollback. Returns `t` as an error if nothing can be undone.
@@ -353,7 +352,7 @@ impl ActiveUpdate<'_, '_> {
         if t.rollback_request().is_none() && (self.is_on_trial() || has_fallen_back(t)) {
             self.begin_rollback(only_kernel(t.clone(), &message))
         } else {
-            self.fail_rollback(Reason::RollbackFailed, &message)
+            self.fail_rollback(Reason::CommandFailed, &message)
         }
     }
 
@@ -439,7 +438,7 @@ impl ActiveUpdate<'_, '_> {
                 return self.abandon_reboot(Reason::RebootBlocked, blocker);
             }
             if let Some(inhibitor) = &status.reboot_inhibitor {
-                return self.abandon_reboot(Reason::RebootInhibited, inhibitor);
+                return self.abandon_reboot(Reason::Deferred, inhibitor);
             }
         }
 

@@ -85,7 +85,7 @@ impl<'i> GroupBudget<'i> {
         ctx: &PlanContext<'_, 'i>,
     ) -> Option<Reason> {
         if domains_of(node, ctx).any(|domain| self.domains.contains(&domain)) {
-            return Some(Reason::TopologyBusy);
+            return Some(Reason::Queued);
         }
         let wave = ctx.rules.node_scope(node).group.wave;
         let index = ctx.spec.groups.position_of(node.node.labels);

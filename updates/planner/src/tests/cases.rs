@@ -302,7 +302,7 @@ fn an_alert_that_fires_during_the_download_leaves_the_node_untouched() {
     };
     let all = [decide("Downloading", false), decide("Installing", true)];
     insta::assert_snapshot!(all.join("\n"), @r"
-    h1 goes to Finalizing Some(AlertsFiring)
+    h1 goes to Finalizing Some(ClusterUnhealthy)
     h1 goes to Verifying None
     ");
 }
@@ -325,7 +325,7 @@ fn suspend_aborts_only_with_abort_on_suspend_and_only_before_the_host_is_modifie
     assert_eq!(decide(false, true, "Downloading"), unaffected);
     assert_eq!(
         decide(true, true, "Downloading"),
-        "h1 goes to Finalizing Some(ClusterSuspended)"
+        "h1 goes to Finalizing Some(ManuallySuspended)"
     );
     assert_eq!(
         decide(true, true, "Installing"),
@@ -356,7 +356,7 @@ fn an_installation_hangs_only_if_it_has_started_on_a_ready_node() {
         decide(false, false, Some(30)),
     ];
     insta::assert_snapshot!(all.join("\n"), @r#"
-    h1 goes to Broken Some(Hung)
+    h1 goes to Broken Some(Crashed)
     h1 Updating
     h1 Updating
     h1 goes to Broken Some(HostProblem)
@@ -398,7 +398,7 @@ fn an_ineffective_reboot_is_not_retried_immediately() {
     ];
     insta::assert_snapshot!(all.join("\n"), @r#"
     h1 starts in 0: []
-    h1 RebootStillRequired
+    h1 Deferred
     h1 starts in 0: ["a-1-1.noarch"]
     h1 starts in 0: []
     "#);
@@ -440,12 +440,12 @@ fn a_lost_slot_is_reacquired_only_if_a_slot_is_free() {
     ];
     insta::assert_snapshot!(all.join("\n"), @r"
     h1 ReacquireSlot { slot: 0 }; h2 rests
-    h1 goes to Finalizing Some(TooManyUnavailable); h2 goes to Draining None
-    h1 TooManyUnavailable; h2 goes to Draining None
+    h1 goes to Finalizing Some(ClusterUnhealthy); h2 goes to Draining None
+    h1 ClusterUnhealthy; h2 goes to Draining None
     h1 ReacquireSlot { slot: 1 }; h2 goes to Draining None
-    h1 goes to Finalizing Some(TooManyUnavailable); h2 goes to Draining None
+    h1 goes to Finalizing Some(ClusterUnhealthy); h2 goes to Draining None
     h1 ReacquireSlot { slot: 0 }; h2 ReacquireSlot { slot: 1 }
-    h1 ReacquireSlot { slot: 0 }; h2 goes to Finalizing Some(TooManyUnavailable)
+    h1 ReacquireSlot { slot: 0 }; h2 goes to Finalizing Some(ClusterUnhealthy)
     ");
 }
 
@@ -480,10 +480,10 @@ fn at_most_one_server_is_down() {
         decided(&spec, &[idle(), unready]),
     ];
     insta::assert_snapshot!(all.join("\n"), @r#"
-    s1 goes to Installing None; s2 TooManyUnavailable
-    s1 TooManyUnavailable; s2 goes to Verifying None
+    s1 goes to Installing None; s2 ClusterUnhealthy
+    s1 ClusterUnhealthy; s2 goes to Verifying None
     s1 starts in 0: ["a-1-1.noarch"]; s2 rests
-    s1 TooManyUnavailable; s3 rests
+    s1 ClusterUnhealthy; s3 rests
     "#);
 }
 
@@ -504,7 +504,7 @@ fn a_server_waits_unless_the_cluster_is_known_to_be_idle() {
         OperationState::InProgress("upgrade".into()),
         OperationState::Unknown("connection refused".into()),
     ] {
-        assert_eq!(decide(&operation, true), "h1 OperationInProgress");
+        assert_eq!(decide(&operation, true), "h1 Deferred");
         assert_eq!(decide(&operation, false), starts);
     }
 }
@@ -608,7 +608,7 @@ fn hosts_with_their_own_updater_are_only_rebooted() {
     insta::assert_snapshot!(all.join("\n"), @r"
     h1 rests
     h1 starts in 0: []
-    h1 goes to Finalizing Some(SpecChanged)
+    h1 goes to Finalizing Some(Banned)
     ");
 }
 
@@ -630,7 +630,7 @@ fn refused_live_patches_count_as_skipped() {
         )
     };
     insta::assert_snapshot!([decide(&["a"], true), decide(&["a"], false), decide(&[], true)].join("\n"), @r"
-    h1 goes to Verifying Some(UpdatesSkipped)
+    h1 goes to Verifying Some(BlockedOnHost)
     h1 goes to Verifying None
     h1 goes to Verifying None
     ");
@@ -640,7 +640,7 @@ fn refused_live_patches_count_as_skipped() {
 fn skipped_packages_do_not_delay_a_reboot() {
     let skipped = |status: &Value| {
         let mut h1 = host("h1", status);
-        let failure = json!({ "reason": "UpdatesSkipped", "message": "it needs z", "at": "2026-11-21T04:00:00Z" });
+        let failure = json!({ "reason": "BlockedOnHost", "message": "it needs z", "at": "2026-11-21T04:00:00Z" });
         h1.update.spec.retry = serde_json::from_value(
             json!({ "failure": failure, "notBefore": "2026-11-21T08:00:00Z", "failureCount": 1 }),
         )
@@ -739,8 +739,8 @@ fn runs_the_pre_drain_and_post_update_jobs() {
     h1 RunJob(CronJobName("pause"))
     h1 RunJob(CronJobName("pause"))
     h1 goes to Draining None
-    h1 goes to Finalizing Some(PreDrainFailed)
-    h1 goes to Finalizing Some(PreDrainFailed)
+    h1 goes to Finalizing Some(Deferred)
+    h1 goes to Finalizing Some(Deferred)
     h1 RunJob(CronJobName("go-on"))
     h1 ends None
     h1 ends None
@@ -799,7 +799,7 @@ fn a_plan_runs_after_updates_and_on_servers_first() {
     h1 starts in 0: upgrade Plan k3s at v1; h2 Queued
     h1 Queued; h2 RunPlanJob
     h1 starts in 0: upgrade Plan k3s at v1
-    h1 ClusterSuspended
+    h1 ManuallySuspended
     "#);
 }
 
@@ -851,7 +851,7 @@ fn a_plan_advances_with_the_state_of_its_jobs() {
     h1 goes to Draining None
     h1 goes to Downloading None
     h1 RunPlanJob
-    h1 goes to Finalizing Some(PlanFailed)
+    h1 goes to Finalizing Some(CommandFailed)
     h1 goes to Draining None
     h1 goes to Installing None
     h1 Cordon
@@ -859,7 +859,7 @@ fn a_plan_advances_with_the_state_of_its_jobs() {
     h1 Cordon
     h1 goes to Installing None
     h1 RunPlanJob
-    h1 goes to Verifying Some(PlanFailed)
+    h1 goes to Verifying Some(CommandFailed)
     h1 goes to Verifying None
     ");
 }

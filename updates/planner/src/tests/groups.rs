@@ -216,7 +216,7 @@ fn later_groups_wait_for_a_node_that_failed() {
     insta::assert_snapshot!(forecast(spec, nodes), @r"
     0:00 d2
     d1: RetryLater
-    p1: WaitingForUpstream
+    p1: WaitingForCanary
     ");
 }
 
@@ -236,8 +236,8 @@ fn updates_one_node_per_rack_at_a_time() {
     0:00 n4
     1:00 n5
     n1: NodeNotReady
-    n2: TopologyBusy
-    n3: TopologyBusy
+    n2: Queued
+    n3: Queued
     ");
 }
 

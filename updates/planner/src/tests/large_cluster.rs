@@ -196,13 +196,13 @@ fn reports_which_nodes_start_and_why_the_others_wait() {
     ]
     .map(decide);
     insta::assert_snapshot!(decisions.join("\n"), @r#"
-    {}: a103 starts in 0, 9 Queued, 1 WaitingForCanary, 94 WaitingForEarlierStage
-    {"maxUnavailable":"3%"}: a103 starts in 0, 10 WaitingForCanary, 94 WaitingForEarlierStage
+    {}: a103 starts in 0, 9 Queued, 95 WaitingForCanary
+    {"maxUnavailable":"3%"}: a103 starts in 0, 104 WaitingForCanary
     {"maintenanceWindows":[{"schedule":"0 13 * * *","duration":"1h"}]}: 105 WindowClosed
-    {"maintenanceWindows":[{"schedule":"0 12 * * *","duration":"30m"}],"rollout":{"fitWindow":true}}: a103 starts in 0, 9 Queued, 1 WaitingForCanary, 94 WaitingForEarlierStage
-    {"maintenanceWindows":[{"schedule":"45 11 * * *","duration":"30m"}],"rollout":{"fitWindow":true}}: 105 WindowTooShort
-    {"suspension":{"abort":true}}: a103 starts in 0, 9 Queued, 1 WaitingForCanary, 94 WaitingForEarlierStage
-    {"suspend":true,"suspension":{"abort":true}}: 105 ClusterSuspended
+    {"maintenanceWindows":[{"schedule":"0 12 * * *","duration":"30m"}],"rollout":{"fitWindow":true}}: a103 starts in 0, 9 Queued, 95 WaitingForCanary
+    {"maintenanceWindows":[{"schedule":"45 11 * * *","duration":"30m"}],"rollout":{"fitWindow":true}}: 105 WindowClosed
+    {"suspension":{"abort":true}}: a103 starts in 0, 9 Queued, 95 WaitingForCanary
+    {"suspend":true,"suspension":{"abort":true}}: 105 ManuallySuspended
     {"approval":"manual"}: 105 NotApproved
     {"stageDelays":{"fast":101,"slow":101,"stable":99}}: a10 starts in 0, 49 Queued, 2 WaitingForCanary, 53 WaitingForStageDelay
     {"bannedPackages":["package-0-1-1.noarch","package-1-1-1.noarch","package-2-1-1.noarch"]}: 105 Banned
@@ -235,7 +235,7 @@ fn a_requested_update_has_priority_and_ignores_windows() {
     cluster.edit(|spec| spec.maintenance_windows.clear());
     assert_eq!(
         cluster.decided(),
-        "a50 starts in 0, 10 Queued, 1 WaitingForCanary, 93 WaitingForEarlierStage"
+        "a50 starts in 0, 10 Queued, 94 WaitingForCanary"
     );
 }
 
@@ -245,10 +245,7 @@ fn another_server_starts_instead_of_the_server_with_the_vip() {
     cluster.skip_canaries();
     cluster.request("s1");
     cluster.move_vip_to("s1");
-    assert_eq!(
-        cluster.decided(),
-        "s0 starts in 0, 1 HoldsVirtualIP, 103 Queued"
-    );
+    assert_eq!(cluster.decided(), "s0 starts in 0, 104 Queued");
 }
 
 /// Prints the duration of a planner pass. The test asserts nothing, because the duration depends on

@@ -113,13 +113,10 @@ pub(super) fn update_failed(
     let UpdateFailure {
         reason, message, ..
     } = failure;
-    let is_expected = matches!(
-        reason,
-        Reason::SpecChanged | Reason::ClusterSuspended | Reason::Suspect
-    );
+    let is_expected = reason.is_withdrawal();
 
     let has_changed = after.host_modified || after.rebooted;
-    let (event_reason, outcome) = if has_changed && *reason != Reason::RebootInhibited {
+    let (event_reason, outcome) = if has_changed && *reason != Reason::Deferred {
         ("UpdateFailed", "failed")
     } else {
         ("UpdateDeferred", "deferred")

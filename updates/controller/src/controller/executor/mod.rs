@@ -1299,7 +1299,7 @@ impl NodeTransition<'_> {
     fn label_failure_backoff(&self, error: &str) -> UpdateBackoff {
         UpdateBackoff {
             failure: UpdateFailure {
-                reason: Reason::PlanFailed,
+                reason: Reason::CommandFailed,
                 message: format!("cannot set the label of the upgrade Plan on the node: {error}"),
                 at: Time(self.now),
             },

@@ -670,8 +670,8 @@ async fn a_failed_download_sets_the_backoff_and_repetitions_are_reported_once() 
     for (reason, is_reported) in [
         (Reason::DownloadFailed, true),
         (Reason::DownloadFailed, false),
-        (Reason::UpdatesSkipped, true),
-        (Reason::UpdatesSkipped, false),
+        (Reason::BlockedOnHost, true),
+        (Reason::BlockedOnHost, false),
         (Reason::DownloadFailed, true),
     ] {
         act(&mut executor, &api, &mut cluster, request_download()).await;

@@ -93,7 +93,7 @@ fn update_is_aborted_if_the_vip_does_not_move() {
     for s1 in [late, failed] {
         assert_eq!(
             step_with_peer(&json!({}), s1),
-            "s1 goes to Finalizing Some(PreDrainFailed)"
+            "s1 goes to Finalizing Some(Deferred)"
         );
     }
 }
@@ -124,7 +124,7 @@ fn sole_server_keeps_the_vip_and_runs_the_hooks() {
     assert_eq!(step("PreparingDrain", "Running"), "s1 Updating");
     assert_eq!(
         step("PreparingDrain", "Failed"),
-        "s1 goes to Finalizing Some(PreDrainFailed)"
+        "s1 goes to Finalizing Some(Deferred)"
     );
     assert_eq!(step("PreparingDrain", "Done"), "s1 goes to Draining None");
     assert_eq!(step("Draining", "Running"), "s1 goes to Installing None");
@@ -205,7 +205,7 @@ fn an_inhibitor_defers_a_reboot_before_the_drain_and_after_it() {
         decided(&json!({ "drain": { "forceReboot": true } }), &[h1])
     };
 
-    let deferred = "h1 goes to Finalizing Some(RebootInhibited)";
+    let deferred = "h1 goes to Finalizing Some(Deferred)";
     assert_eq!(
         inhibited("Checking", &[], &json!({}), "Running"),
         "h1 Updating"
@@ -225,16 +225,14 @@ fn an_inhibitor_defers_a_reboot_before_the_drain_and_after_it() {
     for (phase, outcome) in [("Draining", "Running"), ("Rebooting", "Failed")] {
         assert_eq!(
             inhibited(phase, &["a"], &modified, outcome),
-            "h1 goes to Verifying Some(RebootInhibited)"
+            "h1 goes to Verifying Some(Deferred)"
         );
     }
     assert_eq!(
         inhibited("Draining", &["a"], &json!({ "reboot": "never" }), "Running"),
         "h1 Cordon"
     );
-    assert!(!crate::backoff::is_failure(
-        &updates_api::api::Reason::RebootInhibited
-    ));
+    assert!(!updates_api::api::Reason::Deferred.is_failure());
 }
 
 #[test]
@@ -266,7 +264,7 @@ fn a_drain_after_an_installation_checks_the_pods_before_the_cordon() {
 
 #[test]
 fn a_deferred_reboot_does_not_hide_a_failed_health_check() {
-    for reason in ["RebootInhibited", "SpecChanged", "ClusterSuspended"] {
+    for reason in ["Deferred", "Banned", "ManuallySuspended"] {
         let failure = json!({ "reason": reason, "message": "deferred", "at": now() });
         let transaction = json!({ "hostModified": true, "deadline": now(), "failure": failure });
         let mut h1 = host("h1", &json!({})).in_phase("Verifying", &["a"], &transaction);
@@ -325,7 +323,7 @@ fn inhibitor_lock_defers_a_kernel_before_its_installation() {
         .reports("Done", &json!({}));
     assert_eq!(
         decided(&json!({}), &[h1]),
-        "h1 goes to Finalizing Some(RebootInhibited)"
+        "h1 goes to Finalizing Some(Deferred)"
     );
 }
 
@@ -382,7 +380,7 @@ fn update_does_not_boot_a_kernel_that_was_banned_after_its_installation() {
     let installed = json!({ "hostModified": true, "kernel": "6.2" });
     let drained_first = json!({ "hostModified": true, "drainFirst": true });
 
-    let aborted = "h1 goes to Verifying Some(SpecChanged)";
+    let aborted = "h1 goes to Verifying Some(Banned)";
     assert_eq!(step("PreparingDrain", "kernel", &installed), aborted);
     assert_eq!(step("Draining", "kernel", &installed), aborted);
     assert_eq!(step("Installing", "kernel", &drained_first), aborted);
@@ -399,6 +397,6 @@ fn emergency_stop_aborts_the_drain_for_an_installed_kernel() {
     let halted = json!({ "suspend": true, "suspension": { "abort": true } });
     assert_eq!(
         decided(&halted, &[drained(h1)]),
-        "h1 goes to Verifying Some(ClusterSuspended)"
+        "h1 goes to Verifying Some(ManuallySuspended)"
     );
 }

@@ -71,9 +71,9 @@ fn update_starts_only_after_a_current_download() {
     let step = |h1: Host| next_steps(&json!({}), &[h1]);
     let requested = |minutes| due("h1").downloading(&["a"], minutes);
     assert_eq!(step(due("h1")), "h1 downloads a");
-    assert_eq!(step(requested(59)), "h1 Downloading");
+    assert_eq!(step(requested(59)), "h1 Queued");
     let running = requested(5).with_download_result("Running", &[]);
-    assert_eq!(step(running), "h1 Downloading");
+    assert_eq!(step(running), "h1 Queued");
     assert_eq!(step(due("h1").downloaded()), STARTS);
 
     let expired = requested(24 * 60 + 1).with_download_result("Done", &[]);
@@ -83,7 +83,7 @@ fn update_starts_only_after_a_current_download() {
     let mut earlier_result = due("h1").downloaded();
     let request = earlier_result.update.spec.download.as_mut().unwrap();
     request.id = "00000000000000d2".parse().unwrap();
-    assert_eq!(step(earlier_result), "h1 Downloading");
+    assert_eq!(step(earlier_result), "h1 Queued");
 }
 
 #[test]
@@ -109,12 +109,12 @@ fn update_that_can_install_nothing_does_not_start() {
         let h1 = host("h1", status)
             .downloading(packages, 5)
             .with_download_result("Done", &["a"])
-            .after_failures("UpdatesSkipped");
+            .after_failures("BlockedOnHost");
         next_steps(&json!({}), &[h1])
     };
     assert_eq!(
         step(&lacks(&["a"]), &["a"]),
-        "h1 backs off for 20m after UpdatesSkipped"
+        "h1 backs off for 20m after BlockedOnHost"
     );
     assert_eq!(
         step(&lacks(&["a", "b"]), &["a", "b"]),
@@ -147,7 +147,7 @@ fn server_downloads_k3s_after_the_update_of_another_server() {
         steps.split_once("; ").unwrap().0.to_owned()
     };
     assert_eq!(step(true, None), "s1 Queued");
-    assert_eq!(step(true, Some("Running")), "s1 Downloading");
+    assert_eq!(step(true, Some("Running")), "s1 Queued");
     assert_eq!(step(true, Some("Failed")), "s1 withdraws its download");
     assert_eq!(step(false, None), "s1 downloads k3s");
     assert_eq!(
@@ -174,7 +174,7 @@ fn requested_update_downloads_first_and_starts_despite_a_failure() {
             .with_download_result(outcome, skipped)
     };
     assert_eq!(step(due("h1")), "h1 downloads a");
-    assert_eq!(step(ended("Running", &[])), "h1 Downloading");
+    assert_eq!(step(ended("Running", &[])), "h1 Queued");
     assert_eq!(step(ended("Failed", &[])), STARTS);
     assert_eq!(step(ended("Done", &["a"])), STARTS);
 }
@@ -186,7 +186,7 @@ fn closed_window_allows_a_download_only_with_outside_window() {
     assert_eq!(step(false, due("h1")), "h1 WindowClosed");
     assert_eq!(step(false, running()), "h1 withdraws its download");
     assert_eq!(step(true, due("h1")), "h1 downloads a");
-    assert_eq!(step(true, running()), "h1 Downloading");
+    assert_eq!(step(true, running()), "h1 Queued");
     assert_eq!(step(true, due("h1").downloaded()), "h1 WindowClosed");
 }
 
@@ -200,19 +200,13 @@ fn max_concurrent_limits_downloads_in_the_order_of_priority() {
         run_requested: Some(now()),
         ..due("h2")
     };
-    assert_eq!(step(due("h1"), due("h2")), "h1 downloads a; h2 Downloading");
-    assert_eq!(step(due("h1"), requested), "h1 Downloading; h2 downloads a");
-    assert_eq!(
-        step(due("h1"), running("h2")),
-        "h1 Downloading; h2 Downloading"
-    );
-    assert_eq!(
-        step(due("h1"), obsolete("h2")),
-        "h1 Downloading; h2 downloads a"
-    );
+    assert_eq!(step(due("h1"), due("h2")), "h1 downloads a; h2 Queued");
+    assert_eq!(step(due("h1"), requested), "h1 Queued; h2 downloads a");
+    assert_eq!(step(due("h1"), running("h2")), "h1 Queued; h2 Queued");
+    assert_eq!(step(due("h1"), obsolete("h2")), "h1 Queued; h2 downloads a");
     assert_eq!(
         step(obsolete("h1"), running("h2")),
-        "h1 withdraws its download; h2 Downloading"
+        "h1 withdraws its download; h2 Queued"
     );
     assert_eq!(
         step(due("h1").downloaded(), due("h2")),
@@ -230,13 +224,13 @@ fn downloads_and_updates_do_not_wait_for_each_other() {
     let slow = due("h0").downloading(&["a"], 5);
     assert_eq!(
         next_steps(&json!({}), &[slow, due("h1").downloaded()]),
-        format!("h0 Downloading; {STARTS}")
+        format!("h0 Queued; {STARTS}")
     );
     let spec = json!({ "alerts": { "blocking": { "prometheusUrl": "http://prometheus:9090" } } });
     let firing = AlertState::Firing(vec!["Smoke".into()]);
     assert_eq!(
         next_steps_during(&firing, &spec, &[due("h1").downloaded(), due("h2")]),
-        "h1 AlertsFiring; h2 downloads a"
+        "h1 ClusterUnhealthy; h2 downloads a"
     );
 }
 
@@ -256,7 +250,7 @@ fn no_download_starts_while_a_ban_is_pending() {
     ];
     assert_eq!(
         next_steps(&json!({}), &hosts),
-        r#"h0 Updating; h1 Updating; h2 Downloading; learns: bans ["kernel-1-1.noarch"]"#
+        r#"h0 Updating; h1 Updating; h2 Queued; learns: bans ["kernel-1-1.noarch"]"#
     );
 }
 
@@ -287,14 +281,11 @@ fn server_with_the_vip_waits_for_a_server_that_still_downloads() {
         server(host("s1", &status).downloaded()),
         server(due("s2").downloading(&["a"], 5)),
     ];
-    assert_eq!(
-        next_steps(&json!({}), &hosts),
-        "s1 HoldsVirtualIP; s2 Downloading"
-    );
+    assert_eq!(next_steps(&json!({}), &hosts), "s1 Queued; s2 Queued");
     hosts.push(server(due("s3").downloaded()));
     assert_eq!(
         next_steps(&json!({}), &hosts),
-        r#"s1 HoldsVirtualIP; s2 Downloading; s3 starts in 0: ["a-1-1.noarch"]"#
+        r#"s1 Queued; s2 Queued; s3 starts in 0: ["a-1-1.noarch"]"#
     );
 }
 
@@ -331,14 +322,14 @@ fn exclusion_aborts_an_update_only_before_the_host_is_modified() {
         next_steps(&json!({ "excludedPackages": ["a*"] }), &[h1])
     };
     for phase in ["Downloading", "ReleasingVip", "Draining"] {
-        assert_eq!(step(phase), "h1 goes to Finalizing Some(SpecChanged)");
+        assert_eq!(step(phase), "h1 goes to Finalizing Some(Banned)");
     }
     assert_eq!(step("Installing"), "h1 Updating");
 }
 
 #[test]
 fn backoff_of_a_download_delays_no_other_version() {
-    for (outcome, waits) in [("Failed", "h1 RetryLater"), ("Done", "h1 UpdatesSkipped")] {
+    for (outcome, waits) in [("Failed", "h1 RetryLater"), ("Done", "h1 BlockedOnHost")] {
         let step = |packages: &[&str]| {
             let failed = due("h1").downloading(&["a"], 5);
             let mut h1 = host("h1", &lacks(packages));

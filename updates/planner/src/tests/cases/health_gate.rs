@@ -111,7 +111,7 @@ fn an_aborted_drain_waits_for_the_evicted_pods() {
     let halt = json!({ "suspend": true, "suspension": { "abort": true } });
     assert_eq!(
         decided(&halt, &[h1]),
-        "h1 goes to Recovering Some(ClusterSuspended)"
+        "h1 goes to Recovering Some(ManuallySuspended)"
     );
 }
 

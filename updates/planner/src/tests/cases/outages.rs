@@ -78,21 +78,21 @@ fn one_unavailable_node_holds_up_the_others_only_for_a_while() {
         ..down("h", 0)
     };
     for (case, other, step) in [
-        ("just down", down("h", 59), "TooManyUnavailable"),
+        ("just down", down("h", 59), "ClusterUnhealthy"),
         ("down for an hour", down("h", 60), "starts"),
-        ("down since an unknown time", unknown, "TooManyUnavailable"),
+        ("down since an unknown time", unknown, "ClusterUnhealthy"),
         ("down and suspended", suspended(down("h", 0)), "starts"),
-        ("just Broken", broken("h", DAY - 1), "TooManyUnavailable"),
+        ("just Broken", broken("h", DAY - 1), "ClusterUnhealthy"),
         (
             "Broken and suspended",
             suspended(broken("h", 1)),
-            "TooManyUnavailable",
+            "ClusterUnhealthy",
         ),
         ("Broken for a day", broken("h", DAY), "starts"),
         (
             "drained by kured",
             maintained("h", DAY - 1),
-            "TooManyUnavailable",
+            "ClusterUnhealthy",
         ),
         ("a forgotten lock", maintained("h", DAY), "starts"),
     ] {
@@ -111,22 +111,18 @@ fn many_missing_nodes_or_two_broken_nodes_stop_every_start() {
     let spec = json!({ "maxUnavailable": 9 });
     for (others, size, step) in [
         ([down("h1", DAY), down("h2", DAY)], 8, "starts"),
-        ([down("h1", DAY), down("h2", DAY)], 7, "TooManyUnavailable"),
+        ([down("h1", DAY), down("h2", DAY)], 7, "ClusterUnhealthy"),
         (
             [suspended(down("h1", 0)), down("h2", 0)],
             7,
-            "TooManyUnavailable",
+            "ClusterUnhealthy",
         ),
         ([broken("h1", DAY), down("h2", DAY)], 8, "starts"),
-        (
-            [broken("h1", DAY), down("h2", DAY)],
-            7,
-            "TooManyUnavailable",
-        ),
+        ([broken("h1", DAY), down("h2", DAY)], 7, "ClusterUnhealthy"),
         (
             [broken("h1", DAY), broken("h2", DAY)],
             11,
-            "TooManyUnavailable",
+            "ClusterUnhealthy",
         ),
     ] {
         let hosts = [&[due()], &others[..]].concat();
@@ -150,12 +146,12 @@ fn a_server_that_is_set_aside_still_counts_for_the_quorum() {
     let spec = json!({ "maxUnavailable": 9 });
     for (other, servers, step) in [
         (down("h", DAY), 5, "starts"),
-        (down("h", DAY), 4, "QuorumAtRisk"),
-        (down("h", DAY), 3, "QuorumAtRisk"),
-        (down("h", DAY), 2, "QuorumAtRisk"),
-        (down("h", 1), 5, "TooManyUnavailable"),
+        (down("h", DAY), 4, "ClusterUnhealthy"),
+        (down("h", DAY), 3, "ClusterUnhealthy"),
+        (down("h", DAY), 2, "ClusterUnhealthy"),
+        (down("h", 1), 5, "ClusterUnhealthy"),
         (broken("h", DAY), 5, "starts"),
-        (broken("h", DAY), 3, "QuorumAtRisk"),
+        (broken("h", DAY), 3, "ClusterUnhealthy"),
         (broken("h", 1), 5, "Queued"),
     ] {
         let hosts = [due(), other].map(server);
@@ -181,7 +177,7 @@ fn a_node_that_is_set_aside_uses_no_group_or_topology_budget() {
     for (mut spec, wait) in [
         (
             json!({ "rollout": { "topologyKeys": ["rack"] } }),
-            "TopologyBusy",
+            "Queued",
         ),
         (json!({ "groups": [group] }), "Queued"),
     ] {

@@ -70,7 +70,7 @@ fn a_refused_fix_starts_neither_another_update_nor_a_reboot() {
         (json!({ "bannedPackages": ["fix=2"] }), "Banned"),
         (json!({ "bannedPackages": ["lib=2"] }), "Banned"),
         (json!({ "approval": "manual" }), "NotApproved"),
-        (json!({ "suspend": true }), "ClusterSuspended"),
+        (json!({ "suspend": true }), "ManuallySuspended"),
     ] {
         assert_eq!(steps(spec, &[requested("h1")]), [reason]);
     }
