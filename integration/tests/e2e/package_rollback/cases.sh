@@ -25,7 +25,7 @@ package() {
   rm -rf build
   mkdir -p build/{etc,opt,DEBIAN}
   local files="/opt/$1 ${4:-}" hook="[ ! -e /srv/$1-$2.HOOK ] || . /srv/$1-$2.HOOK"
-  for file in $files; do echo $2 > build$file; done
+  for file in $files; do mkdir -p build${file%/*} && echo $2 > build$file; done
 
   if is_apt; then
     printf '%s\n' "Package: $1" "Version: 1:$2" 'Architecture: all' 'Maintainer: lab' 'Description: lab' \
@@ -173,6 +173,20 @@ else
   has '2 2 1' /opt/{dropped,sibling,unrelated}
 fi
 rm repo/{dropped,sibling,unrelated}-*
+
+if is_apt; then
+  echo '# A rebuilt package stays installed although the host has none of its files, as after a path-exclude.'
+  for version in 1 2; do
+    package bare $version '' /opt/bare.d/file
+    package later $version bare
+    [ $version = 2 ] || add repo/{bare,later}-*
+  done
+  rm -r /opt/bare /opt/bare.d repo/bare-1-*
+  update
+  run rollback
+  [ "$(dpkg-query -W -f '${db:Status-Status} ${Version}' bare)" = 'installed 1:1' ]
+  rm repo/{bare,later}-*
+fi
 
 echo '# An automatic rollback leaves a database to the administrator.'
 for version in 1 2; do

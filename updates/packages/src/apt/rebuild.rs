@@ -176,6 +176,10 @@ impl Tree<'_> {
         let entries = parse_listing(&listing);
         let links = self.linked_directories(&entries, successor).await?;
 
+        let parents: BTreeSet<_> = (entries.iter())
+            .filter_map(|entry| Path::new(entry.path).parent())
+            .collect();
+
         let (mut list, mut diverted, mut size) = (String::new(), Vec::new(), 0_u64);
         for entry in &entries {
             let is_obsolete = conffiles
@@ -183,14 +187,18 @@ impl Tree<'_> {
                 .any(|f| f.is_obsolete && f.path == entry.path);
             let metadata = if_found(self.host.fs.symlink_metadata(entry.stored_at))
                 .context(format!("cannot read {}", entry.stored_at))?;
-            let Some(metadata) = metadata.filter(|_| !is_obsolete) else {
-                continue;
-            };
 
-            if links.contains(entry.path) {
+            // dpkg makes a package disappear if other packages also have all of its paths. A missing
+            // directory can be the last path that only this package has.
+            let is_lost_directory = metadata.is_none() && parents.contains(Path::new(entry.path));
+            if is_lost_directory || links.contains(entry.path) {
                 self.place(&format!("{}/file", entry.path))?;
                 continue;
             }
+
+            let Some(metadata) = metadata.filter(|_| !is_obsolete) else {
+                continue;
+            };
 
             size = size.saturating_add(metadata.len());
             if entry.path == entry.stored_at {
